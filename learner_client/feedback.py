@@ -2,14 +2,20 @@
 
 from __future__ import annotations
 
+import torch
 from torch import Tensor
 
 from decoupled_diloco.codecs import Payload, get_codec
+from decoupled_diloco.codecs.slabs import (
+    Vector,
+    combine,
+    dense,
+)
 
 
-def lost_by(codec: str, vector: Tensor, payload: Payload) -> Tensor:
+def lost_by(codec: str, vector: Vector, payload: Payload) -> Tensor:
     """The residual of a push: ``vector - decode(payload)``, a new fp32 [n]."""
-    return get_codec(codec).decode(payload, len(vector)).neg_().add_(vector)
+    return dense(combine(torch.sub, vector, get_codec(codec).view(payload, vector.numel())))
 
 
 class Feedback:

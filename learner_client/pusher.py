@@ -10,6 +10,9 @@ from typing import Final
 import torch
 
 from decoupled_diloco.codecs import Payload, codec_in_force
+from decoupled_diloco.codecs.slabs import (
+    combine,
+)
 from decoupled_diloco.errors import DilocoError, Reason, reason_of
 from decoupled_diloco.v1 import synchronizer_pb2, types_pb2
 from learner_client.captures import PushWork
@@ -178,7 +181,7 @@ class Pusher:
         vector = outer_gradient(base, work.capture.vector)
         codec = codec_in_force(grant.settings.codec_up, work.answer.pull.codec)
         if owed is not None:
-            vector += owed
+            vector = combine(torch.add, vector, owed)
         encoding, payload = encode(vector, codec, grant.protocol)
         lost = lost_by(codec, vector, payload) if grant.settings.error_feedback else None
         return encoding, payload, lost

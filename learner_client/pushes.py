@@ -8,6 +8,10 @@ from typing import Final
 import torch
 
 from decoupled_diloco.codecs import Payload, chunk_message, get_codec, iter_chunks, payload_digest
+from decoupled_diloco.codecs.slabs import (
+    Vector,
+    combine,
+)
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.fault_points import FaultPoint, crosses_half, reach
 from decoupled_diloco.v1 import synchronizer_pb2, types_pb2
@@ -21,12 +25,12 @@ SMALL_CHUNK_BYTES: Final = 1024
 This much comes with the header on any link."""
 
 
-def outer_gradient(base: torch.Tensor, local: torch.Tensor) -> torch.Tensor:
-    """``v = base - local`` (design section 4): fp32, one dimension, freshly allocated."""
-    return base - local
+def outer_gradient(base: torch.Tensor, local: torch.Tensor) -> Vector:
+    """``v = base - local`` (design section 4): fp32 [n], computed where it is read."""
+    return combine(torch.sub, base, local)
 
 
-def encode(vector: torch.Tensor, codec: str, protocol: int) -> tuple[types_pb2.Encoding, Payload]:
+def encode(vector: Vector, codec: str, protocol: int) -> tuple[types_pb2.Encoding, Payload]:
     """Encodes a vector for a synchronizer that speaks ``protocol``, and says how."""
     payload = get_codec(codec).encode(vector)
     encoding = types_pb2.Encoding(

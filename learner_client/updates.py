@@ -13,6 +13,10 @@ import torch
 
 from decoupled_diloco.codecs import CHUNK_BYTES, Stager, get_codec
 from decoupled_diloco.codecs.base import bytes_of
+from decoupled_diloco.codecs.slabs import (
+    combine,
+    dense,
+)
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.fault_points import FaultPoint, crosses_half, reach
 from decoupled_diloco.layout import Layout
@@ -127,9 +131,9 @@ def apply_update(update: StagedUpdate, held: tuple[Version, torch.Tensor] | None
             ``DIGEST_MISMATCH`` where the result is not what the synchronizer has; or what decoding
             raises. In every case nothing was changed.
     """
-    delta = get_codec(update.codec).decode(update.payload, update.num_elements)
+    delta = get_codec(update.codec).view(update.payload, update.num_elements)
     if update.base is None:
-        vector = delta
+        vector = dense(delta)
     else:
         if held is None or held[0].digest != update.base.digest:
             here = "nothing" if held is None else str(held[0])
@@ -139,7 +143,7 @@ def apply_update(update: StagedUpdate, held: tuple[Version, torch.Tensor] | None
                 f"{here} is held; the whole fragment is asked for",
                 fragment=update.fragment,
             )
-        vector = torch.add(held[1], delta, out=delta)
+        vector = dense(combine(torch.add, held[1], delta))
     digest = digest_of(bytes_of(vector))
     if digest != update.result.digest:
         raise DilocoError(

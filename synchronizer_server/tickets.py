@@ -5,18 +5,14 @@ from __future__ import annotations
 import asyncio
 from collections import Counter
 from collections.abc import Iterator
-from contextlib import AbstractAsyncContextManager, contextmanager, nullcontext
+from contextlib import contextmanager
 from dataclasses import dataclass, field
-from typing import Final
-
-import torch
 
 from decoupled_diloco.codecs import Stager
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from decoupled_diloco.v1 import types_pb2
 from synchronizer_server.core.events import PushKey
-
-_LARGE_ELEMENTS: Final = 1 << 20
+from synchronizer_server.tensors import Staged
 
 
 @dataclass(slots=True, eq=False)
@@ -27,7 +23,7 @@ class Ticket:
         key: its name.
         encoding: what its header claims.
         stager: bytes received, in wire format; None before the core agreed.
-        vector: decoded and validated, fp32 [n]; None before it is whole.
+        vector: the same bytes, validated; None before it is whole.
         streams: counts the streams that carried it; only the newest may add bytes.
         answer: the response, once there is one.
     """
@@ -35,7 +31,7 @@ class Ticket:
     key: PushKey
     encoding: types_pb2.Encoding
     stager: Stager | None = None
-    vector: torch.Tensor | None = None
+    vector: Staged | None = None
     streams: int = 0
     answer: asyncio.Future[pb.PushResponse] = field(
         default_factory=lambda: asyncio.get_running_loop().create_future()
@@ -57,7 +53,6 @@ class TicketDesk:
     """
 
     def __init__(self, max_staged_bytes: int, max_peer_bytes: int) -> None:
-        self._decoding = asyncio.Lock()
         self._max_staged_bytes = max_staged_bytes
         self._max_peer_bytes = max_peer_bytes
         self._tickets: dict[PushKey, Ticket] = {}
@@ -89,15 +84,6 @@ class TicketDesk:
         if ticket is not None and ticket.stager is not None:
             self._count(key.learner_id, -ticket.encoding.payload_bytes)
         return ticket
-
-    def turn_to_decode(self, ticket: Ticket) -> AbstractAsyncContextManager[None]:
-        """To be held from decoding a push until its sum is queued.
-
-        A vector is up to ten times its payload and is not admitted by bytes, so a large one is
-        summed before the next is made. Small ones would pay a turn of the event loop each for that.
-        """
-        is_large = ticket.encoding.num_elements >= _LARGE_ELEMENTS
-        return self._decoding if is_large else nullcontext()
 
     @contextmanager
     def set_aside(self, learner_id: str, num_bytes: int) -> Iterator[None]:

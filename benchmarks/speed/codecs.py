@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import tempfile
+from collections.abc import Sequence
 from dataclasses import asdict, dataclass, replace
 from functools import partial
 from pathlib import Path
@@ -29,7 +30,7 @@ from learner_client.train.settings import TrainSettings
 from learner_client.train.setup import Setup
 from learner_client.train.tokenizer import build_tokenizer
 from synchronizer_server.merge.fragment_state import FragmentState
-from synchronizer_server.tensors import TensorBook
+from synchronizer_server.tensors import Staged, TensorBook
 
 RUN: Final = RunSettings(num_learners=2, codec_down="fp32")
 WARM_UP: Final = 6
@@ -56,7 +57,7 @@ class Coded:
     error_with_feedback: float
 
 
-def _merge(book: TensorBook, fragment: int, vectors: list[Tensor]) -> int:
+def _merge(book: TensorBook, fragment: int, vectors: Sequence[Staged | Tensor]) -> int:
     """Plays a round; returns the bytes of its update."""
     for vector in vectors:
         book.accumulate(1, fragment, vector, 1.0, None)

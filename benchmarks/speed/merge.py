@@ -11,13 +11,16 @@ from torch import Tensor
 from benchmarks.output import publish
 from benchmarks.speed.measuring import Goal, bars, goals_table, interleaved, ratios
 from decoupled_diloco.channel import tune_allocator
+from decoupled_diloco.codecs import get_codec
 from decoupled_diloco.layout import Strategy, build_layout
+from decoupled_diloco.settings import RunSettings
 from learner_client.parameters import ModuleParameters
-from synchronizer_server.merge.accumulate import Accumulator, Granularity, MergeMethod
 from synchronizer_server.merge.outer import OuterSettings, outer_step
+from synchronizer_server.tensors import TensorBook
 
 WIDTH: Final = 1000
 NUM_TENSORS: Final = 16
+CODEC: Final = get_codec("bf16")
 OUTER: Final = OuterSettings(learning_rate=0.7, momentum=0.9, nesterov=True)
 
 
@@ -26,31 +29,36 @@ class Round:
 
     def __init__(self, count: int) -> None:
         model = torch.nn.Sequential(
-            *(torch.nn.Linear(WIDTH, WIDTH, bias=False) for _ in range(NUM_TENSORS))
+            *(torch.nn.Linear(WIDTH, WIDTH, bias=False) for _ in range(2 * NUM_TENSORS))
         )
         layout = build_layout(
             ModuleParameters(model).tensors, strategy=Strategy.BALANCED, num_fragments=2, overlap=1
         )
-        self._pieces = [piece for x in layout.fragments for piece in x.pieces]
-        self.parameters, self._momentum, *self._vectors = torch.randn(
-            count + 2, NUM_TENSORS * WIDTH**2
+        self._book = TensorBook(layout, RunSettings(run_id="merge"), 1)
+        self.parameters, self._momentum, *vectors = (
+            torch.randn(NUM_TENSORS * WIDTH**2) for _ in range(count + 2)
         )
+        self._payloads = [CODEC.encode(x) for x in vectors]
+
+    def _add(self, number: int) -> None:
+        staged, _ = self._book.decode(CODEC.name, self._payloads[number - 1], 0)
+        self._book.add(1, 0, staged, number, None)
 
     def arrive(self) -> None:
-        """Sums all pushes but the last, the i-th with weight i."""
-        self._sum = Accumulator(self._pieces, MergeMethod.RDA, Granularity.TENSOR)
-        for weight, vector in enumerate(self._vectors[:-1], 1):
-            self._sum.add(vector, weight)
+        """Validates and sums all pushes but the last, the i-th with weight i."""
+        for number in range(1, len(self._payloads)):
+            self._add(number)
 
     def finish(self) -> Tensor:
         """What is left to do when the last push arrives; returns the new parameters."""
-        self._sum.add(self._vectors[-1], len(self._vectors))
-        return outer_step(self.parameters, self._momentum, self._sum.result(), OUTER)[0]
+        self._add(len(self._payloads))
+        return outer_step(self.parameters, self._momentum, self._book.take_sum(1), OUTER)[0]
 
     def naive(self) -> Tensor:
         """The formulas as they are written, tensor by tensor."""
-        weights, merged = torch.arange(1.0, len(self._vectors) + 1)[:, None], []
-        for tensors in zip(*(x.chunk(NUM_TENSORS) for x in self._vectors), strict=True):
+        vectors = [CODEC.decode(x, len(self.parameters)) for x in self._payloads]
+        weights, merged = torch.arange(1.0, len(vectors) + 1)[:, None], []
+        for tensors in zip(*(x.chunk(NUM_TENSORS) for x in vectors), strict=True):
             stacked = torch.stack(tensors)
             norms = stacked.norm(dim=1, keepdim=True)
             direction = (weights / norms * stacked).sum(dim=0)
@@ -77,8 +85,8 @@ def main() -> None:
     tune_allocator()
     seconds = {count: measure(count) for count in (8, 2, 16)}
     eight = seconds[8]
-    # A merge must move 4 M + 16 bytes per parameter; a copy moves 8.
-    traffic = ratios(eight["memcpy"], eight["whole"], (4 * 8 + 16) / 8)
+    # A merge must move 2 M + 16 bytes per parameter; a copy moves 8.
+    traffic = ratios(eight["memcpy"], eight["whole"], (2 * 8 + 16) / 8)
     goals = [
         Goal("traffic over memcpy's", traffic, 0.45, is_least=True),
         Goal("speed over naive torch's", ratios(eight["naive"], eight["whole"]), 3, is_least=True),

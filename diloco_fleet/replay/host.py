@@ -8,6 +8,9 @@ from typing import Final, Protocol
 
 import torch
 
+from decoupled_diloco.codecs.slabs import (
+    dense,
+)
 from decoupled_diloco.layout import Layout, Strategy, build_layout
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.v1.trace_pb2 import TraceEntry
@@ -152,7 +155,8 @@ class LocalHost:
         if copy.kind is Kind.PUSH:
             p = copy.number
             base = parameters.local_view_of(layout.fragments[p], process.bases[p])
-            self._copies[copy] = {VECTOR: outer_gradient(base, vector_of(parameters, layout, p))}
+            vector = outer_gradient(base, vector_of(parameters, layout, p))
+            self._copies[copy] = {VECTOR: dense(vector)}
             return
         state = {_INNER + k: v for k, v in process.trainee.inner_state.capture().items()}
         if copy.kind is Kind.WHOLE:

@@ -21,7 +21,7 @@ from synchronizer_server.core.records import RoundRecord
 from synchronizer_server.core.synchronizer import SynchronizerCore
 from synchronizer_server.ledger import Ledger, make_record
 from synchronizer_server.merge.fragment_state import FragmentState
-from synchronizer_server.tensors import Merged, TensorBook
+from synchronizer_server.tensors import Merged, Staged, TensorBook
 from synchronizer_server.updates import UpdateBook
 
 if TYPE_CHECKING:
@@ -34,7 +34,7 @@ _PERSIST_RETRY_S = 1.0
 class Ticket:
     """One push, over all the streams that carry it."""
 
-    vector: torch.Tensor | None = None
+    vector: Staged | None = None
     work: tuple[int, int, int] | None = None
     streams: int = 0
     answer: Promise = field(default_factory=Promise)

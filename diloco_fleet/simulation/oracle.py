@@ -9,6 +9,9 @@ from typing import TYPE_CHECKING
 import torch
 
 from decoupled_diloco.codecs import get_codec
+from decoupled_diloco.codecs.slabs import (
+    dense,
+)
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.layout import Role as TensorRole
 from decoupled_diloco.versions import Incarnation, Version
@@ -18,9 +21,10 @@ from synchronizer_server.core import effects as fx
 from synchronizer_server.core import events as ev
 from synchronizer_server.core.records import RoundRecord
 from synchronizer_server.core.rounds import RoundState
-from synchronizer_server.merge.accumulate import Accumulator, Granularity, MergeMethod
+from synchronizer_server.merge.accumulate import Accumulator, MergeMethod
 from synchronizer_server.merge.fragment_state import FragmentState, advance
 from synchronizer_server.merge.outer import OuterSettings
+from synchronizer_server.merge.units import Granularity
 
 if TYPE_CHECKING:
     from diloco_fleet.simulation.leading import Engine, Ticket
@@ -308,8 +312,8 @@ class Oracle:
         now = engine.updates.published(fragment)
         copy = self._copies[fragment, base.digest]
         if work is None:
-            vector = ticket.vector
-            assert vector is not None, "staged"
+            assert ticket.vector is not None, "staged"
+            vector = dense(ticket.vector.read())
             return vector if base.digest == engine.updates.version(fragment).digest else (
                 vector + (now - copy)
             )  # fmt: skip

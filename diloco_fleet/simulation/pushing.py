@@ -8,6 +8,9 @@ from typing import TYPE_CHECKING, Any
 import torch
 
 from decoupled_diloco.codecs import get_codec
+from decoupled_diloco.codecs.slabs import (
+    dense,
+)
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.versions import Version
 from diloco_fleet.simulation import services
@@ -83,7 +86,7 @@ class Pusher:
     def _push(self, work: PushWork, grant: Grant, first: int) -> Work:
         learner = self._learner
         stamp, pull = work.answer.stamp, work.answer.pull
-        vector = outer_gradient(work.base, work.capture.vector)
+        vector = dense(outer_gradient(work.base, work.capture.vector))
         request = push_of(
             learner.learner_id,
             grant,

@@ -12,15 +12,20 @@ memory does not depend on the number of contributors.
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
+from collections.abc import Sequence
 from enum import StrEnum
 from typing import TYPE_CHECKING, Final
 
 import torch
 from torch import Tensor
 
+from decoupled_diloco.codecs.slabs import (
+    Vector,
+    part_of,
+    slabs_of,
+)
 from synchronizer_server.merge.norms import row_norms
+from synchronizer_server.merge.units import Block, Granularity, blocks_of, unit_norms
 
 if TYPE_CHECKING:
     from decoupled_diloco.layout import Piece
@@ -41,48 +46,17 @@ class MergeMethod(StrEnum):
     AVERAGE = "average"
 
 
-class Granularity(StrEnum):
-    """What RDA treats as one vector, with a norm and a direction of its own.
-
-    TENSOR is the piece where a tensor is cut; ROW is a row along the first dimension of a piece
-    with two dimensions or more (a piece with fewer is one row).
-    """
-
-    TENSOR = "tensor"
-    FRAGMENT = "fragment"
-    ROW = "row"
-
-
-@dataclass(frozen=True, slots=True)
-class _Block:
-    """A run of ``rows * columns`` elements at ``start``; each row is one unit of RDA."""
-
-    start: int
-    rows: int
-    columns: int
-
-    def of(self, vector: Tensor) -> Tensor:
-        """View [rows, columns] of this block in a vector of the fragment."""
-        return vector.narrow(0, self.start, self.rows * self.columns).view(self.rows, self.columns)
-
-
-def _blocks(pieces: Sequence[Piece], granularity: Granularity) -> Iterator[_Block]:
-    """Cuts a fragment into blocks of units."""
-    if granularity is Granularity.FRAGMENT:
-        yield _Block(0, 1, sum(piece.num_elements for piece in pieces))
-        return
-    start = 0
-    for piece in pieces:
-        rows = piece.rows if granularity is Granularity.ROW else 1
-        yield _Block(start, rows, piece.num_elements // rows)
-        start += piece.num_elements
+def blocks_for(
+    pieces: Sequence[Piece], method: MergeMethod, granularity: Granularity
+) -> list[Block]:
+    """The units of a merge; an average has only one."""
+    return blocks_of(pieces, granularity if method is MergeMethod.RDA else Granularity.FRAGMENT)
 
 
 class Accumulator:
     """Merges the contributions to one fragment in one round, in order of arrival.
 
-    That order is the order of the fp32 sums. ``add`` works in place; only rows of zero or absurd
-    norm are copied for a moment, to be measured in fp64.
+    That order is the order of the fp32 sums. ``add`` works in place, one slab at a time.
     Memory: one fp32 [n] for AVERAGE, two for RDA. The second is the price of the fall-back: the
     average of vectors that cancel cannot be had from their directions, and only the last arrival
     shows that they cancel; it costs one more in-place pass per arrival, and keeps the fall-back
@@ -107,46 +81,47 @@ class Accumulator:
         self.total_weight = 0.0
         self._num_weighted = 0
         self._unit_weight = 0.0
-        self._vectors = torch.zeros(num_elements)
-        self._directions: Tensor | None = None
-        self._blocks: list[_Block] = []
-        if method is MergeMethod.RDA:
-            self._directions = torch.zeros(num_elements)
-            self._blocks = list(_blocks(pieces, granularity))
-        self._norms = [torch.zeros(block.rows, dtype=torch.float64) for block in self._blocks]
+        # Not zeroed: the first arrival writes them, while each slab is in the cache anyway.
+        self._vectors = torch.empty(num_elements)
+        self._directions = torch.empty(num_elements) if method is MergeMethod.RDA else None
+        self._blocks = blocks_for(pieces, method, granularity)
+        self._norms = torch.zeros(sum(block.rows for block in self._blocks), dtype=torch.float64)
 
-    def add(self, vector: Tensor, weight: float) -> None:
+    def add(self, vector: Vector, weight: float, lengths: Tensor | None = None) -> None:
         """Adds one contribution that has been validated whole; ``vector`` is not kept.
 
         Args:
             vector: outer gradient v, fp32 [n], finite.
             weight: its weight, finite and not negative; 0 merges nothing.
+            lengths: its `unit_norms`, where they are known; that saves a pass.
         """
-        assert vector.shape == self._vectors.shape, "validated before"
+        assert vector.numel() == self._vectors.numel(), "validated before"
         assert 0 <= weight < math.inf, "weights come from contribution_weight"
         self.num_contributions += 1
         if weight == 0:
             return
         self.total_weight += weight
         relative = self._relative(weight)
-        if self._num_weighted == 0:
-            self._vectors.copy_(vector)
+        if self._directions is None:
+            for start, part in slabs_of(vector):
+                self._add_part(part_of(self._vectors, start, part.numel()), part, relative)
         else:
-            self._vectors.add_(vector, alpha=relative)
+            lengths = unit_norms(self._blocks, vector) if lengths is None else lengths
+            self._add_units(self._directions, vector, relative, lengths)
         self._num_weighted += 1
-        if self._directions is not None:
-            self._add_directions(self._directions, vector, relative)
 
     def result(self) -> Tensor:
         """The merged outer gradient so far, as a new fp32 [n]; zeros where the weight is 0."""
-        if self._num_weighted <= 1:
+        if self._num_weighted == 0:
+            return torch.zeros_like(self._vectors)
+        if self._num_weighted == 1:
             return self._vectors.clone()
         total = self.total_weight / self._unit_weight
         if self._directions is None:
             return self._vectors / total
         merged = torch.empty_like(self._vectors)
-        for block, norms in zip(self._blocks, self._norms, strict=True):
-            directions = block.of(self._directions)
+        for block in self._blocks:
+            directions, norms = block.of(self._directions), block.own(self._norms)
             lengths = row_norms(directions)
             cancelled = lengths < MIN_DIRECTION * total
             scales = (norms / total / lengths).masked_fill_(cancelled, 0).float()
@@ -163,7 +138,7 @@ class Accumulator:
         relative = weight / self._unit_weight
         if relative <= _MAX_RELATIVE_WEIGHT:
             return relative
-        sums = [self._vectors, *self._norms]
+        sums = [self._vectors, self._norms]
         if self._directions is not None:
             sums.append(self._directions)
         for tensor in sums:
@@ -171,12 +146,24 @@ class Accumulator:
         self._unit_weight = weight
         return 1.0
 
-    def _add_directions(self, directions: Tensor, vector: Tensor, weight: float) -> None:
-        """Adds w*|v| and w*unit(v) of every unit."""
-        for block, norms in zip(self._blocks, self._norms, strict=True):
-            part = block.of(vector)
-            lengths = row_norms(part)
-            lengths.masked_fill_(lengths < MIN_NORM, 0)
-            norms.add_(lengths, alpha=weight)
-            factors = (weight / lengths).masked_fill_(lengths == 0, 0).float()
-            block.of(directions).addcmul_(part, factors[:, None])
+    def _add_part(self, total: Tensor, part: Tensor, weight: float) -> None:
+        if self._num_weighted == 0:
+            total.copy_(part)
+        else:
+            total.add_(part, alpha=weight)
+
+    def _add_units(
+        self, directions: Tensor, vector: Vector, weight: float, lengths: Tensor
+    ) -> None:
+        """Adds w*v, w*|v| and w*unit(v) of every unit, reading v once."""
+        is_zero = lengths < MIN_NORM
+        self._norms.add_(lengths.masked_fill(is_zero, 0), alpha=weight)
+        factors = (weight / lengths).masked_fill_(is_zero, 0).float()[:, None]
+        for block in self._blocks:
+            own = block.own(factors)
+            for tile in block.tiles():
+                part, target = tile.of(vector), tile.of(directions)
+                self._add_part(tile.of(self._vectors), part, weight)
+                if self._num_weighted == 0:
+                    target.zero_()
+                target.addcmul_(part, own)

@@ -9,6 +9,10 @@ from typing import TYPE_CHECKING
 import torch
 from torch import Tensor
 
+from decoupled_diloco.codecs.slabs import (
+    combine,
+    dense,
+)
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.versions import digest_of
 from synchronizer_server.merge.norms import vector_norm
@@ -71,7 +75,7 @@ class FragmentState:
 def apply_update(published: Tensor, payload: Payload, codec: Codec) -> Tensor:
     """The published copy after an update: ``published + decode(payload)``, as a new fp32 [n].
 
-    The decoded update is materialised in fp32 and then added by one separate add: never fused with
+    Each slab of the update is decoded to fp32 and then added by one separate add: never fused with
     the decoding, no ``alpha``, no ``addcmul``. IEEE addition of two fp32 numbers has one result on
     every machine, so a learner that does exactly ``published + codec.decode(payload, n)`` holds
     the synchronizer's copy bit for bit. Denormals must be kept (torch's default) on both sides.
@@ -79,7 +83,7 @@ def apply_update(published: Tensor, payload: Payload, codec: Codec) -> Tensor:
     Raises:
         DilocoError: what ``codec.decode`` raises for bytes that do not fit.
     """
-    return published + codec.decode(payload, published.numel())
+    return dense(combine(torch.add, published, codec.view(payload, published.numel())))
 
 
 def advance(
@@ -102,8 +106,9 @@ def advance(
     Raises:
         DilocoError: ``NON_FINITE`` where the new copy would hold NaN or infinity.
     """
-    exact, momentum = outer_step(state.published + state.residual, state.momentum, merged, settings)
-    payload = codec.encode(exact - state.published)
+    before = combine(torch.add, state.published, state.residual)
+    exact, momentum = outer_step(before, state.momentum, merged, settings)
+    payload = codec.encode(combine(torch.sub, exact, state.published))
     published = apply_update(state.published, payload, codec)
     residual = exact.sub_(published)
     # One cheap pass finds both: a non-finite copy makes a non-finite residual.
@@ -114,19 +119,3 @@ def advance(
             "lower the outer learning rate and resume from the last good round",
         )
     return FragmentState(published=published, residual=residual, momentum=momentum), payload
-
-
-def rebase(vector: Tensor, *, published_now: Tensor, published_base: Tensor) -> Tensor:
-    """Carries an outer gradient over to a newer base: ``v + (published_now - published_base)``.
-
-    A learner sends ``v = base - local``; against the newer copy it is ``published_now - local``.
-
-    Args:
-        vector: v against the older base, fp32 [n].
-        published_now: the synchronizer's published copy.
-        published_base: the copy that the learner's base names, from the retained updates.
-
-    Returns:
-        New fp32 [n]; no argument is changed.
-    """
-    return vector + (published_now - published_base)

@@ -6,6 +6,8 @@ One fp32 sum over tens of millions of squares is off by 1e-3, and fp64 sums of f
 
 from __future__ import annotations
 
+import math
+from collections.abc import Callable, Iterable
 from typing import Final
 
 import torch
@@ -25,23 +27,43 @@ def row_norms(matrix: Tensor) -> Tensor:
     Returns:
         fp64 [rows]. Non-finite exactly where a row holds a non-finite value.
     """
-    num_rows, num_columns = matrix.shape
-    num_blocks = num_columns // _BLOCK
     norms: Tensor
-    if num_blocks > 1:
-        body = matrix[:, : num_blocks * _BLOCK].view(num_rows, num_blocks, _BLOCK)
-        tail = matrix[:, num_blocks * _BLOCK :]
-        squares = torch.linalg.vector_norm(body, dim=2).double().square().sum(dim=1)
-        if tail.shape[1]:
-            squares += torch.linalg.vector_norm(tail, dim=1).double().square()
-        norms = squares.sqrt()
+    if matrix.shape[1] >= 2 * _BLOCK:
+        norms = _by_blocks([matrix])
     else:
         norms = torch.linalg.vector_norm(matrix, dim=1).double()
-    doubtful = ~(norms.isfinite() & (norms >= _FAST_MIN))
-    if bool(doubtful.any()):
-        rows = matrix if num_rows == 1 else matrix[doubtful]
+    if doubtful := [row for row, norm in enumerate(norms.tolist()) if not _is_sure(norm)]:
+        rows = matrix if len(matrix) == 1 else matrix[doubtful]
         norms[doubtful] = torch.linalg.vector_norm(rows, dim=1, dtype=torch.float64)
     return norms
+
+
+def long_norm(slabs: Callable[[], Iterable[Tensor]]) -> Tensor:
+    """`row_norms` of one row that comes in slabs, each fp32 [1, columns]; may read them twice."""
+    norm = _by_blocks(slabs())
+    if not _is_sure(float(norm)):
+        parts = (float(torch.linalg.vector_norm(x, dtype=torch.float64)) for x in slabs())
+        norm.fill_(math.hypot(*parts))
+    return norm
+
+
+def _is_sure(norm: float) -> bool:
+    return _FAST_MIN <= norm < math.inf
+
+
+def _by_blocks(parts: Iterable[Tensor]) -> Tensor:
+    """Norms of the rows of matrices side by side; only the last may end within a block."""
+    blocks, tail = [], None
+    for part in parts:
+        (num_rows, num_columns), body = part.shape, part
+        if rest := num_columns % _BLOCK:
+            body, tail = part[:, :-rest], torch.linalg.vector_norm(part[:, -rest:], dim=1)
+        body = body.view(num_rows, num_columns // _BLOCK, _BLOCK)
+        blocks.append(torch.linalg.vector_norm(body, dim=2))
+    squares = torch.cat(blocks, dim=1).double().square().sum(dim=1)
+    if tail is not None:
+        squares += tail.double().square()
+    return squares.sqrt()
 
 
 def vector_norm(vector: Tensor) -> float:

@@ -9,9 +9,14 @@ from typing import Final
 import torch
 from torch import Tensor
 
+from decoupled_diloco.codecs.slabs import (
+    SLAB,
+    Vector,
+    part_of,
+)
 from decoupled_diloco.errors import Reason, UsageError
 
-_SLAB: Final = 1 << 16
+_SLAB: Final = SLAB // 2
 """Elements stepped at a time: five passes in the cache instead of five through memory."""
 
 
@@ -46,7 +51,7 @@ class OuterSettings:
 
 
 def outer_step(
-    parameters: Tensor, momentum: Tensor, gradient: Tensor, settings: OuterSettings
+    parameters: Vector, momentum: Tensor, gradient: Tensor, settings: OuterSettings
 ) -> tuple[Tensor, Tensor]:
     """One step of the outer optimizer; no argument is changed.
 
@@ -62,9 +67,10 @@ def outer_step(
     Returns:
         (x', b'), both new fp32 [n].
     """
-    results = torch.empty_like(parameters), torch.empty_like(momentum)
-    slabs = (torch.split(x, _SLAB) for x in (parameters, momentum, gradient, *results))
-    for x, b, d, new_x, new_b in zip(*slabs, strict=True):
+    total, results = momentum.numel(), (torch.empty_like(momentum), torch.empty_like(momentum))
+    vectors: tuple[Vector, ...] = (parameters, momentum, gradient, *results)
+    for start in range(0, total, _SLAB):
+        x, b, d, new_x, new_b = (part_of(v, start, min(_SLAB, total - start)) for v in vectors)
         direction = torch.mul(b, settings.momentum, out=new_b).add_(d)
         if settings.nesterov and settings.momentum > 0:
             direction = new_b.mul(settings.momentum).add_(d)

@@ -39,7 +39,15 @@ def check_outer_gradient(
             f"[{num_elements}]; learner and synchronizer disagree about the fragment's layout",
             num_elements=num_elements,
         )
-    norm = vector_norm(vector)
+    return check_norm(vector_norm(vector), norm_bound)
+
+
+def check_norm(norm: float, norm_bound: float | None) -> float:
+    """Returns the L2 norm of an outer gradient, if that may be merged.
+
+    Raises:
+        DilocoError: ``NON_FINITE`` or ``NORM_BOUND``, as `check_outer_gradient`.
+    """
     if not math.isfinite(norm):
         raise DilocoError(
             Reason.NON_FINITE,

@@ -19,6 +19,7 @@ from synchronizer_server.core import events as ev
 from synchronizer_server.core.events import PushKey
 from synchronizer_server.engine import Engine
 from synchronizer_server.limits import MAX_PER_PEER
+from synchronizer_server.tensors import Staged
 from synchronizer_server.tickets import Ticket
 from synchronizer_server.updates import FULL_CODEC
 
@@ -128,14 +129,13 @@ async def _staged(
     if not is_newest or ticket.stager.num_bytes < ticket.encoding.payload_bytes:
         return False
     payload, codec, fragment = ticket.stager.finish(), ticket.encoding.codec, ticket.key.fragment
-    async with engine.tickets.turn_to_decode(ticket):
-        decoded: tuple[torch.Tensor, float] = await engine.parts.tensors_runner.submit(
-            lambda: engine.tensors.decode(codec, payload, fragment)
-        )
-        # Answered meanwhile: the key may name a later push by now, which is not ours to speak for.
-        if not ticket.answer.done():
-            ticket.vector, norm = decoded
-            engine.handle(ev.PushStaged(key=ticket.key, norm=norm))
+    decoded: tuple[Staged, float] = await engine.parts.tensors_runner.submit(
+        lambda: engine.tensors.decode(codec, payload, fragment)
+    )
+    # Answered meanwhile: the key may name a later push by now, which is not ours to speak for.
+    if not ticket.answer.done():
+        ticket.vector, norm = decoded
+        engine.handle(ev.PushStaged(key=ticket.key, norm=norm))
     return True
 
 

@@ -113,11 +113,11 @@ MUTANTS = (
            "        self._fragments.update({p: FragmentState.seeded(t.published) for p, t in "
            "changed.items()})\n"),
     Mutant("the_base_is_corrected_twice", "synchronizer_server.tensors",
-           "            vector = rebase(vector, published_now=now, published_base=older_base)\n",
-           "            vector = rebase(vector, published_now=now, published_base=older_base)\n"
-           "            vector = rebase(vector, published_now=now, published_base=older_base)\n"),
+           "            vector = combine(torch.add, vector, shift)\n",
+           "            vector = combine(torch.add, vector, shift)\n"
+           "            vector = combine(torch.add, vector, shift)\n"),
     Mutant("the_base_is_not_corrected", "synchronizer_server.tensors",
-           "            vector = rebase(vector, published_now=now, published_base=older_base)\n",
+           "            vector = combine(torch.add, vector, shift)\n",
            "            pass\n"),
     Mutant("acceptance_is_undone_by_fencing", f"{CORE}.pushes",
            "        for round_ in self.state.rounds:\n"

@@ -11,7 +11,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from decoupled_diloco.layout import Piece
-from synchronizer_server.merge.accumulate import Accumulator, Granularity, MergeMethod
+from synchronizer_server.merge.accumulate import Accumulator, MergeMethod
+from synchronizer_server.merge.units import Granularity
 
 SHAPES = [(4, 5), (7,), (), (3, 2, 2), (1, 6)]
 PIECES = [

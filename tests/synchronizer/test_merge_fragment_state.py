@@ -9,7 +9,7 @@ import torch
 
 from decoupled_diloco.codecs import get_codec
 from decoupled_diloco.errors import DilocoError, Reason
-from synchronizer_server.merge.fragment_state import FragmentState, advance, apply_update, rebase
+from synchronizer_server.merge.fragment_state import FragmentState, advance, apply_update
 from synchronizer_server.merge.outer import OuterSettings, outer_step
 
 BF16 = get_codec("bf16")
@@ -110,13 +110,3 @@ def test_a_step_to_infinity_is_refused(step: float) -> None:
         advance(state, torch.tensor([0.0, step]), OUTER, BF16)
     assert caught.value.reason is Reason.NON_FINITE
     assert all(map(torch.equal, before, copies(state)))
-
-
-def test_rebase_moves_an_outer_gradient_to_a_newer_base() -> None:
-    """v = base - local becomes now - local, as if the learner had applied the update."""
-    base, now, local = randn(30, seed=1), randn(30, seed=2), randn(30, seed=3)
-    vector = base - local
-    rebased = rebase(vector, published_now=now, published_base=base)
-    torch.testing.assert_close(rebased, now - local)
-    assert torch.equal(vector, base - local)
-    assert torch.equal(rebase(vector, published_now=base, published_base=base), vector)

@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-import threading
 from collections.abc import AsyncIterator, Awaitable, Callable
-from unittest.mock import Mock
 
 import pytest
 import torch
@@ -71,28 +69,6 @@ async def test_a_push_that_broke_in_the_middle_is_resumed_where_it_stopped() -> 
         assert (await a.send(header, payload)).outcome == ACCEPTED
         await fleet.committed_is(1)
         assert not list(fleet.engine.tickets)
-
-
-async def test_a_large_push_is_summed_before_the_next_is_decoded(monkeypatch) -> None:
-    monkeypatch.setattr("synchronizer_server.tickets._LARGE_ELEMENTS", 1)
-    async with serving(settings=make_settings(num_learners=3, quorum=3)) as fleet:
-        learners, book = await fleet.seeded("a", "b", "c"), fleet.engine.tensors
-        spy, all_are_here = Mock(wraps=book), threading.Event()
-        for name in ("decode", "accumulate"):
-            monkeypatch.setattr(book, name, getattr(spy, name))
-        for learner in learners:
-            await learner.step()
-        busy = fleet.engine.parts.tensors_runner.submit(lambda: all_are_here.wait(60))
-        pushes = []
-        for x in learners:
-            pull = await x.hear("pull")
-            payload = x.encode(vector_for(pull.fragment, x.num_elements(pull.fragment), 1))
-            pushes.append(asyncio.create_task(x.send(x.header_for(pull, payload), payload)))
-        await until(lambda: staged_bytes(fleet) == 3 * len(payload))
-        all_are_here.set()
-        await asyncio.gather(busy, *pushes)
-        await fleet.committed_is(1)
-        assert [name for name, *_ in spy.mock_calls] == ["decode", "accumulate"] * 3
 
 
 async def test_the_newest_stream_of_a_push_wins_and_the_older_one_is_told_to_resume() -> None:

@@ -9,6 +9,10 @@ from typing import Final, Protocol
 
 import torch
 
+from decoupled_diloco.codecs.slabs import (
+    LazyVector,
+    Vector,
+)
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
 from decoupled_diloco.settings import RunSettings
 
@@ -31,7 +35,7 @@ class Codec(Protocol):
     def name(self) -> str:
         """Name in settings and messages."""
 
-    def encode(self, vector: torch.Tensor) -> Payload:
+    def encode(self, vector: Vector) -> Payload:
         """Encodes ``vector`` (fp32, one dimension, contiguous, CPU).
 
         The payload shares no memory with ``vector``.
@@ -45,6 +49,13 @@ class Codec(Protocol):
         Raises:
             DilocoError: ``CODEC_MISMATCH`` where the size does not fit the codec, ``CORRUPT`` where
                 the contents do not. Nothing else, whatever the bytes.
+        """
+
+    def view(self, payload: Payload, num_elements: int) -> LazyVector:
+        """What `decode` gives, bit for bit, but decoded where it is read; keeps the payload.
+
+        Raises:
+            DilocoError: as `decode`, and at once: reading never fails.
         """
 
     def payload_bounds(self, num_elements: int) -> tuple[int, int]:
@@ -103,8 +114,10 @@ def codec_in_force(setting: str, chosen: str = "") -> str:
     return chosen if chosen in AUTO_CODECS else AUTO_CODECS[0]
 
 
-def check_vector(vector: torch.Tensor) -> None:
+def check_vector(vector: Vector) -> None:
     """Asserts what every ``encode`` asks of its argument."""
+    if isinstance(vector, LazyVector):
+        return
     assert vector.dtype == torch.float32, vector.dtype
     assert vector.dim() == 1, vector.shape
     assert vector.is_contiguous(), "a vector to encode is contiguous"
@@ -137,10 +150,10 @@ def bytes_of(tensor: torch.Tensor) -> memoryview:
 
 
 def tensor_from(payload: Payload, num_elements: int, dtype: torch.dtype) -> torch.Tensor:
-    """Copies a payload of exactly the right size into a fresh tensor of ``dtype``."""
-    tensor = torch.empty(num_elements, dtype=dtype)
-    bytes_of(tensor)[:] = payload
-    return tensor
+    """Copies a payload of exactly the right size into a tensor: torch has no read-only ones."""
+    if not num_elements:
+        return torch.empty(0, dtype=dtype)
+    return torch.frombuffer(bytearray(payload), dtype=dtype, count=num_elements)
 
 
 if sys.byteorder != "little":

@@ -12,6 +12,13 @@ from decoupled_diloco.codecs.base import (
     register,
     tensor_from,
 )
+from decoupled_diloco.codecs.slabs import (
+    LazyVector,
+    Vector,
+    dense,
+    part_of,
+    slabs_of,
+)
 from decoupled_diloco.codecs.zstd import PlanesZstd
 
 
@@ -20,15 +27,28 @@ class Bf16:
 
     name = "bf16"
 
-    def encode(self, vector: torch.Tensor) -> Payload:
+    def encode(self, vector: Vector) -> Payload:
         """See ``Codec``."""
         check_vector(vector)
-        return bytes_of(vector.to(torch.bfloat16)).toreadonly()
+        words = torch.empty(vector.numel(), dtype=torch.bfloat16)
+        for start, part in slabs_of(vector):
+            part_of(words, start, part.numel()).copy_(part)
+        return bytes_of(words).toreadonly()
 
     def decode(self, payload: Payload, num_elements: int) -> torch.Tensor:
         """See ``Codec``."""
+        return dense(self.view(payload, num_elements))
+
+    def view(self, payload: Payload, num_elements: int) -> LazyVector:
+        """See ``Codec``."""
         check_size(self, payload, num_elements)
-        return tensor_from(payload, num_elements, torch.bfloat16).to(torch.float32)
+        raw = memoryview(payload)
+
+        def fill(start: int, out: torch.Tensor) -> None:
+            count = out.numel()
+            out.copy_(tensor_from(raw[2 * start : 2 * (start + count)], count, torch.bfloat16))
+
+        return LazyVector(num_elements, fill)
 
     def payload_bounds(self, num_elements: int) -> tuple[int, int]:
         """See ``Codec``."""

@@ -9,7 +9,6 @@ every machine decodes the same bits. A block with NaN or infinity decodes to not
 
 from __future__ import annotations
 
-from collections.abc import Iterator
 from typing import Final
 
 import torch
@@ -25,10 +24,14 @@ from decoupled_diloco.codecs.base import (
     register,
     tensor_from,
 )
+from decoupled_diloco.codecs.slabs import (
+    LazyVector,
+    Vector,
+    dense,
+    part_of,
+    slabs_of,
+)
 from decoupled_diloco.codecs.zstd import pack, unpack
-
-_SLAB: Final = 1 << 17
-"""Elements worked on at a time: all passes but the first stay in the processor's cache."""
 
 _LEAST_SCALE: Final = torch.finfo(torch.bfloat16).tiny
 
@@ -97,15 +100,15 @@ class Blockwise:
         size = "" if block_size == DEFAULT_BLOCK_SIZE else f"/{block_size}"
         self.name = levels.name + size + "+zstd" * is_packed
 
-    def encode(self, vector: Tensor) -> Payload:
+    def encode(self, vector: Vector) -> Payload:
         """See ``Codec``."""
         check_vector(vector)
-        count, size, top = self._num_blocks(len(vector)), self._block_size, self._levels.top
+        count, size, top = self._num_blocks(vector.numel()), self._block_size, self._levels.top
         payload = torch.empty(count * (2 + self._block_bytes), dtype=torch.uint8)
         scales = payload[: 2 * count].view(torch.bfloat16).view(count, 1)
         codes = payload[2 * count :].view(count, self._block_bytes)
-        for first, end in self._slabs(count):
-            part = vector.detach()[first * size : end * size]
+        for start, slab in slabs_of(vector):
+            first, end, part = start // size, self._num_blocks(start + len(slab)), slab.detach()
             if missing := -len(part) % size:
                 part = torch.nn.functional.pad(part, (0, missing))
             blocks = part.view(-1, size)
@@ -119,19 +122,29 @@ class Blockwise:
 
     def decode(self, payload: Payload, num_elements: int) -> Tensor:
         """See ``Codec``."""
+        return dense(self.view(payload, num_elements))
+
+    def view(self, payload: Payload, num_elements: int) -> LazyVector:
+        """See ``Codec``."""
         check_size(self, payload, num_elements)
         count, width, view = self._num_blocks(num_elements), self._block_bytes, memoryview(payload)
         scales = tensor_from(view[: 2 * count], count, torch.bfloat16).float().view(count, 1)
         raw = view[2 * count :]
         if self._is_packed:
             raw = memoryview(unpack(raw[0], raw[1:], count * width, self.name))
-        blocks = torch.empty((count, self._block_size), dtype=torch.float32)
-        for first, end in self._slabs(count):
-            part = raw[first * width : end * width]  # copied, since torch has no read-only tensors
-            codes = tensor_from(part, len(part), torch.uint8).view(-1, width)
-            self._levels.read(codes, blocks[first:end])
-            blocks[first:end].mul_(scales[first:end])
-        return blocks.view(-1)[:num_elements]
+
+        def fill(start: int, out: Tensor) -> None:
+            first, skipped = divmod(start, self._block_size)
+            end = self._num_blocks(start + out.numel())
+            covered = (end - first) * self._block_size
+            whole = out if covered == out.numel() else out.new_empty(covered)
+            blocks, part = whole.view(-1, self._block_size), raw[first * width : end * width]
+            self._levels.read(tensor_from(part, len(part), torch.uint8).view(-1, width), blocks)
+            blocks.mul_(scales[first:end])
+            if whole is not out:
+                out.copy_(part_of(whole, skipped, out.numel()))
+
+        return LazyVector(num_elements, fill)
 
     def payload_bounds(self, num_elements: int) -> tuple[int, int]:
         """See ``Codec``."""
@@ -141,10 +154,6 @@ class Blockwise:
 
     def _num_blocks(self, num_elements: int) -> int:
         return -(-num_elements // self._block_size)
-
-    def _slabs(self, num_blocks: int) -> Iterator[tuple[int, int]]:
-        step = _SLAB // self._block_size
-        return ((first, min(first + step, num_blocks)) for first in range(0, num_blocks, step))
 
 
 for _levels in (Int8(), Int4(), E3m0()):

@@ -10,7 +10,11 @@ from decoupled_diloco.codecs.base import (
     check_size,
     check_vector,
     register,
-    tensor_from,
+)
+from decoupled_diloco.codecs.slabs import (
+    LazyVector,
+    Vector,
+    dense,
 )
 from decoupled_diloco.codecs.zstd import PlanesZstd
 
@@ -20,15 +24,26 @@ class Fp32:
 
     name = "fp32"
 
-    def encode(self, vector: torch.Tensor) -> Payload:
+    def encode(self, vector: Vector) -> Payload:
         """See ``Codec``."""
         check_vector(vector)
+        if isinstance(vector, LazyVector):
+            return bytes_of(dense(vector)).toreadonly()
         return bytes(bytes_of(vector))
 
     def decode(self, payload: Payload, num_elements: int) -> torch.Tensor:
         """See ``Codec``."""
+        return dense(self.view(payload, num_elements))
+
+    def view(self, payload: Payload, num_elements: int) -> LazyVector:
+        """See ``Codec``."""
         check_size(self, payload, num_elements)
-        return tensor_from(payload, num_elements, torch.float32)
+        raw = memoryview(payload)
+
+        def fill(start: int, out: torch.Tensor) -> None:
+            out.numpy().data.cast("B")[:] = raw[4 * start : 4 * (start + out.numel())]
+
+        return LazyVector(num_elements, fill)
 
     def payload_bounds(self, num_elements: int) -> tuple[int, int]:
         """See ``Codec``."""

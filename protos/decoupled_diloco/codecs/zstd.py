@@ -13,10 +13,22 @@ from __future__ import annotations
 
 from typing import Final
 
+import numpy as np
 import torch
 import zstandard
 
-from decoupled_diloco.codecs.base import Codec, Payload, bytes_of, check_size, tensor_from
+from decoupled_diloco.codecs.base import (
+    Codec,
+    Payload,
+    check_size,
+    check_vector,
+)
+from decoupled_diloco.codecs.slabs import (
+    LazyVector,
+    Vector,
+    dense,
+    slabs_of,
+)
 from decoupled_diloco.errors import DilocoError, Reason
 
 _STORED: Final = 0
@@ -37,27 +49,35 @@ class PlanesZstd:
         self._width = width
         self.name = f"{inner.name}+zstd"
 
-    def encode(self, vector: torch.Tensor) -> Payload:
+    def encode(self, vector: Vector) -> Payload:
         """See ``Codec``."""
-        inner = self._inner.encode(vector)
-        words = tensor_from(inner, len(inner), torch.uint8).view(-1, self._width)
-        planes = [bytes_of(words[:, i].contiguous()) for i in range(self._width)]
-        kind, high = pack(planes[-1])
-        return b"".join((kind, *planes[:-1], high))
+        check_vector(vector)
+        planes = np.empty((self._width, vector.numel()), dtype=np.uint8)
+        for start, part in slabs_of(vector):
+            words = np.frombuffer(self._inner.encode(part), dtype=np.uint8)
+            planes[:, start : start + part.numel()] = words.reshape(-1, self._width).T
+        kind, high = pack(planes[-1].data)
+        return b"".join((kind, planes[:-1].ravel().data, high))
 
     def decode(self, payload: Payload, num_elements: int) -> torch.Tensor:
+        """See ``Codec``."""
+        return dense(self.view(payload, num_elements))
+
+    def view(self, payload: Payload, num_elements: int) -> LazyVector:
         """See ``Codec``."""
         check_size(self, payload, num_elements)
         view = memoryview(payload)
         low_end = 1 + (self._width - 1) * num_elements
         high = unpack(view[0], view[low_end:], num_elements, self.name)
-        words = torch.empty((num_elements, self._width), dtype=torch.uint8)
-        for i in range(self._width - 1):
-            begin = 1 + i * num_elements
-            low = view[begin : begin + num_elements]
-            words[:, i] = tensor_from(low, num_elements, torch.uint8)
-        words[:, -1] = tensor_from(high, num_elements, torch.uint8)
-        return self._inner.decode(bytes_of(words.view(-1)), num_elements)
+        low = np.frombuffer(view[1:low_end], dtype=np.uint8).reshape(self._width - 1, num_elements)
+        planes = [*low, np.frombuffer(high, dtype=np.uint8)]
+
+        def fill(start: int, out: torch.Tensor) -> None:
+            count = out.numel()
+            words = np.stack([plane[start : start + count] for plane in planes], axis=1)
+            self._inner.view(words.ravel().data, count).fill(0, out)
+
+        return LazyVector(num_elements, fill)
 
     def payload_bounds(self, num_elements: int) -> tuple[int, int]:
         """See ``Codec``."""
