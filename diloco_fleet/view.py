@@ -109,6 +109,7 @@ def render(scene: Scene) -> RenderableType:
     parts: list[RenderableType] = [_headline(scene), _progress(status, scene.eta_s)]
     parts += [Text(line) for line in leadership_lines(scene.synchronizers)]
     parts += [Text(line) for line in version_lines(status, scene.synchronizers)]
+    parts += [Text(_owner_line(owner)) for owner in status.owners]
     if scene.pages:
         parts.append(Text(pages_line(scene.pages)))
     parts.append(LearnerTable(status, scene.processes or {}))
@@ -116,6 +117,13 @@ def render(scene: Scene) -> RenderableType:
     if scene.evaluation is not None:
         parts.append(Text(_evaluation_text(scene.evaluation)))
     return Group(*parts)
+
+
+def _owner_line(owner: admin_pb2.OwnerStatus) -> str:
+    return (
+        f"owner {owner.address}: {len(owner.fragments)} fragments, "
+        f"{owner.num_rounds} rounds merged, {owner.num_relayed} pushes through the leader"
+    )
 
 
 def _headline(scene: Scene) -> Text:

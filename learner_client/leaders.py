@@ -98,6 +98,17 @@ class LeaderSearch:
         """Highest claim to be relayed; None before the first."""
         return self._claim
 
+    def dial(self, address: str) -> Transport:
+        """Opens a transport to an address that the leader names.
+
+        Raises:
+            DilocoError: CONFIG_CONFLICT where it may not be dialled.
+        """
+        if not self._may_learn or not usable_addresses([address], self._security):
+            why = "it is no address that this learner may dial; check its --advertise, and TLS"
+            raise DilocoError(Reason.CONFIG_CONFLICT, why)
+        return self.transport.open(address)
+
     # -- what is heard -----------------------------------------------------------------------
 
     def heard(self, message: types_pb2.LeadershipClaim, addresses: Iterable[str] = ()) -> None:

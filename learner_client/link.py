@@ -8,6 +8,7 @@ from decoupled_diloco.v1 import synchronizer_pb2, types_pb2
 from learner_client.core.reports import StepReport
 from learner_client.exchange import Exchange
 from learner_client.parameters import Parameters
+from learner_client.routes import Routes
 from learner_client.runtime import Runtime
 from learner_client.transport.base import Transport
 
@@ -35,6 +36,7 @@ class Link:
     exchange: Exchange
     parameters: Parameters
     transport: Transport
+    routes: Routes
     runtime: Runtime
 
     def clock(self) -> types_pb2.Clock:

@@ -21,7 +21,7 @@ from learner_client.core.retry import LEAVES, REJOIN, Backoff
 from learner_client.feedback import Feedback, lost_by
 from learner_client.grants import Grant
 from learner_client.link import Link
-from learner_client.pushes import encode, outer_gradient, push_header, seed_header, send
+from learner_client.pushes import encode, outer_gradient, push_header, seed_header
 
 _LOG = logging.getLogger("learner_client")
 
@@ -62,8 +62,8 @@ class Pusher:
         self._was_accepted = True
         self._tasks: dict[asyncio.Task[None], Grant] = {}
 
-    def pulled(self, pull: PullRequest, grant: Grant) -> Reason | None:
-        """Answers a pull: starts a push, or returns why not.
+    def pulled(self, pull: PullRequest, grant: Grant, owner: str) -> Reason | None:
+        """Answers a pull: starts a push, to ``owner`` where one is named, or returns why not.
 
         Declined also where as many pushes are under way as there may be rounds, and some more: a
         synchronizer cannot make a learner hold any number of payloads.
@@ -73,7 +73,7 @@ class Pusher:
         work = self._link.exchange.pull(pull)
         if isinstance(work, AnswerDecline):
             return work.reason
-        task = asyncio.get_running_loop().create_task(self._push(work, grant))
+        task = asyncio.get_running_loop().create_task(self._push(work, grant, owner))
         self._tasks[task] = grant
         task.add_done_callback(self._finished)
         return None
@@ -127,7 +127,7 @@ class Pusher:
         if not task.cancelled() and (error := task.exception()) is not None:
             _LOG.error("%s: a push failed", self._link.identity.learner_id, exc_info=error)
 
-    async def _push(self, work: PushWork, grant: Grant) -> None:
+    async def _push(self, work: PushWork, grant: Grant, owner: str) -> None:
         link, stamp, pull = self._link, work.answer.stamp, work.answer.pull
         owed = self._feedback.owed(pull.fragment, term=pull.term, base_step=stamp.base.global_step)
         try:
@@ -147,7 +147,7 @@ class Pusher:
         header.MergeFrom(synchronizer_pb2.PushHeader(trace=link.exchange.trace.to_send()))
         try:
             async with link.runtime.limit(grant.settings.push_timeout_s):
-                response = await self.deliver(header, payload)
+                response = await self.deliver(header, payload, owner)
         except TimeoutError:
             self._settled(stamp, accepted=False, word=str(Reason.TOO_LATE))
             return
@@ -187,7 +187,7 @@ class Pusher:
         return encoding, payload, lost
 
     async def deliver(
-        self, header: synchronizer_pb2.PushHeader, payload: Payload
+        self, header: synchronizer_pb2.PushHeader, payload: Payload, owner: str = ""
     ) -> synchronizer_pb2.PushResponse:
         """Sends a push until it is answered, from where the synchronizer has it.
 
@@ -199,12 +199,8 @@ class Pusher:
         for _ in range(_MAX_ATTEMPTS):
             sent_before = offset
             try:
-                response = await send(
-                    self._link.transport,
-                    header,
-                    payload,
-                    offset,
-                    begins_small=not self._was_accepted,
+                response = await self._link.routes.push(
+                    owner, header, payload, offset, begins_small=not self._was_accepted
                 )
             except DilocoError as error:
                 if error.reason not in _RETRIED:

@@ -107,7 +107,7 @@ class Watcher:
             clock=link.clock(),
         )
         self._say_what_is_missing(layout.num_fragments)
-        async with contextlib.aclosing(link.transport.watch(request)) as responses:
+        async with contextlib.aclosing(link.routes.watch(request)) as responses:
             async for response in responses:
                 link.exchange.connected()
                 kind = response.WhichOneof("kind")

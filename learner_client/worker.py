@@ -34,6 +34,7 @@ from learner_client.leaser import Leaser
 from learner_client.link import Identity, Link
 from learner_client.parameters import Parameters
 from learner_client.pusher import Pusher
+from learner_client.routes import Routes
 from learner_client.runtime import Runtime
 from learner_client.snapshots import write_parts
 from learner_client.tasks import cancel, together
@@ -145,6 +146,7 @@ class Worker:
             exchange=self._exchange,
             parameters=self._parameters,
             transport=self._search.transport,
+            routes=Routes(self._identity.learner_id, self._search.transport, self._search.dial),
             runtime=self._runtime,
         )
         work = self._loop.create_task(self._serve(link))
@@ -159,6 +161,7 @@ class Worker:
         finally:
             await cancel(work, stop, parts)
             await self._leave(link)
+            await link.routes.aclose()
             await link.transport.aclose()
             self._exchange.ended()
 
@@ -323,7 +326,7 @@ class Worker:
             fragment=message.fragment,
             codec=message.codec,
         )
-        reason = pusher.pulled(pull, grant)
+        reason = pusher.pulled(pull, grant, message.owner)
         if reason is not None:
             self._declines.append(
                 synchronizer_pb2.PullDeclined(

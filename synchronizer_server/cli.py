@@ -8,7 +8,7 @@ import gc
 import os
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any, Final, TypeVar
 
 import click
 
@@ -18,13 +18,23 @@ from decoupled_diloco.errors import EXIT_OK, Reason, UsageError
 from decoupled_diloco.logs import configure_logging
 from decoupled_diloco.settings import RunSettings
 from synchronizer_server.going_back import LATEST, go_back
-from synchronizer_server.server import Server
+from synchronizer_server.server import Server, serve_owner
 from synchronizer_server.settings import ServerSettings
 from synchronizer_server.store.disk import DiskStore
 
 T = TypeVar("T")
 
 SECTIONS: dict[str, type[Any]] = {"run": RunSettings, "synchronizer": ServerSettings}
+
+_NOT_OF_OWNERS: Final = (
+    "store", "snapshots", "durability", "redis", "redis_password_file", "redis_ca", "redis_cert",
+    "redis_key", "journal", "tape", "tape_dir", "tape_max_mb", "http_address", "http_insecure",
+    "drain_s",
+)  # fmt: skip
+
+_config_option = click.option(
+    "--config", "config_file", type=click.Path(path_type=Path), help="TOML file with settings."
+)
 
 
 @click.group(context_settings={"help_option_names": ["-h", "--help"]})
@@ -33,9 +43,7 @@ def cli() -> None:
 
 
 @cli.command()
-@click.option(
-    "--config", "config_file", type=click.Path(path_type=Path), help="TOML file with settings."
-)
+@_config_option
 @click.option(
     "--trainer-json-file",
     type=click.Path(path_type=Path),
@@ -60,6 +68,20 @@ def serve(config_file: Path | None, trainer_json_file: Path | None, **flags: obj
     _tune_collector(run.num_learners)
     with asyncio.Runner(loop_factory=_loop_factory()) as runner:
         return runner.run(_serve(run, settings))
+
+
+@cli.command()
+@_config_option
+@click_options(ServerSettings, exclude=_NOT_OF_OWNERS)
+def own(config_file: Path | None, **flags: object) -> int:
+    """Takes a share of the fragments off the leader among --peers, until SIGTERM."""
+    settings = _load(ServerSettings, "synchronizer", flags, config_file)
+    configure_logging(
+        log_format="json" if settings.log_format == "json" else "text", process="owner"
+    )
+    gc.freeze()
+    with asyncio.Runner(loop_factory=_loop_factory()) as runner:
+        return runner.run(serve_owner(settings))
 
 
 @cli.command()

@@ -18,7 +18,7 @@ from synchronizer_server.merge.fragment_state import FragmentState
 from synchronizer_server.runner import Runner
 from synchronizer_server.store.base import RoundStore
 from synchronizer_server.tensors import Merged, TensorBook
-from synchronizer_server.updates import UpdateBook
+from synchronizer_server.updates import Update, UpdateBook
 
 logger = logging.getLogger(__name__)
 
@@ -85,15 +85,17 @@ class Committer:
         self.tensors.start(states)
         self.updates.start(versions, [s.published for s in states])
 
-    async def merge(self, global_step: int, fragment: int, chosen: str) -> Version:
-        """Computes a round's outer step (`TensorBook.merge`); returns the version that it makes."""
+    async def merge(
+        self, global_step: int, fragment: int, chosen: str, gradient: torch.Tensor | None
+    ) -> Update:
+        """Computes a round's outer step (`TensorBook.merge`); returns the update that it makes."""
         base = self.updates.version(fragment)
         oldest = self.updates.next_oldest(fragment)
         merged, self._oldest[global_step] = await self.tensors_runner.submit(
-            lambda: (self.tensors.merge(global_step, fragment, base, chosen), oldest())
+            lambda: (self.tensors.merge(global_step, fragment, base, chosen, gradient), oldest())
         )
         self._merged[global_step] = merged
-        return merged.update.result
+        return merged.update
 
     async def roll_back(self, global_step: int, fragment: int, target: Version) -> Version:
         """Makes the content of a retained version the result of a round; returns its version."""

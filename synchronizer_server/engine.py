@@ -22,6 +22,7 @@ from synchronizer_server.core import effects as fx
 from synchronizer_server.core import events as ev
 from synchronizer_server.ledger import Ledger
 from synchronizer_server.limits import Outflow, StreamLimits
+from synchronizer_server.owners.desk import OwnerDesk
 from synchronizer_server.parts import Parts
 from synchronizer_server.recovery import RelayDesk
 from synchronizer_server.roll_backs import RollBacks
@@ -59,7 +60,8 @@ class Engine:
         self.roll_backs = RollBacks()
         self.ledger = Ledger()
         self.vitals = Vitals(Before.of(parts.core.state))
-        self.rounds = RoundWork(parts, self.ledger, self.vitals, self.handle)
+        self.owners = OwnerDesk(parts, self.handle)
+        self.rounds = RoundWork(parts, self.ledger, self.vitals, self.owners, self.handle)
         self.relays = RelayDesk(self.tell, parts.journal)
         self.snapshots = SnapshotDesk(
             parts, handle=self.handle, send_all=self._send_all, spawn=self.spawn
@@ -142,11 +144,12 @@ class Engine:
                 if self.core.calm_until <= at:  # or it was put off meanwhile
                     self.handle(ev.Tick())
 
-    def spawn(self, work: Coroutine[object, object, None]) -> None:
+    def spawn(self, work: Coroutine[object, object, None]) -> asyncio.Task[None]:
         """Runs something beside; a failure of ours ends the engine loudly."""
         task = asyncio.get_running_loop().create_task(work)
         self._tasks.add(task)
         task.add_done_callback(self._finished)
+        return task
 
     async def close(self, farewell: DilocoError | None = None) -> None:
         """Cancels what runs beside and ends all streams, with ``farewell`` where one is given.
@@ -162,6 +165,7 @@ class Engine:
         for stream in list(self.streams.values()):
             stream.close(self.farewell)
         self.relays.close_all(self.farewell)
+        self.owners.close(self.farewell)
         left = set(self._tasks)
         for _ in range(_CLOSE_TRIES):
             for task in left:
@@ -203,7 +207,9 @@ class Engine:
             case fx.AnswerPush():
                 self._answer(effect)
             case fx.MergeRound():
-                self.spawn(self.rounds.merge(effect))
+                is_merged = effect.roll_back_to is None
+                remote = self.owners.finish(effect.global_step, is_merged=is_merged)
+                self.spawn(self.rounds.merge(effect, remote))
             case fx.PersistRound():
                 self.spawn(self.rounds.persist(effect))
             case fx.PublishRound():
@@ -267,6 +273,7 @@ class Engine:
         pull = pb.Pull(
             term=self.core.state.term, global_step=effect.global_step, fragment=effect.fragment
         )
+        pull.owner = self.owners.place(effect.global_step, effect.fragment)
         pull.codec = self.rounds.codecs.up(effect.learner_id, effect.fragment)
         self.tell(effect.learner_id, effect.incarnation, pb.ReportResponse(pull=pull))
 
@@ -308,6 +315,8 @@ class Engine:
             self.ledger.turned_down(effect.outcome, str(effect.reason))
         ticket = self.tickets.drop(effect.key)
         if ticket is not None:
+            if (remote := self.owners.sum_of(effect.key.global_step)) is not None:
+                remote.owner.forget(ticket)
             ticket.settle(
                 pb.PushResponse(
                     outcome=OUTCOMES[effect.outcome],
@@ -321,8 +330,6 @@ class Engine:
         key = effect.key
         ticket = self.tickets.drop(key)
         assert ticket is not None, "accepted what was staged"
-        vector = ticket.vector
-        assert vector is not None, "staged means decoded"
         older = None
         if effect.rebase:
             header = self.core.state.round(key.global_step)
@@ -333,12 +340,18 @@ class Engine:
         self.ledger.accepted(key.learner_id, encoding.payload_bytes, encoding.codec)
         if self.parts.tape is not None and encoding.codec != self.parts.settings.codec_up:
             self.parts.tape.encoded(key.global_step, key.learner_id, encoding.codec)
+        answer = pb.PushResponse(outcome=pb.PUSH_OUTCOME_ACCEPTED, clock=self.clock_message())
+        if (remote := self.owners.sum_of(key.global_step)) is not None:
+            remote.owner.add(ticket, effect.weight, self.updates.published(key.fragment), older)
+            ticket.settle(answer)
+            return
+        vector = ticket.vector
+        assert vector is not None, "staged means decoded"
         done = self.parts.tensors_runner.submit(
             lambda: self.tensors.accumulate(
                 key.global_step, key.fragment, vector, effect.weight, older() if older else None
             )
         )
-        answer = pb.PushResponse(outcome=pb.PUSH_OUTCOME_ACCEPTED, clock=self.clock_message())
 
         async def finish() -> None:
             await done

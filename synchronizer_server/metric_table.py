@@ -129,6 +129,8 @@ _TRAFFIC: Final = (
         "leg",
         "codec",
     ),
+    gauge("diloco_owners", "Processes that own fragments beside the leader."),
+    counter("diloco_sums_lost_total", "Rounds that collected again since their owner was lost."),
     gauge("diloco_inflight_bytes", "Set aside for pushes under way."),
     gauge("diloco_inflight_limit_bytes", "Most that may be; who pushes more is told to wait."),
     counter(

@@ -322,6 +322,8 @@ def _put_engine(sheet: Sheet, engine: Engine) -> None:
         "diloco_inner_steps_per_merge", count=ledger.measured_h_rounds, total=ledger.measured_h_sum
     )
     sheet.put("diloco_sync_interval", engine.parts.settings.sync_interval)
+    sheet.put("diloco_owners", len(engine.owners.status()))
+    sheet.put("diloco_sums_lost_total", engine.owners.num_sums_lost)
     sheet.put("diloco_inflight_bytes", engine.tickets.staged_bytes)
     sheet.put("diloco_inflight_limit_bytes", engine.parts.max_staged_bytes)
     sheet.put("diloco_store_up", vitals.store_failure is None)

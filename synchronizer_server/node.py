@@ -17,6 +17,7 @@ from synchronizer_server.assembly import Assembled, Outside, assemble
 from synchronizer_server.core import events as ev
 from synchronizer_server.core.lease_values import Role
 from synchronizer_server.election import Election
+from synchronizer_server.engine import Engine
 from synchronizer_server.heartbeats import run_heartbeats
 from synchronizer_server.leadership import Leadership
 from synchronizer_server.promotion import PromotionDesk
@@ -79,6 +80,16 @@ class Node:
     def security(self) -> Security:
         """How connections of this process are protected."""
         return self._outside.security
+
+    def engine(self) -> Engine:
+        """The engine of the term that this process leads.
+
+        Raises:
+            DilocoError: NOT_LEADING or STARTING.
+        """
+        if self.assembled is None:
+            raise self._board.not_leading()
+        return self.assembled.engine
 
     def why_not_ready(self) -> str:
         """Why this process neither serves the run nor may take over; empty where it does."""

@@ -16,6 +16,7 @@ from synchronizer_server.commits import Persisted
 from synchronizer_server.core import effects as fx
 from synchronizer_server.core import events as ev
 from synchronizer_server.ledger import Ledger
+from synchronizer_server.owners.desk import OwnerDesk, RemoteSum
 from synchronizer_server.parts import Parts
 from synchronizer_server.vitals import Vitals
 
@@ -32,6 +33,7 @@ class RoundWork:
         parts: what the engine is made of.
         ledger: counts what is published.
         vitals: told how long the work takes, and whether the store fails.
+        owners: other processes that sum rounds.
         handle: feeds the core.
 
     Attributes:
@@ -43,24 +45,34 @@ class RoundWork:
         parts: Parts,
         ledger: Ledger,
         vitals: Vitals,
+        owners: OwnerDesk,
         handle: Callable[[ev.Event], object],
     ) -> None:
         self._parts = parts
         self._ledger = ledger
         self._vitals = vitals
+        self._owners = owners
         self._handle = handle
         self.codecs = AutoCodecs(parts.core.state, parts.committer.updates)
 
-    async def merge(self, effect: fx.MergeRound) -> None:
-        """Computes the outer step of a full round."""
+    async def merge(self, effect: fx.MergeRound, remote: RemoteSum | None) -> None:
+        """Computes the outer step of a full round; ``remote`` where an owner has its sum."""
         committer, step, target = self._parts.committer, effect.global_step, effect.roll_back_to
         self._vitals.full(self._parts.core.state.round(step))
         began = self._parts.clock()
+        gradient = None
+        if remote is not None:
+            gradient = await self._owners.answer_of(remote.owner, remote.result)
+            if gradient is None:
+                return  # the core knows, and collects again
         if target is None:
             chosen = self.codecs.down(effect.fragment)
             if chosen and self._parts.tape is not None:
                 self._parts.tape.encoded(step, None, chosen)
-            version = await committer.merge(step, effect.fragment, chosen)
+            update = await committer.merge(step, effect.fragment, chosen, gradient)
+            version = update.result
+            if remote is not None:
+                await self._owners.hand_over(remote.owner, update)
         else:
             version = await committer.roll_back(step, effect.fragment, target)
         self._vitals.merge.observe(self._parts.clock() - began)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import logging
 import secrets
 import signal
@@ -10,34 +11,31 @@ import time
 from pathlib import Path
 from typing import Final
 
-import grpc
 import torch
-from grpc_health.v1 import health_pb2, health_pb2_grpc
 
 from decoupled_diloco.channel import (
     Address,
-    add_port,
     check_target,
     parse_address,
     require_secure,
-    server_options,
     tune_allocator,
 )
 from decoupled_diloco.claims import Claim
 from decoupled_diloco.errors import EXIT_DRAINED, EXIT_OK, Reason, UsageError
 from decoupled_diloco.platforms import this_platform
-from decoupled_diloco.security.credentials import Security
-from decoupled_diloco.security.tokens import KnownTokens
 from decoupled_diloco.settings import RunSettings
-from decoupled_diloco.v1 import admin_pb2_grpc, replication_pb2_grpc, synchronizer_pb2_grpc
+from decoupled_diloco.v1 import (
+    admin_pb2_grpc,
+    owner_pb2_grpc,
+    replication_pb2_grpc,
+    synchronizer_pb2_grpc,
+)
 from synchronizer_server.assembly import Outside
-from synchronizer_server.deny_list import DenyList
 from synchronizer_server.election import Election
 from synchronizer_server.http.facts import Sources
 from synchronizer_server.http.history import History
 from synchronizer_server.http.listener import SAY_HTTP, StatusPage
 from synchronizer_server.leadership import Bidder, Leadership
-from synchronizer_server.limits import PeerLimits, backlog_options
 from synchronizer_server.loop_delay import LoopDelay
 from synchronizer_server.membership import (
     LeaseKeeper,
@@ -50,12 +48,12 @@ from synchronizer_server.membership import (
 )
 from synchronizer_server.metrics import Metrics, Source, source_of
 from synchronizer_server.node import Node
+from synchronizer_server.owners.process import OwnerProcess
 from synchronizer_server.peers import PeerAsker
+from synchronizer_server.ports import Ports
 from synchronizer_server.refusals import Refusals
 from synchronizer_server.runner import ThreadRunner
-from synchronizer_server.service.decoding import DecodingInterceptor
-from synchronizer_server.service.guard import Guard, identify_by
-from synchronizer_server.service.health import BoundedHealth
+from synchronizer_server.service.own import OwnerService
 from synchronizer_server.service.replicate import ReplicationService
 from synchronizer_server.service.switchboard import (
     Switchboard,
@@ -69,15 +67,6 @@ from synchronizer_server.tape.desk import TapeOptions
 
 logger = logging.getLogger(__name__)
 
-SERVICES: Final = (
-    "decoupled_diloco.v1.SynchronizerService",
-    "decoupled_diloco.v1.AdminService",
-    "decoupled_diloco.v1.ReplicationService",
-    "",
-)
-STOP_GRACE_S: Final = 1.0
-CERTIFICATES_S: Final = 30.0
-"""How often certificates are looked at."""
 _MIN_KEY_BYTES: Final = 16
 
 
@@ -92,7 +81,6 @@ class Server:
     def __init__(self, run: RunSettings, settings: ServerSettings) -> None:
         self._run = run
         self._settings = settings
-        self._health = BoundedHealth()
         self._stopping = asyncio.Event()
         self._replication_runner = ThreadRunner("replication")
         self._history = History()
@@ -215,53 +203,41 @@ class Server:
     async def _serve(self, outside: Outside, election: Election | None) -> int:
         board = Switchboard()
         node = Node(self._run, self._settings, outside, board, election)
-        servers, port = self._servers(board)
+        ports = self._ports(board, node)
         delay = LoopDelay()
         source = source_of(node, board, election, self._run.run_id, delay)
-        page = self._page(source, election, port)
+        page = self._page(source, election, ports.port)
 
         async def serve() -> None:
-            for server in servers:
-                await server.start()
+            await ports.start()
             if page is not None:
                 await page.start()
-            await self._set_health(serving=True)
+            await ports.set_health(serving=True)
 
         loop = asyncio.get_running_loop()
         for number in (signal.SIGTERM, signal.SIGINT):
             loop.add_signal_handler(number, self._stopping.set)
-        beside = [
-            asyncio.ensure_future(x)
-            for x in (self._ending(), delay.run(), self._watch_certificates())
-        ]
+        beside = [asyncio.ensure_future(x) for x in (self._ending(ports), delay.run())]
         try:
             await node.run(self._stopping, serve)
         finally:
             for task in beside:
                 task.cancel()
             await asyncio.gather(*beside, return_exceptions=True)
-            for server in servers:
-                await server.stop(STOP_GRACE_S)
+            await ports.stop()
             if page is not None:
                 await page.stop()
         return EXIT_OK if node.finished else EXIT_DRAINED
 
-    async def _ending(self) -> None:
+    async def _ending(self, ports: Ports) -> None:
         """Whoever asks for health hears of the end before the rounds in flight are finished."""
         await self._stopping.wait()
-        await self._set_health(serving=False)
+        await ports.set_health(serving=False)
 
-    async def _watch_certificates(self) -> None:
-        """Says in time where one ends soon, also where nobody connects or scrapes."""
-        while True:
-            self._security.look()
-            await asyncio.sleep(CERTIFICATES_S)
-
-    def _servers(self, board: Switchboard) -> tuple[list[grpc.aio.Server], int]:
-        """The gRPC servers, and the port of the first."""
-        interceptors = (self._guard(), DecodingInterceptor())
-        options = server_options() + backlog_options(self._run.num_learners, self._run.overlap)
-        server = grpc.aio.server(options=options, interceptors=interceptors)
+    def _ports(self, board: Switchboard, node: Node) -> Ports:
+        key = b"" if self._settings.key_file is None else read_key(self._settings.key_file)
+        ports = Ports(self._settings, self._run, self._security, self._refusals)
+        server = ports.server
         synchronizer_pb2_grpc.add_SynchronizerServiceServicer_to_server(
             SwitchedSynchronizer(board), server
         )
@@ -269,27 +245,9 @@ class Server:
         replication_pb2_grpc.add_ReplicationServiceServicer_to_server(
             ReplicationService(lambda: board.replication, board.no_replication), server
         )
-        health_pb2_grpc.add_HealthServicer_to_server(self._health, server)
-        port = add_port(
-            server,
-            self._settings.address,
-            self._security,
-            by_token=self._settings.known_tokens is not None,
-        )
-        logger.info("serves run %s on port %d", self._run.run_id, port)
-        if self._settings.health_address is None:
-            return [server], port
-        plain = grpc.aio.server(options=server_options())
-        health_pb2_grpc.add_HealthServicer_to_server(self._health, plain)
-        add_port(plain, self._settings.health_address, Security(insecure=True))
-        return [server, plain], port
-
-    def _guard(self) -> Guard:
-        settings = self._settings
-        limits = PeerLimits(settings.peer_bounds(self._run.overlap), time.monotonic)
-        tokens = None if settings.known_tokens is None else KnownTokens(settings.known_tokens)
-        denied = None if settings.denied_file is None else DenyList(settings.denied_file).check
-        return Guard(identify_by(tokens), limits, self._refusals, denied)
+        owner_pb2_grpc.add_OwnerServiceServicer_to_server(OwnerService(node.engine, key), server)
+        logger.info("serves run %s on port %d", self._run.run_id, ports.port)
+        return ports
 
     def _page(self, source: Source, election: Election | None, port: int) -> StatusPage | None:
         settings = self._settings
@@ -314,11 +272,28 @@ class Server:
             insecure=self._is_page_open,
         )
 
-    async def _set_health(self, *, serving: bool) -> None:
-        response = health_pb2.HealthCheckResponse
-        status = response.SERVING if serving else response.NOT_SERVING
-        for name in SERVICES:
-            await self._health.set(name, status)
+
+async def serve_owner(settings: ServerSettings) -> int:
+    """Runs an owner until SIGTERM or SIGINT; returns the exit code.
+
+    Raises:
+        DilocoError: why it cannot start or go on.
+    """
+    if not settings.peer_addresses or settings.key_file is None:
+        raise UsageError(
+            Reason.CONFIG_CONFLICT,
+            "an owner needs --peers, the addresses of leader and standby, and their --key-file",
+        )
+    tune_allocator()
+    torch.set_num_threads(settings.threads)
+    with contextlib.closing(ThreadRunner("tensors")) as runner:
+        owner = OwnerProcess(settings, read_key(settings.key_file), runner)
+        work = asyncio.ensure_future(owner.run())
+        for number in (signal.SIGTERM, signal.SIGINT):
+            asyncio.get_running_loop().add_signal_handler(number, work.cancel)
+        with contextlib.suppress(asyncio.CancelledError):
+            await work
+    return EXIT_DRAINED
 
 
 def read_key(path: Path | None) -> bytes:

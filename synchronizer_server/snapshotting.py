@@ -45,7 +45,7 @@ class SnapshotDesk:
         *,
         handle: Callable[[ev.Event], object],
         send_all: Callable[[pb.ReportResponse], None],
-        spawn: Callable[[Coroutine[object, object, None]], None],
+        spawn: Callable[[Coroutine[object, object, None]], object],
     ) -> None:
         self._parts = parts
         self._handle = handle

@@ -67,6 +67,7 @@ def status_message(engine: Engine, labels: Mapping[str, Mapping[str, str]]) -> p
         record_term=engine.parts.claim.term,
         replication=None if engine.parts.replicas is None else _replication(engine.parts.replicas),
         data=data_status(state),
+        owners=engine.owners.status(),
         newest_protocol_version=ours().newest_on_wire,
     )
 

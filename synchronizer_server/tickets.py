@@ -25,6 +25,8 @@ class Ticket:
         stager: bytes received, in wire format; None before the core agreed.
         vector: the same bytes, validated; None before it is whole.
         streams: counts the streams that carried it; only the newest may add bytes.
+        number: its name between leader and owner; 0 where the leader sums it.
+        is_whole: between those two, whether its payload is dealt with: no more bytes count.
         answer: the response, once there is one.
     """
 
@@ -33,6 +35,8 @@ class Ticket:
     stager: Stager | None = None
     vector: Staged | None = None
     streams: int = 0
+    number: int = 0
+    is_whole: bool = False
     answer: asyncio.Future[pb.PushResponse] = field(
         default_factory=lambda: asyncio.get_running_loop().create_future()
     )

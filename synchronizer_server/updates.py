@@ -43,6 +43,15 @@ class Update:
     payload_bytes: int
     messages: tuple[pb.WatchResponse, ...]
 
+    @property
+    def digest(self) -> bytes:
+        """Of the payload."""
+        return self.messages[0].header.encoding.digest
+
+    def payload(self) -> bytes:
+        """A copy of the payload."""
+        return b"".join(message.chunk.data for message in self.messages[1:])
+
 
 def make_update(
     fragment: int, *, base: Version | None, result: Version, codec: str, payload: Payload,
@@ -176,6 +185,11 @@ class UpdateBook:
             return chain
         return [self._full(fragment)]
 
+    def chunks_of(self, name: types_pb2.UpdateName) -> Sequence[pb.WatchResponse]:
+        """The payload of a retained update; nothing for any other."""
+        chain = self._shelves[name.fragment].chain if name.fragment < self.num_fragments else ()
+        return next((x.messages[1:] for x in chain if x.digest == name.digest), ())
+
     def _full(self, fragment: int) -> Update:
         shelf = self._shelves[fragment]
         if shelf.full is None:
@@ -193,8 +207,7 @@ class UpdateBook:
 
 def _rebuild(copy: torch.Tensor, updates: Sequence[Update]) -> torch.Tensor:
     for update in updates:
-        payload = b"".join(message.chunk.data for message in update.messages[1:])
-        copy = apply_update(copy, payload, get_codec(update.codec))
+        copy = apply_update(copy, update.payload(), get_codec(update.codec))
     return copy
 
 

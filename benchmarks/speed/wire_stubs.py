@@ -22,6 +22,7 @@ from decoupled_diloco.protocol import PROTOCOL_VERSION
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from decoupled_diloco.v1 import types_pb2
 from learner_client.pushes import encode, send
+from learner_client.routes import Routes
 from learner_client.tasks import cancel
 from learner_client.transport import GrpcTransport
 
@@ -98,6 +99,7 @@ class Crowd:
             finally:
                 await cancel(*self._tasks)
                 for stub in self.stubs:
+                    await stub.routes.aclose()
                     await stub.calls.aclose()
 
     def spawn(self, work: Coroutine[object, object, None]) -> None:
@@ -133,6 +135,7 @@ class Stub:
         self.local_step = 0
         self._crowd = crowd
         self._id = f"stub-{index:04}"
+        self.routes = Routes(self._id, self.calls, GrpcTransport)
         self._phase_s = index * _GOLDEN % 1 * crowd.pace_s
         self._life = types_pb2.Incarnation()
         self._held: dict[int, types_pb2.Version] = dict(crowd.stubs[0]._held) if index else {}
@@ -191,7 +194,7 @@ class Stub:
     async def _watch(self) -> None:
         held = [types_pb2.FragmentVersion(fragment=i, version=x) for i, x in self._held.items()]
         request = pb.WatchRequest(watcher_id=self._id, incarnation=self._life, held=held)
-        async with aclosing(self.calls.watch(request)) as messages:
+        async with aclosing(self.routes.watch(request)) as messages:
             async for message in messages:
                 if message.HasField("header"):
                     fragment, version = message.header.fragment, message.header.result
@@ -227,7 +230,7 @@ class Stub:
             encoding, payload = ways[crowd.num_pushes // crowd.fail_every % len(ways)]
         header = self._header(pb.PUSH_KIND_OUTER_GRADIENT, pull.fragment, encoding)
         header.global_step = pull.global_step
-        answer = await _insisting(lambda: send(self.calls, header, payload, 0))
+        answer = await _insisting(lambda: self.routes.push(pull.owner, header, payload, 0))
         crowd.answers[answer.reason] += 1
         if answer.outcome == pb.PUSH_OUTCOME_RESUME:
             declined = pb.PullDeclined(

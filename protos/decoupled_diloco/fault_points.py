@@ -33,7 +33,8 @@ class FaultPoint(StrEnum):
     MID_PUSH = "mid_push"
     """Synchronizer: half of a push has come, and is not staged. Learner: half of it is sent."""
     BEFORE_PERSIST = "before_persist"
-    """Synchronizer: a round is merged in memory and nothing of it is durable."""
+    """Synchronizer: a round is merged in memory and nothing of it is durable. Owner: it has the
+    sum, the leader has not."""
     AFTER_PERSIST = "after_persist"
     """Synchronizer: a round is durable here, and not yet acknowledged by a standby."""
     BEFORE_PUBLISH = "before_publish"

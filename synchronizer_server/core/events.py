@@ -206,6 +206,13 @@ class SeedPersisted:
     versions: tuple[Version, ...]
 
 
+@dataclass(frozen=True, slots=True, kw_only=True)
+class SumLost:
+    """The owner that summed a round is gone, before any learner has heard of its acceptance."""
+
+    global_step: int
+
+
 @frequent
 class RoundMerged:
     """The outer step of a round is computed; its result has this version."""
@@ -363,20 +370,18 @@ class Tick:
     """Time passed; sent at `SynchronizerCore.wake_at`."""
 
 
+MembershipEvent = LearnerJoined | StreamOpened | StreamClosed | LearnerLeft
+PushEvent = PullDeclined | PushOpened | PushProgressed | PushStaged | PushFailed
+RecoveryEvent = RecoveryAsked | DonationProgressed | DonationFailed | RecoveryEnded
+SnapshotEvent = SnapshotWanted | SnapshotRecorded | SnapshotKept | SnapshotFailed
 Event = (
-    LearnerJoined
-    | StreamOpened
-    | StreamClosed
-    | LearnerLeft
+    MembershipEvent
     | LearnerDrained
     | Heard
     | StepReported
     | DataRequested
-    | PullDeclined
-    | PushOpened
-    | PushProgressed
-    | PushStaged
-    | PushFailed
+    | PushEvent
+    | SumLost
     | SeedStaged
     | SeedPersisted
     | RoundMerged
@@ -387,13 +392,7 @@ Event = (
     | RollBack
     | SeedForbidden
     | DrainStarted
-    | RecoveryAsked
-    | DonationProgressed
-    | DonationFailed
-    | RecoveryEnded
-    | SnapshotWanted
-    | SnapshotRecorded
-    | SnapshotKept
-    | SnapshotFailed
+    | RecoveryEvent
+    | SnapshotEvent
     | Tick
 )

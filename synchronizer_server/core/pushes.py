@@ -56,6 +56,11 @@ _ACCEPTED_BEFORE: Final = Verdict(
 )
 
 
+SUM_LOST: Final = Verdict(
+    Outcome.DROPPED, Reason.UNAVAILABLE, "the owner of the fragment is gone; the round asks again"
+)
+
+
 def dropped(reason: Reason, message: str) -> Verdict:
     """The verdict on a push that is left out, nothing being wrong with it."""
     return Verdict(Outcome.DROPPED, reason, message)
@@ -166,6 +171,24 @@ class PushDesk:
         for round_ in self.state.rounds:
             if learner_id in round_.pending:
                 self.drop(round_, learner_id, dropped(reason, message))
+
+    def take_back(self, round_: Round) -> None:
+        """Drops everybody from a round whose sum is lost, so that their work can come again."""
+        step, fragment = round_.global_step, round_.fragment
+        for learner_id in list(round_.pending):
+            self.drop(round_, learner_id, SUM_LOST)
+        published = self.state.lineage.current(fragment).global_step
+        for learner_id, x in round_.accepted.items():
+            learner = self.state.roster.find(learner_id)
+            assert learner is not None, "nobody is forgotten"
+            learner.num_accepted = max(learner.num_accepted - 1, 0)
+            learner.num_tokens_merged = max(learner.num_tokens_merged - x.num_tokens, 0)
+            learner.merged_steps[fragment] = x.local_step - x.num_steps
+            # All that it contributed before is in its base, or it would not have been accepted.
+            self.state.lineage.contribute(fragment, learner_id, min(x.base.global_step, published))
+            round_.dropped[learner_id] = SUM_LOST.reason
+            self._remember(PushKey(learner_id, x.incarnation, step, fragment), SUM_LOST)
+        round_.accepted.clear()
 
     def drop(self, round_: Round, learner_id: str, verdict: Verdict) -> None:
         """Takes a learner out of a round and answers its push, if it has one or sends one yet."""

@@ -82,11 +82,7 @@ class RecoveryDesk:
         """True where no recovery is under way."""
         return not self._recoveries
 
-    def take(
-        self,
-        event: ev.RecoveryAsked | ev.DonationProgressed | ev.DonationFailed | ev.RecoveryEnded,
-        now: float,
-    ) -> None:
+    def take(self, event: ev.RecoveryEvent, now: float) -> None:
         """Takes an event; `advance` draws the conclusions."""
         match event:
             case ev.RecoveryAsked():

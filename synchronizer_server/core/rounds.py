@@ -48,6 +48,7 @@ class RoundInput(StrEnum):
     RESUMED = "resumed"
     ABANDON = "abandon"
     ROLL_BACK = "roll_back"
+    SUM_LOST = "sum_lost"
 
 
 TRANSITIONS: Final[dict[tuple[RoundState, RoundInput], RoundState]] = {
@@ -67,6 +68,7 @@ TRANSITIONS: Final[dict[tuple[RoundState, RoundInput], RoundState]] = {
     (RoundState.PULLING, RoundInput.FULL): RoundState.MERGING,
     (RoundState.PULLING, RoundInput.ROLL_BACK): RoundState.MERGING,
     (RoundState.MERGING, RoundInput.MERGED): RoundState.MERGED,
+    (RoundState.MERGING, RoundInput.SUM_LOST): RoundState.PULLING,
     (RoundState.MERGED, RoundInput.IN_TURN): RoundState.PERSISTING,
     (RoundState.PERSISTING, RoundInput.PERSISTED): RoundState.PUBLISHED,
     (RoundState.PERSISTING, RoundInput.PERSIST_FAILED): RoundState.MERGED,

@@ -303,6 +303,13 @@ class Scheduler:
             round_.move(RoundInput.TOO_FEW_ACCEPTED)
             self._send_schedule()
 
+    def sum_lost(self, global_step: int) -> None:
+        """Empties a round, which therefore collects again; one that was abandoned stays so."""
+        if (round_ := self.state.round(global_step)) is not None:
+            self.desk.take_back(round_)
+            if round_.state is RoundState.MERGING:
+                round_.move(RoundInput.SUM_LOST)
+
     def merged(self, event: RoundMerged) -> None:
         """The outer step of a round is computed."""
         round_ = self._in_flight(event.global_step)

@@ -88,11 +88,7 @@ class Snapshots:
         )
         state.effects.append(BeginSnapshot(global_step=step, awaited=tuple(awaited)))
 
-    def take(
-        self,
-        event: ev.SnapshotWanted | ev.SnapshotRecorded | ev.SnapshotKept | ev.SnapshotFailed,
-        now: float,
-    ) -> None:
+    def take(self, event: ev.SnapshotEvent, now: float) -> None:
         """Takes an event of its own."""
         match event:
             case ev.SnapshotWanted():

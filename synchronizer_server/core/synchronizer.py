@@ -212,6 +212,8 @@ class SynchronizerCore:
                 self.snapshots.published(now)
             case ev.PersistFailed():
                 self._persist_failed(event, now)
+            case ev.SumLost():
+                self._scheduler.sum_lost(event.global_step)
             case ev.RoundHeld():
                 self.state.held = (event.reason, event.detail)
             case ev.SeedStaged():
@@ -246,11 +248,7 @@ class SynchronizerCore:
             case ev.LearnerJoined() | ev.StreamOpened() | ev.StreamClosed() | ev.LearnerLeft():
                 self._membership(event, now)
 
-    def _membership(
-        self,
-        event: ev.LearnerJoined | ev.StreamOpened | ev.StreamClosed | ev.LearnerLeft,
-        now: float,
-    ) -> None:
+    def _membership(self, event: ev.MembershipEvent, now: float) -> None:
         match event:
             case ev.LearnerJoined():
                 self._joined(event, now)

@@ -96,6 +96,9 @@ RULES: Final[dict[str, Rule]] = {
     _REPLICATION + "Replicate": Rule(
         roles=frozenset({Role.SYNCHRONIZER}), max_bytes=MAX_MESSAGE_BYTES, begins=True
     ),
+    "/decoupled_diloco.v1.OwnerService/Own": Rule(
+        roles=frozenset({Role.SYNCHRONIZER}), is_bulk=True, begins=True
+    ),
 }
 """Every method of our protos."""
 

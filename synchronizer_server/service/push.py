@@ -4,21 +4,28 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator
-from typing import Any
 
 import torch
 
-from decoupled_diloco.codecs import Stager, codec_in_force, get_codec
+from decoupled_diloco.codecs import Stager
 from decoupled_diloco.errors import DilocoError, Reason
-from decoupled_diloco.fault_points import FaultPoint, crosses_half, reach
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from decoupled_diloco.v1 import types_pb2
-from decoupled_diloco.wire import check_count, incarnation_from, malformed, version_from
-from synchronizer_server.convert import check_id
+from decoupled_diloco.wire import check_count, malformed, version_from
 from synchronizer_server.core import events as ev
 from synchronizer_server.core.events import PushKey
+from synchronizer_server.core.pushes import SUM_LOST
 from synchronizer_server.engine import Engine
-from synchronizer_server.limits import MAX_PER_PEER
+from synchronizer_server.owners.desk import RemoteSum
+from synchronizer_server.staging import (
+    chunk_of,
+    most_pushes,
+    new_stager,
+    read_header,
+    read_within,
+    receive,
+    resumption,
+)
 from synchronizer_server.tensors import Staged
 from synchronizer_server.tickets import Ticket
 from synchronizer_server.updates import FULL_CODEC
@@ -31,23 +38,26 @@ async def push(engine: Engine, requests: AsyncIterator[pb.PushRequest]) -> pb.Pu
         DilocoError: MALFORMED for a header that cannot be; OUT_OF_MEMORY_BUDGET where it may be
             sent again while its round waits.
     """
-    first = await engine.limits.first("push", requests)
-    if first is None or first.WhichOneof("kind") != "header":
-        raise malformed("a push does not begin with a header")
-    header = first.header
-    check_id(header.learner_id, "learner_id")
-    key = PushKey(
-        header.learner_id, incarnation_from(header.incarnation), header.global_step, header.fragment
-    )
-    if header.group != 0:
-        raise malformed(f"a push to group {header.group}, which is not here")
-    if header.kind not in {pb.PUSH_KIND_SEED, pb.PUSH_KIND_OUTER_GRADIENT}:
-        raise malformed(f"a push of kind {header.kind}")
-    most = max(MAX_PER_PEER, 4 * engine.parts.settings.overlap + 8)
-    with engine.limits.hold("push", key.learner_id, most):
+    key, header = await read_header(engine.limits, requests)
+    with engine.limits.hold("push", key.learner_id, most_pushes(engine.parts.settings.overlap)):
         if header.kind == pb.PUSH_KIND_SEED:
             return await _push_seed(engine, key, header, requests)
-        return await _push_outer_gradient(engine, key, header, requests)
+        remote = engine.owners.sum_of(key.global_step)
+        response = await _push_outer_gradient(engine, key, header, requests)
+        return response if remote is None else await _once_safe(response, remote)
+
+
+async def _once_safe(response: pb.PushResponse, remote: RemoteSum) -> pb.PushResponse:
+    """Holds an acceptance back until the sum has left its owner: a learner cannot take one back."""
+    is_accepted = response.outcome == pb.PUSH_OUTCOME_ACCEPTED
+    if not is_accepted or await asyncio.shield(remote.result) is not None:
+        return response
+    return pb.PushResponse(
+        outcome=pb.PUSH_OUTCOME_DROPPED,
+        reason=SUM_LOST.reason,
+        message=SUM_LOST.message,
+        clock=response.clock,
+    )
 
 
 async def _push_outer_gradient(
@@ -68,12 +78,12 @@ async def _push_outer_gradient(
         return await _answer_of(ticket)
     try:
         if not await _staged(engine, ticket, header, requests):
-            return _resume(engine, ticket)
+            return resumption(ticket, engine.clock_message())
     except DilocoError as error:
         if error.reason is Reason.OUT_OF_MEMORY_BUDGET:
             raise
         if error.reason is Reason.OFFSET_MISMATCH:
-            return _resume(engine, ticket)
+            return resumption(ticket, engine.clock_message())
         if not ticket.answer.done():
             engine.handle(_failed(key, error))
     return await _answer_of(ticket)
@@ -112,6 +122,15 @@ async def _staged(
     """
     if header.encoding != ticket.encoding:
         raise malformed("a push goes on with other bytes than it began with")
+
+    def progressed(num_bytes: int) -> None:
+        engine.handle(ev.PushProgressed(key=ticket.key, staged_bytes=num_bytes))
+
+    if (remote := engine.owners.sum_of(ticket.key.global_step)) is not None:
+        remote.owner.expect(ticket)
+        if header.payload_at_owner:
+            progressed(1)  # an owner that stands still must not get its learners quarantined
+            return True
     if ticket.stager is None:
         stager = _stager(engine, ticket.key, header.encoding, engine.parts.settings.codec_up)
         engine.tickets.stage(ticket, stager)
@@ -120,7 +139,7 @@ async def _staged(
         return False
     stager, began = ticket.stager, engine.parts.clock()
     try:
-        is_newest = await _receive(engine, ticket, requests)
+        is_newest = await receive(ticket, requests, progressed)
     finally:  # of a push that is given up, too: that is how a link shows that it has become slow
         num_bytes, seconds = stager.num_bytes - header.offset_bytes, engine.parts.clock() - began
         engine.rounds.codecs.observe(ticket.key.learner_id, num_bytes, seconds)
@@ -129,6 +148,9 @@ async def _staged(
     if not is_newest or ticket.stager.num_bytes < ticket.encoding.payload_bytes:
         return False
     payload, codec, fragment = ticket.stager.finish(), ticket.encoding.codec, ticket.key.fragment
+    if remote is not None:
+        remote.owner.relay(ticket, payload)
+        return True
     decoded: tuple[Staged, float] = await engine.parts.tensors_runner.submit(
         lambda: engine.tensors.decode(codec, payload, fragment)
     )
@@ -139,111 +161,14 @@ async def _staged(
     return True
 
 
-def _resume(engine: Engine, ticket: Ticket) -> pb.PushResponse:
-    """Asks for the rest; what is staged stays until the core drops the push."""
-    return pb.PushResponse(
-        outcome=pb.PUSH_OUTCOME_RESUME,
-        reason=str(Reason.OFFSET_MISMATCH),
-        staged_bytes=ticket.stager.num_bytes if ticket.stager else 0,
-        clock=engine.clock_message(),
-    )
-
-
 def _stager(engine: Engine, key: PushKey, encoding: types_pb2.Encoding, codec_name: str) -> Stager:
-    """Sets aside room for a payload that can be what its header claims.
-
-    Raises:
-        DilocoError: why it cannot, before anything is allocated.
-    """
     assert engine.layout is not None, "the core checked the fragment"
-    num_elements = engine.layout.fragments[key.fragment].num_elements
-    if encoding.codec != codec_in_force(codec_name, encoding.codec):
-        raise DilocoError(
-            Reason.CODEC_MISMATCH, f"encoded as {encoding.codec[:40]!r}; this run uses {codec_name}"
-        )
-    if encoding.num_elements != num_elements:
-        raise DilocoError(
-            Reason.MALFORMED,
-            f"{encoding.num_elements} elements, but fragment {key.fragment} has {num_elements}",
-        )
-    low, high = get_codec(encoding.codec).payload_bounds(num_elements)
-    if encoding.payload_bytes < low:
-        raise DilocoError(
-            Reason.TRUNCATED,
-            f"{encoding.payload_bytes} bytes claimed; {encoding.codec} takes at least {low}",
-        )
-    num_bytes = encoding.payload_bytes
-    if num_bytes <= high and not engine.tickets.has_room(key.learner_id, num_bytes):
-        error = DilocoError(
-            Reason.OUT_OF_MEMORY_BUDGET, "too many bytes are in flight; push again later"
-        )
-        engine.parts.refusals.refused("Push", error, key.learner_id)
-        raise error
-    return Stager(encoding.payload_bytes, encoding.digest, high)
-
-
-async def _receive(engine: Engine, ticket: Ticket, requests: AsyncIterator[pb.PushRequest]) -> bool:
-    """Stages chunks until the stream ends or the push is answered.
-
-    Returns:
-        False where another stream of the same push took over.
-
-    Raises:
-        DilocoError: what is wrong with the bytes.
-    """
-    ticket.streams += 1
-    stream = ticket.streams
-    iterator = aiter(requests)
-    while (request := await _next(ticket, iterator)) is not None and ticket.streams == stream:
-        assert ticket.stager is not None, "there until it is answered"
-        chunk = _chunk(request)
-        data = chunk.data  # every access copies
-        total = ticket.encoding.payload_bytes
-        if crosses_half(ticket.stager.num_bytes, len(data), total):
-            reach(FaultPoint.MID_PUSH)
-        ticket.stager.add(chunk.offset_bytes, data)
-        engine.handle(ev.PushProgressed(key=ticket.key, staged_bytes=ticket.stager.num_bytes))
-    return ticket.streams == stream
-
-
-async def _next(ticket: Ticket, iterator: AsyncIterator[pb.PushRequest]) -> pb.PushRequest | None:
-    """The next message; None at the end, or once the push is answered: stalled senders too."""
-    if ticket.answer.done():
-        return None
-    reading = asyncio.ensure_future(_read(iterator))
-    waiting: list[asyncio.Future[Any]] = [reading, ticket.answer]
     try:
-        await asyncio.wait(waiting, return_when=asyncio.FIRST_COMPLETED)
-        return None if ticket.answer.done() else await reading
-    finally:
-        reading.cancel()
-
-
-async def _read(iterator: AsyncIterator[pb.PushRequest]) -> pb.PushRequest | None:
-    return await anext(iterator, None)
-
-
-async def _read_within(
-    iterator: AsyncIterator[pb.PushRequest], limit_s: float
-) -> pb.PushRequest | None:
-    """The next message; None at the end.
-
-    Raises:
-        DilocoError: NO_PROGRESS where none comes within ``limit_s`` seconds.
-    """
-    try:
-        async with asyncio.timeout(limit_s):
-            return await _read(iterator)
-    except TimeoutError:
-        raise DilocoError(
-            Reason.NO_PROGRESS, f"nothing more of the push came within {limit_s:g} s"
-        ) from None
-
-
-def _chunk(request: pb.PushRequest) -> types_pb2.Chunk:
-    if request.WhichOneof("kind") != "chunk":
-        raise malformed("a push of more than one header")
-    return request.chunk
+        return new_stager(engine.tickets, engine.layout, key, encoding, codec_name)
+    except DilocoError as error:
+        if error.reason is Reason.OUT_OF_MEMORY_BUDGET:
+            engine.parts.refusals.refused("Push", error, key.learner_id)
+        raise
 
 
 async def _push_seed(
@@ -279,8 +204,8 @@ async def _seed_vector(
         DilocoError: what is wrong with it.
     """
     iterator, limit_s = aiter(requests), engine.parts.settings.push_timeout_s
-    while (request := await _read_within(iterator, limit_s)) is not None:
-        chunk = _chunk(request)
+    while (request := await read_within(iterator, limit_s)) is not None:
+        chunk = chunk_of(request)
         stager.add(chunk.offset_bytes, chunk.data)
         engine.handle(ev.Heard(learner_id=key.learner_id, incarnation=key.incarnation))
     payload = stager.finish()

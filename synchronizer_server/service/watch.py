@@ -31,6 +31,10 @@ async def watch(engine: Engine, request: pb.WatchRequest) -> AsyncIterator[pb.Wa
         "watch", learner_id or "", MAX_PER_PEER if learner_id else MAX_OBSERVERS
     )
     with peer:
+        if request.HasField("fetch"):
+            for message in engine.updates.chunks_of(request.fetch):
+                yield message
+            return
         async for message in _serve(engine, request, learner_id):
             yield message
 
@@ -46,7 +50,7 @@ async def _serve(
         sent = False
         if held is not None:
             for fragment in _stale_first(engine, held):
-                news = _update(engine, fragment, held, learner_id)
+                news = _update(engine, fragment, held, learner_id, fetches=request.fetches)
                 async with contextlib.aclosing(news):
                     async for message in news:
                         yield message
@@ -62,7 +66,12 @@ async def _serve(
 
 
 async def _update(
-    engine: Engine, fragment: int, held: dict[int, Version], learner_id: str | None
+    engine: Engine,
+    fragment: int,
+    held: dict[int, Version],
+    learner_id: str | None,
+    *,
+    fetches: bool,
 ) -> AsyncGenerator[pb.WatchResponse, None]:
     """What is new of a fragment, once other streams of the same watcher leave room for it."""
     watcher, parts = learner_id or "", engine.parts
@@ -71,7 +80,7 @@ async def _update(
     updates = engine.updates.plan(fragment, held.get(fragment))
     with engine.outflow.sending(watcher, sum(x.payload_bytes for x in updates)):
         for update in updates:
-            messages = _messages(engine, update)
+            messages = _messages(engine, update, engine.owners.source_of(update) if fetches else "")
             for number, message in enumerate(messages):
                 if number == len(messages) // 2:
                     reach(FaultPoint.MID_WATCH)
@@ -87,11 +96,12 @@ def _stale_first(engine: Engine, held: dict[int, Version]) -> list[int]:
     return sorted(stale, key=lambda i: versions[i].global_step)
 
 
-def _messages(engine: Engine, update: Update) -> list[pb.WatchResponse]:
+def _messages(engine: Engine, update: Update, owner: str) -> list[pb.WatchResponse]:
     header = pb.WatchResponse()
     header.CopyFrom(update.messages[0])
     header.header.clock.CopyFrom(engine.clock_message())
-    return [header, *update.messages[1:]]
+    header.header.owner = owner
+    return [header] if owner else [header, *update.messages[1:]]
 
 
 def _learner(engine: Engine, request: pb.WatchRequest) -> str | None:

@@ -162,6 +162,11 @@ class TapeDesk:
         if not self._is_over:
             self._recorder.encoded(global_step, learner_id, codec)
 
+    def note(self, kind: str, detail: str, **numbers: int) -> None:
+        """See `Recorder.note`."""
+        if not self._is_over:
+            self._recorder.note(kind, detail, None, **numbers)
+
     def _record_told(self) -> None:
         for learner_id, (incarnation, trace) in self._told.items():
             self._trace(learner_id, incarnation, trace)

@@ -35,13 +35,13 @@ class _InFlight:
 
     Attributes:
         copies: process and header of each learner's push, as claimed.
-        rebased: learners whose push was carried over from an older base.
+        rebased: whether each learner's push was carried over from an older base.
         target: version that an operator puts back.
         codecs: see `Recorder.encoded`.
     """
 
     copies: dict[str, tuple[int, ev.PushOpened]] = field(default_factory=dict)
-    rebased: set[str] = field(default_factory=set)
+    rebased: dict[str, bool] = field(default_factory=dict)
     target: Version | None = None
     codecs: dict[str | None, str] = field(default_factory=dict)
 
@@ -125,8 +125,7 @@ class Recorder:
         return self._rounds[global_step]
 
     def _accepted(self, effect: fx.AcceptPush) -> None:
-        if effect.rebase:
-            self._in_flight(effect.key.global_step).rebased.add(effect.key.learner_id)
+        self._in_flight(effect.key.global_step).rebased[effect.key.learner_id] = effect.rebase
 
     def _merges(self, effect: fx.MergeRound) -> None:
         self._in_flight(effect.global_step).target = effect.roll_back_to
@@ -157,7 +156,7 @@ class Recorder:
                 num_tokens=item.num_tokens,
                 num_steps=item.num_steps,
                 weight=item.weight,
-                rebased=item.learner_id in known.rebased,
+                rebased=known.rebased.get(item.learner_id, False),
                 has_feedback=header.has_feedback,
                 codec=known.codecs.get(item.learner_id, ""),
             )

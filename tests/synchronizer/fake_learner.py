@@ -21,6 +21,7 @@ from decoupled_diloco.security.identity import Identity
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.v1 import admin_pb2, admin_pb2_grpc, synchronizer_pb2_grpc, types_pb2
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
+from decoupled_diloco.v1.owner_pb2_grpc import add_OwnerServiceServicer_to_server
 from decoupled_diloco.versions import Version
 from decoupled_diloco.wire import tensors_to, version_to
 from synchronizer_server.assembly import Outside, assemble
@@ -32,6 +33,7 @@ from synchronizer_server.runner import Runner, ThreadRunner
 from synchronizer_server.service.admin import AdminService
 from synchronizer_server.service.decoding import DecodingInterceptor
 from synchronizer_server.service.guard import Guard, Identify, identify_by
+from synchronizer_server.service.own import OwnerService
 from synchronizer_server.service.synchronizer import SynchronizerService
 from synchronizer_server.store.memory import MemoryStore
 from tests.synchronizer.vectors import vector_for
@@ -41,6 +43,7 @@ DROPPED = pb.PUSH_OUTCOME_DROPPED
 REFUSED = pb.PUSH_OUTCOME_REFUSED
 RESUME = pb.PUSH_OUTCOME_RESUME
 PATIENCE_S = 20.0
+KEY = b"the key of the synchronizers"
 
 TENSORS = [
     TensorSpec(name="embed.weight", shape=(8, 4), dtype="float32", role=Role.EMBEDDING),
@@ -140,6 +143,7 @@ class Fleet:
         admin_pb2_grpc.add_AdminServiceServicer_to_server(
             AdminService(self.engine, self.joins), self._server
         )
+        add_OwnerServiceServicer_to_server(OwnerService(lambda: self.engine, KEY), self._server)
         self.port = add_port(self._server, "127.0.0.1:0", self.security, by_token=self.by_token)
         self.address = f"127.0.0.1:{self.port}"
         await self._server.start()

@@ -151,6 +151,7 @@ class GetStatusResponse(_message.Message):
     RECORD_TERM_FIELD_NUMBER: _builtins.int
     PROOF_FIELD_NUMBER: _builtins.int
     NEWEST_PROTOCOL_VERSION_FIELD_NUMBER: _builtins.int
+    OWNERS_FIELD_NUMBER: _builtins.int
     run_id: _builtins.str
     """Id of the run."""
     state: _builtins.str
@@ -213,6 +214,10 @@ class GetStatusResponse(_message.Message):
     def snapshot(self) -> Global___SnapshotStatus:
         """The newest snapshots."""
 
+    @_builtins.property
+    def owners(self) -> _containers.RepeatedCompositeFieldContainer[Global___OwnerStatus]:
+        """Processes that own fragments; all others are the leader's."""
+
     def __init__(
         self,
         *,
@@ -236,10 +241,11 @@ class GetStatusResponse(_message.Message):
         record_term: _builtins.int = ...,
         proof: _builtins.bytes = ...,
         newest_protocol_version: _builtins.int = ...,
+        owners: _abc.Iterable[Global___OwnerStatus] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["claim", b"claim", "data", b"data", "pace", b"pace", "replication", b"replication", "snapshot", b"snapshot", "totals", b"totals"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["claim", b"claim", "data", b"data", "global_step", b"global_step", "learners", b"learners", "newest_protocol_version", b"newest_protocol_version", "pace", b"pace", "proof", b"proof", "quorum", b"quorum", "record_term", b"record_term", "replication", b"replication", "role", b"role", "rounds", b"rounds", "run_id", b"run_id", "snapshot", b"snapshot", "state", b"state", "total_global_steps", b"total_global_steps", "totals", b"totals", "uptime_seconds", b"uptime_seconds", "versions", b"versions", "waits", b"waits"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["claim", b"claim", "data", b"data", "global_step", b"global_step", "learners", b"learners", "newest_protocol_version", b"newest_protocol_version", "owners", b"owners", "pace", b"pace", "proof", b"proof", "quorum", b"quorum", "record_term", b"record_term", "replication", b"replication", "role", b"role", "rounds", b"rounds", "run_id", b"run_id", "snapshot", b"snapshot", "state", b"state", "total_global_steps", b"total_global_steps", "totals", b"totals", "uptime_seconds", b"uptime_seconds", "versions", b"versions", "waits", b"waits"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1066,3 +1072,39 @@ class PromoteResponse(_message.Message):
     def WhichOneof(self, oneof_group: _WhichOneofArgType__silent_seconds) -> _WhichOneofReturnType__silent_seconds | None: ...
 
 Global___PromoteResponse: _TypeAlias = PromoteResponse  # noqa: Y015
+
+@_typing.final
+class OwnerStatus(_message.Message):
+    """A process that owns a group of fragments."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ADDRESS_FIELD_NUMBER: _builtins.int
+    FRAGMENTS_FIELD_NUMBER: _builtins.int
+    NUM_ROUNDS_FIELD_NUMBER: _builtins.int
+    NUM_RELAYED_FIELD_NUMBER: _builtins.int
+    address: _builtins.str
+    """host:port at which learners reach it."""
+    num_rounds: _builtins.int
+    """Rounds that it has merged."""
+    num_relayed: _builtins.int
+    """Pushes that came to the leader instead, and were passed on."""
+    @_builtins.property
+    def fragments(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """Its fragments, from their next round on."""
+
+    def __init__(
+        self,
+        *,
+        address: _builtins.str = ...,
+        fragments: _abc.Iterable[_builtins.int] | None = ...,
+        num_rounds: _builtins.int = ...,
+        num_relayed: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "fragments", b"fragments", "num_relayed", b"num_relayed", "num_rounds", b"num_rounds"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___OwnerStatus: _TypeAlias = OwnerStatus  # noqa: Y015

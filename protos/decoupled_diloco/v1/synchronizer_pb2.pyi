@@ -651,6 +651,7 @@ class Pull(_message.Message):
     GLOBAL_STEP_FIELD_NUMBER: _builtins.int
     FRAGMENT_FIELD_NUMBER: _builtins.int
     CODEC_FIELD_NUMBER: _builtins.int
+    OWNER_FIELD_NUMBER: _builtins.int
     term: _builtins.int
     """Term of the round."""
     group: _builtins.int
@@ -661,6 +662,8 @@ class Pull(_message.Message):
     """The fragment."""
     codec: _builtins.str
     """Codec for the push, where the run's is auto."""
+    owner: _builtins.str
+    """host:port of the owner that sums this round; empty where the leader does."""
     def __init__(
         self,
         *,
@@ -669,10 +672,11 @@ class Pull(_message.Message):
         global_step: _builtins.int = ...,
         fragment: _builtins.int = ...,
         codec: _builtins.str = ...,
+        owner: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["codec", b"codec", "fragment", b"fragment", "global_step", b"global_step", "group", b"group", "term", b"term"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["codec", b"codec", "fragment", b"fragment", "global_step", b"global_step", "group", b"group", "owner", b"owner", "term", b"term"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -922,6 +926,7 @@ class PushHeader(_message.Message):
     OFFSET_BYTES_FIELD_NUMBER: _builtins.int
     TRACE_FIELD_NUMBER: _builtins.int
     HAS_FEEDBACK_FIELD_NUMBER: _builtins.int
+    PAYLOAD_AT_OWNER_FIELD_NUMBER: _builtins.int
     kind: Global___PushKind.ValueType
     """What it carries."""
     learner_id: _builtins.str
@@ -944,6 +949,8 @@ class PushHeader(_message.Message):
     """First byte that this stream carries; above 0 it resumes what was staged."""
     has_feedback: _builtins.bool
     """True where it includes what the codec lost of this learner's contribution to its base."""
+    payload_at_owner: _builtins.bool
+    """To the leader: no chunks follow, the same push with its chunks goes to the round's owner."""
     @_builtins.property
     def incarnation(self) -> _types_pb2.Incarnation:
         """Its incarnation."""
@@ -983,10 +990,11 @@ class PushHeader(_message.Message):
         offset_bytes: _builtins.int = ...,
         trace: _trace_pb2.Trace | None = ...,
         has_feedback: _builtins.bool = ...,
+        payload_at_owner: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["base", b"base", "clock", b"clock", "encoding", b"encoding", "incarnation", b"incarnation", "trace", b"trace"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["base", b"base", "clock", b"clock", "encoding", b"encoding", "fragment", b"fragment", "global_step", b"global_step", "group", b"group", "has_feedback", b"has_feedback", "incarnation", b"incarnation", "kind", b"kind", "learner_id", b"learner_id", "local_step", b"local_step", "num_steps", b"num_steps", "num_tokens", b"num_tokens", "offset_bytes", b"offset_bytes", "term", b"term", "trace", b"trace"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["base", b"base", "clock", b"clock", "encoding", b"encoding", "fragment", b"fragment", "global_step", b"global_step", "group", b"group", "has_feedback", b"has_feedback", "incarnation", b"incarnation", "kind", b"kind", "learner_id", b"learner_id", "local_step", b"local_step", "num_steps", b"num_steps", "num_tokens", b"num_tokens", "offset_bytes", b"offset_bytes", "payload_at_owner", b"payload_at_owner", "term", b"term", "trace", b"trace"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1044,12 +1052,16 @@ class WatchRequest(_message.Message):
     HELD_FIELD_NUMBER: _builtins.int
     LAYOUT_FINGERPRINT_FIELD_NUMBER: _builtins.int
     CLOCK_FIELD_NUMBER: _builtins.int
+    FETCHES_FIELD_NUMBER: _builtins.int
+    FETCH_FIELD_NUMBER: _builtins.int
     run_id: _builtins.str
     """Run to watch; empty takes whichever run is served."""
     watcher_id: _builtins.str
     """Learner id, or any name of an observer."""
     layout_fingerprint: _builtins.str
     """Fingerprint of the watcher's layout; empty where it does not know one."""
+    fetches: _builtins.bool
+    """True where the watcher fetches payloads from the owners that headers name."""
     @_builtins.property
     def incarnation(self) -> _types_pb2.Incarnation:
         """Incarnation of a learner; unset for an observer, which never contributes."""
@@ -1062,6 +1074,12 @@ class WatchRequest(_message.Message):
     def clock(self) -> _types_pb2.Clock:
         """The watcher's clock."""
 
+    @_builtins.property
+    def fetch(self) -> _types_pb2.UpdateName:
+        """Makes this call a fetch, at an owner or the leader: the chunks of this one payload, or none
+        where it is not kept; then the stream ends.
+        """
+
     def __init__(
         self,
         *,
@@ -1071,10 +1089,12 @@ class WatchRequest(_message.Message):
         held: _abc.Iterable[_types_pb2.FragmentVersion] | None = ...,
         layout_fingerprint: _builtins.str = ...,
         clock: _types_pb2.Clock | None = ...,
+        fetches: _builtins.bool = ...,
+        fetch: _types_pb2.UpdateName | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["clock", b"clock", "incarnation", b"incarnation"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["clock", b"clock", "fetch", b"fetch", "incarnation", b"incarnation"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["clock", b"clock", "held", b"held", "incarnation", b"incarnation", "layout_fingerprint", b"layout_fingerprint", "run_id", b"run_id", "watcher_id", b"watcher_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["clock", b"clock", "fetch", b"fetch", "fetches", b"fetches", "held", b"held", "incarnation", b"incarnation", "layout_fingerprint", b"layout_fingerprint", "run_id", b"run_id", "watcher_id", b"watcher_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1131,12 +1151,15 @@ class UpdateHeader(_message.Message):
     RESULT_FIELD_NUMBER: _builtins.int
     ENCODING_FIELD_NUMBER: _builtins.int
     CLOCK_FIELD_NUMBER: _builtins.int
+    OWNER_FIELD_NUMBER: _builtins.int
     kind: Global___UpdateKind.ValueType
     """How it is to be applied."""
     group: _builtins.int
     """Group that owns the fragment."""
     fragment: _builtins.int
     """The fragment."""
+    owner: _builtins.str
+    """host:port of the owner that has the payload: no chunks follow. Only for who fetches."""
     @_builtins.property
     def base(self) -> _types_pb2.Version:
         """Version on which a delta builds; refused on any other digest."""
@@ -1163,10 +1186,11 @@ class UpdateHeader(_message.Message):
         result: _types_pb2.Version | None = ...,
         encoding: _types_pb2.Encoding | None = ...,
         clock: _types_pb2.Clock | None = ...,
+        owner: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["base", b"base", "clock", b"clock", "encoding", b"encoding", "result", b"result"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["base", b"base", "clock", b"clock", "encoding", b"encoding", "fragment", b"fragment", "group", b"group", "kind", b"kind", "result", b"result"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["base", b"base", "clock", b"clock", "encoding", b"encoding", "fragment", b"fragment", "group", b"group", "kind", b"kind", "owner", b"owner", "result", b"result"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -1,0 +1,218 @@
+"""The owner's side: stages and validates pushes, sums them as ordered, hands updates out."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import AsyncIterator, Callable, Coroutine, Sequence
+
+from decoupled_diloco.codecs import (
+    AUTO,
+    CHUNK_BYTES,
+    Payload,
+    chunk_message,
+    get_codec,
+    iter_chunks,
+)
+from decoupled_diloco.errors import DilocoError, Reason
+from decoupled_diloco.fault_points import FaultPoint, reach
+from decoupled_diloco.layout import Layout
+from decoupled_diloco.settings import RunSettings
+from decoupled_diloco.v1 import owner_pb2, types_pb2
+from decoupled_diloco.v1 import synchronizer_pb2 as pb
+from decoupled_diloco.wire import incarnation_from, malformed
+from synchronizer_server.core.events import PushKey
+from synchronizer_server.limits import HELLO_S
+from synchronizer_server.owners.pipe import Outbox
+from synchronizer_server.runner import Runner
+from synchronizer_server.staging import new_stager, receive, resumption
+from synchronizer_server.tensors import TensorBook
+from synchronizer_server.tickets import Ticket, TicketDesk
+from synchronizer_server.updates import FULL_CODEC
+
+
+class Group:
+    """What an owner holds for the life of one stream to a leader; it decides nothing.
+
+    Args:
+        layout: the run's layout.
+        settings: settings of the run.
+        tickets: admits pushes by bytes; empty.
+        runner: runs tensor work, in order.
+        spawn: runs something beside, whose failure ends the stream.
+
+    Attributes:
+        outbox: what the leader is told.
+    """
+
+    def __init__(
+        self,
+        layout: Layout,
+        settings: RunSettings,
+        tickets: TicketDesk,
+        runner: Runner,
+        spawn: Callable[[Coroutine[object, object, None]], object],
+    ) -> None:
+        self.layout, self.settings = layout, settings
+        self.outbox = Outbox(owner_pb2.OwnRequest)
+        self._tickets, self._runner, self._spawn = tickets, runner, spawn
+        self._tensors = TensorBook(layout, settings, term=0)
+        self._pushes: dict[int, Ticket] = {}
+        self._expected = asyncio.Event()
+        self._updates: dict[int, tuple[bytes, list[pb.WatchResponse]]] = {}
+
+    # -- the leader's orders ---------------------------------------------------------------------
+
+    def obey(self, order: owner_pb2.OwnResponse, payload: Payload) -> None:
+        """Carries an order out, or queues its work behind that of the orders before.
+
+        Raises:
+            DilocoError: MALFORMED.
+        """
+        match order.WhichOneof("kind"):
+            case "expect" if order.expect.fragment < self.layout.num_fragments:
+                self._expect(order.expect)
+            case "relay" if order.relay in self._pushes:
+                self._whole(self._pushes[order.relay], payload)
+            case "add" if order.add.number in self._pushes:
+                self._add(order.add, payload)
+            case "forget" if order.forget in self._pushes:
+                self._settle(order.forget, pb.PUSH_OUTCOME_DROPPED)
+            case "finish":
+                self._spawn(self._finish(order.finish))
+            case "keep":
+                self._spawn(self._keep(order.keep, payload))
+            case None:
+                pass  # a heartbeat
+            case kind:
+                raise malformed(f"the leader's order {kind} does not fit those before")
+
+    def close(self) -> None:
+        """Ends the pushes under way."""
+        for number in list(self._pushes):
+            self._settle(number, pb.PUSH_OUTCOME_DROPPED)
+
+    def _expect(self, x: owner_pb2.ExpectPush) -> None:
+        key = PushKey(x.learner_id, incarnation_from(x.incarnation), x.global_step, x.fragment)
+        ticket = self._pushes[x.number] = self._tickets.take(key, x.encoding)
+        ticket.number = x.number
+        self._expected.set()
+        self._expected = asyncio.Event()
+
+    def _add(self, add: owner_pb2.AddPush, difference: Payload) -> None:
+        ticket = self._pushes[add.number]
+        key, staged = ticket.key, ticket.vector
+        if staged is None:
+            raise malformed("the leader accepts a push that was not found valid")
+
+        def work() -> None:
+            size = self.layout.fragments[key.fragment].num_elements
+            shift = get_codec(FULL_CODEC).decode(difference, size) if difference else None
+            self._tensors.add(key.global_step, key.fragment, staged, add.weight, shift)
+
+        self._spawn(asyncio.wait_for(self._runner.submit(work), None))
+        self._settle(add.number, pb.PUSH_OUTCOME_ACCEPTED)
+
+    def _settle(self, number: int, outcome: pb.PushOutcome.ValueType) -> None:
+        ticket = self._pushes.pop(number)
+        self._tickets.drop(ticket.key)
+        ticket.settle(pb.PushResponse(outcome=outcome))
+
+    async def _finish(self, global_step: int) -> None:
+        gradient = await self._runner.submit(lambda: self._tensors.take_sum(global_step))
+        reach(FaultPoint.BEFORE_PERSIST)
+        message = owner_pb2.OwnRequest(sum_of=global_step)
+        self.outbox.send(message, lambda: gradient.numpy().data.cast("B"))
+
+    async def _keep(self, name: types_pb2.UpdateName, payload: Payload) -> None:
+        chunks = enumerate(iter_chunks(payload))
+        messages = await asyncio.to_thread(
+            lambda: [chunk_message(pb.WatchResponse, i * CHUNK_BYTES, x) for i, x in chunks]
+        )
+        self._updates[name.fragment] = name.digest, messages
+        self.outbox.send(owner_pb2.OwnRequest(kept=name.fragment))
+
+    # -- learners --------------------------------------------------------------------------------
+
+    def chunks_of(self, name: types_pb2.UpdateName) -> Sequence[pb.WatchResponse]:
+        """The payload of a fragment's newest update; nothing for any other."""
+        digest, messages = self._updates.get(name.fragment, (b"", []))
+        return messages if digest == name.digest else ()
+
+    async def push(
+        self, key: PushKey, header: pb.PushHeader, requests: AsyncIterator[pb.PushRequest]
+    ) -> pb.PushResponse:
+        """Takes a payload. Of the answer only RESUME counts: the outcome is the leader's to tell.
+
+        Raises:
+            DilocoError: NOT_ASKED where the leader announces no such push; OUT_OF_MEMORY_BUDGET.
+        """
+        ticket = await self._announced(key, header.encoding)
+        try:
+            if not ticket.is_whole:
+                await self._stage(ticket, header.offset_bytes, requests)
+        except DilocoError as error:
+            if error.reason is Reason.OUT_OF_MEMORY_BUDGET:
+                raise
+            if error.reason is not Reason.OFFSET_MISMATCH:
+                self._refuse(ticket, error)
+        if ticket.is_whole or ticket.answer.done():
+            return await asyncio.shield(ticket.answer)
+        return resumption(ticket)
+
+    async def _announced(self, key: PushKey, encoding: types_pb2.Encoding) -> Ticket:
+        """Header and payload set out together, and the header's way is longer."""
+        try:
+            async with asyncio.timeout(HELLO_S):
+                while (ticket := self._tickets.find(key)) is None or ticket.encoding != encoding:
+                    await self._expected.wait()
+        except TimeoutError:
+            raise DilocoError(Reason.NOT_ASKED, "the leader has announced no such push") from None
+        return ticket
+
+    async def _stage(
+        self, ticket: Ticket, offset: int, requests: AsyncIterator[pb.PushRequest]
+    ) -> None:
+        key, settings, stager = ticket.key, self.settings, ticket.stager
+        if stager is None:
+            stager = new_stager(self._tickets, self.layout, key, ticket.encoding, settings.codec_up)
+            self._tickets.stage(ticket, stager)
+        if offset != stager.num_bytes:
+            return
+        began = time.monotonic()
+        try:
+            await receive(ticket, requests, progressed=lambda _: None)
+        finally:
+            if AUTO in (settings.codec_up, settings.codec_down):
+                measured = owner_pb2.LinkMeasured(
+                    learner_id=key.learner_id,
+                    num_bytes=stager.num_bytes - offset,
+                    seconds=time.monotonic() - began,
+                )
+                self.outbox.send(owner_pb2.OwnRequest(measured=measured))
+        if stager.num_bytes == ticket.encoding.payload_bytes:
+            self._whole(ticket, stager.finish())
+
+    def _whole(self, ticket: Ticket, payload: Payload) -> None:
+        """Of a payload that comes both directly and through the leader, the first one counts."""
+        if not ticket.is_whole and not ticket.answer.done():
+            ticket.is_whole = True
+            self._spawn(self._check(ticket, payload))
+
+    async def _check(self, ticket: Ticket, payload: Payload) -> None:
+        try:
+            ticket.vector, norm = await self._runner.submit(
+                lambda: self._tensors.decode(ticket.encoding.codec, payload, ticket.key.fragment)
+            )
+        except DilocoError as error:
+            self._refuse(ticket, error)
+        else:
+            checked = owner_pb2.PushChecked(number=ticket.number, norm=norm)
+            self.outbox.send(owner_pb2.OwnRequest(checked=checked))
+
+    def _refuse(self, ticket: Ticket, error: DilocoError) -> None:
+        ticket.is_whole = True
+        checked = owner_pb2.PushChecked(
+            number=ticket.number, reason=error.reason, message=error.message
+        )
+        self.outbox.send(owner_pb2.OwnRequest(checked=checked))
