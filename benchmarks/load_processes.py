@@ -29,6 +29,14 @@ Values = dict[tuple[str, tuple[tuple[str, str], ...]], float]
 """Metrics: values by name and labels."""
 
 
+def cpu_s_of(pid: int) -> float:
+    """Processor time that a process has used."""
+    clock = ctypes.c_int()  # /proc counts in ticks of 10 ms: too coarse for an idle process
+    if error := ctypes.CDLL(None).clock_getcpuclockid(pid, ctypes.byref(clock)):
+        raise OSError(error, os.strerror(error))
+    return time.clock_gettime(clock.value)
+
+
 class Synchronizer:
     """A synchronizer process.
 
@@ -86,10 +94,7 @@ class Synchronizer:
 
     def cpu_s(self) -> float:
         """Processor time that it has used."""
-        clock = ctypes.c_int()  # /proc counts in ticks of 10 ms: too coarse for an idle process
-        if error := ctypes.CDLL(None).clock_getcpuclockid(self.process.pid, ctypes.byref(clock)):
-            raise OSError(error, os.strerror(error))
-        return time.clock_gettime(clock.value)
+        return cpu_s_of(self.process.pid)
 
     def warnings(self) -> list[str]:
         """Lines of its log that no undisturbed synchronizer writes."""

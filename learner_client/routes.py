@@ -153,9 +153,8 @@ class Routes:
 
     async def _fetch(self, watch: pb.WatchRequest, header: pb.UpdateHeader) -> _Chunks:
         name = types_pb2.UpdateName(fragment=header.fragment, digest=header.encoding.digest)
-        request = pb.WatchRequest(
-            watcher_id=watch.watcher_id, incarnation=watch.incarnation, fetch=name
-        )
+        life = watch.incarnation if watch.HasField("incarnation") else None
+        request = pb.WatchRequest(watcher_id=watch.watcher_id, incarnation=life, fetch=name)
         number = -(-header.encoding.payload_bytes // CHUNK_BYTES)
         if (calls := self._reach(header.owner)) is not None:
             try:

@@ -68,6 +68,8 @@ class Crowd:
     Attributes:
         answers: pushes by the reason of their answer; the empty one for those accepted.
         global_step: the newest round that any stub has heard of.
+        versions: global step and digest of every update that any has heard of.
+        on_pull: hears of every pull.
     """
 
     def __init__(
@@ -87,6 +89,8 @@ class Crowd:
         self.answers: Counter[str] = Counter()
         self.num_pushes = 0
         self.global_step = 0
+        self.versions: set[tuple[int, bytes]] = set()
+        self.on_pull: Callable[[pb.Pull], None] = lambda _: None
         self._group = asyncio.TaskGroup()
         self._tasks: set[asyncio.Task[None]] = set()
 
@@ -200,6 +204,7 @@ class Stub:
                     fragment, version = message.header.fragment, message.header.result
                     self._held[fragment], self._known[fragment] = version, version.global_step
                     self._crowd.global_step = max(self._crowd.global_step, version.global_step)
+                    self._crowd.versions.add((version.global_step, version.digest))
                 elif message.HasField("caught_up"):
                     self._caught_up.set()
 
@@ -222,6 +227,7 @@ class Stub:
     async def _push(self, pull: pb.Pull) -> None:
         """Failures take turns: not finite, other bytes than announced, given up half-way."""
         crowd = self._crowd
+        crowd.on_pull(pull)
         crowd.num_pushes += 1
         encoding, payload = crowd.good
         if crowd.fail_every and crowd.num_pushes % crowd.fail_every == 0:
