@@ -167,7 +167,7 @@ class Routes:
         """The way to an owner that is known to answer. One that may not must cost no round."""
         if not owner:
             return None
-        route = self._routes[owner] = self._routes.pop(owner, None) or _Route()  # newest last
+        route = self._routes[owner] = self._routes.pop(owner, _Route())  # newest last
         if route.calls is None:
             self._doubt(owner)
         return route.calls if route.probe is None else None

@@ -27,7 +27,7 @@ from diloco_fleet.standby import write_key
 PROCESSES: Final = (1, 2, 4)
 FRAGMENTS: Final = 4
 REPEATS: Final = 3
-PACE_S_PER_MILLION: Final = 0.03
+PACE_S_PER_MILLION: Final = 0.04
 """An inner step, by the parameters that all learners push in a round: more than the round takes."""
 LEADER: Final = "leader, CPU ms per round"
 

@@ -180,7 +180,7 @@ def _run_from(run: pb.OwnerRun) -> tuple[Layout, RunSettings]:
         settings_from_proto(run.settings),
         merge=run.merge,
         granularity=run.granularity,
-        max_outer_gradient_norm=run.max_outer_gradient_norm or None,
+        max_outer_gradient_norm=run.max_outer_gradient_norm,
     )
     layout = build_layout(
         tensors_from(run.tensors),

@@ -282,15 +282,13 @@ class OwnerRun(_message.Message):
         layout_fingerprint: _builtins.str = ...,
         merge: _builtins.str = ...,
         granularity: _builtins.str = ...,
-        max_outer_gradient_norm: _builtins.float | None = ...,
+        max_outer_gradient_norm: _builtins.float = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_max_outer_gradient_norm", b"_max_outer_gradient_norm", "max_outer_gradient_norm", b"max_outer_gradient_norm", "settings", b"settings"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["settings", b"settings"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_max_outer_gradient_norm", b"_max_outer_gradient_norm", "granularity", b"granularity", "layout_fingerprint", b"layout_fingerprint", "max_outer_gradient_norm", b"max_outer_gradient_norm", "merge", b"merge", "proof", b"proof", "settings", b"settings", "tensors", b"tensors"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["granularity", b"granularity", "layout_fingerprint", b"layout_fingerprint", "max_outer_gradient_norm", b"max_outer_gradient_norm", "merge", b"merge", "proof", b"proof", "settings", b"settings", "tensors", b"tensors"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType__max_outer_gradient_norm: _TypeAlias = _typing.Literal["max_outer_gradient_norm"]  # noqa: Y015
-    _WhichOneofArgType__max_outer_gradient_norm: _TypeAlias = _typing.Literal["_max_outer_gradient_norm", b"_max_outer_gradient_norm"]  # noqa: Y015
-    def WhichOneof(self, oneof_group: _WhichOneofArgType__max_outer_gradient_norm) -> _WhichOneofReturnType__max_outer_gradient_norm | None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___OwnerRun: _TypeAlias = OwnerRun  # noqa: Y015
 
