@@ -18,7 +18,7 @@ from synchronizer_server.core.synchronizer import SynchronizerCore
 NUM_WORLDS = int(os.environ.get("DILOCO_WORLDS", "30"))
 
 
-def random_world(seed: int) -> World:
+def random_world(seed: int, kind: type[World] = World) -> World:
     """A fleet, its settings and its faults, all from one seed."""
     rng = random.Random(seed)
     settings = small_settings(
@@ -41,7 +41,7 @@ def random_world(seed: int) -> World:
         garbage=often(5), same_digest=often(2), diverge=often(0.5), roll_back=often(1),
     )  # fmt: skip
     step_s = {f"l{i}": rng.choice([0.1, 0.1, 0.2, 1.0]) for i in range(settings.num_learners)}
-    return World(settings, seed=seed, step_s=step_s, faults=faults)
+    return kind(settings, seed=seed, step_s=step_s, faults=faults)
 
 
 @pytest.mark.parametrize("seed", range(NUM_WORLDS))
