@@ -28,6 +28,8 @@ _LOG = logging.getLogger("learner_client")
 
 PATIENCE_S: Final = 5.0
 """For an owner's first sign of life; and between two attempts to reach one."""
+CHUNK_PATIENCE_S: Final = 30.0
+"""For each chunk after that: gRPC answers pings also for a process whose event loop hangs."""
 _MAX_OWNERS: Final = 64
 _READ_AHEAD: Final = 8
 """Messages of a watch, so that updates of different owners come side by side."""
@@ -57,6 +59,7 @@ class Routes:
     def __init__(self, name: str, leader: Transport, dial: Callable[[str], Transport]) -> None:
         self._name, self._leader, self._dial = name, leader, dial
         self._routes: dict[str, _Route] = {}
+        self._pushing: dict[tuple[str, int], asyncio.Event] = {}
 
     async def push(
         self,
@@ -68,6 +71,28 @@ class Routes:
         begins_small: bool = False,
     ) -> pb.PushResponse:
         """As `send`, with the payload going to ``owner`` where that is an address within reach."""
+        # A round that lost its owner asks again at once. The push for the owner may reach the
+        # leader only after that, which refuses both where two of one round are open.
+        key = header.learner_id, header.global_step
+        while key in self._pushing:
+            await self._pushing[key].wait()
+        if not owner:
+            return await send(self._leader, header, payload, offset, begins_small=begins_small)
+        self._pushing[key] = asyncio.Event()
+        try:
+            return await self._push(owner, header, payload, offset, begins_small=begins_small)
+        finally:
+            self._pushing.pop(key).set()
+
+    async def _push(
+        self,
+        owner: str,
+        header: pb.PushHeader,
+        payload: Payload,
+        offset: int,
+        *,
+        begins_small: bool,
+    ) -> pb.PushResponse:
         send_to = partial(send, header=header, payload=payload, begins_small=begins_small)
         calls = self._reach(owner)
         if calls is None:
@@ -165,8 +190,6 @@ class Routes:
 
     def _reach(self, owner: str) -> Transport | None:
         """The way to an owner that is known to answer. One that may not must cost no round."""
-        if not owner:
-            return None
         route = self._routes[owner] = self._routes.pop(owner, None) or _Route()  # newest last
         if route.calls is None:
             self._doubt(owner)
@@ -214,7 +237,9 @@ async def _chunks(
             asyncio.timeout(patience_s) as limit,
         ):
             async for response in responses:
-                limit.reschedule(None)
+                if patience_s is not None:
+                    patience_s = CHUNK_PATIENCE_S
+                    limit.reschedule(asyncio.get_running_loop().time() + patience_s)
                 if response.HasField("chunk"):
                     chunks.append(response)
                 if len(chunks) > number:

@@ -181,7 +181,7 @@ class UpdateBook:
             # the base that the next outer gradient names.
             return []
         chain = _chain_from(shelf, held) if held is not None else []
-        if chain and sum(u.payload_bytes for u in chain) < shelf.published.numel() * 4:
+        if chain and saves_bytes(chain):
             return chain
         return [self._full(fragment)]
 
@@ -203,6 +203,12 @@ class UpdateBook:
                 num_elements=shelf.published.numel(),
             )
         return shelf.full
+
+
+def saves_bytes(chain: Sequence[Update]) -> bool:
+    """Whether one or more updates are smaller than their full fragment, which is sent otherwise."""
+    num_elements = chain[0].messages[0].header.encoding.num_elements
+    return sum(x.payload_bytes for x in chain) < 4 * num_elements
 
 
 def _rebuild(copy: torch.Tensor, updates: Sequence[Update]) -> torch.Tensor:

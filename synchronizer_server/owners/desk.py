@@ -24,7 +24,7 @@ from synchronizer_server.core import events as ev
 from synchronizer_server.owners.pipe import Outbox
 from synchronizer_server.parts import Parts
 from synchronizer_server.tickets import Ticket
-from synchronizer_server.updates import FULL_CODEC, MakeCopy, Update
+from synchronizer_server.updates import FULL_CODEC, MakeCopy, Update, saves_bytes
 
 logger = logging.getLogger(__name__)
 
@@ -232,7 +232,7 @@ class OwnerDesk:
 
     async def hand_over(self, owner: Owner, update: Update) -> None:
         """Gives an owner an update to hand out. Nobody can name it before it is published."""
-        if owner not in self._owners:
+        if owner not in self._owners or not saves_bytes([update]):
             return
         kept = owner.keeping[update.fragment] = asyncio.Future()
         owner.kept[update.fragment] = update.digest

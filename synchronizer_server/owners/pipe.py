@@ -62,9 +62,10 @@ class Outbox(Generic[Message]):
 
     async def messages(self, timeout_s: float) -> AsyncGenerator[Message, None]:
         """The stream, for a peer that gives up after ``timeout_s`` seconds of silence."""
+        beat_s, loop = timeout_s / _BEATS_PER_TIMEOUT, asyncio.get_running_loop()
         while True:
             try:
-                async with asyncio.timeout(timeout_s / _BEATS_PER_TIMEOUT):
+                async with asyncio.timeout(beat_s):
                     item = await self._queue.get()
             except TimeoutError:
                 item = self._kind(), None
@@ -73,7 +74,11 @@ class Outbox(Generic[Message]):
             message, attached = item
             payload: Payload = b""
             if attached is not None:
-                payload = await asyncio.to_thread(_attach, message.attachment, attached)
+                making = loop.run_in_executor(None, _attach, message.attachment, attached)
+                while not (await asyncio.wait([making], timeout=beat_s))[0]:
+                    yield self._kind()  # rebuilding an older base of a large fragment takes seconds
+                payload = making.result()
+                del making
             yield message
             for number, data in enumerate(iter_chunks(payload)):
                 yield chunk_message(self._kind, number * CHUNK_BYTES, data)

@@ -35,6 +35,7 @@ class Rule:
         weight: as how many messages a call counts where its peer is held back.
         max_bytes: largest message of it that is decoded.
         is_bulk: True where it carries chunks, which are as large as a message may be.
+        is_paced: False where its messages are read as fast as they come.
         begins: True where a peer begins to take part: from where is logged whenever that changes.
     """
 
@@ -43,6 +44,7 @@ class Rule:
     weight: float = 1.0
     max_bytes: int = MAX_BYTES
     is_bulk: bool = False
+    is_paced: bool = True
     begins: bool = False
 
 
@@ -96,8 +98,9 @@ RULES: Final[dict[str, Rule]] = {
     _REPLICATION + "Replicate": Rule(
         roles=frozenset({Role.SYNCHRONIZER}), max_bytes=MAX_MESSAGE_BYTES, begins=True
     ),
+    # An owner tells of every push of every learner, and those are held back where they arrive.
     "/decoupled_diloco.v1.OwnerService/Own": Rule(
-        roles=frozenset({Role.SYNCHRONIZER}), is_bulk=True, begins=True
+        roles=frozenset({Role.SYNCHRONIZER}), is_bulk=True, is_paced=False, begins=True
     ),
 }
 """Every method of our protos."""

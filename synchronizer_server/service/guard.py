@@ -305,6 +305,8 @@ class Guard(grpc.aio.ServerInterceptor):
                 raise
             yield message
             del message
+            if not rule.is_paced:
+                continue
             if is_chunk and num_bytes < FULL_BYTES:
                 await self._hold_back(call)
             elif not is_chunk and not waits_as_bytes:

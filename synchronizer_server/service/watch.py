@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 from collections.abc import AsyncGenerator, AsyncIterator
 
+from decoupled_diloco.codecs import CHUNK_BYTES
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.fault_points import FaultPoint, reach
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
@@ -32,8 +33,13 @@ async def watch(engine: Engine, request: pb.WatchRequest) -> AsyncIterator[pb.Wa
     )
     with peer:
         if request.HasField("fetch"):
-            for message in engine.updates.chunks_of(request.fetch):
-                yield message
+            # Counted apart: its watch may stand still until this fetch is over.
+            who = f"fetches of {learner_id or ''}"
+            await engine.outflow.room(who, _most_bytes(engine, learner_id))
+            chunks = engine.updates.chunks_of(request.fetch)
+            with engine.outflow.sending(who, len(chunks) * CHUNK_BYTES):
+                for message in chunks:
+                    yield message
             return
         async for message in _serve(engine, request, learner_id):
             yield message
@@ -74,9 +80,8 @@ async def _update(
     fetches: bool,
 ) -> AsyncGenerator[pb.WatchResponse, None]:
     """What is new of a fragment, once other streams of the same watcher leave room for it."""
-    watcher, parts = learner_id or "", engine.parts
-    most = parts.max_peer_bytes if learner_id else parts.max_staged_bytes
-    await engine.outflow.room(watcher, most)
+    watcher = learner_id or ""
+    await engine.outflow.room(watcher, _most_bytes(engine, learner_id))
     updates = engine.updates.plan(fragment, held.get(fragment))
     with engine.outflow.sending(watcher, sum(x.payload_bytes for x in updates)):
         for update in updates:
@@ -87,6 +92,10 @@ async def _update(
                 yield message
             held[fragment] = update.result
             engine.ledger.sent(learner_id, update.payload_bytes, update.codec)
+
+
+def _most_bytes(engine: Engine, learner_id: str | None) -> int:
+    return engine.parts.max_peer_bytes if learner_id else engine.parts.max_staged_bytes
 
 
 def _stale_first(engine: Engine, held: dict[int, Version]) -> list[int]:

@@ -12,6 +12,7 @@ from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from learner_client.routes import Routes
 from learner_client.tasks import cancel
 from learner_client.transport import GrpcTransport
+from learner_client.updates import UpdateStager
 from synchronizer_server.owners.process import OwnerProcess
 from synchronizer_server.runner import InlineRunner, Runner
 from synchronizer_server.settings import ServerSettings
@@ -110,3 +111,24 @@ async def spread(**changes: object) -> AsyncIterator[Spread]:
             await made.routes.aclose()
             await made.leader.aclose()
             await cancel(*made.tasks.values())
+
+
+async def alone(rounds: int, **settings: object) -> object:
+    async with spread(**settings) as s:
+        await s.rounds(rounds)
+        return s.fleet.published()
+
+
+async def watched(s: Spread, request: pb.WatchRequest) -> list[tuple[int, str]]:
+    """Global step and source of the updates that arrive whole."""
+    stager, found = UpdateStager(s.fleet.layout), []
+    async with (
+        contextlib.aclosing(s.routes.watch(request)) as messages,
+        asyncio.timeout(PATIENCE_S),
+    ):
+        while not (message := await anext(messages)).HasField("caught_up"):
+            if message.HasField("header"):
+                stager.header(header := message.header)
+            elif stager.chunk(message.chunk):
+                found.append((header.result.global_step, header.owner))
+    return found

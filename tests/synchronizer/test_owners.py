@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-from contextlib import aclosing
 
 import pytest
 import torch
@@ -11,22 +10,15 @@ import torch
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from decoupled_diloco.wire import held_to, version_to
-from learner_client.updates import UpdateStager
 from synchronizer_server.owners.process import OwnerProcess
 from synchronizer_server.runner import InlineRunner
 from synchronizer_server.settings import ServerSettings
 from tests.synchronizer.fake_learner import ACCEPTED, DROPPED, KEY, PATIENCE_S, REFUSED, until
-from tests.synchronizer.owner_kit import Spread, StuckRunner, spread
+from tests.synchronizer.owner_kit import StuckRunner, alone, spread, watched
 
 pytestmark = pytest.mark.asyncio
 
 NOWHERE = "127.0.0.1:1"
-
-
-async def alone(rounds: int, **settings: object) -> object:
-    async with spread(**settings) as s:
-        await s.rounds(rounds)
-        return s.fleet.published()
 
 
 @pytest.mark.parametrize(
@@ -107,18 +99,6 @@ async def test_what_an_owner_finds_wrong_is_refused_by_the_leader_and_leaves_no_
         assert [x.reason for x in answers] == [Reason.NON_FINITE, Reason.CORRUPT]
         await s.rounds(1)
         assert s.fleet.published() == await alone(1)
-
-
-async def watched(s: Spread, request: pb.WatchRequest) -> list[tuple[int, str]]:
-    """Global step and source of the updates that arrive whole."""
-    stager, found = UpdateStager(s.fleet.layout), []
-    async with aclosing(s.routes.watch(request)) as messages, asyncio.timeout(PATIENCE_S):
-        while not (message := await anext(messages)).HasField("caught_up"):
-            if message.HasField("header"):
-                stager.header(header := message.header)
-            elif stager.chunk(message.chunk):
-                found.append((header.result.global_step, header.owner))
-    return found
 
 
 @pytest.mark.parametrize("is_reached", [True, False])
