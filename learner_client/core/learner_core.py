@@ -216,13 +216,6 @@ class LearnerCore:
         is_trained = self.counters.is_trained
         return tuple(p for p in self.due.now() if p in self._versions and is_trained(p))
 
-    def copy_at_once(self) -> None:
-        """`to_copy`, `copied` and `forget` in one, for a learner without tensors."""
-        self._stamps.clear()
-        for fragment in self.due.now():
-            if fragment in self._versions and self.counters.is_trained(fragment):
-                self._stamps[fragment] = self.stamp(fragment)
-
     def stamp(self, fragment: int) -> Stamp:
         """What a copy made now is a copy of."""
         base, application = self._versions[fragment], self._applications[fragment]

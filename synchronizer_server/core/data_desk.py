@@ -74,8 +74,7 @@ class DataDesk:
         They were away for too long; or they hold so much that is not merged that it is better
         trained by somebody whose work is merged.
         """
-        if self.state.data is None:
-            return []
+        assert self.state.data is not None, "only leased data expires"
         if now >= self.state.claims_until:
             self.state.data.returning.over()
         found = [(x, "silent") for x in self._away() if now >= self._until(x)]

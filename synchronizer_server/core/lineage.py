@@ -104,7 +104,7 @@ class Lineage:
             return False
         # A copy that an update left as it was has two numbers and one digest: the lower counts.
         known = self._match(fragment, base) or base
-        return min(base.global_step, known.global_step) < accepted
+        return base.global_step < accepted or known.global_step < accepted
 
     def _match(self, fragment: int, version: Version) -> Version | None:
         chain = self._chains[fragment]

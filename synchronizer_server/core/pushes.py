@@ -72,28 +72,29 @@ class PushDesk:
     state: CoreState
     _answers: OrderedDict[_Key, Verdict] = field(default_factory=OrderedDict)
 
-    def opened(self, event: PushOpened) -> None:
-        """A header came: stage it, or answer at once."""
+    def opened(self, event: PushOpened) -> bool:
+        """A header came: stage it (True), or answer at once (False)."""
         key = event.key
         if (first := self._answers.get(key)) is not None:
             self.settle(key, first)
-            return
+            return False
         round_, pending = self._asked(key)
         verdict = self._check(event, round_)
         if round_ is None or pending is None:
             self.settle(key, verdict or self._not_wanted(key))
-            return
+            return False
         if verdict is not None:
             self.drop(round_, key.learner_id, verdict)
-            return
+            return False
         if pending.header is not None and pending.header != event:
             # Which of the two were staged could not be told: neither is merged.
             message = "another push of the same round is open; send one and wait for its answer"
             self.drop(round_, key.learner_id, _refused(Reason.MALFORMED, message))
-            return
+            return False
         pending.header = event
         pending.staged_bytes = 0
         self.state.effects.append(StagePush(key))
+        return True
 
     def progressed(self, event: PushProgressed) -> None:
         """More bytes are staged."""
@@ -101,17 +102,20 @@ class PushDesk:
         if pending is not None and pending.header is not None:
             pending.staged_bytes = max(pending.staged_bytes, event.staged_bytes)
 
-    def staged(self, event: PushStaged, now: float) -> None:
-        """A push is whole and valid: this is the instant that decides."""
+    def staged(self, event: PushStaged, sender: Learner | None, now: float) -> bool:
+        """A push is whole and valid: this is the instant that decides.
+
+        Returns True where it is accepted and its round still waits for others.
+        """
         key = event.key
         if key in self._answers:
-            return
+            return False
         round_, pending = self._asked(key)
-        if round_ is None or pending is None:
+        if round_ is None or pending is None or sender is None:
             self.settle(key, self._not_wanted(key))
-            return
+            return False
         if pending.header is None:
-            return  # an earlier push of this round, answered before the learner was asked again
+            return False  # an earlier push of this round, answered before it was asked for again
         bound = self.state.scale.bound(key.fragment, pending.header.num_steps)
         if bound is not None and event.norm > bound:
             message = (
@@ -121,9 +125,10 @@ class PushDesk:
                 "norm_bound_factor"
             )
             self.drop(round_, key.learner_id, _refused(Reason.NORM_BOUND, message))
-            return
+            return False
         # Checked with its header; a fragment changes by its own round alone, so it still holds.
-        self._accept(round_, pending.header, event.norm, now)
+        self._accept(round_, sender, pending.header, event.norm, now)
+        return bool(round_.pending)
 
     def failed(self, event: PushFailed) -> None:
         """A push was found wrong, or did not come."""
@@ -194,6 +199,21 @@ class PushDesk:
         )
         self.drop_learner(learner.learner_id, Reason.QUARANTINED, detail)
 
+    def release(self, now: float) -> None:
+        """Ends every quarantine whose time is over."""
+        for learner_id in self.state.quarantine.release(now):
+            learner = self.state.roster.find(learner_id)
+            assert learner is not None, "only learners are left out"
+            self.state.roster.leave_out(learner, "")
+            self.state.effects.append(
+                QuarantineChanged(
+                    learner_id=learner_id,
+                    incarnation=learner.incarnation,
+                    reason="",
+                    seconds=0.0,
+                )
+            )
+
     def settle(self, key: PushKey, verdict: Verdict) -> None:
         """Answers a push that is not accepted, counts it, remembers the answer."""
         first = key not in self._answers
@@ -231,32 +251,27 @@ class PushDesk:
         if len(self._answers) > _MAX_ANSWERS:
             self._answers.popitem(last=False)
 
-    def _accept(self, round_: Round, claimed: PushOpened, norm: float, now: float) -> None:
-        key = claimed.key
-        pending = round_.pending.pop(key.learner_id)
-        learner = self.state.roster.current(key.learner_id, key.incarnation)
-        assert learner is not None, "checked"
+    def _accept(
+        self, round_: Round, learner: Learner, claimed: PushOpened, norm: float, now: float
+    ) -> None:
+        key, state = claimed.key, self.state
+        name, life, global_step, fragment = key
+        pending = round_.pending.pop(name)
         header = self._bounded(claimed, learner, now)
         weight = contribution_weight(header.num_tokens, header.num_steps)
-        round_.accepted[key.learner_id] = ContributionRecord(
-            key.learner_id,
-            key.incarnation,
-            header.base,
-            header.local_step,
-            header.num_tokens,
-            header.num_steps,
-            weight,
+        round_.accepted[name] = ContributionRecord(
+            name, life, header.base, header.local_step, header.num_tokens, header.num_steps, weight
         )
         learner.observe_transfer(now - pending.asked_at)
         learner.num_accepted += 1
         learner.num_tokens_merged = countable(learner.num_tokens_merged + header.num_tokens)
-        learner.merged_steps[key.fragment] = header.local_step
-        self.state.scale.observe(key.fragment, key.learner_id, norm, header.num_steps)
-        self.state.quarantine.accepted(key.learner_id)
-        self.state.lineage.contribute(key.fragment, key.learner_id, key.global_step)
-        rebase = header.base.digest != self.state.lineage.current(key.fragment).digest
+        learner.merged_steps[fragment] = header.local_step
+        state.scale.observe(fragment, name, norm, header.num_steps)
+        state.quarantine.accepted(name)
+        state.lineage.contribute(fragment, name, global_step)
+        rebase = header.base.digest != state.lineage.current(fragment).digest
         self._remember(key, _ACCEPTED_BEFORE)
-        self.state.effects.append(AcceptPush(key, weight, rebase))
+        state.effects.append(AcceptPush(key, weight, rebase))
 
     def _bounded(self, claimed: PushOpened, learner: Learner, now: float) -> PushOpened:
         """The header with counters that can be; tells once where its learner claims others."""
@@ -309,17 +324,17 @@ class PushDesk:
 
     def _check_base(self, event: PushOpened) -> Verdict | None:
         lineage, key = self.state.lineage, event.key
-        place = lineage.place(key.fragment, event.base)
-        if place is Place.FOREIGN:
-            ours = lineage.current(key.fragment)
-            return dropped(
-                Reason.BASE_MISMATCH, f"base {event.base} is not on our lineage ({ours}); watch"
-            )
-        if place is Place.STALE:
-            ours = lineage.current(key.fragment)
-            return dropped(
-                Reason.STALE_BASE, f"base {event.base} is no longer retained, now {ours}; watch"
-            )
+        ours = lineage.current(key.fragment)
+        if event.base.global_step != ours.global_step or event.base.digest != ours.digest:
+            place = lineage.place(key.fragment, event.base)
+            if place is Place.FOREIGN:
+                return dropped(
+                    Reason.BASE_MISMATCH, f"base {event.base} is not on our lineage ({ours}); watch"
+                )
+            if place is Place.STALE:
+                return dropped(
+                    Reason.STALE_BASE, f"base {event.base} is no longer retained, now {ours}; watch"
+                )
         if lineage.contributed_since(key.fragment, key.learner_id, event.base):
             return _refused(
                 Reason.ALREADY_MERGED,

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import statistics
-from collections.abc import Iterator
 from dataclasses import dataclass
 
 from decoupled_diloco.errors import Reason
@@ -35,7 +34,6 @@ class Scheduler:
 
     def advance(self, now: float) -> None:
         """Moves everything on as far as it goes at ``now``."""
-        self.desk.drop_late(now)
         while self._advance_one(now):
             pass
         self._complete()
@@ -160,11 +158,13 @@ class Scheduler:
     def _anybody_is_absent(self, round_: Round) -> bool:
         # Asked after every report. The search goes on where it ended, so a round costs M, not M^2.
         learners = self.state.roster.taking_part()
+        at, count = self._absent_at, len(learners)
         for _ in learners:
-            x = learners[self._absent_at % len(learners)]
+            x = learners[at % count]
             if x.local_step <= x.asked_step and x.learner_id not in round_.accepted:
+                self._absent_at = at % count
                 return True
-            self._absent_at += 1
+            at += 1
         return False
 
     def has_heard_enough(self) -> bool:
@@ -365,15 +365,17 @@ class Scheduler:
             state.effects.append(SendStop(global_step=state.committed))
         state.effects.append(Completed(global_step=state.committed))
 
-    def deadlines(self, now: float) -> Iterator[float]:
+    def deadlines(self, now: float) -> list[float]:
         """Times at which something may move without an event, seconds."""
         state = self.state
+        times = []
         if now < state.opens_at and self.why_not_open(now) == "pace":
-            yield state.opens_at
+            times.append(state.opens_at)
         for round_ in state.rounds:
             if round_.state is RoundState.GRACE:
-                yield round_.grace_until
+                times.append(round_.grace_until)
             elif round_.state is RoundState.MERGED and round_ is state.rounds[0]:
-                yield round_.retry_at
+                times.append(round_.retry_at)
             if round_.pending:
-                yield min([pending.late_at for pending in round_.pending.values()])
+                times.append(min([pending.late_at for pending in round_.pending.values()]))
+        return times

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from dataclasses import dataclass, field
 
 from decoupled_diloco.settings import RunSettings
@@ -172,9 +172,9 @@ class CoreState:
 
     def due_fragments(self) -> tuple[int, ...]:
         """Fragments that learners are to copy at the next inner-step boundary, soonest first."""
-        steps: Sequence[int] = [r.global_step for r in self.rounds if r.collecting]
+        steps = [r.global_step for r in self.rounds if r.collecting]
         newest = max(self.last_opened, self.committed)
-        steps = [*steps, *range(newest + 1, newest + 1 + self.settings.overlap)]
+        steps += range(newest + 1, newest + 1 + self.settings.overlap)
         last = self.last_step
         return tuple({self.fragment_of(t): t for t in steps if last is None or t <= last})
 

@@ -12,17 +12,9 @@ from decoupled_diloco.errors import Reason
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.versions import Incarnation
 from synchronizer_server.core import events as ev
-from synchronizer_server.core.calm import moves_nothing
 from synchronizer_server.core.data_desk import DataDesk
 from synchronizer_server.core.data_records import DataLease
-from synchronizer_server.core.effects import (
-    CloseStream,
-    Effect,
-    Fence,
-    LearnerChanged,
-    QuarantineChanged,
-    SendDrain,
-)
+from synchronizer_server.core.effects import CloseStream, Effect, Fence, LearnerChanged, SendDrain
 from synchronizer_server.core.pushes import PushDesk
 from synchronizer_server.core.recovery import RecoveryDesk
 from synchronizer_server.core.roster import Learner, LearnerState
@@ -76,28 +68,52 @@ class SynchronizerCore:
         self.state.pace.num_fragments = num_fragments
 
     def handle(self, event: ev.Event, now: float) -> list[Effect]:
-        """Takes an event at time ``now`` and returns what is to be done, in order."""
+        """Takes an event at time ``now`` and returns what is to be done, in order.
+
+        Of the 3 M reports and pushes of a round, three decide something: the K-th report, the last
+        one, and the last push. Looking at everything after each would cost M^2 per round.
+        """
         state = self.state
         assert not state.effects, "handle is not re-entrant"
         state.now = now
-        self._take(event, now)
-        if type(event) is ev.Heard:  # also in a long wait, when a fleet sends nothing else
+        if type(event) is ev.StepReported:
+            self._reported(event, now)
+            is_calm = self._is_plain and not self._scheduler.has_heard_enough()
+        elif type(event) is ev.PushOpened:
+            self._heard(event.key, now)
+            is_calm = self._desk.opened(event) and self._is_plain
+        elif type(event) is ev.PushStaged:
+            is_calm = self._desk.staged(event, self._heard(event.key, now), now) and self._is_plain
+        elif type(event) is ev.PushProgressed:
+            self._heard(event.key, now)
+            self._desk.progressed(event)
+            is_calm = self._is_plain
+        elif type(event) is ev.Heard:  # also in a long wait, when a fleet sends nothing else
+            self._heard(event, now)
             is_calm = self.snapshots.pending is None
         else:
-            is_calm = self._is_plain and moves_nothing(event, self._scheduler)
+            self._take_rare(event, now)
+            is_calm = False
         if not is_calm or now >= self.calm_until:
             self._advance(now)
         effects, state.effects = state.effects, []
         return effects
 
     def _advance(self, now: float) -> None:
-        self._expire(now)
-        self._release(now)
-        self._seeding.advance(now)
+        is_due = now >= self.calm_until  # nobody's time runs out before
+        if is_due:
+            self._expire_silent(now)
+        if self.state.data is not None:
+            self._expire_data(now)
+        if not self._is_plain:
+            self._desk.release(now)
+            self._seeding.advance(now)
+        if is_due:
+            self._desk.drop_late(now)
         self._scheduler.advance(now)
         self._recoveries.advance(now)
         self.snapshots.advance(now)
-        self.state.effects.extend(self._wait_log.observe(now))
+        self.state.effects += self._wait_log.observe(now)
         is_idle = self._recoveries.is_idle and self.snapshots.pending is None
         is_well = not self._wait_log.tells_names and self.state.quarantine.is_empty
         self._is_plain = self.state.seeded and is_idle and is_well
@@ -117,7 +133,8 @@ class SynchronizerCore:
             times += [self._seeding.deadline(), state.quarantine.next_at()]
         if state.data is not None:
             times += [self._data.expires_at(), self._data.claims_end(now)]
-        return min([at for at in times if at is not None], default=None)
+        known = [at for at in times if at is not None]
+        return min(known) if known else None
 
     def waits(self, now: float) -> list[tuple[Waiting, float]]:
         """Everything that waits, with for how long, seconds."""
@@ -178,38 +195,21 @@ class SynchronizerCore:
         free = [i for i in range(most) if i not in taken]
         return claimed if claimed in free else next(iter(free), None)
 
-    def _take(self, event: ev.Event, now: float) -> None:
-        if type(event) is ev.StepReported:
-            self._reported(event, now)
-        elif type(event) is ev.PushOpened:
-            self._desk.opened(event)
-            self._heard(event.key, now)
-        elif type(event) is ev.PushStaged:
-            self._desk.staged(event, now)
-            self._heard(event.key, now)
-        else:
-            self._take_rare(event, now)
-
     def _take_rare(self, event: ev.Event, now: float) -> None:
         match event:
-            case ev.PushProgressed():
-                self._desk.progressed(event)
-                self._heard(event.key, now)
-            case ev.Heard():
-                self._heard(event, now)
             case ev.Tick():
                 pass
+            case ev.RoundMerged():
+                self._scheduler.merged(event)
+            case ev.RoundPersisted():
+                self._scheduler.persisted(event, now)
+                self.snapshots.published(now)
             case ev.DataRequested():
                 self._data.requested(event, now)
             case ev.PushFailed():
                 self._desk.failed(event)
             case ev.PullDeclined():
                 self._desk.declined(event)
-            case ev.RoundMerged():
-                self._scheduler.merged(event)
-            case ev.RoundPersisted():
-                self._scheduler.persisted(event, now)
-                self.snapshots.published(now)
             case ev.PersistFailed():
                 self._persist_failed(event, now)
             case ev.RoundHeld():
@@ -310,10 +310,11 @@ class SynchronizerCore:
                 )
             )
 
-    def _heard(self, who: ev.PushKey | ev.Heard, now: float) -> None:
+    def _heard(self, who: ev.PushKey | ev.Heard, now: float) -> Learner | None:
         learner = self.state.roster.current(who.learner_id, who.incarnation)
         if learner is not None:
             learner.heard_at = now
+        return learner
 
     def _out(
         self, event: ev.StreamClosed | ev.LearnerLeft, state: LearnerState, reason: str
@@ -330,7 +331,7 @@ class SynchronizerCore:
             self._data.give_back(learner)
         self._drop_out(learner, reason)
 
-    def _expire(self, now: float) -> None:
+    def _expire_silent(self, now: float) -> None:
         for learner in self.state.roster.silent(now, self.state.settings.heartbeat_timeout_s):
             self.state.roster.move(learner, LearnerState.GONE)
             self._drop_out(learner, "silent")
@@ -341,6 +342,8 @@ class SynchronizerCore:
                     reason=Reason.LEARNER_GONE,
                 )
             )
+
+    def _expire_data(self, now: float) -> None:
         for learner, why in self._data.expired(now):
             was_live = learner.live
             if not learner.state.has_left:  # by a record that still had leases of it
@@ -351,20 +354,6 @@ class SynchronizerCore:
                 self._drop_out(learner, reason)
             else:
                 self._changed(learner, reason)
-
-    def _release(self, now: float) -> None:
-        for learner_id in self.state.quarantine.release(now):
-            learner = self.state.roster.find(learner_id)
-            assert learner is not None, "only learners are left out"
-            self.state.roster.leave_out(learner, "")
-            self.state.effects.append(
-                QuarantineChanged(
-                    learner_id=learner_id,
-                    incarnation=learner.incarnation,
-                    reason="",
-                    seconds=0.0,
-                )
-            )
 
     def _roll_back(self, event: ev.RollBack) -> None:
         target = self.state.lineage.before(event.fragment)

@@ -61,11 +61,10 @@ class Waits:
         state = self.state
         if state.complete:
             return []
-        return [*self._merging_keys(now), *self._data_keys(now)]
-
-    def _data_keys(self, now: float) -> list[WaitKey]:
-        is_held = self.state.data is not None and now < self.state.claims_until
-        return [(_NO_ROUND, _CLAIMS)] if is_held else []
+        found = self._merging_keys(now)
+        if state.data is not None and now < state.claims_until:
+            found.append((_NO_ROUND, _CLAIMS))
+        return found
 
     def _merging_keys(self, now: float) -> list[WaitKey]:
         state = self.state
@@ -237,11 +236,10 @@ class WaitLog:
     def observe(self, now: float) -> list[WaitChanged]:
         """Returns what is to be told."""
         before, patience_s = self._since, self._patience_s()
-        self._since = {key: before.get(key, now) for key in self._waits.keys(now)}
+        self._since = {}
         changes: list[WaitChanged] = []
-        if self._told:
-            changes += self._ended()
-        for key, since in self._since.items():
+        for key in self._waits.keys(now):
+            since = self._since[key] = before.get(key, now)
             if now < since + patience_s or key[1] in _NO_NEWS:
                 continue
             if self._told.get(key[0]) == key[1]:
@@ -256,7 +254,7 @@ class WaitLog:
                 changes.append(
                     WaitChanged(subject=wait.subject, reason=wait.reason, detail=wait.detail)
                 )
-        return changes
+        return self._ended() + changes if self._told else changes
 
     def _ended(self) -> list[WaitChanged]:
         waiting = {global_step for global_step, _ in self._since}

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import lru_cache
 from typing import Final
 
 from decoupled_diloco.errors import DilocoError, Reason
@@ -13,6 +14,7 @@ MAX_STEPS: Final = 2**31
 """Most inner steps that one contribution may claim."""
 
 
+@lru_cache(typed=True)  # asked for twice: to check a header, and to accept its push
 def contribution_weight(num_tokens: int, num_steps: int) -> float:
     """Weighs a contribution by its counters: ``tokens * (tokens / steps) = tokens^2 / steps``.
 

@@ -6,7 +6,6 @@ import math
 from array import array
 from collections import Counter
 from collections.abc import Callable
-from functools import lru_cache, partial
 from typing import TYPE_CHECKING, Any
 
 from decoupled_diloco.settings import RunSettings
@@ -15,7 +14,7 @@ from diloco_fleet.simulation.kernel import Kernel
 from diloco_fleet.simulation.scale.link import TIMER
 from diloco_fleet.simulation.scale.model import FleetModel
 from diloco_fleet.simulation.scale.outages import episodes
-from diloco_fleet.simulation.scale.timeline import source
+from diloco_fleet.simulation.scale.timeline import on_grid, source
 from learner_client.core.learner_core import PullRequest
 from synchronizer_server.core import effects as ef
 from synchronizer_server.core import events as ev
@@ -32,16 +31,12 @@ def version_of(term: int, global_step: int) -> Version:
     return Version(term, global_step, global_step.to_bytes(DIGEST_BYTES, "little"))
 
 
-@lru_cache(maxsize=1)  # all learners of a round get the same
-def _request(term: int, global_step: int, fragment: int) -> PullRequest:
-    return PullRequest(term=term, group=0, global_step=global_step, fragment=fragment)
-
-
 class Hub:
     """Leader, standby and Redis. The standby has every published round (replication ``one``).
 
     Attributes:
         core: of who leads, or led last.
+        feed: gives that core an event; what reaches it after its leader's death is lost.
         term: in which somebody leads; 0 while nobody does.
         learners: all that there may be, by id.
         connected: those whom the leader has let in.
@@ -59,6 +54,7 @@ class Hub:
         self.rounds = array("d")
         self.dropped: Counter[str] = Counter()
         self.completed_at = self._tick_at = math.inf
+        self._request: PullRequest | None = None
         self._deaths = source(model, "leaders")
         self._redis = episodes(model.redis_loss_every, model.redis_loss_for, source(model, "redis"))
         self._redis_away = next(self._redis)
@@ -84,32 +80,33 @@ class Hub:
         )  # fmt: skip
         self._lead(1, seed)
 
-    def feed(self, term: int, event: ev.Event) -> None:
-        """Gives the core an event that was meant for the leader of ``term``."""
-        if term != self.term:
-            return
-        core = self.core
-        effects = core.handle(event, self.kernel.now)
-        if self.tape is not None:
-            self.tape.observe(event, effects)
-        for effect in effects:
-            if (carry_out := self._carry_out.get(type(effect))) is not None:
-                carry_out(effect)
-        if core.calm_until < self._tick_at:
-            self._set_timer()
+    def _feeder(self, term: int, core: SynchronizerCore) -> Callable[[ev.Event], None]:
+        kernel, tape, carry_out = self.kernel, self.tape, self._carry_out
+
+        def feed(event: ev.Event) -> None:
+            if term != self.term:
+                return
+            effects = core.handle(event, kernel.now)
+            if tape is not None:
+                tape.observe(event, effects)
+            for effect in effects:
+                if type(effect) in carry_out:
+                    carry_out[type(effect)](effect)
+            if core.calm_until < self._tick_at:
+                self._set_timer()
+
+        return feed
 
     def later(self, seconds: float, event: ev.Event) -> None:
         """Feeds an event after a while, unless the leader dies first."""
-        self.kernel.at(seconds, partial(self.feed, self.term, event))
+        self.kernel.schedule(self.kernel.now + seconds, self.feed, event)
 
     def admit(self, learner: SimulatedLearner) -> Incarnation:
         """Join, and the opening of the report stream."""
         name = learner.learner_id
         life = self.core.state.roster.next_incarnation(name, self.term)
-        self.feed(
-            self.term, ev.LearnerJoined(learner_id=name, incarnation=life, shard=learner.index)
-        )
-        self.feed(self.term, ev.StreamOpened(learner_id=name, incarnation=life))
+        self.feed(ev.LearnerJoined(learner_id=name, incarnation=life, shard=learner.index))
+        self.feed(ev.StreamOpened(learner_id=name, incarnation=life))
         self.connected[name] = learner
         return life
 
@@ -125,14 +122,23 @@ class Hub:
             self._set_timer()
         else:
             self._tick_at = math.inf
-            self.feed(self.term, ev.Tick())
+            self.feed(ev.Tick())
 
     def _announce(self, schedule: ef.SendSchedule) -> None:
-        for learner in self.connected.values():
-            learner.announce(schedule)
+        if self.model.loss:
+            for learner in self.connected.values():
+                learner.announce(schedule)
+        else:  # nothing holds it up: it reaches all at once
+            arrival = (self.kernel.now + on_grid(self.model.latency), schedule)
+            for learner in self.connected.values():
+                learner.schedules.append(arrival)
 
     def _pull(self, effect: ef.SendPull) -> None:
-        request = _request(self.term, effect.global_step, effect.fragment)
+        request, step = self._request, effect.global_step
+        if request is None or request.global_step != step:  # all learners of a round get the same
+            request = self._request = PullRequest(
+                term=self.term, group=0, global_step=step, fragment=effect.fragment
+            )
         self.learners[effect.learner_id].pull(request)
 
     def _merge(self, effect: ef.MergeRound) -> None:
@@ -158,7 +164,7 @@ class Hub:
     # -- fail-over -------------------------------------------------------------------------------
 
     def _lead(self, term: int, restored: Restored) -> None:
-        self.term, self._tick_at = term, math.inf
+        self.term, self._tick_at, self._request = term, math.inf, None
         self.core = SynchronizerCore(
             self.run,
             term=term,
@@ -166,6 +172,7 @@ class Hub:
             restored=restored,
             now=self.kernel.now,
         )
+        self.feed = self._feeder(term, self.core)
         if self.tape is not None:
             self.tape.term(self.core)
         self.kernel.at(self.model.failover_every * self._deaths.expovariate(1.0), self._die)

@@ -22,14 +22,25 @@ class SimulatedLearner:
     """One learner id through all its lives.
 
     Schedules and updates matter at a boundary only: they wait in queues with the time of their
-    arrival, and are no events.
+    arrival, and are no events. Nothing of a stamp changes between two boundaries, so a copy is
+    stamped when it is asked for: most never are.
 
     Attributes:
         core: of its present process, or the last.
         training: when it had joined and recovered.
         contributions: rows of `CONTRIBUTION_COLUMNS`, flat.
+        schedules: those not taken yet, each with when it arrives, seconds.
         num_steps: inner steps of all lives.
     """
+
+    # From 30 attributes on, Python is slower at reaching those that are no slots.
+    __slots__ = (
+        "_bulk_down", "_bulk_up", "_connection", "_copied", "_down", "_ends", "_ends_at", "_hub",
+        "_is_beating", "_is_connected", "_is_training", "_kernel", "_push_s", "_pushes",
+        "_reports_at", "_samples", "_silence_s", "_staleness", "_to_leader", "_up", "_update_s",
+        "_updates", "contributions", "core", "incarnation", "index", "learner_id", "num_steps",
+        "recovery", "schedules", "training",
+    )  # fmt: skip
 
     def __init__(self, hub: Hub, index: int, timeline: Timeline) -> None:
         self.index, self.learner_id = index, f"learner-{index}"
@@ -40,6 +51,7 @@ class SimulatedLearner:
         self.contributions = array("q")
         self.num_steps = 0
         self._hub, self._kernel = hub, hub.kernel
+        self._to_leader = hub.feed
         self._ends, self._samples = timeline.ends.data, timeline.samples.data
         rng = source(hub.model, "loss", index)
         self._up, self._down, self._bulk_up, self._bulk_down = (
@@ -48,8 +60,9 @@ class SimulatedLearner:
         self._push_s, self._update_s = hub.model.fragment_s(hub.run)
         # A heartbeat decides nothing while reports come: only those are played that bridge a gap.
         self._silence_s = hub.run.heartbeat_timeout_s / 2
-        self._schedules: deque[tuple[float, ef.SendSchedule]] = deque()
+        self.schedules: deque[tuple[float, ef.SendSchedule]] = deque()
         self._updates: deque[tuple[float, int, Version]] = deque()
+        self._copied: tuple[int, ...] = ()
         self._pushes: dict[int, Stamp] = {}
         self._staleness: dict[int, int] = {}
         self._connection = 0
@@ -83,6 +96,7 @@ class SimulatedLearner:
         if not hub.term or self._kernel.now >= self._ends_at:
             return
         self.incarnation, self._is_connected = hub.admit(self), True
+        self._to_leader = hub.feed
         if self._is_training:
             self.core.joined(term=hub.term, local_step=0, global_step=hub.core.state.committed)
         elif self._kernel.now == 0.0:
@@ -96,7 +110,7 @@ class SimulatedLearner:
         del self._hub.connected[self.learner_id]
         self._is_connected = False
         self._connection += 1
-        self._schedules.clear()
+        self.schedules.clear()
         self._pushes.clear()
         self.recovery.break_off()
 
@@ -116,7 +130,7 @@ class SimulatedLearner:
         )
         self.core.joined(term=hub.term, local_step=0, global_step=hub.core.state.committed)
         self._updates.clear()
-        self._is_training = True
+        self._is_training, self._copied = True, ()
         self.training.append((now, self._ends_at))
         if hub.tape is not None:
             gives = None if donor is None else (donor.learner_id, donor.core.local_step)
@@ -126,12 +140,7 @@ class SimulatedLearner:
         self._await_step(bisect.bisect_right(self._ends, now))
 
     def _send(self, event: ev.Event, rank: int = MESSAGE) -> None:
-        message = (self.incarnation.term, event)
-        self._kernel.schedule(self._up.send(self._kernel.now), self._arrive, message, rank)
-
-    def _arrive(self, message: tuple[int, ev.Event]) -> None:
-        term, event = message
-        self._hub.feed(term, event)
+        self._kernel.schedule(self._up.send(self._kernel.now), self._to_leader, event, rank)
 
     def _keep_alive(self) -> None:
         if not self._is_beating and self._reports_at > self._kernel.now + self._silence_s:
@@ -162,7 +171,7 @@ class SimulatedLearner:
             tape.batch_share(self.learner_id, core.local_step, share)
         self.num_steps += 1
         core.count(num_tokens)
-        schedules, updates, newest = self._schedules, self._updates, None
+        schedules, updates, newest = self.schedules, self._updates, None
         while schedules and schedules[0][0] <= now:
             newest = schedules.popleft()[1]
         if newest is not None:
@@ -172,7 +181,7 @@ class SimulatedLearner:
             core.applied(fragment, version)
             if tape is not None:
                 tape.applied(self.learner_id, core.local_step, fragment, version)
-        core.copy_at_once()
+        self._copied = core.due.now()
         core.report(num_tokens=num_tokens, loss=None, step_s=0.0, overhead_s=0.0)
         if self._is_connected and (report := core.take_report()) is not None:
             reported = ev.StepReported(
@@ -190,7 +199,7 @@ class SimulatedLearner:
 
     def announce(self, schedule: ef.SendSchedule) -> None:
         """A schedule sets out."""
-        self._schedules.append((self._down.send(self._kernel.now), schedule))
+        self.schedules.append((self._down.send(self._kernel.now), schedule))
 
     def update(self, fragment: int, version: Version) -> None:
         """An update sets out."""
@@ -223,7 +232,12 @@ class SimulatedLearner:
         if connection != self._connection:
             return
         name, life, step = self.learner_id, self.incarnation, pull.global_step
-        answer = self.core.pull(pull)
+        core, fragment = self.core, pull.fragment
+        if fragment in self._copied:
+            core.copied(core.stamp(fragment))
+        else:
+            core.forget(fragment)
+        answer = core.pull(pull)
         if not isinstance(answer, AnswerPush):
             why = answer.reason
             self._send(
@@ -231,23 +245,22 @@ class SimulatedLearner:
             )
             return
         stamp = self._pushes[step] = answer.stamp
-        self._staleness[step] = step - self.core.global_step
-        key = ev.PushKey(name, life, step, pull.fragment)
+        self._staleness[step] = step - core.global_step
+        key = ev.PushKey(name, life, step, fragment)
         counters = answer.counters
         header = ev.PushOpened(
             key, pull.term, stamp.base, stamp.local_step, counters.num_tokens, counters.num_steps
         )
-        now, schedule = self._kernel.now, self._kernel.schedule
+        kernel, now = self._kernel, self._kernel.now
         begins, ends = now + self._bulk_up.latency_s, self._bulk_up.send(now, self._push_s)
-        schedule(begins, self._deliver, (stamp, header))
+        kernel.schedule(begins, self._deliver, (step, stamp, header))
         if ends + self._down.latency_s >= now + self._hub.run.push_floor_s:
             # Progress counts only for a push that may be late.
-            schedule(begins, self._deliver, (stamp, ev.PushProgressed(key=key, staged_bytes=1)))
-        schedule(ends, self._deliver, (stamp, ev.PushStaged(key)))
+            progress = ev.PushProgressed(key=key, staged_bytes=1)
+            kernel.schedule(begins, self._deliver, (step, stamp, progress))
+        kernel.schedule(ends, self._deliver, (step, stamp, ev.PushStaged(key)))
 
-    def _deliver(
-        self, message: tuple[Stamp, ev.PushOpened | ev.PushProgressed | ev.PushStaged]
-    ) -> None:
-        stamp, part = message
-        if self._pushes.get(part.key.global_step) is stamp:
-            self._hub.feed(self.incarnation.term, part)
+    def _deliver(self, message: tuple[int, Stamp, ev.Event]) -> None:
+        global_step, stamp, part = message
+        if self._pushes.get(global_step) is stamp:
+            self._to_leader(part)

@@ -65,7 +65,7 @@ class Recovery:
 
     def end(self) -> None:
         """The learner wants no more."""
-        self._hub.feed(self._hub.term, ev.RecoveryEnded(recovery_id=self._id))
+        self._hub.feed(ev.RecoveryEnded(recovery_id=self._id))
         self.break_off()
 
     def fail(self, reason: Reason) -> None:
@@ -85,7 +85,7 @@ class Recovery:
             incarnation=self._learner.incarnation,
             known_global_steps=tuple(x.global_step for x in hub.core.state.lineage.vector()),
         )
-        hub.feed(hub.term, asked)
+        hub.feed(asked)
 
     def _relay(self, donor: SimulatedLearner, left_bits: float) -> None:
         if not left_bits:
