@@ -158,22 +158,12 @@ def quantile(values: Sequence[float], share: float) -> float:
     return ordered[min(int(share * len(ordered)), len(ordered) - 1)] if ordered else 0.0
 
 
-def push_floor_s(pace: float) -> float:
-    """Gives the pushes of the first round the time that all later ones get, seconds.
-
-    It asks before a step is measured. The default, one second, is about what 200 pushes take where
-    all learners share two cores with the synchronizer.
-    """
-    run = RunSettings(run_id="load")
-    return min(max(run.push_floor_s, run.overlap * pace), run.push_timeout_s)
-
-
 def measure(
     folder: Path, *, seconds: float, learners: int, processes: int, pace: float, churn: float,
     seed: int,
 ) -> tuple[Measured, list[str]]:  # fmt: skip
     """Runs a synchronizer and its learners; returns what was seen, and what went wrong in it."""
-    synchronizer = Synchronizer(folder, learners, "--push-floor-s", str(push_floor_s(pace)))
+    synchronizer = Synchronizer(folder, learners)
     measured = Measured()
     shares = [learners // processes + (i < learners % processes) for i in range(processes)]
     plans = [

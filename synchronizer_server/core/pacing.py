@@ -111,10 +111,16 @@ class Pace:
         return max(planned_at, now - 0.5 * interval) + interval
 
     def push_limit_s(self, usual_transfer_s: float | None) -> float:
-        """How long a push may make no progress, and how long it may take at all, seconds."""
+        """How long a push may make no progress, and how long it may take at all, seconds.
+
+        Until a step is measured nothing says what is late: it gets as long as a silent learner.
+        """
         settings = self.settings
-        overlap_s = settings.overlap * (self.step_s or 0.0)
-        limit = max(settings.push_floor_s, overlap_s, 4.0 * (usual_transfer_s or 0.0))
+        if self.step_s is None:
+            patience_s = settings.heartbeat_timeout_s
+        else:
+            patience_s = settings.overlap * self.step_s
+        limit = max(settings.push_floor_s, patience_s, 4.0 * (usual_transfer_s or 0.0))
         return min(limit, settings.push_timeout_s)
 
     def _average(self, before: float | None, value: float) -> float:

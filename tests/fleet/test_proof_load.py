@@ -8,9 +8,7 @@ import pytest
 
 from benchmarks.load_processes import Values
 from benchmarks.load_stubs import LATE_ITSELF, Lateness, Plan, Stubs, Tally
-from benchmarks.proofs.load import Measured, problems, push_floor_s, quantile
-from decoupled_diloco.settings import RunSettings
-from synchronizer_server.core.pacing import Pace
+from benchmarks.proofs.load import Measured, problems, quantile
 from tests.synchronizer.fake_learner import make_settings, serving, until
 
 GOOD = {
@@ -112,13 +110,6 @@ def test_calls_that_the_synchronizer_refused_or_held_back_are_told() -> None:
     assert problems(seen, GOOD, 24) == [
         "3 x Report was refused, NO_PROGRESS", "1 x messages were held back",
     ]  # fmt: skip
-
-
-@pytest.mark.parametrize("pace", [0.1, 2.0])
-def test_the_first_round_gets_the_time_of_later_ones_and_those_no_more(pace: float) -> None:
-    shipped = Pace(RunSettings(), 24, step_s=pace).push_limit_s(None)
-    ours = RunSettings(push_floor_s=push_floor_s(pace))
-    assert {Pace(ours, 24, step_s=x).push_limit_s(None) for x in (None, pace)} == {shipped}
 
 
 def test_a_quantile_is_a_value_that_was_there() -> None:

@@ -43,7 +43,8 @@ def test_opening_interval_is_step_times_h_over_p(step, expected):
 @pytest.mark.parametrize(
     ("step", "usual", "expected"),
     [
-        (None, None, 1.0),
+        (None, None, 5.0),
+        (None, 3.0, 12.0),
         (0.1, None, 1.0),
         (2.0, None, 4.0),
         (2.0, 0.5, 4.0),
@@ -54,6 +55,11 @@ def test_opening_interval_is_step_times_h_over_p(step, expected):
 )
 def test_a_push_gets_the_longest_of_three_limits_and_never_more_than_the_cap(step, usual, expected):
     assert pace(step).push_limit_s(usual) == expected
+
+
+@pytest.mark.parametrize(("silence", "expected"), [(1.5, 2.0), (8.0, 8.0), (600.0, 60.0)])
+def test_before_a_step_is_measured_a_push_gets_as_long_as_a_silent_learner(silence, expected):
+    assert pace(None, heartbeat_timeout_s=silence, push_floor_s=2.0).push_limit_s(None) == expected
 
 
 def test_the_averages_begin_with_the_first_value_and_move_by_the_smoothing():

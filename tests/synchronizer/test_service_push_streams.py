@@ -136,7 +136,7 @@ async def test_a_push_that_goes_on_with_other_bytes_is_refused() -> None:
     ("num_chunks", "reason"), [(0, "NO_PROGRESS"), (1, "TOO_LATE")], ids=["no bytes", "some"]
 )
 async def test_a_stalled_push_is_answered_and_holds_nobody(num_chunks: int, reason: str) -> None:
-    settings = make_settings(quorum=1, num_learners=2, push_floor_s=0.3)
+    settings = make_settings(quorum=1, num_learners=2, push_floor_s=0.3, push_timeout_s=0.3)
     async with serving(settings=settings) as fleet:
         a, b = await fleet.seeded("a", "b")
         for learner in (a, b):

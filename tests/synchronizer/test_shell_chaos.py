@@ -133,7 +133,9 @@ async def train(fleet: Fleet, learner: FakeLearner) -> int:
 
 @pytest.mark.parametrize("seed", range(3))
 async def test_chaos_harms_nobody_and_leaves_nothing_behind(seed: int) -> None:
-    settings = make_settings(num_learners=5, push_floor_s=0.1, grace=seed % 2 == 0)
+    settings = make_settings(
+        num_learners=5, push_floor_s=0.1, push_timeout_s=1.0, grace=seed % 2 == 0
+    )
     settings_of = {"settings": settings, "max_staged_bytes": 200}
     async with serving(**settings_of) as fleet:
         (good,) = await fleet.seeded("good")

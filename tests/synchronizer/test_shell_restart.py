@@ -282,7 +282,7 @@ async def test_a_record_holds_what_happened_in_its_round(tmp_path: Path) -> None
 
 async def test_nobody_who_hangs_at_the_drain_holds_it_for_ever() -> None:
     """A drain waits for rounds in flight; a crash of the process in it loses nothing either."""
-    settings = make_settings(num_learners=1, push_floor_s=0.3)
+    settings = make_settings(num_learners=1, push_floor_s=0.3, push_timeout_s=0.3)
     fleet = await Fleet(settings=settings).start()
     (a,) = await fleet.seeded("a")
     await a.step()
