@@ -14,7 +14,7 @@ from benchmarks.fuzz_callers import Caller, Callers, Certificates, is_owed, owed
 from benchmarks.fuzz_calls import HUNG, Answer, exchange, in_parallel
 from benchmarks.fuzz_leader import AnyLeader, ErrorLog, Standing, memory_mb
 from benchmarks.fuzz_mutate import Mutator, decoded
-from benchmarks.fuzz_sequences import BUILDERS, METHODS, OPERATORS, Sequences, proven
+from benchmarks.fuzz_sequences import BUILDERS, METHODS, OPERATORS, SIGNERS, Sequences
 from benchmarks.fuzz_world import World, known_words, world
 from decoupled_diloco.errors import Reason
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
@@ -160,10 +160,10 @@ class Fuzzer:
         if not METHODS[rpc].client_streaming:
             messages = messages[:1] or [b""]
         self._note(rpc, messages)
-        signs = rpc == "Replicate" and rng.random() < 0.7
+        signs = rpc in SIGNERS and rng.random() < 0.7
 
         def first(challenge: bytes) -> list[bytes]:
-            return [proven(messages[0], challenge), *messages[1:]] if messages else []
+            return [SIGNERS[rpc](messages[0], challenge), *messages[1:]] if messages else []
 
         answer = await exchange(
             caller.channel, METHODS[rpc], messages,

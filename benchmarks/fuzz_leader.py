@@ -26,6 +26,7 @@ from decoupled_diloco.security.credentials import Security
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.v1 import (
     admin_pb2_grpc,
+    owner_pb2_grpc,
     replication_pb2_grpc,
     synchronizer_pb2_grpc,
     types_pb2,
@@ -38,13 +39,14 @@ from synchronizer_server.limits import PeerLimits
 from synchronizer_server.membership import MemoryLease, MemoryLeaseServer
 from synchronizer_server.service.decoding import DecodingInterceptor
 from synchronizer_server.service.guard import Guard, identify_by
+from synchronizer_server.service.own import OwnerService
 from synchronizer_server.service.replicate import ReplicationService
 from synchronizer_server.service.switchboard import SwitchedAdmin, SwitchedSynchronizer
 from synchronizer_server.settings import ServerSettings
 from synchronizer_server.store.memory import MemoryStore
 from synchronizer_server.tape.desk import TapeOptions
 from tests.synchronizer.fake_learner import until
-from tests.synchronizer.node_kit import Process
+from tests.synchronizer.node_kit import KEY, Process
 
 HONEST = ("honest-0", "honest-1", "honest-2")
 """Their ids are in no message but their own."""
@@ -93,6 +95,7 @@ class Look:
         live: ids of the learners that are.
         pulling: whom rounds wait for, by global step.
         pushes: global step of each push that is kept.
+        updates: fragment and digest of the newest updates, which can be fetched.
         held: how much is held for callers, by what it is.
         failure: why it cannot go on, and errors that it has logged; empty for neither.
     """
@@ -103,6 +106,7 @@ class Look:
     live: set[str]
     pulling: dict[int, set[str]]
     pushes: list[int]
+    updates: list[tuple[int, bytes]]
     held: dict[str, int]
     failure: str
 
@@ -194,6 +198,9 @@ class Leader:
         replication_pb2_grpc.add_ReplicationServiceServicer_to_server(
             ReplicationService(lambda: board.replication, board.no_replication), self._server
         )
+        owner_pb2_grpc.add_OwnerServiceServicer_to_server(
+            OwnerService(self.process.node.engine, KEY), self._server
+        )
         port = add_port(self._server, LISTENS)
         cert, key, ca = files
         secure_port = add_port(self._server, LISTENS, Security(cert=cert, key=key, ca=ca))
@@ -215,6 +222,7 @@ class Leader:
         assert not self._running.done(), self._failure()
         engine, state = self.engine, self.engine.core.state
         pulling = [x for x in state.rounds if x.state is RoundState.PULLING]
+        newest = [x.chain[-1] for x in engine.updates._shelves if x.chain]
         return Look(
             standing=self._standing(),
             claim=engine.claim(),
@@ -222,7 +230,9 @@ class Leader:
             live={x.learner_id for x in state.roster if x.live},
             pulling={x.global_step: set(x.pending) for x in pulling},
             pushes=[x.key.global_step for x in engine.tickets],
+            updates=[(x.fragment, x.digest) for x in newest],
             held={
+                "owners": len(engine.owners.status()),
                 "silent streams": engine.limits.num_silent,
                 "recoveries": len(engine.relays._relays),
                 "calls of known peers": self._peer_limits._open.total(),

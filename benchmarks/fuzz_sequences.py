@@ -13,24 +13,20 @@ from benchmarks.fuzz_mutate import decoded
 from benchmarks.fuzz_world import STRANGERS, World
 from decoupled_diloco.claims import claim_from
 from decoupled_diloco.codecs import payload_digest
+from decoupled_diloco.platforms import this_platform
 from decoupled_diloco.protocol import PROTOCOL_VERSION
-from decoupled_diloco.v1 import admin_pb2, replication_pb2, synchronizer_pb2, types_pb2
+from decoupled_diloco.v1 import admin_pb2, owner_pb2, replication_pb2, types_pb2
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from decoupled_diloco.v1.trace_pb2 import Apply, Trace
 from decoupled_diloco.wire import INNER_STATE_CODEC, version_to
+from synchronizer_server.owners.pipe import handshake_of
 from synchronizer_server.proofs import Handshake, new_nonce
+from tests.rpcs import RPCS
 from tests.synchronizer.fake_learner import FakeLearner, chunk_at
 from tests.synchronizer.node_kit import KEY
 from tests.synchronizer.vectors import vector_for
 
-FILES: Final = (synchronizer_pb2, admin_pb2, replication_pb2)
-
-METHODS: Final[dict[str, MethodDescriptor]] = {
-    method.name: method
-    for file in FILES
-    for service in file.DESCRIPTOR.services_by_name.values()
-    for method in service.methods
-}
+METHODS: Final[dict[str, MethodDescriptor]] = {x.name: x for x in RPCS}
 """Every RPC of every service, by name."""
 
 OPERATORS: Final = frozenset(
@@ -153,6 +149,9 @@ class Sequences:
         vector = 0.1 * vector_for(pull.fragment, num_elements, self._rng.randrange(100))
         payload = learner.encode(vector)
         header = learner.header_for(pull, payload, clock=self._clock(learner), trace=self._trace())
+        if self._rng.random() < 0.05:  # as where the round's owner was lost a moment ago
+            header.payload_at_owner = True
+            return [pb.PushRequest(header=header)]
         return [pb.PushRequest(header=header), *_chunks(payload)]
 
     def _push_seed(self, learner: FakeLearner) -> list[Message]:
@@ -173,6 +172,9 @@ class Sequences:
         )  # fmt: skip
         if self._rng.random() < 0.7:
             request.incarnation.CopyFrom(learner.incarnation)
+        request.fetches = self._rng.random() < 0.5
+        if self._look.updates and self._rng.random() < 0.2:
+            request.fetch.fragment, request.fetch.digest = self._rng.choice(self._look.updates)
         return [request]
 
     def recover(self) -> list[Message]:
@@ -226,7 +228,7 @@ class Sequences:
             )
         ]  # fmt: skip
 
-    # -- who looks, operators, standbys ------------------------------------------------------------
+    # -- who looks, operators, standbys, owners ----------------------------------------------------
 
     def get_run(self) -> list[Message]:
         return [admin_pb2.GetRunRequest(protocol_version=PROTOCOL_VERSION)]
@@ -275,6 +277,32 @@ class Sequences:
         ]
         return [replication_pb2.ReplicateRequest(hello=hello), *acks]
 
+    def own(self) -> list[Message]:
+        """An owner is taken on, and answers orders that it was not given."""
+        rng, say = self._rng, owner_pb2.OwnRequest
+        hello = owner_pb2.OwnerHello(
+            address=f"owner-{rng.randrange(2)}:50061", nonce=new_nonce(), platform=this_platform()
+        )
+        learner = self._stranger()
+        pull = self._world.pulls[learner.learner_id]
+        payload = bytes(4 * learner.num_elements(pull.fragment))
+        attachment = owner_pb2.Attachment(
+            num_bytes=len(payload), digest=payload_digest(payload, PROTOCOL_VERSION)
+        )
+        link = owner_pb2.LinkMeasured(learner_id=learner.learner_id, num_bytes=64, seconds=0.1)
+        kinds = [
+            [say()],
+            [say(checked=owner_pb2.PushChecked(number=1, norm=1.0))],
+            [say(measured=link)],
+            [say(kept=pull.fragment)],
+            [
+                say(sum_of=pull.global_step, attachment=attachment),
+                say(chunk=types_pb2.Chunk(data=payload)),
+            ],
+        ]
+        chosen = rng.choices(kinds, k=rng.randrange(4))
+        return [say(hello=hello), *(x for kind in chosen for x in kind)]
+
 
 BUILDERS: Final[dict[str, Callable[[Sequences], list[Message]]]] = {
     "Join": Sequences.join,
@@ -292,11 +320,12 @@ BUILDERS: Final[dict[str, Callable[[Sequences], list[Message]]]] = {
     "RollBackFragment": Sequences.roll_back_fragment,
     "Promote": Sequences.promote,
     "Replicate": Sequences.replicate,
+    "Own": Sequences.own,
 }
 """How each RPC is spoken to; there is none that is missing (test_proof_fuzz.py)."""
 
 
-def proven(data: bytes, challenge: bytes) -> bytes:
+def _standby_proven(data: bytes, challenge: bytes) -> bytes:
     """A standby's first message, signed for its stream; as it is where it is no hello."""
     message = decoded(replication_pb2.ReplicateRequest, data)
     answer = decoded(replication_pb2.ReplicateResponse, challenge)
@@ -311,6 +340,21 @@ def proven(data: bytes, challenge: bytes) -> bytes:
     )  # fmt: skip
     message.hello.proof = handshake.standby_proof(KEY)
     return message.SerializeToString()
+
+
+def _owner_proven(data: bytes, challenge: bytes) -> bytes:
+    """The same of an owner."""
+    message = decoded(owner_pb2.OwnRequest, data)
+    if not isinstance(message, owner_pb2.OwnRequest) or not message.HasField("hello"):
+        return data
+    asked = owner_pb2.OwnResponse.FromString(challenge).challenge
+    handshake = handshake_of(claim_from(asked.claim), asked.nonce, message.hello)
+    message.hello.proof = handshake.standby_proof(KEY)
+    return message.SerializeToString()
+
+
+SIGNERS: Final = {"Replicate": _standby_proven, "Own": _owner_proven}
+"""For the RPCs that begin with a challenge."""
 
 
 def _chunks(payload: bytes) -> list[pb.PushRequest]:

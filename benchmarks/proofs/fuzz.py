@@ -2,7 +2,7 @@
 
 A synchronizer leads in its own process, behind gRPC on loopback, with three honest learners and six
 strangers who are all asked for the same round. Sequences of messages that would be right in the
-name of a stranger, an operator, a standby or somebody who looks are changed field by field (by
+name of a stranger, operator, standby, owner or somebody who looks are changed field by field (by
 their descriptors), byte by byte and in their order, and sent. After every batch of them nothing
 may have changed that they have no right to: term and lease, committed step, versions, K, the
 honest learners; who is known beside them has asked to join. Then the honest learners answer, and
@@ -13,7 +13,7 @@ its own, in which K and rounds may change.
 
 Exit code 1 at the first fault: an answer of INTERNAL, an error in the log, no answer in 20 s, a
 change of what stands, a call that is not refused because of who makes it, a round that does not go
-on, streams, calls or recoveries that are held after their peers have gone, memory that grows. It
+on, streams, calls, owners or recoveries held after their peers have gone, memory that grows. It
 names seed and batches: the same again with --seed, and --first where their world began. Memory is
 judged of the synchronizer's process alone; that of its callers is printed beside it.
 
@@ -48,7 +48,7 @@ from benchmarks.fuzz_batches import (
 from benchmarks.fuzz_callers import Certificates
 from benchmarks.fuzz_calls import OK, WENT
 from benchmarks.fuzz_leader import HONEST, AnyLeader, LeaderApart, errors_logged
-from benchmarks.fuzz_sequences import METHODS
+from benchmarks.fuzz_sequences import BUILDERS
 
 MAX_GROWTH_WITHIN_MB = 24.0
 """In one world, after its first batches: it is sent some megabytes, and keeps names of learners."""
@@ -173,7 +173,7 @@ def show(tallies: list[Tally]) -> None:
         f"{tally.messages.total()} messages in {tally.answers.total()} calls, {tally.batches} "
         f"batches, {tally.rounds} rounds of {len(HONEST)} honest learners between them"
     )
-    for rpc in METHODS:
+    for rpc in BUILDERS:
         words = {w: n for (name, w), n in tally.answers.items() if name == rpc}
         order = sorted(words, key=lambda w: (w not in {OK, WENT}, -words[w]))
         told = ", ".join(f"{w} {words[w]}" for w in order)

@@ -7,8 +7,6 @@ import random
 import re
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
-from importlib import import_module
-from pathlib import Path
 from typing import Any
 
 import pytest
@@ -18,10 +16,9 @@ from benchmarks import fuzz_batches, fuzz_world
 from benchmarks.fuzz_batches import FaultError, Tally, differs
 from benchmarks.fuzz_leader import Leader, Standing
 from benchmarks.fuzz_mutate import Mutator, decoded, places_of
-from benchmarks.fuzz_sequences import BUILDERS, FILES, METHODS, OPERATORS
+from benchmarks.fuzz_sequences import BUILDERS, METHODS, OPERATORS
 from benchmarks.proofs import fuzz as proof
 from benchmarks.proofs.fuzz import Share, check_memory, fuzz, fuzz_in_processes
-from decoupled_diloco import v1
 from decoupled_diloco.protocol import PROTOCOL_VERSION
 from decoupled_diloco.security.identity import Role
 from decoupled_diloco.v1 import admin_pb2, types_pb2
@@ -31,6 +28,7 @@ from synchronizer_server.service import data, guard
 from synchronizer_server.service.admin import AdminService
 from synchronizer_server.service.guard import _Call
 from synchronizer_server.service.synchronizer import SynchronizerService
+from tests.rpcs import RPCS
 
 MESSAGES = 5_000
 MOST_MESSAGES = 30_000
@@ -39,23 +37,13 @@ MOST_MESSAGES = 30_000
 DEEP = {
     "Push": {"OK", "RESUME", "OVERSIZED", "CODEC_MISMATCH", "OFFSET_MISMATCH", "ALREADY_MERGED"},
     "Replicate": {"OK", "BAD_CLAIM"},
+    "Own": {"BAD_CLAIM", "CONFIG_INVALID"},  # an address is read only after a valid proof
 }
 
 
 def test_there_is_no_rpc_that_is_not_spoken_to() -> None:
     """Walks the descriptors: whoever adds an RPC adds how it is spoken to."""
-    modules = [
-        import_module(f"{v1.__name__}.{path.stem}")
-        for path in Path(v1.__path__[0]).glob("*_pb2.py")
-    ]
-    served = {
-        method.full_name
-        for module in modules
-        for service in module.DESCRIPTOR.services_by_name.values()
-        for method in service.methods
-    }
-    assert {x.full_name for x in METHODS.values()} == served, FILES
-    assert set(BUILDERS) == set(METHODS)
+    assert sorted(BUILDERS) == sorted(x.name for x in RPCS)
     assert set(METHODS) >= OPERATORS
 
 

@@ -2,25 +2,22 @@
 
 from __future__ import annotations
 
+from pathlib import Path
+
 import grpc
 import grpc.aio
 import pytest
 from google.protobuf.descriptor import MethodDescriptor
 
+from benchmarks.fuzz_leader import Leader
+from benchmarks.fuzz_world import world
 from decoupled_diloco.channel import error_from_rpc, open_channel
 from decoupled_diloco.errors import Reason
-from decoupled_diloco.v1 import admin_pb2, synchronizer_pb2
-from tests.synchronizer.fake_learner import make_settings, serving
+from tests.rpcs import RPCS
 
 pytestmark = pytest.mark.asyncio
 
 NO_MESSAGE = b"\xff\xfe garbage \x00"
-METHODS: list[MethodDescriptor] = [
-    method
-    for file in (synchronizer_pb2, admin_pb2)
-    for service in file.DESCRIPTOR.services_by_name.values()
-    for method in service.methods
-]
 
 
 def called(channel: grpc.aio.Channel, method: MethodDescriptor, data: bytes) -> grpc.aio.Call:
@@ -43,11 +40,13 @@ async def ends(call: grpc.aio.Call) -> None:
             """What comes before the end does not count."""
 
 
-@pytest.mark.parametrize("method", METHODS, ids=lambda method: str(method.full_name))
-async def test_bytes_that_are_no_message_are_malformed(method: MethodDescriptor) -> None:
-    async with serving(settings=make_settings(num_learners=1)) as fleet:
-        await fleet.seeded("a")
-        channel = open_channel(fleet.address, "test")
+@pytest.mark.parametrize("method", RPCS, ids=lambda method: str(method.full_name))
+async def test_bytes_that_are_no_message_are_malformed(
+    method: MethodDescriptor, tmp_path: Path
+) -> None:
+    async with world(Leader(), tmp_path, "shards", (None, None, None)) as made:
+        await made.seed()
+        channel = open_channel(made.address, "test")
         try:
             with pytest.raises(grpc.aio.AioRpcError) as caught:
                 await ends(called(channel, method, NO_MESSAGE))
@@ -59,6 +58,6 @@ async def test_bytes_that_are_no_message_are_malformed(method: MethodDescriptor)
 
 
 async def test_every_kind_of_rpc_is_among_them() -> None:
-    assert {(m.client_streaming, m.server_streaming) for m in METHODS} == {
+    assert {(m.client_streaming, m.server_streaming) for m in RPCS} == {
         (False, False), (False, True), (True, False), (True, True),
     }  # fmt: skip
