@@ -56,6 +56,7 @@ TlsFiles = tuple[Path | None, Path | None, Path | None]
 
 LISTENS = "127.0.0.1:0"
 _TERM = 4
+_COMMITTING = (RoundState.MERGING, RoundState.MERGED, RoundState.PERSISTING)
 _PATIENCE_S = 30.0
 _ANSWER_S = 180.0
 """For a process to answer; the first time it has to import torch."""
@@ -93,6 +94,8 @@ class Look:
         claim: of its leadership.
         seeded: whether the run has its first parameters.
         live: ids of the learners that are.
+        steps: the last local step that was heard of each learner.
+        is_committing: whether the oldest round in flight needs no learner any more.
         pulling: whom rounds wait for, by global step.
         pushes: global step of each push that is kept.
         updates: fragment and digest of the newest updates, which can be fetched.
@@ -104,6 +107,8 @@ class Look:
     claim: types_pb2.LeadershipClaim
     seeded: bool
     live: set[str]
+    steps: dict[str, int]
+    is_committing: bool
     pulling: dict[int, set[str]]
     pushes: list[int]
     updates: list[tuple[int, bytes]]
@@ -228,6 +233,8 @@ class Leader:
             claim=engine.claim(),
             seeded=state.seeded,
             live={x.learner_id for x in state.roster if x.live},
+            steps={x.learner_id: x.local_step for x in state.roster},
+            is_committing=bool(state.rounds) and state.rounds[0].state in _COMMITTING,
             pulling={x.global_step: set(x.pending) for x in pulling},
             pushes=[x.key.global_step for x in engine.tickets],
             updates=[(x.fragment, x.digest) for x in newest],
@@ -332,6 +339,7 @@ AnyLeader = Leader | LeaderApart
 
 def _run(pipe: Connection) -> None:
     signal.signal(signal.SIGINT, signal.SIG_IGN)
+    gc.freeze()  # as the real one: collections need not walk through torch's modules
     with errors_logged() as log, contextlib.suppress(EOFError, ConnectionError):
         asyncio.run(_answer(pipe, Leader(log.lines)))
 

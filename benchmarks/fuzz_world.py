@@ -113,19 +113,27 @@ class World:
             await self._set_quorum(len(everybody))
         for stranger in self.strangers:
             await self._begin_life(stranger)
+        await until(lambda: not self.look().is_committing)
         until_s = time.monotonic() + _PATIENCE_S
-        while not await self._comes(lambda: self._asked(everybody) is not None):
+        while (due := self._asked(everybody)) is None:
             if self.failure or time.monotonic() > until_s:
                 why = f"not everybody is asked; {self.leader.waits()}"
                 raise AssertionError(self.failure or why)
             known = [v.global_step for v in self.standing().versions]
             for learner in everybody:
                 await _step(learner, known if learner in self.strangers else [])
-        due = self._asked(everybody)
+            await self._comes(lambda: self._asked(everybody) is not None)
+        await until(self._is_at_rest)
         async with asyncio.timeout(_PATIENCE_S):
             self.pulls = {x.learner_id: await _pull_for(x, due) for x in everybody}
         # Some recover, so that others are asked for their inner state.
         self._recipients = [Recipient(x) for x in self.strangers[:_NUM_RECIPIENTS]]
+
+    def _is_at_rest(self) -> bool:
+        """Whether nothing is under way that would be blamed on the next batch."""
+        look = self.look()
+        is_heard = all(look.steps[x.learner_id] == x.local_step for x in self.honest)
+        return is_heard and not look.is_committing
 
     def _asked(self, learners: Iterable[FakeLearner]) -> int | None:
         """Global step of the round that waits for all of them; None where none does."""

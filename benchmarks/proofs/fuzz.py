@@ -24,6 +24,7 @@ judged of the synchronizer's process alone; that of its callers is printed besid
 from __future__ import annotations
 
 import asyncio
+import gc
 import multiprocessing
 import platform
 import sys
@@ -118,6 +119,7 @@ async def fuzz(share: Share, leader: AnyLeader, aim: Aim | None = None) -> Tally
 
 def run_share(share: Share) -> Tally:
     """Sends a share to a synchronizer in a process of its own; as `fuzz`."""
+    gc.freeze()  # or full collections walk through torch's modules
     with closing(LeaderApart()) as leader:
         return asyncio.run(fuzz(share, leader))
 
