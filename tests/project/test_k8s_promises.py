@@ -58,6 +58,7 @@ PROGRAMS: dict[str, Any] = {
 }
 SETTINGS: dict[str, tuple[type, ...]] = {
     "synchronizer": (ServerSettings, RunSettings),
+    "owner": (ServerSettings,),
     "learner": (LearnerSettings, EvaluatorSettings),
     "evaluator": (EvaluatorSettings, LearnerSettings),
 }
@@ -174,6 +175,18 @@ def test_each_synchronizer_is_told_the_other_one(tmp_path: Path, name: str) -> N
     assert {name, other} <= services
 
 
+def test_each_owner_advertises_a_name_of_its_own_that_its_certificate_has() -> None:
+    resources = build("tests/tls-owners")
+    spec = find(resources, "StatefulSet", "owner")["spec"]
+    container = pod_container(resources, "owner")
+    variables = environment(container)
+    assert variables["DILOCO_ADVERTISE"] == f"$(POD_NAME).{spec['serviceName']}:50051"
+    names = [f"owner-{index}.{spec['serviceName']}" for index in range(spec["replicas"])]
+    assert find(resources, "Certificate", "owner")["spec"]["dnsNames"] == names
+    asked = {probe["port"] for probe in walk(container, "grpc")}
+    assert asked == {parse_address(variables["DILOCO_HEALTH_ADDRESS"]).port}
+
+
 def test_the_standby_elsewhere_and_the_hub_are_told_each_other() -> None:
     """By names that each finds there, and that are in the certificates of the hub."""
     hub, there = build("overlays/hub-standby"), build("overlays/dc-b-standby")
@@ -232,7 +245,9 @@ def test_a_stop_lasts_longer_than_what_is_to_be_finished() -> None:
             if pod.name == "StatefulSet/synchronizer":
                 assert seconds > 2 * drain_s
             component = pod.labels[0]["app.kubernetes.io/component"]
-            service = COMPOSE[component].get("stop_grace_period", "0s")
+            service = COMPOSE[component.replace("owner", "synchronizer")].get(
+                "stop_grace_period", "0s"
+            )
             assert seconds >= int(service.removesuffix("s"))
 
 

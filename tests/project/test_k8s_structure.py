@@ -30,7 +30,7 @@ def test_a_build_holds_together(folder: str) -> None:
 
 
 def test_whom_a_network_policy_lets_in_or_out_is_somebody() -> None:
-    everybody = list(pods(build("overlays/local")))
+    everybody = list(pods(build("tests/local-owners")))
     for folder in FOLDERS:
         for policy in of_kind(build(folder), "NetworkPolicy"):
             peers = [
