@@ -232,10 +232,12 @@ class StatusClient:
 
     def _unavailable(self, why: str) -> DilocoError:
         addresses = ", ".join(str(link.address) for link in self._links)
+        remedy = "check the address, and that the fleet is running"
+        if why == grpc.StatusCode.UNIMPLEMENTED.name:
+            remedy = "something else does, such as an owner: give the leader's address"
         return DilocoError(
             Reason.UNAVAILABLE,
-            f"no synchronizer answers at {addresses} ({why}); check the address, and that the "
-            "fleet is running",
+            f"no synchronizer answers at {addresses} ({why}); {remedy}",
             address=addresses,
         )
 

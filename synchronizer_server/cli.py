@@ -72,10 +72,27 @@ def serve(config_file: Path | None, trainer_json_file: Path | None, **flags: obj
 
 @cli.command()
 @_config_option
-@click_options(ServerSettings, exclude=_NOT_OF_OWNERS)
+@click.option("--peers", help="addresses of leader and standby, separated by commas; needed")
+@click.option(
+    "--key-file",
+    type=click.Path(path_type=Path),
+    help="file with the secret that they were given as --key-file; needed",
+)
+@click.option("--advertise", help="host:port at which learners reach it [default: the address]")
+@click_options(ServerSettings, exclude=("peers", "key_file", "advertise", *_NOT_OF_OWNERS))
 def own(config_file: Path | None, **flags: object) -> int:
-    """Takes a share of the fragments off the leader among --peers, until SIGTERM."""
+    """Takes a share of the fragments off the leader among --peers, until SIGTERM.
+
+    It keeps nothing on disk, and may come and go at any time. Learners and `diloco status` are
+    given the leader's address, not this one. See docs/scale-out.md.
+    """
     settings = _load(ServerSettings, "synchronizer", flags, config_file)
+    if settings.address in settings.peer_addresses:
+        raise UsageError(
+            Reason.CONFIG_CONFLICT,
+            f"this owner would listen on {settings.address}, which --peers gives to a "
+            "synchronizer; give it an --address of its own (port 0 takes any)",
+        )
     configure_logging(
         log_format="json" if settings.log_format == "json" else "text", process="owner"
     )
