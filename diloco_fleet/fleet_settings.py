@@ -72,6 +72,9 @@ class FleetSettings:
     standby: bool = _setting(
         False, "run a second synchronizer that takes over; needs --redis, or redis-server on PATH"
     )
+    owners: int = _setting(
+        0, "processes that take a share of the fragments off the leader: docs/scale-out.md"
+    )
     device: str = _setting("auto", "auto, cpu, cuda (learner i uses cuda:(i mod n)) or cuda:0")
     evaluate_every: int = _setting(
         50, "global steps between two evaluations; often costs a core, seldom draws a coarse curve"
@@ -103,6 +106,7 @@ class FleetSettings:
             ("max_restarts", 0, 1_000_000),
             ("checkpoint_every_s", 0.0, 1e6),
             ("evaluate_every", 1, 1_000_000_000),
+            ("owners", 0, 32),
             ("port", 0, 65535),
             ("restart_wait_s", 0.1, 86400.0),
             ("drain_s", 0.1, 86400.0),

@@ -87,6 +87,7 @@ class Supervisor:
         bounds: of the end.
         journal: takes what happens.
         is_complete: says whether the last global step has been committed.
+        owners: their processes; the leader does the work of those that are dead.
         redis: what synchronizers with a standby meet on; its death stops nothing.
         leader: name of the synchronizer that leads, where that is known.
         clock: monotonic, seconds.
@@ -106,6 +107,7 @@ class Supervisor:
         bounds: Bounds,
         journal: FleetJournal,
         is_complete: Callable[[], bool],
+        owners: Sequence[ProcessSpec] = (),
         redis: ProcessSpec | None = None,
         leader: Callable[[], str | None] = lambda: None,
         clock: Callable[[], float] = time.monotonic,
@@ -118,6 +120,7 @@ class Supervisor:
         self._pages = tuple(pages)
         self._redis = [Process(redis, policy, files.root)] if redis is not None else []
         self._synchronizers = [Process(spec, policy, files.root) for spec in synchronizers]
+        self._owners = [Process(spec, policy, files.root) for spec in owners]
         self._evaluator = Process(evaluator, policy, files.root)
         self._learners = [Process(spec, policy, files.root) for spec in learners]
         self._bounds = bounds
@@ -135,7 +138,7 @@ class Supervisor:
     @property
     def processes(self) -> list[Process]:
         """Every process, in the order in which they are started."""
-        return [*self._redis, *self._synchronizers, self._evaluator, *self._learners]
+        return [*self._redis, *self._synchronizers, *self._owners, self._evaluator, *self._learners]
 
     def request_stop(self) -> None:
         """Asks for a drain; asked again, kills. Safe in a signal handler."""
@@ -264,13 +267,14 @@ class Supervisor:
         self._end_with(learners=self._told(), evaluator=self._told())
 
     def _end_with(self, *, learners: list[Step], evaluator: list[Step]) -> None:
-        """Learners, evaluator, synchronizers and last what these meet on; who leads goes last."""
+        """Learners, evaluator, synchronizers (who leads goes last), then what has served these."""
         self._stages = [
             Stage(lambda: self._learners, learners),
             Stage(lambda: [self._evaluator], evaluator),
             Stage(self._followers, self._told()),
             Stage(lambda: self._synchronizers, self._told()),
-            Stage(lambda: self._redis, self._told()),
+            # Owners outlive the leader: its rounds in flight may need their sums.
+            Stage(lambda: [*self._owners, *self._redis], self._told()),
         ]
 
     def _followers(self) -> list[Process]:

@@ -19,7 +19,7 @@ from decoupled_diloco.fault_points import for_process
 from decoupled_diloco.setting_fields import Setting, settings_of
 from decoupled_diloco.settings import RunSettings
 from diloco_fleet.fleet_settings import Resolved
-from diloco_fleet.metrics import EVALUATOR, SYNCHRONIZER, is_synchronizer
+from diloco_fleet.metrics import EVALUATOR, SYNCHRONIZER
 from diloco_fleet.process import ProcessSpec
 from diloco_fleet.run_files import RunFiles
 from diloco_fleet.standby import RedisPlan, plan_redis
@@ -28,6 +28,7 @@ MAX_LOCAL_LEARNERS: Final = 256
 """Learners that `diloco run` starts at most: each is a process with its own PyTorch."""
 
 _HOST: Final = "127.0.0.1"
+_SERVER: Final = "synchronizer_server.cli"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -39,6 +40,7 @@ class Plan:
         synchronizers: their processes.
         evaluator: its process.
         learners: their processes, by index.
+        owners: processes that take a share of the fragments off the leader.
         redis: what the synchronizers meet on; None without a standby.
         pages: where a browser finds the status page of each synchronizer.
     """
@@ -47,6 +49,7 @@ class Plan:
     synchronizers: tuple[ProcessSpec, ...]
     evaluator: ProcessSpec
     learners: tuple[ProcessSpec, ...]
+    owners: tuple[ProcessSpec, ...] = ()
     redis: RedisPlan | None = None
     pages: tuple[str, ...] = ()
 
@@ -87,7 +90,7 @@ class _Planner:
             command=command,
             log=self.files.log_of(name),
             environment={**self.environment, **faults},
-            finishes=not is_synchronizer(name),
+            finishes=module != _SERVER,
         )
 
     def synchronizer(
@@ -95,7 +98,7 @@ class _Planner:
     ) -> ProcessSpec:
         return self.spec(
             name,
-            "synchronizer_server.cli",
+            _SERVER,
             *("serve", "--address", address, "--http-address", page),
             *("--store", str(self.files.store_of(index))),
             *("--snapshots", str(self.files.snapshots)),
@@ -104,6 +107,14 @@ class _Planner:
             *("--trainer-json-file", str(self.files.trainer)),
             *more,
             *run_flags(self.resolved.run.value),
+        )
+
+    def owners(self, peers: str) -> tuple[ProcessSpec, ...]:
+        # Any port, in every life: the leader tells learners where an owner is.
+        arguments = ("--address", f"{_HOST}:0", "--peers", peers, "--key-file", str(self.files.key))
+        return tuple(
+            self.spec(f"owner-{index}", _SERVER, "own", *arguments)
+            for index in range(self.resolved.fleet.value.owners)
         )
 
     def learners(self, devices: Sequence[str], *common: str) -> tuple[ProcessSpec, ...]:
@@ -178,6 +189,7 @@ def make_plan(
         synchronizers=_synchronizers(planner, addresses, pages, redis),
         evaluator=evaluator,
         learners=planner.learners(devices, *common),
+        owners=planner.owners(",".join(addresses)),
         redis=redis,
         pages=tuple(f"http://{page}/" for page in pages),
     )
@@ -200,7 +212,9 @@ def _synchronizers(
         if redis is not None:
             name = f"{SYNCHRONIZER}-{index}"
             peers = ",".join(other for other in addresses if other != address)
-            more = ("--peers", peers, "--advertise", address, "--key-file", str(planner.files.key))
+            more = ("--peers", peers, "--advertise", address)
+        if redis is not None or planner.resolved.fleet.value.owners:
+            more += ("--key-file", str(planner.files.key))
         spec = planner.synchronizer(name, index, address, pages[index], *more)
         environment = {**spec.environment, **secrets}
         specs.append(dataclasses.replace(spec, environment=environment))

@@ -96,7 +96,7 @@ class RunFiles:
 
     @property
     def key(self) -> Path:
-        """The secret that signs claims of leadership; runs with a standby have one."""
+        """The secret that signs claims of leadership; runs with a standby or owners have one."""
         return self.root / "synchronizer.key"
 
     @property

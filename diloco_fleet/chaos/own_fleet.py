@@ -28,7 +28,7 @@ from diloco_fleet.standby import write_standby
 
 _OWN: Final = {
     "run": frozenset({"num_learners", "total_global_steps", "run_id"}),
-    "fleet": frozenset({"standby"}),
+    "fleet": frozenset({"standby", "owners"}),
 }
 """Settings that are not a scenario's to choose, by section."""
 
@@ -46,6 +46,7 @@ def resolve_shape(shape: FleetShape, run_id: str, environ: Mapping[str, str]) ->
     flags: dict[str, object] = {
         "num_learners": shape.learners,
         "standby": shape.standby,
+        "owners": 0,  # their links would bypass the proxies
         "total_global_steps": 0,
         "run_id": run_id,
     }

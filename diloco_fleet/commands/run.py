@@ -30,7 +30,7 @@ from diloco_fleet.report_text import summary_lines
 from diloco_fleet.reporting import make_report
 from diloco_fleet.run_files import RUNS_FOLDER, RunFiles, hold_run, new_run_id, refuse_running
 from diloco_fleet.screen import Screen, open_screen
-from diloco_fleet.standby import write_standby
+from diloco_fleet.standby import write_key, write_standby
 from diloco_fleet.status import StatusPoller
 from diloco_fleet.view import pages_line
 from learner_client.train.presets import PRESETS
@@ -50,7 +50,7 @@ _RUN_FLAGS = (
 )
 _FLEET_FLAGS = (
     *("data", "pace", "slow_learner", "restart", "max_restarts", "recover", "tape"),
-    *("redis", "standby", "device", "evaluate_every", "port"),
+    *("redis", "standby", "owners", "device", "evaluate_every", "port"),
 )
 
 _TRAINER = TrainSettings()
@@ -138,6 +138,8 @@ def command(
         write_run(files, resolved)
         if plan.redis is not None:
             write_standby(files, plan.redis)
+        if plan.owners:
+            write_key(files.key)
         forget_resume(files)
         if snapshot is not None:
             resume_from(files, resolved.run.value.run_id, snapshot, click.echo)
@@ -188,6 +190,7 @@ def _run(files: RunFiles, resolved: Resolved, plan: Plan) -> int:
         synchronizers=plan.synchronizers,
         redis=plan.redis.process if plan.redis is not None else None,
         leader=lambda: plan.synchronizer_at(poller.snapshot().leader),
+        owners=plan.owners,
         evaluator=plan.evaluator,
         learners=plan.learners,
         policy=RestartPolicy(

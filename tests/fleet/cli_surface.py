@@ -14,7 +14,7 @@ SURFACE = {
     "run": """--config --learners --global-steps --quorum --num-fragments --sync-interval --grace
         --merge --codec-up --codec-down --preset --batch-size --sequence-length --learning-rate
         --precision --seed --data --pace --slow-learner --restart --max-restarts --redis --standby
-        --replication --device --recover --data-mode --tape --error-feedback
+        --replication --device --recover --data-mode --tape --error-feedback --owners
         --evaluate-every --port --name --run-dir --resume --snapshot --log-format""",
     "prepare": "--run-dir --key-file --config",
     "status": "--run-dir --address --json --watch " + SECURITY,

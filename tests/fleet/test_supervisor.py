@@ -42,7 +42,7 @@ class Fleet:
             command=("sh", "-c", f"cd {self.folder}; " + script.replace("{name}", name)),
             log=self.files.log_of(name),
             environment=dict(os.environ),
-            finishes=not is_synchronizer(name) and name != "redis",
+            finishes=not is_synchronizer(name) and name not in ("redis", "owner-0"),
         )
 
     def supervisor(
@@ -52,6 +52,7 @@ class Fleet:
         synchronizer: str = SERVES,
         synchronizers: Mapping[str, str] | None = None,
         redis: str | None = None,
+        owner: str | None = None,
         leader: Callable[[], str | None] = lambda: None,
         evaluator: str = FINISHES,
         restart: Restart = Restart.ALWAYS,
@@ -69,6 +70,7 @@ class Fleet:
                 for name, script in (synchronizers or {"synchronizer": synchronizer}).items()
             ],
             redis=self.spec("redis", redis) if redis else None,
+            owners=[self.spec("owner-0", owner)] if owner else [],
             leader=leader,
             evaluator=self.spec("evaluator", evaluator),
             learners=[self.spec(f"learner-{i}", script) for i, script in enumerate(learners)],
