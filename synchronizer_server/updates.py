@@ -10,6 +10,7 @@ from functools import partial
 import torch
 
 from decoupled_diloco.codecs import Payload, chunk_message, get_codec, iter_chunks, payload_digest
+from decoupled_diloco.codecs.base import bytes_of
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from decoupled_diloco.v1 import types_pb2
 from decoupled_diloco.versions import Version
@@ -193,7 +194,7 @@ class UpdateBook:
     def _full(self, fragment: int) -> Update:
         shelf = self._shelves[fragment]
         if shelf.full is None:
-            payload = get_codec(FULL_CODEC).encode(shelf.published)
+            payload = bytes_of(shelf.published)  # fp32 as it lies; the messages copy it
             shelf.full = make_update(
                 fragment,
                 base=None,

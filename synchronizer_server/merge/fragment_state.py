@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from dataclasses import dataclass
+from functools import cached_property
 from typing import TYPE_CHECKING
 
 import torch
@@ -27,7 +28,7 @@ def vector_digest(vector: Tensor) -> bytes:
     return digest_of(vector.detach().contiguous().numpy().data.cast("B"))
 
 
-@dataclass(frozen=True, slots=True, kw_only=True, eq=False)
+@dataclass(frozen=True, kw_only=True, eq=False)
 class FragmentState:
     """What the synchronizer holds of one fragment. A state's tensors are never changed in place.
 
@@ -55,7 +56,11 @@ class FragmentState:
         return None
 
     def digest(self) -> bytes:
-        """SHA-256 of the published copy: the digest of its version."""
+        """SHA-256 of the published copy: the digest of its version. Computed once."""
+        return self._digest
+
+    @cached_property
+    def _digest(self) -> bytes:
         return vector_digest(self.published)
 
     def clone(self) -> FragmentState:

@@ -33,7 +33,6 @@ Seed, start of a term and the first record that a standby gets of a term are alw
 from __future__ import annotations
 
 import contextlib
-import hashlib
 import logging
 from collections.abc import Mapping
 from pathlib import Path
@@ -315,13 +314,8 @@ class DiskStore:
         written: list[Path],
         sync: bool,
     ) -> FileRef:
-        data = encode_fragment(tensors, record, fragment)
-        ref = FileRef(
-            term=record.term,
-            global_step=record.versions[fragment].global_step,
-            num_bytes=len(data),
-            sha256=hashlib.sha256(data).hexdigest(),
-        )
+        parts = encode_fragment(tensors, record, fragment)
+        ref = FileRef.of(parts, term=record.term, global_step=record.versions[fragment].global_step)
         path = self._paths.fragment(fragment, ref.term, ref.global_step)
         kept = [envelope.files[fragment] for envelope in self._kept]
         if (ref.term, ref.global_step) in [(other.term, other.global_step) for other in kept]:
@@ -332,7 +326,7 @@ class DiskStore:
                 path=path,
             )
         written.append(path)
-        write_atomic(path, data, sync=sync)
+        write_atomic(path, *parts, sync=sync)
         return ref
 
     def flush(self) -> None:

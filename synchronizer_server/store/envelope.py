@@ -11,9 +11,10 @@ from dataclasses import dataclass
 from typing import Any, Final, Literal, cast, get_args
 
 import safetensors
-import safetensors.numpy
 import safetensors.torch
 
+from decoupled_diloco.codecs import Payload
+from decoupled_diloco.codecs.base import bytes_of
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.snapshots import SnapshotName
 from decoupled_diloco.versions import Incarnation
@@ -47,6 +48,15 @@ class FileRef:
     global_step: int
     num_bytes: int
     sha256: str
+
+    @classmethod
+    def of(cls, parts: list[Payload], *, term: int, global_step: int) -> FileRef:
+        """Of the file that consists of these parts."""
+        digest = hashlib.sha256()
+        for part in parts:
+            digest.update(part)
+        size = sum(map(len, parts))
+        return cls(term=term, global_step=global_step, num_bytes=size, sha256=digest.hexdigest())
 
     def damage(self, data: bytes) -> str | None:
         """Says how ``data`` differs from what was written, or None."""
@@ -224,8 +234,11 @@ def decode_manifest(data: bytes) -> Manifest:
         raise _corrupt(f"it is no manifest of a snapshot ({error})") from error
 
 
-def encode_fragment(tensors: FragmentState, record: RoundRecord, fragment: int) -> bytes:
-    """Returns a safetensors file with the fragment's three tensors."""
+def encode_fragment(tensors: FragmentState, record: RoundRecord, fragment: int) -> list[Payload]:
+    """The parts of a safetensors file: its header, then the memory of the three tensors.
+
+    The library would copy them twice to make one ``bytes``.
+    """
     version = record.versions[fragment]
     metadata = {
         "run": record.run_id,
@@ -233,9 +246,16 @@ def encode_fragment(tensors: FragmentState, record: RoundRecord, fragment: int) 
         "global_step": str(version.global_step),
         "fragment": str(fragment),
     }
-    # As arrays: tensors would have to be cloned, since those that share memory are refused.
-    arrays = {name: x.detach().contiguous().numpy() for name, x in tensors.named().items()}
-    return safetensors.numpy.save(arrays, metadata=metadata)
+    header: dict[str, object] = {"__metadata__": metadata}
+    parts, start = [], 0
+    for name, tensor in sorted(tensors.named().items()):
+        end = start + tensor.nbytes
+        header[name] = {"dtype": "F32", "shape": list(tensor.shape), "data_offsets": [start, end]}
+        parts.append(bytes_of(tensor.contiguous()))
+        start = end
+    text = canonical_json(header).encode()
+    text += b" " * (-len(text) % 8)  # the tensors are aligned
+    return [len(text).to_bytes(8, "little") + text, *parts]
 
 
 def decode_fragment(data: bytes) -> FragmentState:

@@ -48,7 +48,7 @@ def storage_errors(path: Path, *, num_bytes: int = 0) -> Iterator[None]:
         ) from error
 
 
-def write_atomic(path: Path, data: bytes, *, sync: bool) -> None:
+def write_atomic(path: Path, *parts: bytes | memoryview, sync: bool) -> None:
     """Writes a whole file under a temporary name, then renames it.
 
     With ``sync`` the contents are on the disk before the name is; the name itself is there after
@@ -58,10 +58,10 @@ def write_atomic(path: Path, data: bytes, *, sync: bool) -> None:
         DilocoError: as ``storage_errors``.
     """
     temporary = path.with_name(path.name + TEMPORARY_SUFFIX)
-    with storage_errors(path, num_bytes=len(data)):
+    with storage_errors(path, num_bytes=sum(map(len, parts))):
         try:
             with temporary.open("wb") as file:
-                file.write(data)
+                file.writelines(parts)
                 file.flush()
                 if sync:
                     os.fsync(file.fileno())

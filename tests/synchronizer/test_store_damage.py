@@ -132,7 +132,7 @@ def test_a_published_copy_that_is_not_its_version_is_refused(
     envelope = decode_record(newest.read_bytes())
     tensors = decode_fragment(file.read_bytes())
     tensors.published[0] = 1.0
-    data = encode_fragment(tensors, envelope.record, 2)
+    data = b"".join(encode_fragment(tensors, envelope.record, 2))
     file.write_bytes(data)
     ref = replace(envelope.files[2], num_bytes=len(data), sha256=sha256(data).hexdigest())
     newest.write_bytes(encode_record(replace(envelope, files=(*envelope.files[:2], ref))))
