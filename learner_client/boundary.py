@@ -13,7 +13,7 @@ from learner_client.checkpoint import Cut, SavedState
 from learner_client.exchange import Exchange
 from learner_client.grants import Update
 from learner_client.leases import Progress, SavedLeases
-from learner_client.parameters import Parameters
+from learner_client.parameters import ModuleParameters, Parameters
 from learner_client.training_state import TrainingState
 
 _LOG = logging.getLogger("learner_client")
@@ -95,7 +95,10 @@ class Boundary:
         captures = self._exchange.to_copy()
         for capture in captures:
             fragment = self._layout().fragments[capture.stamp.fragment]
-            self._parameters.read_fragment(fragment, capture.vector)
+            if isinstance(self._parameters, ModuleParameters):
+                self._parameters.capture(fragment, capture)
+            else:
+                self._parameters.read_fragment(fragment, capture.vector)
         self._exchange.copied(captures)
 
     def saved_state(self) -> SavedState:

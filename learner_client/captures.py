@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import dataclass
 
 import torch
@@ -17,6 +18,7 @@ class Capture:
         stamp: what it is a copy of.
         buffer: the whole buffer.
         vector: the part of it that holds the fragment, fp32.
+        wait: returns once ``vector`` is complete; None where it is from the start.
         num_readers: who reads it now; only a buffer without readers is used again.
         is_current: False once a newer copy took its place.
     """
@@ -24,6 +26,7 @@ class Capture:
     stamp: Stamp
     buffer: torch.Tensor
     vector: torch.Tensor
+    wait: Callable[[], None] | None = None
     num_readers: int = 0
     is_current: bool = True
 

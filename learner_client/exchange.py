@@ -287,7 +287,7 @@ class Exchange:
             return [self._blank(fragment) for fragment in due]
 
     def copied(self, captures: list[Capture]) -> None:
-        """Copies are complete."""
+        """Copies are complete, or say how to wait for that."""
         with self._lock:
             if self._is_void:
                 for capture in captures:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterable, Iterator
 from typing import Protocol
 
 import torch
@@ -11,6 +11,8 @@ from torch import nn
 
 from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.layout import Fragment, Piece, Role, TensorSpec
+from learner_client.captures import Capture
+from learner_client.side_stream import SideStream
 
 _LOG = logging.getLogger(__name__)
 
@@ -76,6 +78,9 @@ class ModuleParameters:
             specs.append(_spec(name, aliases, by_id[key], is_embedding=key in embeddings))
             self._parameters[name] = by_id[key]
         self._tensors = tuple(specs)
+        devices = {parameter.device for parameter in self._parameters.values()}
+        is_one_gpu = [device.type for device in devices] == ["cuda"]
+        self._side = SideStream(devices.pop()) if is_one_gpu else None
 
     @property
     def tensors(self) -> tuple[TensorSpec, ...]:
@@ -86,15 +91,29 @@ class ModuleParameters:
     def read_fragment(self, fragment: Fragment, out: torch.Tensor) -> None:
         """See ``Parameters``."""
         assert out.shape == (fragment.num_elements,), (out.shape, fragment.num_elements)
-        for piece, part in _parts(fragment, out):
-            part.copy_(self._part_of(piece))
+        _copy_all((part, self._part_of(piece)) for piece, part in _parts(fragment, out))
+
+    def capture(self, fragment: Fragment, capture: Capture) -> None:
+        """`read_fragment` into a capture; from one GPU, without waiting for the transfer."""
+        if self._side is None:
+            self.read_fragment(fragment, capture.vector)
+            return
+        flat = torch.empty_like(capture.vector, device=self._side.device)
+        self.read_fragment(fragment, flat)
+        if not capture.buffer.is_pinned():
+            # Once, since the pool gets this one back. It may lend it again while a transfer that
+            # nobody reads is under way: the next comes after it on the same stream.
+            with torch.cuda.device_of(flat):  # type: ignore[no-untyped-call]
+                capture.buffer = capture.buffer.pin_memory()
+            capture.vector = capture.buffer[: fragment.num_elements]
+        capture.wait = self._side.to_host(flat, capture.vector)
 
     @torch.no_grad()
     def write_fragment(self, fragment: Fragment, vector: torch.Tensor) -> None:
         """See ``Parameters``."""
         assert vector.shape == (fragment.num_elements,), (vector.shape, fragment.num_elements)
-        for piece, part in _parts(fragment, vector):
-            self._part_of(piece).copy_(part)
+        flat = vector if self._side is None else self._side.to_device(vector)
+        _copy_all((self._part_of(piece), part) for piece, part in _parts(fragment, flat))
 
     def local_view_of(self, fragment: Fragment, vector: torch.Tensor) -> torch.Tensor:
         """See ``Parameters``."""
@@ -112,6 +131,17 @@ class ModuleParameters:
         if not piece.shape:
             return tensor
         return tensor.narrow(piece.dim, piece.start, piece.stop - piece.start)
+
+
+def _copy_all(pairs: Iterable[tuple[torch.Tensor, torch.Tensor]]) -> None:
+    """Copies (target, source) pairs, those of like dtypes in one call, which CUDA can fuse."""
+    alike: dict[object, tuple[list[torch.Tensor], list[torch.Tensor]]] = {}
+    for target, source in pairs:
+        targets, sources = alike.setdefault((target.dtype, source.dtype), ([], []))
+        targets.append(target)
+        sources.append(source)
+    for targets, sources in alike.values():
+        torch._foreach_copy_(targets, sources)
 
 
 def _parts(fragment: Fragment, vector: torch.Tensor) -> Iterator[tuple[Piece, torch.Tensor]]:

@@ -178,6 +178,8 @@ class Pusher:
         assert layout is not None, "joined"
         fragment = layout.fragments[work.answer.stamp.fragment]
         base = self._link.parameters.local_view_of(fragment, work.base)
+        if work.capture.wait is not None:
+            work.capture.wait()
         vector = outer_gradient(base, work.capture.vector)
         codec = codec_in_force(grant.settings.codec_up, work.answer.pull.codec)
         if owed is not None:

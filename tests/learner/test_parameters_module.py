@@ -11,6 +11,7 @@ from torch import nn
 from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.layout import Role, Strategy, build_layout
 from learner_client import ModuleParameters
+from learner_client.captures import Capture
 
 
 class Odd(nn.Module):
@@ -161,3 +162,20 @@ def test_an_optimizer_sees_what_was_written():
     model(torch.ones(1, 3)).sum().backward()
     optimizer.step()
     assert model[1].bias.tolist() == [-1.0, -1.0, -1.0]
+
+
+@pytest.mark.skipif(not torch.cuda.is_available(), reason="needs a GPU")
+def test_on_a_gpu_a_capture_holds_what_was_written_whatever_the_next_step_does():
+    model = Odd().cuda()
+    parameters = ModuleParameters(model)
+    for fragment in next(layouts(parameters)).fragments:
+        vector, buffer = torch.randn(fragment.num_elements), torch.zeros(fragment.num_elements)
+        capture = Capture(stamp=None, buffer=buffer, vector=buffer)
+        parameters.write_fragment(fragment, vector)
+        torch.cuda._sleep(20_000_000)  # the device lags behind the host
+        parameters.capture(fragment, capture)
+        for parameter in model.parameters():
+            parameter.detach().fill_(torch.nan)
+        capture.wait()
+        assert capture.buffer.is_pinned()
+        assert torch.equal(capture.vector, parameters.local_view_of(fragment, vector))

@@ -58,3 +58,20 @@ async def test_a_residual_is_kept_only_of_the_very_push_that_was_merged(reason, 
         learner.step(num_tokens=4)
         await push(service, learner, model, 5)
     assert [x.header.has_feedback for x in service.pushes] == [False, not reason]
+
+
+async def test_a_push_waits_for_a_copy_that_is_under_way(monkeypatch):
+    class Late:
+        device = torch.device("cpu")
+
+        def to_host(self, flat, out):
+            out.fill_(torch.nan)
+            return lambda: out.copy_(flat)
+
+    service, model = ScriptedSynchronizer(make_settings(codec_up="fp32")), make_model()
+    async with make_learner(service, model) as learner:
+        monkeypatch.setattr(learner._parameters, "_side", Late())
+        monkeypatch.setattr(torch.Tensor, "pin_memory", torch.Tensor.clone)
+        base = local_vector(learner, 1)
+        await push(service, learner, model, 1)
+        assert torch.equal(service.pushes[0].vector, base - local_vector(learner, 1))
