@@ -44,6 +44,6 @@ async def _serve(address: str) -> None:
 
 
 if __name__ == "__main__":
-    tune_allocator()
+    tune_allocator(one_heap=True)
     with asyncio.Runner(loop_factory=_loop_factory()) as runner:
         runner.run(_serve(sys.argv[sys.argv.index("--address") + 1]))

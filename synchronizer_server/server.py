@@ -102,7 +102,7 @@ class Server:
             security.channel_credentials()
         if settings.http_address is not None:
             require_secure(settings.http_address, insecure=self._is_page_open, instead=SAY_HTTP)
-        tune_allocator()
+        tune_allocator(one_heap=True)
         torch.set_num_threads(settings.threads)
         membership, keeper = self._keepers()
         store = DiskStore(

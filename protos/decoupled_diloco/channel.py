@@ -310,11 +310,11 @@ def not_bound(address: Address) -> UsageError:
     )
 
 
-def tune_allocator() -> bool:
+def tune_allocator(*, one_heap: bool = False) -> bool:
     """Tells glibc to keep freed memory, which bulk transfers re-use; call once at process start.
 
-    Returns:
-        True where it was done; elsewhere than on glibc nothing is changed.
+    With ``one_heap`` any thread re-uses what another has freed, at the price of a common lock.
+    Returns True where it was done; elsewhere than on glibc nothing is changed.
     """
     try:
         is_glibc = bool(os.confstr("CS_GNU_LIBC_VERSION"))
@@ -325,8 +325,8 @@ def tune_allocator() -> bool:
     mallopt = ctypes.CDLL(None).mallopt
     mallopt.argtypes = (ctypes.c_int, ctypes.c_int)
     mallopt.restype = ctypes.c_int
-    results = [mallopt(parameter, value) for parameter, value in _MALLOPT]
-    return results == [1] * len(_MALLOPT)
+    wanted = (*_MALLOPT, (-8, 1)) if one_heap else _MALLOPT  # M_ARENA_MAX
+    return {mallopt(parameter, value) for parameter, value in wanted} == {1}
 
 
 def _clip(text: str, max_bytes: int) -> str:
