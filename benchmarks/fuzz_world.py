@@ -13,11 +13,7 @@ import grpc.aio
 from benchmarks.fuzz_leader import HONEST, AnyLeader, Standing, TlsFiles
 from decoupled_diloco.channel import open_channel
 from decoupled_diloco.settings import RunSettings
-from decoupled_diloco.v1 import (
-    admin_pb2,
-    admin_pb2_grpc,
-    synchronizer_pb2_grpc,
-)
+from decoupled_diloco.v1 import admin_pb2, admin_pb2_grpc, synchronizer_pb2_grpc
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from decoupled_diloco.versions import Version
 from tests.synchronizer.fake_donor import Recipient

@@ -11,11 +11,7 @@ from typing import Final
 
 import grpc
 
-from decoupled_diloco.channel import (
-    check_target,
-    error_from_rpc,
-    open_blocking_channel,
-)
+from decoupled_diloco.channel import check_target, error_from_rpc, open_blocking_channel
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.protocol import ours
 from decoupled_diloco.security.credentials import PLAINTEXT, Security

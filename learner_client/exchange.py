@@ -19,12 +19,7 @@ from decoupled_diloco.versions import Version
 from learner_client.buffers import BufferPool
 from learner_client.captures import Capture, PushWork
 from learner_client.core.connection import Change, Connection, Event, State
-from learner_client.core.learner_core import (
-    AnswerDecline,
-    LearnerCore,
-    PullRequest,
-    Stamp,
-)
+from learner_client.core.learner_core import AnswerDecline, LearnerCore, PullRequest, Stamp
 from learner_client.core.pending import PendingUpdates
 from learner_client.core.reports import StepReport
 from learner_client.data import LeasedData

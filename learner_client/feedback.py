@@ -6,11 +6,7 @@ import torch
 from torch import Tensor
 
 from decoupled_diloco.codecs import Payload, get_codec
-from decoupled_diloco.codecs.slabs import (
-    Vector,
-    combine,
-    dense,
-)
+from decoupled_diloco.codecs.slabs import Vector, combine, dense
 
 
 def lost_by(codec: str, vector: Vector, payload: Payload) -> Tensor:

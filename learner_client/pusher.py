@@ -10,9 +10,7 @@ from typing import Final
 import torch
 
 from decoupled_diloco.codecs import Payload, codec_in_force
-from decoupled_diloco.codecs.slabs import (
-    combine,
-)
+from decoupled_diloco.codecs.slabs import combine
 from decoupled_diloco.errors import DilocoError, Reason, reason_of
 from decoupled_diloco.v1 import synchronizer_pb2, types_pb2
 from learner_client.captures import PushWork

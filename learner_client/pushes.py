@@ -8,10 +8,7 @@ from typing import Final
 import torch
 
 from decoupled_diloco.codecs import Payload, chunk_message, get_codec, iter_chunks, payload_digest
-from decoupled_diloco.codecs.slabs import (
-    Vector,
-    combine,
-)
+from decoupled_diloco.codecs.slabs import Vector, combine
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.fault_points import FaultPoint, crosses_half, reach
 from decoupled_diloco.v1 import synchronizer_pb2, types_pb2

@@ -13,10 +13,7 @@ import torch
 
 from decoupled_diloco.codecs import CHUNK_BYTES, Stager, get_codec
 from decoupled_diloco.codecs.base import bytes_of
-from decoupled_diloco.codecs.slabs import (
-    combine,
-    dense,
-)
+from decoupled_diloco.codecs.slabs import combine, dense
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.fault_points import FaultPoint, crosses_half, reach
 from decoupled_diloco.layout import Layout

@@ -55,11 +55,7 @@ from synchronizer_server.refusals import Refusals
 from synchronizer_server.runner import ThreadRunner
 from synchronizer_server.service.own import OwnerService
 from synchronizer_server.service.replicate import ReplicationService
-from synchronizer_server.service.switchboard import (
-    Switchboard,
-    SwitchedAdmin,
-    SwitchedSynchronizer,
-)
+from synchronizer_server.service.switchboard import Switchboard, SwitchedAdmin, SwitchedSynchronizer
 from synchronizer_server.settings import ServerSettings
 from synchronizer_server.store.disk import DiskStore
 from synchronizer_server.store.identity import StoreIdentity
@@ -284,7 +280,7 @@ async def serve_owner(settings: ServerSettings) -> int:
             Reason.CONFIG_CONFLICT,
             "an owner needs --peers, the addresses of leader and standby, and their --key-file",
         )
-    tune_allocator()
+    tune_allocator(one_heap=True)
     torch.set_num_threads(settings.threads)
     with contextlib.closing(ThreadRunner("tensors")) as runner:
         owner = OwnerProcess(settings, read_key(settings.key_file), runner)

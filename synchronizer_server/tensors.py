@@ -16,21 +16,13 @@ from typing import Final
 import torch
 
 from decoupled_diloco.codecs import Payload, codec_in_force, get_codec
-from decoupled_diloco.codecs.slabs import (
-    Vector,
-    combine,
-    dense,
-)
+from decoupled_diloco.codecs.slabs import Vector, combine, dense
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.layout import Layout, Piece, Role
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.versions import Version
 from synchronizer_server.merge.accumulate import Accumulator, MergeMethod, blocks_for
-from synchronizer_server.merge.fragment_state import (
-    FragmentState,
-    advance,
-    apply_update,
-)
+from synchronizer_server.merge.fragment_state import FragmentState, advance, apply_update
 from synchronizer_server.merge.outer import OuterSettings
 from synchronizer_server.merge.units import Granularity, unit_norms
 from synchronizer_server.merge.validate import check_norm, check_outer_gradient

@@ -39,13 +39,7 @@ from statistics import linear_regression
 import click
 import grpc.aio
 
-from benchmarks.fuzz_batches import (
-    BATCHES_PER_WORLD,
-    Aim,
-    FaultError,
-    Tally,
-    fuzz_world,
-)
+from benchmarks.fuzz_batches import BATCHES_PER_WORLD, Aim, FaultError, Tally, fuzz_world
 from benchmarks.fuzz_callers import Certificates
 from benchmarks.fuzz_calls import OK, WENT
 from benchmarks.fuzz_leader import HONEST, AnyLeader, LeaderApart, errors_logged

@@ -8,9 +8,7 @@ from typing import Final, Protocol
 
 import torch
 
-from decoupled_diloco.codecs.slabs import (
-    dense,
-)
+from decoupled_diloco.codecs.slabs import dense
 from decoupled_diloco.layout import Layout, Strategy, build_layout
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.v1.trace_pb2 import TraceEntry

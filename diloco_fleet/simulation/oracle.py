@@ -9,9 +9,7 @@ from typing import TYPE_CHECKING
 import torch
 
 from decoupled_diloco.codecs import get_codec
-from decoupled_diloco.codecs.slabs import (
-    dense,
-)
+from decoupled_diloco.codecs.slabs import dense
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.layout import Role as TensorRole
 from decoupled_diloco.versions import Incarnation, Version

@@ -8,9 +8,7 @@ from typing import TYPE_CHECKING, Any
 import torch
 
 from decoupled_diloco.codecs import get_codec
-from decoupled_diloco.codecs.slabs import (
-    dense,
-)
+from decoupled_diloco.codecs.slabs import dense
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.versions import Version
 from diloco_fleet.simulation import services

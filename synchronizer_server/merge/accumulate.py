@@ -19,11 +19,7 @@ from typing import TYPE_CHECKING, Final
 import torch
 from torch import Tensor
 
-from decoupled_diloco.codecs.slabs import (
-    Vector,
-    part_of,
-    slabs_of,
-)
+from decoupled_diloco.codecs.slabs import Vector, part_of, slabs_of
 from synchronizer_server.merge.norms import row_norms
 from synchronizer_server.merge.units import Block, Granularity, blocks_of, unit_norms
 

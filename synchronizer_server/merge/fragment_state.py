@@ -10,10 +10,7 @@ from typing import TYPE_CHECKING
 import torch
 from torch import Tensor
 
-from decoupled_diloco.codecs.slabs import (
-    combine,
-    dense,
-)
+from decoupled_diloco.codecs.slabs import combine, dense
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.versions import digest_of
 from synchronizer_server.merge.norms import vector_norm

@@ -9,11 +9,7 @@ from typing import Final
 import torch
 from torch import Tensor
 
-from decoupled_diloco.codecs.slabs import (
-    SLAB,
-    Vector,
-    part_of,
-)
+from decoupled_diloco.codecs.slabs import SLAB, Vector, part_of
 from decoupled_diloco.errors import Reason, UsageError
 
 _SLAB: Final = SLAB // 2

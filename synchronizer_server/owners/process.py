@@ -49,6 +49,7 @@ Call = grpc.aio.StreamStreamCall[pb.OwnRequest, pb.OwnResponse]
 RETRY_S: Final = 0.5
 _ROOM_FOR: Final = RunSettings(num_learners=2000)
 """The port is open before the run is known."""
+_USUAL: Final = frozenset({Reason.NOT_LEADING, Reason.STARTING, Reason.DRAINING})
 _FATAL: Final = frozenset({Reason.BAD_CLAIM, Reason.CONFIG_CONFLICT, Reason.PERMISSION_DENIED})
 """No waiting mends these."""
 
@@ -100,7 +101,8 @@ class OwnerProcess:
                     raise DilocoError(error.reason, f"{peer}: {error.message}")
                 if self._said.get(peer) is not error.reason:
                     self._said[peer] = error.reason
-                    logger.info("waits for a leader; %s: %s", peer, error)
+                    level = logging.INFO if error.reason in _USUAL else logging.WARNING
+                    logger.log(level, "waits for a leader; %s: %s", peer, error)
                 await asyncio.sleep(RETRY_S)
         finally:
             await self._ports.stop()

@@ -42,12 +42,7 @@ from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.snapshots import SnapshotName
 from synchronizer_server.core.records import RoundRecord
 from synchronizer_server.merge.fragment_state import FragmentState
-from synchronizer_server.store.base import (
-    RunDescription,
-    check_begin,
-    check_commit,
-    check_install,
-)
+from synchronizer_server.store.base import RunDescription, check_begin, check_commit, check_install
 from synchronizer_server.store.envelope import (
     Durability,
     Envelope,

@@ -367,11 +367,7 @@ class FakeLearner:
         return await self.send_all(messages)
 
     async def send_all(self, messages: list[pb.PushRequest]) -> pb.PushResponse:
-        async def requests() -> AsyncIterator[pb.PushRequest]:
-            for message in messages:
-                yield message
-
-        return await self.fleet.stub.Push(requests(), timeout=PATIENCE_S)
+        return await self.fleet.stub.Push(iter(messages), timeout=PATIENCE_S)
 
     async def turn(self, vector: torch.Tensor | None = None, **changes: object) -> pb.Pull:
         """A step, the pull that follows, and an accepted answer to it."""

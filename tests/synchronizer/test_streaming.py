@@ -107,7 +107,9 @@ def test_an_outer_gradient_moves_to_a_newer_base_wherever_it_is_summed():
 @pytest.mark.parametrize("scale", [0.0, 1e-30, 1.0, 1e20])
 def test_the_norm_of_a_payload_is_accurate_at_any_scale(scale):
     expected = float((BASE * scale).double().norm())
-    assert stage(new_book(), BASE * scale)[1] == pytest.approx(expected, rel=1e-6, abs=0)
+    assert stage(new_book(max_outer_gradient_norm=1e24), BASE * scale)[1] == pytest.approx(
+        expected, rel=1e-6, abs=0
+    )
 
 
 @pytest.mark.parametrize("position", [0, SLAB + 40, N - 1])

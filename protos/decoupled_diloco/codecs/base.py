@@ -9,10 +9,7 @@ from typing import Final, Protocol
 
 import torch
 
-from decoupled_diloco.codecs.slabs import (
-    LazyVector,
-    Vector,
-)
+from decoupled_diloco.codecs.slabs import LazyVector, Vector
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
 from decoupled_diloco.settings import RunSettings
 

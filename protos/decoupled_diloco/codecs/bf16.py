@@ -12,13 +12,7 @@ from decoupled_diloco.codecs.base import (
     register,
     tensor_from,
 )
-from decoupled_diloco.codecs.slabs import (
-    LazyVector,
-    Vector,
-    dense,
-    part_of,
-    slabs_of,
-)
+from decoupled_diloco.codecs.slabs import LazyVector, Vector, dense, part_of, slabs_of
 from decoupled_diloco.codecs.zstd import PlanesZstd
 
 

@@ -24,13 +24,7 @@ from decoupled_diloco.codecs.base import (
     register,
     tensor_from,
 )
-from decoupled_diloco.codecs.slabs import (
-    LazyVector,
-    Vector,
-    dense,
-    part_of,
-    slabs_of,
-)
+from decoupled_diloco.codecs.slabs import LazyVector, Vector, dense, part_of, slabs_of
 from decoupled_diloco.codecs.zstd import pack, unpack
 
 _LEAST_SCALE: Final = torch.finfo(torch.bfloat16).tiny

@@ -4,18 +4,8 @@ from __future__ import annotations
 
 import torch
 
-from decoupled_diloco.codecs.base import (
-    Payload,
-    bytes_of,
-    check_size,
-    check_vector,
-    register,
-)
-from decoupled_diloco.codecs.slabs import (
-    LazyVector,
-    Vector,
-    dense,
-)
+from decoupled_diloco.codecs.base import Payload, bytes_of, check_size, check_vector, register
+from decoupled_diloco.codecs.slabs import LazyVector, Vector, dense
 from decoupled_diloco.codecs.zstd import PlanesZstd
 
 

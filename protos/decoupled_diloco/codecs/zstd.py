@@ -17,18 +17,8 @@ import numpy as np
 import torch
 import zstandard
 
-from decoupled_diloco.codecs.base import (
-    Codec,
-    Payload,
-    check_size,
-    check_vector,
-)
-from decoupled_diloco.codecs.slabs import (
-    LazyVector,
-    Vector,
-    dense,
-    slabs_of,
-)
+from decoupled_diloco.codecs.base import Codec, Payload, check_size, check_vector
+from decoupled_diloco.codecs.slabs import LazyVector, Vector, dense, slabs_of
 from decoupled_diloco.errors import DilocoError, Reason
 
 _STORED: Final = 0
