@@ -113,6 +113,15 @@ class Chaotic(FakeLearner):
         pass
 
 
+async def answered(learner: FakeLearner, pull: pb.Pull) -> pb.PushResponse:
+    """Pushes until there is room, as a real learner: one left open would collide with the next."""
+    while True:
+        try:
+            return await learner.push(pull)
+        except grpc.aio.AioRpcError as error:
+            assert error_from_rpc(error).reason is Reason.OUT_OF_MEMORY_BUDGET  # noqa: PT017
+
+
 async def train(fleet: Fleet, learner: FakeLearner) -> int:
     """Behaves until enough rounds are there; returns how many of its pushes were accepted."""
     num_accepted = 0
@@ -121,11 +130,7 @@ async def train(fleet: Fleet, learner: FakeLearner) -> int:
         message = await learner.told.get()
         assert isinstance(message, pb.ReportResponse), message
         if message.WhichOneof("kind") == "pull":
-            try:
-                answer = await learner.push(message.pull)
-            except grpc.aio.AioRpcError as error:
-                assert error_from_rpc(error).reason is Reason.OUT_OF_MEMORY_BUDGET  # noqa: PT017
-                continue
+            answer = await answered(learner, message.pull)
             num_accepted += answer.outcome == ACCEPTED
             assert answer.outcome in {ACCEPTED, DROPPED}, answer
     return num_accepted
