@@ -56,14 +56,21 @@ class Cell:
     def __str__(self) -> str:
         return f"{self.millions}M x {self.workers}"
 
-    def fitting(self, systems: Sequence[str], free_mb: float) -> list[str]:
-        """The first of the systems, as many as fit into memory side by side."""
-        for count, system in enumerate(systems):
+    def sittings(self, systems: Sequence[str], free_mb: float) -> list[list[str]]:
+        """The systems in groups that fit into memory side by side, up to one that fits in none."""
+        groups: list[list[str]] = []
+        left_mb = 0.0
+        for system in systems:
             fixed, per_million = WORKER_MB[system]
-            free_mb -= self.workers * (fixed + per_million * self.millions)
-            if free_mb < 0:
-                return list(systems[:count])
-        return list(systems)
+            needed_mb = self.workers * (fixed + per_million * self.millions)
+            if needed_mb > free_mb:
+                break
+            if needed_mb > left_mb:
+                groups.append([])
+                left_mb = free_mb
+            groups[-1].append(system)
+            left_mb -= needed_mb
+        return groups
 
 
 def least_cosine(probes: Sequence[Mapping[str, Any]]) -> float:
@@ -152,7 +159,9 @@ def _free_mb() -> float:
     help=f"What to measure. Links are {LINKS} unless given; 0 has no limit.",
 )
 @click.option("--peer", "peers", type=click.Choice(PEERS), multiple=True, default=PEERS)
-@click.option("--codec", type=click.Choice(["int4", "int4+zstd", "int8", "bf16"]), default="int4")
+@click.option(
+    "--codec", type=click.Choice(["int4", "int4+zstd", "int8", "bf16"]), default="int4+zstd"
+)
 @click.option("--repeats", type=click.IntRange(1), default=3)
 @environments_option
 @write_option
@@ -171,11 +180,12 @@ def main(
     found: Found = {}
     notes, failures, wanted, free_mb = [], [], [OURS, *dict.fromkeys(peers)], _free_mb()
     for cell in cells:
-        systems = cell.fitting(wanted, free_mb)
-        if left_out := wanted[len(systems) :]:
+        sittings = cell.sittings(wanted, free_mb)
+        if left_out := wanted[sum(map(len, sittings)) :]:
             notes.append(f"- {cell}: too little memory for {', '.join(left_out)}.")
-        if not systems:
-            continue
+        if len(sittings) > 1:
+            order = ", then ".join(" and ".join(x) for x in sittings)
+            notes.append(f"- {cell}: too little memory to take turns; {order}.")
         job = Job(
             system=OURS,
             millions=cell.millions,
@@ -184,10 +194,13 @@ def main(
             heartbeat_timeout_s=60,
         )
         try:
-            with ExitStack() as stack:
-                fleets = {x: Fleet(stack, replace(job, system=x), environments) for x in systems}
-                found |= measure(cell, fleets, repeats)
-                notes.append(f"- {cell}, ours: {fleets[OURS].rounds()}.")
+            for group in sittings:
+                with ExitStack() as stack:
+                    fleets = {x: Fleet(stack, replace(job, system=x), environments) for x in group}
+                    for name, figures in measure(cell, fleets, repeats).items():
+                        found.setdefault(name, {}).update(figures)
+                    if OURS in fleets:
+                        notes.append(f"- {cell}, ours: {fleets[OURS].rounds()}.")
         except click.ClickException as error:
             error.show()
             failures.append(f"- {cell} failed: {error.message.splitlines()[0]}.")

@@ -76,9 +76,10 @@ def test_cells_are_parsed_or_refused_with_an_example():
     assert "write 25x2" in result.output
 
 
-def test_systems_beyond_the_memory_are_left_out():
+def test_systems_beyond_the_memory_follow_one_another_or_are_left_out():
     cell, systems = peers.Cell.parse("100x4"), ["ours", "torchft"]
-    assert [cell.fitting(systems, x) for x in (1e3, 14e3, 1e5)] == [[], ["ours"], systems]
+    sittings = [cell.sittings(systems, x) for x in (1e3, 14e3, 1e5)]
+    assert sittings == [[], [["ours"], ["torchft"]], [systems]]
 
 
 @pytest.mark.parametrize("step_s", [0.0, 0.25])
