@@ -17,14 +17,22 @@ from torch import nn
 from decoupled_diloco.errors import Reason
 from decoupled_diloco.security.identity import Identity, Role
 from learner_client import Learner
+from learner_client.tasks import cancel
+from synchronizer_server.owners.process import OwnerProcess
+from synchronizer_server.runner import InlineRunner
 from synchronizer_server.service.guard import identify_by
-from tests.synchronizer.fake_learner import Fleet, make_settings, serving
+from synchronizer_server.settings import ServerSettings
+from tests.synchronizer.fake_learner import KEY, Fleet, make_settings, serving, until
 from tests.tls_files import Authority
 
 pytestmark = pytest.mark.asyncio
 
 NAMES = ("a", "b", "c")
 PATIENCE_S = 120.0
+WITHOUT_REPORT = {Reason.LEARNER_GONE, Reason.NOT_ASKED, Reason.TOO_LATE}
+"""Answers to a push that is under way when Report ends; its work comes with a later round."""
+WITHOUT_WATCH = {Reason.ALREADY_MERGED, Reason.STALE_BASE}
+"""Answers to a learner whose Report is open again before its Watch has brought what it missed."""
 
 
 class Certificates:
@@ -161,12 +169,31 @@ async def test_everything_changes_under_load_and_no_push_or_round_is_lost(tmp_pa
         assert max(refused.values()) <= len(NAMES), "of each kind once at most"
         assert {reason for _, reason in fleet.refusals.calls} == {"CERTIFICATE_EXPIRED"}
         for learner in learners:
-            # At most what was under way when its stream ended comes again with a later round.
             lost = set(learner.status.pushes) - {"ACCEPTED"}
-            assert lost <= {Reason.LEARNER_GONE, Reason.NOT_ASKED}, lost
+            assert lost <= WITHOUT_REPORT | WITHOUT_WATCH, lost
             assert learner.status.online
         roster = fleet.engine.core.state.roster
         assert {x: roster.find(x).incarnation for x in NAMES} == incarnations, "the same lives"
         before = fleet.committed
         await goes_on(fleet, learners)
         assert fleet.committed > before
+
+
+async def test_learners_reach_an_owner_with_the_certificates_they_show_its_leader(
+    tmp_path: Path,
+) -> None:
+    certificates = Certificates(tmp_path)
+    own = certificates.old.security(Role.SYNCHRONIZER, "owner-0")
+    files = {"tls_cert": own.cert, "tls_key": own.key, "tls_ca": certificates.old.ca}
+    run = make_settings(num_learners=3, lease_timeout_s=60.0)
+    async with (
+        serving(settings=run, security=certificates.server, identify=identify_by(None)) as fleet,
+        training(fleet, certificates, []),
+    ):
+        settings = ServerSettings(address="127.0.0.1:0", peers=fleet.address, **files)
+        owning = asyncio.create_task(OwnerProcess(settings, KEY, InlineRunner()).run())
+        try:
+            owners = fleet.engine.owners
+            await until(lambda: any(x.num_rounds > x.num_relayed for x in owners.status()))
+        finally:
+            await cancel(owning)
