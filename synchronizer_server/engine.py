@@ -10,6 +10,7 @@ import asyncio
 import logging
 import math
 from collections.abc import Coroutine
+from functools import partial
 from typing import Final
 
 from decoupled_diloco.errors import DilocoError, Reason
@@ -20,6 +21,7 @@ from decoupled_diloco.versions import Incarnation
 from synchronizer_server.convert import OUTCOMES
 from synchronizer_server.core import effects as fx
 from synchronizer_server.core import events as ev
+from synchronizer_server.core.pushes import SUM_LOST
 from synchronizer_server.ledger import Ledger
 from synchronizer_server.limits import Outflow, StreamLimits
 from synchronizer_server.owners.desk import OwnerDesk
@@ -315,8 +317,7 @@ class Engine:
             self.ledger.turned_down(effect.outcome, str(effect.reason))
         ticket = self.tickets.drop(effect.key)
         if ticket is not None:
-            if (remote := self.owners.sum_of(effect.key.global_step)) is not None:
-                remote.owner.forget(ticket)
+            self.owners.left_out(ticket, is_dropped=effect.outcome is fx.Outcome.DROPPED)
             ticket.settle(
                 pb.PushResponse(
                     outcome=OUTCOMES[effect.outcome],
@@ -337,14 +338,19 @@ class Engine:
             base = header.accepted[key.learner_id].base
             older = self.updates.copy_at(key.fragment, base)
         encoding = ticket.encoding
-        self.ledger.accepted(key.learner_id, encoding.payload_bytes, encoding.codec)
+        count = partial(
+            self.ledger.accepted, key.learner_id, encoding.payload_bytes, encoding.codec
+        )
         if self.parts.tape is not None and encoding.codec != self.parts.settings.codec_up:
             self.parts.tape.encoded(key.global_step, key.learner_id, encoding.codec)
         answer = pb.PushResponse(outcome=pb.PUSH_OUTCOME_ACCEPTED, clock=self.clock_message())
         if (remote := self.owners.sum_of(key.global_step)) is not None:
             remote.owner.add(ticket, effect.weight, self.updates.published(key.fragment), older)
+            lost = partial(self.ledger.turned_down, SUM_LOST.outcome, str(SUM_LOST.reason))
+            remote.result.add_done_callback(lambda x: lost() if x.result() is None else count())
             ticket.settle(answer)
             return
+        count()
         vector = ticket.vector
         assert vector is not None, "staged means decoded"
         done = self.parts.tensors_runner.submit(

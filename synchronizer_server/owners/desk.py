@@ -84,10 +84,11 @@ class Owner:
         shift = None if older is None else lambda: get_codec(FULL_CODEC).encode(now - older())
         self.outbox.send(pb.OwnResponse(add=pb.AddPush(number=ticket.number, weight=weight)), shift)
 
-    def forget(self, ticket: Ticket) -> None:
-        """Frees what is staged of a push that is left out."""
-        if self.pushes.pop(ticket.number, None) is not None:
+    def forget(self, ticket: Ticket) -> bool:
+        """Frees what is staged of a push that is left out; returns whether it was expected."""
+        if was_expected := self.pushes.pop(ticket.number, None) is not None:
             self.outbox.send(pb.OwnResponse(forget=ticket.number))
+        return was_expected
 
 
 @dataclass(slots=True, eq=False)
@@ -98,12 +99,14 @@ class RemoteSum:
         owner: who.
         fragment: the round's fragment.
         is_full: whether it was asked for.
+        has_missed: whether a push was given up that the owner never confirmed.
         result: the merged outer gradient, fp32 [n]; None where it was lost.
     """
 
     owner: Owner
     fragment: int
     is_full: bool = False
+    has_missed: bool = False
     result: asyncio.Future[torch.Tensor | None] = field(default_factory=asyncio.Future)
 
 
@@ -202,12 +205,34 @@ class OwnerDesk:
     # -- a round ---------------------------------------------------------------------------------
 
     def place(self, global_step: int, fragment: int) -> str:
-        """Where the pushes of a round go, fixed at its first pull; empty for this process."""
+        """Where the pushes of a round go; empty for this process.
+
+        That is fixed at its first pull, unless it asks again because no push got through.
+        """
         if global_step not in self._rounds:
             owner = self._owner_of(fragment)
             self._rounds[global_step] = None if owner is None else RemoteSum(owner, fragment)
         remote = self._rounds[global_step]
+        if remote is not None and remote.has_missed and self._is_empty(global_step, remote):
+            logger.warning(
+                "owner %s confirmed no push of round %d, which the leader now sums itself",
+                remote.owner.address,
+                global_step,
+            )
+            remote.result.set_result(None)
+            remote = self._rounds[global_step] = None
         return "" if remote is None else remote.owner.address
+
+    def _is_empty(self, global_step: int, remote: RemoteSum) -> bool:
+        round_ = self._parts.core.state.round(global_step)
+        expected = (x.key.global_step for x in remote.owner.pushes.values())
+        return round_ is not None and not round_.accepted and global_step not in expected
+
+    def left_out(self, ticket: Ticket, *, is_dropped: bool) -> None:
+        """A push will not be summed: refused for what it is, or dropped for not arriving."""
+        remote = self._rounds.get(ticket.key.global_step)
+        if remote is not None and remote.owner.forget(ticket) and is_dropped:
+            remote.has_missed = True
 
     def sum_of(self, global_step: int) -> RemoteSum | None:
         """The sum of a round, where an owner has it."""

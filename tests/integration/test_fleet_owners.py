@@ -1,4 +1,4 @@
-"""A real fleet whose owner dies with the only copy of a sum."""
+"""A real fleet whose owner dies with the only copy of a sum, and freezes."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def wait_for_merges(fleet: Fleet, life: int) -> None:
     fleet.wait_until(has_merged, "the owner to merge")
 
 
-def test_an_owner_that_is_killed_with_a_sum_loses_no_round_and_merges_again(tmp_path: Path) -> None:
+def test_whatever_befalls_an_owner_no_round_is_lost_and_it_merges_again(tmp_path: Path) -> None:
     faults = FaultScript(tmp_path)
     dies = faults.at(FaultPoint.BEFORE_PERSIST, process="owner-0")
     arguments = ("--learners", "2", "--owners", "1", "--global-steps", "0", "--pace", "0.2")
@@ -38,6 +38,11 @@ def test_an_owner_that_is_killed_with_a_sum_loses_no_round_and_merges_again(tmp_
         wait_for_merges(fleet, life=1)
         faults.strike(fleet, dies)
         wait_for_merges(fleet, life=2)
+        fleet.freeze("owner-0")
+        fleet.wait_until(lambda: not fleet.status().get("owners"), "the owner to be given up")
+        fleet.wait_for_rounds(4)
+        fleet.thaw("owner-0")
+        wait_for_merges(fleet, life=3)
         assert_replays(fleet, until=fleet.global_step())
     metrics = fleet.metrics()
     assert not lost_rounds(metrics.rounds, leaderships(metrics), metrics.steps)

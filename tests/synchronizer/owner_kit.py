@@ -41,7 +41,7 @@ class Spread:
     def start(
         self, key: bytes = KEY, runner: Runner | None = None, **changes: object
     ) -> OwnerProcess:
-        settings = ServerSettings(address="127.0.0.1:0", peers=self.fleet.address, **changes)
+        settings = ServerSettings(address="127.0.0.1:0", **{"peers": self.fleet.address, **changes})
         owner = OwnerProcess(settings, key, runner or InlineRunner())
         self.tasks[owner] = asyncio.create_task(owner.run())
         return owner

@@ -10,17 +10,20 @@ import pytest
 import torch
 
 from decoupled_diloco.codecs import CHUNK_BYTES
+from decoupled_diloco.errors import Reason
 from decoupled_diloco.layout import TensorSpec
 from decoupled_diloco.v1 import owner_pb2, types_pb2
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from decoupled_diloco.wire import held_to
 from learner_client import routes
+from learner_client.tasks import cancel
+from synchronizer_server.core.events import PushFailed
 from synchronizer_server.limits import PeerBounds
 from synchronizer_server.owners.pipe import Outbox
 from synchronizer_server.service.watch import watch
 from tests.synchronizer import fake_learner
 from tests.synchronizer.fake_learner import ACCEPTED, PATIENCE_S, RESUME, until
-from tests.synchronizer.owner_kit import Spread, alone, spread, watched
+from tests.synchronizer.owner_kit import Spread, StuckRunner, alone, spread, watched
 
 pytestmark = pytest.mark.asyncio
 
@@ -128,3 +131,31 @@ async def test_payloads_of_several_chunks_give_the_result_of_one_process(monkeyp
         await s.rounds(1)
         assert await watched(s, request) == [(1, owner.address)]
         assert s.fleet.published() == await alone(1, **settings)
+
+
+async def test_a_round_of_which_its_owner_confirms_no_push_is_summed_by_the_leader():
+    async with spread() as s:
+        owner = await s.add(runner=StuckRunner(1))
+        engine, pull = s.fleet.engine, await s.pulled()
+        pushing = [asyncio.create_task(s.push(index, pull)) for index in range(2)]
+        expected = engine.owners.sum_of(1).owner.pushes
+        await until(lambda: len(expected) == 2)
+        for ticket in list(expected.values()):
+            late = {"reason": Reason.TOO_LATE, "message": "", "refused": False}
+            engine.handle(PushFailed(key=ticket.key, **late))
+        await asyncio.gather(*await asyncio.gather(*pushing))
+        await s.rounds(1)
+        assert owner.address in s.groups()
+        assert s.fleet.published() == await alone(1)
+
+
+async def test_an_owner_whose_leader_ends_takes_nothing_of_its_sum_to_the_next():
+    async with spread() as second:
+        async with spread() as first:
+            owner = await first.add(peers=f"{first.fleet.address},{second.fleet.address}")
+            second.tasks[owner] = first.tasks.pop(owner)
+            await cancel(await first.push(0, await first.pulled()))
+        await until(second.groups)
+        await second.rounds(1)
+        assert second.fleet.engine.owners.status()[0].num_rounds == 1
+        assert second.fleet.published() == await alone(1)
