@@ -11,6 +11,8 @@ from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
     from decoupled_diloco.security.credentials import Security
+    from decoupled_diloco.settings import RunSettings
+    from decoupled_diloco.versions import Version
     from learner_client.core.connection import Change, State
     from learner_client.core.leadership import Move
     from learner_client.data import DataStatus, LeasedData, epoch_order
@@ -45,6 +47,7 @@ __all__ = [
     "Overhead",
     "Parameters",
     "Reason",
+    "RunSettings",
     "Runtime",
     "SavedLearner",
     "Security",
@@ -52,6 +55,7 @@ __all__ = [
     "State",
     "TrainingState",
     "UsageError",
+    "Version",
     "epoch_order",
     "fetch_settings",
     "load_training_state",
@@ -62,6 +66,8 @@ __all__ = [
 
 _HOMES = {
     "decoupled_diloco.security.credentials": ("Security",),
+    "decoupled_diloco.settings": ("RunSettings",),
+    "decoupled_diloco.versions": ("Version",),
     "learner_client.core.connection": ("Change", "State"),
     "learner_client.core.leadership": ("Move",),
     "learner_client.data": ("DataStatus", "LeasedData", "epoch_order"),

@@ -18,9 +18,11 @@ from decoupled_diloco.wire import (
 )
 from learner_client.checkpoint import SavedState
 from learner_client.core.learner_core import LearnerCore
+from learner_client.exchange import Exchange
 from learner_client.grants import Grant
 from learner_client.leaders import LeaderSearch
 from learner_client.link import Link
+from learner_client.parameters import Parameters
 from learner_client.transport.base import Transport
 
 
@@ -78,15 +80,10 @@ class Admission:
         grant = _read_grant(response)
         self._search.joined(response)
         if layout is None:
-            layout = build_layout(
-                link.parameters.tensors,
-                strategy=Strategy(grant.settings.strategy),
-                num_fragments=grant.settings.num_fragments,
-                overlap=grant.settings.overlap,
-            )
+            layout = layout_for(link.parameters, grant.settings)
         self._check_fingerprint(layout, response.layout_fingerprint, grant.settings)
         if link.exchange.layout is None:
-            self._begin(layout, grant.settings)
+            begin_exchange(link.exchange, layout, grant.settings, self._saved)
         link.exchange.trace.is_wanted = response.wants_trace
         link.exchange.granted(grant)
         return grant
@@ -132,20 +129,6 @@ class Admission:
             records_parts=link.exchange.snapshots.records_parts,
         )
 
-    def _begin(self, layout: Layout, settings: RunSettings) -> None:
-        saved = self._saved
-        if saved is not None:
-            self._check_saved(saved, layout)
-        core = LearnerCore(
-            num_fragments=layout.num_fragments,
-            overlap=settings.overlap,
-            local_step=0 if saved is None else saved.local_step,
-            counters=None if saved is None else saved.counters,
-            versions=None if saved is None else {p: v for p, (v, _) in saved.published.items()},
-        )
-        bases = {} if saved is None else {p: copy for p, (_, copy) in saved.published.items()}
-        self._link.exchange.begin(core, layout, bases)
-
     def _check_fingerprint(self, layout: Layout, theirs: str, settings: RunSettings) -> None:
         if layout.fingerprint != theirs:
             raise DilocoError(
@@ -155,15 +138,43 @@ class Admission:
                 "version of this software",
             )
 
-    def _check_saved(self, saved: SavedState, layout: Layout) -> None:
-        sizes = {p: copy.numel() for p, (_, copy) in saved.published.items()}
-        ours = {f.index: f.num_elements for f in layout.fragments}
-        if saved.fingerprint != layout.fingerprint or sizes != ours:
-            raise DilocoError(
-                Reason.LAYOUT_MISMATCH,
-                "the saved state is of another model or another layout; start without it, or "
-                "with the model and the run that it was saved with",
-            )
+
+def layout_for(parameters: Parameters, settings: RunSettings) -> Layout:
+    """The fragments of a model in a run; raises as ``build_layout``."""
+    return build_layout(
+        parameters.tensors,
+        strategy=Strategy(settings.strategy),
+        num_fragments=settings.num_fragments,
+        overlap=settings.overlap,
+    )
+
+
+def begin_exchange(
+    exchange: Exchange, layout: Layout, settings: RunSettings, saved: SavedState | None
+) -> None:
+    """Starts the bookkeeping; raises ``LAYOUT_MISMATCH`` for a state saved of another layout."""
+    if saved is not None:
+        _check_saved(saved, layout)
+    core = LearnerCore(
+        num_fragments=layout.num_fragments,
+        overlap=settings.overlap,
+        local_step=0 if saved is None else saved.local_step,
+        counters=None if saved is None else saved.counters,
+        versions=None if saved is None else {p: v for p, (v, _) in saved.published.items()},
+    )
+    bases = {} if saved is None else {p: copy for p, (_, copy) in saved.published.items()}
+    exchange.begin(core, layout, bases)
+
+
+def _check_saved(saved: SavedState, layout: Layout) -> None:
+    sizes = {p: copy.numel() for p, (_, copy) in saved.published.items()}
+    ours = {f.index: f.num_elements for f in layout.fragments}
+    if saved.fingerprint != layout.fingerprint or sizes != ours:
+        raise DilocoError(
+            Reason.LAYOUT_MISMATCH,
+            "the saved state is of another model or another layout; start without it, or "
+            "with the model and the run that it was saved with",
+        )
 
 
 def _read_grant(response: synchronizer_pb2.JoinResponse) -> Grant:

@@ -126,13 +126,19 @@ class Boundary:
             return None
         return self._exchange.data.saved(grant.incarnation)
 
-    def adopt(self, *, until: Callable[[], bool]) -> None:
-        """Makes the model the published copy, with what is on its way until then."""
-        self.write(self._exchange.take_updates())
-        while not until():
-            time.sleep(_POLL_S)
+    def catch_up(self, until: Callable[[bool], bool], timeout_s: float) -> bool:
+        """Writes updates as they come; returns whether ``until`` came true in time.
+
+        It is told whether the model has all that was published when the connection began.
+        """
+        give_up = time.monotonic() + timeout_s
+        while True:
+            # Read first: what makes it true is then among the updates that are taken.
+            is_caught_up = self._exchange.is_caught_up
             self.write(self._exchange.take_updates())
-        self.write_published()
+            if (is_done := until(is_caught_up)) or time.monotonic() >= give_up:
+                return is_done
+            time.sleep(_POLL_S)
 
     def begin(self, saved: SavedState | None, settings: RunSettings) -> None:
         """Before the first step: writes the published parameters; goes on from a saved state."""

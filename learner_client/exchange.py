@@ -63,6 +63,7 @@ class Exchange:
         self.trace = Tracer()
         self.snapshots = PartExchange()
         self.synced: Future[None] = Future()
+        self.is_caught_up = False
         self._is_void = False
         self.data = LeasedData(
             is_over=self._is_over,
@@ -101,7 +102,7 @@ class Exchange:
         if change is None:
             return
         self.tally.offline.heed(online=change.online)
-        is_fault = not change.online and change.state not in (State.JOINING, State.LEFT)
+        is_fault = not change.online and change.state is not State.LEFT
         is_fault = is_fault or change.reason == Reason.QUARANTINED
         level = logging.WARNING if is_fault or change.state in _BAD else logging.INFO
         mode = "online" if change.online else "offline"

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import copy
 from collections import OrderedDict, defaultdict
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Any, Final, Protocol
 
 import safetensors.torch
@@ -19,6 +19,7 @@ from torch.optim import Optimizer
 
 from decoupled_diloco.codecs.base import Payload
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
+from learner_client.parameters import plain_name
 
 PREFIX: Final = "optimizer."
 
@@ -53,15 +54,26 @@ class OptimizerState:
 
     Args:
         model: gives the parameters their names; tied ones have the first.
-        optimizer: its optimizer.
+        optimizer: its optimizer; or several, each with parameters of its own.
 
     Raises:
-        UsageError: ``CONFIG_INVALID`` where the optimizer has parameters that the model has not.
+        UsageError: ``CONFIG_INVALID`` as ``check``.
     """
 
-    def __init__(self, model: nn.Module, optimizer: Optimizer) -> None:
+    def __init__(self, model: nn.Module, optimizer: Optimizer | Sequence[Optimizer]) -> None:
         self._model = model
-        self._optimizer = optimizer
+        self.optimizers = tuple(optimizer) if isinstance(optimizer, Sequence) else (optimizer,)
+        if not self.optimizers:
+            raise _unfit("the list of optimizers is empty; give those that train the model")
+        self.check()
+
+    def check(self) -> None:
+        """Looks at the parameter groups as they are now.
+
+        Raises:
+            UsageError: ``CONFIG_INVALID`` for a parameter that the model has not, or that two
+                optimizers have.
+        """
         self._parameters()
 
     def capture(self) -> dict[str, torch.Tensor]:
@@ -72,16 +84,17 @@ class OptimizerState:
                 tensor or number.
         """
         parameters = self._parameters()
-        known = {id(parameter) for parameter in parameters.values()}
-        if any(id(key) not in known for key in self._optimizer.state):
-            raise _unfit(
-                f"{type(self._optimizer).__name__} keeps state that belongs to no parameter; "
-                "inner state is moved by parameter name only"
-            )
+        known = {id(parameter) for _, parameter in parameters.values()}
+        for optimizer in self.optimizers:
+            if any(id(key) not in known for key in optimizer.state):
+                raise _unfit(
+                    f"{type(optimizer).__name__} keeps state that belongs to no parameter; "
+                    "inner state is moved by parameter name only"
+                )
         return {
             f"{PREFIX}{name}.{key}": _copied(value, f"{name}.{key}")
-            for name, parameter in parameters.items()
-            for key, value in _slots_of(self._optimizer, parameter).items()
+            for name, held in parameters.items()
+            for key, value in _slots_of(*held).items()
         }
 
     @torch.no_grad()
@@ -97,35 +110,40 @@ class OptimizerState:
         for name in given:
             if name not in parameters:
                 raise _mismatch(f"the state of {name!r} is of no parameter of this optimizer")
-        targets = {name: self._target(parameters[name]) for name in given}
+        targets = {name: _target(*parameters[name]) for name in given}
         for name, slots in given.items():
             _check(name, slots, targets[name])
         for name, slots in given.items():
             target = targets[name]
             for key, value in slots.items():
                 target[key] = _moved(value, target[key])
-        for name, parameter in parameters.items():
+        for name, (optimizer, parameter) in parameters.items():
             if name in targets:
-                self._optimizer.state[parameter] = targets[name]
+                optimizer.state[parameter] = targets[name]
             else:
-                self._optimizer.state.pop(parameter, None)
+                optimizer.state.pop(parameter, None)
 
-    def _parameters(self) -> dict[str, nn.Parameter]:
-        """The optimizer's parameters by name, in the model's order."""
-        groups = self._optimizer.param_groups
-        held = {id(parameter) for group in groups for parameter in group["params"]}
-        named = {n: p for n, p in self._model.named_parameters() if id(p) in held}
+    def _parameters(self) -> dict[str, tuple[Optimizer, nn.Parameter]]:
+        """The optimizers' parameters by name, in the model's order, each with its optimizer."""
+        held: dict[int, Optimizer] = {}
+        for optimizer in self.optimizers:
+            for parameter in (p for group in optimizer.param_groups for p in group["params"]):
+                if held.setdefault(id(parameter), optimizer) is not optimizer:
+                    raise _unfit(
+                        f"two optimizers train one parameter of shape {tuple(parameter.shape)}; "
+                        "give each parameter to one, tied ones too"
+                    )
+        named = {
+            plain_name(name): (held[id(parameter)], parameter)
+            for name, parameter in self._model.named_parameters()
+            if id(parameter) in held
+        }
         if len(named) < len(held):
             raise _unfit(
                 f"the optimizer has {len(held) - len(named)} parameters that the model has not; "
                 "give the model whose parameters it trains"
             )
         return named
-
-    def _target(self, parameter: nn.Parameter) -> _Slots:
-        """The slots to fill for a parameter: its own, or those that a first step would make."""
-        own = _slots_of(self._optimizer, parameter)
-        return dict(own) if own else _first_slots(self._optimizer, parameter)
 
 
 def encode_state(state: Mapping[str, torch.Tensor]) -> bytes:
@@ -145,6 +163,11 @@ def decode_state(payload: Payload) -> dict[str, torch.Tensor]:
         raise DilocoError(
             Reason.CORRUPT, f"inner state of {len(payload)} bytes is no safetensors: {error}"
         ) from None
+
+
+def _target(optimizer: Optimizer, parameter: nn.Parameter) -> _Slots:
+    """The slots to fill for a parameter: its own, or those that a first step would make."""
+    return _slots_of(optimizer, parameter) or _first_slots(optimizer, parameter)
 
 
 def _slots_of(optimizer: Optimizer, parameter: nn.Parameter) -> _Slots:

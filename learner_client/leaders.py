@@ -298,7 +298,7 @@ class LeaderSearch:
         errors = [item.error for item in asked if item.error is not None]
         nobody_leads = len(errors) == len(asked)
         reasons = {error.reason for error in errors}
-        are_alike = len(reasons) == 1 and reasons <= _OF_OURS
+        are_alike = len(reasons) == 1 and reasons <= _OF_OURS | {Reason.UNIMPLEMENTED}
         if nobody_leads and (
             len(asked) == 1 or are_alike or all(is_fatal(error) for error in errors)
         ):

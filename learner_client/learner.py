@@ -9,32 +9,33 @@ import socket
 import time
 from collections.abc import Callable, Collection, Mapping, Sequence
 from types import TracebackType
-from typing import Final, Self
+from typing import Final, Literal, Self
 
 import torch
 from torch import nn
+from torch.optim import Optimizer
+from torch.optim.lr_scheduler import LRScheduler
 
 from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.security.credentials import PLAINTEXT, Security
 from decoupled_diloco.settings import RunSettings
-from decoupled_diloco.versions import Incarnation
 from learner_client.boundary import Boundary
 from learner_client.checkpoint import SavedState, saved_state_from
-from learner_client.core.connection import Change, State
+from learner_client.core.connection import Change
 from learner_client.core.leadership import Move
-from learner_client.data import LeasedData
 from learner_client.dialling import search_for
 from learner_client.exchange import Exchange
-from learner_client.grants import Grant
+from learner_client.hooks import GlobalSchedule, StepHooks
 from learner_client.inner_state import InnerState
 from learner_client.inner_work import InnerWork
+from learner_client.learner_view import LearnerView
 from learner_client.link import Identity
-from learner_client.metrics import LearnerCollector
-from learner_client.overhead import Overhead, OverheadMeter
+from learner_client.local import LocalRun, local_settings
+from learner_client.model_checks import ModelGuard
 from learner_client.parameters import ModuleParameters, Parameters
 from learner_client.runtime import Runtime
 from learner_client.snapshots import PartExchange, SnapshotDirectory
-from learner_client.status import LearnerStatus, not_joined, status_of
+from learner_client.status import not_joined
 from learner_client.training_state import SavedLearner, TrainingState
 from learner_client.transport.base import Transport
 from learner_client.worker import Worker
@@ -44,7 +45,7 @@ _CLOSE_S: Final = 5.0
 _ADOPT_S: Final = 10.0
 
 
-class Learner:
+class Learner(LearnerView):
     """Takes part in a run, round an existing training loop.
 
     ::
@@ -60,6 +61,13 @@ class Learner:
 
     Args:
         model: the model, on its device already; or an implementation of ``Parameters``.
+        optimizer: its ``step`` is hooked while the learner is entered, instead of calls of
+            ``learner.step``; of several, that of the last. Their state is the default inner state.
+        tokens_per_step: with ``optimizer``: tokens (or samples) of one optimizer step, over all
+            accumulated batches; or a function that tells them after each.
+        scheduler: one or several, which the learner steps once per global step.
+        mode: ``local`` trains alone, without synchronizer or outer optimizer; nothing is dialled.
+        settings: of a local run, such as its ``total_global_steps``.
         address: ``host:port`` of the synchronizer; of all that may lead the run where there are
             several, as a sequence or separated by commas.
         learner_id: stable id; another process that joins under it fences this one.
@@ -81,19 +89,25 @@ class Learner:
         training_state: copies everything that the loop depends on (`TrainingState.capture`);
             called within ``step`` where a snapshot is due.
 
-    Attributes:
-        metrics: what Prometheus may scrape, for a registry or for ``serve_metrics``.
-        trace: what it tells for the tape of the run.
-
     Raises:
         UsageError: where model or arguments cannot be right.
     """
 
+    _saved: SavedState | None = None
+    _worker: Worker | LocalRun | None = None
+    _task: asyncio.Task[None] | None = None
+    _stepped_at = 0.0
+
     def __init__(
         self,
         model: nn.Module | Parameters,
+        optimizer: Optimizer | Sequence[Optimizer] | None = None,
         *,
         learner_id: str,
+        tokens_per_step: int | Callable[[], int] | None = None,
+        scheduler: LRScheduler | Sequence[LRScheduler] | None = None,
+        mode: Literal["fleet", "local"] = "fleet",
+        settings: RunSettings | None = None,
         address: str | Sequence[str] = "",
         run_id: str = "",
         embedding_names: Collection[str] | None = None,
@@ -110,44 +124,36 @@ class Learner:
         snapshots: SnapshotDirectory | None = None,
         training_state: Callable[[SavedLearner], TrainingState] | None = None,
     ) -> None:
-        if not learner_id:
-            raise UsageError(Reason.CONFIG_INVALID, "learner_id is empty; give a stable name")
-        self._inner = InnerWork(inner_state, recover)
+        super().__init__(learner_id, Exchange(learner_id, on_change=on_change), security)
+        self._hooks = StepHooks(model, optimizer, tokens_per_step)
+        self._schedule = GlobalSchedule(scheduler)
+        self._inner = InnerWork(inner_state or self._hooks.inner_state, recover)
         if (snapshots is None) != (training_state is None):
             raise UsageError(Reason.CONFIG_CONFLICT, "give snapshots and training_state together")
-        self._parameters: Parameters = (
-            ModuleParameters(model, embedding_names=embedding_names)
-            if isinstance(model, nn.Module)
-            else model
-        )
-        self._identity = Identity(
-            learner_id=learner_id,
-            run_id=run_id,
-            labels={"pid": str(os.getpid()), "host": socket.gethostname(), **(labels or {})},
-        )
-        self._search = search_for(
-            address,
-            name=learner_id,
-            run_id=run_id,
-            security=security,
-            transport=transport,
-            connect=connect,
-            runtime=runtime,
-            on_move=on_move,
-        )
+        self._guard: ModelGuard | None = None
+        if isinstance(model, nn.Module):
+            self._guard = ModelGuard(model)
+            model = ModuleParameters(model, embedding_names=embedding_names)
+        self._parameters: Parameters = model
+        labels = {"pid": str(os.getpid()), "host": socket.gethostname(), **(labels or {})}
+        self._identity = Identity(learner_id=learner_id, run_id=run_id, labels=labels)
+        self._local_settings = local_settings(mode, settings)
+        if self._local_settings is None:
+            self._search = search_for(
+                address,
+                name=learner_id,
+                run_id=run_id,
+                security=security,
+                transport=transport,
+                connect=connect,
+                runtime=runtime,
+                on_move=on_move,
+            )
         self._join_timeout_s = join_timeout_s
         self._runtime = runtime
-        self._exchange = Exchange(learner_id, on_change=on_change)
         self._exchange.snapshots = PartExchange(snapshots)
         self._boundary = Boundary(learner_id, self._parameters, self._exchange)
         self._capture = None if training_state is None else (lambda: training_state(self))
-        self._saved: SavedState | None = None
-        self._worker: Worker | None = None
-        self._task: asyncio.Task[None] | None = None
-        self._meter = OverheadMeter()
-        self.metrics = LearnerCollector(learner_id, self._exchange, self._meter, security)
-        self.trace = self._exchange.trace
-        self._stepped_at = 0.0
 
     # -- the loop --------------------------------------------------------------------------
 
@@ -169,17 +175,27 @@ class Learner:
         Raises:
             DilocoError: ``FENCED`` where another process took over this learner id; or a refusal
                 that no waiting heals.
+            UsageError: the optimizer is hooked, or the model has new trainable parameters.
         """
+        self._hooks.check_unhooked()
+        self._step(num_tokens, loss, num_samples)
+
+    def _step(self, num_tokens: int, loss: float | None, num_samples: int | None) -> None:
         began = time.perf_counter()
         worker = self._running()
         if num_tokens < 0:
             raise UsageError(Reason.CONFIG_INVALID, f"num_tokens is {num_tokens}; at least 0")
         if self._exchange.failure is not None:
             raise self._exchange.failure
+        if self._guard is not None:
+            self._guard.check(self._meter.num_steps)
+        if isinstance(worker, LocalRun):
+            worker.publish_due()
         progress = self._exchange.data.trained(num_samples)
-        if self._boundary.cross(num_tokens, progress, self._capture):
+        if self._boundary.cross(num_tokens, progress, self._capture) and isinstance(worker, Worker):
             worker.part_captured()
         self._inner.serve(self._exchange.core)
+        self._schedule.follow(self.global_step)
         now = time.perf_counter()
         loop_s, self._stepped_at = now - self._stepped_at, now
         self._exchange.report(
@@ -189,66 +205,40 @@ class Learner:
             overhead_s=now - began,
             progress=progress,
         )
-        worker.wake()
+        self._wake()
         self._meter.add(inside_s=time.perf_counter() - began, loop_s=loop_s)
 
-    # -- what a loop wants to know ---------------------------------------------------------
+    def wait_synced(self, timeout_s: float = _ADOPT_S, *, global_step: int = 0) -> bool:
+        """Waits until the learner is online and has caught up; writes what came into the model.
 
-    @property
-    def finished(self) -> bool:
-        """True once the run is complete."""
-        if self._exchange.connection.state is State.FINISHED:
-            return True
-        total = self.settings.total_global_steps
-        return total > 0 and self.global_step >= total
+        Between two steps, as before an evaluation. Fragments without an update keep their local
+        progress, unlike with ``adopt_published``. A learner that waits contributes nothing.
 
-    @property
-    def draining(self) -> bool:
-        """True once this learner was asked to finish its step and leave."""
-        return self._exchange.connection.state is State.DRAINING
+        Args:
+            timeout_s: longest wait; there is none within ``async with``, or in a local run.
+            global_step: waits for this global step, too.
 
-    @property
-    def global_step(self) -> int:
-        """Global step of the newest update applied; learning-rate schedules follow it."""
-        self._granted()
-        return self._exchange.core.global_step
+        Returns:
+            False where the time ran out.
 
-    @property
-    def local_step(self) -> int:
-        """Inner steps over all lives of this learner id: where its data goes on."""
-        self._granted()
-        return self._exchange.core.local_step
+        Raises:
+            DilocoError: as ``step``.
+        """
 
-    @property
-    def shard(self) -> int:
-        """Data shard of this learner id; below ``settings.num_learners`` where shards are fixed."""
-        return self._granted().shard
+        def is_synced(is_caught_up: bool) -> bool:
+            if self._exchange.failure is not None:
+                raise self._exchange.failure
+            if self.finished:
+                return self.global_step >= max(global_step, self.settings.total_global_steps)
+            return is_caught_up and self.global_step >= global_step
 
-    @property
-    def data(self) -> LeasedData:
-        """Which samples to train on, where the run leases its data."""
-        self._granted()
-        return self._exchange.data
+        return self._catch_up(is_synced, timeout_s)
 
-    @property
-    def settings(self) -> RunSettings:
-        """Settings of the run, as served."""
-        return self._granted().settings
-
-    @property
-    def incarnation(self) -> Incarnation:
-        """This life of the learner."""
-        return self._granted().incarnation
-
-    @property
-    def overhead(self) -> Overhead:
-        """Time inside ``step``."""
-        return self._meter.read()
-
-    @property
-    def status(self) -> LearnerStatus:
-        """How the learner stands."""
-        return status_of(self._exchange, self._search.leadership.current)
+    def _catch_up(self, until: Callable[[bool], bool], timeout_s: float) -> bool:
+        has_thread = isinstance(self._running(), Worker) and self._task is None
+        is_done = self._boundary.catch_up(until, timeout_s if has_thread else 0.0)
+        self._schedule.follow(self.global_step)
+        return is_done
 
     # -- saving ----------------------------------------------------------------------------
 
@@ -290,24 +280,22 @@ class Learner:
         Returns:
             Global step of the newest update in the model.
         """
-        self._running()
+        if isinstance(worker := self._running(), LocalRun):
+            worker.publish_all()
         total = self.settings.total_global_steps
-        give_up = time.monotonic() + (timeout_s if self._task is None else 0.0)
-        self._boundary.adopt(
-            until=lambda: (
-                not self.finished or self.global_step >= total or time.monotonic() >= give_up
-            )
-        )
+        self._catch_up(lambda _: not self.finished or self.global_step >= total, timeout_s)
+        self._boundary.write_published()
         return self.global_step
 
     # -- entering and leaving --------------------------------------------------------------
 
     def __enter__(self) -> Self:
         """Joins, waits for the published parameters and writes them into the model."""
-        worker = self._make_worker()
-        worker.start_thread()
+        if isinstance(worker := self._make_worker(), Worker):
+            worker.start_thread()
         try:
             self._exchange.synced.result(self._join_timeout_s)
+            self._begin()
         except TimeoutError:
             error = not_joined(self._exchange, self._join_timeout_s)
             self.close("gave up joining")
@@ -315,7 +303,6 @@ class Learner:
         except BaseException:
             self.close("gave up joining")
             raise
-        self._begin()
         return self
 
     def __exit__(
@@ -331,16 +318,19 @@ class Learner:
         """Says goodbye and ends the background thread, within ``timeout_s``; again is harmless."""
         if self._worker is None:
             return
+        self._hooks.remove()
         self._worker.stop(reason)
-        if not self._worker.join_thread(timeout_s):
+        if isinstance(self._worker, Worker) and not self._worker.join_thread(timeout_s):
             _LOG.warning("%s: the background thread did not end in time", self._identity.learner_id)
 
     async def __aenter__(self) -> Self:
         """As ``with``, within the running event loop."""
-        self._task = asyncio.get_running_loop().create_task(self._make_worker().run())
+        if isinstance(worker := self._make_worker(), Worker):
+            self._task = asyncio.get_running_loop().create_task(worker.run())
         try:
             async with asyncio.timeout(self._join_timeout_s):
                 await asyncio.wrap_future(self._exchange.synced)
+            self._begin()
         except TimeoutError:
             error = not_joined(self._exchange, self._join_timeout_s)
             await self.aclose("gave up joining")
@@ -348,7 +338,6 @@ class Learner:
         except BaseException:
             await self.aclose("gave up joining")
             raise
-        self._begin()
         return self
 
     async def __aexit__(
@@ -362,16 +351,20 @@ class Learner:
 
     async def aclose(self, reason: str = "done") -> None:
         """Says goodbye and ends the background work."""
-        if self._worker is not None and self._task is not None:
-            self._worker.stop(reason)
+        self.close(reason)
+        if self._task is not None:
             await self._task
 
-    def _make_worker(self) -> Worker:
+    def _make_worker(self) -> Worker | LocalRun:
         if self._worker is not None:
             raise UsageError(
                 Reason.CONFIG_CONFLICT, "a Learner is entered once; create a new one to join again"
             )
         self._stepped_at = time.perf_counter()
+        if (settings := self._local_settings) is not None:
+            self._worker = LocalRun(self._exchange, self._parameters, settings, self._saved)
+            return self._worker
+        assert self._search is not None, "a learner of a fleet"
         self._worker = Worker(
             exchange=self._exchange,
             parameters=self._parameters,
@@ -385,16 +378,17 @@ class Learner:
 
     def _begin(self) -> None:
         self._boundary.begin(self._saved, self.settings)
-        if self._saved is not None and self._worker is not None:
-            self._worker.wake()
+        if self._saved is not None:
+            self._wake()
+        self._schedule.follow(self.global_step)
+        self._hooks.attach(lambda num_tokens: self._step(num_tokens, None, None))
         self._stepped_at = self._meter.joined(entered_at=self._stepped_at)
 
-    def _running(self) -> Worker:
+    def _wake(self) -> None:
+        if isinstance(self._worker, Worker):
+            self._worker.wake()
+
+    def _running(self) -> Worker | LocalRun:
         if self._worker is None or self._exchange.grant is None:
             raise UsageError(Reason.CONFIG_CONFLICT, "step is called inside 'with learner:' only")
         return self._worker
-
-    def _granted(self) -> Grant:
-        if self._exchange.grant is None:
-            raise UsageError(Reason.CONFIG_CONFLICT, "the learner has not joined; enter it first")
-        return self._exchange.grant

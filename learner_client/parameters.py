@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Collection, Iterable, Iterator
-from typing import Protocol
+from typing import Final, Protocol
 
 import torch
 from torch import nn
@@ -15,6 +15,16 @@ from learner_client.captures import Capture
 from learner_client.side_stream import SideStream
 
 _LOG = logging.getLogger(__name__)
+
+_WRAPPERS: Final = frozenset({"_orig_mod", "_checkpoint_wrapped_module"})
+
+
+def plain_name(name: str) -> str:
+    """A tensor's name without what ``torch.compile`` and activation checkpointing put into it.
+
+    Learners of one run may differ in both.
+    """
+    return ".".join(part for part in name.split(".") if part not in _WRAPPERS)
 
 
 class Parameters(Protocol):
@@ -62,7 +72,7 @@ class ModuleParameters:
                 num_all += parameter.numel()
                 num_frozen += 0 if parameter.requires_grad else parameter.numel()
                 by_id[id(parameter)] = parameter
-            names.setdefault(id(parameter), []).append(name)
+            names.setdefault(id(parameter), []).append(plain_name(name))
         trainable = {key: names[key] for key, p in by_id.items() if p.requires_grad}
         if 2 * num_frozen > num_all:
             _LOG.warning(
@@ -182,10 +192,10 @@ def _embeddings(
         return found & trainable.keys()
     by_name = {name: key for key, names in trainable.items() for name in names}
     for name in embedding_names:
-        if name not in by_name:
+        if plain_name(name) not in by_name:
             raise UsageError(
                 Reason.CONFIG_INVALID,
                 f"embedding_names has {name!r}, which is no trainable parameter of the model; "
                 "the names are those of model.named_parameters()",
             )
-    return {by_name[name] for name in embedding_names}
+    return {by_name[plain_name(name)] for name in embedding_names}

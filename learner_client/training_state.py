@@ -24,6 +24,7 @@ from decoupled_diloco.errors import DilocoError, Reason, UsageError
 from learner_client.checkpoint import saved_state_from
 from learner_client.files import storage_errors, write_atomically
 from learner_client.inner_state import InnerState
+from learner_client.parameters import plain_name
 
 _DIGEST: Final = "sha256"
 _PARTS: Final = ("model", "inner", "learner", "rng", "data")
@@ -179,7 +180,7 @@ def _tensors_of(model: nn.Module) -> Tensors:
     for name, tensor in model.state_dict(keep_vars=True).items():
         if isinstance(tensor, torch.Tensor) and id(tensor) not in seen:
             seen.add(id(tensor))
-            found[name] = tensor.detach()
+            found[plain_name(name)] = tensor.detach()
     return found
 
 

@@ -70,7 +70,10 @@ class Watcher:
         """
         while True:
             try:
-                await self._stream(grant)
+                try:
+                    await self._stream(grant)
+                finally:
+                    self._link.exchange.is_caught_up = False
             except DilocoError as error:
                 self._recover_from(error)
                 await self._link.runtime.sleep(
@@ -121,7 +124,7 @@ class Watcher:
                         await self._take(staged, layout.num_fragments)
                 elif kind == "caught_up":
                     link.exchange.snapshots.heard(response.caught_up.clock)
-                    self._is_current = True
+                    self._is_current = link.exchange.is_caught_up = True
                     self._check_complete(layout.num_fragments)
         raise DilocoError(Reason.UNAVAILABLE, "the synchronizer ended the stream of updates")
 

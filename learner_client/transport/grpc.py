@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, AsyncIterator
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
+from typing import TypeVar
 
 from decoupled_diloco.channel import (
     ADMIN_DEADLINE_S,
@@ -10,9 +11,12 @@ from decoupled_diloco.channel import (
     LEASE_DEADLINE_S,
     LEAVE_DEADLINE_S,
 )
+from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.security.credentials import PLAINTEXT, Security
 from decoupled_diloco.v1 import admin_pb2, synchronizer_pb2
-from learner_client.transport.rotating import RotatingConnection
+from learner_client.transport.rotating import Link, RotatingConnection
+
+T = TypeVar("T")
 
 
 class GrpcTransport:
@@ -30,18 +34,17 @@ class GrpcTransport:
     """
 
     def __init__(self, address: str, security: Security = PLAINTEXT) -> None:
+        self._address = address
         self._control = RotatingConnection(address, "control", security)
         self._bulk = RotatingConnection(address, "bulk", security)
 
     async def get_run(self, request: admin_pb2.GetRunRequest) -> admin_pb2.GetRunResponse:
         """See ``Transport``."""
-        return await self._control.ask(
-            lambda link: link.admin.GetRun(request, timeout=ADMIN_DEADLINE_S)
-        )
+        return await self._greet(lambda link: link.admin.GetRun(request, timeout=ADMIN_DEADLINE_S))
 
     async def join(self, request: synchronizer_pb2.JoinRequest) -> synchronizer_pb2.JoinResponse:
         """See ``Transport``."""
-        return await self._control.ask(
+        return await self._greet(
             lambda link: link.synchronizer.Join(request, timeout=JOIN_DEADLINE_S)
         )
 
@@ -87,3 +90,17 @@ class GrpcTransport:
         """See ``Transport``."""
         await self._control.aclose()
         await self._bulk.aclose()
+
+    async def _greet(self, call: Callable[[Link], Awaitable[T]]) -> T:
+        """Makes a call that every synchronizer knows, of whichever version or role."""
+        try:
+            return await self._control.ask(call)
+        except DilocoError as error:
+            if error.reason is not Reason.UNIMPLEMENTED:
+                raise
+        raise DilocoError(
+            Reason.UNIMPLEMENTED,
+            f"what answers at {self._address} is no synchronizer, but perhaps an owner, a health "
+            "port or a proxy without a route; give the --address of `diloco-synchronizer serve`",
+            address=self._address,
+        )

@@ -46,3 +46,32 @@ def local_vector(learner: Learner, fragment: int) -> torch.Tensor:
     out = torch.empty(layout.fragments[fragment].num_elements)
     learner._parameters.read_fragment(layout.fragments[fragment], out)
     return out
+
+
+def loss_of(model: nn.Module) -> torch.Tensor:
+    tokens = torch.arange(16)
+    return nn.functional.cross_entropy(model(tokens), tokens.roll(1))
+
+
+def descend(model: nn.Module, *optimizers: torch.optim.Optimizer) -> float:
+    """A real inner step of `make_model`; returns its loss."""
+    model.zero_grad()
+    loss = loss_of(model)
+    loss.backward()
+    for optimizer in optimizers:
+        optimizer.step()
+    return loss.item()
+
+
+def alone(model: nn.Module, optimizer=None, *, total: int = 0, **changes) -> Learner:
+    """A local learner that makes one global step per inner step."""
+    defaults = {
+        "mode": "local",
+        "settings": make_settings(total_global_steps=total),
+        "tokens_per_step": None if optimizer is None else 16,
+    }
+    return Learner(model, optimizer, learner_id=NAME, **(defaults | changes))
+
+
+def flat(model: nn.Module) -> torch.Tensor:
+    return nn.utils.parameters_to_vector(model.parameters()).detach()

@@ -36,6 +36,10 @@ CHAOS = (ROOT / "docs/chaos.md").read_text(encoding="utf-8")
 SIMULATION = (ROOT / "docs/simulation.md").read_text(encoding="utf-8")
 TAPES = (ROOT / "docs/tapes.md").read_text(encoding="utf-8")
 RESILIENCE = (ROOT / "docs/resilience.md").read_text(encoding="utf-8")
+GUIDES = [
+    *(ROOT / "docs" / name for name in ("faq.md", "proofs.md", "training-loop.md")),
+    *sorted((ROOT / "docs/tutorials").glob("*.md")),
+]
 
 KNOWN = {
     s.name
@@ -67,7 +71,8 @@ def test_the_readme_names_settings_that_exist_with_values_that_are_accepted():
     ],
 )
 def test_commands_and_flags_of_the_documents_exist(program, group):
-    for text in (README, ARCHITECTURE, RESILIENCE, CHAOS, TAPES, SIMULATION):
+    guides = [path.read_text(encoding="utf-8").replace("\\\n", "") for path in GUIDES]
+    for text in (*guides, README, ARCHITECTURE, RESILIENCE, CHAOS, TAPES, SIMULATION):
         for command, rest in re.findall(rf"(?m)\b{program} ([a-z]+)\b([^\n`|]*)", text):
             found = group.get_command(click.Context(group), command)
             assert found is not None, f"{program} {command}"
@@ -78,6 +83,16 @@ def test_commands_and_flags_of_the_documents_exist(program, group):
             flags = {flag for p in found.params for flag in p.opts}
             for flag in re.findall(r"(--[a-z-]+)", rest):
                 assert flag in flags | {"--help"}, f"{program} {command} {flag}"
+
+
+@pytest.mark.parametrize("path", [ROOT / "README.md", *GUIDES], ids=lambda path: path.name)
+def test_links_lead_to_files_and_headings(path):
+    for name, anchor in re.findall(r"\]\((?!http)([^)#]*)#?([^)]*)\)", path.read_text("utf-8")):
+        target = path.parent / name if name else path
+        assert target.exists(), name
+        if anchor:
+            headings = re.findall(r"(?m)^#+ (.*)", target.read_text("utf-8").lower())
+            assert anchor in {re.sub(r"[^\w -]", "", x).replace(" ", "-") for x in headings}
 
 
 @pytest.mark.parametrize("kind", PLACES)

@@ -1,0 +1,95 @@
+"""A learner without a synchronizer, and loaders of every kind."""
+
+from __future__ import annotations
+
+import pytest
+import torch
+from learner_kit import alone, descend, flat, make_model, make_settings
+from torch.utils.data import DataLoader, DistributedSampler, IterableDataset
+
+from learner_client import State, UsageError
+
+
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
+@pytest.mark.parametrize(("interval", "num_steps"), [(2, 4), (4, 7), (6, 11)])
+def test_it_trains_as_without_a_learner_at_the_pace_of_a_fleet(dtype, interval, num_steps):
+    model, plain = make_model(dtype=dtype), make_model(dtype=dtype)
+    ours, theirs = (torch.optim.AdamW(each.parameters(), 0.1) for each in (model, plain))
+    settings = make_settings(sync_interval=interval, total_global_steps=7)
+    with alone(model, ours, settings=settings) as learner:
+        for _ in learner.batches([0]):
+            assert descend(model, ours) == descend(plain, theirs)
+        assert learner.wait_synced()
+        assert learner.adopt_published() == learner.global_version.global_step == 7
+    assert (learner.status.state, learner.local_step) == (State.LEFT, num_steps)
+    assert torch.equal(flat(model), flat(plain))
+
+
+@pytest.mark.asyncio
+async def test_it_goes_on_from_a_saved_state_with_its_progress():
+    model = make_model()
+    optimizer = torch.optim.AdamW(model.parameters())
+    async with alone(model, optimizer) as first:
+        descend(model, optimizer)
+        second, before = alone(model, optimizer), flat(model)
+        second.load_state_dict(first.state_dict())
+    async with second:
+        assert torch.equal(flat(model), before)
+        descend(model, optimizer)
+    assert (first.local_step, second.local_step, second.global_step) == (1, 2, 2)
+
+
+@pytest.mark.parametrize(
+    ("changes", "why"),
+    [
+        ({"mode": "solo"}, "one of fleet, local"),
+        ({"mode": "fleet"}, "to its synchronizer"),
+        ({"settings": make_settings(data_mode="leases")}, "nobody leases"),
+    ],
+)
+def test_what_a_mode_cannot_honour_is_refused(changes, why):
+    with pytest.raises(UsageError, match=why):
+        alone(make_model(), **changes)
+
+
+def test_a_model_of_too_few_tensors_is_told_the_strategy_that_takes_it():
+    model = torch.nn.Linear(8, 8)
+    with pytest.raises(UsageError, match="sub-tensor"), alone(model, settings=None):
+        pass
+    with alone(model, settings=make_settings(strategy="sub-tensor")) as learner:
+        assert len(learner.status.versions) == 4
+
+
+def seen(loader, total: int, start: int = 0) -> list[int]:
+    batches = []
+    with alone(make_model(), total=total) as learner:
+        for batch in learner.batches(loader, start=start):
+            batches.append(int(batch))
+            learner.step(num_tokens=1)
+    return batches
+
+
+def test_every_pass_is_shuffled_anew_and_a_restart_goes_on_within_its_pass():
+    loader = DataLoader(range(10), sampler=DistributedSampler(range(10), 2, 1))
+    whole = seen(loader, 15)
+    assert whole[:5] != whole[5:10]
+    assert seen(loader, 8, start=7) == whole[7:]
+
+
+def test_a_stream_without_length_is_repeated():
+    class Stream(IterableDataset):
+        def __iter__(self):
+            return iter(range(3))
+
+    assert seen(DataLoader(Stream()), 4, start=4) == [1, 2, 0, 1]
+
+
+def test_an_iterator_loses_no_batch_to_the_end_of_a_run_and_ends_the_loop():
+    batches = iter(range(4))
+    assert seen(batches, 2) == [0, 1]
+    assert seen(batches, 9) == [2, 3]
+
+
+def test_an_empty_loader_is_refused_instead_of_spinning():
+    with pytest.raises(UsageError, match="gave no batch"):
+        seen([], 1)
