@@ -65,10 +65,11 @@ class StepHooks:
                 self._is_stepping = False
                 step(self._tokens() if callable(self._tokens) else self._tokens)
 
+        uncompiled: Callable[..., Callable[..., None]] = torch.compiler.disable
         last = state.optimizers[-1]
         self._handles = [
-            last.register_step_pre_hook(torch.compiler.disable(before)),
-            last.register_step_post_hook(torch.compiler.disable(after)),
+            last.register_step_pre_hook(uncompiled(before)),
+            last.register_step_post_hook(uncompiled(after)),
         ]
 
     def remove(self) -> None:
