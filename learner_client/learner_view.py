@@ -16,7 +16,7 @@ from learner_client.grants import Grant
 from learner_client.leaders import LeaderSearch
 from learner_client.metrics import LearnerCollector
 from learner_client.overhead import Overhead, OverheadMeter
-from learner_client.passes import passes
+from learner_client.passes import check_workers, passes
 from learner_client.status import LearnerStatus, status_of
 
 T = TypeVar("T")
@@ -52,8 +52,11 @@ class LearnerView:
                 the loader has no length.
 
         Raises:
-            UsageError: ``CONFIG_INVALID`` for an empty loader, or a start below 0.
+            UsageError: ``CONFIG_INVALID`` for an empty loader, or a start below 0;
+                ``CONFIG_CONFLICT`` where its workers could not be forked safely.
         """
+        if self._search is not None:
+            check_workers(loader)
         batches = passes(loader, start)
         while not (self.finished or self.draining):
             try:

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import contextlib
 import itertools
+import multiprocessing
+import os
 from collections.abc import Iterable, Iterator, Sized
 from typing import TypeVar
 
@@ -23,6 +25,21 @@ def passes(loader: Iterable[T], start: int) -> Iterator[T]:
         if isinstance(loader, Sized) and len(loader):
             epoch, start = divmod(start, len(loader))
     return itertools.islice(_from_epoch(loader, epoch), start, None)
+
+
+def check_workers(loader: object) -> None:
+    """Refuses, with ``CONFIG_CONFLICT``, a loader whose workers gRPC's fork handlers would kill."""
+    are_off = os.environ.get("GRPC_ENABLE_FORK_SUPPORT", "").lower() in ("0", "false")
+    if are_off or not getattr(loader, "num_workers", 0):
+        return
+    context = getattr(loader, "multiprocessing_context", None) or multiprocessing
+    if context.get_start_method() == "fork":
+        raise UsageError(
+            Reason.CONFIG_CONFLICT,
+            "gRPC's fork handlers are on, as when grpc is imported before Learner, and would kill "
+            "this loader's workers; start Python with GRPC_ENABLE_FORK_SUPPORT=0, or give the "
+            'loader multiprocessing_context="spawn"',
+        )
 
 
 def _from_epoch(loader: Iterable[T], first: int) -> Iterator[T]:

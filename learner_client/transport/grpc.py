@@ -22,8 +22,7 @@ T = TypeVar("T")
 class GrpcTransport:
     """Two TCP connections: reports, Join and Leave on one, all bulk on the other.
 
-    Create it within the event loop that uses it. gRPC does not survive a fork: start DataLoader
-    workers before, or with ``multiprocessing_context="spawn"``.
+    Create it within the event loop that uses it. A forked child must not use it.
 
     Args:
         address: ``host:port`` of the synchronizer.

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import contextlib
+import subprocess
+import sys
 
 import pytest
 import torch
@@ -199,6 +201,8 @@ def test_with_amp_an_overflow_changes_nothing_and_updates_arrive(fused):
         assert torch.equal(local_vector(learner, 1), update)
 
 
+# PyTorch warns of its own code when the compiler is imported.
+@pytest.mark.filterwarnings("ignore:`torch.jit.script_method` is deprecated")
 def test_compiled_model_and_optimizer_step_see_updates_without_compiling_again():
     model = make_model()
     compiled, optimizer = torch.compile(model, backend="eager"), SGD(model.parameters(), 0.1)
@@ -260,3 +264,28 @@ def test_schedulers_that_would_fall_out_of_phase_are_refused():
     for unfit in (lr_scheduler.ReduceLROnPlateau(optimizer), chain):
         with pytest.raises(UsageError, match="cannot follow the global step"):
             alone(model, scheduler=unfit)
+
+
+FORKING = """
+import sys, torch
+from learner_client import Learner
+loader = torch.utils.data.DataLoader([0], num_workers=1, multiprocessing_context="fork")
+with Learner(torch.nn.GRU(2, 2), address=sys.argv[1], learner_id="a") as learner:
+    for _ in zip(range(5), learner.batches(loader)):
+        learner.step(num_tokens=1)
+    assert learner.wait_synced(60)
+"""
+
+
+def test_a_loader_forks_its_workers_beside_open_streams(monkeypatch):
+    monkeypatch.delenv("GRPC_ENABLE_FORK_SUPPORT", raising=False)
+    with served() as running:
+        subprocess.run([sys.executable, "-c", FORKING, running.address], check=True, timeout=200)
+
+
+def test_a_loader_whose_workers_would_be_killed_is_refused(monkeypatch):
+    monkeypatch.delenv("GRPC_ENABLE_FORK_SUPPORT", raising=False)
+    learner = Learner(make_model(), address="127.0.0.1:1", learner_id=NAME)
+    loader = torch.utils.data.DataLoader([0], num_workers=1, multiprocessing_context="fork")
+    with pytest.raises(UsageError, match="GRPC_ENABLE_FORK_SUPPORT=0"):
+        next(learner.batches(loader))
