@@ -13,7 +13,7 @@ from learner_client.checkpoint import Cut, SavedState
 from learner_client.exchange import Exchange
 from learner_client.grants import Update
 from learner_client.leases import Progress, SavedLeases
-from learner_client.parameters import ModuleParameters, Parameters
+from learner_client.parameters import CapturesAhead, Parameters
 from learner_client.training_state import TrainingState
 
 _LOG = logging.getLogger("learner_client")
@@ -33,6 +33,7 @@ class Boundary:
     def __init__(self, learner_id: str, parameters: Parameters, exchange: Exchange) -> None:
         self._learner_id = learner_id
         self._parameters = parameters
+        self._ahead = parameters if isinstance(parameters, CapturesAhead) else None
         self._exchange = exchange
         self._cut: Cut | None = None
 
@@ -95,8 +96,8 @@ class Boundary:
         captures = self._exchange.to_copy()
         for capture in captures:
             fragment = self._layout().fragments[capture.stamp.fragment]
-            if isinstance(self._parameters, ModuleParameters):
-                self._parameters.capture(fragment, capture)
+            if self._ahead is not None:
+                self._ahead.capture(fragment, capture)
             else:
                 self._parameters.read_fragment(fragment, capture.vector)
         self._exchange.copied(captures)

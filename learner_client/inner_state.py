@@ -19,7 +19,7 @@ from torch.optim import Optimizer
 
 from decoupled_diloco.codecs.base import Payload
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
-from learner_client.parameters import plain_name
+from learner_client.parameters import local_tensor, plain_name, without_ddp
 
 PREFIX: Final = "optimizer."
 
@@ -50,7 +50,8 @@ class OptimizerState:
 
     ``optimizer.<parameter name>.<key>``, such as ``optimizer.0.weight.exp_avg``; ``step`` and other
     numbers are tensors of no dimension. Hyper-parameters (``param_groups``) belong to the run's
-    settings and are not part of it. A parameter that was never trained has no state.
+    settings and are not part of it. A parameter that was never trained has no state. Of a DTensor
+    it is this rank's shard, which ``Island`` puts together.
 
     Args:
         model: gives the parameters their names; tied ones have the first.
@@ -61,7 +62,7 @@ class OptimizerState:
     """
 
     def __init__(self, model: nn.Module, optimizer: Optimizer | Sequence[Optimizer]) -> None:
-        self._model = model
+        self._model = without_ddp(model)
         self.optimizers = tuple(optimizer) if isinstance(optimizer, Sequence) else (optimizer,)
         if not self.optimizers:
             raise _unfit("the list of optimizers is empty; give those that train the model")
@@ -229,7 +230,8 @@ def _check(name: str, slots: dict[str, torch.Tensor], target: _Slots) -> None:
 def _moved(value: torch.Tensor, target: object) -> object:
     """``value`` where ``target`` is: written into its memory, or as a number of its kind."""
     if isinstance(target, torch.Tensor):
-        return target.copy_(value)
+        local_tensor(target).copy_(value)
+        return target
     return value.item()
 
 
@@ -240,7 +242,7 @@ def _copied(value: object, name: str) -> torch.Tensor:
 
 def _as_tensor(value: object, name: str) -> torch.Tensor:
     if isinstance(value, torch.Tensor):
-        return value
+        return local_tensor(value)
     if isinstance(value, bool | int):
         return torch.tensor(value)
     if isinstance(value, float):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Collection, Iterable, Iterator
-from typing import Final, Protocol
+from typing import Final, Protocol, runtime_checkable
 
 import torch
 from torch import nn
@@ -27,6 +27,20 @@ def plain_name(name: str) -> str:
     return ".".join(part for part in name.split(".") if part not in _WRAPPERS)
 
 
+def without_ddp(model: nn.Module) -> nn.Module:
+    """The model inside ``DistributedDataParallel``, compiled or not; any other one as it is."""
+    inner = getattr(model, "_orig_mod", model)
+    return inner.module if isinstance(inner, nn.parallel.DistributedDataParallel) else model
+
+
+def local_tensor(tensor: torch.Tensor) -> torch.Tensor:
+    """The same memory, outside autograd; of a DTensor, this rank's shard."""
+    with torch.no_grad():
+        # By its method, since the module of DTensor is slow to import.
+        local: torch.Tensor = tensor.to_local() if hasattr(tensor, "to_local") else tensor
+    return local.detach()
+
+
 class Parameters(Protocol):
     """Access to the trainable parameters of a model, as flat fp32 vectors per fragment."""
 
@@ -45,6 +59,14 @@ class Parameters(Protocol):
 
         This is what an outer gradient is computed against; ``vector`` itself for fp32 models.
         """
+
+
+@runtime_checkable
+class CapturesAhead(Protocol):
+    """What ``Parameters`` may offer beside: copies that arrive while the next step runs."""
+
+    def capture(self, fragment: Fragment, capture: Capture) -> None:
+        """Copies a fragment as it is now; ``capture.vector`` holds it after ``capture.wait``."""
 
 
 class ModuleParameters:
