@@ -18,6 +18,7 @@ if TYPE_CHECKING:
     from learner_client.data import DataStatus, LeasedData, epoch_order
     from learner_client.errors import DilocoError, Reason, UsageError
     from learner_client.inner_state import InnerState, OptimizerState
+    from learner_client.island.island import Island
     from learner_client.learner import Learner
     from learner_client.metrics import serve_metrics
     from learner_client.overhead import Overhead
@@ -38,6 +39,7 @@ __all__ = [
     "DataStatus",
     "DilocoError",
     "InnerState",
+    "Island",
     "Learner",
     "LearnerStatus",
     "LeasedData",
@@ -73,6 +75,7 @@ _HOMES = {
     "learner_client.data": ("DataStatus", "LeasedData", "epoch_order"),
     "learner_client.errors": ("DilocoError", "Reason", "UsageError"),
     "learner_client.inner_state": ("InnerState", "OptimizerState"),
+    "learner_client.island.island": ("Island",),
     "learner_client.learner": ("Learner",),
     "learner_client.metrics": ("serve_metrics",),
     "learner_client.overhead": ("Overhead",),

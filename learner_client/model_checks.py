@@ -23,9 +23,10 @@ class ModelGuard:
             without a shape yet, or has two parameters in the same memory.
     """
 
-    def __init__(self, model: nn.Module) -> None:
-        _check_whole(model)
-        _check_ties(model)
+    def __init__(self, model: nn.Module, *, is_island: bool = False) -> None:
+        if not is_island:
+            _check_whole(model)
+            _check_ties(model)
         self._model = model
         self._merged = {parameter for parameter in model.parameters() if parameter.requires_grad}
 

@@ -1,0 +1,1 @@
+"""A learner of several processes: ``learner_client.Island``, and docs/islands.md."""

@@ -1,0 +1,98 @@
+"""Which rank holds which part of a fragment.
+
+A rank holds a *box* of each tensor, and a piece of a fragment is a box, too. What they have in
+common is a *block*. Uneven and empty shards, replicas and meshes of any shape need no cases.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from math import prod
+
+import torch
+from torch.distributed.tensor import DTensor, Replicate, Shard
+
+from decoupled_diloco.parts import Fragment, Piece, impossible
+
+Box = Sequence[Sequence[int]]
+"""Start and stop in each dimension of the whole tensor."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Block:
+    """What one rank holds of one piece; never empty.
+
+    Attributes:
+        piece: the piece.
+        offset: of the piece in the fragment's vector, elements.
+        in_piece: where the block lies in the piece.
+        in_local: where it lies in the rank's local tensor.
+        is_replica: True where a lower rank holds the same: it is written, and never read.
+    """
+
+    piece: Piece
+    offset: int
+    in_piece: tuple[slice, ...]
+    in_local: tuple[slice, ...]
+    is_replica: bool
+
+    @property
+    def num_elements(self) -> int:
+        """Number of elements of the block."""
+        return int(prod(x.stop - x.start for x in self.in_piece))
+
+    def within(self, vector: torch.Tensor) -> torch.Tensor:
+        """The block as a view of the fragment's vector."""
+        piece = vector.narrow(0, self.offset, self.piece.num_elements).view(self.piece.shape)
+        return piece[self.in_piece]
+
+
+def box_of(name: str, tensor: torch.Tensor) -> Box:
+    """What this rank holds of a tensor; all of one that is no DTensor.
+
+    Raises:
+        UsageError: ``LAYOUT_IMPOSSIBLE`` for other placements than ``Shard`` and ``Replicate``.
+    """
+    if not isinstance(tensor, DTensor):
+        return [[0, size] for size in tensor.shape]
+    if any(type(x) not in (Shard, Replicate) for x in tensor.placements):
+        raise impossible(
+            f"parameter {name!r} is placed as {tensor.placements}; an island takes Shard and "
+            "Replicate only: let FSDP2 shard another dimension than tensor parallelism does",
+            name,
+        )
+    # What torch.distributed.checkpoint asks a tensor.
+    [chunk] = tensor.__create_chunk_list__()  # type: ignore[no-untyped-call]
+    return [[at, at + size] for at, size in zip(chunk.offsets, chunk.sizes, strict=True)]
+
+
+def blocks_of(fragment: Fragment, boxes: Sequence[Mapping[str, Box]]) -> list[list[Block]]:
+    """The blocks of a fragment by rank, from the boxes of each rank by name of the tensor."""
+    blocks: list[list[Block]] = [[] for _ in boxes]
+    for piece, offset in zip(fragment.pieces, fragment.offsets, strict=True):
+        cut = [
+            (piece.start, piece.stop) if dim == piece.dim else (0, size)
+            for dim, size in enumerate(piece.shape)
+        ]
+        seen = set()
+        for own, held in zip(blocks, boxes, strict=True):
+            box = held[piece.tensor]
+            both = tuple((max(a, c), min(b, d)) for (a, b), (c, d) in zip(cut, box, strict=True))
+            if all(start < stop for start, stop in both):
+                block = Block(
+                    piece=piece,
+                    offset=offset,
+                    in_piece=_relative(both, cut),
+                    in_local=_relative(both, box),
+                    is_replica=both in seen,
+                )
+                own.append(block)
+                seen.add(both)
+    num_read = sum(x.num_elements for own in blocks for x in own if not x.is_replica)
+    assert num_read == fragment.num_elements, "shards hold every element once"
+    return blocks
+
+
+def _relative(box: Box, outer: Box) -> tuple[slice, ...]:
+    return tuple(slice(a - at, b - at) for (a, b), (at, _) in zip(box, outer, strict=True))

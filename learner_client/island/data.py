@@ -1,0 +1,43 @@
+"""Leased data in an island: the speaker holds the leases, and every rank gets its share."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+
+from decoupled_diloco.errors import Reason, UsageError
+from learner_client.data import Index, LeasedData
+from learner_client.island.ranks import Ranks
+
+
+class IslandData:
+    """``Island.data``. Its calls are collectives: all ranks make them, on the training thread.
+
+    Args:
+        ranks: the island.
+        leased: the speaker's leases; called there only.
+    """
+
+    def __init__(self, ranks: Ranks, leased: Callable[[], LeasedData]) -> None:
+        self._ranks = ranks
+        self._leased = leased
+
+    def batch(self, num_samples: int, *, shuffle_seed: int | None = None) -> list[Index] | None:
+        """The next ``num_samples`` of this rank; None on all ranks once the run is over.
+
+        See ``LeasedData.batch``, also for errors. Ranks may ask for different numbers.
+        """
+        sizes = self._ranks.meet("data.batch", int(num_samples))
+        if min(sizes) < 0:
+            raise UsageError(Reason.CONFIG_INVALID, f"num_samples by rank is {sizes}; at least 0")
+        samples = self._ranks.on_speaker(
+            lambda: self._leased().batch(sum(sizes), shuffle_seed=shuffle_seed), may_wait=True
+        )
+        if samples is None:
+            return None
+        start = sum(sizes[: self._ranks.rank])
+        return [(epoch, index) for epoch, index in samples[start : start + num_samples]]
+
+    def indices(self, *, shuffle_seed: int | None = None) -> Iterator[Index]:
+        """Yields (epoch, index) until the run is over; one exchange between ranks per sample."""
+        while (samples := self.batch(1, shuffle_seed=shuffle_seed)) is not None:
+            yield from samples

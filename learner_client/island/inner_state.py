@@ -1,0 +1,114 @@
+"""Inner state of an island: peers get and give whole tensors, however either side is sharded."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+
+import torch
+from torch import Tensor
+
+from decoupled_diloco.errors import Reason, UsageError
+from decoupled_diloco.layout import Fragment, Piece, Role
+from learner_client.inner_state import PREFIX, InnerState
+from learner_client.island.blocks import Block, Box, blocks_of
+from learner_client.island.parameters import IslandParameters
+from learner_client.island.ranks import Ranks
+from learner_client.island.transfers import Gather, scatter
+
+_Kinds = Mapping[str, tuple[Sequence[int], str]]
+"""Whole shape and dtype of each tensor of a state."""
+
+
+class IslandInnerState:
+    """The ``InnerState`` of the speaker's learner, made of those of all ranks.
+
+    What an optimizer keeps for a sharded parameter is sharded like it, or a number. Everything
+    else is taken to be the same on all ranks.
+
+    Args:
+        ranks: the island.
+        parameters: say who holds what.
+        local: this rank's state; of DTensors it captures and restores the local tensors.
+    """
+
+    def __init__(self, ranks: Ranks, parameters: IslandParameters, local: InnerState) -> None:
+        self._ranks = ranks
+        self._parameters = parameters
+        self._local = local
+        self._shapes = {x.name: x.shape for x in parameters.tensors if x.name in parameters.sharded}
+        ranks.orders |= {"give": self._give, "take": self._take}
+
+    def capture(self) -> dict[str, Tensor]:
+        """See ``InnerState``."""
+        if not self._shapes:
+            return self._local.capture()
+        with self._ranks.order("give"):
+            return self._give()
+
+    def restore(self, state: Mapping[str, Tensor]) -> None:
+        """See ``InnerState``."""
+        # What only one rank would find in its shard is looked for here: all restore, or none.
+        for key, value in state.items():
+            if value.is_floating_point() and not bool(value.isfinite().all()):
+                raise UsageError(Reason.NON_FINITE, f"state {key} is not finite")
+            name = self._sharded_like(key, value.shape)
+            if name and value.shape != self._shapes[name]:
+                raise _not_like_parameter(key)
+        kinds = {key: (x.shape, str(x.dtype).removeprefix("torch.")) for key, x in state.items()}
+        with self._ranks.order("take", kinds):
+            self._take(kinds, state)
+
+    def _give(self) -> dict[str, Tensor]:
+        state = self._ranks.on_each(self._captured)
+        keys = sorted(state)
+        if any(theirs != keys for theirs in self._ranks.share(keys)):
+            raise UsageError(Reason.LAYOUT_MISMATCH, "the ranks keep state for other parameters")
+        for key in keys:
+            if name := self._sharded_like(key, state[key].shape):
+                shape, dtype = self._shapes[name], state[key].dtype
+                gather = Gather(self._ranks, self._blocks(key, shape), state.__getitem__, dtype)
+                gather.wait()
+                if self._ranks.is_speaker:
+                    state[key] = torch.empty(shape, dtype=dtype, device="cpu")
+                    gather.assemble(state[key].view(-1))
+        return state
+
+    def _captured(self) -> dict[str, Tensor]:
+        state = self._local.capture()
+        for key, value in state.items():
+            if value.shape != self._local_shape(key, value.shape):
+                raise _not_like_parameter(key)
+        return state
+
+    def _take(self, kinds: _Kinds, whole: Mapping[str, Tensor] | None = None) -> None:
+        state: dict[str, Tensor] = {}
+        for key, (shape, dtype_name) in kinds.items():
+            dtype = getattr(torch, dtype_name)
+            state[key] = torch.empty(self._local_shape(key, shape), dtype=dtype, device="cpu")
+            vector = None if whole is None else whole[key].reshape(-1)
+            scatter(self._ranks, self._blocks(key, shape), state.__getitem__, dtype, vector)
+        self._ranks.on_each(lambda: self._local.restore(state))
+
+    def _sharded_like(self, key: str, shape: Sequence[int]) -> str | None:
+        name = key.removeprefix(PREFIX).rpartition(".")[0]
+        return name if shape and name in self._shapes else None
+
+    def _boxes(self, key: str, shape: Sequence[int]) -> list[Box]:
+        name = self._sharded_like(key, shape)
+        return [held[name] if name else [(0, n) for n in shape] for held in self._parameters.boxes]
+
+    def _local_shape(self, key: str, shape: Sequence[int]) -> tuple[int, ...]:
+        return tuple(stop - start for start, stop in self._boxes(key, shape)[self._ranks.rank])
+
+    def _blocks(self, key: str, shape: Sequence[int]) -> list[list[Block]]:
+        piece = Piece(tensor=key, dim=0, start=0, stop=shape[0] if shape else 1, shape=tuple(shape))
+        alone = Fragment(index=0, role=Role.BODY, pieces=(piece,))
+        return blocks_of(alone, [{key: box} for box in self._boxes(key, shape)])
+
+
+def _not_like_parameter(key: str) -> UsageError:
+    return UsageError(
+        Reason.LAYOUT_MISMATCH,
+        f"state {key} is neither a number nor of the shape of its sharded parameter, so an "
+        'island cannot move it; use recover="params" with this optimizer',
+    )

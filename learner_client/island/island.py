@@ -1,0 +1,234 @@
+"""``Island``: a ``Learner`` that is a whole torchrun job."""
+
+from __future__ import annotations
+
+import contextlib
+import time
+from collections.abc import Callable, Collection, Mapping, Sequence
+from dataclasses import asdict
+from types import TracebackType
+from typing import Any, Self, TypeVar
+
+import torch
+from torch import nn
+from torch.optim import Optimizer
+from torch.optim.lr_scheduler import LRScheduler
+
+from decoupled_diloco.errors import DilocoError, Reason, UsageError
+from decoupled_diloco.settings import RunSettings
+from learner_client.hooks import GlobalSchedule, StepHooks
+from learner_client.inner_state import InnerState
+from learner_client.island.data import IslandData
+from learner_client.island.inner_state import IslandInnerState
+from learner_client.island.parameters import IslandParameters
+from learner_client.island.ranks import Ranks
+from learner_client.island.view import IslandView, standing_of
+from learner_client.learner import Learner
+from learner_client.metrics import LearnerCollector
+from learner_client.model_checks import ModelGuard
+
+T = TypeVar("T")
+
+_Step = tuple[int, float | None, int | None]
+"""One rank's tokens, loss and samples."""
+
+
+class Island(IslandView):
+    """All ranks of a job take part in a run as one learner; used like ``Learner``.
+
+    ::
+
+        with Island(model, address="127.0.0.1:50051", learner_id="island-0") as island:
+            while not (island.finished or island.draining):
+                ...  # your own step, under DDP or FSDP2
+                island.step(num_tokens=batch.numel(), loss=loss.item())  # this rank's
+
+    Every rank creates it, enters it and makes the same calls in the same order. All get the same
+    results and errors; ``UNAVAILABLE`` where a rank is gone. There is no ``async with``.
+
+    Args:
+        model: wrapped in ``DistributedDataParallel``, or with DTensors as by ``fully_shard``.
+        optimizer: as for ``Learner``.
+        learner_id: stable id of the whole island.
+        tokens_per_step: as for ``Learner``; those of this rank.
+        scheduler: as for ``Learner``; stepped on every rank.
+        embedding_names: as for ``Learner``; names of the model without DDP's wrapper.
+        inner_state: as for ``Learner``; this rank's.
+        labels: as for ``Learner``; the number of ranks is added.
+        rank_timeout_s: longest wait for another rank, seconds.
+        **options: the other arguments of ``Learner``, but for snapshots. Rank 0 alone uses them,
+            so callbacks are called there only.
+
+    Attributes:
+        data: which samples this rank trains on, where the run leases its data.
+
+    Raises:
+        UsageError: where model or arguments cannot be right, or there is no process group.
+    """
+
+    def __init__(
+        self,
+        model: nn.Module,
+        optimizer: Optimizer | Sequence[Optimizer] | None = None,
+        *,
+        learner_id: str,
+        tokens_per_step: int | Callable[[], int] | None = None,
+        scheduler: LRScheduler | Sequence[LRScheduler] | None = None,
+        embedding_names: Collection[str] | None = None,
+        inner_state: InnerState | None = None,
+        labels: Mapping[str, str] | None = None,
+        rank_timeout_s: float = 1800.0,
+        **options: Any,  # noqa: ANN401 - those of Learner
+    ) -> None:
+        if options.get("snapshots") or options.get("training_state"):
+            raise UsageError(
+                Reason.CONFIG_CONFLICT,
+                "an island records no part of a snapshot: a part holds one process's generators "
+                "and data position; leave out snapshots and training_state, and use "
+                'recover="peer" or checkpoints of your own (docs/islands.md)',
+            )
+        self._ranks = ranks = Ranks(rank_timeout_s)
+        super().__init__(ranks.rank, ranks.world_size)
+        self._parameters = IslandParameters(ranks, model, embedding_names)
+        self._guard = ModelGuard(model, is_island=True)
+        self._hooks = StepHooks(model, optimizer, tokens_per_step)
+        self._schedule = GlobalSchedule(scheduler)
+        local = inner_state or self._hooks.inner_state
+        whole = None if local is None else IslandInnerState(ranks, self._parameters, local)
+        self._learner: Learner | None = None
+        self._stepped_at = 0.0
+        self.data = IslandData(ranks, lambda: self._speaker.data)
+
+        def create() -> None:
+            self._learner = Learner(
+                self._parameters,
+                learner_id=learner_id,
+                inner_state=whole,
+                labels={"ranks": str(ranks.world_size), **(labels or {})},
+                **options,
+            )
+
+        ranks.on_speaker(create)
+
+    @property
+    def metrics(self) -> LearnerCollector | None:
+        """On rank 0, what Prometheus may scrape; None on the others."""
+        return None if self._learner is None else self._learner.metrics
+
+    def step(
+        self, *, num_tokens: int, loss: float | None = None, num_samples: int | None = None
+    ) -> None:
+        """As ``Learner.step``: waits for the other ranks, and never for the synchronizer.
+
+        Args:
+            num_tokens: tokens of this rank; the island's weight follows from the sum. Of ranks
+                that share a batch, as in tensor parallelism, all but one give 0.
+            loss: of this rank, nats per token; their mean is reported, weighted by tokens.
+            num_samples: of this rank; given by all ranks or by none.
+        """
+        self._hooks.check_unhooked()
+        self._step(num_tokens, loss, num_samples)
+
+    def _step(self, num_tokens: int, loss: float | None, num_samples: int | None) -> None:
+        began = time.perf_counter()
+        own = (
+            int(num_tokens),
+            None if loss is None else float(loss),
+            None if num_samples is None else int(num_samples),
+        )
+        tokens, mean_loss, samples = _summed(self._ranks.meet("step", own))
+
+        def step() -> None:
+            self._guard.check(self._meter.num_steps)
+            self._speaker.step(num_tokens=tokens, loss=mean_loss, num_samples=samples)
+
+        self._together(step, may_wait=False)
+        now = time.perf_counter()
+        self._meter.add(inside_s=now - began, loop_s=now - self._stepped_at)
+        self._stepped_at = now
+
+    def wait_synced(self, timeout_s: float = 10.0, *, global_step: int = 0) -> bool:
+        """As ``Learner.wait_synced``."""
+        self._ranks.meet("wait_synced", None)
+        return self._together(lambda: self._speaker.wait_synced(timeout_s, global_step=global_step))
+
+    def adopt_published(self, timeout_s: float = 10.0) -> int:
+        """As ``Learner.adopt_published``."""
+        self._ranks.meet("adopt_published", None)
+        return self._together(lambda: self._speaker.adopt_published(timeout_s))
+
+    def state_dict(self) -> dict[str, torch.Tensor]:
+        """On rank 0 as ``Learner.state_dict``; empty on the others, which need not call it."""
+        return {} if self._learner is None else self._learner.state_dict()
+
+    def load_state_dict(self, state: Mapping[str, torch.Tensor]) -> None:
+        """As ``Learner.load_state_dict``; all ranks call it, and the state of rank 0 counts."""
+        self._ranks.meet("load_state_dict", None)
+        self._ranks.on_speaker(lambda: self._speaker.load_state_dict(state))
+
+    def __enter__(self) -> Self:
+        """Joins, waits for the published parameters and writes them into every rank's model."""
+        entered_at = time.perf_counter()
+        self._ranks.meet("enter", None)
+        try:
+            settings = self._together(lambda: asdict(self._speaker.__enter__().settings))
+        except BaseException:
+            self._leave("gave up joining")
+            raise
+        self._standing["settings"] = RunSettings(**settings)
+        self._hooks.attach(lambda num_tokens: self._step(num_tokens, None, None))
+        self._stepped_at = self._meter.joined(entered_at=entered_at)
+        return self
+
+    def __exit__(
+        self,
+        kind: type[BaseException] | None,
+        error: BaseException | None,
+        trace: TracebackType | None,
+    ) -> None:
+        """Says goodbye; exceptions propagate, without a wait for the other ranks."""
+        if kind is None:
+            self.close()
+        else:
+            self._leave(f"the training loop raised {kind.__name__}")
+
+    def close(self, reason: str = "done", timeout_s: float = 5.0) -> None:
+        """Lets shards that are on their way arrive, then as ``Learner.close``."""
+        with contextlib.suppress(DilocoError):
+            self._parameters.settle()
+        self._leave(reason, timeout_s)
+
+    def _leave(self, reason: str, timeout_s: float = 5.0) -> None:
+        self._hooks.remove()
+        if self._learner is not None:
+            self._learner.close(reason, timeout_s)
+
+    def _together(self, work: Callable[[], T], *, may_wait: bool = True) -> T:
+        """A call of the speaker's learner, after which all ranks know where it stands."""
+        self._parameters.settle()
+        result, standing = self._ranks.on_speaker(
+            lambda: (work(), standing_of(self._speaker)), may_wait=may_wait
+        )
+        self._standing |= standing
+        self._schedule.follow(self.global_step)
+        return result
+
+    @property
+    def _speaker(self) -> Learner:
+        assert self._learner is not None, "on rank 0"
+        return self._learner
+
+
+def _summed(steps: Sequence[_Step]) -> _Step:
+    """The step of the island, from those of its ranks."""
+    tokens, _, samples = zip(*steps, strict=True)
+    counted = [n for n in samples if n is not None]
+    if min(*tokens, *counted, 0) < 0 or len(counted) not in (0, len(steps)):
+        raise UsageError(
+            Reason.CONFIG_INVALID,
+            f"by rank, num_tokens is {tokens} and num_samples {samples}; each is at least 0, and "
+            "num_samples is given by all ranks or by none",
+        )
+    losses = [(n, loss) for n, loss, _ in steps if n and loss is not None]
+    mean = sum(n * loss for n, loss in losses) / sum(n for n, _ in losses) if losses else None
+    return sum(tokens), mean, sum(counted) if counted else None

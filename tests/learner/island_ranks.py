@@ -1,0 +1,85 @@
+"""Processes that are the ranks of one gloo job, and run the functions that a test names."""
+
+from __future__ import annotations
+
+import importlib
+import json
+import os
+import signal
+import socket
+import subprocess
+import sys
+import traceback
+import warnings
+from pathlib import Path
+
+import torch.distributed as dist
+
+WORLD_SIZE = 4
+
+
+class Job:
+    """Ranks are forked from one process that has imported torch: that takes the time."""
+
+    def __init__(self, module: str, folder: Path) -> None:
+        ours, theirs = zip(*(socket.socketpair() for _ in range(WORLD_SIZE)), strict=True)
+        numbers = [x.fileno() for x in theirs]
+        env = {"PYTHONPATH": os.pathsep.join(sys.path), "GLOO_SOCKET_IFNAME": "lo"}
+        self._process = subprocess.Popen(
+            [sys.executable, __file__, module, str(folder / "store"), *map(str, numbers)],
+            pass_fds=numbers,
+            env=os.environ | env | {"OMP_NUM_THREADS": "1", "CUDA_VISIBLE_DEVICES": ""},
+            start_new_session=True,
+        )
+        for end in ours:
+            end.settimeout(240)
+        self._lines = [x.makefile("rw") for x in ours]
+        for end in (*ours, *theirs):
+            end.close()
+        self.is_usable = True
+
+    def run(self, function, *arguments) -> list:
+        """What the function returns on each rank; "dead" for one that died in it."""
+        self.is_usable = False
+        for line in self._lines:
+            print(json.dumps([function.__name__, *arguments]), file=line, flush=True)
+        results = [json.loads(line.readline() or '"dead"') for line in self._lines]
+        failures = [x for x in results if str(x).startswith("Traceback")]
+        assert not failures, "\n".join(failures)
+        self.is_usable = "dead" not in results
+        return results
+
+    def close(self) -> None:
+        os.killpg(self._process.pid, signal.SIGKILL)
+        self._process.wait()
+        for line in self._lines:
+            line.close()
+
+
+def serve(module, store: str, rank: int, number: int) -> None:
+    dist.init_process_group("gloo", f"file://{store}", rank=rank, world_size=WORLD_SIZE)
+    warnings.simplefilter("error")
+    line = socket.socket(fileno=number).makefile("rw")
+    try:
+        while request := line.readline():
+            name, *arguments = json.loads(request)
+            print(json.dumps(getattr(module, name)(*arguments)), file=line, flush=True)
+    except SystemExit as end:
+        print(json.dumps(end.code), file=line, flush=True)
+    except BaseException:
+        print(json.dumps(traceback.format_exc()), file=line, flush=True)
+    finally:
+        os._exit(0)  # which also ends the others' waits for this rank
+
+
+if __name__ == "__main__":
+    importlib.import_module("torch._dynamo")  # or every rank does, for its first optimizer
+    imported = importlib.import_module(sys.argv[1])
+    for index, descriptor in enumerate(map(int, sys.argv[3:])):
+        if os.fork() == 0:
+            for later in sys.argv[4 + index :]:
+                os.close(int(later))
+            serve(imported, sys.argv[2], index, descriptor)
+        os.close(descriptor)
+    for _ in range(WORLD_SIZE):
+        os.wait()

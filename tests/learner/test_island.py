@@ -1,0 +1,189 @@
+"""Islands of four gloo ranks, against a plain model. With torchrun: `make proof-islands`."""
+
+from __future__ import annotations
+
+import contextlib
+import itertools
+
+import island_cases as cases
+import pytest
+import torch
+from island_ranks import Job
+from scripted_synchronizer import ScriptedSynchronizer
+from served_synchronizer import served
+
+from decoupled_diloco.errors import DilocoError, Reason, UsageError
+from decoupled_diloco.v1 import synchronizer_pb2
+from learner_client import Island, ModuleParameters, SnapshotDirectory
+
+pytestmark = pytest.mark.integration
+PATIENCE_S = 120
+
+
+@pytest.fixture(scope="module")
+def jobs():
+    started = []
+    yield started
+    for each in started:
+        each.close()
+
+
+@pytest.fixture
+def job(jobs, tmp_path):
+    if not jobs or not jobs[-1].is_usable:
+        jobs.append(Job(cases.__name__, tmp_path))
+    return jobs[-1]
+
+
+@contextlib.contextmanager
+def joined(job, kind, **settings):
+    with served(**settings) as server:
+        job.run(cases.enter, kind, {"address": server.address})
+        server.wait(lambda: "island" in server.service._down, PATIENCE_S)
+        yield server
+        job.run(cases.leave)
+
+
+def agreed(results):
+    assert results == [results[0]] * 4
+    return results[0]
+
+
+def vector_of(model, fragment):
+    vector = torch.empty(fragment.num_elements)
+    ModuleParameters(model).read_fragment(fragment, vector)
+    return vector
+
+
+@pytest.mark.parametrize("kind", ["ddp", "fsdp", "hsdp", "columns"])
+def test_an_island_seeds_pushes_and_is_updated_like_the_plain_model(job, kind):
+    model = cases.plain_model()
+    with joined(job, kind, strategy="sub-tensor", num_fragments=5, overlap=4) as server:
+        service, fragments = server.service, server.service.layout.fragments
+        assert set(service.layout.tensors) == set(ModuleParameters(model).tensors)
+        seeds = [vector_of(model, x) for x in fragments]
+        assert all(torch.equal(service.published[p][1], x) for p, x in enumerate(seeds))
+
+        job.run(cases.step)
+        for ours, theirs in zip(model.parameters(), agreed(job.run(cases.parameters)), strict=True):
+            ours.data = torch.tensor(theirs)
+        job.run(cases.spoil)  # a push is of the boundary, whatever was trained since
+        for p, fragment in enumerate(fragments):
+            server.do(lambda p=p: service.pull("island", 5 + p, p))
+            server.wait(lambda p=p: len(pushes_of(service)) > p, PATIENCE_S)
+            pushed = pushes_of(service)[p].vector
+            assert pushed.any()
+            assert torch.equal(pushed, seeds[p] - vector_of(model, fragment))
+
+        job.run(cases.evaluate)  # leaves FSDP2 with gathered copies of the old parameters
+        for p, fragment in enumerate(fragments):
+            server.do(lambda p=p: service.publish(p, 5 + p, torch.randn_like(seeds[p]) / 4))
+            ModuleParameters(model).write_fragment(fragment, service.published[p][1])
+        assert agreed(job.run(cases.adopt, 9)) == 9
+        assert agreed(job.run(cases.parameters)) == [x.tolist() for x in model.parameters()]
+        computed = torch.tensor(agreed(job.run(cases.evaluate)))
+        torch.testing.assert_close(computed, model(cases.TOKENS))
+
+
+def pushes_of(service):
+    return [x for x in service.pushes if x.header.global_step]
+
+
+def test_one_rank_reports_the_tokens_of_all_and_their_weighted_loss(job):
+    with joined(job, "ddp") as server:
+        job.run(cases.step)
+        server.wait(lambda: server.service.steps, PATIENCE_S)
+        [step] = server.service.steps
+        assert (step.num_tokens, step.loss) == (1 + 2 + 3 + 4, (2 * 1 + 3 * 2 + 4 * 3) / 10)
+        assert len({x.labels["pid"] for x in server.service.joins}) == 1
+
+
+@pytest.mark.parametrize(
+    ("word", "expected"),
+    [
+        ({"stop": {"reason": "complete"}}, [True, False]),
+        ({"drain": {"reason": "repairs"}}, [False, True]),
+    ],
+)
+def test_all_ranks_leave_the_loop_at_the_same_step(job, word, expected):
+    with joined(job, "fsdp") as server:
+        server.do(lambda: server.service.say("island", **word))
+        assert agreed(job.run(cases.loop))[:2] == expected
+
+
+def test_all_ranks_train_on_without_a_synchronizer_and_hear_that_they_are_fenced(job):
+    with joined(job, "fsdp") as server:
+        server.away()
+        job.run(cases.step)
+        fenced = DilocoError(Reason.FENCED, "another one has joined")
+        server.service.refuses = dict.fromkeys(("Join", "Report", "Watch"), fenced)
+        server.back()
+        assert agreed(job.run(cases.loop_into_error))[0] == "FENCED"
+
+
+def test_the_ranks_split_the_shard_of_their_learner(job):
+    with served(num_learners=3) as server:
+        shards = job.run(cases.enter, "ddp", {"address": server.address})
+        job.run(cases.leave)
+    taken = sorted(x for index, count in shards for x in range(100)[index::count])
+    assert taken == list(range(100)[0::3])
+
+
+def test_the_ranks_split_leased_samples(job, monkeypatch):
+    numbers = itertools.count()
+
+    async def lease(*_):
+        n = next(numbers)
+        granted = {"lease_id": n + 1, "start": 100 * n, "stop": 100 * n + 100}
+        return synchronizer_pb2.LeaseDataResponse(**granted)
+
+    monkeypatch.setattr(ScriptedSynchronizer, "LeaseData", lease)
+    with joined(job, "ddp", data_mode="leases") as server:
+        assert job.run(cases.leased) == [[0], [1, 2], [3, 4, 5], [6, 7, 8, 9]]
+        server.wait(lambda: server.service.steps, PATIENCE_S)
+        assert server.service.steps[0].data_position == 10
+
+
+@pytest.mark.parametrize(
+    ("giving", "taking"), [("fsdp", "ddp"), ("ddp", "fsdp"), ("hsdp", "columns")]
+)
+def test_optimizer_state_moves_between_shardings_whole_or_not_at_all(job, giving, taking):
+    job.run(cases.hand_over, giving, taking)
+
+
+def test_hooks_schedule_and_saved_state_of_a_local_run_change_no_bit(job):
+    job.run(cases.hooked_and_resumed)
+
+
+def test_a_wait_for_the_synchronizer_is_no_silence_of_the_speaker(job):
+    assert agreed(job.run(cases.wait_long)) >= 2
+
+
+@pytest.mark.parametrize(
+    ("which", "words"),
+    [
+        ("model", "on rank 2"),
+        ("meta", "meta device"),
+        ("placement", "Shard and Replicate only"),
+        ("option", "recover is 'somehow'"),
+        ("call", "step, step, adopt_published, step"),
+        ("tokens", "(5, 5, -1, 5)"),
+    ],
+)
+def test_a_mistake_on_any_rank_is_raised_on_all(job, which, words):
+    _, is_usage, message = agreed(job.run(cases.mistake, which))
+    assert is_usage
+    assert words in message
+
+
+def test_snapshots_and_a_missing_process_group_are_refused(tmp_path):
+    with pytest.raises(UsageError, match="no part of a snapshot"):
+        Island(cases.plain_model(), learner_id="a", snapshots=SnapshotDirectory(tmp_path, keep=1))
+    with pytest.raises(UsageError, match="init_process_group"):
+        Island(cases.plain_model(), learner_id="a")
+
+
+def test_the_death_of_a_rank_is_an_error_on_the_others_not_a_wait(job):
+    job.run(cases.enter, "fsdp", {"mode": "local"})
+    job.run(cases.step)
+    assert job.run(cases.lose, 2) == ["UNAVAILABLE", "UNAVAILABLE", "dead", "UNAVAILABLE"]
