@@ -1,0 +1,196 @@
+"""Two learners of two ranks each under torchrun, one DDP and one FSDP2: examples/island.py.
+
+Each in turn loses rank 1, then rank 0, then all its processes; it comes back with one rank, is
+killed again and comes back with two. Then the run goes to its end. A false claim exits with 1.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+import re
+import signal
+import statistics
+import subprocess
+import sys
+import tempfile
+import time
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import click
+import torch
+
+from decoupled_diloco.errors import EXIT_DRAINED
+from diloco_fleet.metrics import read_metrics
+from diloco_fleet.plan import free_ports
+from diloco_fleet.report import compute_report
+
+EXAMPLE = Path(__file__).resolve().parents[2] / "examples" / "island.py"
+BATCH = 64
+PATIENCE_S = 600.0
+
+
+def require(holds: object, claim: str) -> None:
+    if not holds:
+        sys.exit(f"NOT SO: {claim}")
+
+
+def until(condition: Callable[[], object], claim: str) -> None:
+    give_up = time.monotonic() + PATIENCE_S
+    while not condition():
+        require(time.monotonic() < give_up, claim)
+        time.sleep(0.25)
+
+
+def start(log: Path, *arguments: str) -> subprocess.Popen[bytes]:
+    env = os.environ | {"TORCH_DISABLE_SHARE_RDZV_TCP_STORE": "1", "CUDA_VISIBLE_DEVICES": ""}
+    with log.open("ab") as file:
+        return subprocess.Popen([sys.executable, *arguments], stdout=file, stderr=file, env=env)
+
+
+def stop(process: subprocess.Popen[bytes]) -> None:
+    process.terminate()
+    process.wait()
+
+
+class Job:
+    """One island: a torchrun and its ranks."""
+
+    def __init__(self, name: str, folder: Path, *arguments: str) -> None:
+        self.name = name
+        self._log = folder / f"{name}.log"
+        self._arguments = (str(EXAMPLE), name, *arguments)
+        self.start(2)
+
+    def start(self, num_ranks: int) -> None:
+        self.num_ranks = num_ranks
+        flags = (
+            f"-m torch.distributed.run --standalone --max-restarts 2 --nproc-per-node {num_ranks}"
+        )
+        self.torchrun = start(self._log, *flags.split(), *self._arguments)
+
+    def said(self, pattern: str) -> list[Any]:
+        return re.findall(pattern, self._log.read_text())
+
+    def pids(self) -> list[int]:
+        newest = dict(self.said(r"rank (\d) of \d trains, pid (\d+)"))
+        return [int(newest[str(rank)]) for rank in range(self.num_ranks)]
+
+    def kill(self) -> None:
+        for pid in (self.torchrun.pid, *self.pids()):
+            with contextlib.suppress(ProcessLookupError):
+                os.kill(pid, signal.SIGKILL)
+        self.torchrun.wait()
+
+    def stop(self) -> None:
+        stop(self.torchrun)
+
+
+def rounds_in(folder: Path) -> list[dict[str, Any]]:
+    path = folder / "synchronizer.jsonl"
+    lines = path.read_text().split("\n")[:-1] if path.exists() else []
+    return [x for x in map(json.loads, lines) if "weights" in x]
+
+
+def merged_together(folder: Path) -> list[dict[str, Any]]:
+    """Waits for the next eight rounds to which both contribute."""
+    first = len(rounds_in(folder))
+
+    def found() -> list[dict[str, Any]]:
+        return [x for x in rounds_in(folder)[first:] if len(x["contributors"]) == 2]
+
+    until(lambda: len(found()) >= 8, "both islands contribute; is --global-steps enough?")
+    return found()
+
+
+def strike(folder: Path, job: Job, other: Job, *, rank: int | None, num_ranks: int) -> None:
+    """Kills a rank, or without one the whole island, and sees it come back with ``num_ranks``."""
+    first, untouched = len(rounds_in(folder)), other.pids()
+    recovery = f"has the inner state of {other.name}"
+    num_started, num_recovered = len(job.said("trains, pid")), len(job.said(recovery))
+    if rank is None:
+        job.kill()
+        job.start(num_ranks)
+    else:
+        os.kill(job.pids()[rank], signal.SIGKILL)
+    until(lambda: len(job.said("trains, pid")) >= num_started + num_ranks, "it comes back")
+    num_alone = sum(x["contributors"] == [other.name] for x in rounds_in(folder)[first:])
+    together = merged_together(folder)
+    require(num_alone, "the other island merges on")
+    require(other.pids() == untouched, "the other island is not started again")
+    require(len(job.said(recovery)) == num_recovered + 1, "it has its peer's optimizer state")
+    # A weight is tokens squared over steps: divided by the batch, it gives the tokens back.
+    batches = {x.name: BATCH * x.num_ranks for x in (job, other)}
+    shares = []
+    for entry in together:
+        weights = dict(zip(entry["contributors"], entry["weights"], strict=True))
+        tokens = sum(weights[name] / batch for name, batch in batches.items())
+        require(round(tokens) == entry["tokens"], "weights follow the number of ranks")
+        shares.append(weights[job.name] / sum(weights.values()))
+    killed = "everything" if rank is None else f"rank {rank}"
+    print(
+        f"{job.name:6}  {killed:10}  {num_alone:17}  {num_ranks:10}  {other.name:20}  "
+        f"{statistics.median(shares):15.2f}",
+        flush=True,
+    )
+
+
+def finish(folder: Path, jobs: list[Job], global_steps: int) -> None:
+    ends = []
+    print("\nSHA-256 of all parameters:")
+    for job in jobs:
+        require(job.torchrun.wait(PATIENCE_S) == 0, f"torchrun of {job.name} ends with 0")
+        for rank, step, sha in sorted(job.said(r"rank (\d) ends at global step (\d+) with (\w+)")):
+            print(f"{job.name:6}  rank {rank}  global step {step}  {sha}")
+            ends.append((int(step), sha))
+    require(ends == [(global_steps, ends[0][1])] * 4, "all four ranks end with the same bits")
+    rounds = rounds_in(folder)
+    require([x["global_step"] - 1 for x in rounds] == list(range(global_steps)), "no round is lost")
+    report = compute_report(read_metrics(folder), run_id="run", num_learners=2, settings={})
+    before, after = rounds[0]["loss"], statistics.mean(x["loss"] for x in rounds[-20:])
+    print(
+        f"\n{len(rounds)} rounds, participation {report.participation:.3f}, measured H "
+        f"{report.measured_h:.1f} (set: 8), training loss {before:.2f} -> {after:.2f} nats per byte"
+    )
+    require(after < before, "it learns")
+
+
+@click.command(help=__doc__)
+@click.option("--global-steps", default=1000, show_default=True, help="must outlast the kills")
+@click.option("--pause", default=0.2, show_default=True, help="after each inner step, seconds")
+@click.option("--keep", type=click.Path(path_type=Path), help="new folder that keeps the logs")
+def main(*, global_steps: int, pause: float, keep: Path | None) -> None:
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit(EXIT_DRAINED))
+    print(f"2 learners x 2 ranks, gloo, {os.cpu_count()} cores, torch {torch.__version__}\n")
+    with contextlib.ExitStack() as stack:
+        folder = keep or Path(stack.enter_context(tempfile.TemporaryDirectory()))
+        folder.mkdir(exist_ok=True)
+        address = f"--address=127.0.0.1:{free_ports(0)[0]}"
+        synchronizer = start(
+            folder / "synchronizer.log",
+            *("-m", "synchronizer_server.cli", "serve", address, "--num-learners=2"),
+            *("--num-fragments=4", "--sync-interval=8", f"--total-global-steps={global_steps}"),
+            *(f"--store={folder / 'store'}", f"--journal={folder / 'synchronizer.jsonl'}"),
+        )
+        stack.callback(stop, synchronizer)
+        jobs = []
+        for name, *flags in (("ddp",), ("fsdp2", "--fsdp")):
+            jobs.append(Job(name, folder, address, f"--pause={pause}", *flags))
+            stack.callback(jobs[-1].stop)
+        merged_together(folder)
+        print(
+            "island  kill -9     rounds without it  ranks then  optimizer state from  "
+            "share of weight"
+        )
+        for job, other in (jobs, jobs[::-1]):
+            for rank, num_ranks in ((1, 2), (0, 2), (None, 1), (None, 2)):
+                strike(folder, job, other, rank=rank, num_ranks=num_ranks)
+        finish(folder, jobs, global_steps)
+    print("\neverything as promised")
+
+
+if __name__ == "__main__":
+    main()
