@@ -38,7 +38,8 @@ class FleetSettings:
 
     data: tuple[str, ...] = _setting(
         (),
-        "text files, folders, glob patterns or .jsonl to train on; Python's documentation if none",
+        "text files, folders, glob patterns or .jsonl to train on; Python's documentation if none; "
+        "for vit presets .npz files, or scikit-learn's digits",
     )
     pace: float = _setting(
         0.0, "shortest time of an inner step in seconds, so that few cores do not distort figures"

@@ -110,17 +110,19 @@ class Round:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Evaluation:
-    """One evaluation of the published copy on held-out text.
+    """One evaluation of the published copy on held-out data.
 
     Attributes:
         time: unix time.
         global_step: of the copy.
         loss: nats per token.
+        accuracy: share of the images classified rightly; None for text.
     """
 
     time: float
     global_step: int
     loss: float
+    accuracy: float | None = None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -282,6 +284,7 @@ class _FileParser:
                     time=_finite(values["time"]),
                     global_step=int(values["global_step"]),
                     loss=float(values["loss"]),
+                    accuracy=_finite(values["accuracy"]) if "accuracy" in values else None,
                 )
             )
         else:

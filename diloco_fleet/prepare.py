@@ -11,8 +11,9 @@ from decoupled_diloco.errors import Reason, UsageError
 from diloco_fleet.fleet_settings import Resolved
 from diloco_fleet.run_files import RunFiles
 from learner_client.files import storage_errors
-from learner_client.train.corpus import num_windows, open_corpus, write_corpus
-from learner_client.train.tokenizer import build_tokenizer
+from learner_client.train.corpus import open_corpus
+from learner_client.train.image_corpus import write_corpus_for
+from learner_client.train.model_config import config_for
 
 
 @contextmanager
@@ -68,13 +69,9 @@ def with_corpus(files: RunFiles, resolved: Resolved) -> Resolved:
     if files.data.exists():
         info = open_corpus(files.data, trainer.corpus_hash).info
     else:
-        info = write_corpus(
-            resolved.fleet.value.data,
-            files.data,
-            build_tokenizer(trainer.tokenizer),
-            sequence_length=trainer.sequence_length,
-        )
-    return resolved.with_corpus(info.hash, num_windows(info.num_tokens, trainer.sequence_length))
+        info = write_corpus_for(trainer, resolved.fleet.value.data, files.data)
+    config_for(trainer, info)  # a model that does not fit its data is refused before any start
+    return resolved.with_corpus(info.hash, info.num_samples(trainer.sequence_length))
 
 
 def write_run(files: RunFiles, resolved: Resolved) -> None:

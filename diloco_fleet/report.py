@@ -53,6 +53,7 @@ class Report:
         outcome: how the run ended, or ``unknown``.
         evaluation_loss_before: held-out loss of the seed, nats per token.
         evaluation_loss_after: held-out loss of the last published copy evaluated, nats per token.
+        evaluation_accuracy: share of the held-out images that this copy classifies rightly.
         evaluation_global_step: the global step of that copy.
         tokens: tokens that the learners trained on.
         tokens_merged: tokens in accepted contributions, each counted once per cycle of fragments.
@@ -90,6 +91,7 @@ class Report:
     outcome: str
     evaluation_loss_before: float | None
     evaluation_loss_after: float | None
+    evaluation_accuracy: float | None
     evaluation_global_step: int | None
     tokens: int
     tokens_merged: int
@@ -154,6 +156,7 @@ def compute_report(
         outcome=outcome,
         evaluation_loss_before=seed.loss if seed else None,
         evaluation_loss_after=last.loss if last else None,
+        evaluation_accuracy=last.accuracy if last else None,
         evaluation_global_step=last.global_step if last else None,
         tokens=tokens,
         tokens_merged=round(sum(entry.tokens for entry in rounds) / max(layout[1], 1)),

@@ -16,8 +16,8 @@ from diloco_fleet.run_files import RunFiles
 from learner_client.files import write_atomically
 
 _DEFINITIONS: Final = f"""\
-- **loss**: mean over held-out text in nats per token, of the published copy (what all learners
-  share), before the first round and after the last one.
+- **loss**: mean over held-out data in nats per token, of the published copy (what all learners
+  share), before the first round and after the last one. An image counts as one token.
 - **window**: from the beginning of the fleet's first inner step to the last committed round; for
   a run that was resumed, the sum over its sessions.
 - **goodput**: time that the learners spent in inner steps, over planned learners times window. An
@@ -104,10 +104,11 @@ def summary_lines(report: Report) -> list[str]:
 
 
 def _figures(report: Report) -> list[tuple[str, str]]:
-    overhead = report.step_overhead
+    overhead, accuracy = report.step_overhead, report.evaluation_accuracy
     return [
         ("evaluation loss before", _number(report.evaluation_loss_before, "nats per token")),
         ("evaluation loss after", _number(report.evaluation_loss_after, "nats per token")),
+        *([] if accuracy is None else [("evaluation accuracy", _share(accuracy))]),
         ("tokens", f"{report.tokens:,}"),
         ("tokens merged", f"{report.tokens_merged:,}"),
         ("tokens per second", _number(report.tokens_per_second)),

@@ -13,6 +13,8 @@ from diloco_fleet.report import Report, compute_report
 from diloco_fleet.report_text import write_report
 from diloco_fleet.run_files import RunFiles
 from diloco_fleet.sample import sample_text
+from learner_client.train.presets import preset_named
+from learner_client.train.settings import TrainSettings
 
 _PROMPT: Final = "The "
 _SAMPLE_TOKENS: Final = 300
@@ -34,7 +36,7 @@ def make_report(files: RunFiles) -> Report:
         num_learners=run.num_learners,
         settings=settings_of_run(resolved),
         outcome=_outcome(metrics),
-        sample=_sample(files, resolved.trainer.value.seed),
+        sample=_sample(files, resolved.trainer.value),
     )
     write_report(files, report)
     plot_losses(metrics, files.root / "loss.png", title=f"run {run.run_id}")
@@ -54,11 +56,11 @@ def _outcome(metrics: RunMetrics) -> str:
     return str(ends[-1].values.get("outcome", "unknown")) if ends else "unknown"
 
 
-def _sample(files: RunFiles, seed: int) -> str:
-    """Text from the model; empty for a run that has none."""
-    if not files.model.is_dir():
+def _sample(files: RunFiles, trainer: TrainSettings) -> str:
+    """Text from the model; empty for a run that has none, and for a vision model."""
+    if not files.model.is_dir() or preset_named(trainer.preset).patches_per_side:
         return ""
     try:
-        return sample_text(files.model, _PROMPT, num_tokens=_SAMPLE_TOKENS, seed=seed)
+        return sample_text(files.model, _PROMPT, num_tokens=_SAMPLE_TOKENS, seed=trainer.seed)
     except UsageError as error:
         return f"(no sample: {error.message})"

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from pathlib import Path
 
+from decoupled_diloco.errors import Reason, UsageError
+
 
 def sample_text(
     model_folder: Path,
@@ -26,7 +28,7 @@ def sample_text(
 
     Raises:
         UsageError: RUN_NOT_FOUND without a model, CONFIG_INVALID for arguments out of range,
-            STORE_CORRUPT for a damaged one.
+            STORE_CORRUPT for a damaged one, CONFIG_CONFLICT for a vision model.
     """
     # torch takes seconds to import; only who samples waits for it.
     import torch
@@ -37,6 +39,12 @@ def sample_text(
     # One token at a time keeps one thread busy; more of them only fight over shared cores.
     torch.set_num_threads(1)
     loaded = load_model(model_folder)
+    if loaded.tokenizer is None:
+        raise UsageError(
+            Reason.CONFIG_CONFLICT,
+            f"the model in {model_folder} classifies images and writes no text; its accuracy is "
+            "in the run's report, and docs/models.md shows how to use it",
+        )
     ids = generate(
         loaded.model,
         [int(token) for token in loaded.tokenizer.encode(prompt)],

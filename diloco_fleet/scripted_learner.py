@@ -16,7 +16,7 @@ from decoupled_diloco.settings import RunSettings
 from diloco_fleet.scripted_world import Address, Line, virtual_loop
 from learner_client import Change, Learner, OptimizerState, Runtime
 from learner_client.snapshots import SnapshotDirectory
-from learner_client.train.model import ModelConfig, Transformer, build_model, token_loss
+from learner_client.train.model import Model, ModelConfig, build_model, token_loss
 from learner_client.training_state import SavedLearner, TrainingState, load_training_state
 
 SMALL_MODEL: Final = ModelConfig(
@@ -100,7 +100,7 @@ class ScriptedLearner:
         self.losses: list[float] = []
         self.changes: list[str] = []
         self.samples: list[tuple[int, list[tuple[int, int]]]] = []
-        self.model: Transformer = build_model(spec.model, seed=spec.seed + index)
+        self.model: Model = build_model(spec.model, seed=spec.seed + index)
         self._optimizer = torch.optim.AdamW(
             self.model.parameters(), lr=spec.learning_rate, betas=(0.9, 0.95), fused=True
         )

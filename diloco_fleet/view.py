@@ -276,9 +276,10 @@ def wait_text(wait: admin_pb2.Wait) -> str:
 
 
 def _evaluation_text(evaluation: Evaluation) -> str:
+    accuracy = "" if evaluation.accuracy is None else f", accuracy {evaluation.accuracy:.1%}"
     return (
         f"held-out loss {evaluation.loss:.4f} nats per token at global step "
-        f"{evaluation.global_step}"
+        f"{evaluation.global_step}{accuracy}"
     )
 
 

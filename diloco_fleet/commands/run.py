@@ -70,9 +70,7 @@ _TRAINER = TrainSettings()
     help="length of the run, T; 0 is without end [default: 800]",
 )
 @click_options(RunSettings, include=_RUN_FLAGS)
-@click.option(
-    "--preset", help=f"size of the model: {', '.join(PRESETS)} [default: {_TRAINER.preset}]"
-)
+@click.option("--preset", help=f"the model: {', '.join(PRESETS)} [default: {_TRAINER.preset}]")
 @click.option(
     "--batch-size", type=int, help=f"sequences per inner step [default: {_TRAINER.batch_size}]"
 )
@@ -86,6 +84,7 @@ _TRAINER = TrainSettings()
     type=float,
     help=f"peak of the inner learning rate [default: {_TRAINER.learning_rate}]",
 )
+@click.option("--inner-optimizer", help=f"adamw or muon [default: {_TRAINER.inner_optimizer}]")
 @click.option("--precision", help=f"fp32 or bf16 [default: {_TRAINER.precision}]")
 @click.option("--seed", type=int, help=f"of model and data order [default: {_TRAINER.seed}]")
 @click_options(FleetSettings, include=_FLEET_FLAGS)

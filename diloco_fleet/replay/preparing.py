@@ -11,10 +11,10 @@ from decoupled_diloco.platforms import this_platform
 from diloco_fleet.replay.script import Follow, Merge, Script
 from diloco_fleet.replay.stats import platform_text
 from diloco_fleet.run_files import RunFiles
-from learner_client.train.corpus import INFO_FILE, write_corpus
+from learner_client.train.corpus import INFO_FILE
+from learner_client.train.image_corpus import write_corpus_for
 from learner_client.train.settings import TrainSettings
 from learner_client.train.setup import Setup, setup_of
-from learner_client.train.tokenizer import build_tokenizer
 from synchronizer_server.tape.reader import Tape
 
 
@@ -56,8 +56,8 @@ def setup_for(
     ]
     folder = next((x for x in places if (x / INFO_FILE).is_file()), None)
     if folder is None:
-        folder, tokenizer = scratch / "data", build_tokenizer(trainer.tokenizer)
-        write_corpus(data, folder, tokenizer, sequence_length=trainer.sequence_length)
+        folder = scratch / "data"
+        write_corpus_for(trainer, data, folder)
     try:
         return setup_of(dataclasses.replace(run, trainer_json=trainer.to_json()), folder)
     except DilocoError as error:

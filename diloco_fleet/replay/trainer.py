@@ -18,7 +18,7 @@ from learner_client.train.data import ShardedBatches, batch_of
 from learner_client.train.device import resolve_device
 from learner_client.train.evaluate import EvaluationResult, evaluate
 from learner_client.train.loop import Batch, ScheduleClock
-from learner_client.train.model import Transformer
+from learner_client.train.model import Model
 from learner_client.train.optimizer import build_optimizer, inner_step
 from learner_client.train.schedule import learning_rate_at
 from learner_client.train.settings import TrainSettings
@@ -77,7 +77,7 @@ class ShippedTrainee:
         batch = inputs[:size].to(self._device), targets[:size].to(self._device)
         rate = learning_rate_at(self._clock.read(global_step), self._setup.trainer)
         inner_step(self._model, self._optimizer, batch, rate, self._setup.trainer)
-        return batch[0].numel()
+        return batch[1].numel()
 
 
 class _LeasedWindows:
@@ -93,7 +93,7 @@ class _LeasedWindows:
     def next_batch(self) -> Batch:
         trainer = self._setup.trainer
         windows = [self._window() for _ in range(trainer.batch_size)]
-        return batch_of(self._setup.corpus.train, windows, trainer.sequence_length)
+        return batch_of(self._setup.corpus, windows, trainer.sequence_length)
 
     def _window(self) -> int:
         setup = self._setup
@@ -127,7 +127,7 @@ class ShippedTrainer:
         """Makes a learner process."""
         return ShippedTrainee(self.setup, resolve_device(self.device))
 
-    def model_of(self, replayed: Replayed) -> Transformer:
+    def model_of(self, replayed: Replayed) -> Model:
         """The published copy at the end of a replay, as a model on the CPU."""
         model = self.setup.build_model()
         parameters = ModuleParameters(model)

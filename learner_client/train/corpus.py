@@ -15,6 +15,7 @@ import platform
 import shutil
 import tempfile
 from collections.abc import Iterable, Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
@@ -24,6 +25,7 @@ import numpy.typing as npt
 
 from decoupled_diloco.errors import Reason, UsageError
 from learner_client.files import fsync_path, storage_errors
+from learner_client.train.images import ImageShape
 from learner_client.train.python_docs import python_docs
 from learner_client.train.sources import find_files, read_pieces
 from learner_client.train.tokenizer import Tokenizer, load_tokenizer
@@ -36,7 +38,7 @@ INFO_FILE: Final = "corpus.json"
 _ALL_FILE = "all.tmp"
 _HELD_OUT_PIECE = 4096
 _MAX_HELD_OUT_PIECES = 64
-_DTYPES: Final[dict[str, np.dtype[Any]]] = {
+DTYPES: Final[dict[str, np.dtype[Any]]] = {
     "uint8": np.dtype("<u1"),
     "uint16": np.dtype("<u2"),
     "uint32": np.dtype("<u4"),
@@ -59,6 +61,8 @@ class CorpusInfo:
         sources: where the text came from, for people.
         num_documents: files, or documents of the default corpus, read.
         format_version: of this folder's format.
+        images: their size, where it holds images (see ``image_corpus``). The tokens are then the
+            values of the records, the vocabulary is the classes, and there is no tokenizer.
     """
 
     hash: str
@@ -70,10 +74,18 @@ class CorpusInfo:
     sources: tuple[str, ...]
     num_documents: int
     format_version: int = FORMAT_VERSION
+    images: ImageShape | None = None
+
+    def num_samples(self, sequence_length: int) -> int:
+        """Returns how many windows, or images, there are to train on."""
+        if self.images:
+            return self.num_tokens // (self.images.num_values + 1)
+        return num_windows(self.num_tokens, sequence_length)
 
     def to_json(self) -> str:
         """Returns the JSON text of ``corpus.json``."""
-        return json.dumps(dataclasses.asdict(self), indent=2) + "\n"
+        values = {k: v for k, v in dataclasses.asdict(self).items() if v is not None}
+        return json.dumps(values, indent=2) + "\n"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -139,32 +151,37 @@ def write_corpus(
             f"held-out fraction {held_out_fraction} is not between 0 and 1; 0.05 is usual",
         )
     documents = _documents(sources, text_field)
+    with new_corpus(destination) as building:
+        dtype = dtype_for(tokenizer.vocab_size)
+        num_documents = _write_tokens(documents, building / _ALL_FILE, tokenizer, DTYPES[dtype])
+        unsplit = CorpusInfo(
+            hash="",
+            num_tokens=0,
+            num_held_out_tokens=0,
+            vocab_size=tokenizer.vocab_size,
+            dtype=dtype,
+            tokenizer=tokenizer.name,
+            sources=tuple(sources) or (f"python-docs {platform.python_version()}",),
+            num_documents=num_documents,
+        )
+        num_held_out = _num_held_out(building, unsplit, held_out_fraction, sequence_length)
+        info = _split(building, unsplit, num_held_out)
+        tokenizer.save(building)
+    return info
+
+
+@contextmanager
+def new_corpus(destination: Path) -> Iterator[Path]:
+    """Gives a folder to fill, which then becomes ``destination``; raises as `write_corpus`."""
     with storage_errors(destination, "writing"):
         _refuse_occupied(destination)
         destination.parent.mkdir(parents=True, exist_ok=True)
         building = Path(tempfile.mkdtemp(prefix=f".{destination.name}.", dir=destination.parent))
         try:
-            dtype = _dtype_for(tokenizer.vocab_size)
-            num_documents = _write_tokens(
-                documents, building / _ALL_FILE, tokenizer, _DTYPES[dtype]
-            )
-            unsplit = CorpusInfo(
-                hash="",
-                num_tokens=0,
-                num_held_out_tokens=0,
-                vocab_size=tokenizer.vocab_size,
-                dtype=dtype,
-                tokenizer=tokenizer.name,
-                sources=tuple(sources) or (f"python-docs {platform.python_version()}",),
-                num_documents=num_documents,
-            )
-            num_held_out = _num_held_out(building, unsplit, held_out_fraction, sequence_length)
-            info = _split(building, unsplit, num_held_out)
-            tokenizer.save(building)
+            yield building
             _publish(building, destination)
         finally:
             shutil.rmtree(building, ignore_errors=True)
-    return info
 
 
 def _documents(sources: Sequence[str], text_field: str) -> Iterator[Iterator[str]]:
@@ -185,7 +202,8 @@ def _refuse_occupied(destination: Path) -> None:
         )
 
 
-def _dtype_for(vocab_size: int) -> str:
+def dtype_for(vocab_size: int) -> str:
+    """Returns the smallest of `DTYPES` that holds so many ids."""
     return "uint8" if vocab_size <= 1 << 8 else "uint16" if vocab_size <= 1 << 16 else "uint32"
 
 
@@ -212,7 +230,7 @@ def _num_held_out(
     building: Path, info: CorpusInfo, held_out_fraction: float, sequence_length: int
 ) -> int:
     """Returns how many tokens to hold out; refuses a text too short to train on the rest."""
-    num_all = (building / _ALL_FILE).stat().st_size // _DTYPES[info.dtype].itemsize
+    num_all = (building / _ALL_FILE).stat().st_size // DTYPES[info.dtype].itemsize
     if num_all == 0:
         raise UsageError(
             Reason.DATA_EMPTY,
@@ -233,7 +251,7 @@ def _num_held_out(
 
 def _split(building: Path, info: CorpusInfo, num_held_out: int) -> CorpusInfo:
     """Cuts all tokens into ``train.bin`` and ``held_out.bin`` and writes ``corpus.json``."""
-    tokens = np.memmap(building / _ALL_FILE, dtype=_DTYPES[info.dtype], mode="r")
+    tokens = np.memmap(building / _ALL_FILE, dtype=DTYPES[info.dtype], mode="r")
     num_all = len(tokens)
     num_pieces = min(max(num_held_out // _HELD_OUT_PIECE, 1), _MAX_HELD_OUT_PIECES)
     with (
@@ -250,6 +268,11 @@ def _split(building: Path, info: CorpusInfo, num_held_out: int) -> CorpusInfo:
     info = dataclasses.replace(
         info, num_tokens=num_all - num_held_out, num_held_out_tokens=num_held_out
     )
+    return describe(building, info)
+
+
+def describe(building: Path, info: CorpusInfo) -> CorpusInfo:
+    """Writes ``corpus.json`` beside the two files; returns ``info`` with their hash."""
     info = dataclasses.replace(info, hash=_hash(building, info))
     (building / INFO_FILE).write_text(info.to_json(), encoding="utf-8")
     return info
@@ -257,6 +280,7 @@ def _split(building: Path, info: CorpusInfo, num_held_out: int) -> CorpusInfo:
 
 def _hash(folder: Path, info: CorpusInfo) -> str:
     header = [info.format_version, info.tokenizer, info.dtype, info.vocab_size, info.num_tokens]
+    header += dataclasses.astuple(info.images) if info.images else ()
     digest = hashlib.sha256(json.dumps(header).encode())
     for name in (TRAIN_FILE, HELD_OUT_FILE):
         with (folder / name).open("rb") as file:
@@ -293,10 +317,10 @@ def open_corpus(folder: Path, expected_hash: str | None = None) -> Corpus:
             size = (folder / name).stat().st_size
         except OSError as error:
             raise _missing(folder, name) from error
-        if size != count * _DTYPES[info.dtype].itemsize:
+        if size != count * DTYPES[info.dtype].itemsize:
             raise _damaged(folder, f"{name} has {size} bytes where {count} tokens are recorded")
         with storage_errors(folder / name, "reading"):
-            arrays.append(np.memmap(folder / name, dtype=_DTYPES[info.dtype], mode="r"))
+            arrays.append(np.memmap(folder / name, dtype=DTYPES[info.dtype], mode="r"))
     with storage_errors(folder, "reading"):
         found_hash = _hash(folder, info)
     if found_hash != info.hash:
@@ -320,9 +344,10 @@ def _read_info(folder: Path) -> CorpusInfo:
         raise _missing(folder, INFO_FILE) from error
     try:
         values = json.loads(text)
-        info = CorpusInfo(**{**values, "sources": tuple(values["sources"])})
+        images = ImageShape(**values["images"]) if "images" in values else None
+        info = CorpusInfo(**{**values, "sources": tuple(values["sources"]), "images": images})
         counts = (info.num_tokens, info.num_held_out_tokens, info.vocab_size)
-        well_formed = info.dtype in _DTYPES and all(type(n) is int and n > 0 for n in counts)
+        well_formed = info.dtype in DTYPES and all(type(n) is int and n > 0 for n in counts)
     except (ValueError, TypeError, KeyError, RecursionError) as error:
         raise _damaged(folder, f"{INFO_FILE} is not the description of a corpus") from error
     if not well_formed:

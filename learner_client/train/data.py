@@ -7,6 +7,8 @@ The training tokens are cut into windows of ``sequence_length`` (each with the o
 that is its last target). Window w belongs to shard ``w mod num_shards`` for ever: epochs
 shuffle a shard's own windows, and a learner that rejoins keeps its shard. Batches run on over
 the end of an epoch, so every batch is full and every window comes once per epoch.
+
+In a corpus of images, each image with its label is a window.
 """
 
 from __future__ import annotations
@@ -22,6 +24,7 @@ from torch import Tensor
 from decoupled_diloco.errors import Reason, UsageError
 from learner_client.data import LeasedData
 from learner_client.train.corpus import Corpus, Tokens, num_windows
+from learner_client.train.images import ImageShape
 
 _GEOMETRY: Final = ("shard", "num_shards", "batch_size", "sequence_length", "seed", "num_windows")
 
@@ -98,22 +101,28 @@ class ShardedBatches:
                 f"shard {shard} does not exist: the run has shards 0 to {num_shards - 1}",
                 shard=shard,
             )
-        require_batches(
-            len(corpus.train),
-            sequence_length=sequence_length,
-            batch_size=batch_size,
-            num_shards=num_shards,
-        )
+        num_all = corpus.info.num_samples(sequence_length)
+        if corpus.info.images is None:
+            require_batches(
+                len(corpus.train),
+                sequence_length=sequence_length,
+                batch_size=batch_size,
+                num_shards=num_shards,
+            )
+        elif num_all < num_shards * batch_size:
+            raise UsageError(
+                Reason.DATA_EMPTY,
+                f"{num_all} training images do not give each of {num_shards} learners a batch of "
+                f"{batch_size}: give more images, or fewer learners, or a smaller batch_size",
+            )
         self.position = 0
-        self._tokens = corpus.train
+        self._corpus = corpus
         self._shard = shard
         self._num_shards = num_shards
         self._batch_size = batch_size
         self._sequence_length = sequence_length
         self._seed = seed
-        self._num_windows = num_windows_of_shard(
-            len(corpus.train), sequence_length=sequence_length, shard=shard, num_shards=num_shards
-        )
+        self._num_windows = len(range(shard, num_all, num_shards))
         self._order: tuple[int, npt.NDArray[np.int64]] = (-1, np.empty(0, dtype=np.int64))
 
     @property
@@ -127,10 +136,10 @@ class ShardedBatches:
         return self.position * self._batch_size / self._num_windows
 
     def next_batch(self) -> tuple[Tensor, Tensor]:
-        """Returns the next batch: inputs and targets, int64 ``[B, T]``, targets one token on."""
+        """Returns the next batch: inputs and targets, see `batch_of`."""
         windows = self.windows_at(self.position)
         self.position += 1
-        return batch_of(self._tokens, windows, self._sequence_length)
+        return batch_of(self._corpus, windows, self._sequence_length)
 
     def windows_at(self, position: int) -> list[int]:
         """Returns the corpus-wide numbers of the windows in the batch at ``position``."""
@@ -203,14 +212,15 @@ class LeasedBatches:
         sequence_length: int,
         seed: int,
     ) -> None:
-        num_all = num_windows(len(corpus.train), sequence_length)
+        num_all = corpus.info.num_samples(sequence_length)
         if data_length != num_all:
+            what = "images" if corpus.info.images else f"sequences of {sequence_length} tokens"
             raise UsageError(
                 Reason.CONFIG_CONFLICT,
-                f"data_length is {data_length}, but the corpus has {num_all} sequences of "
-                f"{sequence_length} tokens; start the synchronizer with --data-length {num_all}",
+                f"data_length is {data_length}, but the corpus has {num_all} {what}; "
+                f"start the synchronizer with --data-length {num_all}",
             )
-        self._tokens = corpus.train
+        self._corpus = corpus
         self._data = data
         self._batch_size = batch_size
         self._sequence_length = sequence_length
@@ -225,11 +235,21 @@ class LeasedBatches:
         samples = self._data.batch(self._batch_size, shuffle_seed=self._seed, give_up=give_up)
         if samples is None:
             return None
-        return batch_of(self._tokens, [index for _, index in samples], self._sequence_length)
+        return batch_of(self._corpus, [index for _, index in samples], self._sequence_length)
 
 
-def batch_of(tokens: Tokens, windows: list[int], length: int) -> tuple[Tensor, Tensor]:
-    """Inputs and targets of these windows, int64 ``[len(windows), length]``."""
+def images_of(records: Tokens, indices: list[int], shape: ImageShape) -> tuple[Tensor, Tensor]:
+    """Pixels, uint8 ``[B, height, width, channels]``, and labels, int64 ``[B]``, by index."""
+    rows = records.reshape(-1, shape.num_values + 1)[indices]
+    pixels = rows[:, :-1].astype(np.uint8).reshape(-1, shape.height, shape.width, shape.channels)
+    return torch.from_numpy(pixels), torch.from_numpy(rows[:, -1].astype(np.int64))
+
+
+def batch_of(corpus: Corpus, windows: list[int], length: int) -> tuple[Tensor, Tensor]:
+    """Inputs and targets of B windows: int64 ``[B, length]``, one token apart; or `images_of`."""
+    tokens = corpus.train
+    if corpus.info.images:
+        return images_of(tokens, windows, corpus.info.images)
     batch = np.stack([tokens[w * length : w * length + length + 1] for w in windows])
     found = torch.from_numpy(batch.astype(np.int64))
     return found[:, :-1].contiguous(), found[:, 1:].contiguous()

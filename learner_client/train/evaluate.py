@@ -1,4 +1,4 @@
-"""Held-out loss."""
+"""Held-out loss, and the accuracy on images."""
 
 from __future__ import annotations
 
@@ -11,7 +11,9 @@ from torch import Tensor
 
 from decoupled_diloco.errors import Reason, UsageError
 from learner_client.train.corpus import Tokens
-from learner_client.train.model import Transformer
+from learner_client.train.data import images_of
+from learner_client.train.images import ImageShape
+from learner_client.train.model import Model
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -20,16 +22,18 @@ class EvaluationResult:
 
     Attributes:
         loss: mean cross-entropy, nats per token.
-        num_tokens: tokens predicted.
+        num_tokens: tokens predicted; an image counts as one.
+        accuracy: share of the images whose likeliest class is right; None for text.
     """
 
     loss: float
     num_tokens: int
+    accuracy: float | None = None
 
 
 @torch.no_grad()
 def evaluate(
-    model: Transformer,
+    model: Model,
     tokens: Tokens,
     *,
     sequence_length: int,
@@ -43,7 +47,7 @@ def evaluate(
 
     Args:
         model: the model.
-        tokens: ``[n]`` token ids.
+        tokens: ``[n]`` token ids; for a vision model, the records of its images.
         sequence_length: tokens per window, T; at most that of the model.
         max_tokens: most tokens to predict (at least one window); all where None.
         batch_size: windows per forward pass.
@@ -52,6 +56,31 @@ def evaluate(
         UsageError: DATA_EMPTY with fewer than 2 tokens, DATA_MISMATCH when a token is not in
             the model's vocabulary.
     """
+    shape = model.config.images
+    if shape:
+        inputs, targets = _images(tokens, shape, max_tokens)
+    else:
+        _check_text(model, tokens)
+        inputs, targets = _windows(tokens, sequence_length, max_tokens)
+    device = next(model.parameters()).device
+    was_training = model.training
+    model.eval()
+    try:
+        total, num_right = 0.0, 0
+        for first in range(0, len(inputs), batch_size):
+            logits = model(inputs[first : first + batch_size].to(device)).flatten(0, -2).float()
+            wanted = targets[first : first + batch_size].to(device).flatten()
+            total += float(F.cross_entropy(logits, wanted, reduction="sum"))
+            if shape:
+                num_right += int((logits.argmax(-1) == wanted).sum())
+    finally:
+        model.train(was_training)
+    count = targets.numel()
+    accuracy = num_right / count if shape else None
+    return EvaluationResult(loss=total / count, num_tokens=count, accuracy=accuracy)
+
+
+def _check_text(model: Model, tokens: Tokens) -> None:
     if len(tokens) < 2:
         raise UsageError(
             Reason.DATA_EMPTY,
@@ -64,23 +93,18 @@ def evaluate(
             f"held-out token {highest} is not in the model's vocabulary of {vocab_size}; "
             "use the corpus that the model was trained on",
         )
-    device = next(model.parameters()).device
-    was_training = model.training
-    model.eval()
-    try:
-        total, num_tokens = 0.0, 0
-        for batch in _batches(tokens, sequence_length, max_tokens, batch_size):
-            total += _summed_loss(model, batch.to(device))
-            num_tokens += batch.shape[0] * (batch.shape[1] - 1)
-    finally:
-        model.train(was_training)
-    return EvaluationResult(loss=total / num_tokens, num_tokens=num_tokens)
 
 
-def _batches(
-    tokens: Tokens, sequence_length: int, max_tokens: int | None, batch_size: int
-) -> list[Tensor]:
-    """Cuts ``[b, T + 1]`` batches of int64 windows; one short window where T is too long."""
+def _images(records: Tokens, shape: ImageShape, max_images: int | None) -> tuple[Tensor, Tensor]:
+    """The first images and their labels: they were shuffled when they were written."""
+    count = len(records) // (shape.num_values + 1)
+    if max_images is not None:
+        count = max(1, min(count, max_images))
+    return images_of(records, list(range(count)), shape)
+
+
+def _windows(tokens: Tokens, sequence_length: int, max_tokens: int | None) -> tuple[Tensor, Tensor]:
+    """Cuts inputs and targets, int64 ``[n, T]``; one short window where T is too long."""
     length = min(sequence_length, len(tokens) - 1)
     num_windows = (len(tokens) - 1) // length
     num_taken = num_windows
@@ -89,10 +113,4 @@ def _batches(
     starts = [length * (index * num_windows // num_taken) for index in range(num_taken)]
     windows = np.stack([tokens[start : start + length + 1] for start in starts])
     all_windows = torch.from_numpy(windows.astype(np.int64))
-    return [all_windows[first : first + batch_size] for first in range(0, num_taken, batch_size)]
-
-
-def _summed_loss(model: Transformer, windows: Tensor) -> float:
-    logits = model(windows[:, :-1])
-    loss = F.cross_entropy(logits.flatten(0, 1).float(), windows[:, 1:].flatten(), reduction="sum")
-    return float(loss.item())
+    return all_windows[:, :-1], all_windows[:, 1:]

@@ -65,7 +65,7 @@ class Evaluator:
         return total > 0 and published.global_step >= total
 
     def measure(self, published: Published) -> EvaluationResult:
-        """Evaluates a published copy on held-out text."""
+        """Evaluates a published copy on held-out data."""
         for fragment, vector in zip(self.layout.fragments, published.vectors, strict=True):
             self._parameters.write_fragment(fragment, vector)
         result = self._evaluate()
@@ -102,9 +102,11 @@ class Evaluator:
             global_step=global_step,
             loss=result.loss,
             num_tokens=result.num_tokens,
+            **({} if result.accuracy is None else {"accuracy": result.accuracy}),
         )
+        what = "text" if result.accuracy is None else f"images, accuracy {result.accuracy:.1%}"
         logger.info(
-            "global step %d: %.4f nats per token on held-out text", global_step, result.loss
+            "global step %d: %.4f nats per token on held-out %s", global_step, result.loss, what
         )
 
     def moved(self, move: Move) -> None:
@@ -129,7 +131,7 @@ class Evaluator:
             state,
             self._setup.config,
             folder,
-            tokenizer=self._setup.corpus.tokenizer(),
+            tokenizer=None if self._setup.config.images else self._setup.corpus.tokenizer(),
             metadata={
                 "run_id": self._setup.run.run_id,
                 "global_step": published.global_step,

@@ -1,6 +1,7 @@
 """The trained model on disk: ``model.safetensors`` and ``config.json``.
 
-``config.json`` is that of a Llama checkpoint, with what this project needs on top under the
+``config.json`` is that of a Llama checkpoint, or with experts of a Mixtral one; a vision model is
+read by ``load_model`` alone. What this project needs on top is under the
 key ``decoupled_diloco``: the model configuration, the tokenizer, the checksum of the tensors
 and the run's metadata.
 """
@@ -20,7 +21,7 @@ from torch import Tensor
 
 from decoupled_diloco.errors import Reason, UsageError
 from learner_client.files import sha256_of, storage_errors, write_atomically
-from learner_client.train.model import ModelConfig, Transformer
+from learner_client.train.model import Model, ModelConfig, empty_model
 from learner_client.train.tokenizer import TOKENIZER_FILE, Tokenizer, load_tokenizer
 
 FORMAT_VERSION: Final = 1
@@ -36,13 +37,13 @@ class LoadedModel:
     Attributes:
         model: in evaluation mode, on the CPU, fp32.
         config: its shape.
-        tokenizer: what makes its tokens.
+        tokenizer: what makes its tokens; None for a vision model.
         metadata: what ``export_model`` was given.
     """
 
-    model: Transformer
+    model: Model
     config: ModelConfig
-    tokenizer: Tokenizer
+    tokenizer: Tokenizer | None
     metadata: dict[str, Any]
 
 
@@ -51,7 +52,7 @@ def export_model(
     config: ModelConfig,
     directory: Path,
     *,
-    tokenizer: Tokenizer,
+    tokenizer: Tokenizer | None,
     metadata: Mapping[str, Any],
 ) -> None:
     """Writes a model so that ``load_model`` and readers of Llama checkpoints can load it.
@@ -63,7 +64,7 @@ def export_model(
         state: every parameter by name, once (tied ones under the embedding's name).
         config: the model's shape.
         directory: created where missing; an older export in it is replaced.
-        tokenizer: saved beside the model.
+        tokenizer: saved beside the model; None for a vision model.
         metadata: facts of the run (run id, global step, losses, ...), as JSON values.
 
     Raises:
@@ -84,22 +85,37 @@ def export_model(
         directory / MODEL_FILE,
         lambda path: safetensors.torch.save_file(tensors, path, metadata={"format": "pt"}),
     )
-    with storage_errors(directory / TOKENIZER_FILE, "writing"):
-        tokenizer.save(directory)
+    if tokenizer:
+        with storage_errors(directory / TOKENIZER_FILE, "writing"):
+            tokenizer.save(directory)
     section = {
         "format_version": FORMAT_VERSION,
         "model": json.loads(config.to_json()),
         "model_sha256": sha256_of(directory / MODEL_FILE),
-        "tokenizer": tokenizer.name,
+        "tokenizer": tokenizer.name if tokenizer else "",
         "metadata": dict(metadata),
     }
     dtype = str(next(iter(tensors.values())).dtype).removeprefix("torch.")
-    content = json.dumps({**_llama(config, dtype), _SECTION: section}, indent=2) + "\n"
+    content = json.dumps({**_for_transformers(config, dtype), _SECTION: section}, indent=2) + "\n"
     write_atomically(directory / CONFIG_FILE, lambda path: _write_text(path, content))
 
 
 def _write_text(path: Path, content: str) -> None:
     path.write_text(content, encoding="utf-8")
+
+
+def _for_transformers(config: ModelConfig, dtype: str) -> dict[str, Any]:
+    if config.images:
+        return {}
+    if not config.num_experts:
+        return _llama(config, dtype)
+    return _llama(config, dtype) | {
+        "architectures": ["MixtralForCausalLM"],
+        "model_type": "mixtral",
+        "num_local_experts": config.num_experts,
+        "num_experts_per_tok": config.experts_per_token,
+        "sliding_window": None,
+    }
 
 
 def _llama(config: ModelConfig, dtype: str) -> dict[str, Any]:
@@ -128,7 +144,7 @@ def _llama(config: ModelConfig, dtype: str) -> dict[str, Any]:
 def _first_difference(state: Mapping[str, Tensor], config: ModelConfig) -> str:
     with torch.device("meta"):
         expected = {
-            name: tuple(tensor.shape) for name, tensor in Transformer(config).state_dict().items()
+            name: tuple(tensor.shape) for name, tensor in empty_model(config).state_dict().items()
         }
     for name, shape in expected.items():
         if name not in state:
@@ -167,12 +183,12 @@ def load_model(directory: Path) -> LoadedModel:
             f"{directory / MODEL_FILE} does not fit {CONFIG_FILE}: {problem}; export it again",
             path=directory,
         )
-    model = Transformer(config)
+    model = empty_model(config)
     model.load_state_dict(state, strict=True)
     return LoadedModel(
         model=model.eval(),
         config=config,
-        tokenizer=load_tokenizer(section["tokenizer"], directory),
+        tokenizer=None if config.images else load_tokenizer(section["tokenizer"], directory),
         metadata=section["metadata"],
     )
 

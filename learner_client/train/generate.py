@@ -9,7 +9,7 @@ import torch
 from torch import Tensor
 
 from decoupled_diloco.errors import Reason, UsageError
-from learner_client.train.model import Transformer
+from learner_client.train.model import Model
 from learner_client.train.tokenizer import TokenArray
 
 _GREEDY = 1e-6
@@ -18,7 +18,7 @@ _GREEDY = 1e-6
 
 @torch.no_grad()
 def generate(
-    model: Transformer,
+    model: Model,
     prompt: Sequence[int] | TokenArray,
     *,
     max_new_tokens: int,
@@ -79,7 +79,7 @@ def _sample(logits: Tensor, temperature: float, top_k: int, generator: torch.Gen
 
 
 def _check(
-    model: Transformer,
+    model: Model,
     prompt: list[int],
     *,
     max_new_tokens: int,

@@ -25,7 +25,7 @@ from learner_client.train.applied import AppliedVersions
 from learner_client.train.checkpoints import Checkpoints
 from learner_client.train.data import LeasedBatches
 from learner_client.train.device import resolve_device
-from learner_client.train.model import Transformer
+from learner_client.train.model import Model
 from learner_client.train.optimizer import build_optimizer, inner_step
 from learner_client.train.schedule import learning_rate_at
 from learner_client.train.setup import Setup, load_setup
@@ -37,7 +37,7 @@ logger = logging.getLogger(__name__)
 
 
 Batch = tuple[torch.Tensor, torch.Tensor]
-"""Inputs and targets, int64 ``[B, T]``."""
+"""Inputs and targets, see ``data.batch_of``. Each target counts as a token, so an image as one."""
 
 
 class ScheduleClock:
@@ -90,7 +90,7 @@ class Trainer:
         self._metrics = metrics
         self._stop = stop
         self._device = resolve_device(settings.device)
-        self._model: Transformer = setup.build_model().to(self._device)
+        self._model: Model = setup.build_model().to(self._device)
         self._optimizer = build_optimizer(self._model, setup.trainer)
         self._inner_state = OptimizerState(self._model, self._optimizer)
         self._checkpoints = (
@@ -224,8 +224,8 @@ class Trainer:
             loss = self._inner_step(learner, inputs, targets)
             self._keep_pace(began)
             computed = time.perf_counter()
-            learner.step(num_tokens=inputs.numel(), loss=loss)
-            self._record(learner, loss, inputs.numel(), began, computed)
+            learner.step(num_tokens=targets.numel(), loss=loss)
+            self._record(learner, loss, targets.numel(), began, computed)
             if self._checkpoints is not None:
                 self._checkpoints.save_if_due(capture)
         if self._checkpoints is not None:

@@ -1,16 +1,19 @@
-"""The inner optimizer: AdamW."""
+"""The inner optimizer: AdamW, or Muon with AdamW."""
 
 from __future__ import annotations
 
 import inspect
 import math
+from typing import Any
 
 import torch
 from torch import nn
 from torch.optim import AdamW, Optimizer
 
+from decoupled_diloco.errors import Reason, UsageError
 from learner_client.train.device import compute_precision
-from learner_client.train.model import Transformer, token_loss
+from learner_client.train.layers import Attention, Expert, SwiGLU
+from learner_client.train.model import Model, token_loss
 from learner_client.train.settings import TrainSettings
 
 
@@ -26,25 +29,57 @@ class UncompiledAdamW(AdamW):
     step = torch.no_grad()(inspect.unwrap(AdamW.step))
 
 
-def build_optimizer(model: nn.Module, settings: TrainSettings) -> AdamW:
-    """Builds AdamW over the model's trainable parameters; 1-d tensors (norms) do not decay."""
-    trainable = [parameter for parameter in model.parameters() if parameter.requires_grad]
-    groups = [
-        {
-            "params": [parameter for parameter in trainable if parameter.dim() > 1],
-            "weight_decay": settings.weight_decay,
-        },
-        {
-            "params": [parameter for parameter in trainable if parameter.dim() <= 1],
-            "weight_decay": 0.0,
-        },
+class MuonWithAdamW(Optimizer):
+    """PyTorch's Muon for the groups with ``use_muon`` and its AdamW for the others, as one.
+
+    All state is here, so that checkpoints, snapshots and peers see an ordinary optimizer.
+    """
+
+    def step(self) -> None:  # type: ignore[override]
+        """One step of every group."""
+        for group in self.param_groups:
+            kind = torch.optim.Muon if group.get("use_muon") else UncompiledAdamW
+            part: Optimizer = kind([dict(group)])
+            part.state = self.state
+            part.step()
+
+
+def build_optimizer(model: nn.Module, settings: TrainSettings) -> Optimizer:
+    """Builds the optimizer of the model's trainable parameters; 1-d tensors (norms) do not decay.
+
+    Muon takes the matrices of attention, feed-forward layers and experts. Its updates are scaled
+    to the size of AdamW's (arXiv 2502.16982), so that both share learning rate and weight decay.
+
+    Raises:
+        UsageError: CONFIG_INVALID for Muon where this PyTorch has none.
+    """
+    hidden = _muon_parameters(model) if settings.inner_optimizer == "muon" else []
+    taken = set(hidden)
+    rest = [x for x in model.parameters() if x.requires_grad and x not in taken]
+    groups: list[dict[str, Any]] = [
+        {"params": [x for x in rest if x.dim() > 1]},
+        {"params": [x for x in rest if x.dim() <= 1], "weight_decay": 0.0},
+        {"params": hidden, "use_muon": True, "adjust_lr_fn": "match_rms_adamw"},
     ]
-    return UncompiledAdamW(
-        [group for group in groups if group["params"]],
-        lr=settings.learning_rate,
-        betas=(settings.beta1, settings.beta2),
-        fused=True,
-    )
+    groups = [group for group in groups if group["params"]]
+    defaults: dict[str, Any] = {
+        "lr": settings.learning_rate,
+        "weight_decay": settings.weight_decay,
+        "betas": (settings.beta1, settings.beta2),
+        "fused": True,
+    }
+    return MuonWithAdamW(groups, defaults) if hidden else UncompiledAdamW(groups, **defaults)
+
+
+def _muon_parameters(model: nn.Module) -> list[nn.Parameter]:
+    if not hasattr(torch.optim, "Muon"):
+        raise UsageError(
+            Reason.CONFIG_INVALID,
+            f"inner_optimizer is 'muon', which PyTorch {torch.__version__} does not have; "
+            "install 2.9 or later, or use 'adamw'",
+        )
+    layers = [x for x in model.modules() if isinstance(x, Attention | SwiGLU | Expert)]
+    return [x for layer in layers for x in layer.parameters() if x.requires_grad]
 
 
 def set_learning_rate(optimizer: Optimizer, learning_rate: float) -> None:
@@ -54,24 +89,29 @@ def set_learning_rate(optimizer: Optimizer, learning_rate: float) -> None:
 
 
 def inner_step(
-    model: Transformer,
+    model: Model,
     optimizer: Optimizer,
     batch: tuple[torch.Tensor, torch.Tensor],
     learning_rate: float,
     settings: TrainSettings,
 ) -> tuple[float, bool]:
-    """One inner step on inputs and targets, int64 ``[B, T]`` on the model's device.
+    """One inner step on inputs and targets (see ``data.batch_of``) on the model's device.
+
+    The load of experts is balanced within this batch, never across learners (paper section 5.5).
 
     Returns:
-        The loss in nats per token, and whether the step was taken: not where the gradient is not
-        finite.
+        The loss in nats per token, without the load-balancing loss, and whether the step was
+        taken: not where the gradient is not finite.
     """
     inputs, targets = batch
     set_learning_rate(optimizer, learning_rate)
+    balance_losses: list[torch.Tensor] = []
     with compute_precision(settings.precision, inputs.device):
-        loss = token_loss(model, inputs, targets)
+        objective = loss = token_loss(model, inputs, targets, balance_losses)
+    if balance_losses:
+        objective = loss + settings.load_balancing_weight * torch.stack(balance_losses).mean()
     optimizer.zero_grad(set_to_none=True)
-    loss.backward()  # type: ignore[no-untyped-call]
+    objective.backward()  # type: ignore[no-untyped-call]
     norm = torch.nn.utils.clip_grad_norm_(model.parameters(), settings.gradient_clip or math.inf)
     is_finite = bool(torch.isfinite(norm))
     if is_finite:

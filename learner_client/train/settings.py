@@ -14,6 +14,9 @@ from learner_client.train.presets import preset_named
 from learner_client.train.tokenizer import BYTES
 
 PRECISIONS: Final = ("fp32", "bf16")
+INNER_OPTIMIZERS: Final = ("adamw", "muon")
+_ADDED_LATER: Final = ("inner_optimizer", "load_balancing_weight")
+"""Trainers of protocol 1 refuse these names, so they are served only where they are set."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -21,16 +24,19 @@ class TrainSettings:
     """What every learner of a run does alike. The defaults fit CPU cores shared by a few.
 
     Attributes:
-        preset: size of the model, see ``presets.PRESETS``.
-        sequence_length: tokens per sequence.
-        batch_size: sequences per inner step.
+        preset: kind and size of the model, see ``presets.PRESETS``.
+        sequence_length: tokens per sequence; of no effect on images.
+        batch_size: sequences, or images, per inner step.
+        inner_optimizer: ``adamw``, or ``muon`` for the matrices of the blocks and AdamW for the
+            rest.
         learning_rate: peak of the inner learning rate.
         warmup_steps: global steps of linear warm-up.
         min_learning_rate_ratio: learning rate at the end, as a share of the peak.
-        weight_decay: of AdamW, for matrices.
+        weight_decay: decoupled, for matrices.
         beta1: of AdamW.
         beta2: of AdamW.
         gradient_clip: largest norm of an inner gradient; 0 for no clipping.
+        load_balancing_weight: of the auxiliary loss of a mixture of experts.
         precision: ``fp32``, or ``bf16`` for autocast over fp32 parameters.
         seed: of initialisation and data order.
         tokenizer: ``bytes``, or the path of a Hugging Face tokenizer.json.
@@ -45,6 +51,7 @@ class TrainSettings:
     preset: str = "tiny"
     sequence_length: int = 128
     batch_size: int = 6
+    inner_optimizer: str = "adamw"
     learning_rate: float = 3e-3
     warmup_steps: int = 40
     min_learning_rate_ratio: float = 0.05
@@ -52,6 +59,7 @@ class TrainSettings:
     beta1: float = 0.9
     beta2: float = 0.95
     gradient_clip: float = 1.0
+    load_balancing_weight: float = 0.01
     precision: str = "fp32"
     seed: int = 0
     tokenizer: str = BYTES
@@ -69,8 +77,9 @@ class TrainSettings:
                 raise _invalid(name, value, f"a number from {low:g} to {high:g}")
         if self.learning_rate == 0.0:
             raise _invalid("learning_rate", self.learning_rate, "a number above 0")
-        if self.precision not in PRECISIONS:
-            raise _invalid("precision", self.precision, f"one of {', '.join(PRECISIONS)}")
+        for name, allowed in (("precision", PRECISIONS), ("inner_optimizer", INNER_OPTIMIZERS)):
+            if getattr(self, name) not in allowed:
+                raise _invalid(name, getattr(self, name), f"one of {', '.join(allowed)}")
         if not self.tokenizer:
             raise _invalid("tokenizer", self.tokenizer, f"'{BYTES}' or a path")
         if self.warmup_steps >= self.total_global_steps:
@@ -92,8 +101,12 @@ class TrainSettings:
             raise _invalid(name, value, "a finite number")
 
     def to_json(self) -> str:
-        """Returns a JSON object with every setting."""
-        return json.dumps(dataclasses.asdict(self))
+        """Returns a JSON object with every setting, but for newer ones at their defaults."""
+        values, usual = dataclasses.asdict(self), TrainSettings()
+        for name in _ADDED_LATER:
+            if values[name] == getattr(usual, name):
+                del values[name]
+        return json.dumps(values)
 
     @classmethod
     def from_json(cls, text: str) -> TrainSettings:
@@ -146,6 +159,7 @@ _RANGES: Final = (
     ("beta1", 0.0, 0.9999),
     ("beta2", 0.0, 0.999999),
     ("gradient_clip", 0.0, 1e6),
+    ("load_balancing_weight", 0.0, 10.0),
     ("seed", 0, (1 << 63) - 1),
     ("total_global_steps", 1, 1 << 40),
     ("num_shards", 1, 1 << 20),

@@ -11,7 +11,8 @@ from decoupled_diloco.settings import RunSettings
 from learner_client.run_info import wait_for_settings
 from learner_client.train.corpus import Corpus, open_corpus
 from learner_client.train.data import ShardedBatches
-from learner_client.train.model import ModelConfig, Transformer, build_model
+from learner_client.train.model import Model, ModelConfig, build_model
+from learner_client.train.model_config import config_for
 from learner_client.train.settings import TrainSettings
 
 
@@ -31,7 +32,7 @@ class Setup:
     corpus: Corpus
     config: ModelConfig
 
-    def build_model(self) -> Transformer:
+    def build_model(self) -> Model:
         """Builds the model; the seed of the run gives every process the same one."""
         return build_model(self.config, self.trainer.seed)
 
@@ -75,9 +76,4 @@ def setup_of(run: RunSettings, data: Path) -> Setup:
         )
     trainer = TrainSettings.from_json(run.trainer_json)
     corpus = open_corpus(data, trainer.corpus_hash or None)
-    config = ModelConfig.from_preset(
-        trainer.preset,
-        vocab_size=corpus.info.vocab_size,
-        sequence_length=trainer.sequence_length,
-    )
-    return Setup(run=run, trainer=trainer, corpus=corpus, config=config)
+    return Setup(run=run, trainer=trainer, corpus=corpus, config=config_for(trainer, corpus.info))

@@ -15,7 +15,8 @@ SURFACE = {
         --merge --codec-up --codec-down --preset --batch-size --sequence-length --learning-rate
         --precision --seed --data --pace --slow-learner --restart --max-restarts --redis --standby
         --replication --device --recover --data-mode --tape --error-feedback --owners
-        --evaluate-every --port --name --run-dir --resume --snapshot --log-format""",
+        --evaluate-every --port --name --run-dir --resume --snapshot --log-format
+        --inner-optimizer""",
     "prepare": "--run-dir --key-file --config",
     "status": "--run-dir --address --json --watch " + SECURITY,
     "snapshot": "--wait --timeout --run-dir --address " + SECURITY,

@@ -55,7 +55,9 @@ def test_a_trainer_of_the_version_before_knows_every_setting_that_is_served_to_i
 
 def test_json_holds_every_setting_by_its_name() -> None:
     names = {field.name for field in dataclasses.fields(TrainSettings)}
-    assert set(json.loads(TrainSettings().to_json())) == names
+    newer = {"inner_optimizer": "muon", "load_balancing_weight": 0.0}
+    assert set(json.loads(TrainSettings(**newer).to_json())) == names
+    assert set(json.loads(TrainSettings().to_json())) == names - set(newer)
 
 
 @pytest.mark.parametrize(
@@ -75,6 +77,7 @@ def test_json_holds_every_setting_by_its_name() -> None:
         ({"gradient_clip": -1.0}, "gradient_clip"),
         ({"min_learning_rate_ratio": 1.5}, "min_learning_rate_ratio"),
         ({"precision": "fp8"}, "fp32, bf16"),
+        ({"inner_optimizer": "lion"}, "adamw, muon"),
         ({"seed": -1}, "seed"),
         ({"tokenizer": ""}, "tokenizer"),
         ({"tokenizer": 3}, "a text"),

@@ -1,0 +1,105 @@
+"""Labelled images to train on: scikit-learn's digits, or ``.npz`` files of your own."""
+
+from __future__ import annotations
+
+import zipfile
+import zlib
+from collections.abc import Sequence
+from dataclasses import astuple, dataclass
+from pathlib import Path
+from typing import Final
+
+import numpy as np
+import numpy.typing as npt
+
+from decoupled_diloco.errors import Reason, UsageError
+from learner_client.train.sources import find_files
+
+DIGITS: Final = "scikit-learn digits"
+_MAX_CLASSES: Final = 1 << 16
+
+Labelled = tuple[npt.NDArray[np.uint8], npt.NDArray[np.int64]]
+"""Pixels ``[N, height, width, channels]`` and labels ``[N]``."""
+
+
+@dataclass(frozen=True, slots=True)
+class ImageShape:
+    """The size of every image of a corpus.
+
+    Raises:
+        ValueError: a size is no positive whole number.
+    """
+
+    height: int
+    width: int
+    channels: int
+
+    def __post_init__(self) -> None:
+        if not all(type(size) is int and size > 0 for size in astuple(self)):
+            raise ValueError(f"{self} is not the size of an image")
+
+    @property
+    def num_values(self) -> int:
+        """Pixels times channels."""
+        return self.height * self.width * self.channels
+
+
+def read_images(sources: Sequence[str]) -> Labelled:
+    """Reads ``.npz`` files, or patterns of them, into memory; the digits where there are none.
+
+    A file holds ``images``, uint8 ``[N, height, width]`` or ``[N, height, width, channels]``, and
+    ``labels``, whole numbers from 0, ``[N]``.
+
+    Raises:
+        UsageError: DATA_MISSING, also without the extra ``vision`` where the digits are wanted;
+            DATA_MISMATCH for a file of another kind.
+    """
+    if not sources:
+        return _digits()
+    for path in map(Path, sources):
+        if path.is_dir():
+            raise _unfit(path, "it is a folder")
+    paths = find_files(sources)
+    images, labels = zip(*map(_read_file, paths), strict=True)
+    for path, part in zip(paths, images, strict=True):
+        if part.shape[1:] != images[0].shape[1:]:
+            raise _unfit(path, f"its images have another size than those of {paths[0]}")
+    return np.concatenate(images), np.concatenate(labels)
+
+
+def _digits() -> Labelled:
+    try:
+        from sklearn.datasets import load_digits  # noqa: PLC0415 - an optional extra
+    except ImportError as error:
+        raise UsageError(
+            Reason.DATA_MISSING,
+            "the default images need the 'vision' extra: pip install 'decoupled-diloco[vision]', "
+            "or give .npz files of your own with --data",
+        ) from error
+    digits = load_digits()
+    pixels = np.rint(digits.images[..., None] * (255 / 16))  # they come as 0 to 16
+    return pixels.astype(np.uint8), digits.target.astype(np.int64)
+
+
+def _read_file(path: Path) -> Labelled:
+    try:
+        with np.lib.npyio.NpzFile(path, allow_pickle=False) as file:
+            images, labels = np.asarray(file["images"]), np.asarray(file["labels"])
+    except (OSError, ValueError, KeyError, EOFError, zipfile.BadZipFile, zlib.error) as error:
+        raise _unfit(path, str(error)) from error
+    if images.dtype != np.uint8 or images.ndim not in {3, 4} or not images.size:
+        raise _unfit(path, f"images is {images.dtype} {images.shape}")
+    if labels.dtype.kind not in "iu" or labels.shape != images.shape[:1]:
+        raise _unfit(path, f"labels is {labels.dtype} {labels.shape} for {len(images)} images")
+    if labels.min() < 0 or int(labels.max()) >= _MAX_CLASSES:
+        raise _unfit(path, f"labels go from {labels.min()} to {labels.max()}")
+    return images.reshape(*images.shape[:3], -1), labels.astype(np.int64)
+
+
+def _unfit(path: Path, why: str) -> UsageError:
+    return UsageError(
+        Reason.DATA_MISMATCH,
+        f"a vision model cannot train on {path}: {why}; give .npz files with 'images' (uint8 "
+        f"[N, height, width] or with channels last) and 'labels' ([N], 0 to {_MAX_CLASSES - 1})",
+        path=path,
+    )

@@ -1,0 +1,156 @@
+"""The shape of a model."""
+
+from __future__ import annotations
+
+import dataclasses
+import json
+from dataclasses import dataclass
+from typing import Any, Final
+
+from decoupled_diloco.errors import Reason, UsageError
+from learner_client.train.corpus import CorpusInfo
+from learner_client.train.images import ImageShape
+from learner_client.train.presets import preset_named
+from learner_client.train.settings import TrainSettings
+
+_MAX_COUNTS: Final = {
+    "vocab_size": 1 << 24,
+    "sequence_length": 1 << 24,
+    "num_layers": 1 << 10,
+    "hidden_size": 1 << 20,
+    "num_heads": 1 << 16,
+    "intermediate_size": 1 << 22,
+}
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ModelConfig:
+    """Everything that fixes the model's shape.
+
+    Attributes:
+        vocab_size: number of token ids, or of classes.
+        sequence_length: longest input, in tokens, T; of no effect on images.
+        num_layers: transformer blocks.
+        hidden_size: width of the residual stream, D.
+        num_heads: attention heads; ``hidden_size / num_heads`` is even.
+        intermediate_size: width inside the SwiGLU, or inside each expert.
+        tie_embeddings: the output head is the input embedding.
+        norm_epsilon: added under the root of RMSNorm.
+        rope_theta: base of the rotary wavelengths.
+        num_experts: per block, E; 0 for a dense model.
+        experts_per_token: k of the top-k routing, 2 to E: the weights of the chosen experts sum to
+            1, so that with one the router would learn nothing from the task.
+        patches_per_side: an image is cut into the square of this many patches; 0 for text.
+        images: the size of the inputs of a vision model.
+
+    Raises:
+        UsageError: CONFIG_INVALID.
+    """
+
+    vocab_size: int
+    sequence_length: int
+    num_layers: int
+    hidden_size: int
+    num_heads: int
+    intermediate_size: int
+    tie_embeddings: bool = True
+    norm_epsilon: float = 1e-5
+    rope_theta: float = 10_000.0
+    num_experts: int = 0
+    experts_per_token: int = 0
+    patches_per_side: int = 0
+    images: ImageShape | None = None
+
+    def __post_init__(self) -> None:
+        for name, highest in _MAX_COUNTS.items():
+            value = getattr(self, name)
+            if type(value) is not int or not 1 <= value <= highest:
+                raise _invalid(f"{name} {value!r} is not a whole number from 1 to {highest}")
+        if self.hidden_size % (2 * self.num_heads):
+            raise _invalid(
+                f"hidden_size {self.hidden_size} does not give {self.num_heads} heads of an even "
+                "width"
+            )
+        if type(self.tie_embeddings) is not bool:
+            raise _invalid(f"tie_embeddings {self.tie_embeddings!r} is neither true nor false")
+        for name in ("norm_epsilon", "rope_theta"):
+            value = getattr(self, name)
+            if type(value) not in {int, float} or not 0.0 < value < 1e12:
+                raise _invalid(f"{name} {value!r} is not a positive number")
+        self._check_kind()
+
+    def _check_kind(self) -> None:
+        for name in ("num_experts", "experts_per_token", "patches_per_side"):
+            value = getattr(self, name)
+            if type(value) is not int or not 0 <= value <= 1024:
+                raise _invalid(f"{name} {value!r} is not a whole number from 0 to 1024")
+        k, side, images = self.experts_per_token, self.patches_per_side, self.images
+        if (k or self.num_experts) and not 2 <= k <= self.num_experts:
+            raise _invalid(f"experts_per_token {k} is not from 2 to {self.num_experts} experts")
+        if bool(side) != bool(images):
+            raise _invalid("the vit presets train on images and all others on text")
+        if images and (images.height % side or images.width % side):
+            raise _invalid(
+                f"images of {images.height} x {images.width} pixels cannot be cut into "
+                f"{side} x {side} equal patches"
+            )
+
+    @classmethod
+    def from_preset(
+        cls, preset: str, *, vocab_size: int, sequence_length: int, images: ImageShape | None = None
+    ) -> ModelConfig:
+        """Returns the configuration of a preset for a vocabulary and a size of the inputs.
+
+        Raises:
+            UsageError: CONFIG_INVALID for an unknown preset, data of the other kind, or sizes out
+                of range.
+        """
+        size = preset_named(preset)
+        return cls(
+            vocab_size=vocab_size,
+            sequence_length=sequence_length,
+            images=images,
+            **dataclasses.asdict(size),
+        )
+
+    def to_json(self) -> str:
+        """Returns a JSON object with the fields that this kind of model has."""
+        values = dataclasses.asdict(self)
+        if not self.num_experts:
+            del values["num_experts"], values["experts_per_token"]
+        if not self.images:
+            del values["patches_per_side"], values["images"]
+        return json.dumps(values)
+
+    @classmethod
+    def from_json(cls, text: str) -> ModelConfig:
+        """Reads what ``to_json`` wrote.
+
+        Raises:
+            UsageError: CONFIG_INVALID.
+        """
+        try:
+            values: Any = json.loads(text)
+            if "images" in values:
+                values["images"] = ImageShape(**values["images"])
+            return cls(**values)
+        except UsageError:
+            raise
+        except (ValueError, TypeError, RecursionError) as error:
+            raise _invalid(f"not the JSON of a model configuration ({error})") from error
+
+
+def config_for(trainer: TrainSettings, corpus: CorpusInfo) -> ModelConfig:
+    """Returns the shape of a run's model; raises as `ModelConfig.from_preset`."""
+    return ModelConfig.from_preset(
+        trainer.preset,
+        vocab_size=corpus.vocab_size,
+        sequence_length=trainer.sequence_length,
+        images=corpus.images,
+    )
+
+
+def _invalid(why: str) -> UsageError:
+    return UsageError(
+        Reason.CONFIG_INVALID, f"model configuration: {why}; use a preset or correct the value"
+    )
