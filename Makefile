@@ -53,6 +53,7 @@ help:
 	@echo '                  names: $(or $(PROOFS),none yet)'
 	@echo 'make paper-NAME   an experiment of the paper; output goes to benchmarks/paper/results/ and docs/results.md'
 	@echo '                  names: $(EXPERIMENTS)'
+	@echo 'make quality      loss and accuracy beside data-parallel; ARGS="--form full --minutes 60" goes on with the suite'
 	@echo 'make bench        speed and size, into docs/performance.md; or bench-NAME: $(BENCHMARKS)'
 	@echo 'make peers        install torchft and hivemind into .peers/, for bench-peers and bench-churn'
 	@echo 'make protos       regenerate the modules of protos/ after a change of a .proto'
@@ -153,6 +154,10 @@ paper-%: FORCE
 		echo "error: no experiment is called $*; there are: $(EXPERIMENTS)" >&2; exit 64; fi
 	@$(MAKE) --silent --no-print-directory $(STAMP)
 	@OMP_NUM_THREADS=1 $(BIN)/python -u -m benchmarks.paper.$(subst -,_,$*) $(ARGS)
+
+.PHONY: quality
+quality: $(STAMP)
+	@OMP_NUM_THREADS=1 $(BIN)/python -u -m benchmarks.quality $(ARGS)
 
 # One after the other, also with -j: each needs the machine to itself.
 .PHONY: bench

@@ -121,7 +121,9 @@ def _record(row: Row, results: Results) -> dict[str, object]:
         "name": row.name,
         "paper": row.paper,
         "settings": settings,
-        "runs": [asdict(x) for x in results[row.trial]],
+        "runs": [
+            {k: v for k, v in asdict(x).items() if k != "accuracy"} for x in results[row.trial]
+        ],
         "data_parallel_losses": [x.loss for x in results[data_parallel(row.trial)]],
     }
 

@@ -28,7 +28,7 @@ from learner_client.files import write_atomically
 from learner_client.parameters import ModuleParameters
 from learner_client.train.corpus import Corpus
 from learner_client.train.evaluate import evaluate
-from learner_client.train.model import ModelConfig
+from learner_client.train.model_config import config_for
 from learner_client.train.settings import TrainSettings
 from learner_client.train.setup import Setup
 from synchronizer_server.tape.reader import Tape
@@ -49,7 +49,8 @@ class Trial:
         steps: the token budget, in full batches.
         batch: tokens of one step of all planned learners together.
         learning_rate: peak of the inner one.
-        model: ``mlp`` is `SmallModel`; ``transformer`` is the shipped trainer with two layers.
+        model: ``mlp`` is `SmallModel`; ``transformer`` is the shipped trainer with two layers;
+            any other name is a preset of it. An image stands for `SEQUENCE_LENGTH` of ``batch``.
         data_parallel: one model takes the whole batch; ``fleet`` and ``run`` do not count.
         seed: of initialisation, order of the data and all that befalls the fleet.
     """
@@ -81,6 +82,7 @@ class Trained:
         num_tokens: tokens really trained.
         merges: per fragment, T/H.
         cpu_s: processor time, seconds.
+        accuracy: on held-out images.
     """
 
     loss: float
@@ -92,6 +94,7 @@ class Trained:
     merges: float | None = None
     num_recoveries: int = 0
     num_failovers: int = 0
+    accuracy: float | None = None
 
 
 def train_once(trial: Trial, corpus: Corpus, cache: Path) -> Trained:
@@ -125,8 +128,10 @@ def train(trial: Trial, corpus: Corpus) -> Trained:
     with tempfile.TemporaryDirectory() as folder:
         recorder.write(path := Path(folder) / "trial.tape")
         result = replay(Tape(path), _trainer(trial, setup))
+    loss, accuracy = _measure(trial, setup, result.layout, result.published)
     return Trained(
-        loss=_loss(trial, setup, result.layout, result.published),
+        loss=loss,
+        accuracy=accuracy,
         num_tokens=result.num_tokens,
         cpu_s=time.process_time() - began,
         goodput=outcome.availability.goodput,
@@ -149,8 +154,10 @@ def _train_data_parallel(trial: Trial, corpus: Corpus) -> Trained:
     num_tokens = sum(trainee.step(step) for step in range(trial.steps))
     layout = layout_of(trainee.parameters, setup.run)
     vectors = [vector_of(trainee.parameters, layout, p) for p in range(layout.num_fragments)]
-    loss = _loss(trial, setup, layout, vectors)
-    return Trained(loss=loss, num_tokens=num_tokens, cpu_s=time.process_time() - began)
+    loss, accuracy = _measure(trial, setup, layout, vectors)
+    return Trained(
+        loss=loss, accuracy=accuracy, num_tokens=num_tokens, cpu_s=time.process_time() - began
+    )
 
 
 def _fleet_for_budget(trial: Trial) -> FleetModel:
@@ -166,26 +173,24 @@ def _fleet_for_budget(trial: Trial) -> FleetModel:
     return replace(fleet, duration=spent_at + fleet.step / 2)
 
 
-def _setup(trial: Trial, corpus: Corpus, num_global_steps: int) -> Setup:
-    num_shards = trial.run.num_learners + trial.fleet.scavenged
-    settings = TrainSettings(
+def settings_for(trial: Trial, num_global_steps: int) -> TrainSettings:
+    """The trainer's settings in a trial whose schedule has this length."""
+    return TrainSettings(
+        preset="micro" if trial.model in MODELS else trial.model,
         sequence_length=SEQUENCE_LENGTH,
         batch_size=trial.batch // SEQUENCE_LENGTH // trial.run.num_learners,
         learning_rate=trial.learning_rate,
         warmup_steps=num_global_steps // 20,
         total_global_steps=num_global_steps,
-        num_shards=num_shards,
+        num_shards=trial.run.num_learners + trial.fleet.scavenged,
         seed=trial.seed,
     )
-    config = ModelConfig(
-        vocab_size=corpus.info.vocab_size,
-        sequence_length=SEQUENCE_LENGTH,
-        num_layers=2,
-        hidden_size=32,
-        num_heads=2,
-        intermediate_size=64,
-    )
-    run = replace(trial.run, num_learners=num_shards)
+
+
+def _setup(trial: Trial, corpus: Corpus, num_global_steps: int) -> Setup:
+    settings = settings_for(trial, num_global_steps)
+    config = config_for(settings, corpus.info)
+    run = replace(trial.run, num_learners=settings.num_shards)
     return Setup(run=run, trainer=settings, corpus=corpus, config=config)
 
 
@@ -195,11 +200,15 @@ def _trainer(trial: Trial, setup: Setup) -> Trainer:
     return ShippedTrainer(setup)
 
 
-def _loss(trial: Trial, setup: Setup, layout: Layout, vectors: list[Tensor]) -> float:
+def _measure(
+    trial: Trial, setup: Setup, layout: Layout, vectors: list[Tensor]
+) -> tuple[float, float | None]:
+    """Held-out loss and accuracy."""
     model = SmallModel(trial.seed) if trial.model == "mlp" else setup.build_model()
     parameters, tokens = ModuleParameters(model), setup.corpus.held_out
     for fragment, vector in zip(layout.fragments, vectors, strict=True):
         parameters.write_fragment(fragment, vector)
     if isinstance(model, SmallModel):
-        return held_out_loss(model, tokens)
-    return evaluate(model, tokens, sequence_length=SEQUENCE_LENGTH, batch_size=64).loss
+        return held_out_loss(model, tokens), None
+    result = evaluate(model, tokens, sequence_length=SEQUENCE_LENGTH, batch_size=64)
+    return result.loss, result.accuracy

@@ -37,7 +37,7 @@ SIMULATION = (ROOT / "docs/simulation.md").read_text(encoding="utf-8")
 TAPES = (ROOT / "docs/tapes.md").read_text(encoding="utf-8")
 RESILIENCE = (ROOT / "docs/resilience.md").read_text(encoding="utf-8")
 GUIDES = [
-    *(ROOT / "docs" / name for name in ("faq.md", "proofs.md", "training-loop.md")),
+    *(ROOT / "docs" / name for name in ("faq.md", "models.md", "proofs.md", "training-loop.md")),
     *sorted((ROOT / "docs/tutorials").glob("*.md")),
 ]
 
