@@ -118,13 +118,18 @@ def _say_left(form: Form, results: Results) -> None:
 @click.option(
     "--jobs", type=click.IntRange(min=1), default=2, show_default=True, help="runs at once"
 )
+@click.option(
+    "--pace", default=0.0, help="shortest inner step under churn, seconds: for slow machines"
+)
 @click.option("--data", multiple=True, help="text  [default: Python's standard library]")
 @click.option(
     "--results",
     type=click.Path(path_type=Path, file_okay=False),
     help=f"folder of runs and tables  [default: {' or '.join(FOLDERS.values())}]",
 )
-def main(name: str, minutes: float, jobs: int, data: Sequence[str], results: Path | None) -> None:
+def main(
+    *, name: str, pace: float, minutes: float, jobs: int, data: Sequence[str], results: Path | None
+) -> None:
     form, folder, made_with = FORMS[name], results or ROOT / FOLDERS[name], _made_with()
     deadline = time.monotonic() + 60.0 * minutes
     with (
@@ -141,7 +146,7 @@ def main(name: str, minutes: float, jobs: int, data: Sequence[str], results: Pat
         for run, result in work(
             form,
             ledger.results,
-            lambda run: pool.submit(perform, run, corpora[run.model].folder),
+            lambda run: pool.submit(perform, run, corpora[run.model].folder, pace),
             jobs=jobs,
             left_s=lambda: deadline - time.monotonic(),
         ):

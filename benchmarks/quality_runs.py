@@ -88,23 +88,23 @@ class Run:
         return self.steps * self.step_s + starts * _START_S
 
 
-def perform(run: Run, data: Path) -> Trained:
-    """Trains a run on the corpus in the folder ``data``."""
+def perform(run: Run, data: Path, pace: float = 0.0) -> Trained:
+    """Trains a run on the corpus in the folder ``data``; ``pace`` slows churn down, seconds."""
     corpus = open_corpus(data)
     if not run.churn:
         return train(run.trial(), corpus)
     with tempfile.TemporaryDirectory(prefix="quality-") as folder:
-        return _under_churn(run, corpus, RunFiles(Path(folder)))
+        return _under_churn(run, corpus, RunFiles(Path(folder)), pace)
 
 
-def _under_churn(run: Run, corpus: Corpus, files: RunFiles) -> Trained:
+def _under_churn(run: Run, corpus: Corpus, files: RunFiles, pace: float) -> Trained:
     trial, began = run.trial(), sum(os.times()[:4])
     files.data.symlink_to(corpus.folder.resolve())
     settings = {
         "run": asdict(trial.run) | {"total_global_steps": run.steps},
         "trainer": asdict(settings_for(trial, run.steps)),
         "fleet": {
-            "pace": run.step_s,  # one core trains; the other is for who starts again
+            "pace": max(run.step_s, pace),  # one core trains; the other is for who starts again
             "device": "cpu",
             "tape": "off",
             "evaluate_every": run.steps,

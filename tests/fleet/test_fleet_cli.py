@@ -147,7 +147,7 @@ def test_what_the_machine_cannot_give_is_told_before_a_corpus_is_written(
     device: str, reason: str, somewhere: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Writing one takes seconds."""
-    monkeypatch.setattr(prepare, "write_corpus", None)
+    monkeypatch.setattr(prepare, "write_corpus_for", None)
     with socket.create_server(("127.0.0.1", 0)) as server:
         port = str(server.getsockname()[1])
         result = diloco("run", "--device", device, "--port", port)
