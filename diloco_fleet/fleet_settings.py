@@ -240,6 +240,8 @@ def resolve(
         )
     fleet = _load(FleetSettings, "fleet", (flags, environ, file), {})
     fleet.value.slow_factors(run.value.num_learners)
+    if fleet.value.owners:
+        run.value.check_owners()
 
     # Neither at the top nor before the rest: it imports torch, which takes seconds.
     from decoupled_diloco.codecs import check_codecs

@@ -23,6 +23,7 @@ from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.versions import Version
 from synchronizer_server.merge.accumulate import Accumulator, MergeMethod, blocks_for
 from synchronizer_server.merge.fragment_state import FragmentState, advance, apply_update
+from synchronizer_server.merge.heloco import corrected
 from synchronizer_server.merge.outer import OuterSettings
 from synchronizer_server.merge.units import Granularity, unit_norms
 from synchronizer_server.merge.validate import check_norm, check_outer_gradient
@@ -73,11 +74,7 @@ class TensorBook:
         self._layout = layout
         self._settings = settings
         self._term = term
-        self._outer = OuterSettings(
-            learning_rate=settings.outer_learning_rate,
-            momentum=settings.outer_momentum,
-            nesterov=True,
-        )
+        self._outer = OuterSettings.of(settings)
         self._states: list[FragmentState] = []
         self._sums: dict[int, Accumulator] = {}
 
@@ -144,11 +141,18 @@ class TensorBook:
         """`accumulate` without the states: ``shift`` is ``published_now - published_base``.
 
         A learner sends ``base - local``; with the shift, fp32 [n], it is ``published_now - local``.
+        HeLoCo needs the states all the same: see `RunSettings.check_owners`.
         """
         vector = staged.read() if isinstance(staged, Staged) else staged
         lengths = staged.lengths if isinstance(staged, Staged) and shift is None else None
         if shift is not None:
             vector = combine(torch.add, vector, shift)
+        if self._outer.heloco:
+            buffer, pieces = (
+                self._states[fragment].momentum,
+                self._layout.fragments[fragment].pieces,
+            )
+            vector, lengths = corrected(dense(vector), buffer, pieces, self._outer.momentum), None
         if global_step not in self._sums:
             self._sums[global_step] = Accumulator(*self._merging(fragment))
         self._sums[global_step].add(vector, weight, lengths)

@@ -42,6 +42,7 @@ _RUN_FLAGS = (
     "num_fragments",
     "sync_interval",
     "merge",
+    "outer_optimizer",
     "codec_up",
     "codec_down",
     "error_feedback",

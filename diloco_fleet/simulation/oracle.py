@@ -21,6 +21,7 @@ from synchronizer_server.core.records import RoundRecord
 from synchronizer_server.core.rounds import RoundState
 from synchronizer_server.merge.accumulate import Accumulator, MergeMethod
 from synchronizer_server.merge.fragment_state import FragmentState, advance
+from synchronizer_server.merge.heloco import corrected
 from synchronizer_server.merge.outer import OuterSettings
 from synchronizer_server.merge.units import Granularity
 
@@ -334,14 +335,13 @@ class Oracle:
         spec = layout.fragments[effect.fragment]
         average = spec.role is TensorRole.EMBEDDING
         method = MergeMethod.AVERAGE if average else MergeMethod(settings.merge)
+        outer = OuterSettings.of(settings)
         total = Accumulator(spec.pieces, method, Granularity(settings.granularity))
         for accepted in self._accepted[engine.claim.term, effect.global_step]:
-            total.add(accepted.vector, accepted.weight)
-        outer = OuterSettings(
-            learning_rate=settings.outer_learning_rate,
-            momentum=settings.outer_momentum,
-            nesterov=True,
-        )
+            vector = accepted.vector
+            if outer.heloco:
+                vector = corrected(vector, before.momentum, spec.pieces, outer.momentum)
+            total.add(vector, accepted.weight)
         after, _ = advance(before, total.result(), outer, get_codec(settings.codec_down))
         mark = fingerprint(merged.state)
         assert fingerprint(after) == mark, f"round {effect.global_step} merged something else"

@@ -13,7 +13,8 @@ What came with each version:
 - 2: versions are negotiated (Join, GetRun, Replicate). A standby takes a leader's settings that it
   does not know for those of a newer version, and no longer for a conflict. The setting
   `error_feedback`; a learner of version 1 pushes without. Payloads may be checked by XXH3-128.
-  Blockwise codecs and `auto`; a learner of version 1 refuses a run that uses them.
+  Blockwise codecs and `auto`; a learner of version 1 refuses a run that uses them. The setting
+  `outer_optimizer`; a standby of version 1 refuses a run that sets it.
 """
 
 from __future__ import annotations

@@ -11,6 +11,7 @@ from decoupled_diloco.parts import Strategy
 from decoupled_diloco.setting_fields import setting
 
 MERGE_METHODS: Final = ("rda", "average")
+OUTER_OPTIMIZERS: Final = ("nesterov", "sgd", "heloco")
 GRANULARITIES: Final = ("tensor", "fragment", "row")
 REPLICATIONS: Final = ("off", "one", "one-or-degrade")
 DATA_MODES: Final = ("shards", "leases")
@@ -60,6 +61,11 @@ class RunSettings:
     merge: str = setting("rda", "rda or average; embeddings are always averaged")
     granularity: str = setting(
         "tensor", "what has a norm of its own in RDA: tensor, fragment or row"
+    )
+    outer_optimizer: str = setting(
+        "nesterov",
+        "nesterov; sgd, which ignores outer_momentum; or heloco, which corrects stale outer "
+        "gradients against the momentum and takes no owners",
     )
     outer_learning_rate: float = setting(
         0.8, "outer SGD; keep learning rate / (1 - momentum) between 1 and 1.5 under rda"
@@ -131,6 +137,7 @@ class RunSettings:
         self._check_numbers()
         _one_of("strategy", self.strategy, tuple(Strategy))
         _one_of("merge", self.merge, MERGE_METHODS)
+        _one_of("outer_optimizer", self.outer_optimizer, OUTER_OPTIMIZERS)
         _one_of("granularity", self.granularity, GRANULARITIES)
         _one_of("replication", self.replication, REPLICATIONS)
         _one_of("data_mode", self.data_mode, DATA_MODES)
@@ -158,6 +165,15 @@ class RunSettings:
                 Reason.CONFIG_CONFLICT,
                 f"push_timeout_s ({self.push_timeout_s}) is below push_floor_s "
                 f"({self.push_floor_s}); raise the one or lower the other",
+            )
+
+    def check_owners(self) -> None:
+        """Raises UsageError (CONFIG_CONFLICT) where only the leader can sum this run's rounds."""
+        if self.outer_optimizer == "heloco":
+            raise UsageError(
+                Reason.CONFIG_CONFLICT,
+                "outer_optimizer heloco corrects every push against the momentum, which owners do "
+                "not hold; run without owners, or with nesterov or sgd",
             )
 
     def _check_numbers(self) -> None:

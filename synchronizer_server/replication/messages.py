@@ -154,9 +154,11 @@ def encode_tensor(
 def _settings_text(settings: RunSettings, protocol: int) -> dict[str, object]:
     """Settings by name, as text: an infinity has no place in JSON."""
     told = asdict(settings)
-    if protocol == UNNEGOTIATED and not settings.error_feedback:
+    if protocol == UNNEGOTIATED:
         # Version 1 refuses what it does not know: rightly so only where the run uses it.
-        del told["error_feedback"]
+        for name in ("error_feedback", "outer_optimizer"):
+            if told[name] == getattr(RunSettings(), name):
+                del told[name]
     return {name: str(value) for name, value in told.items()}
 
 

@@ -71,6 +71,7 @@ async def _serve(
         error = DilocoError(Reason.BAD_CLAIM, "this owner has another key; check its --key-file")
         engine.parts.refusals.refused("Own", error, "an owner")
         raise error
+    engine.parts.settings.check_owners()
     if engine.closed:
         raise engine.farewell
     if (layout := engine.layout) is None:

@@ -183,6 +183,16 @@ def test_error_feedback_is_replayed_and_brings_nothing_back_that_was_undone(tmp_
         replay(tape, Toy, settings=dataclasses.replace(tape.settings, error_feedback=False))
 
 
+@pytest.mark.parametrize("optimizer", ["sgd", "heloco"])
+def test_other_outer_optimizers_are_replayed_across_stale_pushes_and_a_rollback(
+    tmp_path, optimizer
+):
+    published, tape = asyncio.run(disturbed(tmp_path, outer_optimizer=optimizer)), Tape(tmp_path)
+    assert replay(tape, Toy).hash == published
+    with pytest.raises(DilocoError, match="REPLAY_DIVERGED"):
+        replay(tape, Toy, settings=dataclasses.replace(tape.settings, outer_optimizer="nesterov"))
+
+
 def test_codecs_that_change_from_push_to_push_are_replayed(tmp_path, monkeypatch):
     choices = itertools.cycle((*AUTO_CODECS, "int8"))
     monkeypatch.setattr(CodecChoice, "choose", lambda *_: next(choices))

@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+from functools import partial
+
 import pytest
 from simulation_seeds import NUM_BLOCKS, ONCE_BROKEN, check_block
 
+from diloco_fleet.simulation import world
 from diloco_fleet.simulation.faults import Profile
 from diloco_fleet.simulation.world import World, run_world
 
@@ -29,3 +32,10 @@ def test_a_calm_world_loses_nothing_and_has_one_term() -> None:
     for outcome in map(run_world, seeds):
         assert (outcome.num_terms, outcome.rounds_lost) == (1, 0)
         assert outcome.participation >= 0.7
+
+
+@pytest.mark.parametrize("optimizer", ["sgd", "heloco"])
+def test_other_outer_optimizers_hold_across_take_overs(monkeypatch, optimizer: str) -> None:
+    monkeypatch.setattr(world, "RunSettings", partial(world.RunSettings, outer_optimizer=optimizer))
+    assert World(0).settings.outer_optimizer == optimizer
+    assert sum(run_world(seed).num_terms - 1 for seed in range(6)) >= 3

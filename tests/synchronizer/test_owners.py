@@ -22,7 +22,13 @@ NOWHERE = "127.0.0.1:1"
 
 
 @pytest.mark.parametrize(
-    "settings", [{}, {"merge": "average"}, {"granularity": "row", "codec_up": "int4+zstd"}]
+    "settings",
+    [
+        {},
+        {"merge": "average"},
+        {"outer_optimizer": "sgd"},
+        {"granularity": "row", "codec_up": "int4+zstd"},
+    ],
 )
 async def test_fragments_move_as_owners_come_and_go_and_the_result_is_that_of_one_process(settings):
     async with spread(**settings) as s:

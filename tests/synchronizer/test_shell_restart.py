@@ -70,8 +70,12 @@ def states_of(fleet: Fleet) -> list[bytes]:
 
 
 @pytest.mark.parametrize("drain", [True, False], ids=["drained", "crashed"])
-async def test_a_restart_in_the_middle_changes_no_bit(tmp_path: Path, drain: bool) -> None:
+@pytest.mark.parametrize("optimizer", ["nesterov", "sgd", "heloco"])
+async def test_a_restart_in_the_middle_changes_no_bit(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, drain: bool, optimizer: str
+) -> None:
     """Ten rounds with a restart in between end as ten rounds without one."""
+    monkeypatch.setitem(SETTINGS, "outer_optimizer", optimizer)
     async with serving(settings=make_settings(**SETTINGS)) as whole:
         await turns(whole, await whole.seeded("a", "b"), 10)
         expected = states_of(whole)
