@@ -31,6 +31,7 @@ from decoupled_diloco.v1 import (
     synchronizer_pb2_grpc,
     types_pb2,
 )
+from decoupled_diloco.v1.probe_pb2_grpc import add_ProbeServiceServicer_to_server
 from decoupled_diloco.versions import Version
 from synchronizer_server.core.roster import Learner
 from synchronizer_server.core.rounds import RoundState
@@ -40,6 +41,7 @@ from synchronizer_server.membership import MemoryLease, MemoryLeaseServer
 from synchronizer_server.service.decoding import DecodingInterceptor
 from synchronizer_server.service.guard import Guard, identify_by
 from synchronizer_server.service.own import OwnerService
+from synchronizer_server.service.probe import ProbeService
 from synchronizer_server.service.replicate import ReplicationService
 from synchronizer_server.service.switchboard import SwitchedAdmin, SwitchedSynchronizer
 from synchronizer_server.settings import ServerSettings
@@ -206,6 +208,8 @@ class Leader:
         owner_pb2_grpc.add_OwnerServiceServicer_to_server(
             OwnerService(self.process.node.engine, KEY), self._server
         )
+        probes = ProbeService(identify_by(None), self.process.node.refusals)
+        add_ProbeServiceServicer_to_server(probes, self._server)
         port = add_port(self._server, LISTENS)
         cert, key, ca = files
         secure_port = add_port(self._server, LISTENS, Security(cert=cert, key=key, ca=ca))

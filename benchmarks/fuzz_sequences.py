@@ -15,7 +15,7 @@ from decoupled_diloco.claims import claim_from
 from decoupled_diloco.codecs import payload_digest
 from decoupled_diloco.platforms import this_platform
 from decoupled_diloco.protocol import PROTOCOL_VERSION
-from decoupled_diloco.v1 import admin_pb2, owner_pb2, replication_pb2, types_pb2
+from decoupled_diloco.v1 import admin_pb2, owner_pb2, probe_pb2, replication_pb2, types_pb2
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from decoupled_diloco.v1.trace_pb2 import Apply, Trace
 from decoupled_diloco.wire import INNER_STATE_CODEC, version_to
@@ -237,6 +237,11 @@ class Sequences:
         nonce = self._rng.choice((b"", self._rng.randbytes(32)))
         return [admin_pb2.GetStatusRequest(nonce=nonce)]
 
+    def probe(self) -> list[Message]:
+        say = probe_pb2.ProbeRequest
+        kinds = [say(), say(wanted_bytes=4096), say(chunk=types_pb2.Chunk(data=_STATE))]
+        return self._rng.choices(kinds, k=self._rng.randrange(1, 4))
+
     def set_quorum(self) -> list[Message]:
         quorum = self._look.standing.quorum
         return [admin_pb2.SetQuorumRequest(request_id=self._request_id(), quorum=quorum)]
@@ -321,6 +326,7 @@ BUILDERS: Final[dict[str, Callable[[Sequences], list[Message]]]] = {
     "Promote": Sequences.promote,
     "Replicate": Sequences.replicate,
     "Own": Sequences.own,
+    "Probe": Sequences.probe,
 }
 """How each RPC is spoken to; there is none that is missing (test_proof_fuzz.py)."""
 

@@ -17,6 +17,7 @@ COMMANDS: Final[Mapping[str, str]] = MappingProxyType(
         "run": "Train a model with a whole fleet on this machine.",
         "prepare": "Prepare a run whose processes are started by other means than `diloco run`.",
         "status": "Show what a running fleet does now.",
+        "doctor": "Check whether this machine can take part in a fleet, without joining it.",
         "snapshot": "Take a consistent snapshot of a running fleet, or list those of a run.",
         "quorum": "Show the minimum quorum of a running fleet, or set it.",
         "drain": "Ask a learner to finish its step and leave.",

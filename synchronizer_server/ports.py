@@ -13,12 +13,14 @@ from decoupled_diloco.channel import add_port, server_options
 from decoupled_diloco.security.credentials import Security
 from decoupled_diloco.security.tokens import KnownTokens
 from decoupled_diloco.settings import RunSettings
+from decoupled_diloco.v1.probe_pb2_grpc import add_ProbeServiceServicer_to_server
 from synchronizer_server.deny_list import DenyList
 from synchronizer_server.limits import PeerLimits, backlog_options
 from synchronizer_server.refusals import Refusals
 from synchronizer_server.service.decoding import DecodingInterceptor
 from synchronizer_server.service.guard import Guard, identify_by
 from synchronizer_server.service.health import BoundedHealth
+from synchronizer_server.service.probe import ProbeService
 from synchronizer_server.settings import ServerSettings
 
 SERVICES: Final = (
@@ -58,6 +60,7 @@ class Ports:
         guard = Guard(identify_by(tokens), limits, refusals, denied)
         options = server_options() + backlog_options(run.num_learners, run.overlap)
         self.server = grpc.aio.server(options=options, interceptors=(guard, DecodingInterceptor()))
+        add_ProbeServiceServicer_to_server(ProbeService(identify_by(tokens), refusals), self.server)
         self.port = add_port(self.server, settings.address, security, by_token=tokens is not None)
         self._servers = [self.server]
         if settings.health_address is not None:

@@ -98,6 +98,10 @@ RULES: Final[dict[str, Rule]] = {
     _REPLICATION + "Replicate": Rule(
         roles=frozenset({Role.SYNCHRONIZER}), max_bytes=MAX_MESSAGE_BYTES, begins=True
     ),
+    # Whoever may connect may measure the way here; the service bounds streams and bytes.
+    "/decoupled_diloco.v1.ProbeService/Probe": Rule(
+        roles=frozenset(Role), weight=DEAR, max_bytes=1024, is_bulk=True
+    ),
     # An owner tells of every push of every learner, and those are held back where they arrive.
     "/decoupled_diloco.v1.OwnerService/Own": Rule(
         roles=frozenset({Role.SYNCHRONIZER}), is_bulk=True, is_paced=False, begins=True

@@ -21,6 +21,7 @@ from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.security.identity import Identity, TokenBook, identify, require_learner
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from decoupled_diloco.v1.owner_pb2 import OwnRequest
+from decoupled_diloco.v1.probe_pb2 import ProbeRequest
 from decoupled_diloco.wire import malformed
 from synchronizer_server.limits import HELLO_S, PeerLimits, Throttle
 from synchronizer_server.refusals import Refusals
@@ -378,5 +379,5 @@ async def _next_bytes(stream: AsyncIterator[bytes]) -> bytes | None:
 
 
 def _is_chunk(message: object) -> bool:
-    kinds = (pb.PushRequest, pb.RecoverRequest, OwnRequest)
+    kinds = (pb.PushRequest, pb.RecoverRequest, OwnRequest, ProbeRequest)
     return isinstance(message, kinds) and message.WhichOneof("kind") == "chunk"

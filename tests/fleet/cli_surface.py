@@ -12,6 +12,7 @@ MODEL = """--json --config --chips --params --duration --seed --mtbi --slice-chi
     --grace-min --lease-timeout-s --push-timeout-s"""
 SURFACE = {
     "run": """--config --learners --global-steps --quorum --num-fragments --sync-interval --grace
+        --outer-optimizer
         --merge --codec-up --codec-down --preset --batch-size --sequence-length --learning-rate
         --precision --seed --data --pace --slow-learner --restart --max-restarts --redis --standby
         --replication --device --recover --data-mode --tape --error-feedback --owners
@@ -19,6 +20,8 @@ SURFACE = {
         --inner-optimizer""",
     "prepare": "--run-dir --key-file --config",
     "status": "--run-dir --address --json --watch " + SECURITY,
+    "doctor": "--address --run-dir --role --device --model --embedding --step-seconds "
+    "--probe-seconds --json " + SECURITY,
     "snapshot": "--wait --timeout --run-dir --address " + SECURITY,
     "quorum": "--run-dir --address " + SECURITY,
     "drain": "--reason --run-dir --address " + SECURITY,

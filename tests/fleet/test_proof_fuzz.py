@@ -36,6 +36,7 @@ MOST_MESSAGES = 30_000
 
 DEEP = {
     "Push": {"OK", "RESUME", "OVERSIZED", "CODEC_MISMATCH", "OFFSET_MISMATCH", "ALREADY_MERGED"},
+    "Probe": {"OK", "OVERSIZED"},
     "Replicate": {"OK", "BAD_CLAIM"},
     "Own": {"BAD_CLAIM", "CONFIG_INVALID"},  # an address is read only after a valid proof
 }

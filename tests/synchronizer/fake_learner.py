@@ -22,6 +22,7 @@ from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.v1 import admin_pb2, admin_pb2_grpc, synchronizer_pb2_grpc, types_pb2
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from decoupled_diloco.v1.owner_pb2_grpc import add_OwnerServiceServicer_to_server
+from decoupled_diloco.v1.probe_pb2_grpc import add_ProbeServiceServicer_to_server
 from decoupled_diloco.versions import Version
 from decoupled_diloco.wire import tensors_to, version_to
 from synchronizer_server.assembly import Outside, assemble
@@ -34,6 +35,7 @@ from synchronizer_server.service.admin import AdminService
 from synchronizer_server.service.decoding import DecodingInterceptor
 from synchronizer_server.service.guard import Guard, Identify, identify_by
 from synchronizer_server.service.own import OwnerService
+from synchronizer_server.service.probe import ProbeService
 from synchronizer_server.service.synchronizer import SynchronizerService
 from synchronizer_server.store.memory import MemoryStore
 from tests.synchronizer.vectors import vector_for
@@ -144,6 +146,7 @@ class Fleet:
             AdminService(self.engine, self.joins), self._server
         )
         add_OwnerServiceServicer_to_server(OwnerService(lambda: self.engine, KEY), self._server)
+        add_ProbeServiceServicer_to_server(ProbeService(who, self.refusals), self._server)
         self.port = add_port(self._server, "127.0.0.1:0", self.security, by_token=self.by_token)
         self.address = f"127.0.0.1:{self.port}"
         await self._server.start()

@@ -78,7 +78,7 @@ def test_nobody_but_operators_changes_a_run_and_nobody_but_learners_takes_part()
     changing = {name for name in RULES if "AdminService" in name and "/Get" not in name}
     assert {frozenset(RULES[name].roles) for name in changing} == {frozenset({Role.OPERATOR})}
     for name, rule in RULES.items():
-        if Role.LEARNER in rule.roles and "Watch" not in name and "GetRun" not in name:
+        if Role.LEARNER in rule.roles and not name.endswith(("/Watch", "/GetRun", "/Probe")):
             assert rule.roles == {Role.LEARNER}, name
     assert RULES["/decoupled_diloco.v1.ReplicationService/Replicate"].roles == {Role.SYNCHRONIZER}
 
@@ -103,7 +103,7 @@ def naming(method: MethodDescriptor, learner_id: str) -> list[Message]:
 )
 def test_every_message_that_names_its_learner_is_held_against_who_sends_it(name):
     messages = naming(METHODS[name], "somebody")
-    assert messages or name.endswith("/GetRun")
+    assert messages or name.endswith(("/GetRun", "/Probe"))
     assert all(RULES[name].speaker(message) == "somebody" for message in messages)
 
 

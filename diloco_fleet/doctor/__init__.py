@@ -1,0 +1,1 @@
+"""`diloco doctor`: whether this machine can take part in a fleet, found out without joining it."""

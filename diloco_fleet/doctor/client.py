@@ -1,0 +1,147 @@
+"""The calls that the doctor makes; none of them changes anything at a synchronizer."""
+
+from __future__ import annotations
+
+import itertools
+import os
+import queue
+import statistics
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass
+from typing import Final
+
+import grpc
+
+from decoupled_diloco.channel import (
+    ADMIN_DEADLINE_S,
+    Address,
+    error_from_rpc,
+    open_blocking_channel,
+)
+from decoupled_diloco.protocol import ours
+from decoupled_diloco.security.credentials import Security
+from decoupled_diloco.security.handshake import Examiner
+from decoupled_diloco.v1 import admin_pb2
+from decoupled_diloco.v1.admin_pb2_grpc import AdminServiceStub
+from decoupled_diloco.v1.probe_pb2 import ProbeRequest, ProbeResponse
+from decoupled_diloco.v1.probe_pb2_grpc import ProbeServiceStub
+from decoupled_diloco.v1.types_pb2 import Chunk
+from decoupled_diloco.wire import malformed
+
+NUM_PINGS: Final = 7
+MESSAGE_BYTES: Final = 256 << 10
+MOST_BYTES: Final = 64 << 20
+"""Of one measurement of bandwidth."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Pings:
+    """What pings showed.
+
+    Attributes:
+        round_trip_s: their median.
+        offset_s: how far the other clock is ahead, by the fastest ping (Cristian's algorithm).
+        uncertainty_s: half of that ping: the true offset is no further off.
+        answer: what the other side says of itself and of us.
+    """
+
+    round_trip_s: float
+    offset_s: float
+    uncertainty_s: float
+    answer: ProbeResponse
+
+
+@dataclass(frozen=True, slots=True)
+class Client:
+    """Asks one process. Every method raises `DilocoError` where it gets no answer.
+
+    Each has a connection of its own, so that no measurement queues behind the one before.
+    """
+
+    address: Address
+    security: Security
+
+    def run(self) -> admin_pb2.GetRunResponse:
+        """Settings and layout, from a leader."""
+        request = admin_pb2.GetRunRequest(
+            protocol_version=ours().oldest, newest_protocol_version=ours().newest_on_wire
+        )
+        with self._channel() as channel:
+            return AdminServiceStub(channel).GetRun(request, timeout=ADMIN_DEADLINE_S)
+
+    def status(self) -> admin_pb2.GetStatusResponse:
+        """The status, which learners may not see."""
+        request = admin_pb2.GetStatusRequest()
+        with self._channel() as channel:
+            return AdminServiceStub(channel).GetStatus(request, timeout=ADMIN_DEADLINE_S)
+
+    def pings(self) -> Pings:
+        """Pings, one after the other."""
+        samples = []
+        with self._probe(ADMIN_DEADLINE_S) as (requests, answers):
+            for _ in range(NUM_PINGS):
+                sent_at, began = time.time(), time.perf_counter()
+                requests.put(ProbeRequest())
+                answer = _next(answers)
+                took_s = time.perf_counter() - began
+                samples.append((took_s, answer.unix_seconds - sent_at - took_s / 2))
+        fastest_s, offset_s = min(samples)
+        return Pings(
+            round_trip_s=statistics.median(took_s for took_s, _ in samples),
+            offset_s=offset_s,
+            uncertainty_s=fastest_s / 2,
+            answer=answer,
+        )
+
+    def bytes_per_s(self, seconds: float, *, up: bool) -> float:
+        """Throughput of one stream, over ``seconds`` or `MOST_BYTES`, whichever ends first.
+
+        A lower bound: only bytes that have arrived count, and slow start is part of the time.
+        """
+        request = ProbeRequest(wanted_bytes=MESSAGE_BYTES)
+        if up:
+            request = ProbeRequest(chunk=Chunk(data=os.urandom(MESSAGE_BYTES)))
+        num_messages, num_bytes = MOST_BYTES // MESSAGE_BYTES, 0
+        with self._probe(seconds) as (requests, answers):
+            began = time.perf_counter()
+            for _ in range(num_messages):
+                requests.put(request)
+            for _ in range(num_messages):
+                padding = _next(answers).padding
+                num_bytes += MESSAGE_BYTES if up else len(padding)
+                if (took_s := time.perf_counter() - began) >= seconds:
+                    break
+        return num_bytes / took_s
+
+    @contextmanager
+    def _probe(
+        self, seconds: float
+    ) -> Iterator[tuple[queue.SimpleQueue[ProbeRequest | None], Iterator[ProbeResponse]]]:
+        """A stream that has answered once, so that no handshake is measured."""
+        requests: queue.SimpleQueue[ProbeRequest | None] = queue.SimpleQueue()
+        said = itertools.chain([ProbeRequest()], iter(requests.get, None))
+        with self._channel() as channel:
+            answers = ProbeServiceStub(channel).Probe(said, timeout=seconds + ADMIN_DEADLINE_S)
+            try:
+                _next(answers)
+                yield requests, answers
+            finally:
+                answers.cancel()
+                requests.put(None)
+
+    @contextmanager
+    def _channel(self) -> Iterator[grpc.Channel]:
+        try:
+            with open_blocking_channel(self.address, "doctor", self.security) as channel:
+                yield channel
+        except grpc.RpcError as error:
+            told = error_from_rpc(error)  # type: ignore[arg-type] # a failed call, too
+            raise Examiner(self.address, self.security).explain_now(told) from error
+
+
+def _next(answers: Iterator[ProbeResponse]) -> ProbeResponse:
+    if (answer := next(answers, None)) is None:
+        raise malformed("a probe that was not answered")
+    return answer

@@ -1,0 +1,145 @@
+"""Address, TLS and versions: who answers, whether we are let in, and whether we understand it."""
+
+from __future__ import annotations
+
+import socket
+from collections.abc import Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass
+from datetime import datetime
+from typing import Final
+
+import torch
+
+from decoupled_diloco.channel import Address, is_loopback, parse_address
+from decoupled_diloco.errors import DilocoError, Reason
+from decoupled_diloco.metrics import version
+from decoupled_diloco.protocol import UNNEGOTIATED, ours
+from decoupled_diloco.security.credentials import Security
+from decoupled_diloco.security.handshake import TIMEOUT_S
+from decoupled_diloco.security.identity import Role
+from decoupled_diloco.v1.admin_pb2 import GetRunResponse
+from decoupled_diloco.v1.probe_pb2 import ProbeResponse
+from diloco_fleet.doctor.client import Client
+from diloco_fleet.doctor.findings import Check, Finding, failed
+from diloco_fleet.status import REFUSALS
+
+_NOT_LEADING: Final = frozenset({Reason.NOT_LEADING, Reason.STARTING, Reason.DRAINING})
+_ISSUE: Final = "get a certificate or token that the fleet takes: see `diloco certs --help`"
+
+
+@dataclass(frozen=True, slots=True)
+class Leader:
+    """Who leads, and what it says of the run."""
+
+    client: Client
+    run: GetRunResponse
+
+
+def find_leader(
+    addresses: Sequence[str], security: Security
+) -> tuple[Leader | None, list[Finding]]:
+    """Asks all addresses at once. While one leads, the faults of the others are warnings."""
+    clients = [Client(parse_address(x), security) for x in addresses]
+    with ThreadPoolExecutor(len(clients)) as pool:
+        asked = list(pool.map(_ask, clients))
+    findings = [finding for _, finding in asked]
+    leader = max((x for x, _ in asked if x), key=lambda x: x.run.claim.term, default=None)
+    if leader is not None:
+        return leader, [x.warn(x.remedy) if x.reason else x for x in findings]
+    if not any(x.reason for x in findings):
+        remedy = "give the addresses of all synchronizers; during a take-over, try again"
+        findings.append(Finding(Check.ADDRESS, "nobody leads").fail(Reason.NOT_LEADING, remedy))
+    return None, findings
+
+
+def _ask(client: Client) -> tuple[Leader | None, Finding]:
+    try:
+        run = client.run()
+    except DilocoError as error:
+        return None, _explain(client.address, error)
+    detail = f"{client.address} leads run {run.settings.run_id} in term {run.claim.term}"
+    return Leader(client, run), Finding(Check.ADDRESS, detail)
+
+
+def _explain(address: Address, error: DilocoError) -> Finding:
+    if error.reason in _NOT_LEADING:
+        return Finding(Check.ADDRESS, f"{address} answers, and does not lead")
+    if error.reason is Reason.PROTOCOL_MISMATCH:
+        return failed(Check.VERSIONS, error, "install the fleet's release")
+    if error.reason in {*REFUSALS, Reason.CONFIG_CONFLICT}:
+        return failed(Check.TLS, error, _ISSUE)
+    # To gRPC all of these are UNAVAILABLE.
+    try:
+        socket.create_connection(address, TIMEOUT_S).close()
+    except (socket.gaierror, UnicodeError):
+        what, remedy = "the name does not resolve", "check its spelling, and this machine's DNS"
+    except ConnectionRefusedError:
+        what = "nothing listens there"
+        remedy = "check the port, and that the process runs and listens beyond 127.0.0.1"
+    except OSError as cause:
+        what, remedy = f"no connection ({cause})", "check routes, firewalls and network policies"
+    else:
+        what = f"takes connections, but does not answer as a synchronizer ({error.message})"
+        remedy = "give the gRPC port, not that of the status page; a proxy must pass HTTP/2"
+    return Finding(Check.ADDRESS, f"{address}: {what}").fail(Reason.UNAVAILABLE, remedy)
+
+
+def check_owner(client: Client) -> Finding:
+    """Whether pushes can go to an owner directly."""
+    try:
+        client.pings()
+    except DilocoError as error:
+        if error.reason is not Reason.UNIMPLEMENTED:  # which is an answer, of an earlier release
+            found = _explain(client.address, error)
+            remedy = f"{found.remedy}; until then pushes go through the leader"
+            return Finding(found.check, f"owner: {found.detail}").warn(remedy)
+    return Finding(Check.ADDRESS, f"owner {client.address} answers")
+
+
+def check_certificates(security: Security, now: datetime) -> Iterator[Finding]:
+    """Certificates of this machine that are not valid at ``now`` (UTC), or not for long.
+
+    Warnings only: whether they are taken is for the handshake to show.
+    """
+    material = security.material
+    for subject, valid in material.validities.items() if material else ():
+        span = f"from {valid.not_before:%F %R} to {valid.not_after:%F %R} UTC"
+        found = Finding(Check.TLS, f"{subject} certificate is valid {span}")
+        if now < valid.not_before:
+            yield found.warn("set the clock of this machine, or of the one that issued it")
+        elif now >= valid.warn_at:
+            yield found.warn("renew it and replace the file; nothing needs a restart")
+
+
+def check_protection(client: Client, caller: str, role: Role) -> Finding:
+    """How a connection that works is protected; ``caller`` is whom it takes us for, if known."""
+    if not client.security.is_tls:
+        if is_loopback(client.address):
+            return Finding(Check.TLS, "plaintext within this machine")
+        found = Finding(Check.TLS, "plaintext between machines: anybody there may do anything")
+        return found.warn("make certificates with `diloco certs fleet`, and drop --insecure")
+    found = Finding(Check.TLS, f"encrypted; let in as {caller or 'a known peer'}")
+    if caller and not caller.startswith(f"{role}/"):
+        return found.warn(f"a {role} needs a certificate or token of that role: check with it")
+    return found
+
+
+def check_versions(run: GetRunResponse, theirs: ProbeResponse | None) -> Finding:
+    """Protocol, release and PyTorch; ``theirs`` is None where no ping was answered."""
+    protocol = run.protocol_version or UNNEGOTIATED
+    here = _software(version(), torch.__version__)
+    there = _software(theirs.release, theirs.platform.torch_version) if theirs else "not known"
+    both = f"{here} on both sides" if here == there else f"here {here}; there {there}"
+    values: dict[str, float | str] = {"protocol": protocol, "here": here, "there": there}
+    found = Finding(Check.VERSIONS, f"protocol {protocol}; {both}", values)
+    if protocol < ours().newest:
+        return found.warn("they work together, but upgrade the synchronizer")
+    if theirs and here != there:
+        return found.warn("they work together; for exact replays, install the same everywhere")
+    return found
+
+
+def _software(release: str, torch_version: str) -> str:
+    """Without the build: a synchronizer has one for CPUs, its learners one for GPUs."""
+    return f"diloco {release}, torch {torch_version.partition('+')[0]}"

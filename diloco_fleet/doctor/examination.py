@@ -1,0 +1,160 @@
+"""Makes all checks, each with what those before it have found out."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from dataclasses import dataclass
+from datetime import UTC, datetime
+from pathlib import Path
+
+from decoupled_diloco.channel import parse_address
+from decoupled_diloco.errors import DilocoError, Reason
+from decoupled_diloco.layout import Layout
+from decoupled_diloco.security.credentials import Security
+from decoupled_diloco.security.identity import Role
+from decoupled_diloco.settings import RunSettings
+from decoupled_diloco.settings_proto import settings_from_proto
+from decoupled_diloco.v1.admin_pb2 import GetStatusResponse
+from decoupled_diloco.wire import tensors_from
+from diloco_fleet.doctor import contact, link, machine, model
+from diloco_fleet.doctor.client import Client
+from diloco_fleet.doctor.findings import Check, Finding, failed, skipped
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Candidate:
+    """The process that is to run on this machine.
+
+    Attributes:
+        addresses: of the synchronizers.
+        security: reads its certificates; what that raises is a finding.
+        run_dir: holds ``data/``, and takes what it writes.
+        role: LEARNER or SYNCHRONIZER.
+        footprint: what it needs of the machine.
+        factory: builds its model; None for that of the shipped trainer.
+        embedding_names: as it gives them to `Learner`; empty for the default.
+        step_s: time of an inner step; None for the fleet's.
+    """
+
+    addresses: tuple[str, ...]
+    security: Callable[[], Security]
+    run_dir: Path
+    role: Role
+    footprint: machine.Footprint
+    factory: model.Factory | None
+    embedding_names: tuple[str, ...]
+    step_s: float | None
+
+
+def examine(candidate: Candidate, probe_s: float) -> list[Finding]:
+    """Returns at least one finding of every check, in their order.
+
+    Args:
+        candidate: what is examined.
+        probe_s: for how long the link is loaded each way, seconds; 0 for not at all.
+    """
+    found = list(_Examination(candidate, probe_s).findings())
+    ordered = []
+    for check in Check:
+        ordered += [x for x in found if x.check is check] or [skipped(check, "see the failure")]
+    return ordered
+
+
+@dataclass(slots=True)
+class _Examination:
+    """``layout`` is the fleet's, else the candidate's, once one of them is known."""
+
+    candidate: Candidate
+    probe_s: float
+    layout: Layout | None = None
+
+    def findings(self) -> Iterator[Finding]:
+        yield from self._of_fleet()
+        footprint = self.candidate.footprint
+        num_parameters = self.layout.num_parameters if self.layout else 0
+        yield machine.check_memory(machine.free_memory(), footprint, num_parameters)
+        yield machine.check_disk(self.candidate.run_dir, footprint, num_parameters)
+
+    def _of_fleet(self) -> Iterator[Finding]:
+        try:
+            security = self.candidate.security()
+        except DilocoError as error:
+            yield failed(Check.TLS, error, "check --tls-cert, --tls-key, --tls-ca, --token-file")
+            return
+        leader, findings = contact.find_leader(self.candidate.addresses, security)
+        yield from findings
+        yield from contact.check_certificates(security, datetime.now(UTC))
+        if leader is None:
+            return
+        try:
+            run = settings_from_proto(leader.run.settings)
+            if leader.run.tensors:
+                self.layout = model.layout_in(run, tensors_from(leader.run.tensors))
+        except DilocoError as error:
+            found = Finding(Check.VERSIONS, f"the run is not understood here: {error.message}")
+            yield found.fail(Reason.PROTOCOL_MISMATCH, "install the fleet's release")
+            return
+        status = GetStatusResponse()
+        with suppress(DilocoError):  # not for the role of learners
+            status = leader.client.status()
+        for owner in status.owners:
+            yield contact.check_owner(Client(parse_address(owner.address), security))
+        step_s = self.candidate.step_s or status.pace.step_seconds or None
+        yield from self._of_model(leader, run)
+        yield from self._of_pings(leader, run, step_s)
+        for way in (Check.DOWNLOAD, Check.UPLOAD):
+            yield self._of_bandwidth(way, leader.client, run, step_s)
+
+    def _of_model(self, leader: contact.Leader, run: RunSettings) -> Iterator[Finding]:
+        candidate = self.candidate
+        if candidate.role is Role.SYNCHRONIZER:
+            yield from (skipped(x, "for learners only") for x in (Check.DATA, Check.LAYOUT))
+            return
+        finding, shipped = model.check_data(run, candidate.run_dir / "data")
+        yield finding
+        if factory := candidate.factory or shipped:
+            finding, own = model.check_layout(factory, candidate.embedding_names, run, leader.run)
+            self.layout = self.layout or own
+            yield finding
+        elif not run.trainer_json:
+            yield skipped(Check.LAYOUT, "no model to compare", "give --model MODULE:FUNCTION")
+
+    def _of_pings(
+        self, leader: contact.Leader, run: RunSettings, step_s: float | None
+    ) -> Iterator[Finding]:
+        answer = None
+        try:
+            pings = leader.client.pings()
+        except DilocoError as error:
+            yield from (_unmeasured(x, error) for x in (Check.CLOCK, Check.ROUND_TRIP))
+        else:
+            answer = pings.answer
+            yield link.check_clock(pings)
+            yield link.check_round_trip(pings.round_trip_s, run, step_s)
+        caller = answer.caller if answer else ""
+        yield contact.check_protection(leader.client, caller, self.candidate.role)
+        yield contact.check_versions(leader.run, answer)
+
+    def _of_bandwidth(
+        self, way: Check, client: Client, run: RunSettings, step_s: float | None
+    ) -> Finding:
+        if not self.probe_s:
+            return skipped(way, "--probe-seconds is 0")
+        try:
+            bytes_per_s = client.bytes_per_s(self.probe_s, up=way is Check.UPLOAD)
+        except DilocoError as error:
+            return _unmeasured(way, error)
+        # The link of a synchronizer carries other things than that of a learner.
+        layout = self.layout if self.candidate.role is Role.LEARNER else None
+        return link.check_bandwidth(way, bytes_per_s, run, layout, step_s)
+
+
+def _unmeasured(check: Check, error: DilocoError) -> Finding:
+    if error.reason is Reason.UNIMPLEMENTED:
+        return skipped(check, "the synchronizer takes no probes", "upgrade it")
+    if error.reason in {Reason.OUT_OF_MEMORY_BUDGET, Reason.TOO_MANY_STREAMS}:
+        return skipped(check, "the synchronizer has had enough probes", "try again in a minute")
+    return Finding(check, f"the probe broke off: {error.message}").fail(
+        Reason.UNAVAILABLE, "check the MTU of the path, and proxies that buffer or cut streams"
+    )

@@ -1,0 +1,112 @@
+"""Memory and disk of this machine, against the sizing of docs/deploy-kubernetes.md."""
+
+from __future__ import annotations
+
+import shutil
+import tempfile
+from collections.abc import Iterator
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Final
+
+from decoupled_diloco.errors import Reason
+from diloco_fleet.doctor.findings import Check, Finding, skipped
+from diloco_fleet.learner_table import size
+
+_PROCESS_BYTES: Final = 700 << 20
+_LOG_BYTES: Final = 64 << 20
+_MARGIN: Final = 1.5
+_CGROUP_FILES: Final = {
+    "": ("memory.max", "memory.current", "inactive_file"),
+    "memory": ("memory.limit_in_bytes", "memory.usage_in_bytes", "total_inactive_file"),
+}
+"""Limit, usage, and the cache that is given back first; by controller, which v2 leaves empty."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Footprint:
+    """Bytes per parameter of one process.
+
+    Attributes:
+        memory: on the host, without activations and buffers under way.
+        disk: without which it cannot work.
+        disk_with_snapshots: with the two that are kept by default.
+    """
+
+    memory: int
+    disk: int
+    disk_with_snapshots: int
+
+
+SYNCHRONIZER: Final = Footprint(memory=24, disk=24, disk_with_snapshots=48)
+CPU_LEARNER: Final = Footprint(memory=24, disk=0, disk_with_snapshots=32)
+GPU_LEARNER: Final = Footprint(memory=8, disk=0, disk_with_snapshots=32)
+"""Parameters, gradients and AdamW's moments, 16 bytes in fp32, are on the device."""
+
+
+def free_memory(root: Path = Path("/")) -> int | None:
+    """Bytes that a new process may take, within its cgroups; None where Linux does not say."""
+    found = []
+    with suppress(OSError, KeyError):
+        found.append(_numbers(root / "proc/meminfo")["MemAvailable:"] * 1024)
+        found.extend(_room_in_cgroups(root))
+    return min(found, default=None)
+
+
+def _room_in_cgroups(root: Path) -> Iterator[int]:
+    for line in (root / "proc/self/cgroup").read_text().splitlines():
+        _, controller, path = line.split(":", 2)
+        if controller not in _CGROUP_FILES:
+            continue
+        limit, usage, cache = _CGROUP_FILES[controller]
+        own = Path(path.lstrip("/"))
+        for group in (own, *own.parents):
+            folder = root / "sys/fs/cgroup" / controller / group
+            with suppress(OSError, ValueError):  # not mounted here, or "max"
+                room = int((folder / limit).read_text()) - int((folder / usage).read_text())
+                yield max(0, room + _numbers(folder / "memory.stat").get(cache, 0))
+
+
+def _numbers(path: Path) -> dict[str, int]:
+    return {words[0]: int(words[1]) for words in map(str.split, path.read_text().splitlines())}
+
+
+def check_memory(free: int | None, footprint: Footprint, num_parameters: int) -> Finding:
+    """Whether ``free`` bytes hold one more process; ``num_parameters`` is 0 where not known."""
+    if free is None:
+        return skipped(Check.MEMORY, "/proc/meminfo does not say what is available")
+    needed = _PROCESS_BYTES + footprint.memory * num_parameters
+    found = _room(Check.MEMORY, "", free, needed, num_parameters)
+    remedy = "end other processes, raise the container's limit, or take a larger machine"
+    if free < needed:
+        return found.fail(Reason.OUT_OF_MEMORY_BUDGET, remedy)
+    if free < _MARGIN * needed:
+        return found.warn(f"little is left for activations and buffers: {remedy}")
+    return found
+
+
+def check_disk(folder: Path, footprint: Footprint, num_parameters: int) -> Finding:
+    """Whether a folder, or the one in which it would be made, takes files and has room."""
+    try:
+        folder = next(x for x in (folder, *folder.absolute().parents) if x.exists())
+        tempfile.TemporaryFile(dir=folder).close()
+        free = shutil.disk_usage(folder).free
+    except OSError as error:
+        found = Finding(Check.DISK, f"{folder} takes no file: {error.strerror}")
+        return found.fail(Reason.STORAGE_FAILED, "give a --run-dir that this user can write to")
+    needed = _LOG_BYTES + footprint.disk * num_parameters
+    wanted = _LOG_BYTES + footprint.disk_with_snapshots * num_parameters
+    found = _room(Check.DISK, f" in {folder}", free, needed, num_parameters)
+    remedy = "free some space, or take a larger volume"
+    if free < needed:
+        return found.fail(Reason.DISK_FULL, remedy)
+    if free < wanted:
+        return found.warn(f"with snapshots it needs {size(wanted)}: {remedy}")
+    return found
+
+
+def _room(check: Check, where: str, free: int, needed: int, num_parameters: int) -> Finding:
+    detail = f"{size(free)} free{where}; one more process needs about {size(needed)}"
+    detail += "" if num_parameters else " without its model, which is not known"
+    return Finding(check, detail, {"free_bytes": free, "needed_bytes": needed})

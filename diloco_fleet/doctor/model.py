@@ -1,0 +1,82 @@
+"""Data and layout: whether this machine would train what the fleet trains."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Sequence
+from pathlib import Path
+
+import torch
+from torch import nn
+
+from decoupled_diloco.errors import DilocoError, Reason
+from decoupled_diloco.layout import Layout, Strategy, TensorSpec, build_layout, first_difference
+from decoupled_diloco.settings import RunSettings
+from decoupled_diloco.v1.admin_pb2 import GetRunResponse
+from decoupled_diloco.wire import tensors_from
+from diloco_fleet.doctor.findings import Check, Finding, failed, skipped
+from learner_client.parameters import ModuleParameters
+from learner_client.train.setup import setup_of
+
+Factory = Callable[[], nn.Module]
+
+
+def layout_in(run: RunSettings, tensors: Sequence[TensorSpec]) -> Layout:
+    """The layout that a run gives to tensors; raises as `build_layout`."""
+    return build_layout(
+        tensors,
+        strategy=Strategy(run.strategy),
+        num_fragments=run.num_fragments,
+        overlap=run.overlap,
+    )
+
+
+def check_data(run: RunSettings, folder: Path) -> tuple[Finding, Factory | None]:
+    """Opens and hashes the corpus as the shipped trainer does; also gives that trainer's model."""
+    if not run.trainer_json:
+        return skipped(Check.DATA, "the run is for your own loop, whose data it cannot know"), None
+    try:
+        setup = setup_of(run, folder)
+    except DilocoError as error:
+        return failed(Check.DATA, error, "copy the run's data folder to --run-dir"), None
+    if not setup.trainer.corpus_hash:
+        found = Finding(Check.DATA, f"{folder} is whole, but the run names no hash to compare")
+        return found.warn("set corpus_hash, as `diloco prepare` does"), setup.build_model
+    detail = f"{folder} has the run's hash, {setup.trainer.corpus_hash[:12]}"
+    return Finding(Check.DATA, detail), setup.build_model
+
+
+def check_layout(
+    factory: Factory, embedding_names: Collection[str], run: RunSettings, fleet: GetRunResponse
+) -> tuple[Finding, Layout | None]:
+    """Compares a model with the fleet's as Join would; also gives its layout, where it has one."""
+    try:
+        parameters = ModuleParameters(_hollow(factory), embedding_names=embedding_names or None)
+        difference = first_difference(parameters.tensors, tensors_from(fleet.tensors))
+        if fleet.tensors and difference:
+            found = Finding(Check.LAYOUT, f"{difference} (there is the fleet)")
+            return found.fail(Reason.LAYOUT_MISMATCH, "train the same model everywhere"), None
+        layout = layout_in(run, parameters.tensors)
+    except DilocoError as error:
+        return failed(Check.LAYOUT, error, "change the model or the run's settings"), None
+    except Exception as error:  # of the user's code
+        found = Finding(Check.LAYOUT, f"building the model raises {error!r}")
+        remedy = "--model must return an nn.Module, take no arguments and work on the meta device"
+        return found.fail(Reason.CONFIG_INVALID, remedy), None
+    if fleet.tensors and layout.fingerprint != fleet.layout_fingerprint:
+        found = Finding(Check.LAYOUT, "the same tensors give other fragments than in the fleet")
+        return found.fail(Reason.LAYOUT_MISMATCH, "install the fleet's release"), layout
+    whose = "as in the fleet" if fleet.tensors else "and the fleet has no model yet"
+    detail = f"{layout.num_parameters:,} parameters in {layout.num_fragments} fragments, {whose}"
+    return Finding(Check.LAYOUT, detail, {"fingerprint": layout.fingerprint}), layout
+
+
+def _hollow(factory: Factory) -> nn.Module:
+    """The model with one element behind each parameter: a learner here may need the memory."""
+    with torch.device("meta"):
+        model = factory()
+    for parameter in model.parameters():
+        stand_in = torch.zeros((), dtype=parameter.dtype).expand(parameter.shape)
+        hollow = nn.Parameter(stand_in, parameter.requires_grad)
+        # Swapped, not assigned: tied parameters stay one object.
+        torch.utils.swap_tensors(parameter, hollow)  # type: ignore[no-untyped-call]
+    return model

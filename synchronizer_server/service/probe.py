@@ -1,0 +1,98 @@
+"""Probe: pings and padding for `diloco doctor`. It has no way to the engine."""
+
+from __future__ import annotations
+
+import os
+import time
+from collections import Counter
+from collections.abc import AsyncIterator, Callable
+from functools import cached_property
+from typing import Final
+
+from decoupled_diloco.codecs import CHUNK_BYTES
+from decoupled_diloco.errors import DilocoError, Reason
+from decoupled_diloco.fault_points import wall
+from decoupled_diloco.metrics import version
+from decoupled_diloco.platforms import this_platform
+from decoupled_diloco.v1 import probe_pb2 as pb
+from decoupled_diloco.v1 import probe_pb2_grpc as rpc
+from synchronizer_server.limits import StreamLimits
+from synchronizer_server.refusals import Refusals
+from synchronizer_server.service.guard import Identify
+from synchronizer_server.service.synchronizer import Context, refuse
+
+PEER_STREAMS: Final = 8
+TOTAL_STREAMS: Final = 64
+
+WINDOW_S: Final = 60.0
+PEER_BYTES: Final = 512 << 20
+TOTAL_BYTES: Final = 2048 << 20
+"""Padding per window, both ways together. More is refused: held back, it would look like a slow
+link."""
+
+
+class ProbeService(rpc.ProbeServiceServicer):
+    """Serves probes, within bounds that are apart from those of pushes and watches.
+
+    Args:
+        identify: says who calls; in plaintext a peer is a host.
+        refusals: hears of what is refused.
+        clock: seconds.
+    """
+
+    def __init__(
+        self, identify: Identify, refusals: Refusals, clock: Callable[[], float] = time.monotonic
+    ) -> None:
+        self._identify, self._refusals, self._clock = identify, refusals, clock
+        self._streams = StreamLimits(refusals)
+        self._spent: Counter[str] = Counter()
+        self._window_ends = clock()
+
+    async def Probe(
+        self, request_iterator: AsyncIterator[pb.ProbeRequest], context: Context
+    ) -> AsyncIterator[pb.ProbeResponse]:
+        """See the proto."""
+        streams = self._streams
+        try:
+            caller = str(self._identify(context) or "")
+            who = caller or context.peer().rpartition(":")[0]
+            with (
+                streams.hold("probe", who, PEER_STREAMS),
+                streams.hold("probe", "all peers", TOTAL_STREAMS),
+            ):
+                # Every message is read like a first one: a probe has no reason to pause.
+                while (request := await streams.first("probe", request_iterator)) is not None:
+                    yield self._pad(request, who) if request.WhichOneof("kind") else _pong(caller)
+        except Exception as error:
+            await refuse(context, error)
+
+    @cached_property
+    def _padding(self) -> bytes:
+        return os.urandom(CHUNK_BYTES)
+
+    def _pad(self, request: pb.ProbeRequest, who: str) -> pb.ProbeResponse:
+        wanted = request.wanted_bytes
+        if wanted > CHUNK_BYTES:
+            raise DilocoError(Reason.OVERSIZED, f"{wanted} bytes are wanted; {CHUNK_BYTES} at most")
+        self._spend(who, wanted + request.ByteSize())
+        return pb.ProbeResponse(padding=self._padding[:wanted])
+
+    def _spend(self, who: str, num_bytes: int) -> None:
+        now = self._clock()
+        if now >= self._window_ends:
+            self._spent.clear()
+            self._window_ends = now + WINDOW_S
+        if num_bytes > min(PEER_BYTES - self._spent[who], TOTAL_BYTES - self._spent.total()):
+            error = DilocoError(
+                Reason.OUT_OF_MEMORY_BUDGET,
+                f"probes have used their share of the link; try again in {WINDOW_S:g} s",
+            )
+            self._refusals.refused("Probe", error, who)
+            raise error
+        self._spent[who] += num_bytes
+
+
+def _pong(caller: str) -> pb.ProbeResponse:
+    return pb.ProbeResponse(
+        unix_seconds=wall(), release=version(), platform=this_platform(), caller=caller
+    )
