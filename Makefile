@@ -58,6 +58,7 @@ help:
 	@echo 'make peers        install torchft and hivemind into .peers/, for bench-peers and bench-churn'
 	@echo 'make protos       regenerate the modules of protos/ after a change of a .proto'
 	@echo 'make released-protos   keep the messages of a version at its release; make lint compares with them'
+	@echo 'make docs         write docs/configuration.md, and the API reference into artifacts/api/'
 	@echo 'make manifests    copy alert rules and dashboard of compose/ to k8s/ after a change'
 	@echo 'make lock         resolve pyproject.toml anew and write requirements.lock'
 	@echo 'make clean        remove the environment and all caches; runs/ stays'
@@ -115,6 +116,10 @@ chaos: $(STAMP)
 .PHONY: storm
 storm: $(STAMP)
 	@$(BIN)/python -u -m benchmarks.proofs.storm --seconds 60 --plays 3 --no-write $(ARGS)
+
+.PHONY: docs
+docs: $(STAMP)
+	@$(BIN)/python scripts/write_docs.py
 
 .PHONY: manifests
 manifests: $(STAMP)

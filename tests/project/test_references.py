@@ -1,0 +1,41 @@
+"""The references that are made from the code are current and complete."""
+
+from __future__ import annotations
+
+import re
+import tomllib
+from dataclasses import make_dataclass
+
+import pytest
+
+import learner_client
+from decoupled_diloco.setting_fields import check_native, settings_of
+from scripts.write_docs import CONFIGURATION, SECTIONS, configuration, meaning, write_api
+
+
+def test_the_configuration_reference_is_current():
+    assert CONFIGURATION.read_text(encoding="utf-8") == configuration(), "run make docs"
+
+
+@pytest.mark.parametrize("section", SECTIONS)
+def test_every_setting_is_listed_with_a_default_that_reads_back_from_a_file(section):
+    table = configuration().split(f"## [{section}]")[1].split("\n## ")[0]
+    shown = dict(re.findall(r"(?m)^\| `(\w+)` \| [^|]+ \| `?(.*?)`? \|", table))
+    for setting in settings_of(SECTIONS[section]):
+        if setting.default is None:
+            assert shown[setting.name] == "unset"
+        else:
+            value = tomllib.loads(f"x = {shown[setting.name]}")["x"]
+            assert check_native(setting, value, section) == setting.default
+
+
+def test_a_setting_without_a_description_is_refused():
+    cls = make_dataclass("Bare", [("depth", int, 1)])
+    with pytest.raises(ValueError, match=r"Bare\.depth is not described"):
+        meaning(cls, settings_of(cls)[0])
+
+
+def test_the_api_reference_builds_without_a_warning_and_has_every_public_name(tmp_path):
+    write_api(tmp_path)
+    page = (tmp_path / "learner_client.html").read_text(encoding="utf-8")
+    assert {*learner_client.__all__, "Learner.step"} <= set(re.findall(r'id="([\w.]+)"', page))
