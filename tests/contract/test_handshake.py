@@ -93,3 +93,9 @@ async def test_what_was_found_is_an_error_of_its_own_each_time(
     assert first.reason is second.reason is Reason.TLS_FAILED
     assert str(first) == str(second)
     assert first is not second
+
+
+def test_a_cut_link_is_not_blamed_on_tls() -> None:
+    """gRPC calls connecting a handshake, too."""
+    error = DilocoError(Reason.UNAVAILABLE, "failed to connect: tcp handshaker shutdown")
+    assert Examiner(("127.0.0.1", 1), PLAINTEXT).explain_now(error) is error

@@ -23,6 +23,7 @@ _FRESH_S: Final = 5.0
 _READ_BYTES: Final = 1 << 16
 # A refused connection and a silent host say enough: neither is looked into.
 _FAILED: Final = "failed to connect"
+_NO_TCP: Final = "tcp handshaker"
 _BROKEN: Final = ("andshake", "erification")
 _SIGNS: Final = (*_BROKEN, "Socket closed", "reset by peer")
 _NO_TLS: Final = frozenset({"WRONG_VERSION_NUMBER", "HTTP_REQUEST", "UNEXPECTED_MESSAGE"})
@@ -97,6 +98,7 @@ def _is_suspect(error: DilocoError) -> bool:
     return (
         error.reason is Reason.UNAVAILABLE
         and _FAILED in text
+        and _NO_TCP not in text
         and any(sign in text for sign in _SIGNS)
     )
 
