@@ -74,9 +74,12 @@ def _hollow(factory: Factory) -> nn.Module:
     """The model with one element behind each parameter: a learner here may need the memory."""
     with torch.device("meta"):
         model = factory()
-    for parameter in model.parameters():
-        stand_in = torch.zeros((), dtype=parameter.dtype).expand(parameter.shape)
-        hollow = nn.Parameter(stand_in, parameter.requires_grad)
-        # Swapped, not assigned: tied parameters stay one object.
-        torch.utils.swap_tensors(parameter, hollow)  # type: ignore[no-untyped-call]
+    # One for each parameter, so that tied ones stay one object.
+    stand_ins = {
+        x: nn.Parameter(torch.zeros((), dtype=x.dtype).expand(x.shape), x.requires_grad)
+        for x in model.parameters()
+    }
+    for module in model.modules():
+        for name, parameter in list(module.named_parameters(recurse=False, remove_duplicate=False)):
+            setattr(module, name, stand_ins[parameter])
     return model

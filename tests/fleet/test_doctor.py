@@ -60,6 +60,10 @@ def huge():
     return model
 
 
+def recurrent():
+    return nn.LSTM(4, 4)
+
+
 async def invoke(*arguments):
     how = {"standalone_mode": False, "catch_exceptions": False}
     return await asyncio.to_thread(CliRunner().invoke, command, list(map(str, arguments)), **how)
@@ -105,6 +109,12 @@ async def test_a_model_of_terabytes_is_sized_without_being_built_or_fixing_the_l
         assert "'a.weight' has shape (100000000000, 4) here" in found["layout"]["detail"]
         found = await doctor(fleet.address, "--model", "no_such:thing", code=64)
         assert "No module named 'no_such'" in found["layout"]["detail"]
+
+
+async def test_a_model_that_keeps_weak_references_to_its_parameters_is_sized():
+    async with serving() as fleet:
+        found = await doctor(fleet.address, "--model", f"{__name__}:recurrent")
+    assert found["layout"]["detail"].startswith("160 parameters")
 
 
 @pytest.mark.parametrize("way", list(Way))
