@@ -33,10 +33,17 @@ def blocks(text: str, language: str = "python") -> list[str]:
     return re.findall(rf"```{language}\n(.*?)```", text, re.DOTALL)
 
 
+@pytest.fixture
+def port():
+    """Bound and not listening: a server may take it by number, and nobody gets it by chance."""
+    with socket.socket() as holder:
+        holder.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        holder.bind(("127.0.0.1", 0))
+        yield holder.getsockname()[1]
+
+
 def run_shell(commands: str, folder: Path) -> str:
-    """Runs commands as in an activated environment, on a free port; none of them may fail."""
-    with socket.create_server(("127.0.0.1", 0)) as probe:
-        commands = commands.replace("50051", str(probe.getsockname()[1]))
+    """Runs commands as in an activated environment; none of them may fail."""
     path = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
     with (folder / "output").open("w") as output:
         shell = subprocess.Popen(
@@ -57,13 +64,13 @@ def run_shell(commands: str, folder: Path) -> str:
 
 
 @pytest.mark.integration
-def test_fifteen_lines_of_the_readme_train_one_model_in_a_fleet_of_two(tmp_path):
+def test_fifteen_lines_of_the_readme_train_one_model_in_a_fleet_of_two(tmp_path, port):
     [script] = blocks(README)
     [commands] = [block for block in blocks(README, "sh") if "train.py" in block]
     assert len([line for line in script.splitlines() if line]) <= 15
     (tmp_path / "train.py").write_text(script)
     shutil.copy(ROOT / "LICENSE", tmp_path)
-    said = run_shell(commands, tmp_path)
+    said = run_shell(commands.replace("50051", str(port)), tmp_path)
     assert said.count("has the fleet's model of global step") == 2, said
     assert (tmp_path / "a.safetensors").read_bytes() == (tmp_path / "b.safetensors").read_bytes()
     model = eval(re.search(r"(?m)^model = (.*)", script)[1], {"nn": nn})
