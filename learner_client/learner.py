@@ -138,7 +138,8 @@ class Learner(LearnerView):
         labels = {"pid": str(os.getpid()), "host": socket.gethostname(), **(labels or {})}
         self._identity = Identity(learner_id=learner_id, run_id=run_id, labels=labels)
         self._local_settings = local_settings(mode, settings)
-        if self._local_settings is None:
+        self._uses_grpc = self._local_settings is None
+        if self._uses_grpc:
             self._search = search_for(
                 address,
                 name=learner_id,
@@ -183,6 +184,8 @@ class Learner(LearnerView):
     def _step(self, num_tokens: int, loss: float | None, num_samples: int | None) -> None:
         began = time.perf_counter()
         worker = self._running()
+        # A float, such as the sum of a mask, would fail in the report and look like an outage.
+        num_tokens = int(num_tokens)
         if num_tokens < 0:
             raise UsageError(Reason.CONFIG_INVALID, f"num_tokens is {num_tokens}; at least 0")
         if self._exchange.failure is not None:

@@ -2,9 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
-from typing import TypeVar
-
 from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.security.credentials import Security
 from decoupled_diloco.settings import RunSettings
@@ -16,13 +13,11 @@ from learner_client.grants import Grant
 from learner_client.leaders import LeaderSearch
 from learner_client.metrics import LearnerCollector
 from learner_client.overhead import Overhead, OverheadMeter
-from learner_client.passes import check_workers, passes
+from learner_client.passes import Batching
 from learner_client.status import LearnerStatus, status_of
 
-T = TypeVar("T")
 
-
-class LearnerView:
+class LearnerView(Batching):
     """Where a ``Learner`` stands in its run.
 
     Attributes:
@@ -38,32 +33,6 @@ class LearnerView:
         self._meter = OverheadMeter()
         self.metrics = LearnerCollector(learner_id, exchange, self._meter, security)
         self.trace = exchange.trace
-
-    def batches(self, loader: Iterable[T], *, start: int = 0) -> Iterator[T]:
-        """Yields a loader's batches, pass after pass, until ``finished`` or ``draining``.
-
-        Each pass begins with ``set_epoch`` where loader, sampler or data set have it. The data is
-        not split among learners here: see ``shard``.
-
-        Args:
-            loader: any iterable; an iterator has one pass, and the loop ends with it.
-            start: batches trained on before, over all passes: ``local_step`` times the batches of
-                one inner step. Those of the current pass are loaded and dropped; all of them where
-                the loader has no length.
-
-        Raises:
-            UsageError: ``CONFIG_INVALID`` for an empty loader, or a start below 0;
-                ``CONFIG_CONFLICT`` where its workers could not be forked safely.
-        """
-        if self._search is not None:
-            check_workers(loader)
-        batches = passes(loader, start)
-        while not (self.finished or self.draining):
-            try:
-                batch = next(batches)
-            except StopIteration:
-                return
-            yield batch
 
     @property
     def finished(self) -> bool:

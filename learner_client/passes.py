@@ -6,6 +6,7 @@ import contextlib
 import itertools
 import multiprocessing
 import os
+from abc import ABC, abstractmethod
 from collections.abc import Iterable, Iterator, Sized
 from typing import TypeVar
 
@@ -14,8 +15,51 @@ from decoupled_diloco.errors import Reason, UsageError
 T = TypeVar("T")
 
 
-def passes(loader: Iterable[T], start: int) -> Iterator[T]:
-    """The batches of all passes from number ``start`` on; see ``Learner.batches``."""
+class Batching(ABC):
+    """The loop over a loader, which ``Learner`` and ``Island`` share."""
+
+    _uses_grpc = False
+
+    def batches(self, loader: Iterable[T], *, start: int = 0) -> Iterator[T]:
+        """Yields a loader's batches, pass after pass, until ``finished`` or ``draining``.
+
+        Each pass begins with ``set_epoch`` where loader, sampler or data set have it. The data is
+        not split among learners here: see ``shard``.
+
+        Args:
+            loader: any iterable; an iterator has one pass, and the loop ends with it. In an island
+                it must be equally long on all ranks.
+            start: batches trained on before, over all passes: ``local_step`` times the batches of
+                one inner step. Those of the current pass are loaded and dropped; all of them where
+                the loader has no length.
+
+        Raises:
+            UsageError: ``CONFIG_INVALID`` for an empty loader, or a start below 0;
+                ``CONFIG_CONFLICT`` where its workers could not be forked safely.
+        """
+        if self._uses_grpc:
+            _check_workers(loader)
+        batches = _passes(loader, start)
+        while not (self.finished or self.draining):
+            try:
+                batch = next(batches)
+            except StopIteration:
+                return
+            yield batch
+
+    @property
+    @abstractmethod
+    def finished(self) -> bool:
+        """True once the run is complete."""
+
+    @property
+    @abstractmethod
+    def draining(self) -> bool:
+        """True once it was asked to leave."""
+
+
+def _passes(loader: Iterable[T], start: int) -> Iterator[T]:
+    """The batches of all passes from number ``start`` on."""
     if start < 0:
         raise UsageError(Reason.CONFIG_INVALID, f"start is {start}; at least 0")
     if isinstance(loader, Iterator):
@@ -27,7 +71,7 @@ def passes(loader: Iterable[T], start: int) -> Iterator[T]:
     return itertools.islice(_from_epoch(loader, epoch), start, None)
 
 
-def check_workers(loader: object) -> None:
+def _check_workers(loader: object) -> None:
     """Refuses, with ``CONFIG_CONFLICT``, a loader whose workers gRPC's fork handlers would kill."""
     are_off = os.environ.get("GRPC_ENABLE_FORK_SUPPORT", "").lower() in ("0", "false")
     if are_off or not getattr(loader, "num_workers", 0):

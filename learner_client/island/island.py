@@ -96,6 +96,7 @@ class Island(IslandView):
         local = inner_state or self._hooks.inner_state
         whole = None if local is None else IslandInnerState(ranks, self._parameters, local)
         self._learner: Learner | None = None
+        self._uses_grpc = options.get("mode") != "local"
         self._stepped_at = 0.0
         self.data = IslandData(ranks, lambda: self._speaker.data)
 

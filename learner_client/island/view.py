@@ -6,9 +6,8 @@ would leave the loop at different steps, and the last would hang in its next col
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
 from dataclasses import fields
-from typing import Any, TypeVar
+from typing import Any
 
 from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.settings import RunSettings
@@ -16,10 +15,8 @@ from decoupled_diloco.versions import Incarnation, Version
 from learner_client.core.connection import State
 from learner_client.learner_view import LearnerView
 from learner_client.overhead import Overhead, OverheadMeter
-from learner_client.passes import passes
+from learner_client.passes import Batching
 from learner_client.status import LearnerStatus
-
-T = TypeVar("T")
 
 
 def standing_of(learner: LearnerView) -> dict[str, Any]:
@@ -36,7 +33,7 @@ def standing_of(learner: LearnerView) -> dict[str, Any]:
     }
 
 
-class IslandView:
+class IslandView(Batching):
     """Where an ``Island`` stands in its run. Nothing here is a collective.
 
     Attributes:
@@ -49,16 +46,6 @@ class IslandView:
         self.world_size = world_size
         self._standing: dict[str, Any] = {}
         self._meter = OverheadMeter()
-
-    def batches(self, loader: Iterable[T], *, start: int = 0) -> Iterator[T]:
-        """As ``Learner.batches``. An iterator must be equally long on all ranks."""
-        batches = passes(loader, start)
-        while not (self.finished or self.draining):
-            try:
-                batch = next(batches)
-            except StopIteration:
-                return
-            yield batch
 
     @property
     def rank_shard(self) -> tuple[int, int]:

@@ -158,6 +158,13 @@ def mistake(which: str) -> list:
     return refusal(use)
 
 
+def fork_workers() -> list:
+    os.environ.pop("GRPC_ENABLE_FORK_SUPPORT", None)
+    island = Island(plain_model(), address="127.0.0.1:1", learner_id="island")
+    loader = torch.utils.data.DataLoader([0], num_workers=1, multiprocessing_context="fork")
+    return refusal(lambda: next(island.batches(loader)))
+
+
 def hooked_and_resumed() -> None:
     model, twin = spread("fsdp"), spread("fsdp")
     optimizer, twins = (torch.optim.AdamW(x.parameters()) for x in (model, twin))

@@ -176,6 +176,10 @@ def test_a_mistake_on_any_rank_is_raised_on_all(job, which, words):
     assert words in message
 
 
+def test_a_loader_whose_workers_would_be_killed_is_refused_on_all(job):
+    assert "GRPC_ENABLE_FORK_SUPPORT=0" in agreed(job.run(cases.fork_workers))[2]
+
+
 def test_snapshots_and_a_missing_process_group_are_refused(tmp_path):
     with pytest.raises(UsageError, match="no part of a snapshot"):
         Island(cases.plain_model(), learner_id="a", snapshots=SnapshotDirectory(tmp_path, keep=1))

@@ -50,6 +50,16 @@ def test_accumulated_batches_are_one_step_with_all_their_tokens_and_no_update_be
         assert [(s.num_steps, s.num_tokens) for s in running.service.steps] == [(1, 8)]
 
 
+@pytest.mark.parametrize("tokens", [8.0, torch.ones(8).sum], ids=["float", "mask"])
+def test_tokens_that_were_counted_in_floats_reach_the_synchronizer(tokens):
+    model = make_model()
+    optimizer = AdamW(model.parameters())
+    with joined(model, optimizer, tokens_per_step=tokens) as (_, running):
+        descend(model, optimizer)
+        running.wait(lambda: running.service.steps)
+        assert running.service.steps[0].num_tokens == 8
+
+
 def test_a_step_is_not_counted_twice_and_an_exception_takes_the_hooks_off():
     model = make_model()
     optimizer = AdamW(model.parameters())
