@@ -30,6 +30,12 @@ def wait_for_merges(fleet: Fleet, life: int) -> None:
     fleet.wait_until(has_merged, "the owner to merge")
 
 
+def has_no_owner(fleet: Fleet) -> bool:
+    """A leader that is too busy to answer has not given its owner up."""
+    status = fleet.status()
+    return bool(status) and not status.get("owners")
+
+
 def test_whatever_befalls_an_owner_no_round_is_lost_and_it_merges_again(tmp_path: Path) -> None:
     faults = FaultScript(tmp_path)
     dies = faults.at(FaultPoint.BEFORE_PERSIST, process="owner-0")
@@ -39,7 +45,7 @@ def test_whatever_befalls_an_owner_no_round_is_lost_and_it_merges_again(tmp_path
         faults.strike(fleet, dies)
         wait_for_merges(fleet, life=2)
         fleet.freeze("owner-0")
-        fleet.wait_until(lambda: not fleet.status().get("owners"), "the owner to be given up")
+        fleet.wait_until(lambda: has_no_owner(fleet), "the owner to be given up")
         fleet.wait_for_rounds(4)
         fleet.thaw("owner-0")
         wait_for_merges(fleet, life=3)
