@@ -64,6 +64,9 @@ class FleetSettings:
     checkpoint_every_s: float = _setting(
         60.0, "seconds between two checkpoints of a learner, with recover = checkpoint"
     )
+    tracker: tuple[str, ...] = _setting(
+        (), "tensorboard or wandb (offline): curves of every learner, in the run directory"
+    )
     redis: str | None = _setting(
         None,
         "redis://HOST:PORT for membership and lease; if none, in memory, or with a standby a Redis "

@@ -23,6 +23,7 @@ from diloco_fleet.metrics import EVALUATOR, SYNCHRONIZER
 from diloco_fleet.process import ProcessSpec
 from diloco_fleet.run_files import RunFiles
 from diloco_fleet.standby import RedisPlan, plan_redis
+from learner_client.integrations.trackers import check_trackers
 
 MAX_LOCAL_LEARNERS: Final = 256
 """Learners that `diloco run` starts at most: each is a process with its own PyTorch."""
@@ -129,6 +130,7 @@ class _Planner:
                 arguments += ["--checkpoint-every-s", repr(fleet.checkpoint_every_s)]
             arguments += ["--snapshots", str(self.files.snapshots)]
             arguments += ["--resume-from", str(self.files.resume_part(name))]
+            arguments += [f"--tracker={kind}" for kind in fleet.tracker]
             arguments += ["--pace", repr(fleet.pace)] if fleet.pace else []
             arguments += ["--slow", repr(factors[index])] if index in factors else []
             specs.append(self.spec(name, "learner_client.cli", *arguments))
@@ -139,9 +141,10 @@ def check_machine(resolved: Resolved) -> None:
     """Refuses at once what this machine cannot give: writing a corpus takes seconds.
 
     Raises:
-        UsageError: PORT_IN_USE, DEVICE_UNAVAILABLE, CONFIG_INVALID for no device.
+        UsageError: PORT_IN_USE, DEVICE_UNAVAILABLE, CONFIG_INVALID for no device or tracker.
     """
     _devices(resolved)
+    check_trackers(resolved.fleet.value.tracker)
     free_ports(resolved.fleet.value.port)
 
 

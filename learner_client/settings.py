@@ -52,6 +52,9 @@ class LearnerSettings(SecuritySettings):
     metrics_address: str | None = setting(
         None, "host:port at which Prometheus scrapes this learner over HTTP; none without it"
     )
+    tracker: tuple[str, ...] = setting(
+        (), "tensorboard or wandb (offline): curves of every step, in the run directory"
+    )
     http_insecure: bool = setting(
         False, "allow the metrics beyond loopback where everything else has TLS"
     )

@@ -2,6 +2,7 @@
 """Writes requirements.lock from the environment whose Python runs it (see `make lock`).
 
 Listed is what pyproject.toml asks for, extras and the dev group included, and what that needs.
+The extras of integrations are large, and have a lock of their own (--integrations).
 """
 
 from __future__ import annotations
@@ -9,6 +10,7 @@ from __future__ import annotations
 import importlib.metadata
 import sys
 import tomllib
+from collections.abc import Collection
 from pathlib import Path
 
 from packaging.requirements import Requirement
@@ -16,6 +18,9 @@ from packaging.utils import canonicalize_name
 from packaging.version import Version
 
 ROOT = Path(__file__).resolve().parent.parent
+LOCK = ROOT / "requirements.lock"
+INTEGRATIONS_LOCK = ROOT / "requirements-integrations.lock"
+INTEGRATIONS = ("datasets", "dcp", "huggingface", "lightning", "tensorboard", "torchdata", "wandb")
 ALWAYS = ("setuptools",)
 # Generated code refuses an older protobuf: these stay on the release of the pinned grpcio-tools.
 LIKE_GRPCIO_TOOLS = ("grpcio-health-checking", "grpcio-status")
@@ -27,21 +32,32 @@ HEADER = """\
 # Refreshed by `make lock`, which resolves pyproject.toml anew and writes this file; then run
 # `make lint test` and commit both. The pins of pyproject.toml stand (grpcio-tools among them).
 """
+INTEGRATIONS_HEADER = """\
+# What `make test-integrations` lays over requirements.lock: what is not there, or is needed in
+# another version. Never torch. Refreshed by `make lock`, or alone by `make lock-integrations`.
+"""
 
 
 def wanted() -> list[str]:
-    """All requirements of pyproject.toml: dependencies, extras, dev group, build backend."""
+    """Requirements of pyproject.toml: dependencies, extras but integrations, dev group, backend."""
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())
-    extras = project["project"]["optional-dependencies"].values()
+    extras = project["project"]["optional-dependencies"]
     dev = project["dependency-groups"]["dev"]
     (tools,) = (text for text in dev if text.startswith("grpcio-tools=="))
     return [
         *project["project"]["dependencies"],
-        *(requirement for extra in extras for requirement in extra),
+        *(text for name in extras if name not in INTEGRATIONS for text in extras[name]),
         *dev,
         *(tools.replace("grpcio-tools", name) for name in LIKE_GRPCIO_TOOLS),
         *ALWAYS,
     ]
+
+
+def wanted_by_integrations() -> list[str]:
+    """The extras of integrations, and the dependencies that they have to get along with."""
+    project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
+    extras = project["optional-dependencies"]
+    return [*project["dependencies"], *(text for name in INTEGRATIONS for text in extras[name])]
 
 
 def closure(requirements: list[str]) -> dict[str, str]:
@@ -65,14 +81,24 @@ def closure(requirements: list[str]) -> dict[str, str]:
     return pinned
 
 
+def write(path: Path, header: str, requirements: list[str], below: Collection[str] = ()) -> None:
+    """Writes the pins of this environment, without the lines of the lock ``below``."""
+    pins = (f"{name}=={version}" for name, version in sorted(closure(requirements).items()))
+    lines = [pin for pin in pins if pin not in below]
+    path.write_text(header + "\n".join(lines) + "\n")
+    print(f"{path.name}: {len(lines)} packages")
+
+
 def main() -> None:
     """Prints the requirements, or writes the lock of this environment."""
     if sys.argv[1:] == ["--wanted"]:
         print("\n".join(wanted()))
-        return
-    lines = [f"{name}=={version}" for name, version in sorted(closure(wanted()).items())]
-    (ROOT / "requirements.lock").write_text(HEADER + "\n".join(lines) + "\n")
-    print(f"requirements.lock: {len(lines)} packages")
+    elif sys.argv[1:] == ["--integrations"]:
+        torch = f"torch=={closure(['torch'])['torch']}"  # with TORCH=existing not the pinned one
+        below = [*LOCK.read_text().splitlines(), torch]
+        write(INTEGRATIONS_LOCK, INTEGRATIONS_HEADER, wanted_by_integrations(), below)
+    else:
+        write(LOCK, HEADER, wanted())
 
 
 if __name__ == "__main__":

@@ -51,7 +51,7 @@ _RUN_FLAGS = (
 )
 _FLEET_FLAGS = (
     *("data", "pace", "slow_learner", "restart", "max_restarts", "recover", "tape"),
-    *("redis", "standby", "owners", "device", "evaluate_every", "port"),
+    *("redis", "standby", "owners", "device", "evaluate_every", "port", "tracker"),
 )
 
 _TRAINER = TrainSettings()

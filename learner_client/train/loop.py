@@ -17,6 +17,7 @@ from decoupled_diloco.journal import Journal
 from learner_client.core.connection import Change
 from learner_client.core.leadership import Move
 from learner_client.inner_state import OptimizerState
+from learner_client.integrations.trackers import Trackers, check_trackers
 from learner_client.learner import Learner
 from learner_client.metrics import serve_metrics
 from learner_client.settings import LearnerSettings
@@ -135,7 +136,7 @@ class Trainer:
         metrics = serve_metrics(
             settings.metrics_address, learner.metrics, insecure=settings.is_page_open
         )
-        with metrics, learner:
+        with metrics, learner, self._trackers(learner) as trackers:
             before = num_calls(), num_calls(threading.get_ident())
             if is_resumed and self._settings.resume_from is not None:
                 # It has served: a restart of this process goes on with the fleet as it is then.
@@ -146,7 +147,7 @@ class Trainer:
                 local_step=learner.local_step,
                 shard=learner.shard,
             )
-            self._train(learner, 0 if saved is None else saved.data.get("position", 0))
+            self._train(learner, trackers, 0 if saved is None else saved.data.get("position", 0))
             told_to_leave = learner.draining
         self._metrics.write(
             "stop",
@@ -166,6 +167,10 @@ class Trainer:
         if learner.finished:
             return EXIT_OK
         return self._settings.drained_exit_code if told_to_leave else EXIT_DRAINED
+
+    def _trackers(self, learner: Learner) -> Trackers:
+        own = self._settings
+        return Trackers(learner, own.tracker, folder=own.run_dir, name=own.learner_id)
 
     def _capture(self, learner: SavedLearner) -> TrainingState:
         data = {"position": self._position(), **self._clock.state()}
@@ -201,7 +206,7 @@ class Trainer:
         self._metrics.write("resumed", part=str(path))
         return state
 
-    def _train(self, learner: Learner, saved_position: int) -> None:
+    def _train(self, learner: Learner, trackers: Trackers, saved_position: int) -> None:
         learner.trace.trainer(self._device.type, self._clock.state(), self._setup.run)
         # What was heard of an earlier life beyond its checkpoint is not trained again.
         start = max(learner.local_step, saved_position)
@@ -228,6 +233,7 @@ class Trainer:
             self._record(learner, loss, targets.numel(), began, computed)
             if self._checkpoints is not None:
                 self._checkpoints.save_if_due(capture)
+            trackers.log(loss=loss)
         if self._checkpoints is not None:
             self._checkpoints.close(None if learner.finished else capture)
 
@@ -324,6 +330,7 @@ def train(settings: LearnerSettings, stop: StopRequest) -> int:
         DilocoError: why it cannot take part.
     """
     assert settings.learner_id, "identified"
+    check_trackers(settings.tracker)
     if settings.threads:
         torch.set_num_threads(settings.threads)
     metrics = Journal(settings.run_dir / "metrics" / f"{settings.learner_id}.jsonl")

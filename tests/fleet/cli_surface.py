@@ -15,7 +15,7 @@ SURFACE = {
         --outer-optimizer
         --merge --codec-up --codec-down --preset --batch-size --sequence-length --learning-rate
         --precision --seed --data --pace --slow-learner --restart --max-restarts --redis --standby
-        --replication --device --recover --data-mode --tape --error-feedback --owners
+        --replication --device --recover --data-mode --tape --error-feedback --owners --tracker
         --evaluate-every --port --name --run-dir --resume --snapshot --log-format
         --inner-optimizer""",
     "prepare": "--run-dir --key-file --config",

@@ -57,7 +57,7 @@ LEVELS = {
     "core": 0, "merge": 0,
     "service": 1, "transport": 1, "store": 1, "membership": 1,
     "server": 2, "learner": 2, "island": 2, "": 2,
-    "train": 3,
+    "train": 3, "integrations": 3,
     "cli": 4, "__main__": 4,
 }  # fmt: skip
 

@@ -15,6 +15,8 @@ import pytest
 from packaging.requirements import Requirement
 from packaging.specifiers import SpecifierSet
 
+from scripts import write_lock
+
 ROOT = Path(__file__).resolve().parents[2]
 
 
@@ -88,15 +90,26 @@ def test_the_index_for_torch_follows_the_choice(setup, monkeypatch, choice, inde
     assert seen == [*expected, "--requirement", str(setup.LOCK)]
 
 
+def pins_of(lock: Path) -> dict[str, str]:
+    return dict(x.split("==") for x in lock.read_text().splitlines() if not x.startswith("#"))
+
+
+def test_integrations_are_pinned_apart_and_bring_no_torch():
+    below, layer = pins_of(write_lock.LOCK), pins_of(write_lock.INTEGRATIONS_LOCK)
+    for requirement in map(Requirement, write_lock.wanted_by_integrations()):
+        assert (below | layer)[requirement.name] in requirement.specifier, requirement
+    assert "torch" not in layer
+    assert not {"datasets", "lightning", "tensorboard", "transformers", "wandb"} & below.keys()
+
+
 def test_the_lock_pins_everything_that_pyproject_asks_for():
-    lines = (ROOT / "requirements.lock").read_text().splitlines()
-    pins = dict(line.split("==") for line in lines if not line.startswith("#"))
+    pins = pins_of(write_lock.LOCK)
     document = tomllib.loads((ROOT / "pyproject.toml").read_text())
-    extras = document["project"]["optional-dependencies"].values()
+    extras = document["project"]["optional-dependencies"]
     wanted = [
         *document["project"]["dependencies"],
         *document["dependency-groups"]["dev"],
-        *(requirement for extra in extras for requirement in extra),
+        *(text for name in extras.keys() - write_lock.INTEGRATIONS for text in extras[name]),
     ]
     for requirement in map(Requirement, wanted):
         assert pins[requirement.name] in requirement.specifier, requirement

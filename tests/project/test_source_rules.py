@@ -21,6 +21,7 @@ SHIPPED = (
     "diloco_fleet",
     "benchmarks",
     "scripts",
+    "examples",
 )
 MAX_FILE_LINES = 400
 MAX_FUNCTION_LINES = 60

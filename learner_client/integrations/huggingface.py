@@ -1,0 +1,106 @@
+"""A Hugging Face ``Trainer`` as a learner (extra `huggingface`)."""
+
+# ruff: noqa: ANN401 - the Trainer hands its objects to every hook as keywords
+
+from __future__ import annotations
+
+import logging
+from typing import Any
+
+from transformers import TrainerCallback, TrainerControl, TrainerState, TrainingArguments
+
+from decoupled_diloco.errors import Reason, UsageError
+from learner_client.integrations.callback import LearnerCallback
+from learner_client.integrations.loading import ShardedStream
+
+_LOG = logging.getLogger(__name__)
+
+
+class DilocoCallback(LearnerCallback, TrainerCallback):
+    """Makes every optimizer step of a ``Trainer`` an inner step; see `LearnerCallback`.
+
+    ::
+
+        with DilocoCallback(address="127.0.0.1:50051", learner_id="learner-0") as diloco:
+            Trainer(model, args, train_dataset=data, callbacks=[diloco]).train()
+
+    The Trainer tells no callback of an exception, hence the ``with``. Tokens are those that the
+    Trainer counts, without padding unless ``include_num_input_tokens_seen`` says otherwise.
+    """
+
+    splits_batches = True
+
+    def on_train_begin(
+        self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any
+    ) -> None:
+        """Joins, and writes the published parameters into the model.
+
+        Raises:
+            UsageError: ``CONFIG_CONFLICT`` for DeepSpeed, FSDP, or data that would go wrong.
+        """
+        if args.deepspeed or args.fsdp:
+            raise _conflict(
+                "the Trainer's DeepSpeed and FSDP are not supported; use DDP, or FSDP2 in a loop "
+                "of your own (examples/titan_loop.py)"
+            )
+        is_resumed = state.global_step > 0
+        is_stream = isinstance(kwargs["train_dataloader"].dataset, ShardedStream)
+        if is_resumed and is_stream and not args.ignore_data_skip:
+            raise _conflict("a ShardedStream skips what was trained; set ignore_data_skip=True")
+        if args.include_num_input_tokens_seen == "no":
+            args.include_num_input_tokens_seen = "non_padding"
+        self._tokens_seen = int(state.num_input_tokens_seen)
+        self._loss: float | None = None
+        optimizer = kwargs["optimizer"]
+        while hasattr(optimizer, "optimizer"):  # Accelerate's wrappers
+            optimizer = optimizer.optimizer
+        self._join(kwargs["model"], [optimizer], is_resumed=is_resumed)
+        run = self.learner.settings
+        if run.data_mode == "leases":
+            self._joined.close()
+            raise _conflict("the Trainer chooses its samples itself; serve data_mode = shards")
+        if run.num_learners > 1 and not is_stream and args.data_seed is None:
+            _LOG.warning(
+                "Trainers with the same data and seed train on the same batches; give each "
+                "learner a ShardedStream, data of its own, or its own data_seed"
+            )
+        self._catch_up([kwargs["lr_scheduler"]])
+
+    def on_step_end(
+        self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any
+    ) -> None:
+        """Ends the inner step; and the training, once the run is complete or drains it."""
+        before, self._tokens_seen = self._tokens_seen, int(state.num_input_tokens_seen)
+        if not self._tokens_seen:
+            raise _conflict(
+                "the Trainer counts no tokens, so this learner would have no weight; set "
+                "model.main_input_name to the key of a batch that holds them"
+            )
+        # The Trainer has summed over its ranks, and an island would do so again.
+        num_tokens = self._tokens_seen - before if args.process_index == 0 else 0
+        if self._step(num_tokens, self._loss):
+            control.should_training_stop = True
+            control.should_save |= args.save_strategy == "steps"  # as at max_steps
+
+    def on_log(
+        self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any
+    ) -> None:
+        """Takes the loss for the next reports, and adds `Figures` to the Trainer's log."""
+        logs = kwargs["logs"]
+        if "loss" in logs:
+            self._loss = logs["loss"]
+            figures = self._figures.read()
+            logs.update(figures)
+            state.log_history[-1].update(figures)
+
+    def on_train_end(
+        self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any
+    ) -> None:
+        """Leaves; the model is the published copy, unless the Trainer has loaded its best."""
+        with self._joined:
+            if not args.load_best_model_at_end:
+                self.learner.adopt_published()
+
+
+def _conflict(message: str) -> UsageError:
+    return UsageError(Reason.CONFIG_CONFLICT, message)

@@ -1,0 +1,48 @@
+#!/usr/bin/env python3
+"""Makes the environment of `make test-integrations`: a layer over the one whose Python runs this.
+
+The layer holds requirements-integrations.lock and sees the environment below it, torch included,
+through a .pth file. Nothing is installed into that one, and no second torch is fetched.
+"""
+
+from __future__ import annotations
+
+import argparse
+import importlib.metadata
+import site
+import subprocess
+import sysconfig
+import venv
+from pathlib import Path
+
+from setup_environment import ROOT, pip, say
+from write_lock import INTEGRATIONS_LOCK, wanted_by_integrations
+
+
+def make_layer(folder: Path) -> Path:
+    """Creates an empty environment whose packages go before those of this one; its Python."""
+    venv.create(folder, clear=True, symlinks=True)
+    packages = Path(sysconfig.get_path("purelib", "venv", {"base": str(folder)}))
+    # Unlike a plain path, addsitedir follows the .pth files there: the project is one of them.
+    lines = [f"import site; site.addsitedir({below!r})\n" for below in site.getsitepackages()]
+    (packages / "environment-below.pth").write_text("".join(lines))
+    return folder / "bin" / "python"
+
+
+def main() -> None:
+    """Installs the lock, or writes it."""
+    parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
+    parser.add_argument("--venv", type=Path, required=True, help="folder of the layer; emptied")
+    parser.add_argument("--lock", action="store_true", help="resolve anew and write the lock")
+    args = parser.parse_args()
+    python = make_layer(args.venv)
+    if args.lock:
+        pip(python, f"torch=={importlib.metadata.version('torch')}", *wanted_by_integrations())
+        subprocess.run([python, ROOT / "scripts" / "write_lock.py", "--integrations"], check=True)
+    else:
+        say(f"installing {INTEGRATIONS_LOCK.name} into {args.venv}")
+        pip(python, "--no-deps", "--ignore-installed", "--requirement", str(INTEGRATIONS_LOCK))
+
+
+if __name__ == "__main__":
+    main()
