@@ -7,6 +7,8 @@ SHELL := bash
 
 VENV := .venv
 BIN := $(VENV)/bin
+# The libraries of integrations, laid over it.
+LAYER := .venv-integrations
 
 # Which torch: cpu, cuda or existing. Without a word, what the environment was made with.
 TORCH ?= $(or $(shell cat $(VENV)/diloco-torch 2>/dev/null),cpu)
@@ -36,10 +38,15 @@ $(STAMP): pyproject.toml requirements.lock scripts/setup.sh scripts/setup_enviro
 	@scripts/setup.sh --venv $(VENV) --torch $(TORCH) $(if $(filter undefined,$(origin TORCH_INDEX)),,--index '$(TORCH_INDEX)')
 	@touch $@
 
+$(LAYER)/.installed: $(STAMP) requirements-integrations.lock scripts/integrations_environment.py
+	@$(BIN)/python scripts/integrations_environment.py --venv $(LAYER)
+	@touch $@
+
 .PHONY: help
 help:
 	@echo 'make run          train a small language model with a fleet on this machine (diloco run)'
 	@echo 'make test         run the tests'
+	@echo 'make test-integrations   examples/ and their tests, with the real libraries in $(LAYER)'
 	@echo 'make chaos        break fleets on purpose, and see what holds (diloco chaos run all --short)'
 	@echo 'make storm        kill learners at random for a minute, beside the same fleet left alone'
 	@echo 'make load         200 learners for a minute, a tenth of them going and coming back every 10 s'
@@ -60,7 +67,7 @@ help:
 	@echo 'make released-protos   keep the messages of a version at its release; make lint compares with them'
 	@echo 'make docs         write docs/configuration.md, and the API reference into artifacts/api/'
 	@echo 'make manifests    copy alert rules and dashboard of compose/ to k8s/ after a change'
-	@echo 'make lock         resolve pyproject.toml anew and write requirements.lock'
+	@echo 'make lock         resolve pyproject.toml anew and write both locks; lock-integrations: only theirs'
 	@echo 'make clean        remove the environment and all caches; runs/ stays'
 	@echo
 	@echo 'ARGS="..."        more arguments for run, test, chaos, storm, load, fuzz, audit, test-containers, test-k8s, proof-NAME'
@@ -80,6 +87,11 @@ PYTEST_PLUGINS_USED := -p xdist -p asyncio -p timeout -p pytest_cov -p hypothesi
 test: $(STAMP)
 	@OMP_NUM_THREADS=1 PYTEST_DISABLE_PLUGIN_AUTOLOAD=1 $(BIN)/python -m pytest \
 		$(PYTEST_PLUGINS_USED) -q -n 2 --dist loadfile --no-loadscope-reorder $(ARGS)
+
+.PHONY: test-integrations
+test-integrations: $(LAYER)/.installed
+	@OMP_NUM_THREADS=1 PYTEST_DISABLE_PLUGIN_AUTOLOAD=1 $(LAYER)/bin/python -m pytest \
+		$(PYTEST_PLUGINS_USED) -q -n 2 --dist loadfile tests/extras $(ARGS)
 
 .PHONY: images
 images:
@@ -192,8 +204,13 @@ lock:
 	@.make/lock/bin/pip install -qq --requirement .make/wanted.txt
 	@.make/lock/bin/python scripts/write_lock.py
 	@rm -rf .make
+	@$(MAKE) --no-print-directory lock-integrations
+
+.PHONY: lock-integrations
+lock-integrations: $(STAMP)
+	@$(BIN)/python scripts/integrations_environment.py --venv $(LAYER) --lock
 
 .PHONY: clean
 clean:
-	@rm -rf $(VENV) .peers .make artifacts build dist *.egg-info .coverage .hypothesis .mypy_cache .pytest_cache .ruff_cache
+	@rm -rf $(VENV) $(LAYER) .peers .make artifacts build dist *.egg-info .coverage .hypothesis .mypy_cache .pytest_cache .ruff_cache
 	@find . -name __pycache__ -type d -not -path './runs/*' -prune -exec rm -rf {} +

@@ -1,0 +1,20 @@
+"""A learner's curves in TensorBoard and in an offline run of W&B; keep them with --output."""
+
+import torch
+from common import BATCH, CONTEXT, SAMPLES, ByteModel, example, train_step
+
+from learner_client import Learner
+from learner_client.integrations.loading import FleetBatchSampler
+from learner_client.integrations.trackers import Trackers
+
+model = ByteModel()
+optimizer = torch.optim.AdamW(model.parameters(), lr=1e-2)
+with (
+    example(__doc__) as args,
+    Learner(model, address=args.address, learner_id=args.learner_id) as learner,
+    Trackers(learner, ["tensorboard", "wandb"], folder=args.output, name=args.learner_id) as curves,
+):
+    for indices in learner.batches(FleetBatchSampler(learner, len(SAMPLES), BATCH)):
+        loss = train_step(model, optimizer, SAMPLES[indices])
+        learner.step(num_tokens=BATCH * CONTEXT, loss=loss)
+        curves.log(loss=loss)

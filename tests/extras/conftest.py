@@ -1,0 +1,31 @@
+"""Tests of integrations, with the real libraries: `make test-integrations`."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+
+import pytest
+
+from diloco_fleet.operator_client import OperatorClient
+from examples.common import synchronizer
+from learner_client import wait_for_settings
+from tests.extras.running import Run
+
+# Read when the libraries are imported; nothing here may call out.
+os.environ |= {"HF_HUB_OFFLINE": "1", "WANDB_ERROR_REPORTING": "false"}
+os.environ.pop("WANDB_MODE", None)
+
+
+@pytest.fixture
+def serve(tmp_path):
+    """Starts a real synchronizer; its run has no end unless the settings give one."""
+    with contextlib.ExitStack() as stack:
+
+        def start(**settings) -> Run:
+            patient = {"total_global_steps": 0, "heartbeat_timeout_s": 120, "push_floor_s": 20}
+            address = stack.enter_context(synchronizer(tmp_path / "store", **patient | settings))
+            wait_for_settings(address)
+            return Run(address, stack.enter_context(OperatorClient(address)))
+
+        yield start

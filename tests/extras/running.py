@@ -1,0 +1,53 @@
+"""A run as its synchronizer sees it, and programs that take part in it."""
+
+from __future__ import annotations
+
+import contextlib
+import subprocess
+import sys
+import time
+from collections.abc import Callable
+from dataclasses import dataclass
+
+import torch
+
+from diloco_fleet.operator_client import OperatorClient
+
+
+@dataclass
+class Run:
+    address: str
+    operator: OperatorClient
+
+    def row(self, learner_id: str = "a"):
+        return next(x for x in self.operator.status().learners if x.learner_id == learner_id)
+
+    def left(self, learner_id: str = "a"):
+        """The learner's row, once it has said goodbye."""
+        until(lambda: self.row(learner_id).state == "left")
+        return self.row(learner_id)
+
+
+def until(condition: Callable[[], object], timeout_s: float = 60.0) -> None:
+    give_up = time.monotonic() + timeout_s
+    while not condition():
+        assert time.monotonic() < give_up, "it did not come about"
+        time.sleep(0.02)
+
+
+def pythons(*commands: list) -> None:
+    """Runs Pythons side by side, to a good end."""
+    with contextlib.ExitStack() as stack:
+        processes = []
+        for command in commands:
+            processes.append(stack.enter_context(subprocess.Popen([sys.executable, *command])))
+            stack.callback(processes[-1].terminate)
+        until(
+            lambda: None not in (codes := [p.poll() for p in processes]) or any(codes),
+            timeout_s=280,
+        )
+        assert [p.returncode for p in processes] == [0] * len(commands)
+
+
+def assert_same(ours, theirs) -> None:
+    torch.testing.assert_close(ours, theirs, rtol=0, atol=0)

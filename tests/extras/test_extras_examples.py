@@ -1,0 +1,98 @@
+"""The examples run as a user runs them, and learn."""
+
+from __future__ import annotations
+
+import json
+import re
+from pathlib import Path
+
+import pytest
+import torch
+from safetensors.torch import load_file
+from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
+
+from examples.common import BATCH, CONTEXT, ByteModel
+from learner_client.integrations.dcp import load_checkpoint
+from tests.extras.running import assert_same, pythons
+
+EXAMPLES = Path(__file__).parents[2] / "examples"
+TORCHRUN = ["-m", "torch.distributed.run", "--standalone", "--nproc-per-node=2"]
+LEARNED = 4.0
+"""Nats per byte; an untrained model has 5.5."""
+
+
+def curves(folder: Path) -> EventAccumulator:
+    return EventAccumulator(str(folder)).Reload()
+
+
+def final_model(folder: Path) -> dict[str, torch.Tensor]:
+    if not (folder / "final").exists():
+        return load_file(folder / "model.safetensors")
+    model = ByteModel()
+    load_checkpoint(folder / "final", model, torch.optim.AdamW(model.parameters()))
+    return model.state_dict()
+
+
+def test_the_two_locks_fit_each_other():
+    pythons(["-m", "pip", "check"])
+
+
+@pytest.mark.parametrize(
+    ("name", "tokens_of_a_rank"),
+    [
+        ("huggingface_trainer", BATCH * (CONTEXT + 1)),
+        ("lightning_trainer", BATCH * CONTEXT),
+        ("titan_loop", 2 * BATCH * CONTEXT),
+    ],
+)
+def test_a_process_and_an_island_end_with_the_same_model(name, tokens_of_a_rank, serve, tmp_path):
+    run = serve(num_learners=2, quorum=2, total_global_steps=32)
+
+    def command(who: str) -> list:
+        flags = [f"--address={run.address}", f"--learner-id={who}", f"--output={tmp_path / who}"]
+        return [EXAMPLES / f"{name}.py", *flags]
+
+    pythons(command("a"), TORCHRUN + command("b"))
+    for who, num_ranks in (("a", 1), ("b", 2)):
+        row = run.row(who)
+        assert row.accepted == 32
+        assert row.tokens_processed == row.local_step * num_ranks * tokens_of_a_rank
+        assert 0 < row.loss < LEARNED
+    assert_same(final_model(tmp_path / "a"), final_model(tmp_path / "b"))
+
+
+@pytest.mark.parametrize("name", ["stateful_loader", "streaming_text"])
+def test_an_example_needs_no_arguments(name, capfd):
+    pythons([EXAMPLES / f"{name}.py"])
+    (loss,) = re.findall(r"global step 40, training loss ([\d.]+)", capfd.readouterr().out)
+    assert 0 < float(loss) < LEARNED
+
+
+def test_both_trackers_get_the_curves(tmp_path):
+    pythons([EXAMPLES / "tracking.py", "--output", tmp_path])
+    board = curves(tmp_path / "tensorboard/learner-0")
+    losses = board.Scalars("train/loss")
+    assert losses[-1].value < LEARNED < losses[0].value
+    num_rounds = board.Scalars("diloco/global_step")[-1].value
+    measured_h = board.Scalars("diloco/measured_h")[-1]
+    assert measured_h.value == pytest.approx(measured_h.step * 4 / num_rounds)
+    assert 0.5 < board.Scalars("diloco/participation")[-1].value <= 1
+    (offline,) = tmp_path.glob("wandb/offline-run-*/*.wandb")
+    records = offline.read_bytes()
+    assert b"diloco/measured_h" in records
+    # The ends of the file's blocks cut some records in two.
+    assert sum(repr(x.value).encode() in records for x in losses) > 0.9 * len(losses)
+
+
+def test_the_shipped_trainer_tracks_what_it_journals(tmp_path):
+    (tmp_path / "text.txt").write_text("all work and no play " * 5000)
+    flags = "--learners 1 --global-steps 6 --batch-size 2 --sequence-length 16 --device cpu"
+    where = ["--run-dir", tmp_path / "run", "--data", tmp_path / "text.txt"]
+    trackers = ["--tracker=tensorboard", "--tracker=wandb"]
+    pythons(["-m", "diloco_fleet.cli", "run", *flags.split(), *where, *trackers])
+    (journal,) = tmp_path.rglob("metrics/learner-0.jsonl")
+    events = map(json.loads, journal.read_text().splitlines())
+    steps = [(x["local_step"], x["loss"]) for x in events if x["kind"] == "step"]
+    board = curves(journal.parents[1] / "tensorboard/learner-0")
+    assert [(x.step, x.value) for x in board.Scalars("train/loss")] == steps
+    assert list(journal.parents[1].glob("wandb/offline-run-*/*.wandb"))

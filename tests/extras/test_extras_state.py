@@ -1,0 +1,159 @@
+"""Loaders share the data without overlap; with DCP, training goes on exactly and without pickle."""
+
+from __future__ import annotations
+
+import pickle
+from itertools import islice
+
+import datasets
+import pytest
+import torch
+import torch.distributed.checkpoint as dcp
+from torch.utils.tensorboard import SummaryWriter
+from torchdata.stateful_dataloader import StatefulDataLoader
+
+from examples.common import SAMPLES, ByteModel, train_step
+from learner_client import DilocoError, Learner, UsageError
+from learner_client.integrations.dcp import load_checkpoint, save_checkpoint
+from learner_client.integrations.loading import FleetBatchSampler, ShardedStream
+from learner_client.integrations.trackers import Trackers
+from tests.extras.running import assert_same
+
+pytestmark = pytest.mark.filterwarnings("ignore:'set_vital' is deprecated")  # torchdata calls it
+
+
+@pytest.fixture
+def lines(tmp_path):
+    """The numbers below 20, in four files."""
+    paths = [tmp_path / f"{index}.txt" for index in range(4)]
+    for index, path in enumerate(paths):
+        path.write_text("\n".join(str(5 * index + line) for line in range(5)))
+    return datasets.IterableDataset.from_text(list(map(str, paths)), cache_dir=str(tmp_path))
+
+
+@pytest.fixture
+def no_pickle(monkeypatch):
+    for module, name in ((pickle, "load"), (pickle, "loads"), (torch, "load")):
+        monkeypatch.setattr(module, name, lambda *_, **__: pytest.fail("a pickle was loaded"))
+
+
+def numbers(loader, num_batches: int) -> list[int]:
+    batches = (x["text"] if isinstance(x, dict) else x for x in islice(loader, num_batches))
+    return [int(number) for batch in batches for number in batch]
+
+
+def sampled(learner, length=20):
+    return StatefulDataLoader(range(length), batch_sampler=FleetBatchSampler(learner, length, 2))
+
+
+def tied(width=8):
+    model = ByteModel(width)
+    model.head.weight = model.embedding.weight
+    model.unused = torch.nn.Parameter(torch.ones(3))
+    return model, torch.optim.AdamW(model.parameters())
+
+
+def test_shards_are_disjoint_and_go_on_with_a_state_or_without(serve, lines, tmp_path):
+    def streamed(learner, shuffle_buffer=0, **options):
+        stream = ShardedStream(lines, learner, samples_per_step=2, shuffle_buffer=shuffle_buffer)
+        return StatefulDataLoader(stream, 2, **options)
+
+    def shuffled(learner):
+        return streamed(learner, shuffle_buffer=4)
+
+    run = serve(num_learners=2)
+    a, b = (Learner(ByteModel(), address=run.address, learner_id=name) for name in "ab")
+    with a, b:
+        orders = {make: numbers(make(a), 20) for make in (sampled, streamed, shuffled)}
+        for make, order in orders.items():
+            for first in (0, 10, 20):
+                assert sorted(order[first : first + 10] + numbers(make(b), 5)) == list(range(20))
+            assert make is streamed or order[:10] != order[10:20]
+        for make in (sampled, streamed):
+            for at in (2, 5, 7):  # within a pass, at its end, in the next
+                before, after = make(a), make(a)
+                taken = numbers(before, at)
+                folder = tmp_path / f"{make.__name__}-{at}"
+                save_checkpoint(folder, *tied(), loader=before)
+                load_checkpoint(folder, *tied(), loader=after)
+                assert taken + numbers(after, 20 - at) == orders[make]
+        for _ in range(7):
+            a.step(num_tokens=2)
+        for make, order in orders.items():
+            assert numbers(make(a), 13) == order[14:]
+        in_a_worker = streamed(a, num_workers=1, multiprocessing_context="spawn")
+        assert numbers(in_a_worker, 13) == orders[streamed][14:]
+        with pytest.raises(UsageError, match="1 files for 2 shards"):
+            next(iter(ShardedStream(lines.shard(4, 0), a, samples_per_step=2)))
+
+
+def test_a_loader_that_resumes_drops_no_leased_samples(serve, lines):
+    run = serve(data_mode="leases", data_length=20)
+    with Learner(ByteModel(), address=run.address, learner_id="a") as learner:
+        before, after = sampled(learner), sampled(learner)
+        taken = numbers(before, 4)
+        after.load_state_dict(before.state_dict())
+        assert sorted(taken + numbers(after, 6)) == list(range(20))
+        with pytest.raises(UsageError, match="data_length = 21"):
+            numbers(sampled(learner, 21), 1)
+        with pytest.raises(UsageError, match="no indices to lease"):
+            next(iter(ShardedStream(lines, learner, samples_per_step=2)))
+
+
+def test_training_goes_on_from_a_checkpoint_bit_for_bit(serve, tmp_path, no_pickle):
+    run = serve(num_learners=2, quorum=2)  # nothing is merged, so no timing decides
+    folder = tmp_path / "checkpoint"
+
+    def life(steps: range):
+        model, optimizer = tied()
+        learner = Learner(model, address=run.address, learner_id="a")
+        loader = sampled(learner)
+        decay = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.5)
+        states = {"learner": learner, "loader": loader, "decay": decay}
+        if steps.start:
+            load_checkpoint(folder, model, optimizer, **states)
+        with learner:
+            for step, indices in zip(steps, loader, strict=False):
+                learner.step(num_tokens=2, loss=train_step(model, optimizer, SAMPLES[indices]))
+                decay.step()
+                if step == 2:
+                    save_checkpoint(folder, model, optimizer, **states)
+        return model.state_dict()
+
+    assert_same(life(range(8)), life(range(3, 8)))
+    assert {path.suffix for path in folder.iterdir()} == {".safetensors"}
+
+
+def test_checkpoints_that_cannot_serve_are_refused(tmp_path, no_pickle):
+    model, optimizer = tied()
+    with pytest.warns(UserWarning, match="single process"):
+        dcp.save({"model": model.state_dict()}, checkpoint_id=tmp_path / "default")
+    with pytest.raises(UsageError, match="is a pickle, and is not read"):
+        load_checkpoint(tmp_path / "default", model, optimizer)
+    save_checkpoint(tmp_path / "ours", model, optimizer)
+    with pytest.raises(UsageError, match="exists"):
+        save_checkpoint(tmp_path / "ours", model, optimizer)
+    with pytest.raises(UsageError, match="of another model"):
+        load_checkpoint(tmp_path / "ours", *tied(width=9))
+    (file,) = (tmp_path / "ours").iterdir()
+    file.write_bytes(file.read_bytes()[:-1])
+    with pytest.raises(DilocoError, match=r"reading .* failed"):
+        load_checkpoint(tmp_path / "ours", model, optimizer)
+    optimizer.param_groups[0]["tags"] = {"decayed"}
+    with pytest.raises(UsageError, match="tags is a set"):
+        save_checkpoint(tmp_path / "odd", model, optimizer)
+    assert not (tmp_path / "odd").exists()
+
+
+def test_a_tracker_that_fails_does_not_end_the_training(tmp_path, monkeypatch, caplog):
+    def full(*_):
+        raise OSError("no space left")
+
+    monkeypatch.setattr(SummaryWriter, "add_scalar", full)
+    with (
+        Learner(ByteModel(), learner_id="a", mode="local") as learner,
+        Trackers(learner, ["tensorboard"], folder=tmp_path, name="a") as trackers,
+    ):
+        trackers.log(loss=1.0)
+        trackers.log(loss=1.0)
+    assert caplog.text.count("tensorboard is given up") == 1
