@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import dataclasses
 import json
-from collections import defaultdict
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Final
@@ -67,9 +66,10 @@ class Recorder:
         self._state = state
         self._admits = admits
         self._quorum = state.quorum
-        self._rounds: defaultdict[int, _InFlight] = defaultdict(_InFlight)
+        self._rounds: dict[int, _InFlight] = {}
         self._recorded = state.committed
         self._takers: dict[type, Callable[[Any], None]] = {
+            fx.AcceptPush: self._accepted,
             fx.MergeRound: self._merges,
             fx.PersistRound: self._round,
             fx.LearnerChanged: self._changed,
@@ -86,21 +86,19 @@ class Recorder:
             self._quorum = event.quorum
             self.note("quorum", quorum=event.quorum)
         for effect in effects:
-            if type(effect) is fx.StagePush and type(event) is ev.PushOpened:
-                who, _, global_step, _ = event.key
-                self._rounds[global_step].copies[who] = self.processes.get(who, 0), event
-            elif type(effect) is fx.AcceptPush:
-                who, _, global_step, _ = effect.key
-                self._rounds[global_step].rebased[who] = effect.rebase
-            elif (taker := self._takers.get(type(effect))) is not None:
+            if (taker := self._takers.get(type(effect))) is not None:
                 taker(effect)
+            elif type(effect) is fx.StagePush and type(event) is ev.PushOpened:
+                who = event.key.learner_id
+                copy = self.processes.get(who, 0), event
+                self._in_flight(event.key.global_step).copies[who] = copy
             elif type(effect) is fx.PublishSeed and type(event) is ev.SeedPersisted:
                 seed = TapeSeed(versions=[version_to(x) for x in event.versions])
                 self.frame.records.add(at=self._state.now, seed=seed)
 
     def encoded(self, global_step: int, learner_id: str | None, codec: str) -> None:
         """Takes what ``auto`` stood for in a learner's contribution, or (None) in the update."""
-        self._rounds[global_step].codecs[learner_id] = codec
+        self._in_flight(global_step).codecs[learner_id] = codec
 
     def take(self) -> bytes:
         """Takes the records so far, as the payload of a frame; empty without any."""
@@ -121,8 +119,16 @@ class Recorder:
         if about is None or self._admits(note.learner_id, note.ByteSize()):
             self.frame.records.add(at=self._state.now, note=note)
 
+    def _in_flight(self, global_step: int) -> _InFlight:
+        if global_step not in self._rounds:
+            self._rounds[global_step] = _InFlight()
+        return self._rounds[global_step]
+
+    def _accepted(self, effect: fx.AcceptPush) -> None:
+        self._in_flight(effect.key.global_step).rebased[effect.key.learner_id] = effect.rebase
+
     def _merges(self, effect: fx.MergeRound) -> None:
-        self._rounds[effect.global_step].target = effect.roll_back_to
+        self._in_flight(effect.global_step).target = effect.roll_back_to
 
     def _round(self, effect: fx.PersistRound) -> None:
         summary = effect.summary
@@ -134,14 +140,12 @@ class Recorder:
         record = self.frame.records.add(at=self._state.now).round
         record.global_step, record.fragment = summary.global_step, summary.fragment
         record.digest, record.num_live = version.digest, len(summary.live)
-        if known.codecs:
-            record.codec = known.codecs.get(None, "")
+        record.codec = known.codecs.get(None, "")
         if summary.measured_h is not None:
             record.measured_h = summary.measured_h
-        add = record.contributions.add
         for item in summary.contributions:
             process, header = known.copies[item.learner_id]
-            added = add(
+            record.contributions.add(
                 learner_id=item.learner_id,
                 incarnation_term=item.incarnation.term,
                 incarnation_number=item.incarnation.number,
@@ -152,11 +156,10 @@ class Recorder:
                 num_tokens=item.num_tokens,
                 num_steps=item.num_steps,
                 weight=item.weight,
+                rebased=known.rebased.get(item.learner_id, False),
+                has_feedback=header.has_feedback,
+                codec=known.codecs.get(item.learner_id, ""),
             )
-            rebased = known.rebased.get(item.learner_id, False)
-            if rebased or header.has_feedback or known.codecs:  # even a default is dear to set
-                added.rebased, added.has_feedback = rebased, header.has_feedback
-                added.codec = known.codecs.get(item.learner_id, "")
         for drop in summary.dropped:
             record.dropped[drop.learner_id] = drop.reason
         if known.target is not None:
