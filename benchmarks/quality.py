@@ -69,9 +69,9 @@ def work(
     start: Callable[[Run], Future[Trained]],
     *,
     jobs: int,
-    left_s: Callable[[], float],
+    is_wanted: Callable[[Run], bool],
 ) -> Iterator[tuple[Run, Trained]]:
-    """Trains what is missing and is expected to end in time; yields each run as it ends.
+    """Trains what is missing and wanted now; yields each run as it ends.
 
     A fleet of real processes has the machine to itself: its result depends on timing.
     """
@@ -79,7 +79,7 @@ def work(
     running: dict[Future[Trained], Run] = {}
     while True:
         for run in survey(form, results)[1]:
-            if run in running.values() or run.cost_s > left_s():
+            if run in running.values() or not is_wanted(run):
                 continue
             if len(running) >= (1 if any(x.churn for x in (run, *running.values())) else jobs):
                 break
@@ -121,6 +121,11 @@ def _say_left(form: Form, results: Results) -> None:
 @click.option(
     "--pace", default=0.0, help="shortest inner step under churn, seconds: for slow machines"
 )
+@click.option(
+    "--only",
+    type=click.Choice(("churn", "calm")),
+    help="runs with real processes, or all others, which do not mind a busy machine",
+)
 @click.option("--data", multiple=True, help="text  [default: Python's standard library]")
 @click.option(
     "--results",
@@ -128,10 +133,22 @@ def _say_left(form: Form, results: Results) -> None:
     help=f"folder of runs and tables  [default: {' or '.join(FOLDERS.values())}]",
 )
 def main(
-    *, name: str, pace: float, minutes: float, jobs: int, data: Sequence[str], results: Path | None
+    *,
+    name: str,
+    pace: float,
+    only: str | None,
+    minutes: float,
+    jobs: int,
+    data: Sequence[str],
+    results: Path | None,
 ) -> None:
     form, folder, made_with = FORMS[name], results or ROOT / FOLDERS[name], _made_with()
     deadline = time.monotonic() + 60.0 * minutes
+
+    def is_wanted(run: Run) -> bool:
+        kind = "churn" if run.churn else "calm"
+        return only in {None, kind} and time.monotonic() + run.cost_s <= deadline
+
     with (
         tempfile.TemporaryDirectory(prefix="quality-") as scratch,
         ProcessPoolExecutor(jobs, mp_context=multiprocessing.get_context("spawn")) as pool,
@@ -148,7 +165,7 @@ def main(
             ledger.results,
             lambda run: pool.submit(perform, run, corpora[run.model].folder, pace),
             jobs=jobs,
-            left_s=lambda: deadline - time.monotonic(),
+            is_wanted=is_wanted,
         ):
             ledger.add(run, result, made_with)
             print(f"{run}: {result.loss:.4f} in {result.cpu_s:.0f} s ({run.cost_s:.0f} expected)")

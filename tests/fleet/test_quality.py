@@ -32,7 +32,7 @@ def invented(run):
 
 
 def played(done, start=invented, jobs=1, left_s=math.inf):
-    return work(FORM, done, start, jobs=jobs, left_s=lambda: left_s)
+    return work(FORM, done, start, jobs=jobs, is_wanted=lambda run: run.cost_s <= left_s)
 
 
 @pytest.fixture(scope="module")
