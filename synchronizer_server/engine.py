@@ -121,8 +121,8 @@ class Engine:
         """
         try:
             effects = self.core.handle(event, self.parts.clock())
-            if self.parts.tape is not None:
-                self.parts.tape.observe(event, effects)
+            if (tape := self.parts.tape) is not None and (effects or tape.is_full):
+                tape.observe(event, effects)
             for effect in effects:
                 self._carry_out(effect)
         except Exception as error:

@@ -76,6 +76,8 @@ class OperatorDesk:
             logger.warning("the membership keeps another quorum for now: %s", error.message)
             engine.quorum_owed = True
         before = engine.core.state.quorum
+        if engine.parts.tape is not None and quorum != before:
+            engine.parts.tape.note("quorum", "", quorum=quorum)
         engine.handle(ev.QuorumSet(quorum=quorum))
         num_live = len(engine.core.state.roster.taking_part())
         above = f"; only {num_live} learners are live: merging waits for more"

@@ -88,6 +88,9 @@ class TapeDesk:
         state: of a core that has handled nothing yet.
         restored: what that core was started with.
         runner: runs the store.
+
+    Attributes:
+        is_full: whether events without effects, half of all, are to be observed too.
     """
 
     def __init__(
@@ -100,7 +103,7 @@ class TapeDesk:
         self._writer = TapeWriter(options.folder, state.term, header, options.max_bytes)
         self._state = state
         self._runner = runner
-        self._is_full = options.is_full
+        self.is_full = options.is_full
         self._notes, self._traces = _Allowance(state), _Allowance(state)
         self._recorder = Recorder(state, self._notes.admits)
         self._num_inputs = 0
@@ -110,7 +113,7 @@ class TapeDesk:
         self._known: dict[str, tuple[int, int, int]] = {}
         """Process, entries and local step of each learner's trace, as recorded."""
         self._owed: dict[str, Incarnation] = {}
-        if self._is_full:
+        if self.is_full:
             self._input(restored, ())
 
     def observe(self, event: ev.Event, effects: Sequence[fx.Effect]) -> None:
@@ -118,15 +121,12 @@ class TapeDesk:
         if self._is_over:
             return
         try:
-            if self._is_full:
+            if self.is_full:
                 self._input(event, effects)
             for effect in effects:
                 if type(effect) not in _PASSING:
+                    self._recorder.observe(event, effects)
                     break
-            else:
-                if type(event) is not ev.QuorumSet:
-                    return
-            self._recorder.observe(event, effects)
         except Exception:
             logger.exception("the tape of this term ends here, training goes on")
             self._is_over = True

@@ -65,7 +65,6 @@ class Recorder:
         self.processes: dict[str, int] = {}
         self._state = state
         self._admits = admits
-        self._quorum = state.quorum
         self._rounds: dict[int, _InFlight] = {}
         self._recorded = state.committed
         self._takers: dict[type, Callable[[Any], None]] = {
@@ -82,9 +81,6 @@ class Recorder:
 
     def observe(self, event: ev.Event, effects: Sequence[fx.Effect]) -> None:
         """Takes an event that the core has just handled, with the effects that it returned."""
-        if type(event) is ev.QuorumSet and event.quorum != self._quorum:
-            self._quorum = event.quorum
-            self.note("quorum", quorum=event.quorum)
         for effect in effects:
             if (taker := self._takers.get(type(effect))) is not None:
                 taker(effect)
