@@ -79,11 +79,15 @@ FORMS: Final = {
 
 @dataclass(frozen=True, slots=True)
 class Cell:
-    """A line of a table; ``run`` is still without seed and learning rates."""
+    """A line of a table; ``run`` is still without seed and learning rates.
+
+    Its inner rate will be ``rate_factor`` times that of data-parallel.
+    """
 
     table: str
     name: str
     run: Run
+    rate_factor: float = 1.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -138,6 +142,9 @@ def cells_of(form: Form) -> list[Cell]:
     if form.is_whole:
         cells += [Cell(TRIED, "outer default", _with(x, _DEFAULT)) for x in (longest, usual)]
         cells += [Cell(TRIED, name, _with(usual, x)) for name, x in _TRIED.items()]
+        cells += [Cell(TRIED, "outer rate decays", replace(usual, outer_decay=True))]
+        cells += [Cell(TRIED, "inner momentum reset", replace(usual, momentum_reset=True))]
+        cells += [Cell(TRIED, f"inner rate x {x:g}", usual, x) for x in (0.5, 2.0)]
         cells += [_side_by_side(replace(longest, learners=8))[0], *calm_8[1:]]
         cells += [*churn_4, *int4_8, *churn_8]
     return cells
@@ -196,7 +203,7 @@ def measure(cell: Cell, form: Form, results: Results) -> Measured:
         NotYetError: the runs that it needs next.
     """
     outer, baseline = _tuned_outer(cell.run, form, results), tuned_baseline(cell.run, results)
-    run = _with(replace(cell.run, learning_rate=baseline.learning_rate), outer)
+    run = _with(replace(cell.run, learning_rate=cell.rate_factor * baseline.learning_rate), outer)
     runs, baselines = ([replace(x, seed=s) for s in form.seeds] for x in (run, baseline))
     if run.churn:
         # How much a real fleet trains is known only afterwards: data-parallel gets as much.

@@ -46,11 +46,13 @@ class Run:
     learning_rate: float = 0.0
     learners: int = 0
     churn: bool = False
+    outer_decay: bool = False
+    momentum_reset: bool = False
     changes: tuple[tuple[str, object], ...] = ()
     seed: int = 0
 
     def __str__(self) -> str:
-        return " ".join(f"{name}={value}" for name, value in asdict(self).items())
+        return " ".join(f"{name}={value}" for name, value in asdict(self).items() if value)
 
     def trial(self) -> Trial:
         """The same in the terms of the paper's experiments."""
@@ -61,6 +63,8 @@ class Run:
             batch=self.batch,
             learning_rate=self.learning_rate,
             data_parallel=not self.learners,
+            outer_decay=self.outer_decay,
+            momentum_reset=self.momentum_reset,
             seed=self.seed,
         ).with_run(**usual | dict(self.changes))
 

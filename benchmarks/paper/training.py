@@ -16,6 +16,7 @@ import numpy as np
 from torch import Tensor
 
 from benchmarks.paper.small_model import SmallModel, SmallTrainee, held_out_loss
+from benchmarks.paper.variants import MomentumResettingHost, with_outer_decay
 from decoupled_diloco.layout import Layout
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.v1.trace_pb2 import TraceEntry
@@ -52,6 +53,8 @@ class Trial:
         model: ``mlp`` is `SmallModel`; ``transformer`` is the shipped trainer with two layers;
             any other name is a preset of it. An image stands for `SEQUENCE_LENGTH` of ``batch``.
         data_parallel: one model takes the whole batch; ``fleet`` and ``run`` do not count.
+        outer_decay: see `with_outer_decay`.
+        momentum_reset: see `MomentumResettingHost`.
         seed: of initialisation, order of the data and all that befalls the fleet.
     """
 
@@ -60,6 +63,8 @@ class Trial:
     batch: int = 512
     model: str = "mlp"
     data_parallel: bool = False
+    outer_decay: bool = False
+    momentum_reset: bool = False
     seed: int = 0
     fleet: FleetModel = _FLEET
     run: RunSettings = _RUN
@@ -111,7 +116,7 @@ def train_once(trial: Trial, corpus: Corpus, cache: Path) -> Trained:
 def _code_hash() -> str:
     here = Path(__file__)
     files = sorted(x for name in _PACKAGES for x in (here.parents[2] / name).rglob("*.py"))
-    files += [here, here.with_name("small_model.py")]
+    files += [here, here.with_name("small_model.py"), here.with_name("variants.py")]
     return hashlib.sha256(b"".join(x.read_bytes() for x in files)).hexdigest()
 
 
@@ -125,9 +130,16 @@ def train(trial: Trial, corpus: Corpus) -> Trained:
     trial = trial.with_run(num_fragments=layout.num_fragments)  # `layer` gives fewer
     outcome = simulate(_fleet_for_budget(trial), trial.run, tape=recorder)
     setup = _setup(trial, corpus, outcome.merging.num_rounds)
+    trainer = _trainer(trial, setup)
+    decay = partial(with_outer_decay, trial.run, outcome.merging.num_rounds)
     with tempfile.TemporaryDirectory() as folder:
         recorder.write(path := Path(folder) / "trial.tape")
-        result = replay(Tape(path), _trainer(trial, setup))
+        result = replay(
+            Tape(path),
+            trainer,
+            settings=decay if trial.outer_decay else None,
+            host=MomentumResettingHost(trainer, layout) if trial.momentum_reset else None,
+        )
     loss, accuracy = _measure(trial, setup, result.layout, result.published)
     return Trained(
         loss=loss,

@@ -77,7 +77,7 @@ def replay(
     tape: Tape,
     trainer: Trainer,
     *,
-    settings: RunSettings | None = None,
+    settings: RunSettings | Callable[[int], RunSettings] | None = None,
     until: int | None = None,
     on_round: Callable[[TapeRound], None] | None = None,
     host: Host | None = None,
@@ -87,7 +87,8 @@ def replay(
     Args:
         tape: recorded or synthetic.
         trainer: makes the learners.
-        settings: layout, merge, codecs and outer optimizer, instead of those on the tape.
+        settings: layout, merge, codecs and outer optimizer, instead of those on the tape; or a
+            schedule of them by global step, with one layout throughout.
         until: global step at which to stop; the end of the tape by default.
         on_round: called after every round.
         host: where the learners compute; in this process by default.
@@ -97,7 +98,8 @@ def replay(
             at the first round whose result is not the recorded one; what reading raises.
     """
     script, threads = script_of(tape, until), torch.get_num_threads()
-    stage = _Stage(script, trainer, settings or tape.settings, settings, host)
+    instead = (lambda _: settings) if isinstance(settings, RunSettings) else settings
+    stage = _Stage(script, trainer, instead(0) if instead else tape.settings, instead, host)
     try:
         for action in script.actions:
             stage.do(action)
@@ -116,7 +118,7 @@ class _Stage:
         script: Script,
         trainer: Trainer,
         first: RunSettings,
-        instead: RunSettings | None,
+        instead: Callable[[int], RunSettings] | None,
         host: Host | None,
     ) -> None:
         seed = trainer().parameters
@@ -173,8 +175,10 @@ class _Stage:
 
     def _merge(self, merge: Merge) -> None:
         term, step, p = merge.term.term, merge.round.global_step, merge.round.fragment
-        if term not in self._settings:
-            self._settings[term] = self._instead or settings_in(merge.term)
+        if self._instead is not None:
+            self._settings[term] = self._instead(step)
+        elif term not in self._settings:
+            self._settings[term] = settings_in(merge.term)
         settings, before = self._settings[term], self._states[merge.before]
         use_threads(merge.term.platform.threads)
         book = TensorBook(self._layout, settings, term)

@@ -108,3 +108,12 @@ def test_a_fleet_learns_on_as_many_tokens_as_data_parallel(tmp_path, model):
         assert result.num_tokens == run.steps * run.targets_per_step
         assert result.loss < 0.9 * math.log(info.vocab_size)
         assert result.accuracy == (1.0 if model == VISION else None)
+
+
+def test_each_variant_that_is_tried_changes_the_model_and_not_its_tokens(tmp_path):
+    run = Run(model=DENSE, steps=14, batch=32, learning_rate=0.01, learners=2)
+    write_corpus_for(settings_for(run.trial(), run.steps), [__file__], data := tmp_path / "data")
+    variants = ({}, {"outer_decay": True}, {"momentum_reset": True})
+    found = [perform(replace(run, **x), data) for x in variants]
+    assert len({x.loss for x in found}) == 3
+    assert {x.num_tokens for x in found} == {14 * 32}

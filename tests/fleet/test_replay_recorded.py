@@ -15,6 +15,7 @@ from decoupled_diloco.codecs import AUTO_CODECS
 from decoupled_diloco.errors import DilocoError
 from decoupled_diloco.platforms import this_platform
 from decoupled_diloco.settings import RunSettings
+from decoupled_diloco.v1.admin_pb2 import SetQuorumRequest
 from decoupled_diloco.v1.synchronizer_pb2 import InnerStep
 from decoupled_diloco.v1.tape_pb2 import TapeFrame
 from decoupled_diloco.v1.trace_pb2 import Begin, Trace, Traced, TraceEntry
@@ -36,6 +37,7 @@ from synchronizer_server.core import events as ev
 from synchronizer_server.core.codec_choice import CodecChoice
 from synchronizer_server.core.pacing import Pace
 from synchronizer_server.membership.memory import MemoryMembership
+from synchronizer_server.operators import OperatorDesk
 from synchronizer_server.runner import InlineRunner
 from synchronizer_server.service.synchronizer import SynchronizerService
 from synchronizer_server.store.memory import MemoryStore
@@ -266,6 +268,22 @@ async def test_a_hostile_learner_neither_bloats_the_tape_nor_spoils_it_for_other
     assert stats.num_bytes < BURST_BYTES + 20_000
     assert stats.notes["omitted"] == 1
     assert replay(Tape(tmp_path), Toy).global_step >= 4
+
+
+@pytest.mark.asyncio
+async def test_a_change_of_quorum_is_recorded_though_nothing_follows_from_it(tmp_path):
+    async with bench_in(tmp_path) as bench:
+        for number, quorum in enumerate((2, 2, 3)):
+            request = SetQuorumRequest(request_id=str(number), quorum=quorum)
+            await OperatorDesk(bench.engine).set_quorum(request)
+    assert [x.note.numbers["quorum"] for x in Tape(tmp_path) if x.note.kind == "quorum"] == [2, 3]
+
+
+def test_a_schedule_of_settings_takes_effect_at_its_round(recorded):
+    tape = recorded[0]
+    other = dataclasses.replace(tape.settings, outer_learning_rate=0.1)
+    with pytest.raises(DilocoError, match="round 6 is the first that differs"):
+        replay(tape, Toy, settings=lambda step: tape.settings if step < 6 else other)
 
 
 def test_a_saved_state_brings_what_its_process_never_got_onto_the_tape():

@@ -1,0 +1,34 @@
+"""Changes of the algorithm that experiments try, and that no setting offers."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from decoupled_diloco.settings import RunSettings
+from decoupled_diloco.v1.trace_pb2 import TraceEntry
+from diloco_fleet.replay.host import LocalHost
+from diloco_fleet.replay.traces import Who
+from learner_client.training_state import Tensors
+
+
+def with_outer_decay(run: RunSettings, num_rounds: int, global_step: int) -> RunSettings:
+    """The outer learning rate falls linearly from 1.5 to 0.5 times itself: its mean stays."""
+    factor = 1.5 - min(global_step / num_rounds, 1.0)
+    return replace(run, outer_learning_rate=factor * run.outer_learning_rate)
+
+
+class MomentumResettingHost(LocalHost):
+    """Learners that zero AdamW's first moment of what an update overwrites.
+
+    The second moment stays: its bias correction counts steps by tensor, not by fragment.
+    """
+
+    def follow(self, who: Who, entry: TraceEntry, brought: Tensors) -> None:
+        """See `Host`."""
+        super().follow(who, entry, brought)
+        inner_state = self._processes[who].trainee.inner_state
+        if entry.HasField("apply") and (state := inner_state.capture()):
+            for piece in self._layout.fragments[entry.apply.fragment].pieces:
+                moment = state[f"optimizer.{piece.tensor}.exp_avg"]
+                moment.narrow(piece.dim, piece.start, piece.stop - piece.start).zero_()
+            inner_state.restore(state)
