@@ -15,6 +15,7 @@ import click
 import torch
 from torch import nn
 
+from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.security.identity import Role
 from diloco_fleet.doctor import machine
 from diloco_fleet.doctor.examination import Candidate, examine
@@ -79,7 +80,7 @@ def command(probe_seconds: float, as_json: bool, **flags: object) -> int:
 
 def _candidate(flags: dict[str, Any]) -> Candidate:
     address, role = flags["address"], Role(flags["role"])
-    run_dir = flags["run_dir"] or (Path() if address else find_run(RUNS_FOLDER, running=True).root)
+    run_dir = flags["run_dir"] or (Path() if address else _running_fleet())
     footprint = machine.SYNCHRONIZER
     if role is Role.LEARNER:
         is_cpu = resolve_device(flags["device"]).type == "cpu"
@@ -96,17 +97,40 @@ def _candidate(flags: dict[str, Any]) -> Candidate:
     )
 
 
+def _running_fleet() -> Path:
+    try:
+        return find_run(RUNS_FOLDER, running=True).root
+    except UsageError as error:
+        raise UsageError(
+            Reason.RUN_NOT_FOUND,
+            f"no running fleet under {RUNS_FOLDER.resolve()}; give the --address HOST:PORT that "
+            "your learner dials",
+        ) from error
+
+
 def _build(name: str) -> nn.Module:
     """Finds modules as ``python -m`` does. What they print must not spoil the JSON."""
     sys.path.insert(0, "")
     try:
         with contextlib.redirect_stdout(sys.stderr):
-            with torch.device("cpu"):  # tensors that imports make are not the model's
-                factory = pkgutil.resolve_name(name)
-            model: nn.Module = factory()
+            model: nn.Module = _imported(name)()
     finally:
         sys.path.remove("")
     return model
+
+
+def _imported(name: str) -> Any:  # noqa: ANN401 - whatever the user names
+    try:
+        with torch.device("cpu"):  # tensors that imports make are not the model's
+            return pkgutil.resolve_name(name)
+    except (Exception, SystemExit) as error:  # a script that parses the doctor's arguments exits
+        # A failure's remedy is what follows the first semicolon.
+        what = f"importing {name} raises {error!r}".replace(";", ",")
+        raise UsageError(
+            Reason.CONFIG_INVALID,
+            f"{what}; give --model MODULE:FUNCTION, and keep what the module runs as a script "
+            'under `if __name__ == "__main__":`',
+        ) from error
 
 
 def _text(finding: Finding) -> str:

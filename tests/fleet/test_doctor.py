@@ -111,6 +111,21 @@ async def test_a_model_of_terabytes_is_sized_without_being_built_or_fixing_the_l
         assert "No module named 'no_such'" in found["layout"]["detail"]
 
 
+@pytest.mark.parametrize("script", ["raise SystemExit(2)", "raise ValueError('a; b')"])
+async def test_a_script_that_runs_when_it_is_imported_is_told_so(tmp_path, monkeypatch, script):
+    (tmp_path / "unguarded.py").write_text(script)
+    monkeypatch.syspath_prepend(tmp_path)
+    async with serving() as fleet:
+        found = await doctor(fleet.address, "--model", "unguarded:Model", code=64)
+    assert found["layout"]["detail"].startswith("importing unguarded:Model raises")
+    assert found["layout"]["remedy"].startswith("give --model")
+
+
+async def test_without_a_fleet_of_diloco_run_the_address_is_asked_for():
+    with pytest.raises(DilocoError, match="give the --address"):
+        await invoke()
+
+
 async def test_a_model_that_keeps_weak_references_to_its_parameters_is_sized():
     async with serving() as fleet:
         found = await doctor(fleet.address, "--model", f"{__name__}:recurrent")
