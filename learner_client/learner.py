@@ -32,7 +32,7 @@ from learner_client.learner_view import LearnerView
 from learner_client.link import Identity
 from learner_client.local import LocalRun, local_settings
 from learner_client.model_checks import ModelGuard
-from learner_client.parameters import ModuleParameters, Parameters
+from learner_client.parameters import ModuleParameters, Parameters, without_ddp
 from learner_client.runtime import Runtime
 from learner_client.snapshots import PartExchange, SnapshotDirectory
 from learner_client.status import not_joined
@@ -133,7 +133,7 @@ class Learner(LearnerView):
         self._guard: ModelGuard | None = None
         if isinstance(model, nn.Module):
             self._guard = ModelGuard(model)
-            model = ModuleParameters(model, embedding_names=embedding_names)
+            model = ModuleParameters(without_ddp(model), embedding_names=embedding_names)
         self._parameters: Parameters = model
         labels = {"pid": str(os.getpid()), "host": socket.gethostname(), **(labels or {})}
         self._identity = Identity(learner_id=learner_id, run_id=run_id, labels=labels)

@@ -188,6 +188,23 @@ def test_a_model_over_several_ranks_is_sent_to_the_islands():
         distributed.destroy_process_group()
 
 
+def test_a_ddp_job_of_one_rank_has_the_layout_of_the_plain_model():
+    from torch.testing._internal.distributed.fake_pg import FakeStore
+
+    plain = make_model(1)
+    distributed.init_process_group("fake", rank=0, world_size=1, store=FakeStore())
+    try:
+        wrapped = nn.parallel.DistributedDataParallel(make_model(), init_sync=False)
+        with alone(wrapped) as learner:
+            saved = learner.state_dict()
+    finally:
+        distributed.destroy_process_group()
+    learner = alone(plain)
+    learner.load_state_dict(saved)
+    with learner:
+        learner.adopt_published()
+
+
 @pytest.mark.parametrize("fused", [False, True])
 def test_with_amp_an_overflow_changes_nothing_and_updates_arrive(fused):
     model, scaler = make_model(), torch.amp.GradScaler("cpu")
