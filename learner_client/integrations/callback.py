@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from types import TracebackType
 from typing import Any, ClassVar, Self
 
 import torch.distributed as dist
 from torch import nn
 from torch.optim import Optimizer
-from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
+from torch.optim.lr_scheduler import ChainedScheduler, LRScheduler, ReduceLROnPlateau
 
 from decoupled_diloco.errors import Reason, UsageError
 from learner_client import Island, Learner, OptimizerState
@@ -25,8 +25,8 @@ class LearnerCallback:
 
     Args:
         learner_id: stable id of this learner.
-        **options: other keyword arguments of ``Learner``: ``address``, ``security`` and so on.
-            ``recover`` is ``peer`` unless given.
+        **options: other keyword arguments of ``Learner`` or ``Island``: ``address``, ``security``
+            and so on. ``recover`` is ``peer`` unless given.
 
     Attributes:
         splits_batches: whether the trainer itself spreads a stream's batches over its ranks.
@@ -72,25 +72,39 @@ class LearnerCallback:
         if dist.is_initialized() and dist.get_world_size() > 1:
             self._learner = self._joined.enter_context(Island(model, **options))
         else:
+            options.pop("rank_timeout_s", None)  # an island may come back as one process
             self._learner = self._joined.enter_context(Learner(model, **options))
         self._figures = Figures(self._learner)
 
-    def _catch_up(self, schedulers: Sequence[LRScheduler]) -> None:
-        """Brings schedules over inner steps to where the fleet is; the trainer steps them on."""
+    def _catch_up(self, schedulers: Sequence[LRScheduler], *, period: int = 1) -> None:
+        """Brings schedules to where the fleet is; the trainer steps them every ``period`` steps."""
         status = self.learner.status
         num_steps = status.global_step * self.learner.settings.sync_interval // len(status.versions)
-        counting = [
-            scheduler
-            for scheduler in schedulers
-            if hasattr(scheduler, "last_epoch") and not isinstance(scheduler, ReduceLROnPlateau)
-        ]
-        GlobalSchedule(counting).follow(num_steps)
+        GlobalSchedule(list(_counting(schedulers))).follow(num_steps // period)
 
-    def _step(self, num_tokens: int, loss: float | None, num_samples: int | None = None) -> bool:
-        """Ends an inner step; True where it was the last."""
+    def _step(
+        self, num_tokens: int, loss: float | None, num_samples: int | None = None, *, is_last: bool
+    ) -> bool:
+        """Ends an inner step; True where the run is complete or drains this learner.
+
+        ``is_last`` says that the trainer has reached a limit of its own.
+        """
         learner = self.learner
         learner.step(num_tokens=num_tokens, loss=loss, num_samples=num_samples)
         is_over = learner.finished or learner.draining
-        if is_over:  # now, so that the trainer's last evaluation and checkpoint see it
+        if is_over or is_last:  # now, so that the trainer's last evaluation and checkpoint see it
             learner.adopt_published()
         return is_over
+
+
+def _counting(schedulers: Iterable[object]) -> Iterator[LRScheduler]:
+    """Those that are functions of a step count; of a chain, its parts."""
+    for scheduler in schedulers:
+        if isinstance(scheduler, ChainedScheduler):
+            yield from _counting(scheduler._schedulers)
+        elif (
+            isinstance(scheduler, LRScheduler)
+            and not isinstance(scheduler, ReduceLROnPlateau)
+            and hasattr(scheduler, "last_epoch")
+        ):
+            yield scheduler

@@ -54,7 +54,8 @@ class DilocoCallback(LearnerCallback, TrainerCallback):
         optimizer = kwargs["optimizer"]
         while hasattr(optimizer, "optimizer"):  # Accelerate's wrappers
             optimizer = optimizer.optimizer
-        self._join(kwargs["model"], [optimizer], is_resumed=is_resumed)
+        # With save_only_model, a checkpoint has no state of the optimizer.
+        self._join(kwargs["model"], [optimizer], is_resumed=is_resumed and bool(optimizer.state))
         run = self.learner.settings
         if run.data_mode == "leases":
             self._joined.close()
@@ -78,9 +79,12 @@ class DilocoCallback(LearnerCallback, TrainerCallback):
             )
         # The Trainer has summed over its ranks, and an island would do so again.
         num_tokens = self._tokens_seen - before if args.process_index == 0 else 0
-        if self._step(num_tokens, self._loss):
+        if self._step(num_tokens, self._loss, is_last=state.global_step >= state.max_steps):
+            # As at max_steps.
             control.should_training_stop = True
-            control.should_save |= args.save_strategy == "steps"  # as at max_steps
+            control.should_save |= args.save_strategy == "steps"
+            if args.eval_strategy == "steps" and args.eval_delay <= state.global_step:
+                control.should_evaluate = True
 
     def on_log(
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any
@@ -98,7 +102,7 @@ class DilocoCallback(LearnerCallback, TrainerCallback):
     ) -> None:
         """Leaves; the model is the published copy, unless the Trainer has loaded its best."""
         with self._joined:
-            if not args.load_best_model_at_end:
+            if not (args.load_best_model_at_end and state.best_model_checkpoint):
                 self.learner.adopt_published()
 
 

@@ -4,6 +4,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Mapping
 from typing import Any
 
@@ -11,6 +12,7 @@ import torch
 from lightning.pytorch import Callback, LightningModule, Trainer
 from lightning.pytorch.strategies import DDPStrategy, DeepSpeedStrategy, SingleDeviceStrategy
 from lightning.pytorch.utilities.data import extract_batch_size
+from torch.optim.lr_scheduler import LRScheduler
 
 from decoupled_diloco.errors import Reason, UsageError
 from learner_client.integrations.callback import LearnerCallback
@@ -63,13 +65,23 @@ class DilocoCallback(LearnerCallback, Callback):
 
     def on_train_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Catches up with the fleet's schedule, now that a checkpoint's is restored."""
-        self._catch_up([c.scheduler for c in trainer.lr_scheduler_configs if c.interval == "step"])
+        accumulated = trainer.accumulate_grad_batches
+        by_period: dict[int, list[LRScheduler]] = {}
+        for config in trainer.lr_scheduler_configs:
+            if config.interval == "step" and not config.reduce_on_plateau:
+                # The frequency counts batches, and is looked at where the optimizer has stepped.
+                period = math.lcm(config.frequency, accumulated) // accumulated
+                by_period.setdefault(period, []).append(config.scheduler)
+        for period, schedulers in by_period.items():
+            self._catch_up(schedulers, period=period)
         self._begin_step(trainer)
 
     def on_train_batch_end(
         self, trainer: Trainer, pl_module: LightningModule, outputs: Any, batch: Any, batch_idx: int
     ) -> None:
         """Counts the batch; stops the trainer once the run is complete or drains it."""
+        if batch is None:  # Lightning has passed over it
+            return
         self._num_tokens += int(self._count_tokens(batch))
         if self.learner.settings.data_mode == "leases":
             self._num_samples += extract_batch_size(batch)
@@ -79,8 +91,8 @@ class DilocoCallback(LearnerCallback, Callback):
         if trainer.global_step == self._began_at:
             return
         mean = torch.stack(self._losses).mean().item() if self._losses else None
-        if self._step(self._num_tokens, mean, self._num_samples):
-            trainer.should_stop = True
+        if self._step(self._num_tokens, mean, self._num_samples, is_last=_is_at_limit(trainer)):
+            _stop(trainer)
         if trainer.loggers:
             pl_module.log_dict(self._figures.read(), batch_size=1)
         self._begin_step(trainer)
@@ -89,7 +101,7 @@ class DilocoCallback(LearnerCallback, Callback):
         """Leased data ends with the run, which may be between two steps."""
         if self.learner.finished or self.learner.draining:
             self.learner.adopt_published()
-            trainer.should_stop = True
+            _stop(trainer)
 
     def on_train_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Leaves the published copy in the module."""
@@ -110,3 +122,15 @@ class DilocoCallback(LearnerCallback, Callback):
         self._num_tokens: int = 0
         self._num_samples: int = 0
         self._losses: list[torch.Tensor] = []
+
+
+def _is_at_limit(trainer: Trainer) -> bool:
+    """Whether ``max_steps`` or ``max_epochs`` make this batch the last."""
+    ends_last_epoch = trainer.is_last_batch and trainer.current_epoch + 1 == trainer.max_epochs
+    return bool(ends_last_epoch or 0 <= trainer.max_steps <= trainer.global_step)
+
+
+def _stop(trainer: Trainer) -> None:
+    """Also below ``min_steps`` or ``min_epochs``: an epoch of a fleet's data may have no end."""
+    trainer.fit_loop.min_epochs = trainer.fit_loop.epoch_loop.min_steps = None
+    trainer.should_stop = True

@@ -2,14 +2,18 @@
 
 from __future__ import annotations
 
+from concurrent.futures import ThreadPoolExecutor
+
 import lightning.pytorch as pl
 import pytest
 import torch
 import transformers
+from safetensors.torch import load_file
+from torch.optim import lr_scheduler
 from torch.utils.data import DataLoader
 
-from examples.common import SAMPLES, ByteModel
-from learner_client import Learner, UsageError
+from examples.common import SAMPLES, ByteModel, train_step
+from learner_client import Learner, OptimizerState, RunSettings, UsageError
 from learner_client.integrations import huggingface, lightning
 from learner_client.integrations.loading import FleetBatchSampler
 from tests.extras.running import assert_same, until
@@ -21,7 +25,7 @@ pytestmark = pytest.mark.filterwarnings(
 
 
 class Padded(ByteModel):
-    def forward(self, input_ids, attention_mask):
+    def forward(self, input_ids, attention_mask, return_loss=True):
         return {"loss": super().forward(input_ids)}
 
 
@@ -39,7 +43,9 @@ def hf_trainer(folder, diloco, after_step=lambda state: None, **arguments):
         disable_tqdm=True,
         **{"max_steps": 10**6, "logging_steps": 1} | arguments,
     )
-    return transformers.Trainer(Padded(), args, train_dataset=rows, callbacks=[diloco, After()])
+    return transformers.Trainer(
+        Padded(), args, train_dataset=rows, eval_dataset=rows[:8], callbacks=[diloco, After()]
+    )
 
 
 class Module(pl.LightningModule):
@@ -58,7 +64,7 @@ class Module(pl.LightningModule):
 
     def configure_optimizers(self):
         optimizer = torch.optim.AdamW(self.parameters())
-        scheduler = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.999)
+        scheduler = lr_scheduler.ExponentialLR(optimizer, 0.999)
         return [optimizer], [{"scheduler": scheduler, "interval": "step"}]
 
 
@@ -69,13 +75,28 @@ def pl_trainer(diloco, after_batch=lambda trainer: None, **arguments):
         accumulate_grad_batches=3,
         accelerator="cpu",
         barebones=True,
-        max_epochs=-1,
-        **arguments,
+        **{"max_epochs": -1} | arguments,
     )
 
 
 def fail(_):
     raise ZeroDivisionError
+
+
+def local(integration, total: int, **options):
+    """A callback whose run makes one global step per inner step."""
+    run = RunSettings(num_learners=1, num_fragments=4, sync_interval=4, total_global_steps=total)
+    return integration.DilocoCallback(learner_id="a", mode="local", settings=run, **options)
+
+
+def complete(run, model) -> None:
+    """Makes all global steps of a run."""
+    with Learner(model, address=run.address, learner_id="a") as learner:
+        until(lambda: learner.step(num_tokens=1) or learner.finished)
+
+
+def copy_of(model) -> dict[str, torch.Tensor]:
+    return {name: x.clone() for name, x in model.state_dict().items()}
 
 
 def first_step_count(optimizer) -> int:
@@ -92,7 +113,7 @@ def test_hugging_face_counts_steps_without_padding_and_resumes(serve, tmp_path, 
         until(lambda: run.row().local_step == state.global_step)
 
     trainer = hf_trainer(tmp_path, diloco, heard, max_steps=4)
-    seed = {name: x.clone() for name, x in trainer.model.state_dict().items()}
+    seed = copy_of(trainer.model)
     trainer.train()
     assert run.left().tokens_processed == 4 * 3 * 2 * 5
     assert_same(trainer.model.state_dict(), seed)
@@ -178,3 +199,123 @@ def test_what_would_be_merged_wrongly_is_refused(serve, tmp_path):
     trainer = pl_trainer(diloco, strategy=pl.strategies.ModelParallelStrategy())
     with pytest.raises(UsageError, match="ModelParallelStrategy"):
         diloco.setup(trainer, Module(diloco), "fit")
+
+
+def test_hugging_face_evaluates_the_last_model_of_a_run_before_it_loads_the_best(tmp_path):
+    every = {"eval_strategy": "steps", "eval_steps": 4, "save_steps": 4}
+    trainer = hf_trainer(tmp_path, local(huggingface, 6), load_best_model_at_end=True, **every)
+    trainer.train()
+    assert [x["step"] for x in trainer.state.log_history if "eval_loss" in x] == [4, 6]
+    assert trainer.state.best_global_step == 6
+
+
+def test_hugging_face_ends_with_the_published_copy_where_it_has_no_best(serve, tmp_path):
+    run = serve(num_learners=2, quorum=2)  # nothing is merged: the published copy stays the seed
+    diloco = huggingface.DilocoCallback(address=run.address, learner_id="a")
+
+    def stop(_):
+        trainer.control.should_training_stop = True
+
+    trainer = hf_trainer(
+        tmp_path, diloco, stop, load_best_model_at_end=True, eval_strategy="steps", eval_steps=500
+    )
+    seed = copy_of(trainer.model)
+    trainer.train()
+    assert_same(trainer.model.state_dict(), seed)
+
+
+def test_what_hugging_face_saves_at_its_own_limit_is_the_model_it_ends_with(serve, tmp_path):
+    run = serve(num_learners=2, quorum=2)
+    diloco = huggingface.DilocoCallback(address=run.address, learner_id="a")
+    trainer = hf_trainer(tmp_path, diloco, max_steps=2)
+    trainer.train()
+    assert_same(load_file(tmp_path / "checkpoint-2/model.safetensors"), trainer.model.state_dict())
+
+
+@pytest.mark.parametrize("limit", [{"max_steps": 2}, {"max_epochs": 2, "limit_train_batches": 3}])
+def test_lightning_validates_and_saves_the_published_copy_at_its_own_limit(serve, limit):
+    run = serve(num_learners=2, quorum=2)
+    diloco = lightning.DilocoCallback(address=run.address, learner_id="a")
+    module, seen = Module(diloco), []
+    seed = copy_of(module)
+    pl_trainer(diloco, lambda _: seen.append(copy_of(module)), **limit).fit(module)
+    assert not torch.equal(seen[2]["model.head.bias"], seed["model.head.bias"])
+    assert_same(seen[-1], seed)
+
+
+def test_hugging_face_asks_a_peer_where_its_checkpoint_has_the_model_alone(serve, tmp_path):
+    run = serve(num_learners=2, startup_wait_s=0.1)
+    model = Padded()
+    optimizer = torch.optim.AdamW(model.parameters())
+    for _ in range(50):
+        train_step(lambda x: model(x, None)["loss"], optimizer, SAMPLES[:2])
+    hf_trainer(tmp_path, local(huggingface, 1), save_only_model=True).train()
+    state = OptimizerState(model, optimizer)
+    with (
+        Learner(model, address=run.address, learner_id="b", inner_state=state) as peer,
+        ThreadPoolExecutor(1) as pool,
+    ):
+        until(lambda: peer.step(num_tokens=1) or peer.global_step)
+        diloco = huggingface.DilocoCallback(address=run.address, learner_id="a")
+        trainer = hf_trainer(tmp_path, diloco, max_steps=2)
+        serving = pool.submit(
+            until, lambda: peer.step(num_tokens=1) or trainer.state.global_step == 2
+        )
+        trainer.train(resume_from_checkpoint=True)
+        serving.result()
+    assert first_step_count(trainer.optimizer) == 51
+
+
+def test_a_latecomer_leaves_a_schedule_alone_that_needs_a_metric(serve, tmp_path):
+    run = serve(total_global_steps=4)
+    complete(run, Padded())
+    diloco = huggingface.DilocoCallback(address=run.address, learner_id="a")
+    trainer = hf_trainer(
+        tmp_path,
+        diloco,
+        lr_scheduler_type="greedy",
+        eval_strategy="steps",
+        metric_for_best_model="loss",
+    )
+    with diloco:
+        trainer.train()
+    assert trainer.state.global_step == 1
+
+
+@pytest.mark.parametrize(("frequency", "num_decays"), [(1, 17), (12, 4)])
+def test_a_latecomer_follows_chained_schedules_at_their_frequency(serve, frequency, num_decays):
+    class Chained(Module):
+        def configure_optimizers(self):
+            optimizer = torch.optim.SGD(self.parameters(), 1e-3)
+            chain = lr_scheduler.ChainedScheduler([lr_scheduler.ExponentialLR(optimizer, 0.9)])
+            return [optimizer], [{"scheduler": chain, "interval": "step", "frequency": frequency}]
+
+    run = serve(total_global_steps=8)  # 16 inner steps of 3 batches; the latecomer makes one more
+    complete(run, Module(None))
+    diloco = lightning.DilocoCallback(address=run.address, learner_id="a")
+    trainer = pl_trainer(diloco)
+    trainer.fit(Chained(diloco))
+    assert trainer.optimizers[0].param_groups[0]["lr"] == pytest.approx(1e-3 * 0.9**num_decays)
+
+
+@pytest.mark.parametrize("least", [{"min_steps": 2}, {"min_epochs": 1}])
+def test_lightning_ends_with_the_run_whatever_its_minimum(least):
+    diloco = local(lightning, 4)
+    trainer = pl_trainer(diloco, max_steps=20, **least)
+    trainer.fit(Module(diloco))
+    assert trainer.global_step == 4
+
+
+@pytest.mark.filterwarnings("ignore:train_dataloader yielded None")
+def test_lightning_passes_over_a_batch_of_none():
+    diloco = local(lightning, 1)
+    module = Module(diloco)
+    module.train_dataloader = lambda: iter([None, SAMPLES[:2], SAMPLES[:2]])
+    pl_trainer(diloco).fit(module)
+    assert diloco.learner.local_step == 1
+
+
+def test_the_options_of_an_island_serve_one_that_has_shrunk_to_a_process():
+    diloco = local(lightning, 1, rank_timeout_s=60)
+    pl_trainer(diloco).fit(Module(diloco))
+    assert diloco.learner.finished
