@@ -14,7 +14,7 @@ import contextlib
 import json
 import shutil
 import warnings
-from collections.abc import Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
@@ -64,7 +64,8 @@ def save_checkpoint(
     """
     if folder.exists():
         raise UsageError(Reason.CONFIG_CONFLICT, f"{folder} exists; name a new folder")
-    states = _shared_states(model, optimizer)
+    with _unstepped(optimizer):
+        states = _shared_states(model, optimizer)
     states |= {_own(name): other.state_dict() for name, other in others.items()}
     tensors: _Tensors = {}
     for name, state in states.items():
@@ -88,7 +89,8 @@ def load_checkpoint(
 ) -> None:
     """Goes back to what `save_checkpoint` wrote. Before the learner is entered, on every rank.
 
-    Model and optimizer may be sharded otherwise than they were; ``others`` may be fewer.
+    Model and optimizer may be sharded otherwise than they were; ``others`` may be fewer, and
+    need at least as many ranks to have saved them.
 
     Raises:
         UsageError: ``CONFIG_INVALID`` where something is not in the checkpoint, or it is in DCP's
@@ -98,11 +100,13 @@ def load_checkpoint(
     names = {"model", "optimizer", *map(_own, others)}
     reader = HuggingFaceStorageReader(str(folder))
     with _dcp_errors(folder, "reading"):
+        entries = reader.read_metadata().state_dict_metadata
         stored = {
             key: entry
-            for key, entry in reader.read_metadata().state_dict_metadata.items()
+            for key, entry in entries.items()
             if isinstance(entry, TensorStorageMetadata) and key.partition("/")[0] in names
         }
+    _check_ranks(folder, others, entries)
     if missing := sorted(names - stored.keys()):
         raise UsageError(
             Reason.CONFIG_INVALID,
@@ -135,6 +139,24 @@ def _shared_states(model: nn.Module, optimizer: Optimizer) -> dict[str, object]:
     return dict(zip(("model", "optimizer"), get_state_dict(model, optimizer), strict=True))
 
 
+@contextlib.contextmanager
+def _unstepped(optimizer: Optimizer) -> Iterator[None]:
+    """Keeps DCP from stepping an optimizer that has no state, as it does unless it sees a gradient.
+
+    A learner's hook would count that step, and with plain SGD at every checkpoint.
+    """
+    parameters = [p for group in optimizer.param_groups for p in group["params"]]
+    if optimizer.state or any(p.grad is not None for p in parameters):
+        yield
+        return
+    smallest = min(parameters, key=torch.numel)
+    smallest.grad = torch.zeros_like(smallest)
+    try:
+        yield
+    finally:
+        smallest.grad = None
+
+
 def _untie(tensors: _Tensors) -> None:
     """Copies what shares memory, as tied weights do: safetensors refuses that."""
     seen: set[int] = set()
@@ -143,6 +165,17 @@ def _untie(tensors: _Tensors) -> None:
         if (address := local.untyped_storage().data_ptr()) in seen:
             tensors[key] = tensor.clone()
         seen.add(address)
+
+
+def _check_ranks(folder: Path, others: Collection[str], keys: Collection[str]) -> None:
+    """Refuses on every rank what only the added ranks would miss, while the others wait."""
+    last = dist.get_world_size() - 1 if dist.is_initialized() else 0
+    if short := [name for name in others if _of(name, 0) in keys and _of(name, last) not in keys]:
+        raise UsageError(
+            Reason.CONFIG_INVALID,
+            f"{folder} has {', '.join(short)} of fewer than {last + 1} ranks; load model and "
+            "optimizer alone",
+        )
 
 
 def _check_model(folder: Path, live: _Tensors, stored: Mapping[str, TensorStorageMetadata]) -> None:
@@ -207,7 +240,11 @@ def _dcp_errors(folder: Path, doing: str) -> Iterator[None]:
 
 def _own(name: str) -> str:
     """A name of this rank alone: of equal names, DCP keeps one."""
-    return f"{name}@rank{_rank()}"
+    return _of(name, _rank())
+
+
+def _of(name: str, rank: int) -> str:
+    return f"{name}@rank{rank}"
 
 
 def _rank() -> int:

@@ -122,7 +122,8 @@ class ShardedStream(IterableDataset[Any]):
             left out of the pass in which it is loaded.
 
     Raises:
-        UsageError: at the first sample, ``CONFIG_CONFLICT`` for too few files or leased data.
+        UsageError: ``CONFIG_INVALID`` for a source that is no stream, or a size that cannot be; at
+            the first sample ``CONFIG_CONFLICT`` for too few files or leased data.
     """
 
     def __init__(
@@ -133,6 +134,18 @@ class ShardedStream(IterableDataset[Any]):
         samples_per_step: int,
         shuffle_buffer: int = 0,
     ) -> None:
+        if not isinstance(getattr(source, "num_shards", None), int):
+            raise UsageError(
+                Reason.CONFIG_INVALID,
+                f"the source is a {type(source).__name__}; give one datasets.IterableDataset, as "
+                'from load_dataset(..., split="train", streaming=True)',
+            )
+        if samples_per_step < 1 or shuffle_buffer < 0:
+            raise UsageError(
+                Reason.CONFIG_INVALID,
+                f"samples_per_step is {samples_per_step} and shuffle_buffer {shuffle_buffer}; at "
+                "least 1 and 0",
+            )
         self._source = source
         self._reader: Learner | Island | LearnerCallback | _Place = learner
         self._samples_per_step = samples_per_step

@@ -9,6 +9,7 @@ import datasets
 import pytest
 import torch
 import torch.distributed.checkpoint as dcp
+from torch.testing._internal.distributed.fake_pg import FakeStore
 from torch.utils.tensorboard import SummaryWriter
 from torchdata.stateful_dataloader import StatefulDataLoader
 
@@ -122,6 +123,60 @@ def test_training_goes_on_from_a_checkpoint_bit_for_bit(serve, tmp_path, no_pick
 
     assert_same(life(range(8)), life(range(3, 8)))
     assert {path.suffix for path in folder.iterdir()} == {".safetensors"}
+
+
+@pytest.mark.parametrize(("kind", "num_steps"), [(torch.optim.SGD, 2), (torch.optim.AdamW, 0)])
+def test_saving_an_optimizer_without_state_makes_no_step(kind, num_steps, tmp_path):
+    model, _ = tied()
+    optimizer = kind(model.parameters(), lr=0.5)
+    with Learner(model, optimizer, learner_id="a", tokens_per_step=2, mode="local") as learner:
+        for _ in range(num_steps):
+            train_step(model, optimizer, SAMPLES[:2])
+        save_checkpoint(tmp_path / "saved", model, optimizer, learner=learner)
+        assert learner.local_step == num_steps
+    assert all(x.grad is None for x in model.parameters())
+    other, _ = tied()
+    loaded = kind(other.parameters())
+    load_checkpoint(tmp_path / "saved", other, loaded)
+    assert not optimizer.state
+    assert not loaded.state
+    assert loaded.param_groups[0]["lr"] == 0.5
+    assert_same(other.state_dict(), model.state_dict())
+
+
+def test_a_stream_refuses_what_it_could_not_split_or_skip(lines):
+    learner = Learner(ByteModel(), learner_id="a", mode="local")
+    for source in (datasets.IterableDatasetDict(train=lines), datasets.Dataset.from_dict({})):
+        with pytest.raises(UsageError, match="streaming=True"):
+            ShardedStream(source, learner, samples_per_step=2)
+    for sizes in ({"samples_per_step": 0}, {"samples_per_step": 2, "shuffle_buffer": -1}):
+        with pytest.raises(UsageError, match="at least"):
+            ShardedStream(lines, learner, **sizes)
+
+
+def test_a_shuffled_stream_goes_on_from_checkpoint_after_checkpoint(lines, tmp_path):
+    taken = []
+    with Learner(ByteModel(), learner_id="a", mode="local") as learner:
+        for life in range(3):
+            stream = ShardedStream(lines, learner, samples_per_step=2, shuffle_buffer=2)
+            loader = StatefulDataLoader(stream, 2)
+            if life:
+                load_checkpoint(tmp_path / f"life-{life - 1}", *tied(), loader=loader)
+            taken += numbers(loader, 2)
+            save_checkpoint(tmp_path / f"life-{life}", *tied(), loader=loader)
+    assert len(set(taken)) == len(taken) == 12
+
+
+def test_states_of_fewer_ranks_are_refused_also_on_a_rank_that_has_its_own(tmp_path):
+    model, optimizer = tied()
+    decay = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.5)
+    save_checkpoint(tmp_path / "saved", model, optimizer, decay=decay)
+    torch.distributed.init_process_group("fake", rank=0, world_size=2, store=FakeStore())
+    try:
+        with pytest.raises(UsageError, match="decay of fewer than 2 ranks"):
+            load_checkpoint(tmp_path / "saved", model, optimizer, decay=decay)
+    finally:
+        torch.distributed.destroy_process_group()
 
 
 def test_checkpoints_that_cannot_serve_are_refused(tmp_path, no_pickle):
