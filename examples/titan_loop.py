@@ -1,7 +1,7 @@
 """A loop as torchtitan builds it: meta device, FSDP2, accumulation, a stateful loader, DCP.
 
 One process is a learner; under torchrun it is an island. With the same --output it goes on from
-its newest checkpoint.
+its newest checkpoint, also with another number of ranks.
 """
 
 import os
@@ -51,8 +51,10 @@ def train(address: str, learner_id: str, output: Path) -> None:
     sampler = FleetBatchSampler(learner, len(SAMPLES), BATCH, batches_per_step=MICROBATCHES)
     loader = StatefulDataLoader(SAMPLES, batch_sampler=sampler)
     states = {"learner": learner, "loader": loader, "scheduler": warm_up}
+    ranks = f"-of-{dist.get_world_size() if dist.is_initialized() else 1}-ranks"
     if newest := max(output.glob("step-*"), default=None):
-        load_checkpoint(newest, model, optimizer, **states)
+        # Model and optimizer are sharded anew; the rest belongs to the ranks that saved it.
+        load_checkpoint(newest, model, optimizer, **(states if newest.name.endswith(ranks) else {}))
         print(f"goes on from {newest.name}")
 
     with learner:
@@ -67,9 +69,8 @@ def train(address: str, learner_id: str, output: Path) -> None:
             optimizer.step()
             learner.step(num_tokens=MICROBATCHES * BATCH * CONTEXT, loss=total.item())
             if learner.local_step % CHECKPOINT_EVERY == 0:
-                save_checkpoint(
-                    output / f"step-{learner.local_step:09}", model, optimizer, **states
-                )
+                folder = output / f"step-{learner.local_step:09}{ranks}"
+                save_checkpoint(folder, model, optimizer, **states)
         learner.adopt_published()
         if learner.finished and not (output / "final").exists():
             save_checkpoint(output / "final", model, optimizer)

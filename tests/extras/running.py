@@ -6,7 +6,7 @@ import contextlib
 import subprocess
 import sys
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 
 import torch
@@ -35,13 +35,20 @@ def until(condition: Callable[[], object], timeout_s: float = 60.0) -> None:
         time.sleep(0.02)
 
 
+@contextlib.contextmanager
+def python(command: list, **options) -> Iterator[subprocess.Popen]:
+    """A Python that runs for as long as it is needed."""
+    with subprocess.Popen([sys.executable, *command], **options) as process:
+        try:
+            yield process
+        finally:
+            process.terminate()
+
+
 def pythons(*commands: list) -> None:
     """Runs Pythons side by side, to a good end."""
     with contextlib.ExitStack() as stack:
-        processes = []
-        for command in commands:
-            processes.append(stack.enter_context(subprocess.Popen([sys.executable, *command])))
-            stack.callback(processes[-1].terminate)
+        processes = [stack.enter_context(python(command)) for command in commands]
         until(
             lambda: None not in (codes := [p.poll() for p in processes]) or any(codes),
             timeout_s=280,

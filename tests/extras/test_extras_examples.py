@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import json
+import os
 import re
+import signal
 from pathlib import Path
 
 import pytest
@@ -13,7 +15,7 @@ from tensorboard.backend.event_processing.event_accumulator import EventAccumula
 
 from examples.common import BATCH, CONTEXT, ByteModel
 from learner_client.integrations.dcp import load_checkpoint
-from tests.extras.running import assert_same, pythons
+from tests.extras.running import assert_same, python, pythons, until
 
 EXAMPLES = Path(__file__).parents[2] / "examples"
 TORCHRUN = ["-m", "torch.distributed.run", "--standalone", "--nproc-per-node=2"]
@@ -59,6 +61,43 @@ def test_a_process_and_an_island_end_with_the_same_model(name, tokens_of_a_rank,
         assert row.tokens_processed == row.local_step * num_ranks * tokens_of_a_rank
         assert 0 < row.loss < LEARNED
     assert_same(final_model(tmp_path / "a"), final_model(tmp_path / "b"))
+
+
+def test_the_titan_loop_goes_on_with_more_ranks_and_with_as_many(serve, tmp_path, capfd):
+    run = serve()
+    script = [EXAMPLES / "titan_loop.py", f"--address={run.address}", f"--output={tmp_path}"]
+
+    def newest() -> str:
+        return max((path.name for path in tmp_path.glob("step-*")), default="")
+
+    def life(command: list) -> None:
+        before = newest()
+        with python(command, env=os.environ | {"PYTHONUNBUFFERED": "1"}) as process:
+            until(lambda: newest() != before or process.poll() is not None, timeout_s=200)
+            assert process.poll() is None
+        assert not before or f"goes on from {before}" in capfd.readouterr().out
+
+    for launcher in ([], TORCHRUN, TORCHRUN):
+        life(launcher + script)
+
+
+def test_islands_end_with_the_same_bits_after_a_rank_is_killed(serve, tmp_path, monkeypatch):
+    monkeypatch.setenv("TORCH_DISABLE_SHARE_RDZV_TCP_STORE", "1")
+    run = serve(num_learners=2, quorum=2, total_global_steps=16)  # no end without both
+    command = [*TORCHRUN, "--max-restarts=1", EXAMPLES / "island.py", f"--address={run.address}"]
+    log = tmp_path / "log"
+
+    def said(pattern: str) -> list[str]:
+        return re.findall(pattern, log.read_text())
+
+    with log.open("ab") as file, python([*command, "a", "--fsdp"], stderr=file) as sharded:
+        until(lambda: said(r"rank 1 of 2 trains") or sharded.poll() is not None, timeout_s=100)
+        (pid,) = said(r"rank 1 of 2 trains, pid (\d+)")
+        os.kill(int(pid), signal.SIGKILL)
+        with python([*command, "b"], stderr=file) as replicated:
+            assert (sharded.wait(200), replicated.wait(200)) == (0, 0)
+    digests = said(r"ends at global step 16 with (\w{64})")
+    assert digests == digests[:1] * 4 != []
 
 
 @pytest.mark.parametrize("name", ["stateful_loader", "streaming_text"])
