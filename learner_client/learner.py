@@ -383,6 +383,8 @@ class Learner(LearnerView):
         self._boundary.begin(self._saved, self.settings)
         if self._saved is not None:
             self._wake()
+        if self.finished:
+            _LOG.warning("the run is complete: nothing is trained; a new one needs an empty store")
         self._schedule.follow(self.global_step)
         self._hooks.attach(lambda num_tokens: self._step(num_tokens, None, None))
         self._stepped_at = self._meter.joined(entered_at=self._stepped_at)

@@ -211,11 +211,13 @@ async def test_drain_and_stop_are_seen_by_the_loop():
 
 
 @pytest.mark.asyncio
-async def test_a_run_that_is_over_lets_a_learner_in_to_see_that():
+async def test_a_run_that_is_over_lets_a_learner_in_to_see_that(caplog):
     service = ScriptedSynchronizer(make_settings(total_global_steps=2))
     async with make_learner(service, make_model()):
         service.publish(2, 2, torch.ones(service.published[2][1].numel()))
+    assert "nothing is trained" not in caplog.text
     async with make_learner(service, make_model(), learner_id="late") as late:
+        assert "nothing is trained" in caplog.text
         assert late.finished
         assert late.global_step == 2
 
