@@ -24,7 +24,7 @@ import torch
 from benchmarks.paper.training import SEQUENCE_LENGTH, Trained
 from benchmarks.quality_cells import FORMS, Form, Results, runs_left, survey
 from benchmarks.quality_report import markdown, picture
-from benchmarks.quality_runs import DENSE, MOE, VISION, Ledger, Run, perform
+from benchmarks.quality_runs import DENSE, MOE, VISION, Ledger, Run, perform, slowness_here
 from diloco_fleet.plots import save_figure
 from learner_client.train.corpus import Corpus, open_corpus, write_corpus
 from learner_client.train.image_corpus import write_image_corpus
@@ -101,9 +101,9 @@ def _made_with() -> str:
     return f"Python {platform.python_version()}, torch {torch.__version__}, commit {commit}"
 
 
-def _say_left(form: Form, results: Results) -> None:
+def _say_left(form: Form, results: Results, slowness: float) -> None:
     left = runs_left(form, results)
-    minutes = sum(x.cost_s for x in left) / 60
+    minutes = slowness * sum(x.cost_s for x in left) / 60
     print(f"{len(results)} runs are done; about {len(left)} are left, {minutes:.0f} core-minutes")
 
 
@@ -119,9 +119,6 @@ def _say_left(form: Form, results: Results) -> None:
     "--jobs", type=click.IntRange(min=1), default=2, show_default=True, help="runs at once"
 )
 @click.option(
-    "--pace", default=0.0, help="shortest inner step under churn, seconds: for slow machines"
-)
-@click.option(
     "--only",
     type=click.Choice(("churn", "calm")),
     help="runs with real processes, or all others, which do not mind a busy machine",
@@ -135,7 +132,6 @@ def _say_left(form: Form, results: Results) -> None:
 def main(
     *,
     name: str,
-    pace: float,
     only: str | None,
     minutes: float,
     jobs: int,
@@ -147,7 +143,7 @@ def main(
 
     def is_wanted(run: Run) -> bool:
         kind = "churn" if run.churn else "calm"
-        return only in {None, kind} and time.monotonic() + run.cost_s <= deadline
+        return only in {None, kind} and time.monotonic() + slowness * run.cost_s <= deadline
 
     with (
         tempfile.TemporaryDirectory(prefix="quality-") as scratch,
@@ -159,23 +155,25 @@ def main(
         except ValueError as error:
             raise click.ClickException(str(error)) from error
         folder.mkdir(parents=True, exist_ok=True)
-        _say_left(form, ledger.results)
+        slowness = slowness_here(corpora[DENSE])
+        _say_left(form, ledger.results, slowness)
         for run, result in work(
             form,
             ledger.results,
-            lambda run: pool.submit(perform, run, corpora[run.model].folder, pace),
+            lambda run: pool.submit(perform, run, corpora[run.model].folder, slowness),
             jobs=jobs,
             is_wanted=is_wanted,
         ):
             ledger.add(run, result, made_with)
-            print(f"{run}: {result.loss:.4f} in {result.cpu_s:.0f} s ({run.cost_s:.0f} expected)")
+            expected_s = slowness * run.cost_s
+            print(f"{run}: {result.loss:.4f} in {result.cpu_s:.0f} s ({expected_s:.0f} expected)")
     complete, _ = survey(form, ledger.results)
     size = corpora[DENSE].info.num_tokens / 1e6
     text = f"# Quality, {name} form\n\n{size:.1f} MB of text. {markdown(form, complete)}"
     (folder / f"{name}.md").write_text(f"{text}\n![trends]({name}.png)\n", encoding="utf-8")
     save_figure(picture(complete), folder / f"{name}.png")
     print(f"\n{text}")
-    _say_left(form, ledger.results)
+    _say_left(form, ledger.results, slowness)
 
 
 if __name__ == "__main__":

@@ -25,7 +25,7 @@ KILL_EVERY: Final = 25 * H
 """Global steps between two kills, in the mean."""
 
 _STEP_S: Final = {DENSE: (4e-3, 10e-6), MOE: (7e-3, 12e-6), VISION: (4e-3, 7e-6)}
-"""Processor time of an inner step, and of each of its tokens."""
+"""Processor time of an inner step, and of each of its tokens, at a `slowness_here` of 1."""
 _REPLAYED_ROUND_S, _REAL_ROUND_S, _START_S = 1.5e-3, 7e-3, 4.0
 """The same per learner and round, and for the start of a process."""
 
@@ -92,13 +92,19 @@ class Run:
         return self.steps * self.step_s + starts * _START_S
 
 
-def perform(run: Run, data: Path, pace: float = 0.0) -> Trained:
-    """Trains a run on the corpus in the folder ``data``; ``pace`` slows churn down, seconds."""
+def slowness_here(text: Corpus) -> float:
+    """How many times as long as estimated a short run takes: machines differ twofold and more."""
+    run = Run(model=DENSE, steps=20 * H, batch=1024, learning_rate=0.01, learners=4)
+    return train(run.trial(), text).cpu_s / run.cost_s
+
+
+def perform(run: Run, data: Path, slowness: float = 1.0) -> Trained:
+    """Trains a run on the corpus in the folder ``data``; churn is paced by `slowness_here`."""
     corpus = open_corpus(data)
     if not run.churn:
         return train(run.trial(), corpus)
     with tempfile.TemporaryDirectory(prefix="quality-") as folder:
-        return _under_churn(run, corpus, RunFiles(Path(folder)), pace)
+        return _under_churn(run, corpus, RunFiles(Path(folder)), slowness * run.step_s)
 
 
 def _under_churn(run: Run, corpus: Corpus, files: RunFiles, pace: float) -> Trained:
@@ -108,7 +114,7 @@ def _under_churn(run: Run, corpus: Corpus, files: RunFiles, pace: float) -> Trai
         "run": asdict(trial.run) | {"total_global_steps": run.steps},
         "trainer": asdict(settings_for(trial, run.steps)),
         "fleet": {
-            "pace": max(run.step_s, pace),  # one core trains; the other is for who starts again
+            "pace": pace,  # one core trains; the other is for who starts again
             "device": "cpu",
             "tape": "off",
             "evaluate_every": run.steps,
