@@ -44,7 +44,9 @@ class DilocoCallback(LearnerCallback, TrainerCallback):
                 "of your own (examples/titan_loop.py)"
             )
         is_resumed = state.global_step > 0
-        is_stream = isinstance(kwargs["train_dataloader"].dataset, ShardedStream)
+        data = kwargs["train_dataloader"].dataset
+        # Accelerate wraps it where each rank reads for itself.
+        is_stream = isinstance(getattr(data, "dataset", data), ShardedStream)
         if is_resumed and is_stream and not args.ignore_data_skip:
             raise _conflict("a ShardedStream skips what was trained; set ignore_data_skip=True")
         if args.include_num_input_tokens_seen == "no":

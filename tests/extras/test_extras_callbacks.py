@@ -4,10 +4,12 @@ from __future__ import annotations
 
 from concurrent.futures import ThreadPoolExecutor
 
+import datasets
 import lightning.pytorch as pl
 import pytest
 import torch
 import transformers
+from accelerate.data_loader import prepare_data_loader
 from safetensors.torch import load_file
 from torch.optim import lr_scheduler
 from torch.utils.data import DataLoader
@@ -15,7 +17,7 @@ from torch.utils.data import DataLoader
 from examples.common import SAMPLES, ByteModel, train_step
 from learner_client import Learner, OptimizerState, RunSettings, UsageError
 from learner_client.integrations import huggingface, lightning
-from learner_client.integrations.loading import FleetBatchSampler
+from learner_client.integrations.loading import FleetBatchSampler, ShardedStream
 from tests.extras.running import assert_same, until
 
 pytestmark = pytest.mark.filterwarnings(
@@ -199,6 +201,22 @@ def test_what_would_be_merged_wrongly_is_refused(serve, tmp_path):
     trainer = pl_trainer(diloco, strategy=pl.strategies.ModelParallelStrategy())
     with pytest.raises(UsageError, match="ModelParallelStrategy"):
         diloco.setup(trainer, Module(diloco), "fit")
+
+
+@pytest.mark.parametrize("num_ranks", [1, 2])
+def test_a_stream_is_not_skipped_twice_however_its_ranks_get_their_batches(num_ranks, tmp_path):
+    diloco = local(huggingface, 4)
+    trainer = hf_trainer(tmp_path, diloco)
+    trainer.state.global_step = 1
+    rows = datasets.Dataset.from_dict({"input_ids": [[1]]}).to_iterable_dataset()
+    loader = prepare_data_loader(
+        DataLoader(ShardedStream(rows, diloco, samples_per_step=1)),
+        num_processes=num_ranks,
+        process_index=0,
+        dispatch_batches=False,
+    )
+    with pytest.raises(UsageError, match="ignore_data_skip"):
+        diloco.on_train_begin(trainer.args, trainer.state, trainer.control, train_dataloader=loader)
 
 
 def test_hugging_face_evaluates_the_last_model_of_a_run_before_it_loads_the_best(tmp_path):
