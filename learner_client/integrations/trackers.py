@@ -8,6 +8,7 @@ import logging
 import os
 from collections.abc import Callable, Collection, Iterator, Mapping
 from pathlib import Path
+from types import TracebackType
 from typing import TYPE_CHECKING, Final, Self
 
 from decoupled_diloco.errors import Reason, UsageError
@@ -94,9 +95,14 @@ class Trackers:
     def __enter__(self) -> Self:
         return self
 
-    def __exit__(self, *_: object) -> None:
+    def __exit__(
+        self,
+        kind: type[BaseException] | None,
+        error: BaseException | None,
+        traceback: TracebackType | None,
+    ) -> None:
         try:
-            self._open.close()
+            self._open.__exit__(kind, error, traceback)  # W&B tells a crash from an end by it
         except Exception:
             _LOG.exception("a tracker could not write its last points")
 

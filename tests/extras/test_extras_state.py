@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import pickle
 from itertools import islice
 
@@ -9,9 +10,11 @@ import datasets
 import pytest
 import torch
 import torch.distributed.checkpoint as dcp
+import wandb
 from torch.testing._internal.distributed.fake_pg import FakeStore
 from torch.utils.tensorboard import SummaryWriter
 from torchdata.stateful_dataloader import StatefulDataLoader
+from wandb.proto.wandb_internal_pb2 import Record
 
 from examples.common import SAMPLES, ByteModel, train_step
 from learner_client import DilocoError, Learner, UsageError
@@ -212,3 +215,27 @@ def test_a_tracker_that_fails_does_not_end_the_training(tmp_path, monkeypatch, c
         trackers.log(loss=1.0)
         trackers.log(loss=1.0)
     assert caplog.text.count("tensorboard is given up") == 1
+
+
+@pytest.mark.parametrize(("ending", "exit_code"), [(lambda: None, 0), (lambda: 1 / 0, 1)])
+def test_wandb_learns_whether_the_training_crashed(ending, exit_code, tmp_path):
+    with (
+        pytest.raises(ZeroDivisionError) if exit_code else contextlib.nullcontext(),
+        Learner(ByteModel(), learner_id="a", mode="local") as learner,
+        Trackers(learner, ["tensorboard", "wandb"], folder=tmp_path, name="a"),
+    ):
+        ending()
+    wandb.teardown()
+    (offline,) = tmp_path.glob("wandb/offline-run-*/*.wandb")
+    assert exit_codes(offline.read_bytes()) == [exit_code]
+
+
+def exit_codes(log: bytes) -> list[int]:
+    """Of a W&B file within one block: a header, then records after 7 bytes with their length."""
+    at, found = 7, []
+    while at < len(log):
+        size = int.from_bytes(log[at + 4 : at + 6], "little")
+        record = Record.FromString(log[at + 7 : at + 7 + size])
+        found += [record.exit.exit_code] * record.HasField("exit")
+        at += 7 + size
+    return found
