@@ -15,12 +15,16 @@ from typing import Any
 from fault_script import FaultScript
 from fleet_view import PATIENCE_S, FleetView, Lines, read_lines, wait_for
 
+from decoupled_diloco.settings import RunSettings
 from diloco_fleet.run_files import RunFiles
 
 __all__ = [
-    "PATIENCE_S", "Fleet", "Lines", "assert_refused", "between", "diloco", "first_after",
-    "read_lines", "run_command", "small", "wait_for",
+    "IN_FLIGHT", "PATIENCE_S", "Fleet", "Lines", "assert_refused", "between", "diloco",
+    "first_after", "read_lines", "run_command", "small", "wait_for",
 ]  # fmt: skip
+
+IN_FLIGHT = RunSettings().overlap
+"""So many rounds that are committed after something was noticed may have begun before it."""
 
 _SETTINGS = """\
 [run]

@@ -12,7 +12,7 @@ from itertools import pairwise
 from typing import Any
 
 import pytest
-from fleet_harness import Fleet, Lines, between, diloco, first_after, small
+from fleet_harness import IN_FLIGHT, Fleet, Lines, between, diloco, first_after, small
 
 pytestmark = pytest.mark.integration
 
@@ -108,8 +108,8 @@ def test_a_killed_learner_is_not_waited_for_and_comes_back(fleet: Fleet) -> None
     assert gone["state"] in {"disconnected", "gone"}
     meanwhile = between(rounds, noticed, back)
     assert len(meanwhile) >= 3, "merges go on while it is away"
-    assert all("learner-1" not in line["live"] for line in meanwhile[1:])
-    assert not contributions(meanwhile[2:], 1)
+    assert all("learner-1" not in line["live"] for line in meanwhile[IN_FLIGHT:])
+    assert not contributions(meanwhile[IN_FLIGHT:], 1)
     assert len(between(fleet.steps(0), noticed, back)) >= 3
     assert_no_wait_names(fleet, 1, noticed, back)
 
@@ -169,7 +169,7 @@ def test_a_frozen_learner_is_left_out_and_goes_on(fleet: Fleet) -> None:
     fleet.wait_for_rounds(10)
     thawed = fleet.kill("learner-1", signal.SIGCONT)
     alone = between(fleet.rounds(), line["time"], thawed)
-    assert all("learner-1" not in entry["live"] for entry in alone[1:])
+    assert all("learner-1" not in entry["live"] for entry in alone[IN_FLIGHT:])
     assert_no_wait_names(fleet, 1, line["time"], thawed)
     steps = between(fleet.steps(0), frozen, line["time"])
     assert steps, "nobody waits before it is noticed either"

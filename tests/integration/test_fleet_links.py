@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 import pytest
-from fleet_harness import Lines, between, small
+from fleet_harness import IN_FLIGHT, Lines, between, small
 from wired_fleet import WiredFleet
 
 from diloco_fleet.chaos.proxy import Cut
@@ -22,6 +22,12 @@ def fleet(tmp_path_factory: pytest.TempPathFactory) -> Iterator[WiredFleet]:
         yield fleet
     finally:
         fleet.close()
+
+
+@pytest.fixture(autouse=True)
+def _healed(fleet: WiredFleet) -> None:
+    """A test that failed leaves no cut to the next one."""
+    fleet.reunite("learner-1")
 
 
 def with_learner_1(rounds: Lines) -> Lines:
@@ -44,8 +50,8 @@ def test_a_learner_that_is_cut_off_trains_on_and_comes_back(
     cut = fleet.rounds()[-1]["time"]
     fleet.cut("learner-1", "synchronizer", how)
     fleet.wait_until(lambda: noticed & set(states(fleet, cut)), "its silence to be noticed")
-    alone = fleet.wait_for_rounds(6)
-    assert all(line["live"] == ["learner-0"] for line in alone[1:]), "the other one merges on"
+    alone = fleet.wait_for_rounds(IN_FLIGHT + 5)[IN_FLIGHT:]
+    assert {tuple(x["live"]) for x in alone} == {("learner-0",)}, "the other one merges on"
     assert between(fleet.steps(1), alone[0]["time"], alone[-1]["time"]), "it trains on"
     fleet.heal("learner-1", "synchronizer")
     healed = alone[-1]["time"]

@@ -16,7 +16,7 @@ from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.v1 import admin_pb2 as pb
 from synchronizer_server import promotion
 from synchronizer_server.core.lease_values import Role
-from synchronizer_server.core.word import TERM_GAP
+from synchronizer_server.core.word import SPREAD, TERM_GAP
 from synchronizer_server.membership import MemoryLease
 from synchronizer_server.service.switchboard import Switchboard, SwitchedAdmin
 from synchronizer_server.store.memory import MemoryStore
@@ -189,7 +189,7 @@ async def test_a_term_that_ends_before_it_began_is_not_taken_for_that_of_the_wor
     answers.set()
     async with asyncio.timeout(30):
         answer = await promoting
-    assert answer.claim.term > keeper.server.term + TERM_GAP
+    assert answer.claim.term - keeper.server.term - TERM_GAP in range(SPREAD)
     assert far.leads
     assert far.leadership.core.by_word
     assert far.identity.word_term == answer.claim.term
