@@ -30,11 +30,11 @@ def _outer(rate: float, momentum: float) -> Changes:
 
 
 _DEFAULT: Final = _outer(RunSettings().outer_learning_rate, RunSettings().outer_momentum)
-_OUTERS: Final = (_DEFAULT, _outer(0.6, 0.7), _outer(0.4, 0.7))
-"""The default, the best of `make proof-outer-sweep` and the best of `make paper-tuning`."""
+_OUTERS: Final = (_DEFAULT, _outer(0.6, 0.7), _outer(0.8, 0.4))
+"""The default, best in `make paper-tuning`, and the best two of `make proof-outer-sweep`."""
 _TRIED: Final = {
     "outer 0.6 / 0.7": _OUTERS[1],
-    "outer 0.4 / 0.7": _OUTERS[2],
+    "outer 0.8 / 0.4": _OUTERS[2],
     "outer SGD": _outer(1.0, 0.0),
     "H = P = 6": {"sync_interval": 6, "num_fragments": 6},
     "H = 24": {"sync_interval": 24},
@@ -70,6 +70,7 @@ FORMS: Final = {
         horizon=25,
         horizons=(12, 25, 50),
         batches=(1024, 256, 2048),
+        seeds=SEEDS[:2],
         outers=(_DEFAULT,),
         is_whole=False,
     ),
@@ -140,7 +141,8 @@ def cells_of(form: Form) -> list[Cell]:
     cells += [Cell(BATCH, "M = 4", replace(usual, batch=x)) for x in sorted(form.batches)]
     cells += [int4, *int4_4]
     if form.is_whole:
-        cells += [Cell(TRIED, "outer default", _with(x, _DEFAULT)) for x in (longest, usual)]
+        cells += [Cell(TRIED, "outer default", _with(usual, _DEFAULT))]
+        cells += [Cell(TRIED, "outer 0.8 / 0.4", _with(longest, _OUTERS[2]))]
         cells += [Cell(TRIED, name, _with(usual, x)) for name, x in _TRIED.items()]
         cells += [Cell(TRIED, "outer rate decays", replace(usual, outer_decay=True))]
         cells += [Cell(TRIED, "inner momentum reset", replace(usual, momentum_reset=True))]

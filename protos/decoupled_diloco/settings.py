@@ -68,10 +68,12 @@ class RunSettings:
         "gradients against the momentum and takes no owners",
     )
     outer_learning_rate: float = setting(
-        0.8, "outer SGD; keep learning rate / (1 - momentum) between 1 and 1.5 under rda"
+        0.4,
+        "outer SGD; keep learning rate / (1 - momentum) between 1 and 1.5 under rda. The default "
+        "is for nesterov: take 1 with sgd, 0.8 with heloco",
     )
     outer_momentum: float = setting(
-        0.4, "Nesterov momentum of the outer SGD; 0 is plain SGD, 0.9 is far too hot under rda"
+        0.7, "Nesterov momentum of the outer SGD; 0 is plain SGD, 0.9 is far too hot under rda"
     )
     codec_up: str = setting(
         "bf16",
