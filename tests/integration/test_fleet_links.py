@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Iterator
 
 import pytest
-from fleet_harness import IN_FLIGHT, Lines, between, small
+from fleet_harness import IN_FLIGHT, Lines, small
 from wired_fleet import WiredFleet
 
 from diloco_fleet.chaos.proxy import Cut
@@ -47,14 +48,14 @@ def test_a_learner_that_is_cut_off_trains_on_and_comes_back(
     fleet: WiredFleet, how: Cut, noticed: set[str]
 ) -> None:
     fleet.wait_until(lambda: with_learner_1(fleet.rounds()), "learner-1 to contribute")
-    cut = fleet.rounds()[-1]["time"]
+    cut = time.time()
     fleet.cut("learner-1", "synchronizer", how)
     fleet.wait_until(lambda: noticed & set(states(fleet, cut)), "its silence to be noticed")
     alone = fleet.wait_for_rounds(IN_FLIGHT + 5)[IN_FLIGHT:]
     assert {tuple(x["live"]) for x in alone} == {("learner-0",)}, "the other one merges on"
-    assert between(fleet.steps(1), alone[0]["time"], alone[-1]["time"]), "it trains on"
+    fleet.wait_until(lambda: fleet.steps(1)[-1]["time"] > alone[-1]["time"], "it to train on")
+    healed = time.time()
     fleet.heal("learner-1", "synchronizer")
-    healed = alone[-1]["time"]
 
     def back() -> Lines:
         return with_learner_1([x for x in fleet.rounds() if x["time"] > healed])

@@ -11,7 +11,7 @@ from collections.abc import Iterator
 from typing import Any
 
 import pytest
-from fleet_harness import Fleet, Lines, diloco, small
+from fleet_harness import IN_FLIGHT, Fleet, Lines, diloco, small
 from replaying import assert_replays, said
 
 from decoupled_diloco.errors import EXIT_TOLD_TO_LEAVE
@@ -143,7 +143,7 @@ def test_a_learner_that_is_drained_leaves_for_good(fleet: Fleet) -> None:
     operate(fleet, "drain", "learner-2", "--reason", "new disk")
     fleet.wait_until(lambda: fleet.process_pid("learner-2") is None, "its end")
     fleet.wait_until(lambda: states(fleet.status())["learner-2"] == "drained", "it to have left")
-    rounds = fleet.wait_for_rounds(8)
+    rounds = fleet.wait_for_rounds(IN_FLIGHT + 8)[IN_FLIGHT:]
     assert {name for x in rounds for name in x["contributors"]} == {"learner-0", "learner-1"}
     entry = next(x for x in fleet.state().processes if x.name == "learner-2")
     assert (entry.state, entry.exit_code) == ("drained", EXIT_TOLD_TO_LEAVE)
