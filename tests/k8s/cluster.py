@@ -304,13 +304,19 @@ class Cluster:
         for pod in pods or self._writers():
             learner = pod.startswith("learner-")
             path = "run/metrics/local-*.jsonl" if learner else "state/journal.jsonl"
-            done = self.attempt("exec", pod, "--", "sh", "-c", f"cat /var/lib/diloco/{path}")
+            text = self._read(pod, f"/var/lib/diloco/{path}")
             index = pod.split("-")[1]
             name = f"local-{index}" if learner else pod
             # A line that is being written is read whole another time.
-            whole = done.stdout[: done.stdout.rfind("\n") + 1]
+            whole = text[: text.rfind("\n") + 1]
             with self._lock:
                 self._metrics[name].update(dict.fromkeys(whole.splitlines()))
+
+    def _read(self, pod: str, path: str) -> str:
+        """Asks again where nothing comes: kubectl may lose it (kubernetes/kubernetes#131189)."""
+        command = ("exec", pod, "--", "sh", "-c", f"cat {path}")
+        texts = (self.attempt(*command).stdout for _ in range(3))
+        return next(filter(None, texts), "")
 
     def _writers(self) -> list[str]:
         # Learners first: what they have applied by then is in the journals.

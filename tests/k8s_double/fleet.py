@@ -32,6 +32,7 @@ class Fleet:
         self.term, self.step, self._leader = 0, 0, ""
         self._journals: dict[str, list[str]] = defaultdict(list)
         self._metrics: dict[str, list[str]] = defaultdict(list)
+        self._read: set[str] = set()
         self._next_s = 0.0
 
     def go_on(self) -> None:
@@ -107,6 +108,9 @@ class Fleet:
             compile(command[2], "asked", "exec")
             return 0, json.dumps({"status": self._status(pod)})
         if command[0] == "sh":
+            if name not in self._read:  # kubectl loses an answer now and then: here the first
+                self._read.add(name)
+                return 0, ""
             if "journal.jsonl" in text:
                 return 0, "".join(self._journals[name])
             assert "metrics/local-*.jsonl" in text, text
