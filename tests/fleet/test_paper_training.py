@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 import torch
 
-from benchmarks.paper.comparison import Row, data_parallel, failing, table
+from benchmarks.paper.comparison import Row, data_parallel, failing, table, with_outer
 from benchmarks.paper.compression import lossy_codecs
 from benchmarks.paper.small_model import VOCAB_SIZE, SmallModel, SmallTrainee, windows_at
 from benchmarks.paper.training import Trained, Trial, train, train_once
@@ -46,7 +46,8 @@ def test_the_step_in_numpy_is_that_of_autograd_and_the_shipped_optimizer(corpus)
 
 @pytest.mark.parametrize("model", ["mlp", "transformer"])
 def test_a_tape_with_crashes_scavenging_and_failover_trains(corpus, model):
-    trial = replace(SHORT, model=model, steps=120).with_fleet(
+    # The default's momentum needs more than the 18 merges of a fragment that there are.
+    trial = with_outer(replace(SHORT, model=model, steps=120), 0.8, 0.4).with_fleet(
         params=1e6, crash_every=60.0, restart=4.0, failover_every=50.0
     )
     trained = train(trial.with_fleet(scavenged=1, day=30.0, night=1000.0), corpus)
