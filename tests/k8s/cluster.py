@@ -11,7 +11,6 @@ import threading
 import time
 from collections import defaultdict
 from collections.abc import Callable, Iterable
-from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, TypeVar
 
@@ -31,8 +30,7 @@ DEFAULT_CLASS = tuple(f"storageclass.{x}kubernetes.io/is-default-class" for x in
 COMPONENTS = ("redis", "synchronizer", "learner", "evaluator")
 SYNCHRONIZERS = ("synchronizer-0", "synchronizer-1")
 NUM_LEARNERS = 3
-_POLL_S = float(os.environ.get("K8S_POLL", "2"))
-_WATCH_S = 2.5 * _POLL_S
+POLL_S = float(os.environ.get("K8S_POLL", "2"))
 _TIMED_OUT = 124
 _ASK = (
     "import sys, urllib.request as r; "
@@ -54,7 +52,7 @@ def wait_for(what: str, look: Callable[[], T | None], patience_s: float = PATIEN
     while (seen := look()) is None or seen is False:
         if time.monotonic() > give_up:
             raise AssertionError(f"not within {patience_s:.0f} s: {what}")
-        time.sleep(_POLL_S)
+        time.sleep(POLL_S)
     return seen
 
 
@@ -86,7 +84,7 @@ class Cluster:
             is_over = done.returncode == 0 or not is_away(done.stderr)
             if is_over or time.monotonic() > give_up:
                 return done
-            time.sleep(_POLL_S)
+            time.sleep(POLL_S)
 
     def attempt(
         self, *arguments: str, given: str = "", timeout_s: float = 120.0
@@ -330,57 +328,6 @@ class Cluster:
         assert metrics.rounds, "the journals of the synchronizers were read"
         assert metrics.steps, "the metrics of the learners were read"
         return lost_rounds(metrics.rounds, leaderships(metrics), metrics.steps)
-
-
-@dataclass(frozen=True, slots=True)
-class Look:
-    """Who led at some time.
-
-    Attributes:
-        time: monotonic, seconds.
-        term: of the leader.
-        global_step: last committed.
-    """
-
-    time: float
-    term: int
-    global_step: int
-
-
-class Watcher(threading.Thread):
-    """Looks at the global step all the time.
-
-    Attributes:
-        seen: look by look; none while nobody leads.
-    """
-
-    def __init__(self, cluster: Cluster) -> None:
-        super().__init__(name="watcher", daemon=True)
-        self._cluster = cluster
-        self._stopping = threading.Event()
-        self.seen: list[Look] = []
-
-    def run(self) -> None:
-        while not self._stopping.wait(_WATCH_S):
-            found = self._cluster.leader()
-            if found is not None:
-                said = found[1]
-                term, step = int(said["claim"]["term"]), int(said["global_step"])
-                self.seen.append(Look(time.monotonic(), term, step))
-
-    def stop(self) -> None:
-        """Ends it."""
-        self._stopping.set()
-        self.join(120)
-
-    def longest_pause_s(self) -> float:
-        """The longest time for which the global step was not seen to rise."""
-        longest, last = 0.0, self.seen[0]
-        for look in self.seen:
-            longest = max(longest, look.time - last.time)
-            if look.global_step > last.global_step:
-                last = look
-        return longest
 
 
 def is_ready(pod: Object) -> bool:

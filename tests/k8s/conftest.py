@@ -8,7 +8,8 @@ from types import FrameType
 
 import pytest
 
-from tests.k8s.cluster import Cluster, Watcher
+from tests.k8s.cluster import Cluster
+from tests.k8s.watcher import Watcher
 
 
 def _interrupt(_signal: int, _frame: FrameType | None) -> None:

@@ -18,10 +18,10 @@ from tests.k8s.cluster import (
     PATIENCE_S,
     SYNCHRONIZERS,
     Cluster,
-    Watcher,
     require_cluster,
     wait_for,
 )
+from tests.k8s.watcher import Watcher
 
 require_cluster()
 

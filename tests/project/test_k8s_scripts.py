@@ -11,7 +11,8 @@ from pathlib import Path
 import pytest
 import yaml
 
-from tests.k8s.cluster import COMPONENT, NUM_LEARNERS, PATIENCE_S, Cluster, Look, Watcher
+from tests.k8s.cluster import COMPONENT, NUM_LEARNERS, PATIENCE_S, Cluster
+from tests.k8s.watcher import Look, Watcher
 from tests.project import k8s_checks
 from tests.project.manifests import ROOT, builder, name_of, pods
 
@@ -323,7 +324,7 @@ def test_an_api_that_is_away_for_a_moment_breaks_no_test(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Nor does it pass for a pod that is gone, or for a budget."""
-    monkeypatch.setattr("tests.k8s.cluster._POLL_S", 0.0)
+    monkeypatch.setattr("tests.k8s.cluster.POLL_S", 0.0)
     away = [
         "The connection to the server 10.0.0.1:6443 was refused: connection refused",
         'Get "https://10.0.0.1:6443/api/v1/namespaces/x/pods": EOF',
@@ -352,7 +353,7 @@ def test_an_image_that_is_nowhere_is_given_up_whatever_is_said_of_it_in_turn(
 ) -> None:
     says = itertools.cycle(["ErrImagePull: not found", "ImagePullBackOff: waits"])
     clock = itertools.count(step=10)
-    monkeypatch.setattr("tests.k8s.cluster._POLL_S", 0.0)
+    monkeypatch.setattr("tests.k8s.cluster.POLL_S", 0.0)
     monkeypatch.setattr("tests.k8s.cluster.time.monotonic", lambda: float(next(clock)))
     monkeypatch.setattr(cluster, "why_not_started", lambda: [f"pod x on n: {next(says)}"])
     with pytest.raises(AssertionError, match="pod x on n"):
