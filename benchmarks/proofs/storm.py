@@ -5,8 +5,8 @@ learner is killed (-9) at random, with a mean of 20 s between two kills, for --s
 by side, goodput by the paper's definition (time in inner steps over learners times window),
 participation, measured H and the held-out loss on equal tokens, as many as both have got to: those
 that all learners had trained on, what was lost with the killed ones too, when the copy that was
-evaluated was committed; the two are to be within 2 % of each other. In a minute the loss still
-falls steeply, and two runs alike may differ by more: what is beyond that is played again with other
+evaluated was committed; the two are to be within 2 % of each other. After a minute, which trains a
+smaller model, two runs alike may differ by more: what is beyond that is played again with other
 kills, --plays times in all, and the mean of all plays counts. Writes storm.json beside this file.
 Exit code 1 if anything is not as promised.
 
@@ -47,6 +47,9 @@ HERE = Path(__file__).parent
 LOSS_SHARE = 0.02
 MIN_PARTICIPATION = 0.7
 H_SHARE = 0.2
+SHORT_FORM_MODEL = {"preset": "micro", "sequence_length": 16, "batch_size": 16}
+"""Keeps the pace on slow cores too, and is past the steep beginning within a minute. There a fleet
+that lacks a learner, and so makes more steps on the same tokens, is some per cent ahead."""
 FIGURES = (
     *("window_s", "goodput", "uptime", "participation", "measured_h", "rounds", "rounds_lost"),
     *("leader_changes", "restarts", "tokens"),
@@ -57,12 +60,11 @@ def scenario(
     name: str, *, mtbf_s: float | None, seconds: float, learners: int, pace: float
 ) -> Scenario:
     """A fleet for so many seconds, with kills or without."""
-    # Between two evaluations a loss that falls steeply, as at the beginning, is seen too high.
-    evaluate_every = 10 if seconds < 300.0 else 25
+    model = SHORT_FORM_MODEL if seconds < 300.0 else {}
     settings: dict[str, dict[str, object]] = {
         # A learning rate that does not fall: fleets are compared on equal tokens, not steps.
-        "trainer": {"total_global_steps": 1_000_000, "warmup_steps": 40},
-        "fleet": {"pace": pace, "evaluate_every": evaluate_every, "device": "cpu"},
+        "trainer": {"total_global_steps": 1_000_000, "warmup_steps": 40, **model},
+        "fleet": {"pace": pace, "evaluate_every": 25, "device": "cpu"},
     }
     return Scenario(
         name=name,
