@@ -48,11 +48,8 @@ LOSS_SHARE = 0.02
 MIN_PARTICIPATION = 0.7
 H_SHARE = 0.2
 SHORT_FORM_MODEL = {
-    "preset": "micro",
-    "sequence_length": 16,
-    "batch_size": 8,
-    "learning_rate": 0.01,
-}
+    "preset": "micro", "sequence_length": 4, "batch_size": 64, "learning_rate": 0.01,
+}  # fmt: skip
 """Keeps the pace on slow cores too, and is past the steep beginning within a minute. There a fleet
 that lacks a learner, and so makes more steps on the same tokens, is some per cent ahead."""
 FIGURES = (
