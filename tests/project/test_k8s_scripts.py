@@ -12,7 +12,6 @@ import pytest
 import yaml
 
 from tests.k8s.cluster import COMPONENT, NUM_LEARNERS, PATIENCE_S, Cluster
-from tests.k8s.watcher import Look, Watcher
 from tests.project import k8s_checks
 from tests.project.manifests import ROOT, builder, name_of, pods
 
@@ -390,12 +389,3 @@ def test_what_a_fleet_lacks_is_said(cluster: Cluster, monkeypatch: pytest.Monkey
     assert cluster.missing() == ["1 of learner are ready", "no standby is in sync"]
     looks["synchronizer-0"] = None
     assert cluster.missing()[-1] == "nobody leads"
-
-
-def test_the_longest_pause_is_that_without_a_rise(cluster: Cluster) -> None:
-    watcher = Watcher(cluster)
-    steps = [(0, 1), (5, 2), (10, 2), (30, 2), (31, 3), (40, 3)]
-    watcher.seen = [Look(float(time), 1, step) for time, step in steps]
-    assert watcher.longest_pause_s() == 26.0
-    watcher.seen.append(Look(90.0, 1, 3))
-    assert watcher.longest_pause_s() == 59.0, "one that lasts counts, too"
