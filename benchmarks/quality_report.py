@@ -92,6 +92,8 @@ def trend(points: Points, name: str) -> str:
         return slope, math.exp(intercept)
 
     power, gap = fit(list(means))
+    if power >= 0.0:
+        return "No extrapolation: the gap does not fall yet, as in runs that have hardly begun."
     others = [fit([x for x in means if x != left_out])[1] for left_out in means]
     return (
         f"The gap goes as ({name})^{power:.2f}. Extrapolated, not measured: {gap:.2f} % at "

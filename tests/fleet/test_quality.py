@@ -95,6 +95,7 @@ def test_a_power_law_is_extrapolated_and_nothing_else():
         {25: [7.0, 9.0], 100: [4.0], 400: [2.0]}, "T/H"
     )
     assert trend({25: [8.0], 100: [4.0], 400: [-0.1]}, "T/H").startswith("No extrapolation")
+    assert trend({12: [5.4], 25: [9.8], 50: [8.2]}, "T/H").startswith("No extrapolation")
 
 
 @pytest.mark.parametrize("model", [MOE, VISION])
