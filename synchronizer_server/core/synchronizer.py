@@ -331,6 +331,12 @@ class SynchronizerCore:
 
     def _expire_silent(self, now: float) -> None:
         for learner in self.state.roster.silent(now, self.state.settings.heartbeat_timeout_s):
+            if learner.state is LearnerState.EXPECTED:
+                # For most of its silence nobody led who could have heard it: it is not waited for
+                # any longer, and stands where a take-over a moment later would have put it.
+                self.state.roster.move(learner, LearnerState.DISCONNECTED)
+                self._changed(learner, "not back yet")
+                continue
             self.state.roster.move(learner, LearnerState.GONE)
             self._drop_out(learner, "silent")
             self.state.effects.append(
