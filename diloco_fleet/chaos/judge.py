@@ -13,6 +13,7 @@ from diloco_fleet.chaos.record import Record
 from diloco_fleet.chaos.scenario import Hypothesis
 from diloco_fleet.chaos.targets import is_learner
 from diloco_fleet.goodput import clip, length, stepping_intervals, union
+from diloco_fleet.lineage import leaderships, standing_rounds
 from diloco_fleet.metrics import RunMetrics
 from diloco_fleet.report import Report, compute_report
 
@@ -38,7 +39,7 @@ class Figures:
         uptime: share of this time in which some learner was in an inner step.
         participation: contributors over live learners.
         measured_h: inner steps between two merges of one fragment.
-        rounds: committed rounds on the final lineage.
+        rounds: those that were committed meanwhile, and are on the final lineage.
         rounds_lost: of the whole run, see ``lineage.lost_rounds``.
         leader_changes: terms that began meanwhile.
         tokens: tokens that the learners trained on.
@@ -98,13 +99,14 @@ def compute_figures(
     window_s = max(end - begin, 1e-9)
     covered_s = length(union([span for spans in stepping for span in spans]))
     inside = _report(_within(metrics, begin, end), num_learners)
+    standing = standing_rounds(metrics.rounds, leaderships(metrics))
     return Figures(
         window_s=end - begin,
         goodput=sum(map(length, stepping)) / (num_learners * window_s) if stepping else None,
         uptime=covered_s / window_s if stepping else None,
         participation=inside.participation,
         measured_h=inside.measured_h,
-        rounds=inside.rounds,
+        rounds=sum(begin <= entry.time <= end for entry in standing),
         rounds_lost=whole.rounds_lost if metrics.steps else None,
         leader_changes=sum(begin <= change.time <= end for change in whole.leader_changes),
         tokens=inside.tokens,

@@ -109,6 +109,13 @@ def test_the_figures_are_those_of_the_time_that_was_watched() -> None:
     assert early.uptime == pytest.approx(1.0), "a step that ends later is under way"
 
 
+def test_rounds_of_before_the_scenario_are_no_evidence_of_it() -> None:
+    late = compute_figures(
+        fleet_metrics(), num_learners=2, begin=BEGIN + 49.5, end=BEGIN + 59, restarts=0
+    )
+    assert late.rounds == 10
+
+
 def test_a_fleet_that_wrote_nothing_has_no_figures() -> None:
     nothing = compute_figures(RunMetrics(), num_learners=2, begin=0.0, end=5.0, restarts=0)
     assert (nothing.window_s, nothing.goodput, nothing.rounds_lost) == (5.0, None, None)
