@@ -361,8 +361,9 @@ class Conductor:
         for number, name in seen.sample.struck.items():
             if self.records[number].began_s is None:
                 self.records[number].begin(((name,),), self._now, seen)
+        struck = {name for x in self.records if x.is_pending for name in x.affected | x.left_alone}
         for record in self.records:
-            record.watch(self._now, seen)
+            record.watch(self._now, seen, struck)
         if seen.sample.leader is not None:
             self._watch_others()
 

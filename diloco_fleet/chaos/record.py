@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Set
 from dataclasses import dataclass, field
 from typing import Final
 
@@ -46,7 +46,8 @@ class Record:
         healed_s: when it was over.
         recovered_s: when the fleet was as before: the global step rises, in a later term where who
             led was killed; who was struck is there, and contributes, and so does who was cut off
-            from who led; a standby is in sync and the lease is held.
+            from who led, and everybody where that one was struck; a standby is in sync and the
+            lease is held.
         merging_s: when the global step rose again.
         held: why it struck later than planned; empty where it did not.
         problem: why it did not happen, or could not be healed.
@@ -116,8 +117,7 @@ class Record:
         self.targets, self.began_s = targets, now_s
         sample = seen.sample
         # Who leads anew has not heard of everybody yet, but who has contributed was at work.
-        for_good = {name for name, x in sample.learners.items() if x.state in _FOR_GOOD}
-        at_work = {name for name, count in seen.contributions.items() if count} - for_good
+        at_work = {name for name, n in seen.contributions.items() if n} - _left_for_good(seen)
         self._baseline = _Baseline(
             at_work=frozenset(at_work),
             incarnations=dict(seen.incarnations),
@@ -139,8 +139,14 @@ class Record:
         self._baseline.contributions = dict(seen.contributions)
         self._baseline.merges = seen.merges
 
-    def watch(self, now_s: float, seen: Progress) -> None:
-        """Looks whether the fleet is as before."""
+    def watch(self, now_s: float, seen: Progress, struck: Set[str]) -> None:
+        """Looks whether the fleet is as before.
+
+        Args:
+            now_s: seconds since the fleet was steady.
+            seen: the fleet until now.
+            struck: whom any strike has yet to see back; each of them is that strike's matter.
+        """
         if not self.is_pending or self.healed_s is None or now_s < self.healed_s + STALE_S:
             return
         base = self._baseline
@@ -149,6 +155,8 @@ class Record:
         if self.merging_s is None and seen.merges > base.merges and led_anew:
             self.merging_s = now_s
         named = self.affected | self.left_alone
+        if base.leader in self.affected:
+            named |= base.at_work - struck - _left_for_good(seen)
         learners = [name for name in named if is_learner(name) and name in base.at_work]
         back = [self._contributes(name, base, seen) for name in learners]
         in_sync = seen.sample.in_sync or not base.in_sync
@@ -165,3 +173,7 @@ class Record:
             base.renewed.add(name)
             base.contributions[name] = seen.contributions.get(name, 0)
         return seen.contributions.get(name, 0) > base.contributions.get(name, 0)
+
+
+def _left_for_good(seen: Progress) -> set[str]:
+    return {name for name, x in seen.sample.learners.items() if x.state in _FOR_GOOD}

@@ -25,6 +25,7 @@ class World:
         now_s: the clock.
         away: who does not contribute, until when.
         dead: who does not run, until when.
+        joined: the term in which each learner has last joined.
     """
 
     now_s: float = 1000.0
@@ -36,6 +37,7 @@ class World:
     away: dict[str, float] = field(default_factory=dict)
     dead: dict[str, float] = field(default_factory=dict)
     lives: dict[str, int] = field(default_factory=lambda: dict.fromkeys(LEARNERS, 1))
+    joined: dict[str, int] = field(default_factory=lambda: dict.fromkeys(LEARNERS, 1))
     accepted: dict[str, int] = field(default_factory=lambda: dict.fromkeys(LEARNERS, 0))
     states: dict[str, str] = field(default_factory=dict)
     silent_s: dict[str, float] = field(default_factory=dict)
@@ -63,6 +65,7 @@ class World:
             self.global_step += 1
             there = [name for name in LEARNERS if name not in {*self.dead, *self.away}]
             for name in there:
+                self.joined[name] = self.term
                 self.accepted[name] += 1
                 self.steps.setdefault(name, []).append(self._step())
             self.rounds.append(self._round(tuple(there)))
@@ -84,7 +87,7 @@ class World:
         learners = {
             name: LearnerSeen(
                 state=self.states.get(name, "live"),
-                incarnation=(1, self.lives[name]),
+                incarnation=(self.joined[name], self.lives[name]),
                 local_step=self.accepted[name],
                 accepted=self.accepted[name],
                 silent_s=self.silent_s.get(name, 0.1),

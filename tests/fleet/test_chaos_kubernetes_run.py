@@ -180,7 +180,7 @@ class Run:
     def _incarnation(self, host: str) -> types_pb2.Incarnation:
         pod = self._pod(host)
         number = int(pod["metadata"]["name"].rpartition("x")[2]) if pod else 0
-        return types_pb2.Incarnation(term=1, number=number)
+        return types_pb2.Incarnation(term=self._term, number=number)
 
 
 class Admin(admin_pb2_grpc.AdminServiceServicer):
