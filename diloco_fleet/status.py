@@ -13,10 +13,12 @@ import grpc
 
 from decoupled_diloco.channel import check_target, error_from_rpc, open_blocking_channel
 from decoupled_diloco.errors import DilocoError, Reason
+from decoupled_diloco.layout import Strategy, build_layout
 from decoupled_diloco.protocol import ours
 from decoupled_diloco.security.credentials import PLAINTEXT, Security
 from decoupled_diloco.security.handshake import Examiner
 from decoupled_diloco.v1 import admin_pb2, admin_pb2_grpc
+from decoupled_diloco.wire import tensors_from
 
 INTERVAL_S: Final = 1.0
 _DEADLINE_S: Final = 3.0
@@ -189,9 +191,16 @@ class StatusClient:
         run = self._run(lambda answer: bool(answer.tensors))
         if run is None:
             return None
+        # A small model has fewer fragments than are set. Reading all settings would import torch.
+        built = build_layout(
+            tensors_from(run.tensors),
+            strategy=Strategy(run.settings.strategy),
+            num_fragments=run.settings.num_fragments,
+            overlap=run.settings.overlap,
+        )
         return Layout(
             num_parameters=sum(math.prod(tensor.shape) for tensor in run.tensors),
-            num_fragments=run.settings.num_fragments,
+            num_fragments=built.num_fragments,
         )
 
     def sync_interval(self) -> int:

@@ -20,7 +20,11 @@ import pytest
 from cli_surface import SURFACE
 from click.testing import CliRunner, Result
 
-from decoupled_diloco.v1 import admin_pb2, admin_pb2_grpc, types_pb2
+from decoupled_diloco.layout import TensorSpec
+from decoupled_diloco.settings import RunSettings
+from decoupled_diloco.settings_proto import settings_to_proto
+from decoupled_diloco.v1 import admin_pb2, admin_pb2_grpc
+from decoupled_diloco.wire import tensors_to
 from diloco_fleet import cli, prepare, reporting
 from diloco_fleet.commands import run as run_module
 from diloco_fleet.run_files import FleetFile, ProcessEntry, RunFiles, hold_run
@@ -281,11 +285,14 @@ class _Admin(admin_pb2_grpc.AdminServiceServicer):
 
     def GetRun(self, request: Any, context: Any) -> admin_pb2.GetRunResponse:  # noqa: N802
         return admin_pb2.GetRunResponse(
-            settings=types_pb2.RunSettings(num_fragments=3),
-            tensors=[
-                types_pb2.TensorSpec(name="a", shape=[3, 4], aliases=["b"]),
-                types_pb2.TensorSpec(name="c", shape=[5]),
-            ],
+            settings=settings_to_proto(RunSettings(num_fragments=24)),
+            tensors=tensors_to(
+                [
+                    TensorSpec(name="a", shape=(3, 4), dtype="float32", aliases=("b",)),
+                    TensorSpec(name="c", shape=(3,), dtype="float32"),
+                    TensorSpec(name="d", shape=(2,), dtype="float32"),
+                ]
+            ),
         )
 
 
@@ -345,7 +352,7 @@ def test_status_as_a_table_and_watching_until_complete(address: str) -> None:
     assert f"step {2**40}" in watched.output or "waiting for the synchronizer" in watched.output
 
 
-def test_the_layout_counts_tied_tensors_once(address: str) -> None:
+def test_the_layout_counts_tied_tensors_once_and_the_fragments_that_there_are(address: str) -> None:
     client = StatusClient(address)
     assert client.layout() == Layout(num_parameters=17, num_fragments=3)
     client.close()

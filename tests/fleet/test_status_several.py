@@ -16,7 +16,11 @@ from test_fleet_cli import diloco
 from test_view import scene, status
 
 from decoupled_diloco.errors import DilocoError, Reason
+from decoupled_diloco.layout import TensorSpec
+from decoupled_diloco.settings import RunSettings
+from decoupled_diloco.settings_proto import settings_to_proto
 from decoupled_diloco.v1 import admin_pb2, admin_pb2_grpc, types_pb2
+from decoupled_diloco.wire import tensors_to
 from diloco_fleet.status import Layout, Seen, StatusClient, StatusPoller, newest, who_leads
 from diloco_fleet.view import plain_line, render
 
@@ -39,8 +43,8 @@ class _Admin(admin_pb2_grpc.AdminServiceServicer):
         if self._role != "leading":
             context.abort(grpc.StatusCode.UNAVAILABLE, "NOT_LEADING")
         return admin_pb2.GetRunResponse(
-            settings=types_pb2.RunSettings(num_fragments=3),
-            tensors=[types_pb2.TensorSpec(name="a", shape=[3, 4])],
+            settings=settings_to_proto(RunSettings(num_fragments=3, strategy="sub-tensor")),
+            tensors=tensors_to([TensorSpec(name="a", shape=(3, 4), dtype="float32")]),
         )
 
 
