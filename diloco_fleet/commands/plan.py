@@ -119,7 +119,8 @@ def _advice(model: FleetModel, best: Option | None) -> str:
 
 def _draw(model: FleetModel, options: Sequence[Option], best: Option | None) -> Figure:
     figure = new_figure(12, 3.8)
-    figure.suptitle(f"{with_unit(model.chips, COUNT)} chips, {model.params:.3g} parameters")
+    chips, params = (with_unit(count, COUNT) for count in (model.chips, model.params))
+    figure.suptitle(f"{chips} chips, {params} parameters")
     time, link, memory = figure.subplots(1, 3)
     rows = _best_of_each(options)
     counts = [x.num_learners for x in rows]
