@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from decoupled_diloco.errors import DilocoError, Reason
-from decoupled_diloco.layout import Layout, Strategy, build_layout
+from decoupled_diloco.layout import Layout, layout_in
 from decoupled_diloco.protocol import answered, ours
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.settings_proto import settings_from_proto
@@ -141,12 +141,7 @@ class Admission:
 
 def layout_for(parameters: Parameters, settings: RunSettings) -> Layout:
     """The fragments of a model in a run; raises as ``build_layout``."""
-    return build_layout(
-        parameters.tensors,
-        strategy=Strategy(settings.strategy),
-        num_fragments=settings.num_fragments,
-        overlap=settings.overlap,
-    )
+    return layout_in(settings, parameters.tensors)
 
 
 def begin_exchange(

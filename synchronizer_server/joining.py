@@ -9,7 +9,7 @@ from typing import Final
 
 from decoupled_diloco.claims import Claim, claim_from
 from decoupled_diloco.errors import DilocoError, Reason
-from decoupled_diloco.layout import Layout, Strategy, build_layout, first_difference
+from decoupled_diloco.layout import Layout, first_difference, layout_in
 from decoupled_diloco.protocol import PROTOCOL_VERSION, agree, spoken_from
 from decoupled_diloco.settings_proto import settings_to_proto
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
@@ -165,14 +165,7 @@ class JoinDesk:
         runner = engine.parts.committer.store_runner
         tensors = await runner.submit(lambda: tensors_from(request.tensors))
         if engine.layout is None:
-            layout = await runner.submit(
-                lambda: build_layout(
-                    tensors,
-                    strategy=Strategy(settings.strategy),
-                    num_fragments=settings.num_fragments,
-                    overlap=settings.overlap,
-                )
-            )
+            layout = await runner.submit(lambda: layout_in(settings, tensors))
             self._check_fingerprint(request, layout)
             await self._fix_layout(layout)
             return

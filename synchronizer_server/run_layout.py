@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
-from decoupled_diloco.layout import Layout, Role, Strategy, TensorSpec, build_layout
+from decoupled_diloco.layout import Layout, Role, TensorSpec, layout_in
 from decoupled_diloco.settings import RunSettings
 from synchronizer_server.store.base import RunDescription
 
@@ -34,12 +34,7 @@ def layout_from(description: RunDescription | None, settings: RunSettings) -> La
             Reason.STORE_CORRUPT, f"the store's layout cannot be read ({error}); restore a backup"
         ) from error
     try:
-        layout = build_layout(
-            tensors,
-            strategy=Strategy(settings.strategy),
-            num_fragments=settings.num_fragments,
-            overlap=settings.overlap,
-        )
+        layout = layout_in(settings, tensors)
     except UsageError:
         layout = None  # what no layout can be made with is another one, too
     if layout is None or layout.fingerprint != fingerprint:

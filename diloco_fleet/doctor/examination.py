@@ -10,7 +10,7 @@ from pathlib import Path
 
 from decoupled_diloco.channel import parse_address
 from decoupled_diloco.errors import DilocoError, Reason
-from decoupled_diloco.layout import Layout
+from decoupled_diloco.layout import Layout, layout_in
 from decoupled_diloco.security.credentials import Security
 from decoupled_diloco.security.identity import Role
 from decoupled_diloco.settings import RunSettings
@@ -90,7 +90,7 @@ class _Examination:
         try:
             run = settings_from_proto(leader.run.settings)
             if leader.run.tensors:
-                self.layout = model.layout_in(run, tensors_from(leader.run.tensors))
+                self.layout = layout_in(run, tensors_from(leader.run.tensors))
         except DilocoError as error:
             found = Finding(Check.VERSIONS, f"the run is not understood here: {error.message}")
             yield found.fail(Reason.PROTOCOL_MISMATCH, "install the fleet's release")

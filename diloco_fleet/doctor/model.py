@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection
 from pathlib import Path
 
 import torch
 from torch import nn
 
 from decoupled_diloco.errors import DilocoError, Reason
-from decoupled_diloco.layout import Layout, Strategy, TensorSpec, build_layout, first_difference
+from decoupled_diloco.layout import Layout, first_difference, layout_in
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.v1.admin_pb2 import GetRunResponse
 from decoupled_diloco.wire import tensors_from
@@ -18,16 +18,6 @@ from learner_client.parameters import ModuleParameters
 from learner_client.train.setup import setup_of
 
 Factory = Callable[[], nn.Module]
-
-
-def layout_in(run: RunSettings, tensors: Sequence[TensorSpec]) -> Layout:
-    """The layout that a run gives to tensors; raises as `build_layout`."""
-    return build_layout(
-        tensors,
-        strategy=Strategy(run.strategy),
-        num_fragments=run.num_fragments,
-        overlap=run.overlap,
-    )
 
 
 def check_data(run: RunSettings, folder: Path) -> tuple[Finding, Factory | None]:

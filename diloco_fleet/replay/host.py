@@ -9,7 +9,7 @@ from typing import Final, Protocol
 import torch
 
 from decoupled_diloco.codecs.slabs import dense
-from decoupled_diloco.layout import Layout, Strategy, build_layout
+from decoupled_diloco.layout import Layout, layout_in
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.v1.trace_pb2 import TraceEntry
 from diloco_fleet.replay.script import Copy, Kind, Train
@@ -72,12 +72,7 @@ class Host(Protocol):
 
 def layout_of(parameters: Parameters, settings: RunSettings) -> Layout:
     """The layout of a model in a run; raises as `build_layout`."""
-    return build_layout(
-        parameters.tensors,
-        strategy=Strategy(settings.strategy),
-        num_fragments=settings.num_fragments,
-        overlap=settings.overlap,
-    )
+    return layout_in(settings, parameters.tensors)
 
 
 def vector_of(parameters: Parameters, layout: Layout, fragment: int) -> torch.Tensor:

@@ -14,8 +14,7 @@ from typing import Final
 
 import torch
 
-from decoupled_diloco.layout import Layout, Role, TensorSpec, build_layout
-from decoupled_diloco.parts import Strategy
+from decoupled_diloco.layout import Layout, Role, TensorSpec, layout_in
 from decoupled_diloco.settings import RunSettings
 from diloco_fleet.simulation import services
 from diloco_fleet.simulation.faults import Faults, Profile
@@ -331,9 +330,4 @@ def _layout(settings: RunSettings) -> Layout:
         TensorSpec(name=f"layer{i}", shape=(3,), dtype="float32", role=Role.BODY)
         for i in range(settings.num_fragments)
     ]
-    return build_layout(
-        tensors,
-        strategy=Strategy(settings.strategy),
-        num_fragments=settings.num_fragments,
-        overlap=settings.overlap,
-    )
+    return layout_in(settings, tensors)

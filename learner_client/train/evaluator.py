@@ -10,7 +10,7 @@ from collections.abc import AsyncIterator
 
 from decoupled_diloco.errors import EXIT_DRAINED, EXIT_OK
 from decoupled_diloco.journal import Journal
-from decoupled_diloco.layout import Layout, Strategy, build_layout
+from decoupled_diloco.layout import Layout, layout_in
 from learner_client.core.leadership import Move
 from learner_client.dialling import search_for
 from learner_client.observer import Observer, Published
@@ -43,12 +43,7 @@ class Evaluator:
         self._model = setup.build_model().to(resolve_device(settings.device))
         self._parameters = ModuleParameters(self._model)
         run = self.run = setup.run
-        self.layout: Layout = build_layout(
-            self._parameters.tensors,
-            strategy=Strategy(run.strategy),
-            num_fragments=run.num_fragments,
-            overlap=run.overlap,
-        )
+        self.layout: Layout = layout_in(run, self._parameters.tensors)
         self._measured: int | None = None
         self._first: EvaluationResult | None = None
         self._last: EvaluationResult | None = None

@@ -27,6 +27,7 @@ from decoupled_diloco.parts import (
     TensorSpec,
     impossible,
 )
+from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.strategies import cut_roles, natural_key, whole_tensors
 
 __all__ = [
@@ -39,6 +40,7 @@ __all__ = [
     "TensorSpec",
     "build_layout",
     "first_difference",
+    "layout_in",
 ]
 
 _FINGERPRINT_FORMAT: Final = "layout/1"
@@ -127,6 +129,16 @@ def build_layout(
         for index, (role, pieces) in enumerate(bins)
     )
     return Layout(tensors=tuple(ordered), fragments=fragments, strategy=strategy)
+
+
+def layout_in(settings: RunSettings, tensors: Sequence[TensorSpec]) -> Layout:
+    """The layout that the settings of a run give to tensors; raises as `build_layout`."""
+    return build_layout(
+        tensors,
+        strategy=Strategy(settings.strategy),
+        num_fragments=settings.num_fragments,
+        overlap=settings.overlap,
+    )
 
 
 def first_difference(ours: Sequence[TensorSpec], theirs: Sequence[TensorSpec]) -> str | None:

@@ -23,7 +23,7 @@ from decoupled_diloco.channel import (
 )
 from decoupled_diloco.claims import claim_from
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
-from decoupled_diloco.layout import Layout, Strategy, build_layout
+from decoupled_diloco.layout import Layout, layout_in
 from decoupled_diloco.platforms import this_platform
 from decoupled_diloco.security.handshake import Examiner
 from decoupled_diloco.settings import RunSettings
@@ -184,12 +184,7 @@ def _run_from(run: pb.OwnerRun) -> tuple[Layout, RunSettings]:
         granularity=run.granularity,
         max_outer_gradient_norm=run.max_outer_gradient_norm,
     )
-    layout = build_layout(
-        tensors_from(run.tensors),
-        strategy=Strategy(settings.strategy),
-        num_fragments=settings.num_fragments,
-        overlap=settings.overlap,
-    )
+    layout = layout_in(settings, tensors_from(run.tensors))
     if layout.fingerprint != run.layout_fingerprint:
         why = "it cuts the model into other fragments; run the same release as the leader"
         raise DilocoError(Reason.CONFIG_CONFLICT, why)

@@ -10,14 +10,13 @@ from types import SimpleNamespace
 
 import pytest
 
-from decoupled_diloco.layout import TensorSpec
+from decoupled_diloco.layout import TensorSpec, layout_in
 from decoupled_diloco.settings import RunSettings
 from diloco_fleet.commands.doctor import command
 from diloco_fleet.doctor import machine
 from diloco_fleet.doctor.contact import check_certificates
 from diloco_fleet.doctor.findings import Check
 from diloco_fleet.doctor.link import check_bandwidth
-from diloco_fleet.doctor.model import layout_in
 from tests.tls_files import Authority
 
 
