@@ -22,7 +22,6 @@ from learner_client.exchange import Exchange
 from learner_client.grants import Grant
 from learner_client.leaders import LeaderSearch
 from learner_client.link import Link
-from learner_client.parameters import Parameters
 from learner_client.transport.base import Transport
 
 
@@ -80,7 +79,7 @@ class Admission:
         grant = _read_grant(response)
         self._search.joined(response)
         if layout is None:
-            layout = layout_for(link.parameters, grant.settings)
+            layout = layout_in(grant.settings, link.parameters.tensors)
         self._check_fingerprint(layout, response.layout_fingerprint, grant.settings)
         if link.exchange.layout is None:
             begin_exchange(link.exchange, layout, grant.settings, self._saved)
@@ -137,11 +136,6 @@ class Admission:
                 f"{settings.run_id} {theirs[:12]}; every learner needs the same model and the same "
                 "version of this software",
             )
-
-
-def layout_for(parameters: Parameters, settings: RunSettings) -> Layout:
-    """The fragments of a model in a run; raises as ``build_layout``."""
-    return layout_in(settings, parameters.tensors)
 
 
 def begin_exchange(

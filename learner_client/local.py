@@ -6,9 +6,10 @@ import torch
 
 from decoupled_diloco.codecs.base import bytes_of
 from decoupled_diloco.errors import Reason, UsageError
+from decoupled_diloco.layout import layout_in
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.versions import Incarnation, Version, digest_of
-from learner_client.admission import begin_exchange, layout_for
+from learner_client.admission import begin_exchange
 from learner_client.checkpoint import SavedState
 from learner_client.core.connection import Event
 from learner_client.exchange import Exchange
@@ -60,7 +61,7 @@ class LocalRun:
         self._exchange = exchange
         self._parameters = parameters
         self._settings = settings
-        self._layout = layout_for(parameters, settings)
+        self._layout = layout_in(settings, parameters.tensors)
         begin_exchange(exchange, self._layout, settings, saved)
         core = exchange.core
         # Term 0 is before any of a synchronizer, whose versions therefore replace these.

@@ -17,10 +17,10 @@ from torch import Tensor
 
 from benchmarks.paper.small_model import SmallModel, SmallTrainee, held_out_loss
 from benchmarks.paper.variants import MomentumResettingHost, with_outer_decay
-from decoupled_diloco.layout import Layout
+from decoupled_diloco.layout import Layout, layout_in
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.v1.trace_pb2 import TraceEntry
-from diloco_fleet.replay.host import Trainer, layout_of, vector_of
+from diloco_fleet.replay.host import Trainer, vector_of
 from diloco_fleet.replay.run import replay
 from diloco_fleet.replay.trainer import ShippedTrainer
 from diloco_fleet.simulation.scale.model import FleetModel
@@ -126,7 +126,7 @@ def train(trial: Trial, corpus: Corpus) -> Trained:
         return _train_data_parallel(trial, corpus)
     began, recorder = time.process_time(), SyntheticTape()
     probe = _trainer(trial, _setup(trial, corpus, trial.steps))()
-    layout = layout_of(probe.parameters, trial.run)
+    layout = layout_in(trial.run, probe.parameters.tensors)
     trial = trial.with_run(num_fragments=layout.num_fragments)  # `layer` gives fewer
     outcome = simulate(_fleet_for_budget(trial), trial.run, tape=recorder)
     setup = _setup(trial, corpus, outcome.merging.num_rounds)
@@ -164,7 +164,7 @@ def _train_data_parallel(trial: Trial, corpus: Corpus) -> Trained:
     whole.shard.SetInParent()
     trainee.follow(whole)
     num_tokens = sum(trainee.step(step) for step in range(trial.steps))
-    layout = layout_of(trainee.parameters, setup.run)
+    layout = layout_in(setup.run, trainee.parameters.tensors)
     vectors = [vector_of(trainee.parameters, layout, p) for p in range(layout.num_fragments)]
     loss, accuracy = _measure(trial, setup, layout, vectors)
     return Trained(

@@ -16,11 +16,11 @@ from benchmarks.output import publish
 from benchmarks.speed.measuring import Goal, bars, goals_table, interleaved, ratios, summary
 from decoupled_diloco.channel import tune_allocator
 from decoupled_diloco.codecs import codec_names, get_codec
-from decoupled_diloco.layout import Layout
+from decoupled_diloco.layout import Layout, layout_in
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.v1.trace_pb2 import ShardPlace, TraceEntry
 from decoupled_diloco.versions import Version
-from diloco_fleet.replay.host import layout_of, vector_of
+from diloco_fleet.replay.host import vector_of
 from diloco_fleet.replay.trainer import ShippedTrainer
 from diloco_fleet.report_text import markdown_table
 from learner_client.feedback import lost_by
@@ -78,7 +78,8 @@ def train(folder: Path) -> tuple[Layout, list[Sync]]:
     learners = [trainer() for _ in range(RUN.num_learners)]
     for shard, learner in enumerate(learners):
         learner.follow(TraceEntry(shard=ShardPlace(shard=shard)))
-    layout = layout_of(seed := learners[0].parameters, RUN)
+    seed = learners[0].parameters
+    layout = layout_in(RUN, seed.tensors)
     book, fragments, syncs = TensorBook(layout, RUN, 1), range(layout.num_fragments), []
     book.start([FragmentState.seeded(vector_of(seed, layout, p)) for p in fragments])
     for step in range(1, (WARM_UP + SYNCS) * RUN.sync_interval + 1):

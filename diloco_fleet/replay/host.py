@@ -9,8 +9,7 @@ from typing import Final, Protocol
 import torch
 
 from decoupled_diloco.codecs.slabs import dense
-from decoupled_diloco.layout import Layout, layout_in
-from decoupled_diloco.settings import RunSettings
+from decoupled_diloco.layout import Layout
 from decoupled_diloco.v1.trace_pb2 import TraceEntry
 from diloco_fleet.replay.script import Copy, Kind, Train
 from diloco_fleet.replay.traces import Who
@@ -68,11 +67,6 @@ class Host(Protocol):
 
     def num_tokens(self) -> int:
         """Tokens trained so far."""
-
-
-def layout_of(parameters: Parameters, settings: RunSettings) -> Layout:
-    """The layout of a model in a run; raises as `build_layout`."""
-    return layout_in(settings, parameters.tensors)
 
 
 def vector_of(parameters: Parameters, layout: Layout, fragment: int) -> torch.Tensor:

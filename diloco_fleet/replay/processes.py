@@ -19,9 +19,10 @@ from typing import Any
 import torch
 
 from decoupled_diloco.errors import DilocoError, Reason
+from decoupled_diloco.layout import layout_in
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.v1.trace_pb2 import TraceEntry
-from diloco_fleet.replay.host import LocalHost, layout_of, use_threads
+from diloco_fleet.replay.host import LocalHost, use_threads
 from diloco_fleet.replay.script import Copy, Kind, Train
 from diloco_fleet.replay.traces import Who
 from diloco_fleet.replay.trainer import ShippedTrainer
@@ -150,7 +151,8 @@ def _serve(connection: Connection) -> None:
     (settings, data, device, threads), _ = _receive(connection)
     use_threads(threads)
     trainer = ShippedTrainer(setup_of(RunSettings(**settings), Path(data)), device)
-    host, who = LocalHost(trainer, layout_of(trainer().parameters, trainer.setup.run)), Who("", 0)
+    layout = layout_in(trainer.setup.run, trainer().parameters.tensors)
+    host, who = LocalHost(trainer, layout), Who("", 0)
     while True:
         words, tensors = _receive(connection)
         match words:

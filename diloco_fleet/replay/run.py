@@ -10,7 +10,7 @@ import torch
 
 from decoupled_diloco.codecs import codec_in_force, get_codec
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
-from decoupled_diloco.layout import Layout
+from decoupled_diloco.layout import Layout, layout_in
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.v1.tape_pb2 import TapeContribution, TapeRound
 from decoupled_diloco.versions import Version, digest_of
@@ -19,7 +19,6 @@ from diloco_fleet.replay.host import (
     Host,
     LocalHost,
     Trainer,
-    layout_of,
     use_threads,
     vector_of,
 )
@@ -122,7 +121,7 @@ class _Stage:
         host: Host | None,
     ) -> None:
         seed = trainer().parameters
-        self._layout = layout = layout_of(seed, first)
+        self._layout = layout = layout_in(first, seed.tensors)
         if layout.num_fragments != len(script.final):
             raise UsageError(
                 Reason.LAYOUT_MISMATCH,
