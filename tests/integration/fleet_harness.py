@@ -2,11 +2,18 @@
 
 from __future__ import annotations
 
+import atexit
 import contextlib
+import functools
+import itertools
 import os
+import random
+import shutil
 import signal
 import subprocess
 import sys
+import tempfile
+from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from pathlib import Path
@@ -40,13 +47,31 @@ batch_size = 2
 device = "cpu"
 data = ["{data}"]
 """
-_DATA = Path(__file__).parents[2] / "docs"
-"""Python's documentation, the default, takes seconds of every fleet."""
+
+
+@functools.cache
+def corpus() -> Path:
+    """Writes the text that test fleets train on, 300 kB, and removes it when the process ends.
+
+    The text is a seeded random walk over the word pairs of the Apache License, so it is the same
+    in every commit and on every machine. The default corpus would cost each fleet several seconds.
+    """
+    words = (Path(__file__).parents[2] / "LICENSE").read_text(encoding="utf-8").split()
+    successors = defaultdict(list)
+    for word, successor in itertools.pairwise([*words, words[0]]):
+        successors[word].append(successor)
+    generator, text = random.Random(0), [words[0]]
+    for _ in range(48_000):
+        text.append(generator.choice(successors[text[-1]]))
+    folder = Path(tempfile.mkdtemp(prefix="diloco-corpus-"))
+    atexit.register(shutil.rmtree, folder, ignore_errors=True)
+    (folder / "corpus.txt").write_text(" ".join(text), encoding="utf-8")
+    return folder / "corpus.txt"
 
 
 def small(interval: int = 8, trainer: str = "") -> str:
     """Settings of a fleet of which two fit on two busy cores: few tokens per step, H = P."""
-    return _SETTINGS.format(interval=interval, trainer=trainer, data=_DATA)
+    return _SETTINGS.format(interval=interval, trainer=trainer, data=corpus())
 
 
 def run_command(*arguments: str, timeout_s: float = PATIENCE_S) -> subprocess.CompletedProcess[str]:
