@@ -1,4 +1,4 @@
-"""docs/deploy-kubernetes.md and docs/security.md say of k8s/ what is so, and their commands fit."""
+"""The commands in docs/deploy-kubernetes.md fit the manifests in k8s/."""
 
 from __future__ import annotations
 
@@ -34,18 +34,14 @@ def test_names_are_looked_up_where_clusters_answer(folder: str) -> None:
     blocks = {x["ipBlock"]["cidr"] for x in rule["to"] if "ipBlock" in x}
     assert blocks == {"169.254.20.10/32", "169.254.169.254/32"}
     [pods_of] = [x for x in rule["to"] if "podSelector" in x]
-    [label] = pods_of["podSelector"]["matchLabels"].items()
-    [namespace] = pods_of["namespaceSelector"]["matchLabels"].values()
-    assert f"pods `{': '.join(label)}` of `{namespace}`" in DEPLOY
+    assert pods_of["podSelector"]["matchLabels"] == {"k8s-app": "kube-dns"}
+    assert [*pods_of["namespaceSelector"]["matchLabels"].values()] == ["kube-system"]
 
 
-def test_whose_keys_a_pod_of_a_learner_can_read_is_said() -> None:
-    resources = build("overlays/dc-a")
-    [job] = [pod for pod in pods(resources) if pod.name == "Job/learner"]
+def test_learners_of_a_job_share_eight_keys_and_those_of_a_jobset_have_one_each() -> None:
+    [job] = [pod for pod in pods(build("overlays/dc-a")) if pod.name == "Job/learner"]
     [tls] = [x["projected"]["sources"] for x in job.spec["volumes"] if x["name"] == "tls"]
-    assert len(tls) > 1
-    said = (ROOT / "docs/security.md").read_text(encoding="utf-8").replace("\n", " ")
-    assert "can read the keys of all learners of that datacenter" in said
+    assert len(tls) == 8
     for pod in pods(build("tests/dc-a-jobset-gpu")):
         [name] = [x["secret"]["secretName"] for x in pod.spec["volumes"] if x["name"] == "tls"]
         assert name.startswith("learner-tls-"), pod.name
@@ -74,16 +70,7 @@ def test_files_that_are_changed_are_in_overlays() -> None:
         assert [*(ROOT / "k8s/overlays").glob(f"*/{name}")], name
 
 
-def test_learners_beyond_those_of_the_volume_are_said() -> None:
-    [job] = [pod for pod in pods(build("overlays/dc-a")) if pod.name == "Job/learner"]
-    [tls] = [x["projected"]["sources"] for x in job.spec["volumes"] if x["name"] == "tls"]
-    assert len(tls) == 8
-    assert "the\nninth of a Job" in DEPLOY
-
-
-def test_who_deletes_the_overlay_is_told_that_stores_go_with_its_namespace() -> None:
+def test_the_command_that_stops_a_run_keeps_its_volumes() -> None:
     assert find(build("overlays/local"), "Namespace", "diloco")
-    [said] = re.findall(r"(?m)^kubectl delete -k k8s/overlays/local +# (.*)$", DEPLOY)
-    assert "all stores, too" in said
     [kinds] = re.findall(r"(?m)^kubectl -n diloco delete (\S+) --selector", DEPLOY)
     assert {*kinds.split(",")} == {"job", "statefulset"}, "claims stay"

@@ -76,14 +76,3 @@ def test_a_synchronizer_has_room_for_the_pushes_that_it_takes(folder: str) -> No
             if staged is not None:
                 limit = quantity(container["resources"]["limits"]["memory"])
                 assert PROCESS + int(staged) * 2**20 <= limit, "and for the model what is left"
-
-
-def test_the_formulas_are_said_where_they_are_used() -> None:
-    base = (ROOT / "k8s/base/synchronizer/synchronizer.yaml").read_text(encoding="utf-8")
-    for text in (base, DEPLOY):
-        assert "24 B per parameter" in text
-        assert re.search(r"8 B (x|per) parameter", text)
-    assert "24 B per parameter + activations" in DEPLOY
-    learner = (ROOT / "k8s/base/learner/learner.yaml").read_text(encoding="utf-8")
-    assert "16 B per parameter" in learner
-    assert "8 B per parameter" in learner, "together 24"

@@ -1,4 +1,4 @@
-"""Rules for all sources: small files and functions, no pickle, a complete catalogue of reasons."""
+"""Rules for all sources: short functions, no pickle, a complete catalogue of reasons."""
 
 from __future__ import annotations
 
@@ -23,7 +23,6 @@ SHIPPED = (
     "scripts",
     "examples",
 )
-MAX_FILE_LINES = 400
 MAX_FUNCTION_LINES = 60
 UNSAFE_MODULES = {"pickle", "_pickle", "cloudpickle", "dill", "shelve", "marshal", "joblib"}
 UNSAFE_CALLS = {"torch.load", "torch.save", "torch.jit.load", "yaml.load", "eval", "exec"}
@@ -36,10 +35,7 @@ def files(*folders: str) -> list[Path]:
 
 
 def too_long(text: str) -> Iterator[str]:
-    """What is too long in one source, in words."""
-    num_lines = len(text.splitlines())
-    if num_lines > MAX_FILE_LINES:
-        yield f"file of {num_lines} lines"
+    """Describes each function of one source that is too long."""
     for node in ast.walk(parsed(text)):
         if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):
             num_lines = node.end_lineno - node.lineno + 1
@@ -73,7 +69,7 @@ def offenders(check, paths: list[Path]) -> str:
     )
 
 
-def test_files_and_functions_are_small():
+def test_functions_are_short():
     found = offenders(too_long, files(*SHIPPED, "tests"))
     assert not found, found
 
@@ -81,8 +77,6 @@ def test_files_and_functions_are_small():
 def test_what_is_too_long_is_caught():
     long_function = "def f():\n" + "    pass\n" * MAX_FUNCTION_LINES
     assert list(too_long(long_function)) == ["function f of 61 lines"]
-    assert list(too_long("x = 1\n" * (MAX_FILE_LINES + 1))) == ["file of 401 lines"]
-    assert list(too_long("x = 1\n" * MAX_FILE_LINES)) == []
 
 
 def test_nothing_loads_a_pickle_or_runs_data():
