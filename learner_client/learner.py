@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import logging
 import os
 import socket
 import time
 from collections.abc import Callable, Collection, Mapping, Sequence
+from pathlib import Path
 from types import TracebackType
 from typing import Final, Literal, Self
 
@@ -16,21 +18,26 @@ from torch import nn
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 
+from decoupled_diloco import fault_points
 from decoupled_diloco.errors import Reason, UsageError
-from decoupled_diloco.security.credentials import PLAINTEXT, Security
+from decoupled_diloco.security.credentials import Security
 from decoupled_diloco.settings import RunSettings
+from learner_client import termination
 from learner_client.boundary import Boundary
 from learner_client.checkpoint import SavedState, saved_state_from
 from learner_client.core.connection import Change
 from learner_client.core.leadership import Move
 from learner_client.dialling import search_for
+from learner_client.environment import read_environment
 from learner_client.exchange import Exchange
 from learner_client.hooks import GlobalSchedule, StepHooks
 from learner_client.inner_state import InnerState
 from learner_client.inner_work import InnerWork
+from learner_client.journal import LearnerJournal
 from learner_client.learner_view import LearnerView
 from learner_client.link import Identity
 from learner_client.local import LocalRun, local_settings
+from learner_client.metrics import serve_metrics
 from learner_client.model_checks import ModelGuard
 from learner_client.parameters import ModuleParameters, Parameters, without_ddp
 from learner_client.runtime import Runtime
@@ -46,18 +53,21 @@ _ADOPT_S: Final = 10.0
 
 
 class Learner(LearnerView):
-    """Takes part in a run, round an existing training loop.
+    """Connects an existing PyTorch training loop to a Decoupled DiLoCo run.
 
     ::
 
-        with Learner(model, address="127.0.0.1:50051", learner_id="learner-0") as learner:
-            while not (learner.finished or learner.draining):
-                ...  # your own step: forward, backward, optimizer
-                learner.step(num_tokens=batch.numel(), loss=loss.item())
+        with Learner(model, optimizer, tokens_per_step=4096) as learner:
+            for batch in learner.batches(loader):
+                ...  # your own step: forward, backward, optimizer.step()
+            learner.adopt_published()
 
-    Entering joins the run, waits for the published parameters and writes them into the model;
-    leaving says goodbye. Exceptions of the loop propagate. ``async with`` does the same within a
-    running event loop, for many learners in one.
+    Entering joins the run, waits for the published parameters and writes them into the model.
+    Exiting leaves the fleet, and so does SIGTERM unless the script handles it. ``async with``
+    runs many learners in one event loop, and leaves signals to the application.
+
+    ``address``, ``learner_id``, ``run_id``, ``recover``, ``security``, ``metrics_address`` and
+    ``journal`` default to the ``DILOCO_*`` variables, which ``diloco run`` sets.
 
     Args:
         model: the model, on its device already; or an implementation of ``Parameters``.
@@ -77,14 +87,17 @@ class Learner(LearnerView):
         recover: what a learner without a saved state begins with beside the parameters:
             ``params`` nothing, ``peer`` the inner state of a peer; ``checkpoint`` is ``peer`` where
             no state was loaded.
-        labels: for people who look; process id and host are added.
+        labels: key-value metadata for operators; process id and host are added.
         join_timeout_s: longest wait for the published parameters; None waits without end.
         security: how connections are protected.
+        metrics_address: ``host:port`` at which Prometheus scrapes the learner while it is entered.
+        journal: file that gets one JSON line per inner step, for reports.
+        environ: the variables to take defaults from, instead of ``os.environ``.
         on_change: called with every change of state, in whichever thread it happens.
         on_move: called with every move to another synchronizer, in the background.
         transport: opens another transport than gRPC; replaces ``address``.
         connect: opens another transport than gRPC to one of the addresses.
-        runtime: time, chance and threads, for scripted fleets.
+        runtime: clock, random generator and threading; replaced in deterministic tests.
         snapshots: where its parts of the fleet's snapshots go; without it, it is left out of them.
         training_state: copies everything that the loop depends on (`TrainingState.capture`);
             called within ``step`` where a snapshot is due.
@@ -97,25 +110,30 @@ class Learner(LearnerView):
     _worker: Worker | LocalRun | None = None
     _task: asyncio.Task[None] | None = None
     _stepped_at = 0.0
+    _loss: float | torch.Tensor | None = None
+    _is_training = False
 
     def __init__(
         self,
         model: nn.Module | Parameters,
         optimizer: Optimizer | Sequence[Optimizer] | None = None,
         *,
-        learner_id: str,
+        learner_id: str | None = None,
         tokens_per_step: int | Callable[[], int] | None = None,
         scheduler: LRScheduler | Sequence[LRScheduler] | None = None,
         mode: Literal["fleet", "local"] = "fleet",
         settings: RunSettings | None = None,
         address: str | Sequence[str] = "",
-        run_id: str = "",
+        run_id: str | None = None,
         embedding_names: Collection[str] | None = None,
         inner_state: InnerState | None = None,
-        recover: str = "params",
+        recover: str | None = None,
         labels: Mapping[str, str] | None = None,
         join_timeout_s: float | None = 300.0,
-        security: Security = PLAINTEXT,
+        security: Security | None = None,
+        metrics_address: str | None = None,
+        journal: str | Path | LearnerJournal | None = None,
+        environ: Mapping[str, str] | None = None,
         on_change: Callable[[Change], None] | None = None,
         on_move: Callable[[Move], None] | None = None,
         transport: Callable[[], Transport] | None = None,
@@ -124,10 +142,33 @@ class Learner(LearnerView):
         snapshots: SnapshotDirectory | None = None,
         training_state: Callable[[SavedLearner], TrainingState] | None = None,
     ) -> None:
-        super().__init__(learner_id, Exchange(learner_id, on_change=on_change), security)
+        self._local_settings = local_settings(mode, settings)
+        self._uses_grpc = self._local_settings is None
+        environ = os.environ if environ is None else environ
+        self._defaults = defaults = read_environment(environ)
+        if fault_points.VARIABLE in environ:
+            fault_points.arm(environ)
+        if self._uses_grpc and transport is None and not address:
+            address = defaults.required("address")
+        if learner_id is None:
+            learner_id = defaults.required("learner_id") if self._uses_grpc else "local"
+        run_id = defaults.run_id if run_id is None else run_id
+        security = security or defaults.security()
+        self._metrics_address = metrics_address or defaults.metrics_address
+        self._is_metrics_public = security.insecure or defaults.is_page_open
+        self._journal = journal if isinstance(journal, LearnerJournal) else LearnerJournal(None)
+        self._journal_path = (
+            None if isinstance(journal, LearnerJournal) else journal or defaults.journal
+        )
+        self._on_change, self._on_move = on_change, on_move
+        self._resources = contextlib.ExitStack()
+        super().__init__(learner_id, Exchange(learner_id, on_change=self._changed), security)
         self._hooks = StepHooks(model, optimizer, tokens_per_step)
         self._schedule = GlobalSchedule(scheduler)
-        self._inner = InnerWork(inner_state or self._hooks.inner_state, recover)
+        inner_state = inner_state or self._hooks.inner_state
+        if recover is None:
+            recover = "params" if inner_state is None else defaults.recover
+        self._inner = InnerWork(inner_state, recover)
         if (snapshots is None) != (training_state is None):
             raise UsageError(Reason.CONFIG_CONFLICT, "give snapshots and training_state together")
         self._guard: ModelGuard | None = None
@@ -137,8 +178,6 @@ class Learner(LearnerView):
         self._parameters: Parameters = model
         labels = {"pid": str(os.getpid()), "host": socket.gethostname(), **(labels or {})}
         self._identity = Identity(learner_id=learner_id, run_id=run_id, labels=labels)
-        self._local_settings = local_settings(mode, settings)
-        self._uses_grpc = self._local_settings is None
         if self._uses_grpc:
             self._search = search_for(
                 address,
@@ -148,7 +187,7 @@ class Learner(LearnerView):
                 transport=transport,
                 connect=connect,
                 runtime=runtime,
-                on_move=on_move,
+                on_move=self._moved,
             )
         self._join_timeout_s = join_timeout_s
         self._runtime = runtime
@@ -181,9 +220,21 @@ class Learner(LearnerView):
         self._hooks.check_unhooked()
         self._step(num_tokens, loss, num_samples)
 
+    def record_loss(self, loss: float | torch.Tensor) -> None:
+        """Sets the loss that the next inner step reports, for status, metrics and plots.
+
+        Call it before ``optimizer.step()`` where the optimizer is hooked. Reading a tensor on a
+        GPU waits for that GPU, as ``loss.item()`` does.
+        """
+        self._loss = loss.detach() if isinstance(loss, torch.Tensor) else loss
+
     def _step(self, num_tokens: int, loss: float | None, num_samples: int | None) -> None:
-        began = time.perf_counter()
         worker = self._running()
+        if (pause_s := self._defaults.pause_after(time.perf_counter() - self._stepped_at)) > 0:
+            time.sleep(pause_s)
+        began = time.perf_counter()
+        recorded, self._loss = self._loss if loss is None else loss, None
+        loss = None if recorded is None else float(recorded)
         # A float, such as the sum of a mask, would fail in the report and look like an outage.
         num_tokens = int(num_tokens)
         if num_tokens < 0:
@@ -203,12 +254,15 @@ class Learner(LearnerView):
         loop_s, self._stepped_at = now - self._stepped_at, now
         self._exchange.report(
             num_tokens=num_tokens,
-            loss=None if loss is None else float(loss),
+            loss=loss,
             step_s=loop_s,
             overhead_s=now - began,
             progress=progress,
         )
         self._wake()
+        self._journal.on_step(
+            self._exchange, num_tokens=num_tokens, loss=loss, step_s=loop_s, overhead_s=now - began
+        )
         self._meter.add(inside_s=time.perf_counter() - began, loop_s=loop_s)
 
     def wait_synced(self, timeout_s: float = _ADOPT_S, *, global_step: int = 0) -> bool:
@@ -296,6 +350,8 @@ class Learner(LearnerView):
         """Joins, waits for the published parameters and writes them into the model."""
         if isinstance(worker := self._make_worker(), Worker):
             worker.start_thread()
+            termination.register(self._leave_on_sigterm)
+            self._resources.callback(termination.unregister, self._leave_on_sigterm)
         try:
             self._exchange.synced.result(self._join_timeout_s)
             self._begin()
@@ -318,13 +374,29 @@ class Learner(LearnerView):
         self.close("done" if kind is None else f"the training loop raised {kind.__name__}")
 
     def close(self, reason: str = "done", timeout_s: float = _CLOSE_S) -> None:
-        """Says goodbye and ends the background thread, within ``timeout_s``; again is harmless."""
+        """Leaves the fleet and ends the background thread, within ``timeout_s``. Idempotent."""
+        with self._resources:
+            self._hooks.remove()
+            self._leave(reason, timeout_s)
+
+    def _leave_on_sigterm(self) -> None:
+        self._leave("SIGTERM", _CLOSE_S)
+
+    def _leave(self, reason: str, timeout_s: float) -> None:
         if self._worker is None:
             return
-        self._hooks.remove()
+        was_training, self._is_training = self._is_training, False
+        draining = self.draining  # Leaving changes the state.
         self._worker.stop(reason)
         if isinstance(self._worker, Worker) and not self._worker.join_thread(timeout_s):
             _LOG.warning("%s: the background thread did not end in time", self._identity.learner_id)
+        if was_training:
+            self._journal.on_leave(
+                local_step=self.local_step,
+                finished=self.finished,
+                draining=draining,
+                calls_in_training=self._meter.num_calls,
+            )
 
     async def __aenter__(self) -> Self:
         """As ``with``, within the running event loop."""
@@ -364,11 +436,22 @@ class Learner(LearnerView):
                 Reason.CONFIG_CONFLICT, "a Learner is entered once; create a new one to join again"
             )
         self._stepped_at = time.perf_counter()
+        with contextlib.ExitStack() as opened:
+            if self._journal_path is not None:
+                self._journal = LearnerJournal(Path(self._journal_path))
+                opened.callback(self._journal.close)
+            opened.enter_context(
+                serve_metrics(self._metrics_address, self.metrics, insecure=self._is_metrics_public)
+            )
+            self._worker = self._new_worker()
+            self._resources = opened.pop_all()
+        return self._worker
+
+    def _new_worker(self) -> Worker | LocalRun:
         if (settings := self._local_settings) is not None:
-            self._worker = LocalRun(self._exchange, self._parameters, settings, self._saved)
-            return self._worker
+            return LocalRun(self._exchange, self._parameters, settings, self._saved)
         assert self._search is not None, "a learner of a fleet"
-        self._worker = Worker(
+        return Worker(
             exchange=self._exchange,
             parameters=self._parameters,
             identity=self._identity,
@@ -377,7 +460,6 @@ class Learner(LearnerView):
             saved=self._saved,
             inner=self._inner,
         )
-        return self._worker
 
     def _begin(self) -> None:
         self._boundary.begin(self._saved, self.settings)
@@ -388,6 +470,18 @@ class Learner(LearnerView):
         self._schedule.follow(self.global_step)
         self._hooks.attach(lambda num_tokens: self._step(num_tokens, None, None))
         self._stepped_at = self._meter.joined(entered_at=self._stepped_at)
+        self._is_training = True
+        self._journal.on_join(self._exchange)
+
+    def _changed(self, change: Change) -> None:
+        self._journal.on_change(change)
+        if self._on_change is not None:
+            self._on_change(change)
+
+    def _moved(self, move: Move) -> None:
+        self._journal.on_move(move)
+        if self._on_move is not None:
+            self._on_move(move)
 
     def _wake(self) -> None:
         if isinstance(self._worker, Worker):

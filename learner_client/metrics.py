@@ -156,6 +156,10 @@ class LearnerCollector(Collector):
         return Sheet(TABLE, learner=self._learner_id)
 
 
+_served: dict[int, Collector] = {}
+"""The collectors that this process serves, by port."""
+
+
 @contextlib.contextmanager
 def serve_metrics(
     address: str | None, collector: Collector, *, insecure: bool = False
@@ -180,6 +184,10 @@ def serve_metrics(
         yield None
         return
     target = parse_address(address)
+    if _served.get(target.port) is collector:
+        # A Learner serves DILOCO_METRICS_ADDRESS by itself, and its script may do so too.
+        yield target.port
+        return
     require_secure(target, insecure=insecure, instead="say --insecure or --http-insecure")
     registry = CollectorRegistry()
     registry.register(collector)
@@ -192,9 +200,11 @@ def serve_metrics(
     thread = threading.Thread(target=server.serve_forever, name="metrics", daemon=True)
     thread.start()
     _LOG.info("metrics on http://%s/metrics", Address(target.host, server.server_port))
+    _served[server.server_port] = collector
     try:
         yield server.server_port
     finally:
+        _served.pop(server.server_port, None)
         server.shutdown()
         server.server_close()
         thread.join()

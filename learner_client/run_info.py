@@ -4,17 +4,19 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import os
 import random
 from collections.abc import Sequence
 
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.protocol import ours
-from decoupled_diloco.security.credentials import PLAINTEXT, Security
+from decoupled_diloco.security.credentials import Security
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.settings_proto import settings_from_proto
 from decoupled_diloco.v1 import admin_pb2
 from learner_client.core.retry import Backoff
 from learner_client.dialling import search_for
+from learner_client.environment import read_environment
 from learner_client.transport.base import Transport
 
 _LOG = logging.getLogger(__name__)
@@ -35,20 +37,25 @@ async def fetch_settings(transport: Transport) -> RunSettings:
 
 
 def wait_for_settings(
-    address: str | Sequence[str], *, timeout_s: float | None = 300.0, security: Security = PLAINTEXT
+    address: str | Sequence[str] = "",
+    *,
+    timeout_s: float | None = 300.0,
+    security: Security | None = None,
 ) -> RunSettings:
     """The same, waiting for a synchronizer that is not there yet. Not within an event loop.
 
     Args:
         address: ``host:port`` of the synchronizer; of several, as a sequence or separated by
-            commas: the one that leads is asked.
+            commas: the one that leads is asked. ``DILOCO_ADDRESS`` by default.
         timeout_s: longest wait; None waits without end.
-        security: how connections are protected.
+        security: how connections are protected; from the ``DILOCO_*`` variables by default.
 
     Raises:
         DilocoError: the last error once ``timeout_s`` has passed, or one that no waiting heals.
     """
-    return asyncio.run(_wait(address, timeout_s, security=security))
+    defaults = read_environment(os.environ)
+    address = address or defaults.required("address")
+    return asyncio.run(_wait(address, timeout_s, security=security or defaults.security()))
 
 
 async def _wait(

@@ -1,4 +1,4 @@
-"""Settings of one process of the shipped trainer; what a run has in common is served."""
+"""Settings of learner and evaluator processes. The synchronizer serves those of the run."""
 
 from __future__ import annotations
 
@@ -17,8 +17,8 @@ RECOVER_MODES: Final = ("params", "peer", "checkpoint")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class LearnerSettings(SecuritySettings):
-    """Where a learner finds its synchronizer, its data and its device.
+class ClientSettings(SecuritySettings):
+    """Settings of any learner process, whether it runs a user's script or the shipped trainer.
 
     Raises:
         UsageError: CONFIG_INVALID, naming the setting.
@@ -28,6 +28,53 @@ class LearnerSettings(SecuritySettings):
         "127.0.0.1:50051", "host:port of the synchronizer; of several, separated by commas"
     )
     learner_id: str = setting("", "stable id of this learner; its data shard belongs to it")
+    run_id: str = setting("", "run to join; empty takes whichever run is served")
+    journal: Path | None = setting(
+        None, "file that gets a JSON line per inner step, for reports and chaos verdicts"
+    )
+    pace: float = setting(0.0, "shortest time of an inner step, seconds")
+    slow: float = setting(1.0, "run at this share of the speed, above 0 and at most 1")
+    metrics_address: str | None = setting(
+        None, "host:port at which Prometheus scrapes this learner over HTTP; none without it"
+    )
+    http_insecure: bool = setting(
+        False, "allow the metrics beyond loopback where everything else has TLS"
+    )
+    recover: str = setting(
+        "peer",
+        "what a learner that starts has beside the parameters: params (nothing), peer (another "
+        "one's optimizer state) or checkpoint (its own, written as it trains)",
+    )
+
+    @property
+    def is_page_open(self) -> bool:
+        """Whether other machines may read the metrics."""
+        return self.insecure or self.http_insecure
+
+    def pause_after(self, step_s: float) -> float:
+        """Seconds to sleep after a step of ``step_s`` seconds, to honour ``pace`` and ``slow``."""
+        return max(self.pace, step_s) / self.slow - step_s
+
+    def __post_init__(self) -> None:
+        if self.metrics_address is not None:
+            parse_address(self.metrics_address)
+        if self.recover not in RECOVER_MODES:
+            raise UsageError(
+                Reason.CONFIG_INVALID,
+                f"recover is {self.recover!r}; one of {', '.join(RECOVER_MODES)}",
+            )
+        _check_range("pace", self.pace, 0.0, 3600.0)
+        _check_range("slow", self.slow, 1e-6, 1.0)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class LearnerSettings(ClientSettings):
+    """Settings of one learner of the shipped trainer.
+
+    Raises:
+        UsageError: CONFIG_INVALID, naming the setting.
+    """
+
     learner_id_file: Path | None = setting(
         None,
         "file that keeps the id where learner_id is empty: read, or written once with a new id; "
@@ -46,24 +93,11 @@ class LearnerSettings(SecuritySettings):
     resume_from: Path | None = setting(
         None, "part of a snapshot to go on from, where it is there; removed once it has served"
     )
-    pace: float = setting(0.0, "shortest time of an inner step, seconds")
-    slow: float = setting(1.0, "run at this share of the speed, above 0 and at most 1")
     threads: int = setting(0, "torch threads; 0 leaves it to PyTorch and OMP_NUM_THREADS")
-    metrics_address: str | None = setting(
-        None, "host:port at which Prometheus scrapes this learner over HTTP; none without it"
-    )
     tracker: tuple[str, ...] = setting(
         (), "tensorboard or wandb (offline): curves of every step, in the run directory"
     )
-    http_insecure: bool = setting(
-        False, "allow the metrics beyond loopback where everything else has TLS"
-    )
     join_timeout_s: float = setting(300.0, "longest wait for the first parameters, seconds")
-    recover: str = setting(
-        "peer",
-        "what a learner that starts has beside the parameters: params (nothing), peer (another "
-        "one's optimizer state) or checkpoint (its own, written as it trains)",
-    )
     checkpoint_every_s: float = setting(
         60.0, "seconds between two checkpoints, with recover = checkpoint; the disk bears the cost"
     )
@@ -74,33 +108,13 @@ class LearnerSettings(SecuritySettings):
     )
     log_format: str = setting("text", "text or json")
 
-    @property
-    def is_page_open(self) -> bool:
-        """Whether other machines may read the metrics."""
-        return self.insecure or self.http_insecure
-
     def __post_init__(self) -> None:
         check_process(self.address, self.log_format)
-        if self.metrics_address is not None:
-            parse_address(self.metrics_address)
-        if self.recover not in RECOVER_MODES:
-            raise UsageError(
-                Reason.CONFIG_INVALID,
-                f"recover is {self.recover!r}; one of {', '.join(RECOVER_MODES)}",
-            )
-        for name, low, high in (
-            ("pace", 0.0, 3600.0),
-            ("slow", 1e-6, 1.0),
-            ("threads", 0, 4096),
-            ("join_timeout_s", 0.1, 1e6),
-            ("checkpoint_every_s", 0.0, 1e6),
-            ("drained_exit_code", 0, 255),
-        ):
-            value = getattr(self, name)
-            if not low <= value <= high:
-                raise UsageError(
-                    Reason.CONFIG_INVALID, f"{name} is {value}; between {low} and {high}"
-                )
+        ClientSettings.__post_init__(self)  # super() does not work in a dataclass with slots.
+        _check_range("threads", self.threads, 0, 4096)
+        _check_range("join_timeout_s", self.join_timeout_s, 0.1, 1e6)
+        _check_range("checkpoint_every_s", self.checkpoint_every_s, 0.0, 1e6)
+        _check_range("drained_exit_code", self.drained_exit_code, 0, 255)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -139,3 +153,8 @@ def check_process(address: str, log_format: str) -> None:
     read_addresses(address)
     if log_format not in ("text", "json"):
         raise UsageError(Reason.CONFIG_INVALID, f"log_format is {log_format!r}; one of text, json")
+
+
+def _check_range(name: str, value: float, low: float, high: float) -> None:
+    if not low <= value <= high:
+        raise UsageError(Reason.CONFIG_INVALID, f"{name} is {value}; between {low} and {high}")

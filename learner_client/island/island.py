@@ -49,7 +49,7 @@ class Island(IslandView):
     Args:
         model: wrapped in ``DistributedDataParallel``, or with DTensors as by ``fully_shard``.
         optimizer: as for ``Learner``.
-        learner_id: stable id of the whole island.
+        learner_id: stable id of the whole island; ``DILOCO_LEARNER_ID`` by default.
         tokens_per_step: as for ``Learner``; those of this rank.
         scheduler: as for ``Learner``; stepped on every rank.
         embedding_names: as for ``Learner``; names of the model without DDP's wrapper.
@@ -71,7 +71,7 @@ class Island(IslandView):
         model: nn.Module,
         optimizer: Optimizer | Sequence[Optimizer] | None = None,
         *,
-        learner_id: str,
+        learner_id: str | None = None,
         tokens_per_step: int | Callable[[], int] | None = None,
         scheduler: LRScheduler | Sequence[LRScheduler] | None = None,
         embedding_names: Collection[str] | None = None,
@@ -98,6 +98,7 @@ class Island(IslandView):
         self._learner: Learner | None = None
         self._uses_grpc = options.get("mode") != "local"
         self._stepped_at = 0.0
+        self._loss: float | torch.Tensor | None = None
         self.data = IslandData(ranks, lambda: self._speaker.data)
 
         def create() -> None:
@@ -130,11 +131,16 @@ class Island(IslandView):
         self._hooks.check_unhooked()
         self._step(num_tokens, loss, num_samples)
 
+    def record_loss(self, loss: float | torch.Tensor) -> None:
+        """As ``Learner.record_loss``, with this rank's loss. It is not a collective."""
+        self._loss = loss.detach() if isinstance(loss, torch.Tensor) else loss
+
     def _step(self, num_tokens: int, loss: float | None, num_samples: int | None) -> None:
         began = time.perf_counter()
+        recorded, self._loss = self._loss if loss is None else loss, None
         own = (
             int(num_tokens),
-            None if loss is None else float(loss),
+            None if recorded is None else float(recorded),
             None if num_samples is None else int(num_samples),
         )
         tokens, mean_loss, samples = _summed(self._ranks.meet("step", own))

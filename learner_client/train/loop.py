@@ -2,27 +2,20 @@
 
 from __future__ import annotations
 
-import dataclasses
 import logging
-import math
-import os
-import threading
 import time
 from collections.abc import Callable, Mapping
 
 import torch
 
 from decoupled_diloco.errors import EXIT_DRAINED, EXIT_OK, DilocoError, UsageError
-from decoupled_diloco.journal import Journal
-from learner_client.core.connection import Change
-from learner_client.core.leadership import Move
 from learner_client.inner_state import OptimizerState
 from learner_client.integrations.trackers import Trackers, check_trackers
+from learner_client.journal import LearnerJournal
 from learner_client.learner import Learner
 from learner_client.metrics import serve_metrics
 from learner_client.settings import LearnerSettings
 from learner_client.snapshots import SnapshotDirectory
-from learner_client.train.applied import AppliedVersions
 from learner_client.train.checkpoints import Checkpoints
 from learner_client.train.data import LeasedBatches
 from learner_client.train.device import resolve_device
@@ -32,7 +25,6 @@ from learner_client.train.schedule import learning_rate_at
 from learner_client.train.setup import Setup, load_setup
 from learner_client.train.stopping import StopRequest
 from learner_client.training_state import SavedLearner, TrainingState, load_training_state
-from learner_client.transport.calls import num_calls
 
 logger = logging.getLogger(__name__)
 
@@ -79,16 +71,16 @@ class Trainer:
     Args:
         setup: the run.
         settings: settings of this process.
-        metrics: takes a line per inner step.
+        journal: takes a line per inner step.
         stop: set where the process is asked to stop.
     """
 
     def __init__(
-        self, setup: Setup, settings: LearnerSettings, metrics: Journal, stop: StopRequest
+        self, setup: Setup, settings: LearnerSettings, journal: LearnerJournal, stop: StopRequest
     ) -> None:
         self._setup = setup
         self._settings = settings
-        self._metrics = metrics
+        self._journal = journal
         self._stop = stop
         self._device = resolve_device(settings.device)
         self._model: Model = setup.build_model().to(self._device)
@@ -105,7 +97,6 @@ class Trainer:
         self._position: Callable[[], int] = lambda: 0
         run = setup.run
         self._clock = ScheduleClock(run.num_fragments / run.sync_interval, float(run.num_fragments))
-        self._applied = AppliedVersions()
         self._num_skipped = 0
 
     def run(self) -> int:
@@ -119,13 +110,13 @@ class Trainer:
             self._model,
             address=self._settings.address,
             learner_id=self._settings.learner_id,
-            run_id=self._setup.run.run_id,
+            run_id=self._settings.run_id or self._setup.run.run_id,
             inner_state=self._inner_state,
             recover=self._settings.recover,
             join_timeout_s=self._settings.join_timeout_s,
             security=self._settings.security(),
-            on_change=self._changed,
-            on_move=self._moved,
+            journal=self._journal,
+            environ={},  # The settings include the variables already.
             snapshots=SnapshotDirectory(folder) if folder is not None else None,
             training_state=self._capture if folder is not None else None,
         )
@@ -137,25 +128,11 @@ class Trainer:
             settings.metrics_address, learner.metrics, insecure=settings.is_page_open
         )
         with metrics, learner, self._trackers(learner) as trackers:
-            before = num_calls(), num_calls(threading.get_ident())
             if is_resumed and self._settings.resume_from is not None:
                 # It has served: a restart of this process goes on with the fleet as it is then.
                 self._settings.resume_from.unlink(missing_ok=True)
-            self._metrics.write(
-                "joined",
-                incarnation=str(learner.incarnation),
-                local_step=learner.local_step,
-                shard=learner.shard,
-            )
             self._train(learner, trackers, 0 if saved is None else saved.data.get("position", 0))
             told_to_leave = learner.draining
-        self._metrics.write(
-            "stop",
-            local_step=learner.local_step,
-            finished=learner.finished,
-            network_calls=num_calls() - before[0],
-            network_calls_in_training=num_calls(threading.get_ident()) - before[1],
-        )
         overhead = learner.overhead
         logger.info(
             "%d steps; inside learner.step: median %.2f ms, p99 %.2f ms, %.2f %% of the loop",
@@ -199,11 +176,11 @@ class Trainer:
             state.restore(self._model, self._inner_state, learner)
         except DilocoError as error:
             logger.warning("starts like a new learner, without its part of a snapshot: %s", error)
-            self._metrics.write("not_resumed", reason=str(error.reason), detail=error.message)
+            self._journal.write("not_resumed", reason=str(error.reason), detail=error.message)
             return None
         self._clock.restore(state.data)
         logger.info("goes on from its part of a snapshot, %s", path)
-        self._metrics.write("resumed", part=str(path))
+        self._journal.write("resumed", part=str(path))
         return state
 
     def _train(self, learner: Learner, trackers: Trackers, saved_position: int) -> None:
@@ -227,10 +204,8 @@ class Trainer:
                 break
             inputs, targets = batch
             loss = self._inner_step(learner, inputs, targets)
-            self._keep_pace(began)
-            computed = time.perf_counter()
+            self._stop.wait(self._settings.pause_after(time.perf_counter() - began))
             learner.step(num_tokens=targets.numel(), loss=loss)
-            self._record(learner, loss, targets.numel(), began, computed)
             if self._checkpoints is not None:
                 self._checkpoints.save_if_due(capture)
             trackers.log(loss=loss)
@@ -281,43 +256,6 @@ class Trainer:
                 self._num_skipped,
             )
 
-    def _keep_pace(self, began: float) -> None:
-        """Waits until the step has lasted as long as pace and slowness say."""
-        took = time.perf_counter() - began
-        wanted = max(self._settings.pace, took) / self._settings.slow
-        if wanted > took:
-            self._stop.wait(wanted - took)
-
-    def _record(
-        self, learner: Learner, loss: float, num_tokens: int, began: float, computed: float
-    ) -> None:
-        now = time.perf_counter()
-        status = learner.status
-        self._metrics.write(
-            "step",
-            local_step=learner.local_step,
-            global_step=learner.global_step,
-            loss=loss if math.isfinite(loss) else None,
-            num_tokens=num_tokens,
-            step_s=now - began,
-            compute_s=computed - began,
-            overhead_s=now - computed,
-            state="online" if status.online else "offline",
-            incarnation=str(learner.incarnation),
-            applied=self._applied.news(status.versions),
-        )
-
-    def _moved(self, move: Move) -> None:
-        self._metrics.write("moved", **dataclasses.asdict(move))
-
-    def _changed(self, change: Change) -> None:
-        self._metrics.write(
-            "online" if change.online else "offline",
-            state=str(change.state),
-            reason=change.reason,
-            detail=change.detail,
-        )
-
 
 def train(settings: LearnerSettings, stop: StopRequest) -> int:
     """Runs one learner of the shipped trainer; returns the exit code.
@@ -333,15 +271,15 @@ def train(settings: LearnerSettings, stop: StopRequest) -> int:
     check_trackers(settings.tracker)
     if settings.threads:
         torch.set_num_threads(settings.threads)
-    metrics = Journal(settings.run_dir / "metrics" / f"{settings.learner_id}.jsonl")
+    default_path = settings.run_dir / "metrics" / f"{settings.learner_id}.jsonl"
+    journal = LearnerJournal(settings.journal or default_path)
     try:
-        metrics.write("start", pid=os.getpid())
         setup = load_setup(
             settings.address,
             settings.run_dir,
             timeout_s=settings.join_timeout_s,
             security=settings.security(),
         )
-        return Trainer(setup, settings, metrics, stop).run()
+        return Trainer(setup, settings, journal, stop).run()
     finally:
-        metrics.close()
+        journal.close()
