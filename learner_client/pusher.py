@@ -58,6 +58,8 @@ class Pusher:
         self._on_unknown = on_unknown
         self._feedback = Feedback()
         self._was_accepted = True
+        self._above_bound_at: dict[int, int] = {}
+        """By fragment, the global step at which its refusals in a row for NORM_BOUND began."""
         self._tasks: dict[asyncio.Task[None], Grant] = {}
 
     def pulled(self, pull: PullRequest, grant: Grant, owner: str) -> Reason | None:
@@ -166,6 +168,8 @@ class Pusher:
 
     def _settled(self, stamp: Stamp, *, accepted: bool, word: str) -> None:
         self._was_accepted = accepted
+        if accepted:
+            self._above_bound_at.pop(stamp.fragment, None)
         self._link.exchange.settled(stamp, accepted=accepted, word=word)
 
     def _encode(
@@ -222,8 +226,18 @@ class Pusher:
     ) -> None:
         reason = reason_of(response.reason)
         refused = response.outcome == synchronizer_pb2.PUSH_OUTCOME_REFUSED
+        if reason is Reason.NORM_BOUND:
+            # When the whole fleet jumps, its first learners are refused until the others have
+            # followed: once per fragment, or twice where the jump falls between two copies.
+            first = self._above_bound_at.setdefault(header.fragment, header.global_step)
+            layout = self._link.exchange.layout
+            assert layout is not None, "joined"
+            is_fault = header.global_step > first + layout.num_fragments
+        else:
+            # ALREADY_MERGED: the fragment came round again before its last update was applied.
+            is_fault = refused and reason is not Reason.ALREADY_MERGED
         _LOG.log(
-            logging.WARNING if refused else logging.INFO,
+            logging.WARNING if is_fault else logging.INFO,
             "%s: push of fragment %d for global step %d was %s, %s: %s",
             self._link.identity.learner_id,
             header.fragment,

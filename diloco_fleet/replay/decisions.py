@@ -69,6 +69,7 @@ def _feed(tape: Iterable[TapeRecord], decided: Decided) -> Work:
                 restored=given,
                 now=record.at,
             )
+            core.state.norm_bound_follows = term.norm_bound_follows
             decided.num_terms += 1
             continue
         assert core is not None, "input 0 starts it"

@@ -37,6 +37,7 @@ from synchronizer_server.core.state import CoreState
 from synchronizer_server.core.weights import contribution_weight
 
 _MAX_ANSWERS: Final = 4096
+_STALLED_STEPS: Final = 4
 
 _Key = tuple[str, Incarnation, int, int]
 """A `PushKey`, or the plain tuple that equals it and is cheaper to make."""
@@ -121,19 +122,70 @@ class PushDesk:
             return False
         if pending.header is None:
             return False  # an earlier push of this round, answered before it was asked for again
-        bound = self.state.scale.bound(key.fragment, pending.header.num_steps)
-        if bound is not None and event.norm > bound:
+        scale, num_steps = self.state.scale, pending.header.num_steps
+        scale.note_latest(key.fragment, key.learner_id, event.norm, num_steps)
+        bound = scale.bound(key.fragment, num_steps)
+        if bound is not None and event.norm > bound and not self._is_shared(round_, key.learner_id):
             message = (
                 f"norm {event.norm:.6g} of the outer gradient is above {bound:.6g}, "
                 f"{self.state.settings.norm_bound_factor:g} times what is usual for fragment "
                 f"{key.fragment}; look at the learner's loss and inner learning rate, or raise "
                 "norm_bound_factor"
             )
-            self.drop(round_, key.learner_id, _refused(Reason.NORM_BOUND, message))
+            if self.state.norm_bound_follows:
+                # The others may be about to move alike: `review_norms` decides whether it failed.
+                round_.above_bound.add(key.learner_id)
+                self._take_out(round_, key.learner_id, _refused(Reason.NORM_BOUND, message))
+            else:
+                self.drop(round_, key.learner_id, _refused(Reason.NORM_BOUND, message))
             return False
         # Checked with its header; a fragment changes by its own round alone, so it still holds.
         self._accept(round_, sender, pending.header, event.norm, now)
         return bool(round_.pending)
+
+    def review_norms(self, round_: Round) -> int:
+        """Counts a failure for each refused norm that the rest of the round did not share.
+
+        Called when all learners that were asked have answered. A round that accepted nothing has
+        no evidence against any of them.
+
+        Returns:
+            How many contributions the round may fall short of the quorum. An accepted learner is
+            not asked again, so one that raised its norm a step before it would be refused in this
+            round for ever. Where no other learner can take its place, the round goes without it.
+        """
+        refused = sorted(round_.above_bound - round_.accepted.keys())
+        round_.above_bound.clear()
+        if not refused or not round_.accepted:
+            return 0
+        state = self.state
+        outvoted = [x for x in refused if not self._is_shared(round_, x)]
+        num_excused = sum(not state.scale.is_outlier(x) for x in outvoted)
+        able = {*self._voters(), *round_.accepted}.difference(outvoted)
+        for learner_id in outvoted:
+            state.scale.note_outvoted(learner_id)
+            learner = state.roster.find(learner_id)
+            assert learner is not None, "the roster forgets no learner"
+            self._count_failure(learner, Reason.NORM_BOUND)
+        return num_excused if len(able) < state.quorum else 0
+
+    def _is_shared(self, round_: Round, learner_id: str) -> bool:
+        state = self.state
+        if not state.norm_bound_follows:
+            return False
+        voters = {*self._voters(), *round_.accepted}
+        return state.scale.is_shared(round_.fragment, learner_id, voters)
+
+    def _voters(self) -> list[str]:
+        """Learners that take part and train; a stalled one must not hold the bound down."""
+        state = self.state
+        return [
+            x.learner_id
+            for x in state.roster.taking_part()
+            if x.reported_at is not None
+            and state.now - x.reported_at
+            <= max(state.settings.push_timeout_s, _STALLED_STEPS * (x.step_s or 0.0))
+        ]
 
     def failed(self, event: PushFailed) -> None:
         """A push was found wrong, or did not come."""
@@ -197,15 +249,21 @@ class PushDesk:
 
     def drop(self, round_: Round, learner_id: str, verdict: Verdict) -> None:
         """Takes a learner out of a round and answers its push, if it has one or sends one yet."""
+        pending = self._take_out(round_, learner_id, verdict)
+        learner = self.state.roster.current(learner_id, pending.incarnation)
+        if learner is not None and self.state.quarantine.counts(verdict.reason, pending.limit_s):
+            self._count_failure(learner, verdict.reason)
+
+    def _take_out(self, round_: Round, learner_id: str, verdict: Verdict) -> Pending:
         pending = round_.drop(learner_id, verdict.reason)
         key = PushKey(learner_id, pending.incarnation, round_.global_step, round_.fragment)
         self.settle(key, verdict)
-        quarantine = self.state.quarantine
-        learner = self.state.roster.current(learner_id, pending.incarnation)
-        if learner is not None and quarantine.counts(verdict.reason, pending.limit_s):
-            seconds = quarantine.failed(learner_id, self.state.now)
-            if seconds is not None:
-                self._leave_out(learner, verdict.reason, seconds)
+        return pending
+
+    def _count_failure(self, learner: Learner, reason: Reason) -> None:
+        seconds = self.state.quarantine.failed(learner.learner_id, self.state.now)
+        if seconds is not None:
+            self._leave_out(learner, reason, seconds)
 
     def _leave_out(self, learner: Learner, reason: Reason, seconds: float) -> None:
         """It failed to deliver too often in a row: nobody asks it, or waits for it, for a while."""

@@ -119,6 +119,7 @@ class Round:
         pending: who was asked and is neither in nor dropped.
         accepted: contributions in order of accumulation.
         dropped: who was asked and is out, and why.
+        above_bound: learners refused for their norm since the learners were last asked.
         live: learners live when the grace window ended.
         version: result, once merged.
         persisted_as: what is being persisted; the same is published.
@@ -142,6 +143,7 @@ class Round:
     pending: dict[str, Pending] = field(default_factory=dict)
     accepted: dict[str, ContributionRecord] = field(default_factory=dict)
     dropped: dict[str, Reason] = field(default_factory=dict)
+    above_bound: set[str] = field(default_factory=set)
     live: tuple[str, ...] = ()
     version: Version | None = None
     persisted_as: RoundSummary | None = None

@@ -9,19 +9,26 @@ from __future__ import annotations
 import math
 import statistics
 from collections import deque
+from collections.abc import Collection
 from typing import Final
 
 _WINDOW: Final = 64
 _FEWEST: Final = 8
 _FEWEST_LEARNERS: Final = 2
+_OUTLIER_ROUNDS: Final = 5
 
 
 class NormScale:
-    """Running scale per fragment, of accepted contributions only.
+    """Running scale per fragment, and the test of a norm against it.
 
-    The scale is the median over learners of each learner's own median, of two the higher: one
-    learner has one vote, however often it contributes and however long its outer gradients are, so
-    among three or more a hostile one moves the scale no further than to its honest neighbour.
+    The scale is the median over learners of each learner's own median of accepted contributions, of
+    two the higher: one learner has one vote, however often it contributes and however long its
+    outer gradients are, so among three or more a hostile one moves the scale no further than to its
+    honest neighbour.
+
+    Accepted contributions alone could never show a jump of the whole fleet, such as a restart of
+    the learning rate. The latest norm of each learner, accepted or not, is therefore kept as well:
+    see `is_shared`.
 
     It acts from the eighth contribution on, and only where two learners contributed: a learner
     that is alone has nobody to protect, and no update of others would ever put it right again. It
@@ -34,6 +41,8 @@ class NormScale:
     def __init__(self, factor: float) -> None:
         self._factor = factor
         self._accepted: dict[int, deque[tuple[str, float]]] = {}
+        self._latest: dict[int, dict[str, float]] = {}
+        self._rounds_refused: dict[str, int] = {}
 
     def bound(self, fragment: int, num_steps: int) -> float | None:
         """Largest L2 norm that an outer gradient of ``num_steps`` may have; None before it acts."""
@@ -50,6 +59,40 @@ class NormScale:
 
     def observe(self, fragment: int, learner_id: str, norm: float, num_steps: int) -> None:
         """Takes the norm of an accepted contribution; a zero vector says nothing of the usual."""
+        self._rounds_refused.pop(learner_id, None)
         if norm > 0.0:
             window = self._accepted.setdefault(fragment, deque(maxlen=_WINDOW))
             window.append((learner_id, norm / math.sqrt(num_steps)))
+
+    def note_latest(self, fragment: int, learner_id: str, norm: float, num_steps: int) -> None:
+        """Takes the norm of a valid push, before it is accepted or refused."""
+        self._latest.setdefault(fragment, {})[learner_id] = norm / math.sqrt(num_steps)
+
+    def is_shared(self, fragment: int, learner_id: str, voters: Collection[str]) -> bool:
+        """Whether most learners have moved about as far as this one in their latest pushes.
+
+        The fleet's level is the highest norm that more than half of the voters reach, so of two
+        both must reach it. A level above the bound is the new usual norm, and the whole factor
+        applies to it. Below the bound its square root applies, so that a fleet that lands near the
+        bound is not cut in two. A sole voter sets the level itself, unless it `is_outlier`.
+
+        Args:
+            fragment: a fragment whose `bound` acts.
+            learner_id: the learner whose latest push is above that bound.
+            voters: ids of the learners that train now; the learner itself always votes.
+        """
+        latest, usual_bound = self._latest[fragment], self.bound(fragment, 1)
+        others = [latest.get(x, 0.0) for x in voters if x != learner_id]
+        if usual_bound is None or not others:
+            return usual_bound is None or not self.is_outlier(learner_id)
+        level = statistics.median_low([latest[learner_id], *others])
+        factor = self._factor if level > usual_bound else math.sqrt(self._factor)
+        return latest[learner_id] <= factor * level
+
+    def note_outvoted(self, learner_id: str) -> None:
+        """Counts a round in which other learners did not share this one's refused norm."""
+        self._rounds_refused[learner_id] = self._rounds_refused.get(learner_id, 0) + 1
+
+    def is_outlier(self, learner_id: str) -> bool:
+        """Whether it was outvoted in more rounds in a row than a lead over its peers explains."""
+        return self._rounds_refused.get(learner_id, 0) >= _OUTLIER_ROUNDS

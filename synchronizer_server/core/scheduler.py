@@ -294,7 +294,8 @@ class Scheduler:
     # -- pulling, merging, committing ------------------------------------------------------------
 
     def _settle_pulling(self, round_: Round) -> None:
-        if len(round_.accepted) >= self.state.quorum:
+        num_excused = self.desk.review_norms(round_)
+        if len(round_.accepted) + num_excused >= self.state.quorum:
             round_.move(RoundInput.FULL)
             self.state.effects.append(
                 MergeRound(global_step=round_.global_step, fragment=round_.fragment)

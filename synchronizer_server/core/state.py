@@ -84,6 +84,8 @@ class CoreState:
         pace: moving averages.
         scale: usual norms of outer gradients.
         quarantine: who is left out for a while.
+        norm_bound_follows: False only in the replay of a tape from a version whose bound on norms
+            did not follow the fleet.
         now: time of the event under way, seconds.
         rounds: rounds in flight, oldest first.
         last_opened: t of the newest round.
@@ -119,6 +121,7 @@ class CoreState:
     pace: Pace
     scale: NormScale
     quarantine: Quarantine
+    norm_bound_follows: bool = True
     now: float = 0.0
     rounds: list[Round] = field(default_factory=list)
     last_opened: int = 0

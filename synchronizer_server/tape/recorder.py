@@ -25,6 +25,7 @@ def term_record(state: CoreState) -> TapeRecord:
         settings_json=json.dumps(dataclasses.asdict(state.settings)),
         versions=[version_to(x) for x in state.lineage.vector()],
         quorum=state.quorum,
+        norm_bound_follows=state.norm_bound_follows,
     )
     return TapeRecord(at=state.now, term=term)
 

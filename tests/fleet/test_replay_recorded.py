@@ -164,6 +164,26 @@ def round_of(records, step):
     return next(x for x in records if x.round.global_step == step)
 
 
+def test_decisions_are_replayed_under_the_norm_rule_of_their_tape(tmp_path):
+    async def record():
+        async with bench_in(tmp_path, is_full=True) as bench:
+            bench.engine.core.state.norm_bound_follows = False  # as before the rule existed
+            await bench.run(24)
+            for toy in bench.toys.values():
+                toy.optimizer.register_step_pre_hook(
+                    lambda optimizer, *_: optimizer.param_groups[0].update(lr=30.0)
+                )
+            await bench.run(4)
+
+    asyncio.run(record())
+    records = list(Tape(tmp_path))
+    assert records[0].term.norm_bound_follows
+    with pytest.raises(DilocoError, match="NORM_BOUND"):
+        replay_decisions(records)
+    records[0].term.ClearField("norm_bound_follows")
+    assert replay_decisions(records).num_rounds > 16
+
+
 def test_a_disturbed_fleet_is_replayed_bit_for_bit(recorded):
     tape, published = recorded
     result, stats = replay(tape, Toy), stats_of(tape)

@@ -211,6 +211,29 @@ async def test_a_refused_push_keeps_the_counters_and_is_counted():
 
 
 @pytest.mark.asyncio
+@pytest.mark.parametrize(
+    ("reason", "levels"),
+    [
+        (Reason.ALREADY_MERGED, ["INFO"] * 3),
+        (Reason.NORM_BOUND, ["INFO", "INFO", "WARNING"]),
+        (Reason.NON_FINITE, ["WARNING"] * 3),
+    ],
+)
+async def test_refusal_is_a_warning_only_where_a_healthy_fleet_has_none(reason, levels, caplog):
+    caplog.set_level("INFO")
+    service = ScriptedSynchronizer(make_settings())
+    model = make_model()
+    async with make_learner(service, model) as learner:
+        train(model)
+        learner.step(num_tokens=1)
+        service.answer_pushes_with = reason
+        for count, global_step in enumerate((1, 5, 9), start=1):
+            service.pull(NAME, global_step, 1)
+            await until(lambda count=count: learner.status.pushes.get(str(reason)) == count)
+    assert [x.levelname for x in caplog.records if str(reason) in x.getMessage()] == levels
+
+
+@pytest.mark.asyncio
 async def test_two_scripted_fleets_with_one_seed_send_the_same_bits():
     async def fleet() -> list[bytes]:
         service = ScriptedSynchronizer(make_settings())

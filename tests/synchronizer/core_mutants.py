@@ -121,9 +121,11 @@ MUTANTS = (
     Mutant("the_longest_outer_gradient_sets_the_scale", "scale",
            "statistics.median_high([statistics.median(x)", "max([statistics.median(x)"),
     Mutant("a_refused_norm_moves_the_scale", "pushes",
-           "        if bound is not None and event.norm > bound:\n",
-           "        self.state.scale.observe(key.fragment, key.learner_id, event.norm, 1)\n"
-           "        if bound is not None and event.norm > bound:\n"),
+           "        bound = scale.bound(key.fragment, num_steps)\n",
+           "        bound = scale.bound(key.fragment, num_steps)\n"
+           "        scale.observe(key.fragment, key.learner_id, event.norm, 1)\n"),
+    Mutant("half_of_the_fleet_moves_the_bound", "scale",
+           "statistics.median_low(", "statistics.median_high("),
     Mutant("who_is_left_out_is_asked_all_the_same", "roster",
            "        return self.live and not self.quarantine\n", "        return self.live\n"),
     Mutant("who_is_left_out_stays_pending", "pushes",

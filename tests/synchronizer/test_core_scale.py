@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 
+import pytest
 from core_script import Script, answers, only, settings
 from hypothesis import given
 from hypothesis import strategies as st
@@ -126,3 +127,150 @@ def test_what_is_refused_moves_nothing_however_often_it_comes():
         s.advance(0.1)
     assert len(seen) >= 20 * s.P, "many more than were ever accepted of it"
     assert {s.core.state.scale.bound(f, 1) for f in range(s.P)} == {FACTOR}
+
+
+# -- a fleet that moves alike --------------------------------------------------------------------
+
+
+def fleet(names: str, *, usual: float = 1.0, **changes) -> Script:
+    """Learners, one per letter, that have pushed their usual norm for eight passes."""
+    s = Script(settings(num_learners=len(names), **changes)).warm(*names)
+    s.auto = {"merge", "persist"}
+    train(s, dict.fromkeys(names, usual), 8 * s.P)
+    return s
+
+
+def train(s: Script, norms: dict[str, float], num_steps: int) -> list[str]:
+    """The learners step, and push these norms in this order when asked; returns the answers."""
+    seen = []
+    for _ in range(num_steps):
+        s.report(*norms)
+        s.advance(0.05)
+        for name, norm in norms.items():
+            if any(name in round_.pending for round_ in s.core.state.rounds):
+                seen += answers(s.push(name, norm=norm))
+        s.advance(0.05)
+    return seen
+
+
+def quarantined(s: Script) -> set[str]:
+    return {effect.learner_id for _, effect in s.log if isinstance(effect, ef.QuarantineChanged)}
+
+
+@pytest.mark.parametrize("names", ["ab", "abc", "abcd", "abcde"])
+@pytest.mark.parametrize("jump", [1e2, 1e6])
+def test_bound_follows_a_jump_of_the_whole_fleet(names, jump):
+    """Each fragment costs at most half of the fleet one push, and no round is lost."""
+    s = fleet(names, quarantine_after=2)
+    before = s.core.state.committed
+    first_pass = train(s, dict.fromkeys(names, jump), s.P)
+    assert sum("NORM_BOUND" in x for x in first_pass) == s.P * (len(names) // 2)
+    assert s.core.state.committed == before + s.P
+    later = train(s, dict.fromkeys(names, jump), 40 * s.P)
+    assert set(later) == {f"{name} accepted" for name in names}
+    assert s.core.state.scale.bound(0, 1) == FACTOR * jump
+    assert not quarantined(s)
+
+
+@pytest.mark.parametrize(
+    "norms",
+    [{"a": 55.0, "b": 45.0}, {"a": 1e4, "b": 1e3}, {"a": 1e3, "b": 1e3, "c": 1.0}],
+    ids=["around the bound", "unequal", "two of three"],
+)
+def test_bound_follows_a_majority_that_moves_roughly_alike(norms):
+    s = fleet("".join(norms))
+    train(s, norms, s.P)
+    assert set(train(s, norms, 4 * s.P)) == {f"{name} accepted" for name in norms}
+    assert not quarantined(s)
+
+
+@pytest.mark.parametrize("names", ["ab", "abc"])
+@pytest.mark.parametrize("rest", [1.0, 1e3], ids=["of a calm fleet", "of a fleet that jumps"])
+def test_single_outlier_is_refused_and_quarantined(names, rest):
+    s = fleet(names)
+    seen = train(s, dict.fromkeys(names, rest) | {"a": 1e6}, 4 * s.P)
+    assert {x for x in seen if x.startswith("a ")} == {"a refused NORM_BOUND"}
+    assert quarantined(s) == {"a"}
+    assert seen[-1] == f"{names[-1]} accepted"
+
+
+def test_half_of_the_fleet_is_no_majority():
+    s = fleet("abcd")
+    seen = train(s, {"a": 1e3, "b": 1e3, "c": 1.0, "d": 1.0}, s.P)
+    assert {"a accepted", "b accepted"}.isdisjoint(seen)
+
+
+def test_bound_follows_the_only_live_learner():
+    s = fleet("ab")
+    s.leave("b")
+    assert set(train(s, {"a": 1e3}, 2 * s.P)) == {"a accepted"}
+
+
+def test_known_outlier_stays_refused_when_its_peers_leave():
+    s = fleet("ab", quarantine_after=0)
+    train(s, {"a": 1e6, "b": 1.0}, 2 * s.P)
+    s.leave("b")
+    assert set(train(s, {"a": 1e6}, s.P)) == {"a refused NORM_BOUND"}
+
+
+def test_stalled_learner_holds_the_bound_down_for_one_push_timeout_at_most():
+    s = fleet("ab", push_timeout_s=2.0)
+    assert set(train(s, {"a": 1e3}, 15)) == {"a refused NORM_BOUND"}
+    s.heard("b")
+    assert train(s, {"a": 1e3}, 15)[-1] == "a accepted"
+    assert not quarantined(s)
+
+
+@pytest.mark.parametrize("quiet", [0.0, 1e-9], ids=["zero", "rounding noise"])
+def test_training_resumes_after_a_learning_rate_of_zero(quiet):
+    s = fleet("ab")
+    train(s, dict.fromkeys("ab", quiet), 40 * s.P)
+    train(s, dict.fromkeys("ab", 1.0), s.P)
+    assert set(train(s, dict.fromkeys("ab", 1.0), s.P)) == {"a accepted", "b accepted"}
+    assert not quarantined(s)
+
+
+def test_fragment_that_was_frozen_takes_its_first_gradients_and_then_has_a_bound():
+    s = Script(settings(num_learners=2))
+    s.up("a", "b")
+    s.seed("a")
+    s.auto = {"merge", "persist"}
+    train(s, dict.fromkeys("ab", 0.0), 8 * s.P)
+    assert set(train(s, dict.fromkeys("ab", 1.0), 8 * s.P)) == {"a accepted", "b accepted"}
+    assert train(s, {"a": 1e3, "b": 1.0}, 1) == ["a refused NORM_BOUND", "b accepted"]
+
+
+@pytest.mark.parametrize("lead", [0, 1, 3])
+def test_full_quorum_survives_a_jump_that_one_learner_makes_first(lead):
+    """The accepted learner is not asked again, so the round could never see its new norm."""
+    s = fleet("ab", quorum=2)
+    train(s, {"a": 1e3, "b": 1.0}, lead)
+    train(s, dict.fromkeys("ab", 1e3), 4 * s.P)
+    before = s.core.state.committed
+    assert set(train(s, dict.fromkeys("ab", 1e3), s.P)) == {"a accepted", "b accepted"}
+    assert s.core.state.committed >= before + s.P - 1
+    assert not quarantined(s)
+
+
+def test_full_quorum_pauses_for_a_lasting_outlier():
+    s = fleet("ab", quorum=2, quarantine_after=0)
+    before = s.core.state.committed
+    assert "a accepted" not in train(s, {"a": 1e6, "b": 1.0}, 8 * s.P)
+    assert s.core.state.committed == before + 5
+
+
+def test_round_keeps_its_quorum_where_another_learner_can_fill_it():
+    s = fleet("abc", quorum=2)
+    before = s.core.state.committed
+    assert train(s, {"a": 1e6, "b": 1.0}, 4).count("b accepted") == 1
+    assert s.core.state.committed == before
+    assert train(s, {"c": 1.0, "a": 1e6}, 2)[0] == "c accepted"
+    assert s.core.state.committed == before + 1
+
+
+def test_rule_of_old_tapes_refuses_a_jump_and_quarantines_at_once():
+    s = fleet("ab")
+    s.core.state.norm_bound_follows = False
+    seen = train(s, dict.fromkeys("ab", 1e3), 2 * s.P)
+    assert seen == ["a refused NORM_BOUND", "b refused NORM_BOUND"] * 5
+    assert quarantined(s) == {"a", "b"}

@@ -82,7 +82,8 @@ spec:
 
         - alert: DilocoPushesRefused
           expr: >-
-            sum by (job, instance, reason) (increase(diloco_pushes_total{outcome="refused"}[10m]))
+            sum by (job, instance, reason) (increase(diloco_pushes_total{
+            outcome="refused", reason!="ALREADY_MERGED"}[10m]))
             > on (job, instance) group_left () (0.02 * sum by (job, instance)
             (increase(diloco_pushes_total[10m])))
           for: 2m
