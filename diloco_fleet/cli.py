@@ -29,6 +29,7 @@ COMMANDS: Final[Mapping[str, str]] = MappingProxyType(
         "chaos": "Do things to a fleet on purpose, and see what holds.",
         "tape": "Show, verify or sum up the tape of a run.",
         "replay": "Train a fleet again as its tape says, bit for bit.",
+        "export": "Write the published model of a run as safetensors.",
         "generate": "Sample text from the model of a run.",
         "report": "Compute the report of the run directory RUN again from its metrics.",
         "version": "Print the versions of diloco and of what it builds on.",

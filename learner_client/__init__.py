@@ -23,6 +23,7 @@ if TYPE_CHECKING:
     from learner_client.metrics import serve_metrics
     from learner_client.overhead import Overhead
     from learner_client.parameters import ModuleParameters, Parameters
+    from learner_client.published.loading import load_published
     from learner_client.run_info import fetch_settings, wait_for_settings
     from learner_client.runtime import Runtime
     from learner_client.snapshots import SnapshotDirectory
@@ -60,6 +61,7 @@ __all__ = [
     "Version",
     "epoch_order",
     "fetch_settings",
+    "load_published",
     "load_training_state",
     "save_training_state",
     "serve_metrics",
@@ -80,6 +82,7 @@ _HOMES = {
     "learner_client.metrics": ("serve_metrics",),
     "learner_client.overhead": ("Overhead",),
     "learner_client.parameters": ("ModuleParameters", "Parameters"),
+    "learner_client.published.loading": ("load_published",),
     "learner_client.run_info": ("fetch_settings", "wait_for_settings"),
     "learner_client.runtime": ("Runtime",),
     "learner_client.snapshots": ("SnapshotDirectory",),

@@ -84,6 +84,18 @@ class Observer:
             pause_s = self._backoff.failed(random.random())
             await asyncio.sleep(self._search.pause_s(pause_s))
 
+    async def catch_up(self) -> Published:
+        """Returns the published copy once everything committed so far is held; one attempt.
+
+        Raises:
+            DilocoError: the stream failed.
+        """
+        async with contextlib.aclosing(self._watch()) as copies:
+            published = await anext(copies, None)
+        if published is None:
+            raise DilocoError(Reason.UNAVAILABLE, "the synchronizer ended the stream")
+        return published
+
     def _came_back(self) -> None:
         self._backoff.succeeded()
         if self._away:
@@ -101,7 +113,7 @@ class Observer:
             _LOG.info("%s: waiting for the synchronizer: %s", self._name, error)
             self._away = True
 
-    async def _watch(self) -> AsyncIterator[Published]:
+    async def _watch(self) -> AsyncGenerator[Published, None]:
         stager = UpdateStager(self._layout)
         request = synchronizer_pb2.WatchRequest(
             run_id=self._settings.run_id,

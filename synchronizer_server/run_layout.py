@@ -5,8 +5,9 @@ from __future__ import annotations
 from typing import Any
 
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
-from decoupled_diloco.layout import Layout, Role, TensorSpec, layout_in
+from decoupled_diloco.layout import Layout, layout_in
 from decoupled_diloco.settings import RunSettings
+from decoupled_diloco.store_format import described_tensors
 from synchronizer_server.store.base import RunDescription
 
 
@@ -18,16 +19,7 @@ def layout_from(description: RunDescription | None, settings: RunSettings) -> La
     """
     kept: Any = (description or {}).get("layout")
     try:
-        tensors = [
-            TensorSpec(
-                name=t["name"],
-                shape=tuple(t["shape"]),
-                dtype=t["dtype"],
-                role=Role(t["role"]),
-                aliases=tuple(t["aliases"]),
-            )
-            for t in kept["tensors"]
-        ]
+        tensors = described_tensors(kept)
         fingerprint = str(kept["fingerprint"])
     except (KeyError, TypeError, ValueError) as error:
         raise DilocoError(

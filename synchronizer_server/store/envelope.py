@@ -17,15 +17,13 @@ from decoupled_diloco.codecs import Payload
 from decoupled_diloco.codecs.base import bytes_of
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.snapshots import SnapshotName
+from decoupled_diloco.store_format import STORE_FORMAT, seal, unseal
 from decoupled_diloco.versions import Incarnation
 from synchronizer_server.core.records import RoundRecord
-from synchronizer_server.core.strict_json import canonical_json, check_format, strict_json
+from synchronizer_server.core.strict_json import canonical_json
 from synchronizer_server.merge.fragment_state import FragmentState
 from synchronizer_server.store.base import RunDescription
 from synchronizer_server.store.manifest import Manifest
-
-STORE_FORMAT: Final = 1
-"""Version of the layout on disk; another number is refused."""
 
 Durability = Literal["disk", "standby", "async"]
 
@@ -88,36 +86,21 @@ def _corrupt(what: str) -> DilocoError:
     return DilocoError(Reason.STORE_CORRUPT, what)
 
 
-def _seal(content: dict[str, object]) -> bytes:
-    checksum = hashlib.sha256(canonical_json(content).encode()).hexdigest()
-    return (canonical_json({**content, "checksum": checksum}) + "\n").encode()
-
-
 def _unseal(data: bytes, keys: set[str]) -> dict[str, Any]:
     """Returns the content of a sealed object with exactly these keys.
 
     Raises:
         DilocoError: ``STORE_CORRUPT``.
     """
-    value = strict_json(data, "content")
-    if not isinstance(value, dict):
-        raise _corrupt("it is not a JSON object")
-    content: dict[str, Any] = value
-    checksum = content.pop("checksum", None)
-    if hashlib.sha256(canonical_json(content).encode()).hexdigest() != checksum:
-        raise _corrupt("its checksum does not match its contents")
-    check_format(content.get("format"), STORE_FORMAT, "format")
+    content = unseal(data)
     if set(content) != keys | {"format"}:
         raise _corrupt(f"its keys are {sorted(content)}")
-    # the seal has one spelling: a byte changed in white space or an escape is damage too
-    if _seal(content) != data:
-        raise _corrupt("it is not spelled as it was written")
     return content
 
 
 def encode_run(run_id: str, description: RunDescription) -> bytes:
     """Returns the bytes of ``run.json``."""
-    return _seal({"format": STORE_FORMAT, "run_id": run_id, "description": description})
+    return seal({"format": STORE_FORMAT, "run_id": run_id, "description": description})
 
 
 def decode_run(data: bytes) -> tuple[str, RunDescription]:
@@ -144,7 +127,7 @@ def encode_record(envelope: Envelope) -> bytes:
         }
         for ref in envelope.files
     ]
-    return _seal(
+    return seal(
         {
             "format": STORE_FORMAT,
             "record": envelope.record.to_dict(),
@@ -197,7 +180,7 @@ def _ref_from(item: object) -> FileRef:
 def encode_manifest(manifest: Manifest) -> bytes:
     """Returns the bytes of a snapshot's manifest."""
     participants = {k: [v.term, v.number] for k, v in manifest.participants.items()}
-    return _seal(
+    return seal(
         {
             "format": STORE_FORMAT,
             "snapshot": str(manifest.name),

@@ -2,20 +2,16 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
 
+from decoupled_diloco import store_format as names
 from synchronizer_server.store.envelope import FileRef
 from synchronizer_server.store.files import TEMPORARY_SUFFIX, storage_errors
 
 SNAPSHOTS: Final = "snapshots"
 """Directory of the snapshots within a store."""
-
-_TERM: Final = re.compile(r"term-(\d{8,18})")
-_ROUND: Final = re.compile(r"round-(\d{10,18})\.json")
-_FRAGMENT: Final = re.compile(r"fragment-(\d{4,18})-(\d{10,18})\.safetensors")
 
 
 class StorePaths:
@@ -37,23 +33,23 @@ class StorePaths:
 
     def __init__(self, root: Path, group: int, snapshots: Path | None = None) -> None:
         self.root = root
-        self.directory = root / f"group-{group:03d}"
-        self.run = root / "run.json"
+        self.directory = root / names.group_name(group)
+        self.run = root / names.RUN_FILE
         self.lock = self.directory / "lock"
         self.unfinished = self.directory / "first-install"
         self.snapshots = snapshots or root / SNAPSHOTS
 
     def term(self, term: int) -> Path:
         """Directory of a term."""
-        return self.directory / f"term-{term:08d}"
+        return self.directory / names.term_name(term)
 
     def record(self, term: int, global_step: int) -> Path:
         """File of a round record."""
-        return self.term(term) / f"round-{global_step:010d}.json"
+        return self.term(term) / names.record_name(global_step)
 
     def fragment(self, fragment: int, term: int, global_step: int) -> Path:
         """File of one version of a fragment."""
-        return self.term(term) / f"fragment-{fragment:04d}-{global_step:010d}.safetensors"
+        return self.term(term) / names.fragment_name(fragment, global_step)
 
     def file_of(self, fragment: int, ref: FileRef) -> Path:
         """File that a record names for a fragment."""
@@ -64,7 +60,7 @@ class StorePaths:
         return sorted(
             (int(match[1]), path)
             for path in listing(self.directory)
-            if (match := _TERM.fullmatch(path.name)) is not None and path.is_dir()
+            if (match := names.TERM_NAME.fullmatch(path.name)) is not None and path.is_dir()
         )
 
     def records(self) -> list[tuple[int, int, Path]]:
@@ -73,7 +69,7 @@ class StorePaths:
             (term, int(match[1]), path)
             for term, directory in self.terms()
             for path in listing(directory)
-            if (match := _ROUND.fullmatch(path.name)) is not None
+            if (match := names.RECORD_NAME.fullmatch(path.name)) is not None
         )
 
     def fragments(self) -> list[tuple[int, Path]]:
@@ -82,7 +78,7 @@ class StorePaths:
             (int(match[2]), path)
             for _, directory in self.terms()
             for path in listing(directory)
-            if (match := _FRAGMENT.fullmatch(path.name)) is not None
+            if (match := names.FRAGMENT_NAME.fullmatch(path.name)) is not None
         ]
 
     def temporary(self) -> Iterator[Path]:
@@ -97,7 +93,7 @@ class StorePaths:
     def content(self, directory: Path) -> list[Path]:
         """Records, then fragments of one term: the files that retention may remove, in order."""
         ours = [path for path in listing(directory) if _is_content(path.name)]
-        return sorted(ours, key=lambda path: _ROUND.fullmatch(path.name) is None)
+        return sorted(ours, key=lambda path: names.RECORD_NAME.fullmatch(path.name) is None)
 
 
 def listing(directory: Path) -> list[Path]:
@@ -111,4 +107,7 @@ def listing(directory: Path) -> list[Path]:
 
 
 def _is_content(name: str) -> bool:
-    return _ROUND.fullmatch(name) is not None or _FRAGMENT.fullmatch(name) is not None
+    return (
+        names.RECORD_NAME.fullmatch(name) is not None
+        or names.FRAGMENT_NAME.fullmatch(name) is not None
+    )

@@ -2,6 +2,7 @@
 
     PATH/snapshots/TERM.STEP/round-0000000123.json            the record of the cut
     PATH/snapshots/TERM.STEP/fragment-0003-0000000123.safetensors
+    PATH/snapshots/TERM.STEP/run.json                         the run's description
     PATH/snapshots/TERM.STEP/LEARNER.safetensors              parts of learners that share the disk
     PATH/snapshots/TERM.STEP/manifest.json                    last: only now it is complete
 
@@ -22,6 +23,7 @@ from typing import Final
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
 from decoupled_diloco.fault_points import FaultPoint, reach
 from decoupled_diloco.snapshots import MANIFEST, SnapshotName
+from decoupled_diloco.store_format import RUN_FILE
 from synchronizer_server.merge.fragment_state import FragmentState
 from synchronizer_server.store.base import snapshot_missing
 from synchronizer_server.store.envelope import (
@@ -70,6 +72,8 @@ class DiskSnapshots:
         for source, target in self._files(directory, envelope):
             _link(source, target)
             reach(FaultPoint.MID_SNAPSHOT)
+        # With the run's description, a snapshot can be exported without its store.
+        _link(self._paths.run, directory / RUN_FILE)
         sync_path(directory)
 
     def keep(self, manifest: Manifest, keep: int) -> None:

@@ -1,0 +1,88 @@
+"""``diloco export``: writes a run's published model as safetensors."""
+
+from __future__ import annotations
+
+import re
+from pathlib import Path
+from typing import Final
+
+import click
+
+from decoupled_diloco.errors import Reason, UsageError
+from decoupled_diloco.security.credentials import PLAINTEXT
+from diloco_fleet.security_options import security_of, security_options
+
+_SIZE: Final = re.compile(r"(\d{1,18}(?:\.\d+)?) ?(?:([KMGT])(I?))?B?")
+
+
+def _parse_size(text: str) -> int:
+    """Reads a number of bytes, such as ``500MB`` or ``2GiB``."""
+    match = _SIZE.fullmatch(text.upper())
+    num_bytes = 0
+    if match is not None:
+        power = " KMGT".index(match[2] or " ")
+        num_bytes = int(float(match[1]) * (1024 if match[3] else 1000) ** power)
+    if num_bytes < 1:
+        raise UsageError(
+            Reason.CONFIG_INVALID,
+            f"--max-shard-size is {text!r}; give a positive size, such as 500MB or 2GiB",
+        )
+    return num_bytes
+
+
+@click.command()
+@click.argument("source")
+@click.option(
+    "--out", required=True, type=click.Path(path_type=Path), help="directory to write into"
+)
+@click.option(
+    "--dtype",
+    type=click.Choice(["model", "float32"]),
+    default="model",
+    show_default=True,
+    help="the model's own dtypes, or the full precision of the published copy",
+)
+@click.option(
+    "--max-shard-size", default="5GB", show_default=True, help="a larger model is split into shards"
+)
+@click.option(
+    "--timeout",
+    type=click.FloatRange(min=0),
+    default=10.0,
+    show_default=True,
+    help="seconds for which an address that fails is tried again",
+)
+@security_options
+def command(
+    source: str, out: Path, dtype: str, max_shard_size: str, timeout: float, **flags: object
+) -> None:
+    """Write the published model of a run as safetensors.
+
+    SOURCE is a run directory, a store, a snapshot directory, or the host:port of a running
+    synchronizer (several separated by commas). The run is not disturbed, and the model's code is
+    not needed. Tensors have the model's own names; tied weights and persistent buffers are
+    included. Earlier weights in the directory are replaced; other files, such as config.json, stay.
+    """
+    max_shard_bytes = _parse_size(max_shard_size)
+    # Not at the top: they import torch, for which --help does not wait.
+    from learner_client.published.export import write_export
+    from learner_client.published.model import some_of
+    from learner_client.published.sources import is_address, open_published
+
+    security = security_of(flags, is_run_dir=False) if is_address(source) else PLAINTEXT
+    with open_published(source, security, timeout) as model:
+        files = write_export(
+            model, out, as_float32=dtype == "float32", max_shard_bytes=max_shard_bytes
+        )
+    where = files[0] if len(files) == 1 else f"{len(files) - 1} shards in {out}"
+    click.echo(
+        f"exported run {model.run_id} at global step {model.global_step} to {where}: "
+        f"{model.layout.num_parameters:,} parameters, {len(model.buffers)} buffers"
+    )
+    for kind, names in (("frozen parameters", model.unshared), ("buffers", model.omitted_buffers)):
+        if names:
+            click.echo(
+                f"not included: the {kind} {some_of(names)}; take them from the base model, "
+                "then load this export with strict=False",
+                err=True,
+            )

@@ -1,0 +1,1 @@
+"""Reads a run's published model without joining it: for exports and for evaluation."""

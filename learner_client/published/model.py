@@ -1,0 +1,68 @@
+"""A run's published model at one global step, whichever source it comes from."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Callable
+
+import torch
+
+from decoupled_diloco.buffer_sets import BufferSet
+from decoupled_diloco.layout import Layout, Piece, TensorSpec
+
+ReadRange = Callable[[int, int, int], torch.Tensor]
+"""(fragment, offset, n) -> that range of the fragment's published copy, fp32 [n]."""
+
+
+class PublishedModel:
+    """A consistent cut of a run. Parameters are read one at a time, on demand.
+
+    Args:
+        run_id: the run.
+        global_step: last committed global step of the cut.
+        layout: the run's layout.
+        read: reads from the published copies.
+        buffers: the run's persistent buffers; None where it holds none.
+        unshared: names of the frozen parameters whose values the run does not hold.
+
+    Attributes:
+        buffers: persistent buffers by name.
+        omitted_buffers: names of the persistent buffers that the learners could not share.
+    """
+
+    def __init__(
+        self,
+        *,
+        run_id: str,
+        global_step: int,
+        layout: Layout,
+        read: ReadRange,
+        buffers: BufferSet | None,
+        unshared: tuple[str, ...],
+    ) -> None:
+        self.run_id = run_id
+        self.global_step = global_step
+        self.layout = layout
+        self.unshared = unshared
+        self.buffers, self.omitted_buffers = ({}, ()) if buffers is None else buffers.decode()
+        self._read = read
+        self._pieces: defaultdict[str, list[tuple[int, int, Piece]]] = defaultdict(list)
+        for fragment in layout.fragments:
+            for piece, offset in zip(fragment.pieces, fragment.offsets, strict=True):
+                self._pieces[piece.tensor].append((fragment.index, offset, piece))
+
+    def parameter(self, spec: TensorSpec, dtype: torch.dtype) -> torch.Tensor:
+        """Returns one tensor of the layout on the CPU, cast as a learner casts it."""
+        tensor = torch.empty(spec.shape, dtype=dtype)
+        for fragment, offset, piece in self._pieces[spec.name]:
+            part = tensor
+            if piece.shape:
+                part = tensor.narrow(piece.dim, piece.start, piece.stop - piece.start)
+            part.copy_(self._read(fragment, offset, piece.num_elements).view(piece.shape))
+        return tensor
+
+
+def some_of(names: tuple[str, ...] | list[str]) -> str:
+    """The first few names, for a message."""
+    shown = ", ".join(names[:3])
+    return shown if len(names) <= 3 else f"{shown} and {len(names) - 3} more"

@@ -1,0 +1,79 @@
+"""Reads the published model from a running synchronizer, as an observer."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+import time
+from collections.abc import Sequence
+from concurrent.futures import ThreadPoolExecutor
+
+from decoupled_diloco.errors import DilocoError, Reason
+from decoupled_diloco.layout import layout_in
+from decoupled_diloco.security.credentials import Security
+from decoupled_diloco.settings_proto import settings_from_proto
+from decoupled_diloco.wire import tensors_from
+from learner_client.core.retry import Backoff
+from learner_client.dialling import search_for
+from learner_client.leaders import LeaderSearch
+from learner_client.observer import Observer
+from learner_client.published.model import PublishedModel
+
+_NAME = "export"
+
+
+def download(address: str | Sequence[str], security: Security, timeout_s: float) -> PublishedModel:
+    """Downloads a consistent cut into memory, 4 bytes per parameter.
+
+    Args:
+        address: ``host:port``, one or several; the leader is asked.
+        security: how connections are protected.
+        timeout_s: for how long failed attempts are repeated, from the first failure on.
+
+    Raises:
+        DilocoError: the last failure, or one that no retry can help.
+    """
+    search = search_for(address, name=_NAME, security=security)
+    try:
+        asyncio.get_running_loop()
+    except RuntimeError:
+        pass
+    else:  # a notebook, for example: its event loop cannot be entered again
+        with ThreadPoolExecutor(1) as pool:
+            return pool.submit(asyncio.run, _download(search, timeout_s)).result()
+    return asyncio.run(_download(search, timeout_s))
+
+
+async def _download(search: LeaderSearch, timeout_s: float) -> PublishedModel:
+    backoff, give_up = Backoff(), None
+    try:
+        while True:
+            try:
+                return await _attempt(search)
+            except DilocoError as error:
+                give_up = give_up or time.monotonic() + timeout_s
+                if not error.entry.retry or time.monotonic() >= give_up:
+                    raise
+            await asyncio.sleep(min(backoff.failed(random.random()), give_up - time.monotonic()))
+    finally:
+        await search.transport.aclose()
+
+
+async def _attempt(search: LeaderSearch) -> PublishedModel:
+    run = await search.find()
+    settings = settings_from_proto(run.settings)
+    if not run.seeded:
+        raise DilocoError(
+            Reason.STARTING,
+            f"run {settings.run_id!r} holds no model yet; wait until the first learner has joined",
+        )
+    layout = layout_in(settings, tensors_from(run.tensors))
+    cut = await Observer(search, layout, settings, name=_NAME).catch_up()
+    return PublishedModel(
+        run_id=settings.run_id,
+        global_step=cut.global_step,
+        layout=layout,
+        read=lambda fragment, offset, length: cut.vectors[fragment].narrow(0, offset, length),
+        buffers=None,
+        unshared=(),
+    )

@@ -1,0 +1,104 @@
+"""The names and checksums of a store on disk, shared by its writer and by read-only readers."""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import re
+from collections.abc import Mapping
+from typing import Any, Final
+
+from decoupled_diloco.errors import DilocoError, Reason
+from decoupled_diloco.layout import Role, TensorSpec
+
+STORE_FORMAT: Final = 1
+"""Version of the layout on disk; another number is refused."""
+
+RUN_FILE: Final = "run.json"
+BUFFERS_FILE: Final = "buffers.bin"
+
+TERM_NAME: Final = re.compile(r"term-(\d{8,18})")
+RECORD_NAME: Final = re.compile(r"round-(\d{10,18})\.json")
+FRAGMENT_NAME: Final = re.compile(r"fragment-(\d{4,18})-(\d{10,18})\.safetensors")
+
+
+def group_name(group: int) -> str:
+    """Name of the directory of a group of fragments."""
+    return f"group-{group:03d}"
+
+
+def term_name(term: int) -> str:
+    """Name of the directory of a term."""
+    return f"term-{term:08d}"
+
+
+def record_name(global_step: int) -> str:
+    """Name of the file of a round record."""
+    return f"round-{global_step:010d}.json"
+
+
+def fragment_name(fragment: int, global_step: int) -> str:
+    """Name of the file of one version of a fragment."""
+    return f"fragment-{fragment:04d}-{global_step:010d}.safetensors"
+
+
+def seal(content: Mapping[str, object]) -> bytes:
+    """Returns one line of canonical JSON: the content, and its SHA-256 under ``checksum``."""
+    checksum = hashlib.sha256(_canonical(content)).hexdigest()
+    return _canonical({**content, "checksum": checksum}) + b"\n"
+
+
+def _canonical(content: Mapping[str, object]) -> bytes:
+    return json.dumps(content, sort_keys=True, separators=(",", ":"), allow_nan=False).encode()
+
+
+def unseal(data: bytes) -> dict[str, Any]:
+    """Returns the content of what `seal` wrote. Any changed byte counts as damage.
+
+    Raises:
+        DilocoError: STORE_CORRUPT; STORE_TOO_NEW for the format of a later release.
+    """
+    try:
+        content = dict(json.loads(data))
+        content.pop("checksum", None)
+        is_intact = seal(content) == data
+    except (ValueError, TypeError, RecursionError) as error:
+        raise DilocoError(Reason.STORE_CORRUPT, f"it is not a JSON object ({error})") from error
+    if not is_intact:
+        raise DilocoError(Reason.STORE_CORRUPT, "its checksum does not match its contents")
+    found = content.get("format")
+    if type(found) is int and found > STORE_FORMAT:
+        raise DilocoError(
+            Reason.STORE_TOO_NEW,
+            f"format is {found}, and this version reads {STORE_FORMAT}: a newer version wrote it; "
+            "start that version again, or go back to a snapshot that this one wrote",
+            field="format",
+        )
+    if found != STORE_FORMAT:
+        raise DilocoError(
+            Reason.STORE_CORRUPT, f"format: {found!r} is not the known format {STORE_FORMAT}"
+        )
+    return content
+
+
+def described_tensors(layout: Mapping[str, Any]) -> list[TensorSpec]:
+    """Reads the tensors from the ``layout`` entry of a run's description.
+
+    Raises:
+        KeyError, TypeError, ValueError: where the entry is malformed.
+    """
+    return [
+        TensorSpec(
+            name=tensor["name"],
+            shape=tuple(tensor["shape"]),
+            dtype=tensor["dtype"],
+            role=Role(tensor["role"]),
+            aliases=tuple(tensor["aliases"]),
+        )
+        for tensor in layout["tensors"]
+    ]
+
+
+def unshared_parameters(description: Mapping[str, Any]) -> tuple[str, ...]:
+    """Names of the frozen parameters whose values the run does not hold."""
+    return tuple(entry["name"] for entry in description.get("frozen", ()) if not entry["shared"])
