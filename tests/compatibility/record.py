@@ -1,0 +1,226 @@
+"""Records the public surface of the released commit, and has that commit write stored files.
+
+    .venv-integrations/bin/python -m tests.compatibility.record [surface] [files]
+
+Run it only to record more than is recorded already. It extracts the commit from the git history
+and calls itself again with that source first on the path.
+"""
+
+from __future__ import annotations
+
+import importlib
+import inspect
+import json
+import os
+import platform
+import re
+import shutil
+import subprocess
+import sys
+import tempfile
+from enum import Enum
+from pathlib import Path
+
+import torch
+
+import learner_client
+from learner_client.integrations.dcp import save_checkpoint
+from tests.compatibility import stored, surface
+from tests.compatibility.versions import RECORDED, ROOT, Source, extract_released
+
+PUBLIC = {
+    "learner_client": " ".join(learner_client.__all__),
+    "learner_client.cli": "main",
+    "learner_client.integrations.dcp": "save_checkpoint load_checkpoint",
+    "learner_client.integrations.huggingface": "DilocoCallback",
+    "learner_client.integrations.lightning": "DilocoCallback",
+    "learner_client.integrations.loading": "FleetBatchSampler ShardedStream",
+    "learner_client.integrations.trackers": "Figures Trackers",
+    "learner_client.train.export": "load_model LoadedModel",
+    "synchronizer_server.cli": "main",
+    "synchronizer_server.tape.reader": "Tape",
+    "diloco_fleet.cli": "main",
+    "diloco_fleet.plan": "free_ports",
+    "diloco_fleet.status": "StatusClient",
+    "diloco_fleet.replay.host": "Trainee",
+    "diloco_fleet.replay.preparing": "setup_for",
+    "diloco_fleet.replay.run": "replay Replayed",
+    "diloco_fleet.replay.script": "script_of",
+    "diloco_fleet.replay.trainer": "ShippedTrainer",
+    "diloco_fleet.simulation.__main__": "",
+    "decoupled_diloco.errors": "DilocoError UsageError Reason reason_of",
+    "decoupled_diloco.health": "main",
+    "decoupled_diloco.settings": "RunSettings",
+}
+"""What the package exports, the manual names or the examples import."""
+
+_PACKAGES = ("learner_client", "synchronizer_server", "diloco_fleet", "decoupled_diloco")
+_SETTINGS = """\
+[run]
+num_learners = 2
+num_fragments = 4
+sync_interval = 4
+heartbeat_timeout_s = 30.0
+push_floor_s = 20.0
+{run}
+[trainer]
+preset = "micro"
+sequence_length = 16
+batch_size = 2
+[fleet]
+data = ["LICENSE"]
+device = "cpu"
+pace = 0.1
+tape = "full"
+evaluate_every = 1000
+{fleet}
+"""
+
+
+def record_surface(source: Source) -> None:
+    """Settings, metrics and HTTP routes come from the released manual, the rest from the code."""
+    pages = {path.stem: path.read_text() for path in (source.root / "docs").glob("*.md")}
+    sections = re.findall(r"(?ms)^## (\[\w+\])$(.*?)(?=^## |\Z)", pages["configuration"])
+    metrics = re.findall(r"(?m)^\| `(diloco_\w+)` \| (\w+) \|([^|]*)\|", pages["operations"])
+    found = {
+        "python": {module: _names(module, names.split()) for module, names in PUBLIC.items()},
+        **{name: list(lines()) for name, lines in surface.LISTS.items()},
+        "settings": [f"{title} {key}" for title, table in sections for key in _keys(table)],
+        "metrics": {name: [kind, *re.findall(r"\w+", labels)] for name, kind, labels in metrics},
+        "routes": re.findall(r"(?m)^\| `(/[\w.]*)` \|", pages["status-page"]),
+        "status_keys": _keys(pages["status-page"]),
+        "scenarios": sorted(x.stem for x in source.root.glob("*/chaos/scenarios/*.toml")),
+    }
+    _write(RECORDED / "surface.json", found)
+
+
+def _keys(table: str) -> list[str]:
+    return re.findall(r"(?m)^\| `(\w+)` \|", table)
+
+
+def _names(module: str, names: list[str]) -> dict[str, str | None]:
+    """The parameters of each name and of its public members; None for what is not called."""
+    found = {}
+    for name in names:
+        value = getattr(importlib.import_module(module), name)
+        is_class = inspect.isclass(value)
+        is_built = not is_class or not (issubclass(value, Enum) or vars(value).get("_is_protocol"))
+        found[name] = _parameters(value) if is_built else None
+        for base in value.__mro__ if is_class else ():
+            members = vars(base) if base.__module__.startswith(_PACKAGES) else ()
+            for member in (x for x in members if not x.startswith("_")):
+                found[f"{name}.{member}"] = _parameters(getattr(value, member))
+    return found
+
+
+def _parameters(value: object) -> str | None:
+    return " ".join(surface.parameters_of(value)) if callable(value) else None
+
+
+def record_files(source: Source) -> None:
+    """Two real runs and one distributed checkpoint, all in the current folder."""
+    shutil.copy(ROOT / "LICENSE", ".")
+    _finished_run(source, Path("finished"))
+    _disturbed_run(source, Path("disturbed"))
+    kept = {
+        "finished": "*.toml trainer.json data store snapshots checkpoints/learner-0.* model",
+        "disturbed": "config.toml data store/tape",
+    }
+    for run, patterns in kept.items():
+        shutil.rmtree(RECORDED / run, ignore_errors=True)
+        for path in (x for pattern in patterns.split() for x in Path(run).glob(pattern)):
+            (RECORDED / path).parent.mkdir(parents=True, exist_ok=True)
+            (shutil.copytree if path.is_dir() else shutil.copy)(path, RECORDED / path)
+    run = Path("finished").resolve()
+    checkpoints = [*run.glob("snapshots/*/learner-0.*"), *run.glob("checkpoints/learner-0.*")]
+    readings = {
+        "platform": [platform.machine(), torch.__version__],
+        "export": stored.read_export(run),
+        "checkpoints": {str(x.relative_to(run)): stored.read_checkpoint(x) for x in checkpoints},
+        "replay": {name: stored.replay_hash(source, run.with_name(name)) for name in kept},
+        "dcp": _distributed_checkpoint(RECORDED / "dcp"),
+    }
+    with stored.serving(source, run) as (address, _):
+        readings["store"] = stored.read_published(run, address)
+    stored.restore_snapshot(source, run)
+    with stored.serving(source, run) as (address, _):
+        readings["snapshot"] = stored.read_published(run, address)
+    _write(RECORDED / "readings.json", readings)
+
+
+def _finished_run(source: Source, run: Path) -> None:
+    """Fixed shards, one snapshot, learner checkpoints and an export."""
+    Path("finished.toml").write_text(
+        _SETTINGS.format(
+            run="total_global_steps = 20\nsnapshot_every = 12",
+            fleet='recover = "checkpoint"\ncheckpoint_every_s = 0.5',
+        )
+    )
+    where = ("--run-dir", run, "--config", "finished.toml")
+    source.run("diloco_fleet.cli", "run", *where, "--name", run.name, folder=Path())
+    source.run("diloco_fleet.cli", "prepare", "--run-dir", run, folder=Path())
+
+
+def _disturbed_run(source: Source, run: Path) -> None:
+    """Leased data, a learner that recovers from a peer, and every command of an operator."""
+    Path("disturbed.toml").write_text(
+        _SETTINGS.format(
+            run='total_global_steps = 0\nquorum = 2\ndata_mode = "leases"\ndata_lease_length = 8',
+            fleet="",
+        ).replace("pace = 0.1", "pace = 0.5")
+    )
+
+    def count(kind: str) -> int:
+        journal = run / "metrics/synchronizer.jsonl"
+        lines = journal.read_text().split("\n")[:-1] if journal.exists() else []
+        return sum(json.loads(line)["kind"] == kind for line in lines)
+
+    where = ("--run-dir", run, "--config", "disturbed.toml")
+    with source.start("diloco_fleet.cli", "run", *where, log=Path("run.log")) as fleet:
+
+        def wait_for_rounds(number: int) -> None:
+            wanted = count("round") + number
+            fleet.wait_until(lambda: count("round") >= wanted)
+
+        wait_for_rounds(5)
+        processes = json.loads((run / "fleet.json").read_text())["processes"]
+        os.kill(next(x["pid"] for x in processes if x["name"] == "learner-1"), 9)
+        wait_for_rounds(4)
+        for command in ("snapshot", "rollback 1 --reason test", "quorum set 1", "drain learner-1"):
+            source.run("diloco_fleet.cli", *command.split(), "--run-dir", run, folder=Path())
+        wait_for_rounds(2)
+        fleet.popen.terminate()
+        fleet.popen.wait()
+
+
+def _distributed_checkpoint(folder: Path) -> dict:
+    shutil.rmtree(folder, ignore_errors=True)
+    model, optimizer, learner = stored.small_loop()
+    with learner:
+        for _ in range(9):
+            model(torch.randn(5, 3)).square().mean().backward()
+            optimizer.step()
+            learner.step(num_tokens=5)
+        save_checkpoint(folder, model, optimizer, learner=learner)
+        return stored.read_loop(model, optimizer, learner)
+
+
+def _write(path: Path, content: dict) -> None:
+    path.write_text(json.dumps(content, indent=1) + "\n")
+
+
+def main() -> None:
+    imported = Source(Path(learner_client.__file__).parents[1])
+    if imported.root != ROOT:
+        RECORDED.mkdir(exist_ok=True)
+        for part in sys.argv[1:] or ("surface", "files"):
+            {"surface": record_surface, "files": record_files}[part](imported)
+        return
+    with tempfile.TemporaryDirectory() as folder:
+        released = extract_released(Path(folder))
+        command = [sys.executable, "-m", "tests.compatibility.record", *sys.argv[1:]]
+        subprocess.run(command, cwd=folder, env=released.environment(), check=True)
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,89 @@
+"""Learners of the released commit train beside today's, under a synchronizer of either version."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+from pathlib import Path
+
+import pytest
+
+from tests.compatibility import stored
+from tests.compatibility.versions import COMMIT, ROOT, TODAY, Source, extract_released
+
+pytestmark = pytest.mark.integration
+
+VERSIONS = ("released", "today")
+GLOBAL_STEPS = 24
+SETTINGS = f"""\
+[run]
+num_learners = 2
+quorum = 2 # Every round needs an accepted push from each version.
+total_global_steps = {GLOBAL_STEPS}
+num_fragments = 4
+sync_interval = 4
+heartbeat_timeout_s = 30.0
+push_floor_s = 20.0
+[trainer]
+preset = "micro"
+sequence_length = 16
+batch_size = 2
+[fleet]
+data = ["{ROOT / "LICENSE"}"]
+"""
+
+
+@pytest.fixture(scope="module")
+def sources(tmp_path_factory) -> dict[str, Source]:
+    try:
+        return {"released": extract_released(tmp_path_factory.mktemp(COMMIT)), "today": TODAY}
+    except FileNotFoundError as error:
+        pytest.skip(f"needs commit {COMMIT} in the git history (git fetch --unshallow): {error}")
+
+
+def prepare(source: Source, folder: Path) -> Path:
+    (folder / "fleet.toml").write_text(SETTINGS)
+    arguments = ("prepare", "--run-dir", "run", "--config", "fleet.toml")
+    source.run("diloco_fleet.cli", *arguments, folder=folder)
+    return folder / "run"
+
+
+@pytest.mark.parametrize("seeder", VERSIONS)
+@pytest.mark.parametrize("synchronizer", VERSIONS)
+def test_own_script_trains_one_model_under_both_versions(sources, synchronizer, seeder, tmp_path):
+    run = prepare(sources[synchronizer], tmp_path)
+    with contextlib.ExitStack() as stack:
+        address, _ = stack.enter_context(stored.serving(sources[synchronizer], run))
+        learners = []
+        for name in sorted(VERSIONS, key=lambda name: name != seeder):
+            script = ("tests.compatibility.own_loop", address, name)
+            learners.append(stack.enter_context(sources[name].start(*script, log=run / name)))
+            learners[-1].wait_until((run / f"{name}.joined").exists)
+        for learner in learners:
+            learner.finish()
+    for name in VERSIONS:
+        result = json.loads((run / f"{name}.json").read_text())
+        assert Path(result["source"]).parents[1] == sources[name].root
+        assert result["global_step"] == GLOBAL_STEPS
+        assert result["loss_after"] < result["loss_before"]
+    assert (run / "released.safetensors").read_bytes() == (run / "today.safetensors").read_bytes()
+
+
+@pytest.mark.parametrize("synchronizer", VERSIONS)
+def test_shipped_trainers_of_both_versions_train_one_model(sources, synchronizer, tmp_path):
+    run = prepare(sources[synchronizer], tmp_path)
+    with contextlib.ExitStack() as stack:
+        address, _ = stack.enter_context(stored.serving(sources[synchronizer], run))
+        train = ("learner_client.cli", "train", "--address", address, "--device", "cpu")
+        learners = [
+            stack.enter_context(
+                sources[name].start(*train, "--pace", 0.05, "--learner-id", name, log=run / name)
+            )
+            for name in VERSIONS
+        ]
+        for learner in learners:
+            learner.finish()
+    # Today's code reproduces every inner step and every merge of both versions.
+    replayed = TODAY.run("diloco_fleet.cli", "replay", ".", folder=run)
+    assert f"to global step {GLOBAL_STEPS}:" in replayed
+    assert "bit-identical" in replayed

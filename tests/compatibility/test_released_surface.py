@@ -1,0 +1,93 @@
+"""Everything that was public in the released commit still exists. Additions are free."""
+
+from __future__ import annotations
+
+import dataclasses
+import functools
+import importlib
+import inspect
+import json
+
+import pytest
+from click.testing import CliRunner
+
+from diloco_fleet.cli import diloco
+from learner_client.metrics import TABLE as LEARNER_METRICS
+from scripts.write_docs import SECTIONS
+from synchronizer_server.metric_table import TABLE as SYNCHRONIZER_METRICS
+from tests.compatibility import surface
+from tests.compatibility.versions import RECORDED
+
+SURFACE = json.loads((RECORDED / "surface.json").read_text())
+LIBRARIES = {
+    "learner_client.integrations.huggingface": "transformers",
+    "learner_client.integrations.lightning": "lightning",
+}
+
+
+def check_call(value: object, recorded: str) -> None:
+    """Checks that the calls which the recorded parameters allowed still mean the same."""
+    before = recorded.split()
+    now = [name.rstrip("=") for name in surface.parameters_of(value)]
+    positional = [name.rstrip("=") for name in recorded.partition("*")[0].split()]
+    assert now[: len(positional)] == positional, "positional arguments have moved"
+    signature = inspect.signature(value)
+    bind = functools.partial(signature.bind, *[None] * ("self" in signature.parameters))
+    bind(**{name.rstrip("="): None for name in before if name != "*"})
+    bind(**{name: None for name in before if name != "*" and not name.endswith("=")})
+
+
+@pytest.mark.parametrize("path", SURFACE["python"])
+def test_public_names_exist_and_take_the_same_arguments(path):
+    if path in LIBRARIES:
+        pytest.importorskip(LIBRARIES[path], reason="make test-integrations checks this module")
+    module = importlib.import_module(path)
+    broken = {}
+    for name, parameters in SURFACE["python"][path].items():
+        try:
+            value = functools.reduce(getattr, name.split("."), module)
+            if parameters is not None:
+                check_call(value, parameters)
+        except (AttributeError, AssertionError, TypeError) as error:
+            broken[name] = str(error)
+    assert not broken
+
+
+@pytest.mark.parametrize(
+    "changed",
+    [
+        lambda b, a=0, *, c=0: None,
+        lambda a, *, b=0, c=0: None,
+        lambda a, b, *, c=0: None,
+        lambda a, b=0, *, renamed=0: None,
+        lambda a, b=0, *, c=0, added: None,
+    ],
+    ids=["reordered", "keyword-only", "now required", "renamed", "new and required"],
+)
+def test_a_changed_signature_is_caught(changed):
+    check_call(lambda a=0, b=0, added=0, *, c=0: None, "a b= * c=")
+    with pytest.raises((AssertionError, TypeError)):
+        check_call(changed, "a b= * c=")
+
+
+@pytest.mark.parametrize("kind", surface.LISTS)
+def test_commands_codes_and_protocol_exist(kind):
+    assert SURFACE[kind]
+    assert not set(SURFACE[kind]) - set(surface.LISTS[kind]())
+
+
+def test_settings_exist_in_their_sections():
+    today = {
+        f"[{name}] {x.name}" for name, cls in SECTIONS.items() for x in dataclasses.fields(cls)
+    }
+    assert not set(SURFACE["settings"]) - today
+
+
+def test_metrics_keep_their_types_and_labels():
+    today = {x.name: [str(x.kind), *x.labels] for x in (*SYNCHRONIZER_METRICS, *LEARNER_METRICS)}
+    assert {name: today.get(name) for name in SURFACE["metrics"]} == SURFACE["metrics"]
+
+
+def test_chaos_scenarios_exist():
+    listed = CliRunner().invoke(diloco, ["chaos", "list"]).output
+    assert not set(SURFACE["scenarios"]) - set(listed.split())

@@ -1,0 +1,103 @@
+"""Runs commands and scripts with today's source or with that of the released commit."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import subprocess
+import sys
+import time
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
+from pathlib import Path
+
+COMMIT = "ec0a359"
+ROOT = Path(__file__).resolve().parents[2]
+RECORDED = Path(__file__).with_name(COMMIT)
+"""The public surface of that commit and files that it wrote; see record.py."""
+PATIENCE_S = 280.0
+
+_ARCHIVED = ("protos", "synchronizer_server", "learner_client", "diloco_fleet", "docs")
+
+
+@dataclass(frozen=True)
+class Source:
+    """A source tree whose programs run in this Python environment."""
+
+    root: Path
+
+    def environment(self) -> dict[str, str]:
+        """Variables that put this tree before the installed packages."""
+        path = os.pathsep.join(map(str, [self.root, self.root / "protos", ROOT]))
+        return os.environ | {
+            "PYTHONPATH": path,
+            "PYTHONSAFEPATH": "1",
+            "OMP_NUM_THREADS": "1",
+            # The same kernels on every x86-64 processor, so that a recorded tape replays anywhere.
+            "ATEN_CPU_CAPABILITY": "default",
+            "MKL_CBWR": "COMPATIBLE",
+        }
+
+    @contextlib.contextmanager
+    def start(self, module: str, *arguments: object, log: Path) -> Iterator[Process]:
+        """Starts ``python -m module`` in the folder of its log, and kills it on exit."""
+        with log.open("wb") as output:
+            popen = subprocess.Popen(
+                [sys.executable, "-m", module, *map(str, arguments)],
+                cwd=log.parent,
+                env=self.environment(),
+                stdin=subprocess.DEVNULL,
+                stdout=output,
+                stderr=subprocess.STDOUT,
+            )
+        try:
+            yield Process(popen, log)
+        finally:
+            popen.kill()
+            popen.wait()
+
+    def run(self, module: str, *arguments: object, folder: Path) -> str:
+        """Runs ``python -m module`` in a folder; asserts success and returns its output."""
+        with self.start(module, *arguments, log=folder / "command.log") as process:
+            return process.finish()
+
+
+@dataclass(frozen=True)
+class Process:
+    """A started process and the file that takes its output."""
+
+    popen: subprocess.Popen[bytes]
+    log: Path
+
+    def finish(self) -> str:
+        """Waits for the exit; asserts success and returns the output."""
+        assert self.popen.wait(PATIENCE_S) == 0, self.log.read_text()
+        return self.log.read_text()
+
+    def wait_until(self, condition: Callable[[], object]) -> None:
+        """Polls a condition; fails if the process exits first."""
+        deadline = time.monotonic() + PATIENCE_S
+        while True:
+            is_running = self.popen.poll() is None
+            if condition():
+                return
+            assert is_running, self.log.read_text()
+            assert time.monotonic() < deadline, self.log.read_text()
+            time.sleep(0.05)
+
+
+TODAY = Source(ROOT)
+
+
+def extract_released(folder: Path) -> Source:
+    """Writes the released source from the git history into an existing folder.
+
+    Raises:
+        FileNotFoundError: git is missing, or this clone does not have the commit.
+    """
+    command = ["git", "-C", str(ROOT), "archive", COMMIT, *_ARCHIVED, "pyproject.toml"]
+    archive = subprocess.run(command, capture_output=True, check=False)
+    if archive.returncode:
+        raise FileNotFoundError(archive.stderr.decode().strip())
+    subprocess.run(["tar", "-xC", str(folder)], input=archive.stdout, check=True)
+    return Source(folder)
