@@ -32,6 +32,7 @@ PROOFS := $(sort $(subst _,-,$(patsubst benchmarks/proofs/%.py,%,\
 	$(filter-out %/__init__.py,$(wildcard benchmarks/proofs/*.py)))))
 EXPERIMENTS = $(subst _,-,$(basename $(notdir $(shell grep -l __main__ benchmarks/paper/*.py))))
 BENCHMARKS = $(basename $(notdir $(shell grep -l __main__ benchmarks/speed/*.py)))
+RELEASE_PARTS := test-release-suite storm load fuzz test-containers
 PROTOS := $(wildcard protos/decoupled_diloco/v1/*.proto)
 
 $(STAMP): pyproject.toml requirements.lock scripts/setup.sh scripts/setup_environment.py
@@ -45,7 +46,9 @@ $(LAYER)/.installed: $(STAMP) requirements-integrations.lock scripts/integration
 .PHONY: help
 help:
 	@echo 'make run          train a small language model with a fleet on this machine (diloco run)'
-	@echo 'make test         run the tests'
+	@echo 'make test         the fast tests; ARGS="PATH" or ARGS="-k NAME" runs tests of any tier'
+	@echo 'make test-fleets  the tests with fleets of real processes, and other slow ones'
+	@echo 'make test-release all that .ci/run leaves out: $(RELEASE_PARTS)'
 	@echo 'make test-integrations   examples/ and their tests, with the real libraries in $(LAYER)'
 	@echo 'make chaos        break fleets on purpose, and see what holds (diloco chaos run all --short)'
 	@echo 'make storm        kill learners at random for a minute, beside the same fleet left alone'
@@ -82,16 +85,30 @@ run: $(STAMP)
 # Two workers at most: the tests start real processes. A file's tests stay together and in order, and
 # files begin in the order that tests/conftest.py gives them: the long ones first.
 # Plugins are named: with TORCH=existing, those of the surrounding Python would join in.
-PYTEST_PLUGINS_USED := -p xdist -p asyncio -p timeout -p pytest_cov -p hypothesispytest
-.PHONY: test
-test: $(STAMP)
-	@OMP_NUM_THREADS=1 PYTEST_DISABLE_PLUGIN_AUTOLOAD=1 $(BIN)/python -m pytest \
-		$(PYTEST_PLUGINS_USED) -q -n 2 --dist loadfile --no-loadscope-reorder $(ARGS)
+PYTEST_ENV := OMP_NUM_THREADS=1 PYTEST_DISABLE_PLUGIN_AUTOLOAD=1
+PYTEST := -m pytest -p xdist -p asyncio -p timeout -p pytest_cov -p hypothesispytest \
+	-q -n 2 --dist loadfile --no-loadscope-reorder
 
+.PHONY: test test-fleets test-release-suite
+test: TIER := fast
+test-fleets: TIER := integration
+test-release-suite: TIER := release
+test test-fleets test-release-suite: $(STAMP)
+	@$(PYTEST_ENV) $(BIN)/python $(PYTEST) --tier=$(TIER) $(ARGS)
+
+# The second path checks the arguments of the callbacks, which .venv cannot import.
 .PHONY: test-integrations
 test-integrations: $(LAYER)/.installed
-	@OMP_NUM_THREADS=1 PYTEST_DISABLE_PLUGIN_AUTOLOAD=1 $(LAYER)/bin/python -m pytest \
-		$(PYTEST_PLUGINS_USED) -q -n 2 --dist loadfile tests/extras $(ARGS)
+	@$(PYTEST_ENV) $(LAYER)/bin/python $(PYTEST) \
+		tests/extras tests/compatibility/test_released_surface.py $(ARGS)
+
+# One part after the other, also with -j: each needs the machine to itself. A failure does not stop
+# the later parts, so that one long run shows everything.
+.PHONY: test-release
+test-release:
+	@failed=; for part in $(RELEASE_PARTS); do \
+		$(MAKE) --no-print-directory "$$part" ARGS= || failed+=" $$part"; done; \
+	if [[ -n $$failed ]]; then echo "error: these parts failed:$$failed" >&2; exit 1; fi
 
 .PHONY: images
 images:

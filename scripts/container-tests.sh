@@ -2,7 +2,9 @@
 # The container tests: builds the images, starts a fleet with compose, and runs tests/containers on it.
 # Everything that it made is removed at the end, also after a failure or Ctrl-C.
 #
-#   container-tests.sh [arguments for pytest]
+#   container-tests.sh [--short] [arguments for pytest]
+#
+# --short runs only the tests marked `integration`: the fleet starts, trains and survives a failover.
 #
 # Starts a container engine where none answers (container-engine.sh), and ends that one again. Only where
 # none can be started are the tests skipped, which the last line says.
@@ -15,6 +17,12 @@ export COMPOSE_PROJECT_NAME=diloco-test-$$
 export COMPOSE_FILE=compose/compose.yaml
 overlays=compose/observability.yaml:compose/chaos.yaml:compose/small-disks.yaml:compose/tls.yaml
 label=com.docker.compose.project=$COMPOSE_PROJECT_NAME
+
+extra_images=(prometheus)
+if [[ ${1:-} == --short ]]; then
+    set -- -m integration "${@:2}"
+    extra_images=()
+fi
 
 step() { echo "container tests: $* ($SECONDS s)"; }
 
@@ -54,7 +62,7 @@ remove() {
 answered=yes
 docker info >/dev/null 2>&1 || answered=no
 engine=0
-scripts/container-engine.sh up prometheus || engine=$?
+scripts/container-engine.sh up "${extra_images[@]}" || engine=$?
 if [[ $engine == 69 ]]; then
     echo "container tests: SKIPPED, no container engine can be started here (see above)"
     exit 0

@@ -1,4 +1,4 @@
-"""What every test shares: order, a clean environment, one thread each, steady hypothesis."""
+"""What every test shares: tiers, order, a clean environment, one thread each, steady hypothesis."""
 
 from __future__ import annotations
 
@@ -25,7 +25,10 @@ settings.register_profile("project", settings.get_profile("explore"), derandomiz
 settings.load_profile("project")
 
 
-FLEETS = ("integration/",)
+TIERS = ("fast", "integration", "release")
+"""The tests of `make test`, of `make test-fleets` and of `make test-release-suite`."""
+
+FLEETS = ("integration/", "compatibility/")
 """Files that start many processes, and wait for them."""
 ALONE = (
     *("fleet/test_proof_fuzz", "fleet/test_simulation", "fleet/test_chaos_kubernetes_run"),
@@ -34,8 +37,29 @@ ALONE = (
 """Files of few tests that take long in one process, or wait for one."""
 
 
+def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addoption(
+        "--tier", choices=TIERS, help="run only this tier, unless paths, -k or -m select the tests"
+    )
+
+
+def tier_of(item: pytest.Item) -> str:
+    """The slowest tier whose marker a test or its file has; ``fast`` if it has none."""
+    return next(
+        (tier for tier in ("release", "integration") if item.get_closest_marker(tier)), "fast"
+    )
+
+
 @pytest.hookimpl(tryfirst=True)
-def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+    option = config.option
+    if option.tier and not (option.file_or_dir or option.keyword or option.markexpr):
+        config.hook.pytest_deselected(items=[x for x in items if tier_of(x) != option.tier])
+        items[:] = [x for x in items if tier_of(x) == option.tier]
+    _sort_long_files_first(items)
+
+
+def _sort_long_files_first(items: list[pytest.Item]) -> None:
     """Long files begin first, then those of many tests: no worker is idle while another ends one.
 
     Of the long ones, both kinds are spread over the same time: two fleets at a time share two cores

@@ -44,6 +44,7 @@ def test_compose_accepts_the_files(overlay: str) -> None:
     ComposeFleet().compose("--profile", "tools", "config", "--quiet", overlay=overlay)
 
 
+@pytest.mark.integration
 def test_every_container_gets_well(fleet: ComposeFleet) -> None:
     for role, number in SERVICES.items():
         containers = fleet.containers(role)
@@ -52,6 +53,7 @@ def test_every_container_gets_well(fleet: ComposeFleet) -> None:
             wait_for(f"{role} is well", lambda c=container: health(c) == "healthy")
 
 
+@pytest.mark.integration
 def test_it_trains_and_every_learner_has_an_id_of_its_own(fleet: ComposeFleet) -> None:
     wait_for("three live learners", lambda: len(fleet.learners("live")) == 3)
     hosts = {x["labels"]["host"] for x in fleet.learners("live").values()}
@@ -89,6 +91,7 @@ def test_redis_is_reached_by_synchronizers_alone(fleet: ComposeFleet) -> None:
         assert ("reached" in said) is reached, service
 
 
+@pytest.mark.integration
 def test_the_standby_leads_once_the_leader_is_killed_and_the_old_one_comes_back(
     fleet: ComposeFleet,
 ) -> None:

@@ -71,6 +71,7 @@ async def make_up(tally: Tally) -> None:
 
 
 @pytest.mark.asyncio
+@pytest.mark.release
 @pytest.mark.timeout(900)
 async def test_what_is_almost_right_changes_nothing_and_holds_nobody_up() -> None:
     tally = await fuzz(Share(messages=MESSAGES, seed=1), Leader())

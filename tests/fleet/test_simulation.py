@@ -12,7 +12,12 @@ from diloco_fleet.simulation.faults import Profile
 from diloco_fleet.simulation.world import World, run_world
 
 
-@pytest.mark.parametrize("block", range(0, NUM_BLOCKS, 2))
+def test_no_invariant_is_broken_in_the_first_hundred_worlds() -> None:
+    check_block(0)
+
+
+@pytest.mark.release
+@pytest.mark.parametrize("block", range(2, NUM_BLOCKS, 2))
 def test_no_invariant_is_broken_in_any_world(block: int) -> None:
     check_block(block)
 

@@ -12,6 +12,7 @@ import pytest
 SCRIPT = Path(__file__).parent / "simulation_mutants.py"
 
 
+@pytest.mark.release
 @pytest.mark.timeout(900)
 def test_every_mutant_is_caught():
     """One fork per mutant, and a bounded number of seeds."""

@@ -1,7 +1,7 @@
 """A fleet in the middle of an upgrade: some processes speak only the version before.
 
 One learner and one of the two synchronizers; the other synchronizer follows it, leads it, and
-takes over from it.
+takes over from it. This is the one real fleet of `make test`, so it has no `integration` marker.
 """
 
 from __future__ import annotations
@@ -13,8 +13,6 @@ from fleet_harness import Fleet, small
 
 from decoupled_diloco.protocol import PROTOCOL_VERSION, ours
 from diloco_fleet.lineage import leaderships, lost_rounds
-
-pytestmark = pytest.mark.integration
 
 OLDER = {"learner-0", "synchronizer-1"}
 

@@ -149,6 +149,15 @@ def test_everything_is_removed_however_the_tests_end(
     assert done.stdout.splitlines()[-1].startswith(f"container tests: exit code {code} ")
 
 
+def test_the_short_form_selects_marked_tests_and_needs_no_prometheus(tmp_path: Path) -> None:
+    machine = Machine(tmp_path, ENGINE)
+    machine.program("python", 'echo "$@"')
+    done = machine.run(script_alone(machine, engine='echo "engine $*."'), "--short", "-x")
+    assert done.returncode == 0, done.stderr
+    assert "engine up." in done.stdout
+    assert "tests/containers -m integration -x" in done.stdout
+
+
 def test_what_is_left_behind_is_a_failure(tmp_path: Path) -> None:
     machine = Machine(tmp_path, 'case "$*" in "network ls"*) echo forgotten ;; esac')
     machine.program("python", "exit 0")
