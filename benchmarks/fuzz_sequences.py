@@ -6,16 +6,25 @@ import random
 from collections.abc import Callable
 from typing import Final
 
+import torch
 from google.protobuf.descriptor import MethodDescriptor
 from google.protobuf.message import Message
 
 from benchmarks.fuzz_mutate import decoded
 from benchmarks.fuzz_world import STRANGERS, World
+from decoupled_diloco.buffer_sets import BufferSet
 from decoupled_diloco.claims import claim_from
-from decoupled_diloco.codecs import payload_digest
+from decoupled_diloco.codecs import chunk_messages, payload_digest
 from decoupled_diloco.platforms import this_platform
 from decoupled_diloco.protocol import PROTOCOL_VERSION
-from decoupled_diloco.v1 import admin_pb2, owner_pb2, probe_pb2, replication_pb2, types_pb2
+from decoupled_diloco.v1 import (
+    admin_pb2,
+    buffers_pb2,
+    owner_pb2,
+    probe_pb2,
+    replication_pb2,
+    types_pb2,
+)
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from decoupled_diloco.v1.trace_pb2 import Apply, Trace
 from decoupled_diloco.wire import INNER_STATE_CODEC, version_to
@@ -228,6 +237,22 @@ class Sequences:
             )
         ]  # fmt: skip
 
+    def offer_buffers(self) -> list[Message]:
+        learner, say = self._stranger(), buffers_pb2.OfferBuffersRequest
+        tensors = {"norm.running_mean": torch.full((4,), self._rng.random())}
+        buffers = BufferSet.of(tensors, self._look.standing.committed)
+        offer = buffers_pb2.BufferOffer(
+            learner_id=learner.learner_id, incarnation=learner.incarnation,
+            buffers=buffers.header(), is_last=self._rng.random() < 0.5,
+            has_payload=self._rng.random() < 0.8,
+        )  # fmt: skip
+        return [say(header=offer), *chunk_messages(say, buffers.payload)]
+
+    def fetch_buffers(self) -> list[Message]:
+        learner_id = self._rng.choice(("", self._stranger().learner_id))
+        run_id = self._world.settings.run_id
+        return [buffers_pb2.FetchBuffersRequest(run_id=run_id, learner_id=learner_id)]
+
     # -- who looks, operators, standbys, owners ----------------------------------------------------
 
     def get_run(self) -> list[Message]:
@@ -317,6 +342,8 @@ BUILDERS: Final[dict[str, Callable[[Sequences], list[Message]]]] = {
     "Recover": Sequences.recover,
     "LeaseData": Sequences.lease_data,
     "Leave": Sequences.leave,
+    "OfferBuffers": Sequences.offer_buffers,
+    "FetchBuffers": Sequences.fetch_buffers,
     "GetRun": Sequences.get_run,
     "GetStatus": Sequences.get_status,
     "SetQuorum": Sequences.set_quorum,

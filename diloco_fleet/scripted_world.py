@@ -16,7 +16,7 @@ from typing import Any, Final, TypeVar
 
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.settings import RunSettings
-from decoupled_diloco.v1 import admin_pb2
+from decoupled_diloco.v1 import admin_pb2, buffers_pb2
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from learner_client.transport import InMemoryTransport
 from synchronizer_server.assembly import Outside, assemble
@@ -268,6 +268,18 @@ class Line:
     async def leave(self, request: pb.LeaveRequest) -> pb.LeaveResponse:
         """See ``Transport``."""
         return await self._open().leave(request)
+
+    async def offer_buffers(
+        self, requests: AsyncIterator[buffers_pb2.OfferBuffersRequest]
+    ) -> buffers_pb2.OfferBuffersResponse:
+        """See ``BufferTransport``."""
+        return await self._open().offer_buffers(requests)
+
+    def fetch_buffers(
+        self, request: buffers_pb2.FetchBuffersRequest
+    ) -> AsyncGenerator[buffers_pb2.FetchBuffersResponse, None]:
+        """See ``BufferTransport``."""
+        return self._open().fetch_buffers(request)
 
     async def aclose(self) -> None:
         """See ``Transport``."""

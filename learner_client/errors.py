@@ -10,6 +10,14 @@ behind the address was replaced. Whatever heals by itself is logged and counted 
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
 
 __all__ = ["DilocoError", "Reason", "UsageError"]
+
+
+def some_of(names: Sequence[str]) -> str:
+    """The first few of many names, for a message."""
+    shown = ", ".join(names[:3])
+    return shown if len(names) <= 3 else f"{shown} and {len(names) - 3} more"

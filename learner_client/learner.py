@@ -24,6 +24,7 @@ from decoupled_diloco.security.credentials import Security
 from decoupled_diloco.settings import RunSettings
 from learner_client import termination
 from learner_client.boundary import Boundary
+from learner_client.buffer_sync import BufferSync
 from learner_client.checkpoint import SavedState, saved_state_from
 from learner_client.core.connection import Change
 from learner_client.core.leadership import Move
@@ -39,6 +40,7 @@ from learner_client.link import Identity
 from learner_client.local import LocalRun, local_settings
 from learner_client.metrics import serve_metrics
 from learner_client.model_checks import ModelGuard
+from learner_client.module_buffers import buffers_of
 from learner_client.parameters import ModuleParameters, Parameters, without_ddp
 from learner_client.runtime import Runtime
 from learner_client.snapshots import PartExchange, SnapshotDirectory
@@ -192,6 +194,8 @@ class Learner(LearnerView):
         self._join_timeout_s = join_timeout_s
         self._runtime = runtime
         self._exchange.snapshots = PartExchange(snapshots)
+        buffers = buffers_of(self._parameters) if self._uses_grpc else None
+        self._buffers = BufferSync(learner_id, buffers, self._exchange)
         self._boundary = Boundary(learner_id, self._parameters, self._exchange)
         self._capture = None if training_state is None else (lambda: training_state(self))
 
@@ -249,6 +253,7 @@ class Learner(LearnerView):
         if self._boundary.cross(num_tokens, progress, self._capture) and isinstance(worker, Worker):
             worker.part_captured()
         self._inner.serve(self._exchange.core)
+        self._buffers.after_step(is_finished=self.finished)
         self._schedule.follow(self.global_step)
         now = time.perf_counter()
         loop_s, self._stepped_at = now - self._stepped_at, now
@@ -328,7 +333,8 @@ class Learner(LearnerView):
         """Overwrites the model with the published copy: what all learners share, and what to save.
 
         Between two steps or, usually, after the loop; local progress since the last updates is
-        given up. Where the run is complete, its last updates are waited for.
+        given up. Where the run is complete, its last updates are waited for, and the model also
+        takes the run's final buffers.
 
         Args:
             timeout_s: longest wait for updates that are on their way; without it (or within a
@@ -342,6 +348,8 @@ class Learner(LearnerView):
         total = self.settings.total_global_steps
         self._catch_up(lambda _: not self.finished or self.global_step >= total, timeout_s)
         self._boundary.write_published()
+        if self.finished:
+            self._buffers.adopt_final(timeout_s if self._task is None else 0.0)
         return self.global_step
 
     # -- entering and leaving --------------------------------------------------------------
@@ -354,7 +362,7 @@ class Learner(LearnerView):
             self._resources.callback(termination.unregister, self._leave_on_sigterm)
         try:
             self._exchange.synced.result(self._join_timeout_s)
-            self._begin()
+            self._begin(self._buffers.fetch().result(self._join_timeout_s))
         except TimeoutError:
             error = not_joined(self._exchange, self._join_timeout_s)
             self.close("gave up joining")
@@ -377,6 +385,7 @@ class Learner(LearnerView):
         """Leaves the fleet and ends the background thread, within ``timeout_s``. Idempotent."""
         with self._resources:
             self._hooks.remove()
+            self._buffers.before_leaving()
             self._leave(reason, timeout_s)
 
     def _leave_on_sigterm(self) -> None:
@@ -405,7 +414,8 @@ class Learner(LearnerView):
         try:
             async with asyncio.timeout(self._join_timeout_s):
                 await asyncio.wrap_future(self._exchange.synced)
-            self._begin()
+                buffers = await asyncio.wrap_future(self._buffers.fetch())
+            self._begin(buffers)
         except TimeoutError:
             error = not_joined(self._exchange, self._join_timeout_s)
             await self.aclose("gave up joining")
@@ -451,6 +461,7 @@ class Learner(LearnerView):
         if (settings := self._local_settings) is not None:
             return LocalRun(self._exchange, self._parameters, settings, self._saved)
         assert self._search is not None, "a learner of a fleet"
+        self._buffers.copy_initial()
         return Worker(
             exchange=self._exchange,
             parameters=self._parameters,
@@ -459,10 +470,13 @@ class Learner(LearnerView):
             runtime=self._runtime,
             saved=self._saved,
             inner=self._inner,
+            buffers=self._buffers,
         )
 
-    def _begin(self) -> None:
+    def _begin(self, buffers: dict[str, torch.Tensor]) -> None:
         self._boundary.begin(self._saved, self.settings)
+        # A restored learner's own buffers match its local progress, which it keeps.
+        self._buffers.begin(buffers if self._saved is None or self.finished else {})
         if self._saved is not None:
             self._wake()
         if self.finished:

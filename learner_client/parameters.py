@@ -110,6 +110,7 @@ class ModuleParameters:
             specs.append(_spec(name, aliases, by_id[key], is_embedding=key in embeddings))
             self._parameters[name] = by_id[key]
         self._tensors = tuple(specs)
+        self.module = model
         devices = {parameter.device for parameter in self._parameters.values()}
         is_one_gpu = [device.type for device in devices] == ["cuda"]
         self._side = SideStream(devices.pop()) if is_one_gpu else None

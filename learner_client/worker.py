@@ -22,6 +22,7 @@ from decoupled_diloco.v1 import synchronizer_pb2
 from decoupled_diloco.versions import Incarnation
 from decoupled_diloco.wire import incarnation_to
 from learner_client.admission import Admission
+from learner_client.buffer_sync import BufferSync
 from learner_client.checkpoint import SavedState
 from learner_client.core.connection import Event, State, left_out
 from learner_client.core.learner_core import PullRequest
@@ -59,6 +60,7 @@ class Worker:
         runtime: time, chance and threads.
         saved: state to go on from.
         inner: recovers from peers and gives to them.
+        buffers: shares the model's persistent buffers; none are shared without it.
     """
 
     def __init__(
@@ -71,6 +73,7 @@ class Worker:
         runtime: Runtime | None = None,
         saved: SavedState | None = None,
         inner: InnerWork,
+        buffers: BufferSync | None = None,
     ) -> None:
         self._exchange = exchange
         self._parameters = parameters
@@ -79,6 +82,7 @@ class Worker:
         self._runtime = runtime or Runtime()
         self._saved = saved
         self._inner = inner
+        self._buffers = buffers or BufferSync(identity.learner_id, None, exchange)
         self._backoff = Backoff()
         self._loop: asyncio.AbstractEventLoop | None = None
         self._thread: threading.Thread | None = None
@@ -156,10 +160,12 @@ class Worker:
                 link.exchange.snapshots, self._identity.learner_id, self._captured, link.runtime
             )
         )
+        buffers = self._loop.create_task(self._buffers.run(link))
         try:
             await asyncio.wait((work, stop), return_when=asyncio.FIRST_COMPLETED)
+            await self._buffers.flush(link)
         finally:
-            await cancel(work, stop, parts)
+            await cancel(work, stop, parts, buffers)
             await self._leave(link)
             await link.routes.aclose()
             await link.transport.aclose()
@@ -217,6 +223,7 @@ class Worker:
         self._declines.clear()
         pusher.keep_only(grant)
         if grant.seed and self._seeded != grant.incarnation:
+            await self._buffers.seed(link)
             await self._seed(grant, watcher, pusher)
             self._seeded = grant.incarnation
         self._session_failure = asyncio.get_running_loop().create_future()

@@ -131,6 +131,7 @@ async def assemble(
     await outside.store_runner.submit(lambda: _begin_term(engine, store, loaded, restored))
     _start(engine, store, loaded)
     engine.snapshots.start(await outside.store_runner.submit(store.snapshots))
+    await engine.buffers.load()
     if before_serving is not None:
         await before_serving()
     if loaded is not None:

@@ -18,6 +18,7 @@ from decoupled_diloco.layout import Layout
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from decoupled_diloco.v1 import types_pb2
 from decoupled_diloco.versions import Incarnation
+from synchronizer_server.buffers import PublishedBuffers
 from synchronizer_server.convert import OUTCOMES
 from synchronizer_server.core import effects as fx
 from synchronizer_server.core import events as ev
@@ -68,6 +69,7 @@ class Engine:
         self.snapshots = SnapshotDesk(
             parts, handle=self.handle, send_all=self._send_all, spawn=self.spawn
         )
+        self.buffers = PublishedBuffers(parts, lambda: self.closed)
         self.quorum_owed = False
         """Whether the membership may hold an older quorum, since it could not be told."""
         self.complete = asyncio.Event()

@@ -11,6 +11,7 @@ import click
 from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.security.credentials import PLAINTEXT
 from diloco_fleet.security_options import security_of, security_options
+from learner_client.errors import some_of
 
 _SIZE: Final = re.compile(r"(\d{1,18}(?:\.\d+)?) ?(?:([KMGT])(I?))?B?")
 
@@ -66,7 +67,6 @@ def command(
     max_shard_bytes = _parse_size(max_shard_size)
     # Not at the top: they import torch, for which --help does not wait.
     from learner_client.published.export import write_export
-    from learner_client.published.model import some_of
     from learner_client.published.sources import is_address, open_published
 
     security = security_of(flags, is_run_dir=False) if is_address(source) else PLAINTEXT

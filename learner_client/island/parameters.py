@@ -17,6 +17,7 @@ from decoupled_diloco.layout import Fragment, Piece, Role, TensorSpec
 from decoupled_diloco.parts import impossible
 from learner_client.captures import Capture
 from learner_client.island.blocks import Block, Box, blocks_of, box_of
+from learner_client.island.buffers import IslandBuffers
 from learner_client.island.ranks import Ranks
 from learner_client.island.transfers import Gather, scatter
 from learner_client.parameters import ModuleParameters, local_tensor, plain_name, without_ddp
@@ -42,6 +43,7 @@ class IslandParameters:
     ) -> None:
         model = without_ddp(model)
         self._ranks = ranks
+        self.buffers = IslandBuffers(ranks, model)
         self._fsdp = [x for x in model.modules() if isinstance(x, FSDPModule)]
         self._blocks: dict[int, list[list[Block]]] = {}
         self._under_way: list[Gather] = []

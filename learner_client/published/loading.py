@@ -9,9 +9,10 @@ from torch import nn
 
 from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.security.credentials import PLAINTEXT, Security
-from learner_client.module_buffers import persistent_buffers
+from learner_client.errors import some_of
+from learner_client.module_buffers import ModuleBuffers, persistent_buffers
 from learner_client.parameters import plain_name, without_ddp
-from learner_client.published.model import PublishedModel, some_of
+from learner_client.published.model import PublishedModel
 from learner_client.published.sources import TIMEOUT_S, Source, open_published
 
 _LOG = logging.getLogger(__name__)
@@ -60,8 +61,7 @@ def load_published(
             # The model may hold tied weights as separate tensors.
             for target in {parameters[name] for name in (spec.name, *spec.aliases)}:
                 target.detach().copy_(published.parameter(spec, target.dtype))
-        for name, values in published.buffers.items():
-            buffers[name].detach().copy_(values)
+        ModuleBuffers(model).write(published.buffers)
     if kept := [name for name in buffers if name not in published.buffers]:
         _LOG.warning("the run does not hold the buffers %s; they keep their values", some_of(kept))
     return published.global_step

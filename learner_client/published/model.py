@@ -60,9 +60,3 @@ class PublishedModel:
                 part = tensor.narrow(piece.dim, piece.start, piece.stop - piece.start)
             part.copy_(self._read(fragment, offset, piece.num_elements).view(piece.shape))
         return tensor
-
-
-def some_of(names: tuple[str, ...] | list[str]) -> str:
-    """The first few names, for a message."""
-    shown = ", ".join(names[:3])
-    return shown if len(names) <= 3 else f"{shown} and {len(names) - 3} more"

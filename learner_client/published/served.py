@@ -18,6 +18,7 @@ from learner_client.dialling import search_for
 from learner_client.leaders import LeaderSearch
 from learner_client.observer import Observer
 from learner_client.published.model import PublishedModel
+from learner_client.transport.buffers import download_buffers
 
 _NAME = "export"
 
@@ -69,11 +70,17 @@ async def _attempt(search: LeaderSearch) -> PublishedModel:
         )
     layout = layout_in(settings, tensors_from(run.tensors))
     cut = await Observer(search, layout, settings, name=_NAME).catch_up()
+    try:
+        buffers = await download_buffers(search.transport, settings.run_id)
+    except DilocoError as error:
+        if error.reason is not Reason.UNIMPLEMENTED:
+            raise
+        buffers = None  # a synchronizer of an earlier release keeps none
     return PublishedModel(
         run_id=settings.run_id,
         global_step=cut.global_step,
         layout=layout,
         read=lambda fragment, offset, length: cut.vectors[fragment].narrow(0, offset, length),
-        buffers=None,
+        buffers=buffers,
         unshared=(),
     )

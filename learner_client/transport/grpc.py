@@ -13,7 +13,7 @@ from decoupled_diloco.channel import (
 )
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.security.credentials import PLAINTEXT, Security
-from decoupled_diloco.v1 import admin_pb2, synchronizer_pb2
+from decoupled_diloco.v1 import admin_pb2, buffers_pb2, synchronizer_pb2
 from learner_client.transport.rotating import Link, RotatingConnection
 
 T = TypeVar("T")
@@ -84,6 +84,18 @@ class GrpcTransport:
         return await self._control.ask(
             lambda link: link.synchronizer.Leave(request, timeout=LEAVE_DEADLINE_S)
         )
+
+    async def offer_buffers(
+        self, requests: AsyncIterator[buffers_pb2.OfferBuffersRequest]
+    ) -> buffers_pb2.OfferBuffersResponse:
+        """See ``BufferTransport``."""
+        return await self._bulk.ask(lambda link: link.synchronizer.OfferBuffers(requests))
+
+    def fetch_buffers(
+        self, request: buffers_pb2.FetchBuffersRequest
+    ) -> AsyncGenerator[buffers_pb2.FetchBuffersResponse, None]:
+        """See ``BufferTransport``."""
+        return self._bulk.stream(lambda link: link.synchronizer.FetchBuffers(request))
 
     async def aclose(self) -> None:
         """See ``Transport``."""

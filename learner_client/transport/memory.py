@@ -17,7 +17,7 @@ import grpc.aio
 
 from decoupled_diloco.channel import error_from_rpc
 from decoupled_diloco.errors import DilocoError, Reason
-from decoupled_diloco.v1 import admin_pb2, synchronizer_pb2
+from decoupled_diloco.v1 import admin_pb2, buffers_pb2, synchronizer_pb2
 
 T = TypeVar("T")
 
@@ -81,6 +81,20 @@ class SynchronizerService(Protocol):
         request: synchronizer_pb2.LeaveRequest,
         context: _Context,
     ) -> synchronizer_pb2.LeaveResponse:
+        """See the proto."""
+
+    async def OfferBuffers(  # noqa: N802
+        self,
+        request_iterator: _Requests,
+        context: _Context,
+    ) -> buffers_pb2.OfferBuffersResponse:
+        """See the proto."""
+
+    def FetchBuffers(  # noqa: N802
+        self,
+        request: buffers_pb2.FetchBuffersRequest,
+        context: _Context,
+    ) -> AsyncIterator[buffers_pb2.FetchBuffersResponse]:
         """See the proto."""
 
 
@@ -256,6 +270,20 @@ class InMemoryTransport:
     async def leave(self, request: synchronizer_pb2.LeaveRequest) -> synchronizer_pb2.LeaveResponse:
         """See ``Transport``."""
         return await self._unary(lambda context: self._service.Leave(request, context))
+
+    async def offer_buffers(
+        self, requests: AsyncIterator[buffers_pb2.OfferBuffersRequest]
+    ) -> buffers_pb2.OfferBuffersResponse:
+        """See ``BufferTransport``."""
+        return await self._unary(
+            lambda context: self._service.OfferBuffers(requests, context), requests
+        )
+
+    def fetch_buffers(
+        self, request: buffers_pb2.FetchBuffersRequest
+    ) -> AsyncGenerator[buffers_pb2.FetchBuffersResponse, None]:
+        """See ``BufferTransport``."""
+        return self._stream(lambda context: self._service.FetchBuffers(request, context))
 
     async def aclose(self) -> None:
         """See ``Transport``."""

@@ -6,34 +6,38 @@ Buffers are not merged and are not part of the layout. The run keeps one learner
 from __future__ import annotations
 
 import json
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
-from functools import cached_property
 from typing import Final, Self
 
 import safetensors
 import safetensors.torch
 import torch
 
+from decoupled_diloco.codecs import Stager, chunk_messages
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.store_format import STORE_FORMAT, seal, unseal
-from decoupled_diloco.versions import digest_of
+from decoupled_diloco.v1 import buffers_pb2, types_pb2
+from decoupled_diloco.versions import DIGEST_BYTES, digest_of
+from decoupled_diloco.wire import check_count, malformed
 
 MAX_PAYLOAD_BYTES: Final = 256 << 20
 """Largest set, names included."""
 
 
-@dataclass(frozen=True, kw_only=True)
+@dataclass(frozen=True, slots=True, kw_only=True)
 class BufferSet:
     """The persistent buffers of one learner at one moment.
 
     Attributes:
         global_step: the learner's global step when they were copied.
         payload: safetensors, by the names of the model's ``state_dict``.
+        digest: SHA-256 of the payload.
     """
 
     global_step: int
     payload: bytes = field(repr=False)
+    digest: bytes
 
     @classmethod
     def of(
@@ -41,12 +45,19 @@ class BufferSet:
     ) -> Self:
         """Encodes contiguous CPU tensors; ``omitted`` names the buffers that were left out."""
         metadata = {"omitted": json.dumps(list(omitted))} if omitted else None
-        return cls(global_step=global_step, payload=safetensors.torch.save(dict(tensors), metadata))
+        payload = safetensors.torch.save(dict(tensors), metadata)
+        return cls(global_step=global_step, payload=payload, digest=digest_of(payload))
 
-    @cached_property
-    def digest(self) -> bytes:
-        """SHA-256 of the payload."""
-        return digest_of(self.payload)
+    def header(self) -> buffers_pb2.BufferHeader:
+        """The message that announces it."""
+        return buffers_pb2.BufferHeader(
+            global_step=self.global_step, payload_bytes=len(self.payload), digest=self.digest
+        )
+
+    def messages(self) -> Iterator[buffers_pb2.FetchBuffersResponse]:
+        """Its header, then its chunks."""
+        yield buffers_pb2.FetchBuffersResponse(header=self.header())
+        yield from chunk_messages(buffers_pb2.FetchBuffersResponse, self.payload)
 
     def decode(self) -> tuple[dict[str, torch.Tensor], tuple[str, ...]]:
         """Returns the tensors by name, and the names of the buffers that were left out.
@@ -83,9 +94,10 @@ class BufferSet:
             DilocoError: STORE_CORRUPT, STORE_TOO_NEW.
         """
         line, newline, payload = data.partition(b"\n")
+        digest = digest_of(payload)
         try:
             facts = unseal(line + newline)
-            if digest_of(payload).hex() != facts.get("sha256"):
+            if digest.hex() != facts.get("sha256"):
                 raise DilocoError(Reason.STORE_CORRUPT, "its SHA-256 differs from the recorded one")
         except DilocoError as error:
             raise DilocoError(
@@ -94,7 +106,37 @@ class BufferSet:
                 "to go on without the model's buffers",
                 path=path,
             ) from error
-        return cls(global_step=facts["global_step"], payload=payload)
+        return cls(global_step=facts["global_step"], payload=payload, digest=digest)
+
+
+class BufferReceiver:
+    """Puts a set together from its chunks.
+
+    Raises:
+        DilocoError: MALFORMED or OVERSIZED for a header that cannot be right.
+    """
+
+    def __init__(self, header: buffers_pb2.BufferHeader) -> None:
+        check_count(header.global_step, "the global step of buffers")
+        if len(header.digest) != DIGEST_BYTES or not header.payload_bytes:
+            raise malformed("buffers without a payload or its SHA-256")
+        self._header = header
+        self._stager = Stager(header.payload_bytes, header.digest, MAX_PAYLOAD_BYTES)
+
+    def add(self, chunk: types_pb2.Chunk) -> BufferSet | None:
+        """Takes the next chunk; returns the set once it is complete and matches its digest.
+
+        Raises:
+            DilocoError: MALFORMED, OFFSET_MISMATCH, OVERSIZED, CORRUPT.
+        """
+        header, data = self._header, chunk.data
+        if not data:
+            raise malformed("an empty chunk of buffers")
+        self._stager.add(chunk.offset_bytes, data)
+        if self._stager.num_bytes < header.payload_bytes:
+            return None
+        payload = bytes(self._stager.finish())
+        return BufferSet(global_step=header.global_step, payload=payload, digest=header.digest)
 
 
 def newly_non_finite(

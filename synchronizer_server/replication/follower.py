@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import functools
 import logging
 from collections.abc import Callable
 from typing import Any, Final
@@ -11,6 +12,7 @@ from typing import Any, Final
 import grpc
 import grpc.aio
 
+from decoupled_diloco.buffer_sets import BufferReceiver, BufferSet
 from decoupled_diloco.channel import (
     ADMIN_DEADLINE_S,
     MAX_LISTING_MESSAGE_BYTES,
@@ -26,6 +28,7 @@ from decoupled_diloco.protocol import UNNEGOTIATED, Spoken, agree, answered, our
 from decoupled_diloco.security.credentials import PLAINTEXT, Security
 from decoupled_diloco.security.handshake import Examiner
 from decoupled_diloco.settings import RunSettings
+from decoupled_diloco.v1 import buffers_pb2
 from decoupled_diloco.v1 import replication_pb2 as pb
 from decoupled_diloco.v1 import replication_pb2_grpc as rpc
 from decoupled_diloco.wire import held_to, malformed
@@ -96,6 +99,7 @@ class Follower:
         self._highest_term = 0
         self._layout: Layout | None = None
         self._stager: RecordStager | None = None
+        self._buffers: BufferReceiver | None = None
         self.streaming = False
         self.in_sync = False
         self.claim: Claim | None = None
@@ -156,7 +160,7 @@ class Follower:
             # Without it: a channel connects, closed or not, while an error leads to its call.
             failed = error_from_rpc(error)
         finally:
-            self.streaming, self._stager = False, None
+            self.streaming, self._stager, self._buffers = False, None, None
             await channel.close()
             self._on_change()
         raise await Examiner(parse_address(address), self._security).explain(failed)
@@ -172,7 +176,7 @@ class Follower:
         if first.WhichOneof("kind") != "run":
             raise malformed("a hello that is not answered with the run")
         await self._begin(first.run, handshake, highest, leader)
-        due: asyncio.Queue[Transfer] = asyncio.Queue(MAX_RECORDS)
+        due: asyncio.Queue[Transfer | BufferSet] = asyncio.Queue(MAX_RECORDS)
         # A slow disk must not make the leader's word of where we stand come late.
         work = [
             asyncio.ensure_future(job) for job in (self._receive(call, due), self._keep(call, due))
@@ -186,14 +190,18 @@ class Follower:
                 task.cancel()
             await asyncio.gather(*work, return_exceptions=True)
 
-    async def _receive(self, call: Call, due: asyncio.Queue[Transfer]) -> None:
+    async def _receive(self, call: Call, due: asyncio.Queue[Transfer | BufferSet]) -> None:
         while True:
             if (transfer := await self._take(await self._read(call))) is not None:
                 await due.put(transfer)
 
-    async def _keep(self, call: Call, due: asyncio.Queue[Transfer]) -> None:
+    async def _keep(self, call: Call, due: asyncio.Queue[Transfer | BufferSet]) -> None:
         while True:
-            await self._persist(call, await due.get())
+            item = await due.get()
+            if isinstance(item, BufferSet):
+                await self._runner.submit(functools.partial(self._store.keep_buffers, item))
+            else:
+                await self._persist(call, item)
 
     async def _read(self, call: Call) -> pb.ReplicateResponse:
         response = await call.read()
@@ -247,6 +255,7 @@ class Follower:
             proof=handshake.standby_proof(self._key),
             protocol_version=spoken.oldest,
             newest_protocol_version=spoken.newest_on_wire,
+            keeps_buffers=True,
         )
 
     async def _begin(
@@ -299,8 +308,8 @@ class Follower:
         self.description = kept
         return layout
 
-    async def _take(self, response: pb.ReplicateResponse) -> Transfer | None:
-        """Takes a message; returns the record that it completes."""
+    async def _take(self, response: pb.ReplicateResponse) -> Transfer | BufferSet | None:
+        """Takes a message; returns the record or the buffers that it completes."""
         stager = self._stager
         match response.WhichOneof("kind"):
             case "state":
@@ -319,12 +328,24 @@ class Follower:
         match response.WhichOneof("kind"):
             case "record":
                 return stager.record(response.record)
+            case "buffers":
+                return self._take_buffers(response.buffers)
             case "tensor":
                 stager.tensor(response.tensor)
             case "chunk":
                 if stager.chunk(response.chunk):
                     return await asyncio.to_thread(stager.decode)  # never behind the store
         return None
+
+    def _take_buffers(self, part: buffers_pb2.FetchBuffersResponse) -> BufferSet | None:
+        if part.WhichOneof("kind") == "header":
+            self._buffers = BufferReceiver(part.header)
+            return None
+        if self._buffers is None:
+            raise malformed("buffers came without a header")
+        if (buffers := self._buffers.add(part.chunk)) is not None:
+            self._buffers = None
+        return buffers
 
     async def _persist(self, call: Call, transfer: Transfer) -> None:
         reach(FaultPoint.MID_REPLICATE)

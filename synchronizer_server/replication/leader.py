@@ -9,6 +9,7 @@ import logging
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Mapping
 from typing import Final, Protocol
 
+from decoupled_diloco.buffer_sets import BufferSet
 from decoupled_diloco.claims import Claim, claim_from
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.fault_points import FaultPoint, reach
@@ -92,6 +93,7 @@ class ReplicationLeader:
         self._codec = codec
         self._description: RunDescription | None = None
         self._newest: Transfer | None = None
+        self._buffers: BufferSet | None = None
         self._outboxes: dict[str, Outbox] = {}
         self._error: DilocoError | None = None
         self._limits = StreamLimits(refusals)
@@ -122,6 +124,12 @@ class ReplicationLeader:
         self._newest = newest
         for outbox in self._outboxes.values():
             outbox.offer(Transfer(record=record, fragments=fragments))
+
+    def send_buffers(self, buffers: BufferSet) -> None:
+        """Puts the newest buffers on their way to every standby that keeps them; never waits."""
+        self._buffers = buffers
+        for outbox in self._outboxes.values():
+            outbox.wake()
 
     def tell_state(self, standby_id: str, in_sync: bool) -> None:
         """Tells a standby where it stands."""
@@ -154,7 +162,8 @@ class ReplicationLeader:
         outbox = self._open(hello, protocol)
         reader = asyncio.ensure_future(self._read(outbox, requests))
         try:
-            async with contextlib.aclosing(self._messages(outbox, handshake)) as messages:
+            messages = self._messages(outbox, handshake, keeps_buffers=hello.keeps_buffers)
+            async with contextlib.aclosing(messages):
                 async for message in messages:
                     yield message
         finally:
@@ -263,7 +272,7 @@ class ReplicationLeader:
             outbox.close()
 
     async def _messages(
-        self, outbox: Outbox, handshake: Handshake
+        self, outbox: Outbox, handshake: Handshake, *, keeps_buffers: bool
     ) -> AsyncGenerator[pb.ReplicateResponse, None]:
         described, protocol = self._description, self.protocols[outbox.standby_id]
         say = functools.partial(
@@ -274,12 +283,20 @@ class ReplicationLeader:
             protocol=protocol,
         )
         yield say(description=described)
+        sent_buffers = None
         while not outbox.closed:
             if described is not self._description:
                 described = self._description
                 yield say(description=described)
             if (in_sync := outbox.take_state()) is not None:
                 yield state_message(in_sync=in_sync)
+            # Ahead of the next record: a standby that has the seed has the initial buffers.
+            if keeps_buffers and self._buffers is not None and self._buffers is not sent_buffers:
+                sent_buffers = self._buffers
+                for part in sent_buffers.messages():
+                    yield pb.ReplicateResponse(buffers=part)
+                    if (in_sync := outbox.take_state()) is not None:
+                        yield state_message(in_sync=in_sync)
             transfer = outbox.take(self._newest)
             if transfer is None:
                 await outbox.changed()

@@ -18,9 +18,8 @@ from decoupled_diloco.codecs import (
     CHUNK_BYTES,
     Payload,
     Stager,
-    chunk_message,
+    chunk_messages,
     get_codec,
-    iter_chunks,
 )
 from decoupled_diloco.codecs.base import bytes_of
 from decoupled_diloco.codecs.chunks import payload_digest
@@ -68,10 +67,7 @@ class EncodedTensor:
     def messages(self) -> Iterator[pb.ReplicateResponse]:
         """Header, then chunks."""
         yield self.header
-        offset = 0
-        for data in iter_chunks(self.payload):
-            yield chunk_message(pb.ReplicateResponse, offset, data)
-            offset += len(data)
+        yield from chunk_messages(pb.ReplicateResponse, self.payload)
 
 
 # -- the leader's side ----------------------------------------------------------------------------

@@ -8,6 +8,7 @@ from typing import Any, Final
 
 from decoupled_diloco.channel import MAX_MESSAGE_BYTES
 from decoupled_diloco.security.identity import Role
+from decoupled_diloco.v1 import buffers_pb2
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 
 _SYNCHRONIZER: Final = "/decoupled_diloco.v1.SynchronizerService/"
@@ -56,7 +57,7 @@ def _hello(message: pb.ReportRequest | pb.RecoverRequest) -> str | None:
     return str(message.hello.learner_id) if message.WhichOneof("kind") == "hello" else None
 
 
-def _header(message: pb.PushRequest) -> str | None:
+def _header(message: pb.PushRequest | buffers_pb2.OfferBuffersRequest) -> str | None:
     return str(message.header.learner_id) if message.WhichOneof("kind") == "header" else None
 
 
@@ -65,7 +66,12 @@ def _watcher(message: pb.WatchRequest) -> str | None:
     return str(message.watcher_id) if message.HasField("incarnation") else None
 
 
+def _fetcher(message: buffers_pb2.FetchBuffersRequest) -> str | None:
+    return str(message.learner_id) or None
+
+
 _LEARNERS: Final = frozenset({Role.LEARNER})
+_READERS: Final = frozenset({Role.LEARNER, Role.VIEWER, Role.OPERATOR})
 OPERATORS: Final = frozenset({Role.OPERATOR})
 """Who changes a run: every such call is logged."""
 
@@ -77,7 +83,7 @@ RULES: Final[dict[str, Rule]] = {
     _SYNCHRONIZER + "Report": Rule(roles=_LEARNERS, speaker=_hello),
     _SYNCHRONIZER + "Push": Rule(roles=_LEARNERS, speaker=_header, is_bulk=True),
     _SYNCHRONIZER + "Watch": Rule(
-        roles=frozenset({Role.LEARNER, Role.VIEWER, Role.OPERATOR}),
+        roles=_READERS,
         speaker=_watcher,
         weight=DEAR,
         max_bytes=4 * MAX_BYTES,  # with a digest for every fragment
@@ -85,6 +91,8 @@ RULES: Final[dict[str, Rule]] = {
     _SYNCHRONIZER + "Recover": Rule(roles=_LEARNERS, speaker=_hello, is_bulk=True),
     _SYNCHRONIZER + "LeaseData": Rule(roles=_LEARNERS, speaker=_field),
     _SYNCHRONIZER + "Leave": Rule(roles=_LEARNERS, speaker=_field),
+    _SYNCHRONIZER + "OfferBuffers": Rule(roles=_LEARNERS, speaker=_header, is_bulk=True),
+    _SYNCHRONIZER + "FetchBuffers": Rule(roles=_READERS, speaker=_fetcher, weight=DEAR),
     # Everybody asks who leads.
     _ADMIN + "GetRun": Rule(roles=frozenset(Role), weight=DEAR),
     _ADMIN + "GetStatus": Rule(

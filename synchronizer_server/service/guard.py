@@ -20,6 +20,7 @@ from decoupled_diloco.codecs import CHUNK_BYTES
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.security.identity import Identity, TokenBook, identify, require_learner
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
+from decoupled_diloco.v1.buffers_pb2 import OfferBuffersRequest
 from decoupled_diloco.v1.owner_pb2 import OwnRequest
 from decoupled_diloco.v1.probe_pb2 import ProbeRequest
 from decoupled_diloco.wire import malformed
@@ -379,5 +380,5 @@ async def _next_bytes(stream: AsyncIterator[bytes]) -> bytes | None:
 
 
 def _is_chunk(message: object) -> bool:
-    kinds = (pb.PushRequest, pb.RecoverRequest, OwnRequest, ProbeRequest)
+    kinds = (pb.PushRequest, pb.RecoverRequest, OfferBuffersRequest, OwnRequest, ProbeRequest)
     return isinstance(message, kinds) and message.WhichOneof("kind") == "chunk"

@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 
 from decoupled_diloco.claims import Claim, claim_from
 from decoupled_diloco.errors import DilocoError, Reason
-from decoupled_diloco.v1 import admin_pb2, admin_pb2_grpc, synchronizer_pb2_grpc
+from decoupled_diloco.v1 import admin_pb2, admin_pb2_grpc, buffers_pb2, synchronizer_pb2_grpc
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from decoupled_diloco.wire import malformed
 from synchronizer_server.proofs import NONCE_BYTES, signed_status
@@ -130,6 +130,19 @@ class SwitchedSynchronizer(synchronizer_pb2_grpc.SynchronizerServiceServicer):
     async def Leave(self, request: pb.LeaveRequest, context: Context) -> pb.LeaveResponse:
         """See the proto."""
         return await (await self._leader(context)).Leave(request, context)
+
+    async def OfferBuffers(
+        self, request_iterator: AsyncIterator[buffers_pb2.OfferBuffersRequest], context: Context
+    ) -> buffers_pb2.OfferBuffersResponse:
+        """See the proto."""
+        return await (await self._leader(context)).OfferBuffers(request_iterator, context)
+
+    async def FetchBuffers(
+        self, request: buffers_pb2.FetchBuffersRequest, context: Context
+    ) -> AsyncIterator[buffers_pb2.FetchBuffersResponse]:
+        """See the proto."""
+        async for message in (await self._leader(context)).FetchBuffers(request, context):
+            yield message
 
 
 class SwitchedAdmin(admin_pb2_grpc.AdminServiceServicer):

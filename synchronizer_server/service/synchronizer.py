@@ -12,6 +12,7 @@ from google.protobuf.message import DecodeError
 
 from decoupled_diloco.channel import abort
 from decoupled_diloco.errors import DilocoError, Reason
+from decoupled_diloco.v1 import buffers_pb2
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from decoupled_diloco.v1 import synchronizer_pb2_grpc as rpc
 from decoupled_diloco.wire import incarnation_from, malformed
@@ -19,6 +20,7 @@ from synchronizer_server.convert import one_line
 from synchronizer_server.core import events as ev
 from synchronizer_server.engine import Engine
 from synchronizer_server.joining import JoinDesk
+from synchronizer_server.service.buffers import fetch_buffers, offer_buffers
 from synchronizer_server.service.data import lease_data
 from synchronizer_server.service.identity import require_current
 from synchronizer_server.service.push import push
@@ -117,6 +119,19 @@ class SynchronizerService(rpc.SynchronizerServiceServicer):
     ) -> pb.LeaseDataResponse:
         """Leases a range of the training data."""
         return await answer(context, self._lease_data(request))
+
+    async def OfferBuffers(
+        self, request_iterator: AsyncIterator[buffers_pb2.OfferBuffersRequest], context: Context
+    ) -> buffers_pb2.OfferBuffersResponse:
+        """Serves one offer of a model's buffers."""
+        return await answer(context, offer_buffers(self._engine, request_iterator))
+
+    async def FetchBuffers(
+        self, request: buffers_pb2.FetchBuffersRequest, context: Context
+    ) -> AsyncIterator[buffers_pb2.FetchBuffersResponse]:
+        """Sends the run's buffers."""
+        async for message in answers(context, fetch_buffers(self._engine, request)):
+            yield message
 
     async def _lease_data(self, request: pb.LeaseDataRequest) -> pb.LeaseDataResponse:
         return lease_data(self._engine, request)

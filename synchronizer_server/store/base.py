@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from typing import Protocol
 
+from decoupled_diloco.buffer_sets import BufferSet
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.snapshots import SnapshotName
 from decoupled_diloco.versions import Version
@@ -108,6 +109,20 @@ class RoundStore(Protocol):
 
         Raises:
             DilocoError: ``STORAGE_FAILED``.
+        """
+
+    def read_buffers(self) -> BufferSet | None:
+        """Returns the model's buffers as `keep_buffers` kept them, checked; None without any.
+
+        Raises:
+            DilocoError: ``STORE_CORRUPT``, ``STORE_TOO_NEW``, ``STORAGE_FAILED``.
+        """
+
+    def keep_buffers(self, buffers: BufferSet) -> None:
+        """Replaces the model's buffers, durably. Snapshots hold the set of their moment.
+
+        Raises:
+            DilocoError: ``DISK_FULL``, ``STORAGE_FAILED``, ``STORE_REMOVED``; the old set stays.
         """
 
     def pin(self, name: SnapshotName) -> None:

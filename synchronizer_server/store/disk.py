@@ -2,6 +2,7 @@
 
     PATH/run.json                                              the run's description
     PATH/group-000/lock                                        held by the single writer
+    PATH/group-000/buffers.bin                                 the model's buffers, if it has any
     PATH/group-000/first-install/                              there until a standby has a record
     PATH/group-000/term-00000001/round-0000000123.json         round record
     PATH/group-000/term-00000001/fragment-0003-0000000123.safetensors
@@ -38,6 +39,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import get_args
 
+from decoupled_diloco.buffer_sets import BufferSet
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.snapshots import SnapshotName
 from synchronizer_server.core.records import RoundRecord
@@ -54,6 +56,7 @@ from synchronizer_server.store.envelope import (
 from synchronizer_server.store.files import (
     WriterLock,
     make_directory,
+    read_if_exists,
     storage_errors,
     sync_all,
     sync_path,
@@ -114,6 +117,8 @@ class DiskStore:
         self._kept: list[Envelope] = []  # on disk, oldest first; the last one is complete
         self._unsynced: set[Path] = set()
         self._written: tuple[Path, ...] = ()  # the tip's files, where this process wrote them
+        self._gone_back = False  # from go_back until begin_term
+        self._restored_buffers: BufferSet | None = None
         make_directory(self._paths.directory)
         self._lock = WriterLock(self._paths.lock)
         try:
@@ -134,6 +139,7 @@ class DiskStore:
         kept = self.read_run()
         seeded = bool(self._paths.records())
         if kept is None or (kept != description and not seeded):
+            self._discard([self._paths.buffers])  # of a model that was never seeded
             path = self._paths.run
             write_atomic(path, encode_run(self._run_id, description), sync=True)
             sync_path(self._root)
@@ -151,6 +157,7 @@ class DiskStore:
         """See ``RoundStore.load``."""
         self._lock.check(self._paths.lock)
         self._term, self._kept, self._loaded, self._written = None, [], False, ()
+        self._gone_back, self._restored_buffers = False, None
         self.read_run()  # another run's store, or one without its description, is told first
         self._kept, fragments = load_lineage(self._paths, self._run_id, self._group)
         self._loaded = True
@@ -184,6 +191,8 @@ class DiskStore:
         except DilocoError:
             self._term = None
             raise
+        if self._gone_back:
+            self._restore_buffers()
 
     def commit(
         self, record: RoundRecord, fragments: Mapping[int, FragmentState], *, force: bool = False
@@ -263,6 +272,29 @@ class DiskStore:
         except DilocoError as error:  # the commit stands
             logger.warning("old rounds could not be removed yet: %s", error.message)
 
+    # -- buffers ----------------------------------------------------------------------------------
+
+    def read_buffers(self) -> BufferSet | None:
+        """See ``RoundStore.read_buffers``."""
+        return _read_buffers(self._paths.buffers)
+
+    def keep_buffers(self, buffers: BufferSet) -> None:
+        """See ``RoundStore.keep_buffers``."""
+        self._check_there()
+        write_atomic(self._paths.buffers, *buffers.file_parts(), sync=True)
+        sync_path(self._paths.directory)
+
+    def _restore_buffers(self) -> None:
+        """Replaces the buffers by those of the snapshot that the new term began on."""
+        buffers, self._restored_buffers, self._gone_back = self._restored_buffers, None, False
+        try:
+            if buffers is None:
+                self._discard([self._paths.buffers])
+            else:
+                self.keep_buffers(buffers)
+        except DilocoError as error:  # the term has begun, and the next offer replaces them
+            logger.warning("the snapshot's buffers could not be restored: %s", error.message)
+
     # -- snapshots --------------------------------------------------------------------------------
 
     def pin(self, name: SnapshotName) -> None:
@@ -287,6 +319,7 @@ class DiskStore:
         """See ``RoundStore.go_back``."""
         self.read_run()
         envelope, fragments = self._snapshots.read(name, self._run_id, self._group)
+        buffers = _read_buffers(self._snapshots.buffers_path(name))
         try:
             self.load()
         except DilocoError as error:
@@ -296,7 +329,8 @@ class DiskStore:
         self._snapshots.put_back(name, envelope)
         self._kept = [kept for kept in self._kept if kept.record != envelope.record]
         self._kept.append(envelope)
-        self._loaded = True
+        self._loaded = self._gone_back = True
+        self._restored_buffers = buffers
         return envelope.record, fragments
 
     # -- writing, in parts ------------------------------------------------------------------------
@@ -387,3 +421,8 @@ class DiskStore:
     def _fragment_paths(self, envelope: Envelope) -> set[Path]:
         refs = enumerate(envelope.files)
         return {self._paths.fragment(p, ref.term, ref.global_step) for p, ref in refs}
+
+
+def _read_buffers(path: Path) -> BufferSet | None:
+    data = read_if_exists(path)
+    return None if data is None else BufferSet.from_file(data, path)

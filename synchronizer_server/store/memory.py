@@ -5,6 +5,7 @@ from __future__ import annotations
 import copy
 from collections.abc import Mapping
 
+from decoupled_diloco.buffer_sets import BufferSet
 from decoupled_diloco.snapshots import SnapshotName
 from synchronizer_server.core.records import RoundRecord
 from synchronizer_server.merge.fragment_state import FragmentState
@@ -30,6 +31,8 @@ class MemoryStore:
         self._pinned: dict[SnapshotName, tuple[RoundRecord, dict[int, FragmentState]]] = {}
         self._manifests: dict[SnapshotName, Manifest] = {}
         self._gone_back: tuple[RoundRecord, dict[int, FragmentState]] | None = None
+        self._buffers: BufferSet | None = None
+        self._pinned_buffers: dict[SnapshotName, BufferSet | None] = {}
 
     def read_run(self) -> RunDescription | None:
         """See ``RoundStore.read_run``."""
@@ -38,6 +41,8 @@ class MemoryStore:
     def open_run(self, description: RunDescription) -> RunDescription:
         """See ``RoundStore.open_run``."""
         if self._run is None or self._tip is None:
+            if description != self._run:
+                self._buffers = None
             self._run = copy.deepcopy(description)
         return copy.deepcopy(self._run)
 
@@ -59,6 +64,9 @@ class MemoryStore:
         if self._gone_back is not None:
             self._tip, fragments = self._gone_back
             self._fragments = {p: tensors.clone() for p, tensors in fragments.items()}
+            self._buffers = self._pinned_buffers[
+                SnapshotName(self._tip.term, self._tip.global_step)
+            ]
             self._gone_back = None
         for name in [name for name in self._pinned if name not in self._manifests]:
             self.drop_snapshot(name)
@@ -91,12 +99,21 @@ class MemoryStore:
     def flush(self) -> None:
         """See ``RoundStore.flush``."""
 
+    def read_buffers(self) -> BufferSet | None:
+        """See ``RoundStore.read_buffers``."""
+        return self._buffers
+
+    def keep_buffers(self, buffers: BufferSet) -> None:
+        """See ``RoundStore.keep_buffers``."""
+        self._buffers = buffers
+
     def pin(self, name: SnapshotName) -> None:
         """See ``RoundStore.pin``."""
         assert self._tip is not None, "a cut is a committed round"
         assert (self._tip.term, self._tip.global_step) == (name.term, name.global_step), name
         fragments = {p: tensors.clone() for p, tensors in self._fragments.items()}
         self._pinned[name] = (self._tip, fragments)
+        self._pinned_buffers[name] = self._buffers
 
     def keep_snapshot(self, manifest: Manifest, keep: int) -> None:
         """See ``RoundStore.keep_snapshot``."""
@@ -109,6 +126,7 @@ class MemoryStore:
     def drop_snapshot(self, name: SnapshotName) -> None:
         """See ``RoundStore.drop_snapshot``."""
         self._pinned.pop(name, None)
+        self._pinned_buffers.pop(name, None)
         self._manifests.pop(name, None)
 
     def snapshots(self) -> list[Manifest]:

@@ -26,6 +26,7 @@ class StorePaths:
         root: directory of the store.
         directory: the group's directory.
         run: file of the run's description.
+        buffers: file of the model's persistent buffers.
         lock: the writer's lock file.
         unfinished: an empty directory that is there while a first install is under way.
         snapshots: directory of the snapshots of the whole fleet.
@@ -35,6 +36,7 @@ class StorePaths:
         self.root = root
         self.directory = root / names.group_name(group)
         self.run = root / names.RUN_FILE
+        self.buffers = self.directory / names.BUFFERS_FILE
         self.lock = self.directory / "lock"
         self.unfinished = self.directory / "first-install"
         self.snapshots = snapshots or root / SNAPSHOTS
@@ -83,6 +85,8 @@ class StorePaths:
 
     def temporary(self) -> Iterator[Path]:
         """Files that a crash left half-written."""
+        if (buffers := self.buffers.with_name(self.buffers.name + TEMPORARY_SUFFIX)).exists():
+            yield buffers
         for directory in [self.root, *(path for _, path in self.terms())]:
             for path in listing(directory):
                 name = path.name.removesuffix(TEMPORARY_SUFFIX)

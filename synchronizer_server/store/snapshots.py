@@ -3,6 +3,7 @@
     PATH/snapshots/TERM.STEP/round-0000000123.json            the record of the cut
     PATH/snapshots/TERM.STEP/fragment-0003-0000000123.safetensors
     PATH/snapshots/TERM.STEP/run.json                         the run's description
+    PATH/snapshots/TERM.STEP/buffers.bin                      the model's buffers, if it has any
     PATH/snapshots/TERM.STEP/LEARNER.safetensors              parts of learners that share the disk
     PATH/snapshots/TERM.STEP/manifest.json                    last: only now it is complete
 
@@ -23,7 +24,7 @@ from typing import Final
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
 from decoupled_diloco.fault_points import FaultPoint, reach
 from decoupled_diloco.snapshots import MANIFEST, SnapshotName
-from decoupled_diloco.store_format import RUN_FILE
+from decoupled_diloco.store_format import BUFFERS_FILE, RUN_FILE
 from synchronizer_server.merge.fragment_state import FragmentState
 from synchronizer_server.store.base import snapshot_missing
 from synchronizer_server.store.envelope import (
@@ -74,6 +75,8 @@ class DiskSnapshots:
             reach(FaultPoint.MID_SNAPSHOT)
         # With the run's description, a snapshot can be exported without its store.
         _link(self._paths.run, directory / RUN_FILE)
+        if self._paths.buffers.exists():
+            _link(self._paths.buffers, directory / BUFFERS_FILE)
         sync_path(directory)
 
     def keep(self, manifest: Manifest, keep: int) -> None:
@@ -160,6 +163,10 @@ class DiskSnapshots:
                 f"snapshot {name} cannot be used ({error.message}); take another one",
                 snapshot=name,
             ) from error
+
+    def buffers_path(self, name: SnapshotName) -> Path:
+        """Where a snapshot has the model's buffers, if it has any."""
+        return self._directory(name) / BUFFERS_FILE
 
     def put_back(self, name: SnapshotName, envelope: Envelope) -> None:
         """Links what the record names to where the store has it, if it is no longer there.

@@ -236,3 +236,12 @@ def wait_long() -> int:
     ranks._broadcast = listen
     ranks.on_speaker(wait, may_wait=True)
     return heard.count(["wait"])
+
+
+def join_with_buffers(kind: str, address: str) -> list:
+    """Every rank begins with statistics of its own; returns those that it has after joining."""
+    model = nn.Sequential(nn.Linear(4, 6), nn.BatchNorm1d(6), nn.Linear(6, 2))
+    wrapped = DistributedDataParallel(model) if kind == "ddp" else fully_shard(model, mesh=mesh(4))
+    model[1].running_mean.fill_(dist.get_rank())
+    with Island(wrapped, learner_id="island", address=address):
+        return [model[1].running_mean.tolist(), model[1].num_batches_tracked.item()]

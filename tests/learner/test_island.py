@@ -11,10 +11,12 @@ import torch
 from island_ranks import Job
 from scripted_synchronizer import ScriptedSynchronizer
 from served_synchronizer import served
+from torch import nn
 
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
 from decoupled_diloco.v1 import synchronizer_pb2
-from learner_client import Island, ModuleParameters, SnapshotDirectory
+from learner_client import Island, Learner, ModuleParameters, SnapshotDirectory
+from tests.learner.published_kit import synchronizer
 
 pytestmark = pytest.mark.integration
 PATIENCE_S = 120
@@ -191,3 +193,12 @@ def test_the_death_of_a_rank_is_an_error_on_the_others_not_a_wait(job):
     job.run(cases.enter, "fsdp", {"mode": "local"})
     job.run(cases.step)
     assert job.run(cases.lose, 2) == ["UNAVAILABLE", "UNAVAILABLE", "dead", "UNAVAILABLE"]
+
+
+@pytest.mark.parametrize("kind", ["ddp", "fsdp"])
+def test_every_rank_takes_the_buffers_of_the_run(job, kind):
+    model = nn.Sequential(nn.Linear(4, 6), nn.BatchNorm1d(6), nn.Linear(6, 2))
+    model(torch.randn(8, 4))
+    with synchronizer() as fleet, Learner(model, learner_id="seeder", address=fleet.address):
+        found = agreed(job.run(cases.join_with_buffers, kind, fleet.address))
+    assert found == [model[1].running_mean.tolist(), 1]

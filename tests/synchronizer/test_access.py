@@ -24,7 +24,7 @@ from decoupled_diloco.channel import add_port, error_from_rpc, open_channel
 from decoupled_diloco.errors import EXIT_INCOMPATIBLE, DilocoError, Reason
 from decoupled_diloco.protocol import PROTOCOL_VERSION
 from decoupled_diloco.security.identity import Identity, Proof, Role, unauthenticated
-from decoupled_diloco.v1 import admin_pb2
+from decoupled_diloco.v1 import admin_pb2, buffers_pb2
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from learner_client import Learner
 from learner_client.core.retry import is_fatal
@@ -78,7 +78,8 @@ def test_nobody_but_operators_changes_a_run_and_nobody_but_learners_takes_part()
     changing = {name for name in RULES if "AdminService" in name and "/Get" not in name}
     assert {frozenset(RULES[name].roles) for name in changing} == {frozenset({Role.OPERATOR})}
     for name, rule in RULES.items():
-        if Role.LEARNER in rule.roles and not name.endswith(("/Watch", "/GetRun", "/Probe")):
+        is_reading = name.endswith(("/Watch", "/FetchBuffers", "/GetRun", "/Probe"))
+        if Role.LEARNER in rule.roles and not is_reading:
             assert rule.roles == {Role.LEARNER}, name
     assert RULES["/decoupled_diloco.v1.ReplicationService/Replicate"].roles == {Role.SYNCHRONIZER}
 
@@ -229,6 +230,10 @@ async def test_a_learner_speaks_for_no_other_one_by_any_method(
                 thief.Recover(said(of=pb.RecoverRequest, hello=pb.RecoverHello(**who)))
             ),
             "LeaseData": thief.LeaseData(pb.LeaseDataRequest(**who, request_id="1")),
+            "OfferBuffers": thief.OfferBuffers(once(buffers_pb2.OfferBuffersRequest(header=who))),
+            "FetchBuffers": read(
+                thief.FetchBuffers(buffers_pb2.FetchBuffersRequest(learner_id="a"))
+            ),
             "Leave": thief.Leave(pb.LeaveRequest(**who)),
         }
         for method, call in calls.items():

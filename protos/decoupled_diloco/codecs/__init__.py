@@ -18,6 +18,7 @@ from decoupled_diloco.codecs.chunks import (
     CHUNK_BYTES,
     Stager,
     chunk_message,
+    chunk_messages,
     iter_chunks,
     payload_digest,
 )
@@ -31,6 +32,7 @@ __all__ = [
     "Stager",
     "check_codecs",
     "chunk_message",
+    "chunk_messages",
     "codec_in_force",
     "codec_names",
     "get_codec",

@@ -63,6 +63,12 @@ def chunk_message(kind: type[_Message], offset: int, data: Payload) -> _Message:
     return message
 
 
+def chunk_messages(kind: type[_Message], payload: Payload) -> Iterator[_Message]:
+    """The messages that carry a whole payload, in order."""
+    for number, data in enumerate(iter_chunks(payload)):
+        yield chunk_message(kind, number * CHUNK_BYTES, data)
+
+
 class Stager:
     """Collects one payload in wire format, in one buffer; nothing is decoded before it is whole.
 

@@ -4,6 +4,7 @@ isort:skip_file
 Round records from a leading synchronizer to its standby."""
 
 from collections import abc as _abc
+from decoupled_diloco.v1 import buffers_pb2 as _buffers_pb2
 from decoupled_diloco.v1 import types_pb2 as _types_pb2
 from google.protobuf import descriptor as _descriptor
 from google.protobuf import message as _message
@@ -65,6 +66,7 @@ class ReplicateHello(_message.Message):
     PROOF_FIELD_NUMBER: _builtins.int
     PROTOCOL_VERSION_FIELD_NUMBER: _builtins.int
     NEWEST_PROTOCOL_VERSION_FIELD_NUMBER: _builtins.int
+    KEEPS_BUFFERS_FIELD_NUMBER: _builtins.int
     run_id: _builtins.str
     """Run to follow."""
     standby_id: _builtins.str
@@ -79,6 +81,8 @@ class ReplicateHello(_message.Message):
     """Oldest version of this protocol that the standby speaks; 0 where it speaks version 1 alone."""
     newest_protocol_version: _builtins.int
     """Newest version that it speaks; 0 where it speaks the oldest alone."""
+    keeps_buffers: _builtins.bool
+    """True where the standby keeps the model's buffers; others are not sent any."""
     @_builtins.property
     def held(self) -> _containers.RepeatedCompositeFieldContainer[_types_pb2.FragmentVersion]:
         """What it holds."""
@@ -98,10 +102,11 @@ class ReplicateHello(_message.Message):
         proof: _builtins.bytes = ...,
         protocol_version: _builtins.int = ...,
         newest_protocol_version: _builtins.int = ...,
+        keeps_buffers: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["claim", b"claim"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["claim", b"claim", "held", b"held", "newest_protocol_version", b"newest_protocol_version", "nonce", b"nonce", "proof", b"proof", "protocol_version", b"protocol_version", "run_id", b"run_id", "standby_id", b"standby_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["claim", b"claim", "held", b"held", "keeps_buffers", b"keeps_buffers", "newest_protocol_version", b"newest_protocol_version", "nonce", b"nonce", "proof", b"proof", "protocol_version", b"protocol_version", "run_id", b"run_id", "standby_id", b"standby_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -145,6 +150,7 @@ class ReplicateResponse(_message.Message):
     RUN_FIELD_NUMBER: _builtins.int
     STATE_FIELD_NUMBER: _builtins.int
     CHALLENGE_FIELD_NUMBER: _builtins.int
+    BUFFERS_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def record(self) -> Global___ReplicateRecord:
         """A round record; tensors follow."""
@@ -169,6 +175,10 @@ class ReplicateResponse(_message.Message):
     def challenge(self) -> Global___ReplicateChallenge:
         """Opens the stream."""
 
+    @_builtins.property
+    def buffers(self) -> _buffers_pb2.FetchBuffersResponse:
+        """Header or chunk of the run's newest buffers, between two records; not acknowledged."""
+
     def __init__(
         self,
         *,
@@ -178,12 +188,13 @@ class ReplicateResponse(_message.Message):
         run: Global___ReplicateRun | None = ...,
         state: Global___ReplicaState | None = ...,
         challenge: Global___ReplicateChallenge | None = ...,
+        buffers: _buffers_pb2.FetchBuffersResponse | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["challenge", b"challenge", "chunk", b"chunk", "kind", b"kind", "record", b"record", "run", b"run", "state", b"state", "tensor", b"tensor"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["buffers", b"buffers", "challenge", b"challenge", "chunk", b"chunk", "kind", b"kind", "record", b"record", "run", b"run", "state", b"state", "tensor", b"tensor"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["challenge", b"challenge", "chunk", b"chunk", "kind", b"kind", "record", b"record", "run", b"run", "state", b"state", "tensor", b"tensor"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["buffers", b"buffers", "challenge", b"challenge", "chunk", b"chunk", "kind", b"kind", "record", b"record", "run", b"run", "state", b"state", "tensor", b"tensor"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_kind: _TypeAlias = _typing.Literal["record", "tensor", "chunk", "run", "state", "challenge"]  # noqa: Y015
+    _WhichOneofReturnType_kind: _TypeAlias = _typing.Literal["record", "tensor", "chunk", "run", "state", "challenge", "buffers"]  # noqa: Y015
     _WhichOneofArgType_kind: _TypeAlias = _typing.Literal["kind", b"kind"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_kind) -> _WhichOneofReturnType_kind | None: ...
 

@@ -3,6 +3,7 @@
 import grpc
 import warnings
 
+from decoupled_diloco.v1 import buffers_pb2 as decoupled__diloco_dot_v1_dot_buffers__pb2
 from decoupled_diloco.v1 import synchronizer_pb2 as decoupled__diloco_dot_v1_dot_synchronizer__pb2
 
 GRPC_GENERATED_VERSION = '1.78.0'
@@ -70,6 +71,16 @@ class SynchronizerServiceStub(object):
                 request_serializer=decoupled__diloco_dot_v1_dot_synchronizer__pb2.LeaveRequest.SerializeToString,
                 response_deserializer=decoupled__diloco_dot_v1_dot_synchronizer__pb2.LeaveResponse.FromString,
                 _registered_method=True)
+        self.OfferBuffers = channel.stream_unary(
+                '/decoupled_diloco.v1.SynchronizerService/OfferBuffers',
+                request_serializer=decoupled__diloco_dot_v1_dot_buffers__pb2.OfferBuffersRequest.SerializeToString,
+                response_deserializer=decoupled__diloco_dot_v1_dot_buffers__pb2.OfferBuffersResponse.FromString,
+                _registered_method=True)
+        self.FetchBuffers = channel.unary_stream(
+                '/decoupled_diloco.v1.SynchronizerService/FetchBuffers',
+                request_serializer=decoupled__diloco_dot_v1_dot_buffers__pb2.FetchBuffersRequest.SerializeToString,
+                response_deserializer=decoupled__diloco_dot_v1_dot_buffers__pb2.FetchBuffersResponse.FromString,
+                _registered_method=True)
 
 
 class SynchronizerServiceServicer(object):
@@ -125,6 +136,20 @@ class SynchronizerServiceServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def OfferBuffers(self, request_iterator, context):
+        """Offers a learner's persistent buffers as the run's.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def FetchBuffers(self, request, context):
+        """The run's persistent buffers.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_SynchronizerServiceServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -162,6 +187,16 @@ def add_SynchronizerServiceServicer_to_server(servicer, server):
                     servicer.Leave,
                     request_deserializer=decoupled__diloco_dot_v1_dot_synchronizer__pb2.LeaveRequest.FromString,
                     response_serializer=decoupled__diloco_dot_v1_dot_synchronizer__pb2.LeaveResponse.SerializeToString,
+            ),
+            'OfferBuffers': grpc.stream_unary_rpc_method_handler(
+                    servicer.OfferBuffers,
+                    request_deserializer=decoupled__diloco_dot_v1_dot_buffers__pb2.OfferBuffersRequest.FromString,
+                    response_serializer=decoupled__diloco_dot_v1_dot_buffers__pb2.OfferBuffersResponse.SerializeToString,
+            ),
+            'FetchBuffers': grpc.unary_stream_rpc_method_handler(
+                    servicer.FetchBuffers,
+                    request_deserializer=decoupled__diloco_dot_v1_dot_buffers__pb2.FetchBuffersRequest.FromString,
+                    response_serializer=decoupled__diloco_dot_v1_dot_buffers__pb2.FetchBuffersResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -354,6 +389,60 @@ class SynchronizerService(object):
             '/decoupled_diloco.v1.SynchronizerService/Leave',
             decoupled__diloco_dot_v1_dot_synchronizer__pb2.LeaveRequest.SerializeToString,
             decoupled__diloco_dot_v1_dot_synchronizer__pb2.LeaveResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def OfferBuffers(request_iterator,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.stream_unary(
+            request_iterator,
+            target,
+            '/decoupled_diloco.v1.SynchronizerService/OfferBuffers',
+            decoupled__diloco_dot_v1_dot_buffers__pb2.OfferBuffersRequest.SerializeToString,
+            decoupled__diloco_dot_v1_dot_buffers__pb2.OfferBuffersResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def FetchBuffers(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_stream(
+            request,
+            target,
+            '/decoupled_diloco.v1.SynchronizerService/FetchBuffers',
+            decoupled__diloco_dot_v1_dot_buffers__pb2.FetchBuffersRequest.SerializeToString,
+            decoupled__diloco_dot_v1_dot_buffers__pb2.FetchBuffersResponse.FromString,
             options,
             channel_credentials,
             insecure,

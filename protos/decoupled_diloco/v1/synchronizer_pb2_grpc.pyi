@@ -4,6 +4,7 @@ isort:skip_file
 What learners and observers ask of a synchronizer. Learners dial out; nothing dials them."""
 
 from collections import abc as _abc
+from decoupled_diloco.v1 import buffers_pb2 as _buffers_pb2
 from decoupled_diloco.v1 import synchronizer_pb2 as _synchronizer_pb2
 from grpc import aio as _aio
 import abc as _abc_1
@@ -47,6 +48,10 @@ class SynchronizerServiceStub:
     """Leases a range of the training data."""
     Leave: _grpc.UnaryUnaryMultiCallable[_synchronizer_pb2.LeaveRequest, _synchronizer_pb2.LeaveResponse]
     """Says goodbye, so that nobody waits."""
+    OfferBuffers: _grpc.StreamUnaryMultiCallable[_buffers_pb2.OfferBuffersRequest, _buffers_pb2.OfferBuffersResponse]
+    """Offers a learner's persistent buffers as the run's."""
+    FetchBuffers: _grpc.UnaryStreamMultiCallable[_buffers_pb2.FetchBuffersRequest, _buffers_pb2.FetchBuffersResponse]
+    """The run's persistent buffers."""
 
 @_typing.type_check_only
 class SynchronizerServiceAsyncStub(SynchronizerServiceStub):
@@ -67,6 +72,10 @@ class SynchronizerServiceAsyncStub(SynchronizerServiceStub):
     """Leases a range of the training data."""
     Leave: _aio.UnaryUnaryMultiCallable[_synchronizer_pb2.LeaveRequest, _synchronizer_pb2.LeaveResponse]  # type: ignore[assignment]
     """Says goodbye, so that nobody waits."""
+    OfferBuffers: _aio.StreamUnaryMultiCallable[_buffers_pb2.OfferBuffersRequest, _buffers_pb2.OfferBuffersResponse]  # type: ignore[assignment]
+    """Offers a learner's persistent buffers as the run's."""
+    FetchBuffers: _aio.UnaryStreamMultiCallable[_buffers_pb2.FetchBuffersRequest, _buffers_pb2.FetchBuffersResponse]  # type: ignore[assignment]
+    """The run's persistent buffers."""
 
 class SynchronizerServiceServicer(metaclass=_abc_1.ABCMeta):
     """The synchronizer: collects outer gradients of one fragment at a time, merges, publishes."""
@@ -126,5 +135,21 @@ class SynchronizerServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_synchronizer_pb2.LeaveResponse, _abc.Awaitable[_synchronizer_pb2.LeaveResponse]]:
         """Says goodbye, so that nobody waits."""
+
+    @_abc_1.abstractmethod
+    def OfferBuffers(
+        self,
+        request_iterator: _MaybeAsyncIterator[_buffers_pb2.OfferBuffersRequest],
+        context: _ServicerContext,
+    ) -> _typing.Union[_buffers_pb2.OfferBuffersResponse, _abc.Awaitable[_buffers_pb2.OfferBuffersResponse]]:
+        """Offers a learner's persistent buffers as the run's."""
+
+    @_abc_1.abstractmethod
+    def FetchBuffers(
+        self,
+        request: _buffers_pb2.FetchBuffersRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_abc.Iterator[_buffers_pb2.FetchBuffersResponse], _abc.AsyncIterator[_buffers_pb2.FetchBuffersResponse]]:
+        """The run's persistent buffers."""
 
 def add_SynchronizerServiceServicer_to_server(servicer: SynchronizerServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

@@ -1,0 +1,69 @@
+"""The two calls that carry a model's persistent buffers."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import AsyncGenerator, AsyncIterator
+from typing import Protocol, runtime_checkable
+
+from decoupled_diloco.buffer_sets import BufferReceiver, BufferSet
+from decoupled_diloco.codecs import chunk_messages
+from decoupled_diloco.errors import DilocoError, Reason
+from decoupled_diloco.v1 import buffers_pb2 as pb
+from decoupled_diloco.wire import malformed
+
+
+@runtime_checkable
+class BufferTransport(Protocol):
+    """What a ``Transport`` may offer in addition. Without it, buffers are not shared."""
+
+    async def offer_buffers(
+        self, requests: AsyncIterator[pb.OfferBuffersRequest]
+    ) -> pb.OfferBuffersResponse:
+        """Offers a learner's buffers; the answer may come before all was sent."""
+
+    def fetch_buffers(
+        self, request: pb.FetchBuffersRequest
+    ) -> AsyncGenerator[pb.FetchBuffersResponse, None]:
+        """Opens the stream of the run's buffers."""
+
+
+def buffer_calls(transport: object) -> BufferTransport:
+    """Returns the transport if it carries buffers; raises ``UNIMPLEMENTED`` otherwise."""
+    if not isinstance(transport, BufferTransport):
+        raise DilocoError(Reason.UNIMPLEMENTED, "this transport does not carry buffers")
+    return transport
+
+
+async def upload_buffers(transport: object, offer: pb.BufferOffer, payload: bytes) -> None:
+    """Makes an offer, and sends its payload only if the synchronizer needs it."""
+
+    async def requests(*, has_payload: bool) -> AsyncIterator[pb.OfferBuffersRequest]:
+        first = pb.OfferBuffersRequest(header=offer)
+        first.header.has_payload = has_payload
+        yield first
+        for chunk in chunk_messages(pb.OfferBuffersRequest, payload if has_payload else b""):
+            yield chunk
+
+    calls = buffer_calls(transport)
+    if (await calls.offer_buffers(requests(has_payload=False))).needs_payload:
+        await calls.offer_buffers(requests(has_payload=True))
+
+
+async def download_buffers(
+    transport: object, run_id: str, learner_id: str = ""
+) -> BufferSet | None:
+    """Returns the run's buffers, verified by digest; None where it holds none."""
+    request = pb.FetchBuffersRequest(run_id=run_id, learner_id=learner_id)
+    receiver, buffers = None, None
+    async with contextlib.aclosing(buffer_calls(transport).fetch_buffers(request)) as responses:
+        async for response in responses:
+            if response.WhichOneof("kind") == "header":
+                receiver = BufferReceiver(response.header)
+            elif receiver is None:
+                raise malformed("buffers came without a header")
+            else:
+                buffers = receiver.add(response.chunk)
+    if receiver is not None and buffers is None:
+        raise DilocoError(Reason.TRUNCATED, "the buffers ended early; fetch them again")
+    return buffers

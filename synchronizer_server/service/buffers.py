@@ -1,0 +1,104 @@
+"""OfferBuffers and FetchBuffers: a model's persistent buffers, from and to learners."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from typing import Final
+
+from decoupled_diloco.buffer_sets import MAX_PAYLOAD_BYTES, BufferReceiver, BufferSet
+from decoupled_diloco.errors import DilocoError, Reason
+from decoupled_diloco.v1 import buffers_pb2 as pb
+from decoupled_diloco.wire import incarnation_from, malformed
+from synchronizer_server.buffers import Offer
+from synchronizer_server.convert import check_id
+from synchronizer_server.engine import Engine
+from synchronizer_server.limits import MAX_OBSERVERS, MAX_PER_PEER
+from synchronizer_server.service.identity import require_current
+
+MAX_UPLOAD_BYTES: Final = 2 * MAX_PAYLOAD_BYTES
+"""Of all offers that arrive at one time. One learner sends one at a time, so it cannot fill it."""
+
+
+async def offer_buffers(
+    engine: Engine, requests: AsyncIterator[pb.OfferBuffersRequest]
+) -> pb.OfferBuffersResponse:
+    """Serves one offer. No payload is read that is unchanged or would not be kept.
+
+    Raises:
+        DilocoError: as `require_current`, `BufferReceiver` and `PublishedBuffers.accept`;
+            OUT_OF_MEMORY_BUDGET, TOO_MANY_STREAMS, NO_PROGRESS, TRUNCATED.
+    """
+    first = await engine.limits.first("offer", requests)
+    if first is None or first.WhichOneof("kind") != "header":
+        raise malformed("an offer of buffers does not begin with its header")
+    header, buffers = first.header, engine.buffers
+    offer = Offer(
+        learner_id=check_id(header.learner_id, "learner_id"),
+        incarnation=incarnation_from(header.incarnation),
+        global_step=header.buffers.global_step,
+        is_last=header.is_last,
+    )
+    require_current(engine, offer.learner_id, offer.incarnation)
+    digest, current = header.buffers.digest, buffers.current
+    if not digest or (current is not None and digest == current.digest):
+        if offer.is_last:
+            await buffers.accept(offer, None)
+        return pb.OfferBuffersResponse()
+    # A seed or a last offer is not repeated, so it cannot rely on an upload that may yet fail.
+    may_skip = engine.core.state.seeded and not offer.is_last
+    if not buffers.wants(offer) or (may_skip and buffers.is_arriving(offer)):
+        return pb.OfferBuffersResponse()
+    if not header.has_payload:
+        return pb.OfferBuffersResponse(needs_payload=True)
+    receiver, upload = BufferReceiver(header.buffers), (offer, header.buffers.payload_bytes)
+    with engine.limits.hold("offer", offer.learner_id, 1):
+        if sum(num_bytes for _, num_bytes in (*buffers.uploads, upload)) > MAX_UPLOAD_BYTES:
+            raise DilocoError(
+                Reason.OUT_OF_MEMORY_BUDGET, "other learners are sending their buffers; try again"
+            )
+        buffers.uploads.append(upload)
+        try:
+            offered = await _receive(receiver, requests, engine.parts.settings.push_timeout_s)
+            require_current(engine, offer.learner_id, offer.incarnation)
+            await buffers.accept(offer, offered)
+        finally:
+            buffers.uploads.remove(upload)
+    return pb.OfferBuffersResponse()
+
+
+async def _receive(
+    receiver: BufferReceiver, requests: AsyncIterator[pb.OfferBuffersRequest], timeout_s: float
+) -> BufferSet:
+    while True:
+        try:
+            async with asyncio.timeout(timeout_s):
+                request = await anext(aiter(requests), None)
+        except TimeoutError:
+            raise DilocoError(
+                Reason.NO_PROGRESS, f"no part of the buffers came for {timeout_s:g} s; try again"
+            ) from None
+        if request is None:
+            raise DilocoError(Reason.TRUNCATED, "the buffers ended early; send them again")
+        if (offered := receiver.add(request.chunk)) is not None:
+            return offered
+
+
+async def fetch_buffers(
+    engine: Engine, request: pb.FetchBuffersRequest
+) -> AsyncIterator[pb.FetchBuffersResponse]:
+    """Sends the current set; nothing where the run holds none.
+
+    Raises:
+        DilocoError: RUN_MISMATCH, TOO_MANY_STREAMS.
+    """
+    run_id = engine.parts.settings.run_id
+    if request.run_id and request.run_id != run_id:
+        raise DilocoError(
+            Reason.RUN_MISMATCH, f"this synchronizer serves run {run_id!r}; check the address"
+        )
+    learner_id = request.learner_id and check_id(request.learner_id, "learner_id")
+    with engine.limits.hold("fetch", learner_id, MAX_PER_PEER if learner_id else MAX_OBSERVERS):
+        if (current := engine.buffers.current) is not None:
+            for message in current.messages():
+                yield message
