@@ -43,6 +43,22 @@ from its section of the TOML file given with `--config`, else it has its default
 variables are refused with the nearest name. A list is a repeated flag, or a variable with commas.
 `--no-NAME` turns a switch off.
 
+A store that holds a run replaces the defaults of the settings below with its own values, kept in
+`settings.json`. A conflicting value is refused by name.
+
+| setting | may change at a restart |
+| --- | --- |
+| `data_mode` | no |
+| `num_learners` | with leases |
+| `data_length` | with shards, where it has no effect |
+| `strategy`, `num_fragments`, `overlap` | if the layout stays the same |
+| `outer_optimizer`, `outer_learning_rate`, `outer_momentum` | yes; the buffer carries over |
+| shipped trainer: corpus, `seed`, `sequence_length` | no |
+| shipped trainer: `batch_size` | with leases |
+
+A store without that file takes the values from its tape. Without a tape only the layout and the
+data mode are known, so give the run's `num_learners` at the first start.
+
 `diloco run` has defaults of its own for `run_id` and `total_global_steps`, and fits the trainer's
 schedule and shards to the run. `diloco simulate` and `diloco plan` read `[model]` and `[run]`, with
 variables `DILOCOSIM_<NAME>`.

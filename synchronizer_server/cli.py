@@ -21,6 +21,7 @@ from synchronizer_server.going_back import LATEST, go_back
 from synchronizer_server.server import Server, serve_owner
 from synchronizer_server.settings import ServerSettings
 from synchronizer_server.store.disk import DiskStore
+from synchronizer_server.stored_settings import stored_settings
 
 T = TypeVar("T")
 
@@ -52,7 +53,11 @@ def cli() -> None:
 @click_options(ServerSettings)
 @click_options(RunSettings, exclude=("trainer_json",))
 def serve(config_file: Path | None, trainer_json_file: Path | None, **flags: object) -> int:
-    """Serves one run until SIGTERM."""
+    """Serves one run until SIGTERM.
+
+    A store that holds a run supplies its settings of data, layout and outer optimizer where they
+    are not given.
+    """
     if trainer_json_file is not None:
         try:
             flags["trainer_json"] = trainer_json_file.read_text(encoding="utf-8")
@@ -60,8 +65,9 @@ def serve(config_file: Path | None, trainer_json_file: Path | None, **flags: obj
             raise UsageError(
                 Reason.CONFIG_INVALID, f"--trainer-json-file cannot be read: {error}"
             ) from error
-    run = _load(RunSettings, "run", flags, config_file)
     settings = _load(ServerSettings, "synchronizer", flags, config_file)
+    stored = stored_settings(settings.store, settings.tape_dir)
+    run = _load(RunSettings, "run", flags, config_file, defaults=stored)
     configure_logging(
         log_format="json" if settings.log_format == "json" else "text", process="synchronizer"
     )
@@ -115,10 +121,22 @@ def restore(store: Path, run_id: str, snapshots: Path | None, snapshot: str) -> 
     return EXIT_OK
 
 
-def _load(cls: type[T], section: str, flags: dict[str, object], file: Path | None) -> T:
+def _load(
+    cls: type[T],
+    section: str,
+    flags: dict[str, object],
+    file: Path | None,
+    defaults: dict[str, object] | None = None,
+) -> T:
     others = {name: other for name, other in SECTIONS.items() if name != section}
     return load_settings(
-        cls, flags=flags, environ=os.environ, file=file, section=section, others=others
+        cls,
+        flags=flags,
+        environ=os.environ,
+        file=file,
+        section=section,
+        others=others,
+        defaults=defaults or {},
     ).value
 
 

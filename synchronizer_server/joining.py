@@ -248,8 +248,8 @@ class JoinDesk:
             raise DilocoError(
                 Reason.NO_SHARD_LEFT,
                 f"{learner_id} cannot join: all {state.settings.num_learners} data shards belong "
-                "to other learner ids; join under one of those, or plan more learners at the "
-                "start, or set data_mode = leases, with which any number may join",
+                "to other learner ids; join under one of those, or begin a new run with more "
+                "num_learners, or with data_mode = leases, with which any number may join",
             )
         if state.roster.find(learner_id) is None and len(state.roster) >= MAX_LEARNERS:
             raise DilocoError(

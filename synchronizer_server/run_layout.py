@@ -25,15 +25,17 @@ def layout_from(description: RunDescription | None, settings: RunSettings) -> La
         raise DilocoError(
             Reason.STORE_CORRUPT, f"the store's layout cannot be read ({error}); restore a backup"
         ) from error
+    problem = ""
     try:
         layout = layout_in(settings, tensors)
-    except UsageError:
-        layout = None  # what no layout can be made with is another one, too
+    except UsageError as error:
+        layout, problem = None, f" ({error.message})"
     if layout is None or layout.fingerprint != fingerprint:
         raise UsageError(
             Reason.CONFIG_CONFLICT,
             f"the store holds strategy {kept.get('strategy')!r} with {kept.get('num_fragments')} "
-            "fragments, the settings another layout: the layout of a run is fixed once; start with "
-            "the settings of the run, or choose a new run_id and store",
+            f"fragments, but strategy = {settings.strategy} and num_fragments = "
+            f"{settings.num_fragments} give another layout{problem}: the layout of a run is fixed "
+            "once; leave these settings out, or choose a new run_id and store",
         )
     return layout

@@ -59,6 +59,7 @@ from synchronizer_server.service.switchboard import Switchboard, SwitchedAdmin, 
 from synchronizer_server.settings import ServerSettings
 from synchronizer_server.store.disk import DiskStore
 from synchronizer_server.store.identity import StoreIdentity
+from synchronizer_server.stored_settings import check_settings, record_settings
 from synchronizer_server.tape.desk import TapeOptions
 
 logger = logging.getLogger(__name__)
@@ -120,6 +121,8 @@ class Server:
             tape=_tape_options(settings),
         )
         try:
+            check_settings(settings.store, self._run, settings.tape_dir)
+            record_settings(settings.store, self._run)
             election = None if keeper is None else self._election(keeper, outside)
             return await self._serve(outside, election)
         finally:

@@ -100,6 +100,7 @@ def load_settings(
     section: str | None = None,
     others: Mapping[str, type[Any]] = MappingProxyType({}),
     prefix: str = ENV_PREFIX,
+    defaults: Mapping[str, object] = MappingProxyType({}),
 ) -> Loaded[T]:
     """Resolves the settings of one dataclass.
 
@@ -113,6 +114,7 @@ def load_settings(
         others: the other sections of the same file with their dataclasses. Their sections in the
             file and their variables in the environment are known, all the rest is refused.
         prefix: prefix of the environment variables.
+        defaults: values by name that replace the defaults of ``cls``.
 
     Raises:
         UsageError: CONFIG_UNKNOWN_KEY for a key or variable that nobody knows (with the nearest
@@ -144,7 +146,7 @@ def load_settings(
                 "in the configuration file",
             )
         else:
-            origins[name], values[name] = "default", setting.default
+            origins[name], values[name] = "default", defaults.get(name, setting.default)
     return Loaded(
         value=_construct(cls, values, origins, prefix),
         origins=MappingProxyType(origins),
