@@ -3,19 +3,23 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Iterable, Iterator, Sequence
+import logging
+import os
+from collections.abc import Sequence
 from types import TracebackType
 from typing import Any, ClassVar, Self
 
 import torch.distributed as dist
 from torch import nn
 from torch.optim import Optimizer
-from torch.optim.lr_scheduler import ChainedScheduler, LRScheduler, ReduceLROnPlateau
+from torch.optim.lr_scheduler import LRScheduler
 
 from decoupled_diloco.errors import Reason, UsageError
 from learner_client import Island, Learner, OptimizerState
-from learner_client.hooks import GlobalSchedule
+from learner_client.integrations.schedule import FleetSchedule, Span
 from learner_client.integrations.trackers import Figures
+
+_LOG = logging.getLogger(__name__)
 
 
 class LearnerCallback:
@@ -24,9 +28,11 @@ class LearnerCallback:
     As a context manager it leaves the run on any exception.
 
     Args:
-        learner_id: stable id of this learner.
-        **options: other keyword arguments of ``Learner`` or ``Island``: ``address``, ``security``
-            and so on. ``recover`` is ``peer`` unless given.
+        learner_id: stable id of this learner; ``DILOCO_LEARNER_ID`` by default.
+        stretch_schedule: whether a learning-rate schedule with an end is fitted to the run.
+            Without this it keeps its length in steps, and still follows the fleet's progress.
+        **options: other keyword arguments of ``Learner`` or ``Island``, with the same defaults from
+            ``DILOCO_*`` variables. ``recover`` is ``peer`` where neither gives it.
 
     Attributes:
         splits_batches: whether the trainer itself spreads a stream's batches over its ranks.
@@ -34,8 +40,15 @@ class LearnerCallback:
 
     splits_batches: ClassVar[bool] = False
 
-    def __init__(self, *, learner_id: str, **options: Any) -> None:  # noqa: ANN401 - of Learner
-        self._options = {"learner_id": learner_id, "recover": "peer", **options}
+    def __init__(
+        self,
+        *,
+        learner_id: str | None = None,
+        stretch_schedule: bool = True,
+        **options: Any,  # noqa: ANN401 - of Learner
+    ) -> None:
+        self._options: dict[str, Any] = {"learner_id": learner_id, **options}
+        self._stretch_schedule = stretch_schedule
         self._learner: Learner | Island | None = None
         self._joined = contextlib.ExitStack()
 
@@ -67,20 +80,48 @@ class LearnerCallback:
     def _join(self, model: nn.Module, optimizers: Sequence[Optimizer], *, is_resumed: bool) -> None:
         self._joined.close()  # a trainer may begin again after an exception that it told nobody
         options = {"inner_state": OptimizerState(model, optimizers), **self._options}
+        environ = os.environ if options.get("environ") is None else options["environ"]
         if is_resumed:  # the trainer's checkpoint has the optimizer's state
             options["recover"] = "params"
+        elif options.get("recover") is None and not environ.get("DILOCO_RECOVER", "").strip():
+            options["recover"] = "peer"
         if dist.is_initialized() and dist.get_world_size() > 1:
             self._learner = self._joined.enter_context(Island(model, **options))
         else:
             options.pop("rank_timeout_s", None)  # an island may come back as one process
             self._learner = self._joined.enter_context(Learner(model, **options))
         self._figures = Figures(self._learner)
+        run = self._learner.settings
+        # Progress is counted in inner steps of a typical learner: H / P per global step.
+        self._round_steps = run.sync_interval / len(self._learner.status.versions)
+        self._run_steps = run.total_global_steps * self._round_steps
+        self._global_step = self._learner.global_step
+        self._progress = self._global_step * self._round_steps
+        self._schedules: list[tuple[FleetSchedule, float]] = []
 
-    def _catch_up(self, schedulers: Sequence[LRScheduler], *, period: int = 1) -> None:
-        """Brings schedules to where the fleet is; the trainer steps them every ``period`` steps."""
-        status = self.learner.status
-        num_steps = status.global_step * self.learner.settings.sync_interval // len(status.versions)
-        GlobalSchedule(list(_counting(schedulers))).follow(num_steps // period)
+    def _take_over(self, scheduler: LRScheduler, span: Span | None, *, period: float = 1) -> None:
+        """Moves a scheduler by the fleet's progress, one step per ``period`` inner steps."""
+        run_length = self._run_steps / period if self._stretch_schedule else 0
+        if span is not None and not run_length and self._progress / period >= span.length:
+            _LOG.warning(
+                "the fleet is past the end of this learning-rate schedule, so the learner trains "
+                "at its final rate; lengthen the schedule, or give the run total_global_steps"
+            )
+        schedule = FleetSchedule(scheduler, span, run_length)
+        self._joined.callback(schedule.release)
+        self._schedules.append((schedule, period))
+        schedule.follow(self._progress / period)
+
+    def _check_limit(self, num_left: float) -> None:
+        """Warns where the trainer's limit, ``num_left`` inner steps away, precedes the run's."""
+        needed = self._run_steps - self._progress
+        if num_left < needed:
+            _LOG.warning(
+                "the trainer stops after %d more steps, but the run and its learning-rate schedule "
+                "take about %d more; raise max_steps, or lower the run's total_global_steps",
+                num_left,
+                needed,
+            )
 
     def _step(
         self, num_tokens: int, loss: float | None, num_samples: int | None = None, *, is_last: bool
@@ -94,17 +135,16 @@ class LearnerCallback:
         is_over = learner.finished or learner.draining
         if is_over or is_last:  # now, so that the trainer's last evaluation and checkpoint see it
             learner.adopt_published()
+        self._advance()
         return is_over
 
-
-def _counting(schedulers: Iterable[object]) -> Iterator[LRScheduler]:
-    """Those that are functions of a step count; of a chain, its parts."""
-    for scheduler in schedulers:
-        if isinstance(scheduler, ChainedScheduler):
-            yield from _counting(scheduler._schedulers)
-        elif (
-            isinstance(scheduler, LRScheduler)
-            and not isinstance(scheduler, ReduceLROnPlateau)
-            and hasattr(scheduler, "last_epoch")
-        ):
-            yield scheduler
+    def _advance(self) -> None:
+        """Counts own steps between two global steps, but never beyond the next one."""
+        global_step = self.learner.global_step
+        reached = global_step * self._round_steps
+        if global_step == self._global_step:
+            self._progress = min(self._progress + 1, reached + self._round_steps)
+        else:
+            self._global_step, self._progress = global_step, reached
+        for schedule, period in self._schedules:
+            schedule.follow(self._progress / period)

@@ -4,14 +4,17 @@
 
 from __future__ import annotations
 
+import dataclasses
 import logging
 from typing import Any
 
+from accelerate.utils import parse_flag_from_env
 from transformers import TrainerCallback, TrainerControl, TrainerState, TrainingArguments
 
 from decoupled_diloco.errors import Reason, UsageError
 from learner_client.integrations.callback import LearnerCallback
 from learner_client.integrations.loading import ShardedStream
+from learner_client.integrations.schedule import can_follow, span_of
 
 _LOG = logging.getLogger(__name__)
 
@@ -21,7 +24,7 @@ class DilocoCallback(LearnerCallback, TrainerCallback):
 
     ::
 
-        with DilocoCallback(address="127.0.0.1:50051", learner_id="learner-0") as diloco:
+        with DilocoCallback() as diloco:
             Trainer(model, args, train_dataset=data, callbacks=[diloco]).train()
 
     The Trainer tells no callback of an exception, hence the ``with``. Tokens are those that the
@@ -38,10 +41,11 @@ class DilocoCallback(LearnerCallback, TrainerCallback):
         Raises:
             UsageError: ``CONFIG_CONFLICT`` for DeepSpeed, FSDP, or data that would go wrong.
         """
-        if args.deepspeed or args.fsdp:
+        if _shards_parameters(args):
             raise _conflict(
-                "the Trainer's DeepSpeed and FSDP are not supported; use DDP, or FSDP2 in a loop "
-                "of your own (examples/titan_loop.py)"
+                "the Trainer's DeepSpeed, FSDP and Megatron-LM are not supported, whether its "
+                "arguments or `accelerate launch` turn them on; use DDP, or FSDP2 in a loop of "
+                "your own (examples/titan_loop.py)"
             )
         is_resumed = state.global_step > 0
         data = kwargs["train_dataloader"].dataset
@@ -67,7 +71,12 @@ class DilocoCallback(LearnerCallback, TrainerCallback):
                 "Trainers with the same data and seed train on the same batches; give each "
                 "learner a ShardedStream, data of its own, or its own data_seed"
             )
-        self._catch_up([kwargs["lr_scheduler"]])
+        self._check_limit(state.max_steps - state.global_step)
+        if can_follow(scheduler := kwargs["lr_scheduler"]):
+            span = span_of(scheduler, state.max_steps)
+            if span is not None and 0 < args.warmup_steps < 1:
+                span = dataclasses.replace(span, warmup=0)  # a share is stretched like the rest
+            self._take_over(scheduler, span)
 
     def on_step_end(
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any
@@ -106,6 +115,14 @@ class DilocoCallback(LearnerCallback, TrainerCallback):
         with self._joined:
             if not (args.load_best_model_at_end and state.best_model_checkpoint):
                 self.learner.adopt_published()
+
+
+def _shards_parameters(args: TrainingArguments) -> bool:
+    """Whether the arguments, or the variables of ``accelerate launch``, move the parameters."""
+    backends = ("DEEPSPEED", "FSDP", "MEGATRON_LM")
+    return bool(args.deepspeed or args.deepspeed_plugin or args.fsdp) or any(
+        parse_flag_from_env(f"ACCELERATE_USE_{name}") for name in backends
+    )
 
 
 def _conflict(message: str) -> UsageError:

@@ -12,10 +12,11 @@ import torch
 from lightning.pytorch import Callback, LightningModule, Trainer
 from lightning.pytorch.strategies import DDPStrategy, DeepSpeedStrategy, SingleDeviceStrategy
 from lightning.pytorch.utilities.data import extract_batch_size
-from torch.optim.lr_scheduler import LRScheduler
+from lightning.pytorch.utilities.exceptions import SIGTERMException
 
-from decoupled_diloco.errors import Reason, UsageError
+from decoupled_diloco.errors import EXIT_DRAINED, Reason, UsageError
 from learner_client.integrations.callback import LearnerCallback
+from learner_client.integrations.schedule import can_follow, span_of
 
 
 class DilocoCallback(LearnerCallback, Callback):
@@ -23,13 +24,13 @@ class DilocoCallback(LearnerCallback, Callback):
 
     ::
 
-        diloco = DilocoCallback(address="127.0.0.1:50051", learner_id="learner-0")
+        diloco = DilocoCallback()
         Trainer(callbacks=[diloco], max_epochs=-1).fit(module, datamodule)
 
     It has joined by the time ``train_dataloader`` is called, which may use ``diloco.learner``.
 
     Args:
-        learner_id: stable id of this learner.
+        learner_id: stable id of this learner; ``DILOCO_LEARNER_ID`` by default.
         count_tokens: tokens of a batch, which weigh the learner; by default its samples.
         **options: see `LearnerCallback`.
     """
@@ -37,7 +38,7 @@ class DilocoCallback(LearnerCallback, Callback):
     def __init__(
         self,
         *,
-        learner_id: str,
+        learner_id: str | None = None,
         count_tokens: Callable[[Any], int] = extract_batch_size,
         **options: Any,
     ) -> None:
@@ -64,16 +65,25 @@ class DilocoCallback(LearnerCallback, Callback):
         self._join(trainer.model, trainer.optimizers, is_resumed=trainer.ckpt_path is not None)
 
     def on_train_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
-        """Catches up with the fleet's schedule, now that a checkpoint's is restored."""
-        accumulated = trainer.accumulate_grad_batches
-        by_period: dict[int, list[LRScheduler]] = {}
+        """Takes the schedulers over, now that a checkpoint's are restored."""
+        accumulated, limit = trainer.accumulate_grad_batches, trainer.estimated_stepping_batches
+        has_limit = 0 <= limit < math.inf
+        if has_limit:
+            self._check_limit(limit - trainer.global_step)
         for config in trainer.lr_scheduler_configs:
-            if config.interval == "step" and not config.reduce_on_plateau:
+            scheduler: Any = config.scheduler
+            if config.reduce_on_plateau or not can_follow(scheduler):
+                continue
+            if config.interval == "step":
                 # The frequency counts batches, and is looked at where the optimizer has stepped.
                 period = math.lcm(config.frequency, accumulated) // accumulated
-                by_period.setdefault(period, []).append(config.scheduler)
-        for period, schedulers in by_period.items():
-            self._catch_up(schedulers, period=period)
+                span = span_of(scheduler, int(limit) // period if has_limit else None)
+                self._take_over(scheduler, span, period=period)
+            elif self._run_steps and self._stretch_schedule:
+                # Epochs differ between learners and may never end: the run is divided evenly.
+                span = span_of(scheduler, trainer.max_epochs)
+                if span is not None and span.length:
+                    self._take_over(scheduler, span, period=self._run_steps / span.length)
         self._begin_step(trainer)
 
     def on_train_batch_end(
@@ -108,13 +118,22 @@ class DilocoCallback(LearnerCallback, Callback):
         self.learner.adopt_published()
 
     def on_fit_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
-        """Leaves the run."""
+        """Leaves the run.
+
+        Raises:
+            SIGTERMException: after a SIGTERM in the last batch, which Lightning would swallow.
+        """
         self._joined.close()
+        if trainer.received_sigterm:
+            raise SIGTERMException(EXIT_DRAINED)
 
     def on_exception(
         self, trainer: Trainer, pl_module: LightningModule, exception: BaseException
     ) -> None:
-        """Leaves the run, and says why."""
+        """Leaves the run with the exception as the reason. SIGTERM ends with exit code 143."""
+        if isinstance(exception, SIGTERMException):
+            # Lightning's exit code is 0, which a launcher would take for a completed training.
+            exception.code = EXIT_DRAINED
         self.__exit__(type(exception), exception, exception.__traceback__)
 
     def _begin_step(self, trainer: Trainer) -> None:

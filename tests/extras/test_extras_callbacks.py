@@ -2,93 +2,33 @@
 
 from __future__ import annotations
 
+import os
+import signal
 from concurrent.futures import ThreadPoolExecutor
 
 import datasets
 import lightning.pytorch as pl
 import pytest
 import torch
-import transformers
 from accelerate.data_loader import prepare_data_loader
 from safetensors.torch import load_file
 from torch.optim import lr_scheduler
 from torch.utils.data import DataLoader
 
-from examples.common import SAMPLES, ByteModel, train_step
-from learner_client import Learner, OptimizerState, RunSettings, UsageError
+from examples.common import SAMPLES, train_step
+from learner_client import Learner, OptimizerState, UsageError
+from learner_client import learner as learner_module
+from learner_client.inner_work import InnerWork
 from learner_client.integrations import huggingface, lightning
-from learner_client.integrations.loading import FleetBatchSampler, ShardedStream
-from tests.extras.running import assert_same, until
+from learner_client.integrations.loading import ShardedStream
+from tests.extras.running import assert_same, python, until
+from tests.extras.trainers import QUIET, Module, Padded, hf_trainer, local, pl_trainer
 
-pytestmark = pytest.mark.filterwarnings(
-    "ignore::lightning.fabric.utilities.warnings.PossibleUserWarning",  # more workers, an idle GPU
-    "ignore:.*LeafSpec.* is deprecated",  # Lightning's own use of torch
-)
-
-
-class Padded(ByteModel):
-    def forward(self, input_ids, attention_mask, return_loss=True):
-        return {"loss": super().forward(input_ids)}
-
-
-def hf_trainer(folder, diloco, after_step=lambda state: None, **arguments):
-    class After(transformers.TrainerCallback):
-        def on_step_end(self, args, state, control, **_):
-            after_step(state)
-
-    rows = [{"input_ids": x[:8], "attention_mask": [1] * 5 + [0] * 3} for x in SAMPLES[:48]]
-    args = transformers.TrainingArguments(
-        folder,
-        per_device_train_batch_size=2,
-        gradient_accumulation_steps=3,
-        use_cpu=True,
-        disable_tqdm=True,
-        **{"max_steps": 10**6, "logging_steps": 1} | arguments,
-    )
-    return transformers.Trainer(
-        Padded(), args, train_dataset=rows, eval_dataset=rows[:8], callbacks=[diloco, After()]
-    )
-
-
-class Module(pl.LightningModule):
-    def __init__(self, diloco):
-        super().__init__()
-        self.model, self.diloco, self.losses = ByteModel(), diloco, []
-
-    def training_step(self, batch):
-        loss = self.model(batch)
-        self.losses.append(loss.item())
-        return loss
-
-    def train_dataloader(self):
-        sampler = FleetBatchSampler(self.diloco.learner, len(SAMPLES), 2, batches_per_step=3)
-        return DataLoader(SAMPLES, batch_sampler=sampler)
-
-    def configure_optimizers(self):
-        optimizer = torch.optim.AdamW(self.parameters())
-        scheduler = lr_scheduler.ExponentialLR(optimizer, 0.999)
-        return [optimizer], [{"scheduler": scheduler, "interval": "step"}]
-
-
-def pl_trainer(diloco, after_batch=lambda trainer: None, **arguments):
-    after = pl.callbacks.LambdaCallback(on_train_batch_end=lambda trainer, *_: after_batch(trainer))
-    return pl.Trainer(
-        callbacks=[diloco, after],
-        accumulate_grad_batches=3,
-        accelerator="cpu",
-        barebones=True,
-        **{"max_epochs": -1} | arguments,
-    )
+pytestmark = QUIET
 
 
 def fail(_):
     raise ZeroDivisionError
-
-
-def local(integration, total: int, **options):
-    """A callback whose run makes one global step per inner step."""
-    run = RunSettings(num_learners=1, num_fragments=4, sync_interval=4, total_global_steps=total)
-    return integration.DilocoCallback(learner_id="a", mode="local", settings=run, **options)
 
 
 def complete(run, model) -> None:
@@ -337,3 +277,66 @@ def test_the_options_of_an_island_serve_one_that_has_shrunk_to_a_process():
     diloco = local(lightning, 1, rank_timeout_s=60)
     pl_trainer(diloco).fit(Module(diloco))
     assert diloco.learner.finished
+
+
+@pytest.mark.parametrize("backend", ["DEEPSPEED", "FSDP", "MEGATRON_LM"])
+def test_sharding_by_accelerate_launch_is_refused_before_joining(backend, tmp_path, monkeypatch):
+    diloco = local(huggingface, 4)
+    trainer = hf_trainer(tmp_path, diloco)
+    monkeypatch.setenv(f"ACCELERATE_USE_{backend}", "true")
+    with pytest.raises(UsageError, match="accelerate launch"):
+        trainer.train()
+    with pytest.raises(UsageError, match="joins when training begins"):
+        _ = diloco.learner
+
+
+@pytest.mark.parametrize(
+    ("variable", "options", "expected"),
+    [("", {}, "peer"), ("params", {}, "params"), ("params", {"recover": "peer"}, "peer")],
+)
+def test_recover_comes_from_the_argument_then_the_variable_then_is_peer(
+    variable, options, expected, monkeypatch
+):
+    monkeypatch.setenv("DILOCO_RECOVER", variable)
+    modes = []
+    monkeypatch.setattr(
+        learner_module,
+        "InnerWork",
+        lambda state, mode: modes.append(mode) or InnerWork(state, mode),
+    )
+    diloco = local(lightning, 1, **options)
+    pl_trainer(diloco).fit(Module(diloco))
+    assert modes == [expected]
+
+
+SCRIPTS = {
+    "huggingface": "with huggingface.DilocoCallback() as diloco: hf_trainer('.', diloco).train()",
+    "lightning": "diloco = lightning.DilocoCallback(); pl_trainer(diloco).fit(Module(diloco))",
+}
+
+
+@pytest.mark.parametrize("library", SCRIPTS)
+def test_sigterm_leaves_the_fleet_and_ends_the_process_as_terminated(library, serve, tmp_path):
+    """The callback has no arguments: the variables say all."""
+    run = serve()
+    script = (
+        f"from learner_client.integrations import {library}\n"
+        "from tests.extras.trainers import Module, hf_trainer, pl_trainer\n"
+        f"import os; os.chdir({str(tmp_path)!r})\n{SCRIPTS[library]}"
+    )
+    variables = {"DILOCO_ADDRESS": run.address, "DILOCO_LEARNER_ID": "a"}
+    with python(["-c", script], env=os.environ | variables) as process:
+        until(lambda: run.operator.status().global_step or process.poll() is not None, 120)
+        process.terminate()
+        assert process.wait(60) in (-signal.SIGTERM, 128 + signal.SIGTERM)
+    run.left()
+
+
+def test_lightning_reports_a_sigterm_in_its_last_batch():
+    diloco = local(lightning, 1)
+    trainer = pl_trainer(
+        diloco, lambda x: x.global_step and signal.raise_signal(signal.SIGTERM), max_steps=1
+    )
+    with pytest.raises(SystemExit) as caught:
+        trainer.fit(Module(diloco))
+    assert caught.value.code == 128 + signal.SIGTERM

@@ -1,0 +1,209 @@
+"""Drives a trainer's learning-rate scheduler by the fleet's progress instead of its own steps."""
+
+from __future__ import annotations
+
+import bisect
+import itertools
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Any, Final
+
+from torch.optim import lr_scheduler as schedulers
+from torch.optim.lr_scheduler import LRScheduler
+
+_FAR_STEPS: Final = 100
+"""Distance from which a scheduler with a closed form is moved at once, not step by step."""
+
+
+@dataclass(frozen=True, slots=True)
+class Span:
+    """The extent of a schedule that has an end, in steps of its scheduler.
+
+    Attributes:
+        length: the step at which it has its final rate.
+        warmup: steps of its warm-up.
+        cooldown: steps of a final decay that follows a constant phase.
+    """
+
+    length: int
+    warmup: int = 0
+    cooldown: int = 0
+
+
+class FleetSchedule:
+    """Takes a scheduler over from a trainer, until `release`.
+
+    Args:
+        scheduler: one that `can_follow`.
+        span: its extent; None for a schedule without an end, which advances step for step.
+        run_length: the number of steps onto which the span is mapped; 0 leaves it as it is.
+    """
+
+    def __init__(self, scheduler: LRScheduler, span: Span | None, run_length: float) -> None:
+        self._scheduler = scheduler
+        self._span = span
+        self._knots = _knots(span, run_length) if span is not None and run_length else []
+        self._class = original = type(scheduler)
+        # The trainers call step() themselves and cannot be told not to. An attribute on the
+        # instance would end up in state_dict(), and so in checkpoints; a subclass does not.
+        scheduler.__class__ = type(original.__name__, (original,), {"step": _ignore_step})
+
+    def release(self) -> None:
+        """Gives the scheduler back to its trainer."""
+        self._scheduler.__class__ = self._class
+
+    def follow(self, progress: float) -> None:
+        """Sets the rates for the point ``progress`` steps into the run."""
+        for (x0, y0), (x1, y1) in itertools.pairwise(self._knots):
+            if progress < x1:
+                target = y0 + (progress - x0) * (y1 - y0) / (x1 - x0)
+                break
+        else:
+            target = self._knots[-1][1] if self._knots else progress
+        step = int(target if self._span is None else min(target, self._span.length))
+        scheduler, held = self._scheduler, type(self._scheduler)
+        scheduler.__class__ = self._class
+        try:
+            _move(scheduler, step)
+        finally:
+            scheduler.__class__ = held
+        if isinstance(scheduler, schedulers.LambdaLR):
+            scheduler.last_epoch = int(target)  # it counts on beyond the end, at the final rate
+
+
+def can_follow(scheduler: object) -> bool:
+    """Whether a scheduler is a function of a step count, and needs no metric."""
+    if isinstance(scheduler, schedulers.ChainedScheduler):
+        return all(map(can_follow, scheduler._schedulers))
+    return (
+        isinstance(scheduler, LRScheduler)
+        and not isinstance(scheduler, schedulers.ReduceLROnPlateau)
+        and hasattr(scheduler, "last_epoch")
+    )
+
+
+def span_of(scheduler: LRScheduler, trainer_steps: int | None = None) -> Span | None:
+    """Returns the extent of a schedule; None where it has no end, or none that can be found.
+
+    Args:
+        scheduler: one that `can_follow`.
+        trainer_steps: the scheduler's steps within the trainer's own limit, if it has one.
+    """
+    match scheduler:
+        case schedulers.CosineAnnealingLR():
+            return Span(scheduler.T_max)
+        case schedulers.OneCycleLR():
+            return Span(scheduler.total_steps - 1)
+        case schedulers.PolynomialLR():
+            return Span(scheduler.total_iters)
+        case schedulers.LinearLR() if scheduler.end_factor < scheduler.start_factor:
+            return Span(scheduler.total_iters)
+        case schedulers.LambdaLR():
+            spans = (_span_of_function(each, trainer_steps) for each in scheduler.lr_lambdas)
+            return next(filter(None, spans), None)
+        case schedulers.SequentialLR():
+            return _span_of_sequence(scheduler, trainer_steps)
+        case schedulers.ChainedScheduler():
+            parts = [(x, span_of(x, trainer_steps)) for x in scheduler._schedulers]
+            lengths = [span.length for _, span in parts if span is not None]
+            warmups = [getattr(x, "total_iters", 0) for x, span in parts if span is None]
+            return Span(max(lengths), max(warmups, default=0)) if lengths else None
+    return None
+
+
+def _span_of_sequence(sequence: schedulers.SequentialLR, trainer_steps: int | None) -> Span | None:
+    starts = [0, *sequence._milestones]
+    rest = None if trainer_steps is None else trainer_steps - starts[-1]
+    last = span_of(sequence._schedulers[-1], rest)
+    if last is None or len(starts) == 1:
+        return last
+    length = starts[-1] + last.length
+    match len(starts), sequence._schedulers[0]:
+        case 2, schedulers.ConstantLR(factor=1):
+            return Span(length, cooldown=last.length)
+        case 2, _:
+            return Span(length, starts[1])
+    return Span(length, starts[1], last.length)
+
+
+def _span_of_function(factor: Callable[[int], float], trainer_steps: int | None) -> Span | None:
+    # The schedules of transformers are partial functions, whose keywords hold the lengths.
+    known = getattr(factor, "keywords", {})
+    warmup = known.get("num_warmup_steps", 0)
+    if "num_training_steps" in known:
+        return Span(known["num_training_steps"], warmup)
+    if "num_stable_steps" in known:
+        cooldown = known["num_decay_steps"]
+        return Span(warmup + max(known["num_stable_steps"], 0) + cooldown, warmup, cooldown)
+    if trainer_steps is None or trainer_steps < 1:
+        return None
+    # Any other function was written for the trainer's limit if it is still high halfway there, and
+    # has fallen at the limit. That excludes a shorter schedule, and an inverse square root.
+    end = trainer_steps - 1
+    early, middle, late, last = (factor(int(share * end)) for share in (0.1, 0.5, 0.75, 1.0))
+    if not (0.2 * early <= middle >= late >= last and last < 0.5 * middle):
+        return None
+    peak = bisect.bisect(range(end // 2), False, key=lambda x: factor(x + 1) <= factor(x))
+    return Span(end, peak)
+
+
+def _knots(span: Span, run_length: float) -> list[tuple[float, float]]:
+    """Points (steps into the run, step of the scheduler), between which the mapping is linear."""
+
+    def scaled(phase: int) -> float:
+        """A phase keeps its steps where it fits into half of the run, else its share."""
+        if phase <= run_length / 2:
+            return phase
+        return run_length * max(phase / max(span.length, phase), 0.1)
+
+    warm_at = scaled(span.warmup)
+    return [
+        (0.0, 0.0),
+        (warm_at, span.warmup),
+        (max(run_length - scaled(span.cooldown), warm_at), span.length - span.cooldown),
+        (run_length, span.length),
+    ]
+
+
+def _move(scheduler: LRScheduler, step: int) -> None:
+    """Brings a scheduler to a step. One that is ahead, and cannot go back, waits for the fleet."""
+    distance = step - _position(scheduler)
+    # Or PyTorch warns a late joiner that the first rates are skipped, as is intended.
+    scheduler.optimizer._opt_called = True  # type: ignore[attr-defined]
+    if not 0 <= distance <= _FAR_STEPS and _jump(scheduler, step):
+        return
+    for _ in range(distance):
+        scheduler.step()
+
+
+def _position(scheduler: LRScheduler) -> int:
+    if isinstance(scheduler, schedulers.ChainedScheduler):
+        return _position(scheduler._schedulers[0])
+    return scheduler.last_epoch
+
+
+def _jump(scheduler: Any, step: int) -> bool:  # noqa: ANN401 - PyTorch has no public way
+    """Sets a scheduler to a step at once; False where its rate depends on the one before."""
+    groups = scheduler.optimizer.param_groups
+    if isinstance(scheduler, schedulers.SequentialLR):
+        index = bisect.bisect(scheduler._milestones, step)
+        part = scheduler._schedulers[index]
+        if not _jump(part, step - [0, *scheduler._milestones][index]):
+            return False
+        scheduler.last_epoch, scheduler._last_lr = step, part.get_last_lr()
+    elif isinstance(scheduler, schedulers.LambdaLR | schedulers.OneCycleLR):
+        scheduler.last_epoch = step - 1
+        scheduler.step()
+    elif hasattr(scheduler, "_get_closed_form_lr") and len(scheduler.base_lrs) == len(groups):
+        scheduler.last_epoch = step
+        scheduler._last_lr = scheduler._get_closed_form_lr()
+        for group, rate in zip(groups, scheduler._last_lr, strict=True):
+            # A rate that is a tensor keeps its identity, for compiled and captured steps.
+            group["lr"] = group["lr"].fill_(rate) if hasattr(group["lr"], "fill_") else rate
+    else:
+        return False
+    return True
+
+
+def _ignore_step(*_: object, **__: object) -> None:
+    """Stands in for ``step`` while the fleet's progress moves the scheduler."""

@@ -1,0 +1,223 @@
+"""Under both callbacks the learning rate follows the fleet's progress, and ends with the run."""
+
+from __future__ import annotations
+
+import itertools
+import math
+
+import pytest
+import torch
+import transformers
+from torch.optim import lr_scheduler
+
+from learner_client import Learner
+from learner_client.integrations import huggingface, lightning
+from learner_client.integrations.schedule import FleetSchedule, Span, span_of
+from tests.extras.running import until
+from tests.extras.trainers import QUIET, Module, Padded, hf_trainer, local, pl_trainer
+
+pytestmark = QUIET
+
+FAR = 10**9
+"""A limit that no run reaches."""
+
+
+def hf_rates(folder, diloco, after_step=lambda state: None, **arguments) -> list[float]:
+    """The rate of every step, as a share of the peak."""
+    trainer = hf_trainer(folder, diloco, after_step, learning_rate=1e-3, **arguments)
+    with diloco:
+        trainer.train()
+    return [x["learning_rate"] / 1e-3 for x in trainer.state.log_history if "learning_rate" in x]
+
+
+def pl_rates(diloco, make, interval="step", **arguments) -> list[float]:
+    rates = []
+
+    class Scheduled(Module):
+        def configure_optimizers(self):
+            optimizer = torch.optim.SGD(self.parameters(), 1e-3)
+            optimizer.register_step_pre_hook(
+                lambda *_: rates.append(optimizer.param_groups[0]["lr"] / 1e-3)
+            )
+            return [optimizer], [{"scheduler": make(optimizer), "interval": interval}]
+
+    pl_trainer(diloco, **arguments).fit(Scheduled(diloco))
+    return rates
+
+
+def cosine(num_steps: int) -> list[float]:
+    return [(1 + math.cos(math.pi * step / num_steps)) / 2 for step in range(num_steps)]
+
+
+def sgd() -> torch.optim.SGD:
+    return torch.optim.SGD([torch.nn.Parameter(torch.zeros(1))], 1.0)
+
+
+@pytest.mark.parametrize("max_steps", [20, 1000, FAR])
+@pytest.mark.parametrize("warmup", [4, 0.2], ids=["steps", "share"])
+def test_hugging_face_schedule_spans_the_run_whatever_max_steps(
+    max_steps, warmup, tmp_path, caplog
+):
+    rates = hf_rates(tmp_path, local(huggingface, 20), max_steps=max_steps, warmup_steps=warmup)
+    expected = [0, 0.25, 0.5, 0.75] + [1 - step / 16 for step in range(16)]
+    assert rates == pytest.approx(expected, abs=2e-3)
+    assert not caplog.records
+
+
+def test_hugging_face_keeps_the_final_decay_of_warmup_stable_decay(tmp_path):
+    kind = {"num_decay_steps": 4, "decay_type": "linear"}
+    rates = hf_rates(
+        tmp_path,
+        local(huggingface, 12),
+        warmup_steps=2,
+        lr_scheduler_type="warmup_stable_decay",
+        lr_scheduler_kwargs=kind,
+    )
+    assert rates == pytest.approx([0, 0.5] + [1] * 7 + [0.75, 0.5, 0.25])
+
+
+def test_schedule_without_an_end_is_not_stretched(tmp_path):
+    rates = hf_rates(
+        tmp_path, local(huggingface, 6), warmup_steps=1, lr_scheduler_type="inverse_sqrt"
+    )
+    assert rates == pytest.approx([0] + [step**-0.5 for step in range(1, 6)])
+
+
+@pytest.mark.parametrize(("total", "options"), [(0, {}), (100, {"stretch_schedule": False})])
+def test_schedule_keeps_its_length_in_an_endless_run_or_on_request(total, options, tmp_path):
+    rates = hf_rates(tmp_path, local(huggingface, total, **options), max_steps=4)
+    assert rates == pytest.approx([1, 0.75, 0.5, 0.25])
+
+
+def test_trainer_whose_limit_comes_first_stays_in_phase_and_warns(tmp_path, caplog):
+    rates = hf_rates(tmp_path, local(huggingface, 20), max_steps=10)
+    assert rates == pytest.approx([1 - step / 20 for step in range(10)], abs=0.051)
+    assert "stops after 10 more steps" in caplog.text
+    assert "about 20 more" in caplog.text
+
+
+def test_fast_learner_waits_at_the_next_global_step(serve, tmp_path):
+    run = serve(num_learners=2, quorum=2, total_global_steps=5)  # 2 inner steps per round; no round
+    diloco = huggingface.DilocoCallback(address=run.address, learner_id="a")
+    assert hf_rates(tmp_path, diloco, max_steps=10) == pytest.approx([1, 0.9] + [0.8] * 8)
+
+
+def test_slow_late_and_restarted_learner_has_the_rate_of_the_fleet(serve, tmp_path):
+    run = serve(num_learners=2, startup_wait_s=0.1, total_global_steps=100)
+    diloco = huggingface.DilocoCallback(address=run.address, learner_id="a", recover="params")
+    with Learner(Padded(), address=run.address, learner_id="b") as peer:
+
+        def run_ahead(num_rounds):
+            goal = peer.global_step + num_rounds
+            until(lambda: peer.step(num_tokens=1) or peer.global_step >= goal)
+
+        for is_restarted in (False, True):
+            run_ahead(10)
+            seen = []
+
+            class Rates(transformers.TrainerCallback):
+                def on_step_begin(self, *_, optimizer, seen=seen, **__):
+                    seen.append((diloco.learner.global_step, optimizer.param_groups[0]["lr"]))
+                    run_ahead(5)
+
+                def on_step_end(self, args, state, control, **_):
+                    control.should_training_stop = control.should_save = state.global_step % 3 == 0
+
+            trainer = hf_trainer(tmp_path, diloco, learning_rate=1.0)
+            trainer.add_callback(Rates)
+            trainer.train(resume_from_checkpoint=is_restarted)
+            assert len(seen) == 3
+            assert seen[0][0] >= 10
+            assert seen[2][0] >= seen[0][0] + 5
+            for global_step, rate in seen:
+                assert rate == pytest.approx(1 - global_step / 100, abs=0.011)
+            assert type(trainer.lr_scheduler) is lr_scheduler.LambdaLR
+
+
+@pytest.mark.parametrize(
+    ("make", "arguments"),
+    [
+        (lambda x: lr_scheduler.CosineAnnealingLR(x, FAR), {}),
+        (lambda x: lr_scheduler.CosineAnnealingLR(x, 100), {"max_steps": FAR}),
+        (lambda x: lr_scheduler.CosineAnnealingLR(x, 10), {"interval": "epoch"}),
+        (
+            lambda x: lr_scheduler.LambdaLR(x, lambda t: (1 + math.cos(math.pi * t / FAR)) / 2),
+            {"max_steps": FAR},
+        ),
+    ],
+    ids=["long", "short", "by epoch", "function of max_steps"],
+)
+def test_lightning_schedule_spans_the_run(make, arguments):
+    assert pl_rates(local(lightning, 10), make, **arguments) == pytest.approx(cosine(10), abs=1e-6)
+
+
+def test_lightning_keeps_the_warmup_of_a_sequence():
+    def make(optimizer):
+        warmup = lr_scheduler.LinearLR(optimizer, 0.5, total_iters=2)
+        decay = lr_scheduler.CosineAnnealingLR(optimizer, FAR)
+        return lr_scheduler.SequentialLR(optimizer, [warmup, decay], [2])
+
+    assert pl_rates(local(lightning, 12), make) == pytest.approx([0.5, 0.75, *cosine(10)], abs=1e-6)
+
+
+@pytest.mark.parametrize("run_length", [0, 50])
+@pytest.mark.parametrize(
+    "make",
+    [
+        lambda x: lr_scheduler.OneCycleLR(x, 1.0, total_steps=20),
+        lambda x: lr_scheduler.CosineAnnealingLR(x, 20),
+        lambda x: transformers.get_cosine_schedule_with_warmup(x, 2, 20),
+    ],
+    ids=["one cycle", "cosine", "cosine of transformers"],
+)
+def test_rate_stays_final_beyond_the_end(make, run_length):
+    scheduler = make(sgd())
+    schedule = FleetSchedule(scheduler, span_of(scheduler), run_length)
+    for progress in (50, 61, 1000):
+        schedule.follow(progress)
+        scheduler.step()
+        assert scheduler.optimizer.param_groups[0]["lr"] < 1e-5
+
+
+def test_warmup_longer_than_the_run_takes_a_tenth_of_it():
+    scheduler = transformers.get_linear_schedule_with_warmup(sgd(), 2000, FAR)
+    schedule, rates = FleetSchedule(scheduler, span_of(scheduler), 100), []
+    for progress in (5, 10, 55, 100):
+        schedule.follow(progress)
+        rates += scheduler.get_last_lr()
+    assert rates == pytest.approx([0.5, 1, 0.5, 0])
+
+
+@pytest.mark.parametrize(
+    ("factor", "span"),
+    [
+        (lambda t: min(t / 30, (10**6 - t) / (10**6 - 30)), Span(10**6 - 1, 30)),
+        (lambda t: max(1 - t / 1000, 0), None),
+        (lambda t: (1 + t) ** -0.5, None),
+        (lambda t: 0.999**t, None),
+        (lambda t: min(t / 30, 1), None),
+    ],
+    ids=["for the limit", "shorter", "inverse square root", "exponential", "warm-up alone"],
+)
+def test_function_is_stretched_only_where_it_decays_up_to_the_limit(factor, span):
+    assert span_of(lr_scheduler.LambdaLR(sgd(), factor), 10**6) == span
+
+
+def test_jump_gives_the_rates_of_single_steps():
+    def make():
+        optimizer = sgd()
+        parts = [
+            lr_scheduler.LinearLR(optimizer, 0.1, total_iters=300),
+            lr_scheduler.ConstantLR(optimizer, 1.0),
+            lr_scheduler.PolynomialLR(optimizer, 400, 2.0),
+        ]
+        return lr_scheduler.SequentialLR(optimizer, parts, [300, 600])
+
+    jumped, stepped = make(), make()
+    schedule = FleetSchedule(jumped, span_of(jumped), 0)
+    stepped.optimizer.step()
+    for before, step in itertools.pairwise([0, 150, 160, 590, 610, 800, 801]):
+        schedule.follow(step)
+        for _ in range(step - before):
+            stepped.step()
+        assert jumped.get_last_lr() == pytest.approx(stepped.get_last_lr())
