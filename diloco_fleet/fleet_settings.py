@@ -8,14 +8,23 @@ from __future__ import annotations
 
 import dataclasses
 import math
+import shlex
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 from types import MappingProxyType
 from typing import Any, Final
 
-from decoupled_diloco.config import ENV_PREFIX, Loaded, Origin, load_settings, read_section
+from decoupled_diloco.config import (
+    ENV_PREFIX,
+    Loaded,
+    Origin,
+    check_environ,
+    load_settings,
+    read_section,
+)
 from decoupled_diloco.errors import Reason, UsageError
+from decoupled_diloco.fault_points import VARIABLE as FAULTS
 from decoupled_diloco.setting_fields import settings_of
 from decoupled_diloco.settings import RunSettings
 from diloco_fleet.process import Restart
@@ -36,6 +45,15 @@ class FleetSettings:
         UsageError: CONFIG_INVALID, naming the setting.
     """
 
+    command: tuple[str, ...] = _setting(
+        (), "program and arguments of every learner, as given after --; the shipped trainer if none"
+    )
+    directory: Path | None = _setting(
+        None, "working directory of the command; if none, the current one when the run begins"
+    )
+    gpus_per_learner: int = _setting(
+        0, "GPUs that each copy of the command sees; 0 takes torchrun's --nproc-per-node, else 1"
+    )
     data: tuple[str, ...] = _setting(
         (),
         "text files, folders, glob patterns or .jsonl to train on; Python's documentation if none; "
@@ -111,6 +129,7 @@ class FleetSettings:
             ("checkpoint_every_s", 0.0, 1e6),
             ("evaluate_every", 1, 1_000_000_000),
             ("owners", 0, 32),
+            ("gpus_per_learner", 0, 1024),
             ("port", 0, 65535),
             ("restart_wait_s", 0.1, 86400.0),
             ("drain_s", 0.1, 86400.0),
@@ -157,6 +176,9 @@ class FleetSettings:
 _NEVER_CHOSEN: Final = frozenset({"trainer.num_shards", "trainer.corpus_hash", "run.data_length"})
 """Settings that the file of a run holds and that follow from other ones."""
 
+TRAINER_ONLY: Final = ("data", "evaluate_every", "tracker", "checkpoint_every_s")
+"""Settings of ``[fleet]`` that only the shipped trainer and its evaluator read."""
+
 SECTIONS: Final[Mapping[str, type[Any]]] = MappingProxyType(
     {"run": RunSettings, "trainer": TrainSettings, "fleet": FleetSettings}
 )
@@ -168,7 +190,7 @@ class Resolved:
 
     Attributes:
         run: the synchronizer's.
-        trainer: the trainers'.
+        trainer: the shipped trainer's; unused defaults where the learners are a user's command.
         fleet: this machine's.
         notes: sentences on what follows from a setting that was given now.
     """
@@ -178,14 +200,25 @@ class Resolved:
     fleet: Loaded[FleetSettings]
     notes: tuple[str, ...] = ()
 
+    @property
+    def command(self) -> tuple[str, ...]:
+        """The user's command; empty where the learners are the shipped trainer."""
+        return self.fleet.value.command
+
+    @property
+    def sections(self) -> tuple[Loaded[Any], ...]:
+        """The sections that apply to this fleet."""
+        return (self.run, self.fleet) if self.command else (self.run, self.trainer, self.fleet)
+
     def describe(self) -> list[str]:
         """Returns one line per setting that was given now or is not the default, and the notes."""
-        parts = (self.run, self.trainer, self.fleet)
-        return [*(line for part in parts for line in _chosen(part)), *self.notes]
+        where = self.fleet.value.directory
+        command = [f"command: {shlex.join(self.command)}  (in {where})"] if self.command else []
+        return [*command, *(line for x in self.sections for line in _chosen(x)), *self.notes]
 
     def to_toml(self) -> str:
         """Returns a TOML file from which the same settings load again."""
-        return "\n".join(part.to_toml() for part in (self.run, self.trainer, self.fleet))
+        return "\n".join(part.to_toml() for part in self.sections)
 
     def with_corpus(self, corpus_hash: str, num_windows: int) -> Resolved:
         """Returns the settings with the hash of the run's corpus and, leased, its length."""
@@ -222,11 +255,16 @@ def resolve(
     Raises:
         UsageError: CONFIG_UNKNOWN_KEY, CONFIG_INVALID, CONFIG_CONFLICT, QUORUM_ABOVE_LEARNERS.
     """
+    foreign = foreign_variables(environ)
+    settings = {name: value for name, value in environ.items() if name not in foreign}
+    fleet = _load_fleet(flags, settings, file)
+    if not fleet.value.command:
+        check_environ(environ, SECTIONS.values())  # only a user's command could read the others
     defaults = TrainSettings()
     run = _load(
         RunSettings,
         "run",
-        (flags, environ, file),
+        (flags, settings, file),
         {"run_id": default_run_id, "total_global_steps": defaults.total_global_steps},
     )
     if run.value.trainer_json:
@@ -234,14 +272,13 @@ def resolve(
             Reason.CONFIG_CONFLICT,
             "trainer_json cannot be given here; put the trainer's settings into section [trainer]",
         )
-    trainer, notes = _load_trainer(run.value, flags, environ, file)
+    trainer, notes = _load_trainer(run.value, flags, settings, file)
     if trainer.value.num_shards != run.value.num_learners:
         raise UsageError(
             Reason.CONFIG_CONFLICT,
             f"num_shards is {trainer.value.num_shards} but {run.value.num_learners} learners are "
             "planned, and each has a shard of its own; leave num_shards out",
         )
-    fleet = _load(FleetSettings, "fleet", (flags, environ, file), {})
     fleet.value.slow_factors(run.value.num_learners)
     if fleet.value.owners:
         run.value.check_owners()
@@ -251,6 +288,79 @@ def resolve(
 
     check_codecs(run.value)
     return Resolved(run=run, trainer=trainer, fleet=fleet, notes=notes)
+
+
+def stored_fleet(file: Path) -> FleetSettings:
+    """Reads section ``[fleet]`` of a run's own file, without flags and variables.
+
+    Raises:
+        UsageError: CONFIG_INVALID or CONFIG_UNKNOWN_KEY for a damaged file.
+    """
+    fleet: FleetSettings = _load(FleetSettings, "fleet", ({}, {}, file), {}).value
+    return fleet
+
+
+def foreign_variables(environ: Mapping[str, str]) -> list[str]:
+    """Returns the names of the ``DILOCO_`` variables that are no setting of a local fleet."""
+    known = {ENV_PREFIX + x.name.upper() for cls in SECTIONS.values() for x in settings_of(cls)}
+    return sorted(x for x in environ.keys() - known - {FAULTS} if x.startswith(ENV_PREFIX))
+
+
+def _load_fleet(
+    flags: Mapping[str, object], environ: Mapping[str, str], file: Path | None
+) -> Loaded[FleetSettings]:
+    """Loads the fleet's section; a command gets an absolute working directory."""
+    fleet: Loaded[FleetSettings] = _load(FleetSettings, "fleet", (flags, environ, file), {})
+    if fleet.value.command:
+        _refuse_trainer_settings(fleet, flags, environ, file)
+        directory = (fleet.value.directory or Path()).absolute()
+        value = dataclasses.replace(fleet.value, directory=directory)
+        return dataclasses.replace(fleet, value=value)
+    for name in ("gpus_per_learner", "directory"):
+        if getattr(fleet.value, name):
+            raise UsageError(
+                Reason.CONFIG_CONFLICT,
+                f"{_source(name, fleet.origins[name], 'fleet')} needs a command, as in: "
+                "diloco run -- python train.py",
+            )
+    return fleet
+
+
+def _refuse_trainer_settings(
+    fleet: Loaded[FleetSettings],
+    flags: Mapping[str, object],
+    environ: Mapping[str, str],
+    file: Path | None,
+) -> None:
+    """Refuses, by name, the settings that a user's command would silently ignore."""
+    in_file = read_section(file, "trainer", TrainSettings, SECTIONS) if file else {}
+    given = [_source(name, "file", "trainer") for name in in_file]
+    of_run = {setting.name for setting in settings_of(RunSettings)}
+    for name in (x.name for x in settings_of(TrainSettings) if x.name not in of_run):
+        if flags.get(name) is not None:
+            given.append(_source(name, "flag", "trainer"))
+        elif ENV_PREFIX + name.upper() in environ:
+            given.append(_source(name, "env", "trainer"))
+    defaults = FleetSettings()
+    for name in TRAINER_ONLY:
+        origin = fleet.origins[name]
+        # The file of a resumed run repeats every default.
+        if origin in {"flag", "env"} or getattr(fleet.value, name) != getattr(defaults, name):
+            given.append(_source(name, origin, "fleet"))
+    if fleet.value.recover == "checkpoint":
+        given.append(f"{_source('recover', fleet.origins['recover'], 'fleet')} checkpoint")
+    if given:
+        raise UsageError(
+            Reason.CONFIG_CONFLICT,
+            f"{', '.join(given)}: only for the shipped trainer, which a command replaces; the "
+            "command's own arguments go after --",
+        )
+
+
+def _source(name: str, origin: Origin, section: str) -> str:
+    """A setting as the user wrote it."""
+    spellings = {"flag": "--" + name.replace("_", "-"), "env": ENV_PREFIX + name.upper()}
+    return spellings.get(origin, f"[{section}] {name}")
 
 
 def _load_trainer(
@@ -345,7 +455,7 @@ def _chosen(part: Loaded[Any]) -> list[str]:
         for name, origin in part.origins.items()
         if origin == "file" and getattr(part.value, name) == defaults[name]
     }
-    hidden = repeated | _NEVER_CHOSEN
+    hidden = repeated | _NEVER_CHOSEN | {"fleet.command", "fleet.directory"}
     return [line for line in part.describe() if line.partition(" = ")[0] not in hidden]
 
 

@@ -22,14 +22,23 @@ def launch_command(command: list[str]) -> list[str]:
     return [sys.executable, "-m", "diloco_fleet.launch", str(os.getpid()), *command]
 
 
+def prctl(option: int, value: int) -> None:
+    """Sets an attribute of this process; Linux only."""
+    ctypes.CDLL(None, use_errno=True).prctl(option, value, 0, 0, 0)
+
+
+def die_with_parent(parent: int, number: signal.Signals) -> None:
+    """Asks the kernel for a signal at the death of the parent; exits if it is dead already."""
+    prctl(_PR_SET_PDEATHSIG, number)
+    if os.getppid() != parent:
+        os._exit(1)
+
+
 def main(arguments: list[str]) -> None:
     """Binds this process to its parent and becomes the program; returns only on failure."""
     parent, command = int(arguments[0]), arguments[1:]
     if sys.platform == "linux":
-        ctypes.CDLL(None, use_errno=True).prctl(_PR_SET_PDEATHSIG, signal.SIGKILL, 0, 0, 0)
-        # The parent may have died before the kernel was asked.
-        if os.getppid() != parent:
-            os._exit(1)
+        die_with_parent(parent, signal.SIGKILL)
     os.execvp(command[0], command)
 
 

@@ -23,6 +23,13 @@ from diloco_fleet.metrics import EVALUATOR, SYNCHRONIZER
 from diloco_fleet.process import ProcessSpec
 from diloco_fleet.run_files import RunFiles
 from diloco_fleet.standby import RedisPlan, plan_redis
+from diloco_fleet.user_command import (
+    TORCHRUN_VARIABLES,
+    check_command,
+    gpu_variables,
+    inherited_variables,
+    num_ranks,
+)
 from learner_client.integrations.trackers import check_trackers
 
 MAX_LOCAL_LEARNERS: Final = 256
@@ -30,6 +37,7 @@ MAX_LOCAL_LEARNERS: Final = 256
 
 _HOST: Final = "127.0.0.1"
 _SERVER: Final = "synchronizer_server.cli"
+_TRAINER: Final = "learner_client.cli"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -39,7 +47,7 @@ class Plan:
     Attributes:
         addresses: host:port of each synchronizer.
         synchronizers: their processes.
-        evaluator: its process.
+        evaluator: its process; None where the learners are a user's command.
         learners: their processes, by index.
         owners: processes that take a share of the fragments off the leader.
         redis: what the synchronizers meet on; None without a standby.
@@ -48,7 +56,7 @@ class Plan:
 
     addresses: tuple[str, ...]
     synchronizers: tuple[ProcessSpec, ...]
-    evaluator: ProcessSpec
+    evaluator: ProcessSpec | None
     learners: tuple[ProcessSpec, ...]
     owners: tuple[ProcessSpec, ...] = ()
     redis: RedisPlan | None = None
@@ -83,20 +91,24 @@ class _Planner:
     faults: str
     log_format: str
 
-    def spec(self, name: str, module: str, *arguments: str) -> ProcessSpec:
-        command = (sys.executable, "-m", module, *arguments, "--log-format", self.log_format)
+    def process(self, name: str, command: Sequence[str], **variables: str) -> ProcessSpec:
         faults = {FAULTS: for_process(self.faults, name)} if self.faults else {}
         return ProcessSpec(
             name=name,
-            command=command,
+            command=tuple(command),
             log=self.files.log_of(name),
-            environment={**self.environment, **faults},
-            finishes=module != _SERVER,
+            environment={**self.environment, **variables, **faults},
         )
+
+    def spec(self, name: str, module: str, *arguments: str, **variables: str) -> ProcessSpec:
+        command = (sys.executable, "-m", module, *arguments, "--log-format", self.log_format)
+        spec = self.process(name, command, **variables)
+        return dataclasses.replace(spec, finishes=module != _SERVER)
 
     def synchronizer(
         self, name: str, index: int, address: str, page: str, *more: str
     ) -> ProcessSpec:
+        trainer = () if self.resolved.command else ("--trainer-json-file", str(self.files.trainer))
         return self.spec(
             name,
             _SERVER,
@@ -105,7 +117,7 @@ class _Planner:
             *("--snapshots", str(self.files.snapshots)),
             *("--tape", self.resolved.fleet.value.tape),
             *("--journal", str(self.files.metrics_of(name))),
-            *("--trainer-json-file", str(self.files.trainer)),
+            *trainer,
             *more,
             *run_flags(self.resolved.run.value),
         )
@@ -118,34 +130,87 @@ class _Planner:
             for index in range(self.resolved.fleet.value.owners)
         )
 
-    def learners(self, devices: Sequence[str], *common: str) -> tuple[ProcessSpec, ...]:
+    def learner_variables(self, index: int, address: str) -> dict[str, str]:
+        """The variables that connect any learner to the fleet, whatever its program."""
         fleet = self.resolved.fleet.value
-        factors = fleet.slow_factors(len(devices))
+        values = {"ADDRESS": address, "LEARNER_ID": _learner_name(index), "RECOVER": fleet.recover}
+        if fleet.pace:
+            values["PACE"] = repr(fleet.pace)
+        if factor := fleet.slow_factors().get(index):
+            values["SLOW"] = repr(factor)
+        return {ENV_PREFIX + name: value for name, value in values.items()}
+
+    def trainers(self, address: str) -> tuple[ProcessSpec, ...]:
+        """The learners as processes of the shipped trainer."""
+        fleet = self.resolved.fleet.value
         specs = []
-        for index, device in enumerate(devices):
-            name = f"learner-{index}"
-            arguments = ["train", *common, "--learner-id", name, "--device", device]
-            arguments += ["--recover", fleet.recover]
+        for index, device in enumerate(_devices(self.resolved)):
+            name = _learner_name(index)
+            # Address and id repeat the variables, so that `ps` tells the learners apart.
+            arguments = ["train", "--address", address, "--learner-id", name]
+            arguments += ["--run-dir", str(self.files.root), "--device", device]
             if fleet.recover == "checkpoint":
                 arguments += ["--checkpoint-every-s", repr(fleet.checkpoint_every_s)]
             arguments += ["--snapshots", str(self.files.snapshots)]
             arguments += ["--resume-from", str(self.files.resume_part(name))]
             arguments += [f"--tracker={kind}" for kind in fleet.tracker]
-            arguments += ["--pace", repr(fleet.pace)] if fleet.pace else []
-            arguments += ["--slow", repr(factors[index])] if index in factors else []
-            specs.append(self.spec(name, "learner_client.cli", *arguments))
+            variables = self.learner_variables(index, address)
+            specs.append(self.spec(name, _TRAINER, *arguments, **variables))
+        return tuple(specs)
+
+    def evaluator(self, address: str) -> ProcessSpec:
+        return self.spec(
+            EVALUATOR,
+            _TRAINER,
+            *("evaluate", "--address", address, "--run-dir", str(self.files.root)),
+            *("--every", str(self.resolved.fleet.value.evaluate_every)),
+            *("--device", _devices(self.resolved)[0]),
+        )
+
+    def commands(
+        self, address: str, environ: Mapping[str, str], ports: Sequence[int]
+    ) -> tuple[ProcessSpec, ...]:
+        """The learners as copies of the user's command, each with a free port for its ranks."""
+        fleet = self.resolved.fleet.value
+        specs = []
+        for index, gpus in enumerate(gpu_variables(fleet, len(ports), environ)):
+            name = _learner_name(index)
+            journal = self.files.metrics_of(name)
+            variables = {
+                **inherited_variables(environ, index),
+                **self.learner_variables(index, address),
+                f"{ENV_PREFIX}RUN_ID": self.resolved.run.value.run_id,
+                f"{ENV_PREFIX}JOURNAL": str(journal),
+                **gpus,
+                **TORCHRUN_VARIABLES,
+                "MASTER_PORT": str(ports[index]),
+                "PWD": str(fleet.directory),
+            }
+            spec = self.process(name, fleet.command, **variables)
+            specs.append(dataclasses.replace(spec, directory=fleet.directory, journal=journal))
         return tuple(specs)
 
 
-def check_machine(resolved: Resolved) -> None:
+def _learner_name(index: int) -> str:
+    return f"learner-{index}"
+
+
+def check_machine(resolved: Resolved, environ: Mapping[str, str]) -> None:
     """Refuses at once what this machine cannot give: writing a corpus takes seconds.
 
     Raises:
-        UsageError: PORT_IN_USE, DEVICE_UNAVAILABLE, CONFIG_INVALID for no device or tracker.
+        UsageError: PORT_IN_USE, DEVICE_UNAVAILABLE, CONFIG_INVALID for no device, tracker or
+            command.
     """
-    _devices(resolved)
-    check_trackers(resolved.fleet.value.tracker)
-    free_ports(resolved.fleet.value.port)
+    fleet = resolved.fleet.value
+    _check_size(resolved.run.value.num_learners)
+    if resolved.command:
+        check_command(fleet, environ)
+        gpu_variables(fleet, resolved.run.value.num_learners, environ)
+    else:
+        _devices(resolved)
+        check_trackers(fleet.tracker)
+    free_ports(fleet.port)
 
 
 def _devices(resolved: Resolved) -> list[str]:
@@ -166,33 +231,34 @@ def make_plan(
     run, fleet = resolved.run.value, resolved.fleet.value
     _check_size(run.num_learners)
     _check_stores(files, standby=fleet.standby)
-    devices = _devices(resolved)
+    num_processes = run.num_learners * (num_ranks(fleet.command) or 1)
     planner = _Planner(
         resolved=resolved,
         files=files,
-        environment=child_environment(environ, num_learners=run.num_learners),
+        environment=child_environment(environ, num_learners=num_processes),
         faults=environ.get(FAULTS, ""),
         log_format=log_format,
     )
     num_synchronizers = 2 if fleet.standby else 1
-    *ports, redis_port = free_ports(fleet.port, *[0] * (2 * num_synchronizers))
+    num_ports = 2 * num_synchronizers + (run.num_learners if resolved.command else 0)
+    *ports, redis_port = free_ports(fleet.port, *[0] * num_ports)
+    ports, rank_ports = ports[: 2 * num_synchronizers], ports[2 * num_synchronizers :]
     redis = None
     if fleet.standby:
         redis = plan_redis(fleet.redis, files, redis_port, planner.environment)
     local = tuple(f"{_HOST}:{port}" for port in ports)
     addresses, pages = local[:num_synchronizers], local[num_synchronizers:]
-    common = ("--address", ",".join(addresses), "--run-dir", str(files.root))
-    evaluator = planner.spec(
-        EVALUATOR,
-        "learner_client.cli",
-        *("evaluate", *common, "--every", str(fleet.evaluate_every), "--device", devices[0]),
-    )
+    address = ",".join(addresses)
+    if resolved.command:
+        evaluator, learners = None, planner.commands(address, environ, rank_ports)
+    else:
+        evaluator, learners = planner.evaluator(address), planner.trainers(address)
     return Plan(
         addresses=addresses,
         synchronizers=_synchronizers(planner, addresses, pages, redis),
         evaluator=evaluator,
-        learners=planner.learners(devices, *common),
-        owners=planner.owners(",".join(addresses)),
+        learners=learners,
+        owners=planner.owners(address),
         redis=redis,
         pages=tuple(f"http://{page}/" for page in pages),
     )
@@ -267,7 +333,7 @@ def child_environment(environ: Mapping[str, str], *, num_learners: int) -> dict[
 
     Args:
         environ: this process's environment.
-        num_learners: planned learners.
+        num_learners: processes that train; each rank of a torchrun job counts.
     """
     threads = max(1, (os.cpu_count() or 1) // (num_learners + 1))
     kept = {key: value for key, value in environ.items() if not key.startswith(ENV_PREFIX)}

@@ -69,23 +69,35 @@ def draw_losses(metrics: RunMetrics, title: str) -> Figure:
         _draw_restarts(axes, rows, restarts)
     else:
         axes = rows = figure.subplots()
-    for learner, steps in sorted(metrics.steps.items()):
-        points = loss_curve(steps)
-        axes.plot(*zip(*points, strict=True), label=learner, linewidth=1.0, alpha=0.8)
     evaluations = [entry for entry in metrics.evaluations if math.isfinite(entry.loss)]
-    axes.plot(
-        [entry.global_step for entry in evaluations],
-        [entry.loss for entry in evaluations],
-        "ko-",
-        label="held-out",
-        linewidth=1.5,
-        markersize=4,
-    )
-    axes.set(ylabel="loss (nats per token)", title=title)
+    has_losses = any(math.isfinite(x.loss) for steps in metrics.steps.values() for x in steps)
+    for learner, steps in sorted(metrics.steps.items()):
+        points = loss_curve(steps) if has_losses or evaluations else _step_curve(steps)
+        axes.plot(*zip(*points, strict=True), label=learner, linewidth=1.0, alpha=0.8)
+    if evaluations:
+        axes.plot(
+            [entry.global_step for entry in evaluations],
+            [entry.loss for entry in evaluations],
+            "ko-",
+            label="held-out",
+            linewidth=1.5,
+            markersize=4,
+        )
+        label = "loss (nats per token)"
+    else:
+        label = "training loss" if has_losses else "inner steps (no loss was reported)"
+    axes.set(ylabel=label, title=title)
     rows.set_xlabel("global step")
     axes.grid(visible=True, alpha=0.3)
-    axes.legend(loc="upper right", fontsize="small")
+    if axes.lines:
+        axes.legend(loc="upper right", fontsize="small")
     return figure
+
+
+def _step_curve(steps: Sequence[Step]) -> list[tuple[float, float]]:
+    """Returns (global step, inner steps so far) points, at most about 2000 of them."""
+    points = [(float(step.global_step), float(count)) for count, step in enumerate(steps, 1)]
+    return points[:: max(1, len(points) // _MAX_POINTS)] or [_BREAK]
 
 
 def _draw_restarts(axes: Axes, rows: Axes, restarts: Sequence[tuple[int, str]]) -> None:

@@ -61,10 +61,14 @@ def existing_run(*roots: Path) -> RunFiles:
 def with_corpus(files: RunFiles, resolved: Resolved) -> Resolved:
     """Writes the corpus, where there is none yet; returns the settings with what follows from it.
 
+    A user's command brings its own data and has no corpus.
+
     Raises:
         UsageError: DATA_MISSING, DATA_EMPTY, DATA_BINARY, DATA_MISMATCH, CONFIG_INVALID.
         DilocoError: DISK_FULL or STORAGE_FAILED.
     """
+    if resolved.command:
+        return resolved
     trainer = resolved.trainer.value
     if files.data.exists():
         info = open_corpus(files.data, trainer.corpus_hash).info
@@ -84,4 +88,5 @@ def write_run(files: RunFiles, resolved: Resolved) -> None:
         for folder in (files.logs, files.metrics, files.store):
             folder.mkdir(exist_ok=True)
         files.config.write_text(resolved.to_toml(), encoding="utf-8")
-        files.trainer.write_text(resolved.trainer.value.to_json() + "\n", encoding="utf-8")
+        if not resolved.command:
+            files.trainer.write_text(resolved.trainer.value.to_json() + "\n", encoding="utf-8")

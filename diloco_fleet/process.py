@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import signal
 import subprocess
+import sys
 from collections.abc import Mapping
 from dataclasses import dataclass
 from enum import StrEnum
@@ -21,7 +22,9 @@ from decoupled_diloco.errors import (
     Reason,
     UsageError,
 )
+from diloco_fleet.attempt import Attempt, Progress
 from diloco_fleet.launch import launch_command
+from diloco_fleet.process_tree import KILL_TREE, reaper_command
 from diloco_fleet.run_files import ProcessEntry
 from learner_client.files import storage_errors
 
@@ -32,7 +35,8 @@ STABLE_S: Final = 30.0
 """A process that lived for this long starts again as if it had never failed."""
 
 _BACKOFF_FIRST_S = 0.5
-_LOG_TAIL_BYTES = 8192
+_TRIES_WITHOUT_A_STEP: Final = 2
+_TRIES_AT_THE_SAME_STEP: Final = 3
 
 
 class Restart(StrEnum):
@@ -50,6 +54,8 @@ class State(StrEnum):
     WAITING = "waiting"
     DONE = "done"
     DRAINED = "drained"
+    LEFT = "left"
+    """A user's command exited with 0 before the run was complete."""
     STOPPED = "stopped"
     FAILED = "failed"
 
@@ -65,6 +71,9 @@ class ProcessSpec:
         log: file to which its output is appended.
         environment: its whole environment.
         finishes: True where exit code 0 means that its work is done.
+        directory: its working directory; None for the supervisor's.
+        journal: for a user's command, the file in which the library records its progress. Such a
+            command does not follow our exit codes and may start processes of its own.
     """
 
     name: str
@@ -72,6 +81,8 @@ class ProcessSpec:
     log: Path
     environment: Mapping[str, str]
     finishes: bool = True
+    directory: Path | None = None
+    journal: Path | None = None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -83,11 +94,13 @@ class RestartPolicy:
             are, and that of a learner that an operator drained.
         max_restarts: give up after so many starts in a row of which none lived for ``STABLE_S``.
         max_wait_s: longest wait before a start; waits double from start to start up to this.
+        restart_left: also restart a user's command that exits with 0 before the run is complete.
     """
 
     restart: Restart = Restart.ALWAYS
     max_restarts: int = 10
     max_wait_s: float = 15.0
+    restart_left: bool = False
 
     def delay_s(self, exit_code: int, num_short_lives: int) -> float | None:
         """Returns how long to wait before the next start; None for no further start.
@@ -116,7 +129,14 @@ class Process:
         self.state = State.WAITING
         self.num_restarts = 0
         self.exit_code: int | None = None
+        self.attempt = Attempt(spec.log, spec.journal)
+        self.failure = ""
+        """Why a user's command is not started again, where its exit code does not say."""
         self._policy = policy
+        self._pid: int | None = None
+        self._has_reaper = spec.journal is not None and sys.platform == "linux"
+        self._has_stepped = False
+        self._failures: list[tuple[int, int]] = []
         self._root = root
         self._popen: subprocess.Popen[bytes] | None = None
         self._started = 0.0
@@ -131,13 +151,13 @@ class Process:
 
     @property
     def pid(self) -> int | None:
-        """Process id while it runs."""
-        return self._popen.pid if self._popen else None
+        """Process id while it runs: that of the command, not of its reaper."""
+        return self._pid
 
     @property
     def ended(self) -> bool:
         """True when it neither runs nor will be started again."""
-        return self.state in (State.DONE, State.DRAINED, State.STOPPED, State.FAILED)
+        return self.state not in (State.RUNNING, State.WAITING)
 
     def start(self, now: float) -> None:
         """Starts a life.
@@ -148,16 +168,12 @@ class Process:
         """
         with storage_errors(self.spec.log, "opening"):
             log = self.spec.log.open("ab", buffering=0)
+        self.attempt = Attempt(self.spec.log, self.spec.journal)
         try:
-            # A session of its own: Ctrl-C at the terminal reaches the supervisor alone.
-            self._popen = subprocess.Popen(
-                launch_command(list(self.spec.command)),
-                stdin=subprocess.DEVNULL,
-                stdout=log,
-                stderr=subprocess.STDOUT,
-                env=dict(self.spec.environment),
-                start_new_session=True,
-            )
+            if self._has_reaper:
+                self._pid = self._spawn_under_reaper(log.fileno())
+            else:
+                self._pid = self._spawn(launch_command(list(self.spec.command)), log.fileno())
         except OSError as error:
             raise UsageError(
                 Reason.CONFIG_INVALID, f"{self.name} cannot be started: {error}"
@@ -167,6 +183,29 @@ class Process:
         self._started = now
         self.state = State.RUNNING
 
+    def _spawn(self, command: list[str], log: int, *pass_fds: int) -> int:
+        # A session of its own: Ctrl-C at the terminal reaches the supervisor alone.
+        self._popen = subprocess.Popen(
+            command,
+            stdin=subprocess.DEVNULL,
+            stdout=log,
+            stderr=subprocess.STDOUT,
+            cwd=self.spec.directory,
+            env=dict(self.spec.environment),
+            pass_fds=pass_fds,
+            start_new_session=True,
+        )
+        return self._popen.pid
+
+    def _spawn_under_reaper(self, log: int) -> int:
+        reading, writing = os.pipe()
+        with os.fdopen(reading, "rb") as pipe:
+            try:
+                reaper = self._spawn(reaper_command(self.spec.command, writing), log, writing)
+            finally:
+                os.close(writing)
+            return int(pipe.read() or reaper)
+
     def poll(self, now: float) -> bool:
         """Notices an end; returns True once for each life that has ended."""
         if self._popen is None:
@@ -174,23 +213,62 @@ class Process:
         exit_code = self._popen.poll()
         if exit_code is None:
             return False
-        self._popen = None
+        self._popen = self._pid = None
         self.exit_code = exit_code
         short = now - self._started < STABLE_S
         self._num_short_lives = self._num_short_lives + 1 if short else 0
+        if self.spec.journal is None:
+            final = self._final_state(exit_code)
+        else:
+            final = self._final_state_of_command(exit_code, self.attempt.progress())
         delay_s = self._policy.delay_s(exit_code, self._num_short_lives)
-        if exit_code == EXIT_OK and self.spec.finishes:
-            self.state = State.DONE
-        elif self._told_to_stop:
-            self.state = State.STOPPED
-        elif exit_code == EXIT_TOLD_TO_LEAVE:
-            self.state = State.DRAINED
+        if final is not None:
+            self.state = final
         elif delay_s is None:
             self.state = State.FAILED
         else:
             self.state = State.WAITING
             self._due = now + delay_s
         return True
+
+    def _final_state(self, exit_code: int) -> State | None:
+        """The state after an exit of one of our programs; None if the restart policy decides."""
+        if exit_code == EXIT_OK and self.spec.finishes:
+            return State.DONE
+        if self._told_to_stop:
+            return State.STOPPED
+        return State.DRAINED if exit_code == EXIT_TOLD_TO_LEAVE else None
+
+    def _final_state_of_command(self, exit_code: int, progress: Progress) -> State | None:
+        """The state after an exit of a user's command; None if the restart policy decides."""
+        self._has_stepped |= progress.num_steps > 0
+        if exit_code == EXIT_OK and progress.finished:
+            return State.DONE
+        if self._told_to_stop:
+            return State.STOPPED
+        if exit_code == EXIT_TOLD_TO_LEAVE or (progress.drained and not progress.finished):
+            return State.DRAINED
+        if exit_code == EXIT_OK and progress.joined:
+            return None if self._policy.restart_left else State.LEFT
+        self.failure = self._why_hopeless(exit_code, progress)
+        return State.FAILED if self.failure else None
+
+    def _why_hopeless(self, exit_code: int, progress: Progress) -> str:
+        """Says why another start would end in the same way; empty if it may not."""
+        if exit_code < 0:
+            self._failures.clear()
+            return ""
+        if exit_code == EXIT_OK:
+            return "without joining the fleet; it must enter a Learner or Island, or use a callback"
+        if progress.finished:
+            return "after the run was complete"
+        failure = (exit_code, progress.num_steps)
+        self._failures = [*self._failures, failure] if failure in self._failures else [failure]
+        if not self._has_stepped and len(self._failures) >= _TRIES_WITHOUT_A_STEP:
+            return "twice before its first step"
+        if progress.num_steps and len(self._failures) >= _TRIES_AT_THE_SAME_STEP:
+            return f"three times after its step {progress.num_steps}"
+        return ""
 
     def restart_if_due(self, now: float) -> bool:
         """Starts the next life when its time has come; returns True if it did."""
@@ -204,7 +282,8 @@ class Process:
         """Sends a signal, or drops a restart that waits; there will be no further life."""
         self._told_to_stop = True
         if self._popen is not None:
-            self._popen.send_signal(number)
+            kills_tree = self._has_reaper and number is signal.SIGKILL
+            self._popen.send_signal(KILL_TREE if kills_tree else number)
         elif self.state is State.WAITING:
             self.state = State.STOPPED
 
@@ -219,16 +298,10 @@ class Process:
             log=os.path.relpath(self.spec.log, self._root),
         )
 
-    def last_words(self) -> str:
-        """Returns the last error line of the log, else its last line; empty without any."""
-        try:
-            with self.spec.log.open("rb") as log:
-                log.seek(max(log.seek(0, os.SEEK_END) - _LOG_TAIL_BYTES, 0))
-                lines = log.read().decode("utf-8", errors="replace").strip().splitlines()
-        except OSError:
-            return ""
-        errors = [line for line in lines if line.startswith("error: ")]
-        return (errors or lines or [""])[-1].strip()
+    def describe_end(self) -> str:
+        """Returns how the last start ended, as in ``ended (exit code 1) twice before ...``."""
+        how = "never ran" if self.exit_code is None else describe_exit(self.exit_code)
+        return f"ended ({how}) {self.failure}".strip()
 
 
 def describe_exit(exit_code: int) -> str:

@@ -18,6 +18,8 @@ from learner_client.files import write_atomically
 _DEFINITIONS: Final = f"""\
 - **loss**: mean over held-out data in nats per token, of the published copy (what all learners
   share), before the first round and after the last one. An image counts as one token.
+- **training loss** (of a user's command): mean of the losses that the script reported in the first
+  and in the last twentieth of its inner steps.
 - **window**: from the beginning of the fleet's first inner step to the last committed round; for
   a run that was resumed, the sum over its sessions.
 - **goodput**: time that the learners spent in inner steps, over planned learners times window. An
@@ -106,8 +108,7 @@ def summary_lines(report: Report) -> list[str]:
 def _figures(report: Report) -> list[tuple[str, str]]:
     overhead, accuracy = report.step_overhead, report.evaluation_accuracy
     return [
-        ("evaluation loss before", _number(report.evaluation_loss_before, "nats per token")),
-        ("evaluation loss after", _number(report.evaluation_loss_after, "nats per token")),
+        *_losses(report),
         *([] if accuracy is None else [("evaluation accuracy", _share(accuracy))]),
         ("tokens", f"{report.tokens:,}"),
         ("tokens merged", f"{report.tokens_merged:,}"),
@@ -132,7 +133,20 @@ def _figures(report: Report) -> list[tuple[str, str]]:
             f"{overhead.share:.2%} of the loop",
         ),
         *([] if report.data is None else [("data", _ledger(report.data))]),
+        *([("export the model", report.export_command)] if report.export_command else []),
     ]
+
+
+def _losses(report: Report) -> list[tuple[str, str]]:
+    if not report.export_command:
+        return [
+            ("evaluation loss before", _number(report.evaluation_loss_before, "nats per token")),
+            ("evaluation loss after", _number(report.evaluation_loss_after, "nats per token")),
+        ]
+    first, last = report.training_loss_first, report.training_loss_last
+    if first is None:
+        return [("training loss", "not reported; call learner.record_loss(loss)")]
+    return [("training loss", f"{_number(first)} at the start, {_number(last)} at the end")]
 
 
 def _ledger(data: DataLedger) -> str:

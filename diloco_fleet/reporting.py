@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import dataclasses
+import shlex
 from typing import Final
 
 from decoupled_diloco.errors import UsageError
-from diloco_fleet.fleet_settings import Resolved, resolve
+from diloco_fleet.fleet_settings import TRAINER_ONLY, Resolved, resolve
 from diloco_fleet.metrics import FLEET, RunMetrics, read_metrics
 from diloco_fleet.plots import plot_losses
-from diloco_fleet.report import Report, compute_report
+from diloco_fleet.report import Report, compute_report, training_losses
 from diloco_fleet.report_text import write_report
 from diloco_fleet.run_files import RunFiles
 from diloco_fleet.sample import sample_text
@@ -36,19 +37,32 @@ def make_report(files: RunFiles) -> Report:
         num_learners=run.num_learners,
         settings=settings_of_run(resolved),
         outcome=_outcome(metrics),
-        sample=_sample(files, resolved.trainer.value),
+        sample="" if resolved.command else _sample(files, resolved.trainer.value),
     )
+    if resolved.command:
+        first, last = training_losses(metrics)
+        report = dataclasses.replace(
+            report,
+            training_loss_first=first,
+            training_loss_last=last,
+            export_command=shlex.join(
+                ["diloco", "export", str(files.root), "--out", str(files.model)]
+            ),
+        )
     write_report(files, report)
     plot_losses(metrics, files.root / "loss.png", title=f"run {run.run_id}")
     return report
 
 
 def settings_of_run(resolved: Resolved) -> dict[str, dict[str, object]]:
-    """Returns all settings by section, without what is secret or repeats another section."""
-    fleet = dataclasses.asdict(resolved.fleet.value)
-    run = dataclasses.asdict(resolved.run.value)
-    del fleet["redis"], run["trainer_json"]
-    return {"run": run, "trainer": dataclasses.asdict(resolved.trainer.value), "fleet": fleet}
+    """Returns all settings by section, without what is secret, unused or repeated."""
+    settings = {str(x.section): dataclasses.asdict(x.value) for x in resolved.sections}
+    fleet = settings["fleet"]
+    del fleet["redis"], settings["run"]["trainer_json"]
+    fleet["directory"] = str(fleet["directory"])
+    for name in TRAINER_ONLY if resolved.command else ("command", "directory", "gpus_per_learner"):
+        del fleet[name]
+    return settings
 
 
 def _outcome(metrics: RunMetrics) -> str:

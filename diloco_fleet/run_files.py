@@ -168,7 +168,8 @@ class ProcessEntry:
     Attributes:
         name: ``synchronizer``, ``evaluator`` or ``learner-0`` and so on.
         pid: process id, or None while none is running.
-        state: ``running``, ``waiting`` (for its restart), ``done``, ``stopped`` or ``failed``.
+        state: ``running``, ``waiting`` (for its restart), ``done``, ``drained``, ``left`` (a
+            user's command that ended before the run), ``stopped`` or ``failed``.
         restarts: how often it was started again.
         exit_code: of its last life; minus the signal's number where a signal ended it.
         log: path of its log, relative to the run directory.

@@ -23,10 +23,12 @@ class Stage:
     Attributes:
         choose: the processes; asked when the stage begins.
         escalation: what is done, in order.
+        exempt: whether a process may take as long as it needs.
     """
 
     choose: Callable[[], Sequence[Process]]
     escalation: list[Step]
+    exempt: Callable[[Process], bool] = lambda _: False
     _processes: Sequence[Process] = ()
     _deadline: float | None = None
     _tried: str = ""
@@ -47,7 +49,7 @@ class Stage:
 
     def _escalate(self, now: float, say: Callable[[str], None]) -> None:
         number, bound_s = self.escalation.pop(0) if self.escalation else (signal.SIGKILL, 1.0)
-        late = [process for process in self._processes if not process.ended]
+        late = [x for x in self._processes if not x.ended and not self.exempt(x)]
         if self._deadline is not None and late and number is not None:
             names = ", ".join(process.name for process in late)
             say(f"{names} did not end {self._tried}; next: {number.name}")

@@ -55,7 +55,7 @@ def connect(project: str, security: Security) -> DockerInjector:
     except ImportError as error:
         raise UsageError(
             Reason.ENGINE_UNAVAILABLE,
-            "injector docker needs the Python package docker; install decoupled-diloco[chaos]",
+            "injector docker needs the Python package docker: pip install docker",
         ) from error
     return DockerInjector(open_engine(docker.from_env), project, security=security)
 

@@ -34,6 +34,13 @@ class Injector(ABC):
     def refusal(self, fault: Fault) -> str:
         """Says why it cannot do a fault; empty where it can. Nothing has been started yet."""
 
+    def check_machine(self) -> None:  # noqa: B027 - a fleet that runs already needs nothing
+        """Refuses a fleet that this machine cannot start. Nothing has been started yet.
+
+        Raises:
+            UsageError: what is missing, and how to get it.
+        """
+
     @abstractmethod
     def names(self) -> frozenset[str]:
         """Every process of the fleet, running or not; known before it is entered."""

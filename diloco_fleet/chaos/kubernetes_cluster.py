@@ -38,8 +38,7 @@ def open_cluster(namespace: str, context: str | None = None) -> Cluster:
     except ImportError as error:
         raise UsageError(
             Reason.ENGINE_UNAVAILABLE,
-            "injector kubernetes needs the Python package kubernetes; install "
-            "decoupled-diloco[kubernetes]",
+            "injector kubernetes needs the Python package kubernetes: pip install kubernetes",
         ) from error
     configuration = client.Configuration()
     try:

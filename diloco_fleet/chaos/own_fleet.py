@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import tempfile
 import threading
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack
 from pathlib import Path
 from typing import Final
@@ -16,9 +16,9 @@ from diloco_fleet.chaos.disks import Disks
 from diloco_fleet.chaos.proxy import Proxies
 from diloco_fleet.chaos.scenario import FleetShape
 from diloco_fleet.chaos.wiring import Wiring
-from diloco_fleet.fleet_settings import SECTIONS, Resolved, resolve
+from diloco_fleet.fleet_settings import SECTIONS, TRAINER_ONLY, Resolved, resolve
 from diloco_fleet.journal import FleetJournal
-from diloco_fleet.local import Bounds, Outcome, Supervisor
+from diloco_fleet.local import Bounds, Outcome, Supervisor, describe_log_tail
 from diloco_fleet.metrics import FLEET
 from diloco_fleet.plan import Plan, make_plan
 from diloco_fleet.prepare import new_run, with_corpus, write_run
@@ -28,17 +28,25 @@ from diloco_fleet.standby import write_standby
 
 _OWN: Final = {
     "run": frozenset({"num_learners", "total_global_steps", "run_id"}),
-    "fleet": frozenset({"standby", "owners"}),
+    "fleet": frozenset({"standby", "owners", "command", "directory"}),
 }
 """Settings that are not a scenario's to choose, by section."""
+
+_COMMAND_GLOBAL_STEPS: Final = 10_000_000
+"""Beyond any scenario, but not 0: scripts derive their schedules from the length of the run."""
 
 _RESTARTS: Final = 1_000_000
 _RESTART_WAIT_S: Final = 1.0
 _LOOK_S: Final = 0.2
 
 
-def resolve_shape(shape: FleetShape, run_id: str, environ: Mapping[str, str]) -> Resolved:
-    """Resolves the settings of a fleet for a scenario; its run has no end of its own.
+def resolve_shape(
+    shape: FleetShape, run_id: str, environ: Mapping[str, str], command: Sequence[str] = ()
+) -> Resolved:
+    """Resolves the settings of a fleet for a scenario; its run outlasts the scenario.
+
+    With a command, the scenario's settings for the shipped trainer are left out, and so is the
+    device that it chose for that trainer.
 
     Raises:
         UsageError: as ``diloco run`` does.
@@ -47,7 +55,8 @@ def resolve_shape(shape: FleetShape, run_id: str, environ: Mapping[str, str]) ->
         "num_learners": shape.learners,
         "standby": shape.standby,
         "owners": 0,  # their links would bypass the proxies
-        "total_global_steps": 0,
+        "total_global_steps": _COMMAND_GLOBAL_STEPS if command else 0,
+        "command": tuple(command),
         "run_id": run_id,
     }
     for section, own in _OWN.items():
@@ -56,9 +65,14 @@ def resolve_shape(shape: FleetShape, run_id: str, environ: Mapping[str, str]) ->
                 Reason.CONFIG_CONFLICT,
                 f"[fleet.{section}]: {name} is the scenario's own; see learners and standby",
             )
+    settings = dict(shape.settings)
+    if command:
+        unused = {*TRAINER_ONLY, "device"}
+        settings["trainer"] = {}
+        settings["fleet"] = {k: v for k, v in settings.get("fleet", {}).items() if k not in unused}
     text = "\n".join(
         f"[{section}]\n" + "".join(f"{toml_value(k)} = {_toml(v)}\n" for k, v in values.items())
-        for section, values in shape.settings.items()
+        for section, values in settings.items()
         if section in SECTIONS
     )
     with tempfile.TemporaryDirectory(prefix="diloco-chaos-") as folder:
@@ -135,10 +149,12 @@ class OwnFleet:
             run_id=self.resolved.run.value.run_id,
             address=plan.address,
             synchronizers=[wired(spec) for spec in plan.synchronizers],
-            evaluator=wired(plan.evaluator),
+            evaluator=wired(plan.evaluator) if plan.evaluator is not None else None,
             learners=[wired(spec) for spec in plan.learners],
-            # Who is killed again and again must come back again and again.
-            policy=RestartPolicy(max_restarts=_RESTARTS, max_wait_s=_RESTART_WAIT_S),
+            # Every target must come back, also a script that handles SIGTERM by exiting with 0.
+            policy=RestartPolicy(
+                max_restarts=_RESTARTS, max_wait_s=_RESTART_WAIT_S, restart_left=True
+            ),
             bounds=Bounds(drain_s=fleet.drain_s, finish_s=fleet.finish_s),
             journal=self._journal,
             is_complete=lambda: False,
@@ -148,7 +164,10 @@ class OwnFleet:
 
     def _run(self) -> None:
         try:
-            self._outcome = self._supervisor.run(lambda: None)
+            outcome = self._supervisor.run(lambda: None)
+            for line in describe_log_tail(outcome):
+                self._journal.warn(line)
+            self._outcome = outcome
         except BaseException as error:
             self._error = error
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import signal
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from functools import partial
 from pathlib import Path
@@ -22,6 +22,7 @@ from diloco_fleet.chaos.scenario import OF_NODES, Fault, FaultKind
 from diloco_fleet.chaos.targets import REST, speaks_of_synchronizers
 from diloco_fleet.chaos.undo import Undo
 from diloco_fleet.chaos.wiring import Wiring
+from diloco_fleet.process_tree import descendants, parent_of
 from diloco_fleet.run_files import RunFiles
 
 _BYTES_PER_MBIT: Final = 125_000.0
@@ -81,7 +82,7 @@ def no_such_fault_because(fault: Fault, *, attached: bool) -> str:
 
 @contextmanager
 def open_child(pid: int, parent_pid: int) -> Iterator[int]:
-    """Opens a child of a process, and nobody else, whatever became of the pid.
+    """Opens a child of a process, or a command under its reaper, whatever became of the pid.
 
     Yields:
         A descriptor: signals sent by it never get to another process.
@@ -92,12 +93,10 @@ def open_child(pid: int, parent_pid: int) -> Iterator[int]:
     descriptor = os.pidfd_open(pid)
     try:
         # The pid cannot go to another process while the descriptor is open and it is alive.
-        stat = Path(f"/proc/{pid}/stat").read_text(encoding="ascii", errors="replace")
-        if int(stat.rpartition(")")[2].split()[1]) != parent_pid:
+        parent = parent_of(pid)
+        if parent is None or parent_pid not in (parent, parent_of(parent)):
             raise ProcessLookupError(pid)
         yield descriptor
-    except FileNotFoundError as error:
-        raise ProcessLookupError(pid) from error
     finally:
         os.close(descriptor)
 
@@ -203,17 +202,25 @@ class ProcessFaults:
             ) from error
 
     def _freeze(self, number: int, name: str) -> None:
-        """Stops a process; who it was is kept, whatever becomes of its fleet meanwhile."""
+        """Stops a process and its descendants, such as the ranks of a torchrun job."""
+        self._each_in_tree(name, lambda process: self._undo.add(number, Frozen(process).thaw))
+
+    def _each_in_tree(self, name: str, act: Callable[[int], None]) -> None:
+        """Calls ``act`` with the descriptor of a process, then with that of each descendant."""
         with self._open(name) as process:
-            self._undo.add(number, Frozen(process).thaw)
+            act(process)
+        root = self._fleet.pids().get(name)
+        for pid, parent in descendants(root).items() if root is not None else ():
+            with suppress(ProcessLookupError), open_child(pid, parent) as process:
+                act(process)
 
     def _thaw_at_points(self, number: int | None) -> None:
         """Lets go on who stopped itself at a point, also after it was healed."""
         struck = self._points.struck() if self._points is not None else {}
         for name in [who for x, who in struck.items() if number in {None, x}]:
             # Who has died meanwhile is frozen no more.
-            with suppress(DilocoError), self._open(name) as process:
-                signal.pidfd_send_signal(process, signal.SIGCONT)
+            with suppress(DilocoError):
+                self._each_in_tree(name, lambda x: signal.pidfd_send_signal(x, signal.SIGCONT))
 
     def _store_of(self, name: str) -> Path:
         number = name.rpartition("-")[2]

@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import ClassVar
 
 from decoupled_diloco.errors import Reason, UsageError
+from decoupled_diloco.fault_points import FaultPoint
 from diloco_fleet.chaos.conductor import Arm, Begin
 from diloco_fleet.chaos.injector import Injector, strikes_at_points
 from diloco_fleet.chaos.own_fleet import OwnFleet, resolve_shape
@@ -30,6 +31,7 @@ from diloco_fleet.chaos.sample import Sample
 from diloco_fleet.chaos.scenario import Fault, FaultKind, Scenario
 from diloco_fleet.chaos.schedule import Strike
 from diloco_fleet.chaos.skew import with_true_times
+from diloco_fleet.chaos.targets import speaks_of_synchronizers
 from diloco_fleet.chaos.watch import Watch, make_sample
 from diloco_fleet.fleet_settings import resolve
 from diloco_fleet.local import Phase
@@ -40,9 +42,11 @@ from diloco_fleet.metrics import (
     is_synchronizer,
     read_metrics,
 )
+from diloco_fleet.plan import check_machine
 from diloco_fleet.process import Restart
 from diloco_fleet.run_files import ProcessEntry, RunFiles, is_running, read_fleet
-from diloco_fleet.standby import REDIS
+from diloco_fleet.standby import REDIS, find_redis_server
+from diloco_fleet.user_command import describe_command
 
 
 class _Processes(Injector):
@@ -117,9 +121,10 @@ class ProcessInjector(_Processes):
         environ: this process's environment.
         say: takes lines for people.
         times_asked: how often somebody has asked for the end.
+        command: the user's command that each learner runs; empty for the shipped trainer.
 
     Raises:
-        UsageError: for settings of the scenario that are wrong.
+        UsageError: for settings of the scenario that are wrong, and for a missing program.
     """
 
     def __init__(
@@ -131,6 +136,7 @@ class ProcessInjector(_Processes):
         say: Callable[[str], None],
         *,
         times_asked: Callable[[], int] = lambda: 0,
+        command: Sequence[str] = (),
     ) -> None:
         super().__init__()
         self._scenario = scenario
@@ -140,7 +146,8 @@ class ProcessInjector(_Processes):
         self._times_asked = times_asked
         # The file of a scenario may have any name.
         run_id = re.sub(r"[^\w.-]+", "-", root.name)
-        self._resolved = resolve_shape(scenario.fleet, run_id, environ)
+        self._resolved = resolve_shape(scenario.fleet, run_id, environ, command)
+        self._environ = environ
         self._own: OwnFleet | None = None
 
     @property
@@ -150,7 +157,19 @@ class ProcessInjector(_Processes):
 
     def refusal(self, fault: Fault) -> str:
         """See `Injector.refusal`."""
+        in_snapshot = fault.on == FaultPoint.MID_SNAPSHOT and not speaks_of_synchronizers(fault.who)
+        if in_snapshot and self._resolved.command:
+            return "only the shipped trainer writes a learner's part of a snapshot"
         return no_such_fault_because(fault, attached=False)
+
+    def check_machine(self) -> None:
+        """See `Injector.check_machine`."""
+        check_machine(self._resolved, self._environ)
+        fleet = self._resolved.fleet.value
+        if fleet.standby and not fleet.redis:
+            find_redis_server(
+                self._environ, otherwise="write a scenario with standby = false in [fleet]"
+            )
 
     def names(self) -> frozenset[str]:
         """See `Injector.names`."""
@@ -160,7 +179,8 @@ class ProcessInjector(_Processes):
             synchronizers = [f"{SYNCHRONIZER}-0", f"{SYNCHRONIZER}-1", REDIS]
         else:
             synchronizers = [SYNCHRONIZER]
-        return frozenset([*learners, *synchronizers, EVALUATOR])
+        evaluator = [] if self._resolved.command else [EVALUATOR]
+        return frozenset([*learners, *synchronizers, *evaluator])
 
     def __enter__(self) -> ProcessInjector:
         try:
@@ -188,6 +208,9 @@ class ProcessInjector(_Processes):
             say=self._say,
         )
         self._stack.callback(self._own.close)
+        if self._resolved.command:
+            for line in describe_command(self._own.files, self._environ):
+                self._say(line)
         plan = self._own.plan
         faults = ProcessFaults(
             self._own,

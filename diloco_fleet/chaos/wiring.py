@@ -15,7 +15,7 @@ from diloco_fleet.plan import Plan
 from diloco_fleet.process import ProcessSpec
 from diloco_fleet.standby import REDIS
 
-_REDIS_VARIABLE: Final = f"{ENV_PREFIX}REDIS"
+_ADDRESS_VARIABLES: Final = (f"{ENV_PREFIX}REDIS", f"{ENV_PREFIX}ADDRESS")
 
 Disturb = Callable[[Link], None]
 """Does something to a link."""
@@ -42,6 +42,11 @@ class Wiring:
 
     def wired(self, spec: ProcessSpec) -> ProcessSpec:
         """The process with links in place of the addresses to which it connects."""
+        environment = dict(spec.environment)
+        for name in environment.keys() & _ADDRESS_VARIABLES:
+            environment[name] = self._replaced(spec.name, environment[name])
+        if spec.journal is not None:  # the flags of a user's command are its own
+            return dataclasses.replace(spec, environment=environment)
         command = list(spec.command)
         flag = "--peers" if spec.name in self._listens else "--address"
         if flag in command:
@@ -51,10 +56,6 @@ class Wiring:
             # What others learn of it must not lead round their links.
             place = command.index("--advertise") + 1
             command[place] = self._advertised(spec.name, command[place])
-        environment = dict(spec.environment)
-        if _REDIS_VARIABLE in environment:
-            url = environment[_REDIS_VARIABLE]
-            environment[_REDIS_VARIABLE] = self._replaced(spec.name, url)
         return dataclasses.replace(spec, command=tuple(command), environment=environment)
 
     def _advertised(self, name: str, address: str) -> str:

@@ -19,6 +19,7 @@ from diloco_fleet.chaos.alone import alone_at
 from diloco_fleet.chaos.scenario import Scenario
 from diloco_fleet.chaos.scenario_file import SHIPPED, load_scenario
 from diloco_fleet.chaos.schedule import Strike, draw_schedule
+from diloco_fleet.command_argument import TakesCommand
 from diloco_fleet.run_files import RUNS_FOLDER, RunFiles
 from diloco_fleet.security_options import security_of, security_options
 
@@ -47,7 +48,7 @@ def list_command() -> None:
         click.echo(f"{name:<{width}}  {load_scenario(name).about}")
 
 
-@command.command("run")
+@command.command("run", cls=TakesCommand)
 @click.argument("scenarios", nargs=-1, required=True, metavar="SCENARIO...")
 @click.option("--short", is_flag=True, help="the short form: less than a minute of faults")
 @click.option(
@@ -97,6 +98,7 @@ def run_command(
     context: str | None,
     address: str | None,
     out: Path | None,
+    command: tuple[str, ...],
     **flags: object,
 ) -> int:
     """Run scenarios, one after the other: names of shipped ones, paths of TOML files, or all.
@@ -106,12 +108,21 @@ def run_command(
     its faults, heals everything, whatever happens, and judges: chaos.json, chaos.md and chaos.png
     in its folder. Exit code 0 where every verdict is passed, 1 where one is not, 64 where one is
     refused, before any begins, 143 where it was interrupted.
+
+    With a COMMAND, such as `python train.py`, the learners of the new fleet are copies of it.
     """
     if _ALL in scenarios and len(scenarios) > 1:
         raise UsageError(Reason.CONFIG_CONFLICT, "all is every shipped scenario; give it alone")
     names = list(SHIPPED) if scenarios == (_ALL,) else list(scenarios)
     if attach is not None and injector != "process":
         raise UsageError(Reason.CONFIG_CONFLICT, "--attach goes with --injector process")
+    if command and (attach is not None or injector != "process"):
+        other = "--attach" if attach is not None else f"--injector {injector}"
+        raise UsageError(
+            Reason.CONFIG_CONFLICT,
+            f"a command starts a new fleet, but {other} works on one that runs already; leave "
+            "out one of them",
+        )
     if out is not None and len(names) > 1:
         raise UsageError(Reason.CONFIG_CONFLICT, "--out takes the result of one scenario")
     loaded = [load_scenario(name, short=short) for name in names]
@@ -127,6 +138,7 @@ def run_command(
         context=context,
         addresses=tuple(address.split(",")) if address else (),
         security=security_of(flags, is_run_dir=injector == "process"),
+        command=command,
     )
     return _run_all(loaded, fleet, seed, out)
 
@@ -142,6 +154,7 @@ class _Fleet:
     context: str | None
     addresses: tuple[str, ...]
     security: Security
+    command: tuple[str, ...]
 
     @property
     def is_new(self) -> bool:
@@ -226,6 +239,7 @@ def _refuse(experiment: _Experiment) -> None:
     scenario, seed = experiment.scenario, experiment.seed
     try:
         refuse_impossible(experiment.hands, scenario)
+        experiment.hands.check_machine()
     finally:
         experiment.hands.__exit__()
     if not experiment.schedule:
@@ -302,6 +316,7 @@ def _make_injector(  # noqa: PLR0917 - each is one thing that some injector need
         os.environ,
         world.say,
         times_asked=lambda: world.interruption.times,
+        command=fleet.command,
     )
 
 

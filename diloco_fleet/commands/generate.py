@@ -7,6 +7,7 @@ from pathlib import Path
 import click
 
 from decoupled_diloco.errors import Reason, UsageError
+from diloco_fleet.fleet_settings import stored_fleet
 from diloco_fleet.run_files import RUNS_FOLDER, RunFiles, find_run
 from diloco_fleet.sample import sample_text
 
@@ -43,6 +44,12 @@ def command(
     if model is None:
         files = RunFiles(run_dir) if run_dir else find_run(RUNS_FOLDER, running=False)
         model = files.model
+        if files.config.is_file() and stored_fleet(files.config).command:
+            raise UsageError(
+                Reason.CONFIG_CONFLICT,
+                f"{files.root} trained your own script's model, which only that script can run; "
+                "`diloco export` writes its weights",
+            )
     click.echo(
         sample_text(
             model, prompt, num_tokens=tokens, temperature=temperature, top_k=top_k, seed=seed

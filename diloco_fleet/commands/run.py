@@ -9,6 +9,7 @@ from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing, contextmanager
 from datetime import datetime
 from pathlib import Path
+from typing import cast
 
 import click
 from rich.console import Console
@@ -17,12 +18,13 @@ from decoupled_diloco.config import click_options
 from decoupled_diloco.errors import EXIT_OK, DilocoError, Reason, UsageError
 from decoupled_diloco.logs import LOG_FORMATS
 from decoupled_diloco.settings import RunSettings
+from diloco_fleet.command_argument import TakesCommand
 from diloco_fleet.director import Director
-from diloco_fleet.fleet_settings import FleetSettings, Resolved, resolve
+from diloco_fleet.fleet_settings import FleetSettings, Resolved, resolve, stored_fleet
 from diloco_fleet.going_back import forget_resume, resume_from
 from diloco_fleet.journal import FleetJournal
-from diloco_fleet.local import Bounds, Outcome, Supervisor
-from diloco_fleet.metrics import FLEET, last_outcome, last_round
+from diloco_fleet.local import ENDED_EARLY, Bounds, Outcome, Supervisor, describe_log_tail
+from diloco_fleet.metrics import FLEET, Round, last_outcome, last_round
 from diloco_fleet.plan import Plan, check_machine, make_plan
 from diloco_fleet.prepare import existing_run, new_run, with_corpus, write_run
 from diloco_fleet.process import Restart, RestartPolicy
@@ -32,6 +34,7 @@ from diloco_fleet.run_files import RUNS_FOLDER, RunFiles, hold_run, new_run_id, 
 from diloco_fleet.screen import Screen, open_screen
 from diloco_fleet.standby import write_key, write_standby
 from diloco_fleet.status import StatusPoller
+from diloco_fleet.user_command import describe_command, directory_on_resume
 from diloco_fleet.view import pages_line
 from learner_client.train.presets import PRESETS
 from learner_client.train.settings import TrainSettings
@@ -52,12 +55,13 @@ _RUN_FLAGS = (
 _FLEET_FLAGS = (
     *("data", "pace", "slow_learner", "restart", "max_restarts", "recover", "tape"),
     *("redis", "standby", "owners", "device", "evaluate_every", "port", "tracker"),
+    "gpus_per_learner",
 )
 
 _TRAINER = TrainSettings()
 
 
-@click.command()
+@click.command(cls=TakesCommand)
 @click.option(
     "--config",
     type=click.Path(path_type=Path),
@@ -117,9 +121,13 @@ def command(
 ) -> int:
     """Train a model with a whole fleet on this machine.
 
-    Starts a synchronizer (with --standby two, and a Redis for them to meet on), an evaluator and
-    the learners, restarts what dies, shows what happens, and leaves the model, the figures and a
-    picture in the run directory. Ctrl-C drains, a second one kills.
+    Each learner is a copy of COMMAND, such as `python train.py` or `torchrun --nproc-per-node 2
+    train.py`, with the variables DILOCO_ADDRESS, DILOCO_LEARNER_ID and so on set for it. Without a
+    command, the learners are the shipped trainer, and an evaluator measures and exports the model.
+
+    Starts a synchronizer (with --standby two, and a Redis for them to meet on) and the learners,
+    restarts what dies, shows what happens, and leaves logs, figures and a picture in the run
+    directory. Ctrl-C drains, a second one kills.
 
     A setting comes from its flag, else from the variable DILOCO_..., else from the file, else
     it has its default. Settings without a flag go into the file.
@@ -130,9 +138,10 @@ def command(
         )
     prepare = _resume if resume else _begin
     with prepare(config, run_dir, flags) as (files, given):
-        if resume and snapshot is None and has_ended(files, given.run.value.total_global_steps):
+        total, is_shipped = given.run.value.total_global_steps, not given.command
+        if resume and snapshot is None and has_ended(files, total, needs_model=is_shipped):
             return _nothing_to_resume(files)
-        check_machine(given)
+        check_machine(given, os.environ)
         resolved = with_corpus(files, given)
         plan = make_plan(resolved, files, os.environ, log_format=log_format)
         write_run(files, resolved)
@@ -172,6 +181,17 @@ def _resume(
         )
     files = existing_run(run_dir or RUNS_FOLDER / str(name))
     refuse_running(files)
+    stored = stored_fleet(files.config)
+    typed = cast("tuple[str, ...]", flags["command"])
+    if stored.command:
+        flags["command"] = typed or stored.command
+        flags["directory"] = directory_on_resume(typed, stored) if typed else stored.directory
+    elif typed:
+        raise UsageError(
+            Reason.CONFIG_CONFLICT,
+            f"{files.root} is a run of the shipped trainer; resume it without a command, or begin "
+            "a new run",
+        )
     yield files, resolve(flags, os.environ, config or files.config, default_run_id=files.root.name)
 
 
@@ -212,11 +232,37 @@ def _run(files: RunFiles, resolved: Resolved, plan: Plan) -> int:
             screen=screen,
             journal=journal,
         )
-        if outcome.word != "killed":
+        newest = last_round(files.metrics)
+        has_figures = newest is not None or not resolved.command
+        if outcome.word != "killed" and has_figures:
             finish(files, screen, outcome.word)
+    for line in describe_log_tail(outcome):
+        screen.say(line)
     if outcome.error is not None:
         raise outcome.error
+    if outcome.word == ENDED_EARLY:
+        _explain_early_end(resolved.run.value, newest, screen)
     return outcome.exit_code
+
+
+def _explain_early_end(run: RunSettings, newest: Round | None, screen: Screen) -> None:
+    """Says where a run stands whose commands ended by themselves.
+
+    Raises:
+        DilocoError: COMMAND_FAILED if none of their training is in the fleet's model.
+    """
+    advice = "iterate over learner.batches(loader), or loop until learner.finished"
+    if newest is None:
+        raise DilocoError(
+            Reason.COMMAND_FAILED,
+            "every learner ended before the first round was merged, so the fleet's model is "
+            f"untrained; {advice}",
+        )
+    if run.total_global_steps:
+        screen.say(
+            f"the commands ended at global step {newest.global_step} of {run.total_global_steps}; "
+            f"to train to the end, {advice}"
+        )
 
 
 def _supervise(
@@ -229,7 +275,9 @@ def _supervise(
     screen: Screen,
     journal: FleetJournal,
 ) -> Outcome:
-    said = (f"run directory {files.root}", pages_line(plan.pages), *resolved.describe())
+    said = [f"run directory {files.root}", pages_line(plan.pages), *resolved.describe()]
+    if resolved.command:
+        said += describe_command(files, os.environ)
     for line in said:
         screen.say(line)
     journal.record("start", address=plan.address, pid=os.getpid())
@@ -257,12 +305,12 @@ def is_complete(files: RunFiles, total_global_steps: int) -> bool:
     return newest is not None and 0 < total_global_steps <= newest.global_step
 
 
-def has_ended(files: RunFiles, total_global_steps: int) -> bool:
-    """Whether a run is complete and the model of its last global step is there."""
+def has_ended(files: RunFiles, total_global_steps: int, *, needs_model: bool = True) -> bool:
+    """Whether a run is complete and the evaluator, if it has one, has exported its model."""
     return (
         is_complete(files, total_global_steps)
         and last_outcome(files.metrics) == "complete"
-        and files.model.is_dir()
+        and (files.model.is_dir() or not needs_model)
     )
 
 
@@ -300,7 +348,7 @@ def finish(files: RunFiles, screen: Screen, word: str) -> None:
         screen: takes lines for people.
         word: how the run ended; who does not wait for the report changes nothing in it.
     """
-    screen.say("writing the report, picture and sample")
+    screen.say("writing the report")
     try:
         with _stop_signals(_interrupt):
             report = make_report(files)
@@ -315,7 +363,8 @@ def finish(files: RunFiles, screen: Screen, word: str) -> None:
         return
     for line in summary_lines(report):
         screen.say(line)
-    screen.say(f"report, picture and model: {files.root}")
+    results = "report and picture" if report.export_command else "report, picture and model"
+    screen.say(f"{results}: {files.root}")
 
 
 def _interrupt() -> None:

@@ -122,7 +122,7 @@ def check_trackers(kinds: Collection[str]) -> None:
         if spec is None or spec.origin is None:  # a folder of its logs passes for a package
             raise UsageError(
                 Reason.CONFIG_INVALID,
-                f"the tracker {kind} is not installed; in the project: pip install '.[{kind}]'",
+                f"the tracker {kind} is not installed: pip install {kind}",
             )
 
 

@@ -73,7 +73,7 @@ def _digits() -> Labelled:
     except ImportError as error:
         raise UsageError(
             Reason.DATA_MISSING,
-            "the default images need the 'vision' extra: pip install 'decoupled-diloco[vision]', "
+            "the default images need scikit-learn: pip install scikit-learn, "
             "or give .npz files of your own with --data",
         ) from error
     digits = load_digits()

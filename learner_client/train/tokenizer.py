@@ -123,8 +123,8 @@ def _parse(path: Path, content: bytes) -> Any:  # noqa: ANN401 - a class of an o
     except ImportError as error:
         raise UsageError(
             Reason.CONFIG_INVALID,
-            f"tokenizer {path} needs the 'tokenizers' extra: "
-            f"pip install 'decoupled-diloco[tokenizers]', or use tokenizer '{BYTES}'",
+            f"tokenizer {path} needs the Python package tokenizers: "
+            f"pip install tokenizers, or use tokenizer '{BYTES}'",
             path=path,
         ) from error
     try:

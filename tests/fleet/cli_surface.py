@@ -17,7 +17,7 @@ SURFACE = {
         --precision --seed --data --pace --slow-learner --restart --max-restarts --redis --standby
         --replication --device --recover --data-mode --tape --error-feedback --owners --tracker
         --evaluate-every --port --name --run-dir --resume --snapshot --log-format
-        --inner-optimizer""",
+        --inner-optimizer --gpus-per-learner""",
     "prepare": "--run-dir --key-file --config",
     "status": "--run-dir --address --json --watch " + SECURITY,
     "doctor": "--address --run-dir --role --device --model --embedding --step-seconds "

@@ -103,7 +103,7 @@ def test_without_the_package_it_is_said_what_to_install(monkeypatch: pytest.Monk
         return real(name, *args, **kwargs)
 
     monkeypatch.setattr(builtins, "__import__", without)
-    with pytest.raises(UsageError, match=r"decoupled-diloco\[kubernetes\]") as caught:
+    with pytest.raises(UsageError, match="pip install kubernetes") as caught:
         open_cluster("diloco")
     assert caught.value.reason is Reason.ENGINE_UNAVAILABLE
     assert caught.value.exit_code == EXIT_USAGE

@@ -91,7 +91,7 @@ def test_key_and_password_are_for_this_user_alone_and_in_no_command(tmp_path: Pa
 
 
 def test_without_a_redis_and_a_redis_server_the_remedy_is_named(tmp_path: Path) -> None:
-    with pytest.raises(UsageError, match=r"install Redis, or give --redis") as caught:
+    with pytest.raises(UsageError, match=r"apt install redis-server.* or give --redis") as caught:
         planned(tmp_path, {"PATH": str(tmp_path)})
     assert caught.value.reason is Reason.CONFIG_INVALID
 

@@ -24,7 +24,7 @@ def somewhere(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 def test_the_silent_time_of_the_report_is_announced(somewhere: Path) -> None:
     said: list[str] = []
     run_module.finish(RunFiles(somewhere), LineScreen(said.append), "complete")
-    assert said[0].endswith(" writing the report, picture and sample")
+    assert said[0].endswith(" writing the report")
     assert " no report: " in said[1], "there is no run here"
 
 

@@ -3,11 +3,10 @@
 from __future__ import annotations
 
 import contextlib
+import json
 import os
 import re
-import shutil
 import signal
-import socket
 import subprocess
 import sys
 from pathlib import Path
@@ -33,15 +32,6 @@ def blocks(text: str, language: str = "python") -> list[str]:
     return re.findall(rf"```{language}\n(.*?)```", text, re.DOTALL)
 
 
-@pytest.fixture
-def port():
-    """Bound and not listening: a server may take it by number, and nobody gets it by chance."""
-    with socket.socket() as holder:
-        holder.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-        holder.bind(("127.0.0.1", 0))
-        yield holder.getsockname()[1]
-
-
 def run_shell(commands: str, folder: Path) -> str:
     """Runs commands as in an activated environment; none of them may fail."""
     path = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
@@ -63,21 +53,39 @@ def run_shell(commands: str, folder: Path) -> str:
     return said
 
 
-@pytest.mark.integration
-def test_fifteen_lines_of_the_readme_train_one_model_in_a_fleet_of_two(tmp_path, port):
+def readme_commands(folder: Path, *prefixes: str) -> str:
+    """Writes the README's script into a folder; returns its commands that begin with a prefix."""
     [script] = blocks(README)
-    [commands] = [block for block in blocks(README, "sh") if "train.py" in block]
     assert len([line for line in script.splitlines() if line]) <= 15
-    (tmp_path / "train.py").write_text(script)
-    shutil.copy(ROOT / "LICENSE", tmp_path)
-    said = run_shell(commands.replace("50051", str(port)), tmp_path)
-    assert said.count("has the fleet's model of global step") == 2, said
-    assert (tmp_path / "a.safetensors").read_bytes() == (tmp_path / "b.safetensors").read_bytes()
-    model = eval(re.search(r"(?m)^model = (.*)", script)[1], {"nn": nn})
-    load_model(model, tmp_path / "a.safetensors")
-    text = torch.tensor(list((ROOT / "LICENSE").read_bytes())).unfold(0, 9, 1)
+    (folder / "train.py").write_text(script)
+    [commands] = [block for block in blocks(README, "sh") if "train.py" in block]
+    return "\n".join(line for line in commands.splitlines() if line.startswith(prefixes))
+
+
+@pytest.mark.integration
+def test_the_readme_script_trains_under_diloco_run_and_is_exported(tmp_path):
+    said = run_shell(readme_commands(tmp_path, "diloco run", "diloco export"), tmp_path)
+    run = tmp_path / "runs/first"
+    report = json.loads((run / "report.json").read_text())
+    assert (report["outcome"], report["rounds"], report["restarts"]) == ("complete", 60, 0)
+    assert report["training_loss_last"] < report["training_loss_first"]
+    assert f"diloco export {run} --out" in said
+    assert (run / "loss.png").is_file()
+    model = eval(re.search(r"(?m)^model = (.*)", README)[1], {"nn": nn})
+    load_model(model, tmp_path / "model/model.safetensors")
+    text = torch.tensor(list(Path(torch.__file__).read_bytes())).unfold(0, 9, 1)
     is_right = model(text[:, :8]).argmax(1) == text[:, 8]
     assert is_right.sum() > text[:, 8].bincount().max(), "better than the most frequent byte"
+
+
+@pytest.mark.integration
+@pytest.mark.redis
+def test_the_readme_script_passes_leader_kill(tmp_path):
+    said = run_shell(readme_commands(tmp_path, "diloco chaos run leader-kill"), tmp_path)
+    [path] = tmp_path.glob("runs/chaos-leader-kill-*/chaos.json")
+    result = json.loads(path.read_text())
+    assert result["verdict"] == "passed", said
+    assert (result["figures"]["leader_changes"], result["figures"]["learners"]) == (1, 3)
 
 
 @pytest.mark.parametrize("number", range(3), ids=["hook", "call", "local"])
@@ -104,13 +112,13 @@ def test_a_learner_that_survives_everything_is_made_as_the_reference_says():
 
 def test_the_script_of_the_tutorial_trains_to_the_end_of_its_schedule(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr(sys, "argv", ["own.py", "local", "a", str(ROOT / "LICENSE"), "5"])
+    monkeypatch.setattr(sys, "argv", ["own.py", str(ROOT / "LICENSE")])
     torch.manual_seed(0)
     names = {}
     exec(blocks(TUTORIAL)[0], names)
     assert names["loss"] < 4.5
     assert names["optimizer"].param_groups[0]["lr"] == pytest.approx(0)
-    assert (tmp_path / "a.safetensors").is_file()
+    assert (tmp_path / "own.safetensors").is_file()
 
 
 def test_what_the_documents_call_is_there():

@@ -19,5 +19,5 @@ def test_an_unknown_tracker_is_refused():
 def test_a_missing_library_is_told_even_beside_a_folder_of_its_name(folder, tmp_path, monkeypatch):
     (tmp_path / folder).mkdir()
     monkeypatch.setattr(sys, "path", [str(tmp_path)])
-    with pytest.raises(UsageError, match=r"pip install '\.\[wandb\]'"):
+    with pytest.raises(UsageError, match="pip install wandb"):
         check_trackers(["wandb"])

@@ -309,6 +309,6 @@ def test_a_bad_tokenizer_setting_says_what_to_do(
             build_tokenizer(setting)
         assert caught.value.reason == Reason.CONFIG_INVALID
     monkeypatch.setitem(sys.modules, "tokenizers", None)
-    with pytest.raises(UsageError, match=r"decoupled-diloco\[tokenizers\]") as caught:
+    with pytest.raises(UsageError, match="pip install tokenizers") as caught:
         build_tokenizer(str(tokenizer_file))
     assert caught.value.reason == Reason.CONFIG_INVALID

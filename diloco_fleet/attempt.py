@@ -1,0 +1,106 @@
+"""What one start of a process did, read from the log and the journal that it appended to."""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any, Final
+
+_READ_BYTES: Final = 65536
+_TAIL_LINES: Final = 25
+_TORCHRUN_SUMMARY: Final = re.compile(
+    r"distributed/elastic/.*(Sending process \d+ closing signal|failed \(exitcode: [1-9])"
+)
+_RANK_PREFIX: Final = re.compile(r"^\[rank\d+\]: ?")
+_EXCEPTION: Final = re.compile(r"[\w.]+(Error|Exception)\b(:|$)")
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Progress:
+    """How far a learner got, according to the library's journal.
+
+    Attributes:
+        joined: it joined the fleet.
+        num_steps: inner steps that it made.
+        finished: it left the fleet because the run is complete.
+        drained: it left the fleet because an operator asked it to.
+    """
+
+    joined: bool = False
+    num_steps: int = 0
+    finished: bool = False
+    drained: bool = False
+
+
+class Attempt:
+    """One start of a process. Create it before the process, since earlier lines are skipped.
+
+    Args:
+        log: file that takes the output of the process.
+        journal: JSONL file that the library writes in that process; None if it is not read.
+    """
+
+    def __init__(self, log: Path, journal: Path | None) -> None:
+        self._log = log
+        self._log_start = _size(log)
+        self._journal = journal
+        self._journal_start = _size(journal) if journal is not None else 0
+
+    def progress(self) -> Progress:
+        """Reads the beginning and the end of what this start wrote into the journal."""
+        if self._journal is None:
+            return Progress()
+        head = _records(_read(self._journal, self._journal_start, from_end=False))
+        tail = _records(_read(self._journal, self._journal_start, from_end=True))
+        steps = [x.get("local_step", 0) for x in (*head, *tail) if x.get("kind") == "step"]
+        ends = [x for x in tail if x.get("kind") in {"joined", "stop"}]
+        last = ends[-1] if ends else {}
+        return Progress(
+            joined=bool(steps) or any(x.get("kind") == "joined" for x in (*head, *tail)),
+            num_steps=max(steps[-1] - steps[0], 0) + 1 if steps else 0,
+            finished=bool(last.get("finished")),
+            drained=bool(last.get("draining")),
+        )
+
+    def log_tail(self) -> list[str]:
+        """Returns the last lines of output, without the summary in which torchrun buries them."""
+        lines = _read(self._log, self._log_start, from_end=True).strip().splitlines()
+        end = next((n for n, line in enumerate(lines) if _TORCHRUN_SUMMARY.search(line)), None)
+        return (lines[:end] or lines)[-_TAIL_LINES:]
+
+    def last_error(self) -> str:
+        """Returns the last error line of the output, else its last line; empty without any."""
+        lines = [_RANK_PREFIX.sub("", line) for line in self.log_tail()]
+        ours = [line for line in lines if line.startswith("error: ")]
+        raised = [line for line in lines if _EXCEPTION.match(line)]
+        return (ours or raised or lines or [""])[-1].strip()
+
+
+def _size(path: Path) -> int:
+    try:
+        return path.stat().st_size
+    except OSError:
+        return 0
+
+
+def _read(path: Path, start: int, *, from_end: bool) -> str:
+    """Reads a bounded piece of what follows byte ``start``; empty if the file cannot be read."""
+    try:
+        with path.open("rb") as file:
+            size = file.seek(0, os.SEEK_END)
+            file.seek(max(size - _READ_BYTES, start) if from_end else start)
+            return file.read(_READ_BYTES).decode("utf-8", errors="replace")
+    except OSError:
+        return ""
+
+
+def _records(text: str) -> list[dict[str, Any]]:
+    records = []
+    for line in text.splitlines():
+        with suppress(ValueError):  # the piece begins and ends within a line
+            records.append(json.loads(line))
+    return [record for record in records if isinstance(record, dict)]

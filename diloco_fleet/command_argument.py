@@ -1,0 +1,27 @@
+"""The ``-- COMMAND`` at the end of a command line."""
+
+from __future__ import annotations
+
+import click
+
+
+class TakesCommand(click.Command):
+    """Passes the words after ``--`` to the callback as ``command``, without parsing them."""
+
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        """Parses what precedes ``--``."""
+        end = args.index("--") if "--" in args else len(args)
+        command = tuple(args[end + 1 :])
+        if end < len(args) and not command:
+            ctx.fail("no command follows --; give one, as in: -- python train.py")
+        ctx.allow_extra_args = True
+        extra = super().parse_args(ctx, args[:end])
+        if extra and not ctx.resilient_parsing:
+            words = " ".join(extra)
+            ctx.fail(f"unexpected arguments ({words}); a command goes after --, as in: -- {words}")
+        ctx.params["command"] = command
+        return extra
+
+    def collect_usage_pieces(self, ctx: click.Context) -> list[str]:
+        """Adds the command to the usage line."""
+        return [*super().collect_usage_pieces(ctx), "[-- COMMAND...]"]
