@@ -185,6 +185,12 @@ def last_evaluation(path: Path) -> Evaluation | None:
     return evaluations[-1] if evaluations else None
 
 
+def last_step(path: Path) -> Step | None:
+    """Returns the newest inner step in a learner's metrics file; None without any near its end."""
+    steps = parse_metrics({path.stem: _tail(path)}).steps.get(path.stem)
+    return steps[-1] if steps else None
+
+
 def last_round(folder: Path) -> Round | None:
     """Returns the newest committed round of the highest term in the metrics of a run.
 

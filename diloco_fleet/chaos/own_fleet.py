@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import tempfile
 import threading
+import time
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack
 from pathlib import Path
@@ -17,9 +18,10 @@ from diloco_fleet.chaos.proxy import Proxies
 from diloco_fleet.chaos.scenario import FleetShape
 from diloco_fleet.chaos.wiring import Wiring
 from diloco_fleet.fleet_settings import SECTIONS, TRAINER_ONLY, Resolved, resolve
+from diloco_fleet.goodput import GAP_FACTOR
 from diloco_fleet.journal import FleetJournal
 from diloco_fleet.local import Bounds, Outcome, Supervisor, describe_log_tail
-from diloco_fleet.metrics import FLEET
+from diloco_fleet.metrics import FLEET, last_step
 from diloco_fleet.plan import Plan, make_plan
 from diloco_fleet.prepare import new_run, with_corpus, write_run
 from diloco_fleet.process import RestartPolicy
@@ -38,6 +40,7 @@ _COMMAND_GLOBAL_STEPS: Final = 10_000_000
 _RESTARTS: Final = 1_000_000
 _RESTART_WAIT_S: Final = 1.0
 _LOOK_S: Final = 0.2
+_STEP_WAIT_S: Final = 300.0
 
 
 def resolve_shape(
@@ -88,6 +91,23 @@ def resolve_shape(
 
 def _toml(value: object) -> str:
     return toml_value(tuple(value) if isinstance(value, list) else value)
+
+
+def wait_for_steps_in_flight(journals: Sequence[Path], is_interrupted: Callable[[], bool]) -> None:
+    """Waits until every learner that is stepping has recorded its current step.
+
+    SIGTERM ends a user's script within a step. That step would be missing from the journal, and
+    the last moments of the scenario would count as downtime.
+    """
+    begin, deadline = time.time(), time.monotonic() + _STEP_WAIT_S
+    for journal in journals:
+        while not is_interrupted() and time.monotonic() < deadline:
+            step = last_step(journal)
+            if step is None or step.time >= begin:
+                break
+            if time.time() > step.time + max(GAP_FACTOR * step.step_s, 1.0):
+                break  # it is not stepping
+            time.sleep(_LOOK_S)
 
 
 class OwnFleet:
@@ -206,8 +226,11 @@ class OwnFleet:
             times_asked: how often somebody has asked for the end; once more kills.
         """
         if self._thread.is_alive():
-            self._supervisor.request_stop()
             before = times_asked()
+            if self.resolved.command and not before:
+                paths = [self.files.metrics_of(spec.name) for spec in self.plan.learners]
+                wait_for_steps_in_flight(paths, lambda: times_asked() > before)
+            self._supervisor.request_stop()
             while self._thread.is_alive():
                 self._thread.join(_LOOK_S)
                 if times_asked() > before:

@@ -5,13 +5,14 @@ from __future__ import annotations
 import json
 import os
 import sys
+import time
 from pathlib import Path
 
 import pytest
 import torch
 
 from decoupled_diloco.errors import Reason, UsageError
-from diloco_fleet.chaos.own_fleet import resolve_shape
+from diloco_fleet.chaos.own_fleet import resolve_shape, wait_for_steps_in_flight
 from diloco_fleet.chaos.proxy import Proxies
 from diloco_fleet.chaos.scenario_file import SHIPPED, load_scenario
 from diloco_fleet.chaos.wiring import Wiring
@@ -192,6 +193,24 @@ def test_every_shipped_scenario_takes_a_command(name):
     resolved = resolve_shape(load_scenario(name).fleet, "test", {}, [PYTHON])
     assert (resolved.command, resolved.fleet.value.device) == ((PYTHON,), "auto")
     assert resolved.run.value.total_global_steps > 0, "schedules divide by it"
+
+
+def test_chaos_waits_for_steps_in_flight_but_not_for_stalled_learners(tmp_path):
+    def write_step(name, ago_s):
+        step = {"kind": "step", "global_step": 1, "num_tokens": 1, "step_s": 20, "overhead_s": 0}
+        (tmp_path / name).write_text(json.dumps({**step, "time": time.time() - ago_s}) + "\n")
+
+    def poll():
+        polls.append(None)
+        if len(polls) == 5:
+            write_step("stepping", 0)
+        return False
+
+    polls = []
+    write_step("stalled", 1000)
+    write_step("stepping", 1)
+    wait_for_steps_in_flight([tmp_path / x for x in ("missing", "stalled", "stepping")], poll)
+    assert len(polls) == 5
 
 
 def test_chaos_links_replace_the_address_and_leave_the_command_alone(tmp_path):

@@ -16,7 +16,8 @@ import torch, torch.distributed as dist
 from learner_client import Island
 
 dist.init_process_group("gloo")
-model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(4, 4))
+layers = torch.nn.Sequential(torch.nn.Linear(4, 4), torch.nn.Linear(4, 4))
+model = torch.nn.parallel.DistributedDataParallel(layers)
 optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
 with Island(model) as island:
     while not (island.finished or island.draining):
@@ -75,4 +76,4 @@ def test_islands_are_frozen_killed_and_restarted_whole(tmp_path):
     lines = (tmp_path / "out/metrics/learner-0.jsonl").read_text().splitlines()
     steps = [x["step_s"] for x in map(json.loads, lines) if x["kind"] == "step"]
     assert max(steps) > 3.0, "rank 0 stood still, and not only torchrun"
-    assert json.loads((tmp_path / "out/chaos.json").read_text())["figures"]["restarts"] == 1
+    assert json.loads((tmp_path / "out/chaos.json").read_text())["restarts"] == 1

@@ -85,7 +85,7 @@ def test_the_readme_script_passes_leader_kill(tmp_path):
     [path] = tmp_path.glob("runs/chaos-leader-kill-*/chaos.json")
     result = json.loads(path.read_text())
     assert result["verdict"] == "passed", said
-    assert (result["figures"]["leader_changes"], result["figures"]["learners"]) == (1, 3)
+    assert (result["leader_changes"], result["learners"]) == (1, 3)
 
 
 @pytest.mark.parametrize("number", range(3), ids=["hook", "call", "local"])
