@@ -9,7 +9,6 @@ from typing import Final
 import click
 
 from decoupled_diloco.errors import Reason, UsageError
-from decoupled_diloco.security.credentials import PLAINTEXT
 from diloco_fleet.security_options import security_of, security_options
 from learner_client.errors import some_of
 
@@ -69,7 +68,7 @@ def command(
     from learner_client.published.export import write_export
     from learner_client.published.sources import is_address, open_published
 
-    security = security_of(flags, is_run_dir=False) if is_address(source) else PLAINTEXT
+    security = security_of(flags, is_run_dir=False) if is_address(source) else None
     with open_published(source, security, timeout) as model:
         files = write_export(
             model, out, as_float32=dtype == "float32", max_shard_bytes=max_shard_bytes

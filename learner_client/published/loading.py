@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import logging
+import os
 
 import torch
 from torch import nn
 
 from decoupled_diloco.errors import Reason, UsageError
-from decoupled_diloco.security.credentials import PLAINTEXT, Security
+from decoupled_diloco.security.credentials import Security
+from learner_client.environment import read_environment
 from learner_client.errors import some_of
 from learner_client.module_buffers import ModuleBuffers, persistent_buffers
 from learner_client.parameters import plain_name, without_ddp
@@ -20,9 +22,9 @@ _LOG = logging.getLogger(__name__)
 
 def load_published(
     model: nn.Module,
-    source: Source,
+    source: Source = "",
     *,
-    security: Security = PLAINTEXT,
+    security: Security | None = None,
     timeout_s: float = TIMEOUT_S,
 ) -> int:
     """Loads a run's newest published parameters and persistent buffers into a model.
@@ -35,8 +37,10 @@ def load_published(
         model: plain, compiled or in ``DistributedDataParallel``; not one that a learner is
             training, for which there is ``Learner.adopt_published``.
         source: a run directory, a store, a snapshot, or the ``host:port`` of a running
-            synchronizer (several as a sequence or separated by commas).
-        security: how connections to an address are protected.
+            synchronizer (several as a sequence or separated by commas). ``DILOCO_ADDRESS`` by
+            default.
+        security: how connections to an address are protected; from the ``DILOCO_*`` variables by
+            default.
         timeout_s: for how long an address that fails is tried again, seconds.
 
     Returns:
@@ -47,6 +51,7 @@ def load_published(
             SNAPSHOT_NOT_FOUND where the path holds no model.
         DilocoError: the source is damaged or does not answer.
     """
+    source = source or read_environment(os.environ).required("address")
     model = without_ddp(model)
     parameters: dict[str, torch.Tensor] = {
         plain_name(name): parameter

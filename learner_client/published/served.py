@@ -10,8 +10,10 @@ from concurrent.futures import ThreadPoolExecutor
 
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.layout import layout_in
+from decoupled_diloco.protocol import ours
 from decoupled_diloco.security.credentials import Security
 from decoupled_diloco.settings_proto import settings_from_proto
+from decoupled_diloco.v1 import admin_pb2
 from decoupled_diloco.wire import tensors_from
 from learner_client.core.retry import Backoff
 from learner_client.dialling import search_for
@@ -61,7 +63,14 @@ async def _download(search: LeaderSearch, timeout_s: float) -> PublishedModel:
 
 
 async def _attempt(search: LeaderSearch) -> PublishedModel:
-    run = await search.find()
+    await search.find()
+    spoken = ours()
+    request = admin_pb2.GetRunRequest(
+        protocol_version=spoken.oldest,
+        newest_protocol_version=spoken.newest_on_wire,
+        lists_unshared=True,
+    )
+    run = await search.transport.get_run(request)
     settings = settings_from_proto(run.settings)
     if not run.seeded:
         raise DilocoError(
@@ -82,5 +91,5 @@ async def _attempt(search: LeaderSearch) -> PublishedModel:
         layout=layout,
         read=lambda fragment, offset, length: cut.vectors[fragment].narrow(0, offset, length),
         buffers=buffers,
-        unshared=(),
+        unshared=tuple(run.unshared_parameters),
     )

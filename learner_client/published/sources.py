@@ -8,7 +8,8 @@ from contextlib import AbstractContextManager, nullcontext
 from pathlib import Path
 from typing import Final
 
-from decoupled_diloco.security.credentials import PLAINTEXT, Security
+from decoupled_diloco.security.credentials import Security
+from learner_client.environment import read_environment
 from learner_client.published.model import PublishedModel
 from learner_client.published.served import download
 from learner_client.published.stored import open_stored
@@ -25,9 +26,10 @@ def is_address(text: str) -> bool:
 
 
 def open_published(
-    source: Source, security: Security = PLAINTEXT, timeout_s: float = TIMEOUT_S
+    source: Source, security: Security | None = None, timeout_s: float = TIMEOUT_S
 ) -> AbstractContextManager[PublishedModel]:
     """Opens the newest consistent cut of a source; see `open_stored` and `download`."""
     if isinstance(source, os.PathLike) or (isinstance(source, str) and not is_address(source)):
         return open_stored(Path(source))
+    security = security or read_environment(os.environ).security()
     return nullcontext(download(source, security, timeout_s))

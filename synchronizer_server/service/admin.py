@@ -7,6 +7,7 @@ from typing import NoReturn
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.protocol import agree, spoken_from
 from decoupled_diloco.settings_proto import settings_to_proto
+from decoupled_diloco.store_format import unshared_parameters
 from decoupled_diloco.v1 import admin_pb2 as pb
 from decoupled_diloco.v1 import admin_pb2_grpc as rpc
 from decoupled_diloco.wire import tensors_to
@@ -84,6 +85,9 @@ class AdminService(rpc.AdminServiceServicer):
         theirs = spoken_from(request.protocol_version, request.newest_protocol_version)
         protocol = agree(theirs, us="the synchronizer", them="the caller")
         engine = self._engine
+        committer, description = engine.parts.committer, None
+        if request.lists_unshared:
+            description = await committer.store_runner.submit(committer.store.read_run)
         layout = engine.layout
         return pb.GetRunResponse(
             settings=settings_to_proto(engine.parts.settings),
@@ -92,6 +96,7 @@ class AdminService(rpc.AdminServiceServicer):
             seeded=engine.core.state.seeded,
             claim=engine.claim(),
             protocol_version=protocol,
+            unshared_parameters=unshared_parameters(description or {}),
         )
 
 

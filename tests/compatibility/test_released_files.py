@@ -12,6 +12,7 @@ from urllib.request import ProxyHandler, build_opener
 import pytest
 import torch
 from click.testing import CliRunner
+from safetensors.torch import load_file
 
 from diloco_fleet.cli import diloco
 from learner_client.integrations.dcp import load_checkpoint
@@ -80,6 +81,14 @@ def test_distributed_checkpoint_restores_model_optimizer_and_learner():
     load_checkpoint(RECORDED / "dcp", model, optimizer, learner=learner)
     with learner:
         assert stored.read_loop(model, optimizer, learner) == READINGS["dcp"]
+
+
+@pytest.mark.parametrize(
+    ("source", "reading"), [(".", "store"), ("store", "store"), ("snapshots/1.12", "snapshot")]
+)
+def test_run_store_and_snapshot_export_the_same_model(source, reading, tmp_path):
+    output_of("export", RECORDED / "finished" / source, "--out", tmp_path)
+    assert stored.digests(load_file(tmp_path / "model.safetensors")) == READINGS[reading]["weights"]
 
 
 def test_export_has_the_same_model():

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import errno
 import json
 import shutil
@@ -252,6 +253,22 @@ def test_live_address_gives_what_the_learner_adopts_also_within_an_event_loop(tm
         assert exported(fleet.address, tmp_path) == bits(model.state_dict())
         assert asyncio.run(load(fleet.address)) == 6
     assert bits(other.state_dict()) == bits(model.state_dict())
+
+
+def test_live_address_defaults_to_the_environment_and_knows_frozen_parameters(
+    tmp_path, monkeypatch
+):
+    model, base = tied_model(), tied_model()
+    model[1].bias.requires_grad_(False)
+    frozen = [{"name": "1.bias", "digest": "", "shared": False}]
+    run = StoredRun(tmp_path, model, described={"frozen": frozen})
+    with (
+        contextlib.closing(run.store),
+        synchronizer(run.store, run_id="run-1", num_fragments=9, strategy="balanced") as fleet,
+    ):
+        monkeypatch.setenv("DILOCO_ADDRESS", fleet.address)
+        assert load_published(base) == 0
+    assert bits(base.state_dict()) == bits(model.state_dict())
 
 
 def test_address_that_does_not_answer_fails_after_the_timeout(tmp_path):

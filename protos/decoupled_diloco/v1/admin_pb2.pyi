@@ -27,19 +27,23 @@ class GetRunRequest(_message.Message):
 
     PROTOCOL_VERSION_FIELD_NUMBER: _builtins.int
     NEWEST_PROTOCOL_VERSION_FIELD_NUMBER: _builtins.int
+    LISTS_UNSHARED_FIELD_NUMBER: _builtins.int
     protocol_version: _builtins.int
     """Oldest version of this protocol that the caller speaks: the only one where it says no newest."""
     newest_protocol_version: _builtins.int
     """Newest version of this protocol that the caller speaks; 0 where it speaks the oldest alone."""
+    lists_unshared: _builtins.bool
+    """True to have `unshared_parameters` filled in."""
     def __init__(
         self,
         *,
         protocol_version: _builtins.int = ...,
         newest_protocol_version: _builtins.int = ...,
+        lists_unshared: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["newest_protocol_version", b"newest_protocol_version", "protocol_version", b"protocol_version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["lists_unshared", b"lists_unshared", "newest_protocol_version", b"newest_protocol_version", "protocol_version", b"protocol_version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -57,6 +61,7 @@ class GetRunResponse(_message.Message):
     SEEDED_FIELD_NUMBER: _builtins.int
     CLAIM_FIELD_NUMBER: _builtins.int
     PROTOCOL_VERSION_FIELD_NUMBER: _builtins.int
+    UNSHARED_PARAMETERS_FIELD_NUMBER: _builtins.int
     layout_fingerprint: _builtins.str
     """Fingerprint of the layout; empty before the first learner has joined."""
     seeded: _builtins.bool
@@ -75,6 +80,10 @@ class GetRunResponse(_message.Message):
     def claim(self) -> _types_pb2.LeadershipClaim:
         """Claim of leadership."""
 
+    @_builtins.property
+    def unshared_parameters(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Names of the frozen parameters whose values the run does not hold; only on request."""
+
     def __init__(
         self,
         *,
@@ -84,10 +93,11 @@ class GetRunResponse(_message.Message):
         seeded: _builtins.bool = ...,
         claim: _types_pb2.LeadershipClaim | None = ...,
         protocol_version: _builtins.int = ...,
+        unshared_parameters: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["claim", b"claim", "settings", b"settings"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["claim", b"claim", "layout_fingerprint", b"layout_fingerprint", "protocol_version", b"protocol_version", "seeded", b"seeded", "settings", b"settings", "tensors", b"tensors"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["claim", b"claim", "layout_fingerprint", b"layout_fingerprint", "protocol_version", b"protocol_version", "seeded", b"seeded", "settings", b"settings", "tensors", b"tensors", "unshared_parameters", b"unshared_parameters"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
