@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from decoupled_diloco.errors import DilocoError, Reason
+from decoupled_diloco.frozen import frozen_to
 from decoupled_diloco.layout import Layout, layout_in
 from decoupled_diloco.protocol import answered, ours
 from decoupled_diloco.settings import RunSettings
@@ -79,7 +80,9 @@ class Admission:
         grant = _read_grant(response)
         self._search.joined(response)
         if layout is None:
-            layout = layout_in(grant.settings, link.parameters.tensors)
+            names = set(response.shared_frozen)
+            shared = [x.spec for x in link.identity.frozen if x.spec and x.name in names]
+            layout = layout_in(grant.settings, [*link.parameters.tensors, *shared])
         self._check_fingerprint(layout, response.layout_fingerprint, grant.settings)
         if link.exchange.layout is None:
             begin_exchange(link.exchange, layout, grant.settings, self._saved)
@@ -97,6 +100,9 @@ class Admission:
     def _request(self, held: dict[int, Version]) -> synchronizer_pb2.JoinRequest:
         link, spoken = self._link, ours()
         before, layout = link.exchange.grant, link.exchange.layout
+        # Once the layout is known, the frozen tensors in it count like any other.
+        tensors = link.parameters.tensors if layout is None else layout.tensors
+        names = {spec.name for spec in tensors}
         claims = link.exchange.data.claims
         snapshot, previous = "", None if before is None else before.incarnation
         saved = self._saved
@@ -111,7 +117,8 @@ class Admission:
             learner_id=link.identity.learner_id,
             request_id=self._request_id,
             layout_fingerprint="" if layout is None else layout.fingerprint,
-            tensors=tensors_to(link.parameters.tensors),
+            tensors=tensors_to(tensors),
+            frozen=frozen_to(x for x in link.identity.frozen if x.name not in names),
             held=held_to(held),
             clock=link.clock(),
             previous_incarnation=None if previous is None else incarnation_to(previous),

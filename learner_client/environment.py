@@ -17,6 +17,7 @@ class ScriptSettings(ClientSettings):
 
     address: str = setting("", "host:port of the synchronizer; of several, separated by commas")
     recover: str = setting("params", "params, or peer to take another learner's optimizer state")
+    frozen_weights: str = setting("auto", "auto, shared, fixed or local: see Learner")
 
     def required(self, name: str) -> str:
         """Returns ``address`` or ``learner_id``, which have no default.

@@ -64,6 +64,8 @@ class Exchange:
         self.snapshots = PartExchange()
         self.synced: Future[None] = Future()
         self.is_caught_up = False
+        self.non_finite_step = -1
+        """The local step of the newest copy that the synchronizer refused as not finite."""
         self._is_void = False
         self.data = LeasedData(
             is_over=self._is_over,
@@ -234,6 +236,8 @@ class Exchange:
             self.tally.pushes[word] += 1
             if accepted:
                 self.core.accepted(stamp)
+            elif word == Reason.NON_FINITE:
+                self.non_finite_step = max(self.non_finite_step, stamp.local_step)
 
     def take_report(self) -> StepReport | None:
         """Takes what is to be reported."""
@@ -318,11 +322,12 @@ class Exchange:
     # -- leased data -----------------------------------------------------------------------
 
     def leases_lost(self) -> None:
-        """Others train on our data: what is not merged must never be.
-
-        No copy is pushed any more; at the next boundary the model goes back to what is published.
-        """
+        """Other learners now train on our data, so our unmerged progress must never be merged."""
         self.data.lost()
+        self.void_progress()
+
+    def void_progress(self) -> None:
+        """Pushes no more copies; at the next boundary the model goes back to the published copy."""
         with self._lock:
             self._is_void = True
             for fragment in list(self._captures):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from typing import Any
 
 import torch
 from torch import nn
@@ -11,8 +12,10 @@ from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
 from torch.utils.hooks import RemovableHandle
 
 from decoupled_diloco.errors import Reason, UsageError
-from learner_client.inner_state import OptimizerState
+from learner_client.inner_state import InnerState, OptimizerState
+from learner_client.optimizers import hookable_layers
 from learner_client.parameters import Parameters
+from learner_client.weight_copies import WeightCopiesAdapter
 
 
 class StepHooks:
@@ -31,6 +34,7 @@ class StepHooks:
         model: nn.Module | Parameters,
         optimizer: Optimizer | Sequence[Optimizer] | None,
         tokens_per_step: int | Callable[[], int] | None,
+        weight_copies: WeightCopiesAdapter | None,
     ) -> None:
         if (optimizer is None) != (tokens_per_step is None):
             raise _conflict(
@@ -41,11 +45,23 @@ class StepHooks:
         if optimizer is not None:
             if not isinstance(model, nn.Module):
                 raise _conflict("optimizers are hooked for an nn.Module only; call learner.step")
-            self.inner_state = OptimizerState(model, optimizer)
+            self.inner_state = OptimizerState(model, optimizer, weight_copies=weight_copies)
+            last = self.inner_state.optimizers[-1]
+            self._layers = hookable_layers(last)
+            if not self._layers:
+                raise _conflict(
+                    f"{type(last).__name__} runs no step hooks; leave out optimizer and "
+                    "tokens_per_step, pass inner_state=OptimizerState(model, optimizer), and call "
+                    "learner.step(num_tokens=...) after each optimizer step"
+                )
         self._tokens = tokens_per_step or 0
+        if not callable(self._tokens) and self._tokens < 0:
+            raise UsageError(
+                Reason.CONFIG_INVALID, f"tokens_per_step is {self._tokens}; at least 0"
+            )
         self._handles: list[RemovableHandle] = []
         self._num_groups = 0
-        self._is_stepping = False
+        self._stepping: int | None = None
 
     def attach(self, step: Callable[[int], None]) -> None:
         """Calls ``step`` with the tokens of every inner step from now on."""
@@ -53,24 +69,26 @@ class StepHooks:
         if state is None:
             return
 
-        def before(*_: object) -> None:
-            num_groups = sum(len(optimizer.param_groups) for optimizer in state.optimizers)
+        # The outermost layer that steps ends the inner step. That is not always the wrapper:
+        # SAM's second_step calls only the optimizer inside.
+        def before(optimizer: Optimizer, *_: object) -> None:
+            num_groups = sum(len(getattr(x, "param_groups", ())) for x in state.optimizers)
             if num_groups != self._num_groups:
                 state.check()
-            self._num_groups, self._is_stepping = num_groups, True
+            self._num_groups = num_groups
+            depth = self._layers.index(optimizer)
+            self._stepping = depth if self._stepping is None else min(depth, self._stepping)
 
-        def after(*_: object) -> None:
+        def after(optimizer: Optimizer, *_: object) -> None:
             # An optimizer whose step calls that of its base class runs its hooks twice.
-            if self._is_stepping:
-                self._is_stepping = False
+            if self._stepping == self._layers.index(optimizer):
+                self._stepping = None
                 step(self._tokens() if callable(self._tokens) else self._tokens)
 
         uncompiled: Callable[..., Callable[..., None]] = torch.compiler.disable
-        last = state.optimizers[-1]
-        self._handles = [
-            last.register_step_pre_hook(uncompiled(before)),
-            last.register_step_post_hook(uncompiled(after)),
-        ]
+        for layer in self._layers:
+            self._handles.append(layer.register_step_pre_hook(uncompiled(before)))
+            self._handles.append(layer.register_step_post_hook(uncompiled(after)))
 
     def remove(self) -> None:
         """Leaves the optimizers as they were; again is harmless."""
@@ -84,6 +102,17 @@ class StepHooks:
                 "optimizer.step is hooked, so learner.step would count this step twice; leave out "
                 "the call, or optimizer and tokens_per_step"
             )
+
+
+def optimizer_options(
+    inner_state: InnerState | None, hooks: StepHooks, weight_copies: WeightCopiesAdapter | None
+) -> dict[str, Any]:
+    """Returns the arguments with which ``ModuleParameters`` finds the optimizers' weight copies."""
+    for state in (hooks.inner_state, inner_state):
+        if isinstance(state, OptimizerState):
+            copies = state.weight_copies if weight_copies is None else weight_copies
+            return {"optimizers": state.optimizers, "weight_copies": copies}
+    return {"weight_copies": weight_copies}
 
 
 class GlobalSchedule:

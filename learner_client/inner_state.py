@@ -6,25 +6,32 @@ pickled.
 
 from __future__ import annotations
 
-import copy
-from collections import OrderedDict, defaultdict
+import math
 from collections.abc import Mapping, Sequence
-from typing import Any, Final, Protocol
+from typing import Final, Protocol, runtime_checkable
 
 import safetensors.torch
 import torch
 from safetensors import SafetensorError
 from torch import nn
-from torch.optim import Optimizer
+from torch.optim import LBFGS, Optimizer
 
 from decoupled_diloco.codecs.base import Payload
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
-from learner_client.parameters import local_tensor, plain_name, without_ddp
+from learner_client import lbfgs_state
+from learner_client.optimizers import (
+    Slots,
+    first_slots,
+    is_partitioned,
+    layers_of,
+    parameters_of,
+    slots_of,
+)
+from learner_client.parameters import plain_name, without_ddp
+from learner_client.tensors import local_tensor
+from learner_client.weight_copies import KNOWN_KEYS, WeightCopiesAdapter, adapted_copies
 
 PREFIX: Final = "optimizer."
-
-_Slots = dict[str, Any]
-# One parameter's state in an optimizer: tensors and numbers by key.
 
 
 class InnerState(Protocol):
@@ -45,6 +52,17 @@ class InnerState(Protocol):
         """
 
 
+@runtime_checkable
+class Repairable(Protocol):
+    """Optional methods of an ``InnerState``."""
+
+    def is_stateless(self) -> bool:
+        """Whether the state is empty even after training, as that of plain SGD."""
+
+    def repair(self) -> None:
+        """Resets what is NaN or infinite to its initial value."""
+
+
 class OptimizerState:
     """Inner state of a ``torch.optim`` optimizer, by parameter name.
 
@@ -55,15 +73,29 @@ class OptimizerState:
 
     Args:
         model: gives the parameters their names; tied ones have the first.
-        optimizer: its optimizer; or several, each with parameters of its own.
+        optimizer: its optimizer; or several, each with parameters of its own. Of a wrapper, the
+            state is that of the optimizer inside.
+        weight_copies: as for ``Learner``; needed where the optimizer steps copies of the
+            parameters instead of the parameters themselves.
+
+    Attributes:
+        optimizers: as given.
+        weight_copies: as given.
 
     Raises:
         UsageError: ``CONFIG_INVALID`` as ``check``.
     """
 
-    def __init__(self, model: nn.Module, optimizer: Optimizer | Sequence[Optimizer]) -> None:
+    def __init__(
+        self,
+        model: nn.Module,
+        optimizer: Optimizer | Sequence[Optimizer],
+        *,
+        weight_copies: WeightCopiesAdapter | None = None,
+    ) -> None:
         self._model = without_ddp(model)
         self.optimizers = tuple(optimizer) if isinstance(optimizer, Sequence) else (optimizer,)
+        self.weight_copies = weight_copies
         if not self.optimizers:
             raise _unfit("the list of optimizers is empty; give those that train the model")
         self.check()
@@ -84,9 +116,9 @@ class OptimizerState:
             UsageError: ``CONFIG_INVALID`` where the optimizer keeps what has no name or is no
                 tensor or number.
         """
-        parameters = self._parameters()
+        parameters = self._local_parameters()
         known = {id(parameter) for _, parameter in parameters.values()}
-        for optimizer in self.optimizers:
+        for optimizer in {optimizer for optimizer, _ in parameters.values()}:
             if any(id(key) not in known for key in optimizer.state):
                 raise _unfit(
                     f"{type(optimizer).__name__} keeps state that belongs to no parameter; "
@@ -95,7 +127,7 @@ class OptimizerState:
         return {
             f"{PREFIX}{name}.{key}": _copied(value, f"{name}.{key}")
             for name, held in parameters.items()
-            for key, value in _slots_of(*held).items()
+            for key, value in _flat_slots(*held).items()
         }
 
     @torch.no_grad()
@@ -106,43 +138,82 @@ class OptimizerState:
             UsageError: ``LAYOUT_MISMATCH`` where names, keys, shapes or dtypes are not those of
                 this optimizer; ``NON_FINITE``.
         """
-        parameters = self._parameters()
+        known, local = self._parameters(), self._local_parameters()
         given = _by_parameter(state)
         for name in given:
-            if name not in parameters:
+            if name not in known:
                 raise _mismatch(f"the state of {name!r} is of no parameter of this optimizer")
-        targets = {name: _target(*parameters[name]) for name in given}
-        for name, slots in given.items():
-            _check(name, slots, targets[name])
-        for name, slots in given.items():
-            target = targets[name]
-            for key, value in slots.items():
-                target[key] = _moved(value, target[key])
-        for name, (optimizer, parameter) in parameters.items():
-            if name in targets:
-                optimizer.state[parameter] = targets[name]
-            else:
+        checked = {name: _checked(name, given[name], *local[name]) for name in local.keys() & given}
+        for name, (optimizer, parameter) in local.items():
+            if name not in checked:
                 optimizer.state.pop(parameter, None)
+                continue
+            slots = checked[name]
+            if not isinstance(optimizer, LBFGS):
+                slots = {key: _moved(given[name][key], target) for key, target in slots.items()}
+            optimizer.state[parameter] = slots
 
-    def _parameters(self) -> dict[str, tuple[Optimizer, nn.Parameter]]:
-        """The optimizers' parameters by name, in the model's order, each with its optimizer."""
-        held: dict[int, Optimizer] = {}
+    @property
+    def is_partitioned(self) -> bool:
+        """Whether other ranks keep the state of some parameters."""
+        return any(is_partitioned(x) for each in self.optimizers for x in layers_of(each))
+
+    def is_stateless(self) -> bool:
+        """See ``Repairable``."""
+        asked = set()
+        for optimizer, parameter in self._local_parameters().values():
+            if optimizer not in asked and parameter.requires_grad:
+                asked.add(optimizer)
+                if isinstance(optimizer, LBFGS) or _target(optimizer, parameter):
+                    return False
+        return True
+
+    @torch.no_grad()
+    def repair(self) -> None:
+        """See ``Repairable``. It writes in place, since CUDA graphs may refer to the memory."""
+        for optimizer, parameter in self._local_parameters().values():
+            slots = _flat_slots(optimizer, parameter)
+            broken = [key for key, value in slots.items() if not _is_finite(value)]
+            if not broken:
+                continue
+            if isinstance(optimizer, LBFGS):
+                del optimizer.state[parameter]
+                continue
+            try:
+                fresh = first_slots(optimizer, parameter)
+            except UsageError:
+                fresh = {}
+            # Step counts restart too, or Adam's bias correction would not fit the new moments.
+            counts = [key for key, value in fresh.items() if not getattr(value, "ndim", 0)]
+            for key in slots.keys() & {*broken, *counts}:
+                value = _as_tensor(fresh.get(key, 0.0), key)
+                optimizer.state[parameter][key] = _moved(value, slots[key])
+
+    def _local_parameters(self) -> dict[str, tuple[Optimizer, torch.Tensor]]:
+        """As `_parameters`, without those whose state another rank keeps."""
+        return {name: x for name, x in self._parameters().items() if not is_partitioned(x[0])}
+
+    def _parameters(self) -> dict[str, tuple[Optimizer, torch.Tensor]]:
+        """Returns the stepped tensors by parameter name, each with its innermost optimizer."""
+        held: dict[torch.Tensor, Optimizer] = {}
         for optimizer in self.optimizers:
-            for parameter in (p for group in optimizer.param_groups for p in group["params"]):
-                if held.setdefault(id(parameter), optimizer) is not optimizer:
-                    raise _unfit(
-                        f"two optimizers train one parameter of shape {tuple(parameter.shape)}; "
-                        "give each parameter to one, tied ones too"
-                    )
-        named = {
-            plain_name(name): (held[id(parameter)], parameter)
-            for name, parameter in self._model.named_parameters()
-            if id(parameter) in held
-        }
-        if len(named) < len(held):
+            own = {p: layer for layer in layers_of(optimizer) for p in parameters_of(layer)}
+            for parameter in own.keys() & held:
+                raise _unfit(
+                    f"two optimizers train one parameter of shape {tuple(parameter.shape)}; "
+                    "give each parameter to one, tied ones too"
+                )
+            held |= own
+        named = {}
+        for name, parameter in self._model.named_parameters():
+            for tensor in (parameter, *adapted_copies(self.weight_copies, parameter)):
+                if tensor in held:
+                    named[plain_name(name)] = held.pop(tensor), tensor
+        if held:
             raise _unfit(
-                f"the optimizer has {len(held) - len(named)} parameters that the model has not; "
-                "give the model whose parameters it trains"
+                f"the optimizer has {len(held)} parameters that the model has not; give the model "
+                "whose parameters it trains or, if they are master weights, name them with "
+                "weight_copies=..."
             )
         return named
 
@@ -166,38 +237,14 @@ def decode_state(payload: Payload) -> dict[str, torch.Tensor]:
         ) from None
 
 
-def _target(optimizer: Optimizer, parameter: nn.Parameter) -> _Slots:
+def _target(optimizer: Optimizer, parameter: torch.Tensor) -> Slots:
     """The slots to fill for a parameter: its own, or those that a first step would make."""
-    return _slots_of(optimizer, parameter) or _first_slots(optimizer, parameter)
+    return slots_of(optimizer, parameter) or first_slots(optimizer, parameter)
 
 
-def _slots_of(optimizer: Optimizer, parameter: nn.Parameter) -> _Slots:
-    """A parameter's state; empty before its first step. Reading must not create it."""
-    slots = optimizer.state.get(parameter, {})
-    return {key: value for key, value in slots.items() if value is not None}
-
-
-def _first_slots(optimizer: Optimizer, parameter: nn.Parameter) -> _Slots:
-    """What a first step keeps for a parameter, found by one step on a stand-in of its shape.
-
-    Keys, shapes and dtypes depend on the optimizer and its options; only itself knows them.
-    """
-    group = next(g for g in optimizer.param_groups if any(p is parameter for p in g["params"]))
-    stand_in = nn.Parameter(torch.zeros_like(parameter))
-    stand_in.grad = torch.zeros_like(parameter)
-    twin = copy.copy(optimizer)
-    twin.__dict__.pop("step", None)  # schedulers put a bound one there, which steps the original
-    twin._optimizer_step_pre_hooks = OrderedDict()
-    twin._optimizer_step_post_hooks = OrderedDict()
-    twin.state = defaultdict(dict)
-    twin.param_groups = [{**group, "params": [stand_in]}]
-    try:
-        twin.step()
-    except (TypeError, ValueError, RuntimeError) as error:
-        raise _unfit(
-            f"cannot tell what {type(optimizer).__name__} keeps before its first step: {error}"
-        ) from error
-    return _slots_of(twin, stand_in)
+def _flat_slots(optimizer: Optimizer, parameter: torch.Tensor) -> Slots:
+    slots = slots_of(optimizer, parameter)
+    return lbfgs_state.flatten(slots) if isinstance(optimizer, LBFGS) else slots
 
 
 def _by_parameter(state: Mapping[str, torch.Tensor]) -> dict[str, dict[str, torch.Tensor]]:
@@ -210,21 +257,36 @@ def _by_parameter(state: Mapping[str, torch.Tensor]) -> dict[str, dict[str, torc
     return slots
 
 
-def _check(name: str, slots: dict[str, torch.Tensor], target: _Slots) -> None:
-    if slots.keys() != target.keys():
+def _checked(
+    name: str, slots: dict[str, torch.Tensor], optimizer: Optimizer, parameter: torch.Tensor
+) -> Slots:
+    """Returns the slots that take a given state, once it is known to fit; changes nothing."""
+    for key, value in slots.items():
+        if not _is_finite(value):
+            raise UsageError(Reason.NON_FINITE, f"state {key} of {name!r} is not finite")
+    if isinstance(optimizer, LBFGS):
+        return lbfgs_state.unflatten(slots, optimizer)
+    target = _target(optimizer, parameter)
+    # A wrapper such as Lookahead may add its copy of the weights later, and recreates it.
+    if slots.keys() - (KNOWN_KEYS - target.keys()) != target.keys():
         raise _mismatch(
             f"state of {name!r} has {sorted(slots)}, this optimizer keeps {sorted(target)}; every "
             "learner needs the same optimizer with the same options"
         )
-    for key, value in slots.items():
-        wanted = _as_tensor(target[key], f"{name}.{key}")
+    for key, slot in target.items():
+        value, wanted = slots[key], _as_tensor(slot, f"{name}.{key}")
         if value.shape != wanted.shape or value.dtype != wanted.dtype:
             raise _mismatch(
                 f"state {key} of {name!r} is {value.dtype} {tuple(value.shape)}, this optimizer "
                 f"keeps {wanted.dtype} {tuple(wanted.shape)}"
             )
-        if value.is_floating_point() and not bool(torch.isfinite(value).all()):
-            raise UsageError(Reason.NON_FINITE, f"state {key} of {name!r} is not finite")
+    return target
+
+
+def _is_finite(value: object) -> bool:
+    if isinstance(value, torch.Tensor):
+        return not value.is_floating_point() or bool(local_tensor(value).isfinite().all())
+    return not isinstance(value, float) or math.isfinite(value)
 
 
 def _moved(value: torch.Tensor, target: object) -> object:

@@ -2,18 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
-
 from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.v1 import synchronizer_pb2
-from decoupled_diloco.versions import Version
 from learner_client.core.learner_core import LearnerCore
 from learner_client.donor import CopyDesk, Donor
 from learner_client.grants import Grant
-from learner_client.inner_state import InnerState
+from learner_client.inner_state import InnerState, Repairable
 from learner_client.link import Link
 from learner_client.recovery import Recoverer
 from learner_client.settings import RECOVER_MODES
+from learner_client.watcher import Watcher
 
 
 class InnerWork:
@@ -53,18 +51,23 @@ class InnerWork:
         """Makes the copy that a peer waits for, if one does. On the training thread."""
         self._copies.serve(core)
 
+    def repair(self) -> None:
+        """Resets the parts of the state that are not finite. On the training thread."""
+        if isinstance(self._inner_state, Repairable):
+            self._inner_state.repair()
+
     # -- in the event loop -----------------------------------------------------------------
 
-    def begin(self, link: Link, versions: Callable[[], dict[int, Version]]) -> None:
+    def begin(self, link: Link, watcher: Watcher) -> None:
         """The background work begins.
 
         Args:
             link: the way to the synchronizer.
-            versions: version held of each fragment.
+            watcher: holds the published copies.
         """
         self._donor = Donor(link, self._copies)
         if self._asks_peers and self._inner_state is not None and not self.is_restored:
-            self._recoverer = Recoverer(link, self._inner_state, versions)
+            self._recoverer = Recoverer(link, self._inner_state, watcher)
             link.exchange.may_train = self._recoverer.may_train
 
     async def recover(self, grant: Grant) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import dataclasses
 import logging
 import os
 import socket
@@ -29,9 +30,10 @@ from learner_client.checkpoint import SavedState, saved_state_from
 from learner_client.core.connection import Change
 from learner_client.core.leadership import Move
 from learner_client.dialling import search_for
+from learner_client.divergence import DivergenceGuard
 from learner_client.environment import read_environment
 from learner_client.exchange import Exchange
-from learner_client.hooks import GlobalSchedule, StepHooks
+from learner_client.hooks import GlobalSchedule, StepHooks, optimizer_options
 from learner_client.inner_state import InnerState
 from learner_client.inner_work import InnerWork
 from learner_client.journal import LearnerJournal
@@ -39,14 +41,15 @@ from learner_client.learner_view import LearnerView
 from learner_client.link import Identity
 from learner_client.local import LocalRun, local_settings
 from learner_client.metrics import serve_metrics
-from learner_client.model_checks import ModelGuard
+from learner_client.model_checks import check_single_process
 from learner_client.module_buffers import buffers_of
-from learner_client.parameters import ModuleParameters, Parameters, without_ddp
+from learner_client.parameters import KnowsModel, ModuleParameters, Parameters, without_ddp
 from learner_client.runtime import Runtime
 from learner_client.snapshots import PartExchange, SnapshotDirectory
 from learner_client.status import not_joined
 from learner_client.training_state import SavedLearner, TrainingState
 from learner_client.transport.base import Transport
+from learner_client.weight_copies import WeightCopiesAdapter
 from learner_client.worker import Worker
 
 _LOG = logging.getLogger(__name__)
@@ -68,8 +71,8 @@ class Learner(LearnerView):
     Exiting leaves the fleet, and so does SIGTERM unless the script handles it. ``async with``
     runs many learners in one event loop, and leaves signals to the application.
 
-    ``address``, ``learner_id``, ``run_id``, ``recover``, ``security``, ``metrics_address`` and
-    ``journal`` default to the ``DILOCO_*`` variables, which ``diloco run`` sets.
+    ``address``, ``learner_id``, ``run_id``, ``recover``, ``frozen_weights``, ``security``,
+    ``metrics_address`` and ``journal`` default to the ``DILOCO_*`` variables.
 
     Args:
         model: the model, on its device already; or an implementation of ``Parameters``.
@@ -85,6 +88,14 @@ class Learner(LearnerView):
         learner_id: stable id; another process that joins under it fences this one.
         run_id: run to join; empty takes whichever is served.
         embedding_names: see ``ModuleParameters``.
+        frozen_weights: what happens to parameters without ``requires_grad``. ``shared`` merges
+            them like the others, so they may be unfrozen later. ``fixed`` never sends them, and
+            refuses a learner whose values differ. ``local`` lets them differ. ``auto`` compares
+            them, and shares them unless they are many.
+        weight_copies: for an optimizer or loop that keeps copies of the weights where the library
+            does not find them: a mapping or function from a parameter to its copy, or to several
+            with the master weights first.
+        check_updates: raises where the next step undoes the updates that were written.
         inner_state: what the inner optimizer remembers; given to peers that recover.
         recover: what a learner without a saved state begins with beside the parameters:
             ``params`` nothing, ``peer`` the inner state of a peer; ``checkpoint`` is ``peer`` where
@@ -128,6 +139,9 @@ class Learner(LearnerView):
         address: str | Sequence[str] = "",
         run_id: str | None = None,
         embedding_names: Collection[str] | None = None,
+        frozen_weights: Literal["auto", "shared", "fixed", "local"] | None = None,
+        weight_copies: WeightCopiesAdapter | None = None,
+        check_updates: bool = True,
         inner_state: InnerState | None = None,
         recover: str | None = None,
         labels: Mapping[str, str] | None = None,
@@ -165,7 +179,7 @@ class Learner(LearnerView):
         self._on_change, self._on_move = on_change, on_move
         self._resources = contextlib.ExitStack()
         super().__init__(learner_id, Exchange(learner_id, on_change=self._changed), security)
-        self._hooks = StepHooks(model, optimizer, tokens_per_step)
+        self._hooks = StepHooks(model, optimizer, tokens_per_step, weight_copies)
         self._schedule = GlobalSchedule(scheduler)
         inner_state = inner_state or self._hooks.inner_state
         if recover is None:
@@ -173,11 +187,18 @@ class Learner(LearnerView):
         self._inner = InnerWork(inner_state, recover)
         if (snapshots is None) != (training_state is None):
             raise UsageError(Reason.CONFIG_CONFLICT, "give snapshots and training_state together")
-        self._guard: ModelGuard | None = None
         if isinstance(model, nn.Module):
-            self._guard = ModelGuard(model)
-            model = ModuleParameters(without_ddp(model), embedding_names=embedding_names)
+            check_single_process(model)
+            model = ModuleParameters(
+                without_ddp(model),
+                embedding_names=embedding_names,
+                frozen_weights=frozen_weights or defaults.frozen_weights,
+                check_updates=check_updates,
+                **optimizer_options(inner_state, self._hooks, weight_copies),
+            )
         self._parameters: Parameters = model
+        self._model = model if isinstance(model, KnowsModel) else None
+        self._divergence = DivergenceGuard(learner_id, self._exchange)
         labels = {"pid": str(os.getpid()), "host": socket.gethostname(), **(labels or {})}
         self._identity = Identity(learner_id=learner_id, run_id=run_id, labels=labels)
         if self._uses_grpc:
@@ -217,9 +238,10 @@ class Learner(LearnerView):
                 not trained, by default. Needed where a DataLoader fetches ahead.
 
         Raises:
-            DilocoError: ``FENCED`` where another process took over this learner id; or a refusal
-                that no waiting heals.
-            UsageError: the optimizer is hooked, or the model has new trainable parameters.
+            DilocoError: ``FENCED`` where another process took over this learner id; ``NON_FINITE``
+                where the parameters keep becoming NaN; or a refusal that no waiting heals.
+            UsageError: the optimizer is hooked, the model has new trainable parameters, or the
+                loop undoes the updates.
         """
         self._hooks.check_unhooked()
         self._step(num_tokens, loss, num_samples)
@@ -245,13 +267,17 @@ class Learner(LearnerView):
             raise UsageError(Reason.CONFIG_INVALID, f"num_tokens is {num_tokens}; at least 0")
         if self._exchange.failure is not None:
             raise self._exchange.failure
-        if self._guard is not None:
-            self._guard.check(self._meter.num_steps)
+        if self._model is not None and self._exchange.layout is not None:
+            self._model.check_step(self._exchange.layout)
+        if has_diverged := self._divergence.needs_restore():
+            self._exchange.void_progress()
         if isinstance(worker, LocalRun):
             worker.publish_due()
         progress = self._exchange.data.trained(num_samples)
         if self._boundary.cross(num_tokens, progress, self._capture) and isinstance(worker, Worker):
             worker.part_captured()
+        if has_diverged:
+            self._inner.repair()
         self._inner.serve(self._exchange.core)
         self._buffers.after_step(is_finished=self.finished)
         self._schedule.follow(self.global_step)
@@ -458,14 +484,15 @@ class Learner(LearnerView):
         return self._worker
 
     def _new_worker(self) -> Worker | LocalRun:
+        frozen = () if self._model is None else self._model.frozen_tensors()
         if (settings := self._local_settings) is not None:
-            return LocalRun(self._exchange, self._parameters, settings, self._saved)
+            return LocalRun(self._exchange, self._parameters, settings, self._saved, frozen)
         assert self._search is not None, "a learner of a fleet"
         self._buffers.copy_initial()
         return Worker(
             exchange=self._exchange,
             parameters=self._parameters,
-            identity=self._identity,
+            identity=dataclasses.replace(self._identity, frozen=frozen),
             search=self._search,
             runtime=self._runtime,
             saved=self._saved,

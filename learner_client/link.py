@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
+from decoupled_diloco.frozen import FrozenTensor
 from decoupled_diloco.v1 import synchronizer_pb2, types_pb2
 from learner_client.core.reports import StepReport
 from learner_client.exchange import Exchange
@@ -20,12 +21,14 @@ class Identity:
     Attributes:
         learner_id: stable id.
         run_id: run to join; empty takes whichever is served.
-        labels: for people who look.
+        labels: key-value metadata for operators.
+        frozen: the model's frozen tensors, which the synchronizer compares with the run's.
     """
 
     learner_id: str
     run_id: str = ""
     labels: dict[str, str] = field(default_factory=dict)
+    frozen: tuple[FrozenTensor, ...] = ()
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 import torch
 
 from decoupled_diloco.codecs.base import bytes_of
 from decoupled_diloco.errors import Reason, UsageError
+from decoupled_diloco.frozen import FrozenTensor
 from decoupled_diloco.layout import layout_in
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.versions import Incarnation, Version, digest_of
@@ -57,11 +60,16 @@ class LocalRun:
         parameters: Parameters,
         settings: RunSettings,
         saved: SavedState | None,
+        frozen: Sequence[FrozenTensor],
     ) -> None:
         self._exchange = exchange
         self._parameters = parameters
         self._settings = settings
-        self._layout = layout_in(settings, parameters.tensors)
+        shared = [x.spec for x in frozen if x.spec and x.shared]
+        self._layout = layout_in(settings, [*parameters.tensors, *shared])
+        if saved is not None and saved.fingerprint != self._layout.fingerprint:
+            # The state may be of a run that shares no frozen weights.
+            self._layout = layout_in(settings, parameters.tensors)
         begin_exchange(exchange, self._layout, settings, saved)
         core = exchange.core
         # Term 0 is before any of a synchronizer, whose versions therefore replace these.

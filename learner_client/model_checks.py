@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+from collections.abc import Container
 from typing import Final
 
+import torch
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
@@ -15,38 +17,32 @@ CHECK_EVERY: Final = 32
 _ISLAND: Final = "several ranks take part as one island, see docs/islands.md"
 
 
-class ModelGuard:
-    """Holds a model to the trainable parameters that it had when its learner was made.
+def check_single_process(model: nn.Module) -> None:
+    """Checks that a ``Learner`` can read and write all of a model.
 
     Raises:
         UsageError: ``LAYOUT_IMPOSSIBLE`` where the model is spread over ranks, has parameters
             without a shape yet, or has two parameters in the same memory.
     """
+    _check_whole(model)
+    _check_ties(model)
 
-    def __init__(self, model: nn.Module, *, is_island: bool = False) -> None:
-        if not is_island:
-            _check_whole(model)
-            _check_ties(model)
-        self._model = model
-        self._merged = {parameter for parameter in model.parameters() if parameter.requires_grad}
 
-    def check(self, num_steps: int) -> None:
-        """Looks for trainable parameters that nobody merges, every ``CHECK_EVERY`` steps from 0.
+def check_all_merged(model: nn.Module, merged: Container[torch.Tensor]) -> None:
+    """Checks that every trainable parameter is among the merged ones.
 
-        Raises:
-            UsageError: ``LAYOUT_MISMATCH``, naming the first.
-        """
-        if num_steps % CHECK_EVERY:
-            return
-        for name, parameter in self._model.named_parameters():
-            if parameter.requires_grad and parameter not in self._merged:
-                raise UsageError(
-                    Reason.LAYOUT_MISMATCH,
-                    f"parameter {name!r} was added, replaced or unfrozen after the Learner was "
-                    "made, and would never be merged; make the Learner while all that will ever "
-                    "train has requires_grad, and freeze afterwards what is to begin later",
-                    tensor=name,
-                )
+    Raises:
+        UsageError: ``LAYOUT_MISMATCH``, naming the first that is not.
+    """
+    for name, parameter in model.named_parameters():
+        if parameter.requires_grad and parameter not in merged:
+            raise UsageError(
+                Reason.LAYOUT_MISMATCH,
+                f"parameter {name!r} was added, replaced or unfrozen after the Learner was made, "
+                "and would never be merged; create all parameters before the Learner, and begin "
+                'the run with frozen_weights="shared" if some are unfrozen later',
+                tensor=name,
+            )
 
 
 def _check_whole(model: nn.Module) -> None:

@@ -1,20 +1,28 @@
-"""A model's parameters by fragment: the seam between the library and PyTorch (design section 2)."""
+"""Reads and writes a model's parameters by fragment."""
 
 from __future__ import annotations
 
-import logging
-from collections.abc import Collection, Iterable, Iterator
+import contextlib
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from typing import Final, Protocol, runtime_checkable
 
 import torch
 from torch import nn
+from torch.optim import LBFGS, Optimizer
 
 from decoupled_diloco.errors import Reason, UsageError
-from decoupled_diloco.layout import Fragment, Piece, Role, TensorSpec
+from decoupled_diloco.frozen import FrozenTensor
+from decoupled_diloco.layout import Fragment, Layout, Piece, Role, TensorSpec
 from learner_client.captures import Capture
+from learner_client.frozen import can_share, check_frozen_mode, digest_of_weights, is_worth_sharing
+from learner_client.model_checks import CHECK_EVERY, check_all_merged
 from learner_client.side_stream import SideStream
+from learner_client.survival import SurvivalCheck
+from learner_client.tensors import local_tensor
+from learner_client.weight_copies import WeightCopies, WeightCopiesAdapter
 
-_LOG = logging.getLogger(__name__)
+Region = tuple[str, tuple[slice, ...]]
+"""The name of a parameter, and an index into this rank's local tensor."""
 
 _WRAPPERS: Final = frozenset({"_orig_mod", "_checkpoint_wrapped_module"})
 
@@ -31,14 +39,6 @@ def without_ddp(model: nn.Module) -> nn.Module:
     """The model inside ``DistributedDataParallel``, compiled or not; any other one as it is."""
     inner = getattr(model, "_orig_mod", model)
     return inner.module if isinstance(inner, nn.parallel.DistributedDataParallel) else model
-
-
-def local_tensor(tensor: torch.Tensor) -> torch.Tensor:
-    """The same memory, outside autograd; of a DTensor, this rank's shard."""
-    with torch.no_grad():
-        # By its method, since the module of DTensor is slow to import.
-        local: torch.Tensor = tensor.to_local() if hasattr(tensor, "to_local") else tensor
-    return local.detach()
 
 
 class Parameters(Protocol):
@@ -69,49 +69,83 @@ class CapturesAhead(Protocol):
         """Copies a fragment as it is now; ``capture.vector`` holds it after ``capture.wait``."""
 
 
+@runtime_checkable
+class KnowsModel(Protocol):
+    """Optional methods of ``Parameters`` that need the model itself."""
+
+    def frozen_tensors(self) -> tuple[FrozenTensor, ...]:
+        """Describes the frozen parameters for the join; reads all their values once."""
+
+    def check_step(self, layout: Layout) -> None:
+        """Raises ``UsageError`` where the inner step shows that the loop defeats merging."""
+
+
 class ModuleParameters:
     """The parameters of a plain ``nn.Module``, on CPU or CUDA, in any mix of floating dtypes.
 
-    Buffers and frozen parameters are left out. Tied parameters count once, under the name that
-    comes first in the model. Embeddings are the weights of ``nn.Embedding`` and ``nn.EmbeddingBag``
-    with whatever is tied to them, unless ``embedding_names`` says otherwise.
+    Tied parameters count once, under the name that comes first in the model. Embeddings are the
+    weights of ``nn.Embedding`` and ``nn.EmbeddingBag`` with whatever is tied to them, unless
+    ``embedding_names`` says otherwise.
 
     Args:
         model: the model; its parameters must stay the same objects while it is used here.
         embedding_names: names of the parameters whose role is embedding; replaces the default.
+        optimizers: searched for copies of the weights, which are written with the parameters.
+        weight_copies: as for ``Learner``.
+        frozen_weights: as for ``Learner``.
+        check_updates: as for ``Learner``.
+
+    Attributes:
+        specs: every parameter that a layout may hold, trainable or frozen, by name.
+        named: those parameters.
+        module: the model.
 
     Raises:
         UsageError: ``LAYOUT_IMPOSSIBLE`` where a parameter cannot be merged, ``CONFIG_INVALID``
             where an embedding name is not a trainable parameter.
     """
 
-    def __init__(self, model: nn.Module, *, embedding_names: Collection[str] | None = None) -> None:
-        names: dict[int, list[str]] = {}
-        by_id: dict[int, nn.Parameter] = {}
-        num_frozen = num_all = 0
+    def __init__(
+        self,
+        model: nn.Module,
+        *,
+        embedding_names: Collection[str] | None = None,
+        optimizers: Sequence[Optimizer] = (),
+        weight_copies: WeightCopiesAdapter | None = None,
+        frozen_weights: str = "auto",
+        check_updates: bool = True,
+    ) -> None:
+        check_frozen_mode(frozen_weights)
+        names: dict[nn.Parameter, list[str]] = {}
         for name, parameter in model.named_parameters(remove_duplicate=False):
-            if id(parameter) not in names:
-                num_all += parameter.numel()
-                num_frozen += 0 if parameter.requires_grad else parameter.numel()
-                by_id[id(parameter)] = parameter
-            names.setdefault(id(parameter), []).append(plain_name(name))
-        trainable = {key: names[key] for key, p in by_id.items() if p.requires_grad}
-        if 2 * num_frozen > num_all:
-            _LOG.warning(
-                "%d of %d parameters are frozen (requires_grad is False): they are neither "
-                "merged nor sent; every learner must start with the same values of them",
-                num_frozen,
-                num_all,
-            )
-        embeddings = _embeddings(model, trainable, embedding_names)
-        self._parameters: dict[str, nn.Parameter] = {}
-        specs = []
-        for key, (name, *aliases) in trainable.items():
-            specs.append(_spec(name, aliases, by_id[key], is_embedding=key in embeddings))
-            self._parameters[name] = by_id[key]
-        self._tensors = tuple(specs)
+            names.setdefault(parameter, []).append(plain_name(name))
+        mergeable = {p: found for p, found in names.items() if p.requires_grad or can_share(p)}
+        merged = {
+            p: found
+            for p, found in mergeable.items()
+            if p.requires_grad or frozen_weights == "shared"
+        }
+        embeddings = _embeddings(model, merged, embedding_names)
+        self.specs = {
+            name: _spec(name, aliases, parameter, is_embedding=parameter in embeddings)
+            for parameter, (name, *aliases) in mergeable.items()
+        }
+        self.named = {found[0]: parameter for parameter, found in mergeable.items()}
         self.module = model
-        devices = {parameter.device for parameter in self._parameters.values()}
+        self._tensors = tuple(self.specs[found[0]] for found in merged.values())
+        self._frozen = {
+            found[0]: p
+            for p, found in names.items()
+            if p not in merged and frozen_weights != "local"
+        }
+        self._shares_frozen = frozen_weights == "auto" and is_worth_sharing(model, names)
+        self._copies = WeightCopies(optimizers, weight_copies)
+        self._with_master: dict[int, set[str]] = {}
+        # A step of L-BFGS is a whole minimization, which may well lead back to where it was.
+        is_checked = check_updates and not any(isinstance(x, LBFGS) for x in optimizers)
+        self._survival = SurvivalCheck() if is_checked else None
+        self._num_steps = 0
+        devices = {parameter.device for parameter in merged}
         is_one_gpu = [device.type for device in devices] == ["cuda"]
         self._side = SideStream(devices.pop()) if is_one_gpu else None
 
@@ -119,6 +153,58 @@ class ModuleParameters:
     def tensors(self) -> tuple[TensorSpec, ...]:
         """See ``Parameters``."""
         return self._tensors
+
+    def frozen_tensors(
+        self, whole: Callable[[str, torch.Tensor], torch.Tensor] = lambda _, tensor: tensor
+    ) -> tuple[FrozenTensor, ...]:
+        """See ``KnowsModel``; ``whole`` gathers a sharded parameter, given with its name."""
+        return tuple(
+            FrozenTensor(
+                name=name,
+                digest=digest,
+                spec=self.specs.get(name),
+                shared=self._shares_frozen and name in self.specs,
+            )
+            for name, parameter in self._frozen.items()
+            if (digest := digest_of_weights(whole(name, parameter))) is not None
+        )
+
+    def check_step(self, layout: Layout) -> None:
+        """See ``KnowsModel``."""
+        if self._num_steps % CHECK_EVERY == 0:
+            check_all_merged(self.module, {self.named[spec.name] for spec in layout.tensors})
+        self._num_steps += 1
+        if self._survival is not None:
+            self._survival.on_step()
+
+    def weights(self, name: str) -> torch.Tensor:
+        """Returns this rank's master weights of a parameter, or else its local tensor."""
+        parameter = self.named[name]
+        master = self._copies.of(parameter).master
+        return local_tensor(parameter) if master is None else master
+
+    @contextlib.contextmanager
+    def overwriting(self, fragment: int, regions: Sequence[Region]) -> Iterator[None]:
+        """Carries what the block writes into `weights` over to the parameters and other copies."""
+        self._copies.refresh()
+        self._watch(regions)
+        self._with_master[fragment] = set()
+        pending = []
+        for name, index in regions:
+            master, others = self._copies.of(self.named[name])
+            if master is not None:
+                self._with_master[fragment].add(name)
+            if master is not None or others:
+                target, weights = local_tensor(self.named[name])[index], self.weights(name)[index]
+                before = weights.clone() if others else weights
+                pending.append((target, weights, before, [other[index] for other in others]))
+        yield
+        for target, weights, before, others in pending:
+            target.copy_(weights)
+            for other in others:
+                _shift(other, before, weights)
+        if self._survival is not None:
+            self._survival.after_write()
 
     @torch.no_grad()
     def read_fragment(self, fragment: Fragment, out: torch.Tensor) -> None:
@@ -146,11 +232,19 @@ class ModuleParameters:
         """See ``Parameters``."""
         assert vector.shape == (fragment.num_elements,), (vector.shape, fragment.num_elements)
         flat = vector if self._side is None else self._side.to_device(vector)
-        _copy_all((self._part_of(piece), part) for piece, part in _parts(fragment, flat))
+        with self.overwriting(fragment.index, [(x.tensor, _index(x)) for x in fragment.pieces]):
+            _copy_all((self._part_of(piece), part) for piece, part in _parts(fragment, flat))
 
     def local_view_of(self, fragment: Fragment, vector: torch.Tensor) -> torch.Tensor:
         """See ``Parameters``."""
-        dtypes = [self._parameters[piece.tensor].dtype for piece in fragment.pieces]
+        # Master weights that were created after the last write began as the rounded parameter.
+        with_master = self._with_master.get(fragment.index)
+        dtypes = [
+            self.weights(piece.tensor).dtype
+            if with_master is None or piece.tensor in with_master
+            else self.named[piece.tensor].dtype
+            for piece in fragment.pieces
+        ]
         if all(dtype in (torch.float32, torch.float64) for dtype in dtypes):
             return vector
         view = torch.empty_like(vector)
@@ -160,10 +254,24 @@ class ModuleParameters:
         return view
 
     def _part_of(self, piece: Piece) -> torch.Tensor:
-        tensor = self._parameters[piece.tensor].detach()
-        if not piece.shape:
-            return tensor
-        return tensor.narrow(piece.dim, piece.start, piece.stop - piece.start)
+        return self.weights(piece.tensor)[_index(piece)]
+
+    def _watch(self, regions: Sequence[Region]) -> None:
+        trained = [region for region in regions if self.named[region[0]].requires_grad]
+        if self._survival is not None and trained:
+            name, index = max(trained, key=lambda region: self.specs[region[0]].num_elements)
+            names = {name for name, _ in regions}
+            self._survival.before_write(names, name, lambda: local_tensor(self.named[name])[index])
+
+
+def _index(piece: Piece) -> tuple[slice, ...]:
+    return (*[slice(None)] * piece.dim, slice(piece.start, piece.stop)) if piece.shape else ()
+
+
+def _shift(copy: torch.Tensor, before: torch.Tensor, after: torch.Tensor) -> None:
+    """Moves a copy of the weights as the weights have moved; to them where it is not finite."""
+    copy.add_((after.float() - before.float()).to(copy.device))
+    copy.copy_(torch.where(copy.isfinite(), copy, after.to(copy)))
 
 
 def _copy_all(pairs: Iterable[tuple[torch.Tensor, torch.Tensor]]) -> None:
@@ -203,17 +311,15 @@ def _spec(
 
 
 def _embeddings(
-    model: nn.Module, trainable: dict[int, list[str]], embedding_names: Collection[str] | None
-) -> set[int]:
-    """Ids of the trainable parameters whose role is embedding."""
+    model: nn.Module,
+    trainable: dict[nn.Parameter, list[str]],
+    embedding_names: Collection[str] | None,
+) -> set[torch.Tensor]:
+    """Returns the parameters whose role is embedding."""
     if embedding_names is None:
-        found = {
-            id(module.weight)
-            for module in model.modules()
-            if isinstance(module, nn.Embedding | nn.EmbeddingBag)
-        }
-        return found & trainable.keys()
-    by_name = {name: key for key, names in trainable.items() for name in names}
+        kinds = nn.Embedding | nn.EmbeddingBag
+        return {module.weight for module in model.modules() if isinstance(module, kinds)}
+    by_name = {name: parameter for parameter, names in trainable.items() for name in names}
     for name in embedding_names:
         if plain_name(name) not in by_name:
             raise UsageError(

@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
-from collections.abc import AsyncGenerator, Callable
+from collections.abc import AsyncGenerator
 from typing import Final
 
 from decoupled_diloco.codecs import Stager
@@ -18,7 +18,6 @@ from decoupled_diloco.codecs.base import Payload
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.fault_points import FaultPoint, crosses_half, reach
 from decoupled_diloco.v1 import synchronizer_pb2
-from decoupled_diloco.versions import Version
 from decoupled_diloco.wire import (
     INNER_STATE_CODEC,
     incarnation_to,
@@ -27,8 +26,9 @@ from decoupled_diloco.wire import (
 )
 from learner_client.core.retry import RECOVERY_ATTEMPTS, REJOIN
 from learner_client.grants import Grant
-from learner_client.inner_state import InnerState, decode_state
+from learner_client.inner_state import InnerState, Repairable, decode_state
 from learner_client.link import Link
+from learner_client.watcher import Watcher
 
 _LOG = logging.getLogger("learner_client")
 
@@ -54,15 +54,13 @@ class Recoverer:
     Args:
         link: the way to the synchronizer.
         inner_state: where the state goes.
-        versions: version held of each fragment.
+        watcher: holds the published copies.
     """
 
-    def __init__(
-        self, link: Link, inner_state: InnerState, versions: Callable[[], dict[int, Version]]
-    ) -> None:
+    def __init__(self, link: Link, inner_state: InnerState, watcher: Watcher) -> None:
         self._link = link
         self._inner_state = inner_state
-        self._versions = versions
+        self._watcher = watcher
         self._held = asyncio.Event()
         self._is_over = False
         self._num_attempts = 0
@@ -134,10 +132,27 @@ class Recoverer:
 
     async def _restore(self, payload: Payload) -> DilocoError | None:
         """Whatever a peer sent: a state that cannot be restored is a failed attempt, no more."""
+        layout = self._link.exchange.layout
+        assert layout is not None, "joined"
+        published = [(x, self._watcher.vector(x.index)) for x in layout.fragments]
+
+        def restore() -> None:
+            state, inner = decode_state(payload), self._inner_state
+            if not state and not (isinstance(inner, Repairable) and inner.is_stateless()):
+                raise DilocoError(
+                    Reason.LAYOUT_MISMATCH,
+                    "the donor has trained but sent an empty optimizer state; its optimizer keeps "
+                    "the state where the library cannot see it, so pass an inner_state of your own",
+                )
+            # The weights come first. The donor's copies of them fit the published weights, and a
+            # later write over our initial weights would shift the copies away.
+            for fragment, vector in published:
+                if vector is not None:
+                    self._link.parameters.write_fragment(fragment, vector)
+            inner.restore(state)
+
         try:
-            await self._link.runtime.offload(
-                lambda: self._inner_state.restore(decode_state(payload))
-            )
+            await self._link.runtime.offload(restore)
         except DilocoError as error:
             return error
         except Exception as error:
@@ -195,7 +210,7 @@ class Recoverer:
         self, grant: Grant
     ) -> AsyncGenerator[synchronizer_pb2.RecoverRequest, None]:
         clock = self._link.clock()
-        versions = self._versions()
+        versions = self._watcher.versions
         del clock.known_global_steps[:]
         clock.known_global_steps.extend(versions[p].global_step for p in sorted(versions))
         hello = synchronizer_pb2.RecoverHello(

@@ -183,7 +183,7 @@ class Worker:
         pusher = Pusher(link, self._fail_session)
         search, admission = self._search, Admission(link, self._search, self._saved)
         search.relay = admission.relay
-        self._inner.begin(link, lambda: watcher.versions)
+        self._inner.begin(link, watcher)
         grant = None
         leaser = Leaser(link)
         self._exchange.data.on_want = lambda: self._call_soon(leaser.wanted.set)

@@ -9,7 +9,8 @@ from typing import Final
 
 from decoupled_diloco.claims import Claim, claim_from
 from decoupled_diloco.errors import DilocoError, Reason
-from decoupled_diloco.layout import Layout, first_difference, layout_in
+from decoupled_diloco.frozen import FrozenTensor, frozen_from
+from decoupled_diloco.layout import Layout, TensorSpec, first_difference, layout_in
 from decoupled_diloco.protocol import PROTOCOL_VERSION, agree, spoken_from
 from decoupled_diloco.settings_proto import settings_to_proto
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
@@ -20,6 +21,7 @@ from synchronizer_server.convert import check_id, check_tensors
 from synchronizer_server.core import events as ev
 from synchronizer_server.core.data_records import DataLease
 from synchronizer_server.engine import Engine
+from synchronizer_server.frozen import FrozenWeights, describe_frozen, shared_specs
 from synchronizer_server.service.data import leases_from, previous_from, snapshot_from
 from synchronizer_server.service.identity import require_current
 from synchronizer_server.store.base import RoundStore, RunDescription
@@ -46,6 +48,7 @@ class JoinDesk:
         self._engine = engine
         self._store = store
         self._lock = asyncio.Lock()
+        self._frozen: FrozenWeights | None = None
         self._granted: OrderedDict[tuple[str, str], Incarnation] = OrderedDict()
         self.labels: dict[str, dict[str, str]] = {}
 
@@ -70,13 +73,15 @@ class JoinDesk:
             return pb.JoinResponse(claim=self._engine.claim())
         async with self._lock:
             self._check_not_lost(request)
-            await self._check_layout(request)
+            shared = await self._check_layout(request)
             known = self._granted.get((learner_id, request.request_id))
             if known is None or self._needs_new_life(learner_id, known):
                 known = await self._grant(learner_id, request, protocol)
                 self._remember((learner_id, request.request_id), known)
                 self.labels[learner_id] = {k[:64]: v[:256] for k, v in request.labels.items()}
-            return self._response(learner_id, known, protocol)
+            response = self._response(learner_id, known, protocol)
+            response.shared_frozen.extend(spec.name for spec in shared)
+            return response
 
     def _needs_new_life(self, learner_id: str, incarnation: Incarnation) -> bool:
         """Whether a process gets another incarnation: it has left or lost its data, or it seeds.
@@ -157,18 +162,29 @@ class JoinDesk:
                 "the store of that run, or begin another run under a new run_id",
             )
 
-    async def _check_layout(self, request: pb.JoinRequest) -> None:
+    async def _check_layout(self, request: pb.JoinRequest) -> list[TensorSpec]:
+        """Fixes the layout, or checks the learner's; returns its frozen tensors that are in it."""
         engine = self._engine
         settings = engine.parts.settings
-        check_tensors(request.tensors)
+        check_tensors([*request.tensors, *(tensor.spec for tensor in request.frozen)])
         # Off the loop: a model of many tensors takes a while, and nothing may be behind a Join.
         runner = engine.parts.committer.store_runner
-        tensors = await runner.submit(lambda: tensors_from(request.tensors))
+        trainable, frozen = await runner.submit(
+            lambda: (tensors_from(request.tensors), frozen_from(request.frozen))
+        )
+        shared = shared_specs(frozen, engine.layout)
+        tensors = trainable + shared
         if engine.layout is None:
             layout = await runner.submit(lambda: layout_in(settings, tensors))
             self._check_fingerprint(request, layout)
-            await self._fix_layout(layout)
-            return
+            await self._fix_layout(layout, frozen)
+            return shared
+        if self._frozen is None:
+            self._frozen = FrozenWeights(await runner.submit(self._store.read_run))
+        has_merged = engine.clock_message().own_step > 0
+        self._frozen.check(
+            request.learner_id, trainable, frozen, engine.layout, has_merged=has_merged
+        )
         ours = engine.layout.tensors
         difference = await runner.submit(lambda: first_difference(ours, tensors))
         if difference is not None:
@@ -178,6 +194,7 @@ class JoinDesk:
                 "fleet, there the learner); train the same model everywhere",
             )
         self._check_fingerprint(request, engine.layout)
+        return shared
 
     def _check_fingerprint(self, request: pb.JoinRequest, layout: Layout) -> None:
         if request.layout_fingerprint and request.layout_fingerprint != layout.fingerprint:
@@ -187,9 +204,12 @@ class JoinDesk:
                 "on both sides",
             )
 
-    async def _fix_layout(self, layout: Layout) -> None:
+    async def _fix_layout(self, layout: Layout, frozen: list[FrozenTensor]) -> None:
         engine = self._engine
-        description: RunDescription = {"layout": layout_description(layout)}
+        description: RunDescription = {
+            **describe_frozen(frozen),
+            "layout": layout_description(layout),
+        }
         store_runner = engine.parts.committer.store_runner
         await store_runner.submit(lambda: self._store.open_run(description))
         if engine.parts.replicas is not None:

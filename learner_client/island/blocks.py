@@ -13,7 +13,7 @@ from math import prod
 import torch
 from torch.distributed.tensor import DTensor, Replicate, Shard
 
-from decoupled_diloco.parts import Fragment, Piece, impossible
+from decoupled_diloco.parts import Fragment, Piece, Role, impossible
 
 Box = Sequence[Sequence[int]]
 """Start and stop in each dimension of the whole tensor."""
@@ -65,6 +65,12 @@ def box_of(name: str, tensor: torch.Tensor) -> Box:
     # What torch.distributed.checkpoint asks a tensor.
     [chunk] = tensor.__create_chunk_list__()  # type: ignore[no-untyped-call]
     return [[at, at + size] for at, size in zip(chunk.offsets, chunk.sizes, strict=True)]
+
+
+def fragment_of_tensor(name: str, shape: Sequence[int], index: int = 0) -> Fragment:
+    """Returns a fragment that holds one whole tensor, for transfers outside the layout."""
+    piece = Piece(tensor=name, dim=0, start=0, stop=shape[0] if shape else 1, shape=tuple(shape))
+    return Fragment(index=index, role=Role.BODY, pieces=(piece,))
 
 
 def blocks_of(fragment: Fragment, boxes: Sequence[Mapping[str, Box]]) -> list[list[Block]]:

@@ -8,9 +8,8 @@ import torch
 from torch import Tensor
 
 from decoupled_diloco.errors import Reason, UsageError
-from decoupled_diloco.layout import Fragment, Piece, Role
-from learner_client.inner_state import PREFIX, InnerState
-from learner_client.island.blocks import Block, Box, blocks_of
+from learner_client.inner_state import PREFIX, InnerState, OptimizerState, Repairable
+from learner_client.island.blocks import Block, Box, blocks_of, fragment_of_tensor
 from learner_client.island.parameters import IslandParameters
 from learner_client.island.ranks import Ranks
 from learner_client.island.transfers import Gather, scatter
@@ -22,8 +21,9 @@ _Kinds = Mapping[str, tuple[Sequence[int], str]]
 class IslandInnerState:
     """The ``InnerState`` of the speaker's learner, made of those of all ranks.
 
-    What an optimizer keeps for a sharded parameter is sharded like it, or a number. Everything
-    else is taken to be the same on all ranks.
+    What an optimizer keeps for a sharded parameter is sharded like it, or a number. With
+    ``ZeroRedundancyOptimizer`` each parameter's state is on one rank. Everything else is taken to
+    be the same on all ranks.
 
     Args:
         ranks: the island.
@@ -35,15 +35,25 @@ class IslandInnerState:
         self._ranks = ranks
         self._parameters = parameters
         self._local = local
-        self._shapes = {x.name: x.shape for x in parameters.tensors if x.name in parameters.sharded}
-        ranks.orders |= {"give": self._give, "take": self._take}
+        self._shapes = {name: parameters.specs[name].shape for name in parameters.sharded}
+        self._is_partitioned = isinstance(local, OptimizerState) and local.is_partitioned
+        ranks.orders |= {"give": self._give, "take": self._take, "repair": self._repair}
 
     def capture(self) -> dict[str, Tensor]:
         """See ``InnerState``."""
-        if not self._shapes:
+        if not self._shapes and not self._is_partitioned:
             return self._local.capture()
         with self._ranks.order("give"):
             return self._give()
+
+    def is_stateless(self) -> bool:
+        """See ``Repairable``."""
+        return isinstance(self._local, Repairable) and self._local.is_stateless()
+
+    def repair(self) -> None:
+        """See ``Repairable``."""
+        with self._ranks.order("repair"):
+            self._repair()
 
     def restore(self, state: Mapping[str, Tensor]) -> None:
         """See ``InnerState``."""
@@ -54,24 +64,53 @@ class IslandInnerState:
             name = self._sharded_like(key, value.shape)
             if name and value.shape != self._shapes[name]:
                 raise _not_like_parameter(key)
-        kinds = {key: (x.shape, str(x.dtype).removeprefix("torch.")) for key, x in state.items()}
+        kinds = _kinds_of(state)
         with self._ranks.order("take", kinds):
             self._take(kinds, state)
 
+    def _repair(self) -> None:
+        if isinstance(self._local, Repairable):
+            self._ranks.on_each(self._local.repair)
+
     def _give(self) -> dict[str, Tensor]:
         state = self._ranks.on_each(self._captured)
+        if self._is_partitioned:
+            return self._join_partitions(state)
         keys = sorted(state)
         if any(theirs != keys for theirs in self._ranks.share(keys)):
             raise UsageError(Reason.LAYOUT_MISMATCH, "the ranks keep state for other parameters")
         for key in keys:
             if name := self._sharded_like(key, state[key].shape):
-                shape, dtype = self._shapes[name], state[key].dtype
-                gather = Gather(self._ranks, self._blocks(key, shape), state.__getitem__, dtype)
-                gather.wait()
-                if self._ranks.is_speaker:
-                    state[key] = torch.empty(shape, dtype=dtype, device="cpu")
-                    gather.assemble(state[key].view(-1))
+                shape = self._shapes[name]
+                self._gather(state, key, shape, state[key].dtype, self._blocks(key, shape))
         return state
+
+    def _join_partitions(self, state: dict[str, Tensor]) -> dict[str, Tensor]:
+        """Sends rank 0 the tensors that only other ranks hold."""
+        seen: set[str] = set()
+        for owner, kinds in enumerate(self._ranks.share(_kinds_of(state))):
+            for key in sorted(kinds.keys() - seen) if owner else ():
+                shape, dtype = kinds[key]
+                whole = self._blocks(key, shape)[0]
+                blocks = [whole if rank == owner else [] for rank in range(self._ranks.world_size)]
+                self._gather(state, key, shape, getattr(torch, dtype), blocks)
+            seen |= kinds.keys()
+        return state
+
+    def _gather(
+        self,
+        state: dict[str, Tensor],
+        key: str,
+        shape: Sequence[int],
+        dtype: torch.dtype,
+        blocks: list[list[Block]],
+    ) -> None:
+        """Puts the whole tensor into rank 0's ``state``."""
+        gather = Gather(self._ranks, blocks, state.__getitem__, dtype)
+        gather.wait()
+        if self._ranks.is_speaker:
+            state[key] = torch.empty(shape, dtype=dtype, device="cpu")
+            gather.assemble(state[key].view(-1))
 
     def _captured(self) -> dict[str, Tensor]:
         state = self._local.capture()
@@ -101,9 +140,12 @@ class IslandInnerState:
         return tuple(stop - start for start, stop in self._boxes(key, shape)[self._ranks.rank])
 
     def _blocks(self, key: str, shape: Sequence[int]) -> list[list[Block]]:
-        piece = Piece(tensor=key, dim=0, start=0, stop=shape[0] if shape else 1, shape=tuple(shape))
-        alone = Fragment(index=0, role=Role.BODY, pieces=(piece,))
-        return blocks_of(alone, [{key: box} for box in self._boxes(key, shape)])
+        boxes = [{key: box} for box in self._boxes(key, shape)]
+        return blocks_of(fragment_of_tensor(key, shape), boxes)
+
+
+def _kinds_of(state: Mapping[str, Tensor]) -> _Kinds:
+    return {key: (x.shape, str(x.dtype).removeprefix("torch.")) for key, x in state.items()}
 
 
 def _not_like_parameter(key: str) -> UsageError:

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import contextlib
+import os
 import time
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import asdict
 from types import TracebackType
-from typing import Any, Self, TypeVar
+from typing import Any, Literal, Self, TypeVar
 
 import torch
 from torch import nn
@@ -16,7 +17,8 @@ from torch.optim.lr_scheduler import LRScheduler
 
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
 from decoupled_diloco.settings import RunSettings
-from learner_client.hooks import GlobalSchedule, StepHooks
+from learner_client.environment import read_environment
+from learner_client.hooks import GlobalSchedule, StepHooks, optimizer_options
 from learner_client.inner_state import InnerState
 from learner_client.island.data import IslandData
 from learner_client.island.inner_state import IslandInnerState
@@ -25,7 +27,7 @@ from learner_client.island.ranks import Ranks
 from learner_client.island.view import IslandView, standing_of
 from learner_client.learner import Learner
 from learner_client.metrics import LearnerCollector
-from learner_client.model_checks import ModelGuard
+from learner_client.weight_copies import WeightCopiesAdapter
 
 T = TypeVar("T")
 
@@ -53,6 +55,9 @@ class Island(IslandView):
         tokens_per_step: as for ``Learner``; those of this rank.
         scheduler: as for ``Learner``; stepped on every rank.
         embedding_names: as for ``Learner``; names of the model without DDP's wrapper.
+        frozen_weights: as for ``Learner``.
+        weight_copies: as for ``Learner``; this rank's.
+        check_updates: as for ``Learner``.
         inner_state: as for ``Learner``; this rank's.
         labels: as for ``Learner``; the number of ranks is added.
         rank_timeout_s: longest wait for another rank, seconds.
@@ -75,6 +80,9 @@ class Island(IslandView):
         tokens_per_step: int | Callable[[], int] | None = None,
         scheduler: LRScheduler | Sequence[LRScheduler] | None = None,
         embedding_names: Collection[str] | None = None,
+        frozen_weights: Literal["auto", "shared", "fixed", "local"] | None = None,
+        weight_copies: WeightCopiesAdapter | None = None,
+        check_updates: bool = True,
         inner_state: InnerState | None = None,
         labels: Mapping[str, str] | None = None,
         rank_timeout_s: float = 1800.0,
@@ -89,9 +97,16 @@ class Island(IslandView):
             )
         self._ranks = ranks = Ranks(rank_timeout_s)
         super().__init__(ranks.rank, ranks.world_size)
-        self._parameters = IslandParameters(ranks, model, embedding_names)
-        self._guard = ModelGuard(model, is_island=True)
-        self._hooks = StepHooks(model, optimizer, tokens_per_step)
+        self._hooks = StepHooks(model, optimizer, tokens_per_step, weight_copies)
+        defaults = read_environment(options.get("environ", os.environ))
+        self._parameters = IslandParameters(
+            ranks,
+            model,
+            embedding_names,
+            frozen_weights=frozen_weights or defaults.frozen_weights,
+            check_updates=check_updates,
+            **optimizer_options(inner_state, self._hooks, weight_copies),
+        )
         self._schedule = GlobalSchedule(scheduler)
         local = inner_state or self._hooks.inner_state
         whole = None if local is None else IslandInnerState(ranks, self._parameters, local)
@@ -146,7 +161,6 @@ class Island(IslandView):
         tokens, mean_loss, samples = _summed(self._ranks.meet("step", own))
 
         def step() -> None:
-            self._guard.check(self._meter.num_steps)
             self._speaker.step(num_tokens=tokens, loss=mean_loss, num_samples=samples)
 
         self._together(step, may_wait=False)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Sequence
 from dataclasses import astuple
 from functools import partial
-from typing import Any
+from typing import Any, Final
 
 import torch
 from torch import Tensor, nn
@@ -13,14 +13,18 @@ from torch.distributed.fsdp import FSDPModule, FullyShardedDataParallel
 from torch.distributed.tensor import DTensor
 
 from decoupled_diloco.errors import Reason, UsageError
-from decoupled_diloco.layout import Fragment, Piece, Role, TensorSpec
+from decoupled_diloco.frozen import FrozenTensor
+from decoupled_diloco.layout import Fragment, Layout, Piece, Role, TensorSpec
 from decoupled_diloco.parts import impossible
 from learner_client.captures import Capture
-from learner_client.island.blocks import Block, Box, blocks_of, box_of
+from learner_client.island.blocks import Block, Box, blocks_of, box_of, fragment_of_tensor
 from learner_client.island.buffers import IslandBuffers
 from learner_client.island.ranks import Ranks
 from learner_client.island.transfers import Gather, scatter
-from learner_client.parameters import ModuleParameters, local_tensor, plain_name, without_ddp
+from learner_client.parameters import ModuleParameters, without_ddp
+
+_ONE_TENSOR: Final = -1
+"""The index under which a single tensor is planned as if it were a fragment."""
 
 
 class IslandParameters:
@@ -30,6 +34,7 @@ class IslandParameters:
     kind and size, and learners of one process, fit into the same run.
 
     Attributes:
+        specs: as of ``ModuleParameters``.
         boxes: what each rank holds, by rank and name.
         sharded: names of the parameters of which ranks hold different parts.
 
@@ -39,7 +44,11 @@ class IslandParameters:
     """
 
     def __init__(
-        self, ranks: Ranks, model: nn.Module, embedding_names: Collection[str] | None
+        self,
+        ranks: Ranks,
+        model: nn.Module,
+        embedding_names: Collection[str] | None,
+        **options: Any,  # noqa: ANN401 - those of ModuleParameters
     ) -> None:
         model = without_ddp(model)
         self._ranks = ranks
@@ -49,9 +58,9 @@ class IslandParameters:
         self._under_way: list[Gather] = []
         self.settle()
         self._whole = ranks.on_each(
-            lambda: ModuleParameters(model, embedding_names=embedding_names)
+            lambda: ModuleParameters(model, embedding_names=embedding_names, **options)
         )
-        self._named = {plain_name(n): x for n, x in model.named_parameters() if x.requires_grad}
+        self.specs, self._named = self._whole.specs, self._whole.named
         self._check_same_model()
         self.boxes = ranks.share(ranks.on_each(lambda: self._own_boxes(model)))
         self.sharded = {
@@ -75,6 +84,14 @@ class IslandParameters:
     def tensors(self) -> tuple[TensorSpec, ...]:
         """See ``Parameters``."""
         return self._whole.tensors
+
+    def frozen_tensors(self) -> tuple[FrozenTensor, ...]:
+        """See ``KnowsModel``."""
+        return self._whole.frozen_tensors(self._gathered)
+
+    def check_step(self, layout: Layout) -> None:
+        """See ``KnowsModel``."""
+        self._whole.check_step(layout)
 
     def local_view_of(self, fragment: Fragment, vector: Tensor) -> Tensor:
         """See ``Parameters``."""
@@ -100,6 +117,15 @@ class IslandParameters:
         with self._ranks.order("scatter", self._planned(fragment)):
             self._scatter(fragment.index, vector)
 
+    def _gathered(self, name: str, parameter: Tensor) -> Tensor:
+        """Returns the whole of a parameter; a DTensor is gathered on the host."""
+        if not isinstance(parameter, DTensor) or name not in self.specs:
+            return parameter
+        self._blocks.pop(_ONE_TENSOR, None)
+        whole = torch.empty(parameter.shape, dtype=torch.float32, device="cpu")
+        self.read_fragment(fragment_of_tensor(name, parameter.shape, _ONE_TENSOR), whole.view(-1))
+        return whole.to(parameter.dtype)
+
     def _planned(self, fragment: Fragment) -> int:
         """The index of a fragment, once all ranks know what lies in it."""
         if fragment.index not in self._blocks:
@@ -118,7 +144,7 @@ class IslandParameters:
         self._blocks[index] = blocks_of(fragment, self.boxes)
 
     def _gather(self, index: int, waits: bool) -> Gather:
-        gather = Gather(self._ranks, self._blocks[index], self._local, torch.float32)
+        gather = Gather(self._ranks, self._blocks[index], self._whole.weights, torch.float32)
         if waits:
             gather.wait()
         else:
@@ -126,10 +152,10 @@ class IslandParameters:
         return gather
 
     def _scatter(self, index: int, vector: Tensor | None = None) -> None:
-        scatter(self._ranks, self._blocks[index], self._local, torch.float32, vector)
-
-    def _local(self, name: str) -> Tensor:
-        return local_tensor(self._named[name])  # each time: FSDP2 replaces it when it pads a shard
+        blocks = self._blocks[index]
+        regions = [(block.piece.tensor, block.in_local) for block in blocks[self._ranks.rank]]
+        with self._whole.overwriting(index, regions):
+            scatter(self._ranks, blocks, self._whole.weights, torch.float32, vector)
 
     def _own_boxes(self, model: nn.Module) -> dict[str, Box]:
         if any(isinstance(x, FullyShardedDataParallel) for x in model.modules()):
@@ -137,7 +163,12 @@ class IslandParameters:
         return {name: box_of(name, parameter) for name, parameter in self._named.items()}
 
     def _check_same_model(self) -> None:
-        first, *others = self._ranks.share({x.name: (x.shape, x.dtype) for x in self.tensors})
+        merged = {spec.name for spec in self.tensors}
+        own = {
+            name: (spec.shape, spec.dtype) if name in merged else (spec.shape, spec.dtype, "frozen")
+            for name, spec in self.specs.items()
+        }
+        first, *others = self._ranks.share(own)
         for rank, other in enumerate(others, start=1):
             for name in first | other:
                 if first.get(name) != other.get(name):

@@ -7,6 +7,7 @@ import os
 import signal
 import sys
 import time
+import warnings
 from types import SimpleNamespace
 
 import pytest
@@ -18,10 +19,12 @@ from torch.distributed.fsdp import fully_shard
 from torch.distributed.tensor import DTensor, Partial, Shard
 from torch.nn.parallel import DistributedDataParallel
 
+from decoupled_diloco.layout import layout_in
 from learner_client import DilocoError, Island, OptimizerState, RunSettings, UsageError
 from learner_client.island.inner_state import IslandInnerState
 from learner_client.island.parameters import IslandParameters
 from learner_client.island.ranks import Ranks
+from learner_client.tensors import local_tensor
 
 TOKENS = torch.arange(7)
 now = SimpleNamespace()
@@ -217,6 +220,63 @@ def hand_over(giving: str, taking: str) -> None:
     restore({})
     assert moments(taker) == moments(donor)
     train(taker.model, taker.optimizer)
+
+
+def hand_over_partitions() -> int:
+    """Moves the state of a ZeroRedundancyOptimizer; returns how many parameters this rank has."""
+    with warnings.catch_warnings():
+        warnings.simplefilter("ignore", DeprecationWarning)  # PyTorch's own use of torch.jit
+        from torch.distributed.optim import ZeroRedundancyOptimizer
+
+    def side():
+        model, ranks = spread("ddp"), Ranks(240)
+        optimizer = ZeroRedundancyOptimizer(model.parameters(), torch.optim.AdamW)
+        local = OptimizerState(model, optimizer)
+        state = IslandInnerState(ranks, IslandParameters(ranks, model, None), local)
+        return SimpleNamespace(model=model, optimizer=optimizer, ranks=ranks, state=state)
+
+    donor, taker, given = side(), side(), {}
+    train(donor.model, donor.optimizer)
+    donor.ranks.on_speaker(lambda: given.update(donor.state.capture()))
+    assert len(given) == (18 if dist.get_rank() == 0 else 0)
+    taker.ranks.on_speaker(lambda: taker.state.restore(given))
+    ours, theirs = (x.optimizer.optim.state_dict()["state"] for x in (taker, donor))
+    torch.testing.assert_close(ours, theirs, atol=0, rtol=0)
+    return len(ours)
+
+
+def frozen_digests(kind: str) -> list:
+    model, ranks = spread(kind), Ranks(240)
+    for parameter in list(model.parameters())[:3]:
+        parameter.requires_grad_(False)
+    parameters = IslandParameters(ranks, model, None)
+    return ranks.on_speaker(lambda: [[x.name, x.digest.hex()] for x in parameters.frozen_tensors()])
+
+
+def overwrite_master_weights_and_nan(kind: str) -> None:
+    """Every rank's master weights take an update, and every rank's state is repaired."""
+    model, ranks = spread(kind).bfloat16(), Ranks(240)
+    optimizer = torch.optim.AdamW(model.parameters())
+    for parameter in model.parameters():
+        parameter.grad = torch.full_like(parameter, torch.nan)
+    optimizer.step()
+    masters = {parameter: parameter.detach().float() for parameter in model.parameters()}
+    parameters = IslandParameters(ranks, model, None, weight_copies=masters)
+    state = IslandInnerState(ranks, parameters, OptimizerState(model, optimizer))
+
+    def restore() -> None:
+        for fragment in layout_in(RunSettings(), parameters.tensors).fragments:
+            written, read = torch.full((2, fragment.num_elements), 1 + 2.0**-12)
+            parameters.write_fragment(fragment, written)
+            parameters.read_fragment(fragment, read.zero_())
+            assert torch.equal(read, written)
+        state.repair()
+
+    ranks.on_speaker(restore)
+    for parameter, master in masters.items():
+        assert (local_tensor(parameter) == 1).all()
+        assert (local_tensor(master) == 1 + 2.0**-12).all()
+        assert not local_tensor(optimizer.state[parameter]["exp_avg"]).any()
 
 
 def wait_long() -> int:

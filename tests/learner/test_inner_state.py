@@ -196,15 +196,8 @@ def test_an_optimizer_of_another_model_is_refused():
 
 def test_state_that_is_no_tensor_is_named():
     model = nn.Linear(2, 2)
-    optimizer = torch.optim.LBFGS(model.parameters())
-
-    def closure() -> torch.Tensor:
-        optimizer.zero_grad()
-        loss = model(torch.ones(1, 2)).square().sum()
-        loss.backward()
-        return loss
-
-    optimizer.step(closure)
+    optimizer = torch.optim.SGD(model.parameters())
+    optimizer.state[model.weight]["history"] = [torch.zeros(1)]
     with pytest.raises(UsageError, match="keeps a list"):
         OptimizerState(model, optimizer).capture()
 

@@ -202,3 +202,21 @@ def test_every_rank_takes_the_buffers_of_the_run(job, kind):
     with synchronizer() as fleet, Learner(model, learner_id="seeder", address=fleet.address):
         found = agreed(job.run(cases.join_with_buffers, kind, fleet.address))
     assert found == [model[1].running_mean.tolist(), 1]
+
+
+def test_the_state_of_a_zero_redundancy_optimizer_reaches_the_ranks_that_own_it(job):
+    assert sum(job.run(cases.hand_over_partitions)) == 6
+
+
+@pytest.mark.parametrize("kind", ["ddp", "fsdp", "columns"])
+def test_frozen_weights_have_the_digests_of_the_plain_model(job, kind):
+    model = cases.plain_model()
+    model[:2].requires_grad_(False)
+    expected = [[x.name, x.digest.hex()] for x in ModuleParameters(model).frozen_tensors()]
+    assert len(expected) == 3
+    assert agreed(job.run(cases.frozen_digests, kind)) == expected
+
+
+@pytest.mark.parametrize("kind", ["ddp", "fsdp"])
+def test_master_weights_and_repairs_reach_every_rank(job, kind):
+    assert job.run(cases.overwrite_master_weights_and_nan, kind) == [None] * 4

@@ -157,7 +157,7 @@ def test_a_group_that_is_unfrozen_later_is_pushed_and_a_foreign_one_refused():
 def test_a_parameter_that_nobody_would_merge_is_refused(change):
     model = make_model()
     model[1].bias.requires_grad_(False)
-    with alone(model) as learner:
+    with alone(model, frozen_weights="fixed") as learner:
         for _ in range(CHECK_EVERY):
             learner.step(num_tokens=1)
         change(model)

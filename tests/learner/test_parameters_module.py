@@ -132,7 +132,7 @@ def test_an_embedding_name_that_is_no_trainable_parameter_is_refused(name):
 
 
 def test_a_mostly_frozen_model_is_warned_about(caplog):
-    ModuleParameters(nn.Sequential(nn.Linear(2, 2), nn.Linear(50, 50).requires_grad_(False)))
+    ModuleParameters(nn.Sequential(nn.Linear(2, 2), nn.Linear(2048, 2048).requires_grad_(False)))
     assert "frozen" in caplog.text
     caplog.clear()
     ModuleParameters(Odd())

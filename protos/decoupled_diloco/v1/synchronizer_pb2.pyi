@@ -144,6 +144,7 @@ class JoinRequest(_message.Message):
     RECORDS_PARTS_FIELD_NUMBER: _builtins.int
     RELAYS_CLAIM_FIELD_NUMBER: _builtins.int
     NEWEST_PROTOCOL_VERSION_FIELD_NUMBER: _builtins.int
+    FROZEN_FIELD_NUMBER: _builtins.int
     protocol_version: _builtins.int
     """Oldest version of this protocol that the learner speaks: the only one where it says no newest."""
     run_id: _builtins.str
@@ -201,6 +202,10 @@ class JoinRequest(_message.Message):
         is not its own any more.
         """
 
+    @_builtins.property
+    def frozen(self) -> _containers.RepeatedCompositeFieldContainer[Global___FrozenTensor]:
+        """The model's frozen tensors; none where the learner does not want them compared."""
+
     def __init__(
         self,
         *,
@@ -221,16 +226,53 @@ class JoinRequest(_message.Message):
         records_parts: _builtins.bool = ...,
         relays_claim: _builtins.bool = ...,
         newest_protocol_version: _builtins.int = ...,
+        frozen: _abc.Iterable[Global___FrozenTensor] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_shard", b"_shard", "claim", b"claim", "clock", b"clock", "previous_incarnation", b"previous_incarnation", "shard", b"shard"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_shard", b"_shard", "claim", b"claim", "clock", b"clock", "held", b"held", "labels", b"labels", "layout_fingerprint", b"layout_fingerprint", "learner_id", b"learner_id", "leases", b"leases", "newest_protocol_version", b"newest_protocol_version", "previous_incarnation", b"previous_incarnation", "protocol_version", b"protocol_version", "records_parts", b"records_parts", "relays_claim", b"relays_claim", "request_id", b"request_id", "run_id", b"run_id", "shard", b"shard", "snapshot", b"snapshot", "tensors", b"tensors"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_shard", b"_shard", "claim", b"claim", "clock", b"clock", "frozen", b"frozen", "held", b"held", "labels", b"labels", "layout_fingerprint", b"layout_fingerprint", "learner_id", b"learner_id", "leases", b"leases", "newest_protocol_version", b"newest_protocol_version", "previous_incarnation", b"previous_incarnation", "protocol_version", b"protocol_version", "records_parts", b"records_parts", "relays_claim", b"relays_claim", "request_id", b"request_id", "run_id", b"run_id", "shard", b"shard", "snapshot", b"snapshot", "tensors", b"tensors"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__shard: _TypeAlias = _typing.Literal["shard"]  # noqa: Y015
     _WhichOneofArgType__shard: _TypeAlias = _typing.Literal["_shard", b"_shard"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType__shard) -> _WhichOneofReturnType__shard | None: ...
 
 Global___JoinRequest: _TypeAlias = JoinRequest  # noqa: Y015
+
+@_typing.final
+class FrozenTensor(_message.Message):
+    """A parameter that is not trained when the learner joins."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: _builtins.int
+    DIGEST_FIELD_NUMBER: _builtins.int
+    SPEC_FIELD_NUMBER: _builtins.int
+    SHARED_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    """Dotted name in the model."""
+    digest: _builtins.bytes
+    """XXH3-128 of its dtype, shape and values."""
+    shared: _builtins.bool
+    """True where a new run is to have it in its layout, so that it may be unfrozen later."""
+    @_builtins.property
+    def spec(self) -> _types_pb2.TensorSpec:
+        """Its entry in a layout; unset where it cannot be merged."""
+
+    def __init__(
+        self,
+        *,
+        name: _builtins.str = ...,
+        digest: _builtins.bytes = ...,
+        spec: _types_pb2.TensorSpec | None = ...,
+        shared: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["spec", b"spec"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["digest", b"digest", "name", b"name", "shared", b"shared", "spec", b"spec"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___FrozenTensor: _TypeAlias = FrozenTensor  # noqa: Y015
 
 @_typing.final
 class DataLease(_message.Message):
@@ -283,6 +325,7 @@ class JoinResponse(_message.Message):
     CLOCK_FIELD_NUMBER: _builtins.int
     PROTOCOL_VERSION_FIELD_NUMBER: _builtins.int
     WANTS_TRACE_FIELD_NUMBER: _builtins.int
+    SHARED_FROZEN_FIELD_NUMBER: _builtins.int
     layout_fingerprint: _builtins.str
     """Fingerprint of the run's layout."""
     seed: _builtins.bool
@@ -319,6 +362,10 @@ class JoinResponse(_message.Message):
     def clock(self) -> _types_pb2.Clock:
         """The synchronizer's clock."""
 
+    @_builtins.property
+    def shared_frozen(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Names of the learner's frozen tensors that are in the run's layout."""
+
     def __init__(
         self,
         *,
@@ -333,10 +380,11 @@ class JoinResponse(_message.Message):
         clock: _types_pb2.Clock | None = ...,
         protocol_version: _builtins.int = ...,
         wants_trace: _builtins.bool = ...,
+        shared_frozen: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["claim", b"claim", "clock", b"clock", "incarnation", b"incarnation", "settings", b"settings"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["addresses", b"addresses", "claim", b"claim", "clock", b"clock", "incarnation", b"incarnation", "layout_fingerprint", b"layout_fingerprint", "local_step", b"local_step", "protocol_version", b"protocol_version", "seed", b"seed", "settings", b"settings", "shard", b"shard", "wants_trace", b"wants_trace"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["addresses", b"addresses", "claim", b"claim", "clock", b"clock", "incarnation", b"incarnation", "layout_fingerprint", b"layout_fingerprint", "local_step", b"local_step", "protocol_version", b"protocol_version", "seed", b"seed", "settings", b"settings", "shard", b"shard", "shared_frozen", b"shared_frozen", "wants_trace", b"wants_trace"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

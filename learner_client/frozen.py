@@ -1,0 +1,80 @@
+"""Decides what happens to frozen parameters, and computes the digests that are compared."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Collection
+from typing import Final
+
+import torch
+import xxhash
+from torch import Tensor, nn
+
+from decoupled_diloco.errors import Reason, UsageError
+
+_LOG = logging.getLogger(__name__)
+
+FROZEN_MODES: Final = ("auto", "shared", "fixed", "local")
+"""The values of ``frozen_weights``; see ``Learner``."""
+
+ALWAYS_SHARED_ELEMENTS: Final = 1 << 22
+"""So few frozen elements cost little to send, however few are trainable."""
+
+_LOSSLESS_IN_FP32: Final = (torch.float32, torch.bfloat16, torch.float16)
+
+
+def check_frozen_mode(mode: str) -> None:
+    """Raises ``UsageError`` (``CONFIG_INVALID``) for an unknown value of ``frozen_weights``."""
+    if mode not in FROZEN_MODES:
+        raise UsageError(
+            Reason.CONFIG_INVALID, f"frozen_weights is {mode!r}; one of {', '.join(FROZEN_MODES)}"
+        )
+
+
+def is_worth_sharing(model: nn.Module, parameters: Collection[Tensor]) -> bool:
+    """Decides ``frozen_weights="auto"``; warns where the frozen parameters must stay frozen."""
+    num_frozen = sum(x.numel() for x in parameters if not x.requires_grad)
+    num_trainable = sum(x.numel() for x in parameters if x.requires_grad)
+    if hasattr(model, "peft_config"):  # The base model of an adapter is never unfrozen.
+        return False
+    if num_frozen <= max(num_trainable, ALWAYS_SHARED_ELEMENTS):
+        return True
+    _LOG.warning(
+        "%d of %d parameters are frozen. They are not sent, so they cannot be unfrozen during the "
+        'run. Pass frozen_weights="shared" if they will be, or "fixed" to silence this warning',
+        num_frozen,
+        num_frozen + num_trainable,
+    )
+    return False
+
+
+def can_share(parameter: Tensor) -> bool:
+    """Whether a frozen parameter passes through the synchronizer without changing a bit."""
+    placements = getattr(parameter, "placements", None)
+    if placements is None:
+        is_plain = type(parameter.data) is Tensor and type(parameter) in (nn.Parameter, Tensor)
+    else:
+        is_plain = all(type(x).__name__ in ("Shard", "Replicate") for x in placements)
+    return (
+        is_plain
+        and parameter.dtype in _LOSSLESS_IN_FP32
+        and parameter.layout is torch.strided
+        and not parameter.is_meta
+        and parameter.numel() > 0
+    )
+
+
+def digest_of_weights(tensor: Tensor) -> bytes | None:
+    """Returns the XXH3-128 of dtype, shape and values; None where there are no values to read."""
+    if tensor.is_meta or hasattr(tensor, "placements"):
+        return None
+    values = tensor.detach()
+    if values.is_quantized or type(values) is not Tensor:
+        try:
+            values = values.dequantize()
+        except (RuntimeError, TypeError):  # A tensor subclass need not offer it.
+            return None
+    values = values.to_dense().cpu().contiguous()
+    digest = xxhash.xxh3_128(f"{values.dtype} {tuple(values.shape)}".encode())
+    digest.update(values.reshape(-1).view(torch.uint8).numpy().data)
+    return digest.digest()

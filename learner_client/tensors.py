@@ -1,0 +1,24 @@
+"""Small helpers for the tensors of a user's model."""
+
+from __future__ import annotations
+
+from typing import Final
+
+import torch
+
+_SAMPLES_PER_DIMENSION: Final = 16
+
+
+def local_tensor(tensor: torch.Tensor) -> torch.Tensor:
+    """Returns the same memory outside autograd; of a DTensor, this rank's shard."""
+    if not hasattr(tensor, "to_local"):  # By its method, since importing DTensor is slow.
+        return tensor.detach()
+    with torch.no_grad():
+        local: torch.Tensor = tensor.to_local()
+    return local.detach()
+
+
+def sample_of(tensor: torch.Tensor) -> torch.Tensor:
+    """Returns a view of evenly spaced elements, fewer than 32 along each dimension."""
+    steps = (max(1, size // _SAMPLES_PER_DIMENSION) for size in tensor.shape)
+    return tensor[tuple(slice(None, None, step) for step in steps)]
