@@ -110,6 +110,12 @@ class BufferSync:
             self._full_sync = full_sync
             self._offer(self._exchange.core.global_step, is_last=False)
 
+    def repair(self) -> None:
+        """Resets buffers that have become NaN or infinite to their last sound values."""
+        if self._buffers is not None:
+            names = newly_non_finite(self._read(self._buffers), self._sound)
+            self._buffers.write({name: self._sound[name] for name in names if name in self._sound})
+
     def adopt_final(self, timeout_s: float) -> None:
         """In a complete run: writes the final buffers, which are the same for all learners."""
         if self._buffers is None:
@@ -161,8 +167,9 @@ class BufferSync:
         if names := newly_non_finite(tensors, self._sound):
             self._warn_once(
                 "non-finite",
-                f"the buffers {some_of(names)} hold NaN or infinity; the run keeps its earlier set",
+                f"the buffers {some_of(names)} hold NaN or infinity; restoring their earlier values",
             )
+            self.repair()
             return None
         self._sound = tensors
         return tensors

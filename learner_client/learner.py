@@ -278,6 +278,7 @@ class Learner(LearnerView):
             worker.part_captured()
         if has_diverged:
             self._inner.repair()
+            self._buffers.repair()
         self._inner.serve(self._exchange.core)
         self._buffers.after_step(is_finished=self.finished)
         self._schedule.follow(self.global_step)

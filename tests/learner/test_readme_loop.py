@@ -88,19 +88,19 @@ def test_the_readme_script_passes_leader_kill(tmp_path):
     assert (result["leader_changes"], result["learners"]) == (1, 3)
 
 
-@pytest.mark.parametrize("number", range(3), ids=["hook", "call", "local"])
-def test_the_loops_of_the_reference_count_every_step(number):
+@pytest.mark.parametrize("marker", ["tokens_per_step", "learner.step(", 'mode="local"'])
+def test_the_loops_of_the_reference_count_every_step(marker):
     model = make_model()
     optimizer = torch.optim.AdamW(model.parameters())
     names = {"model": model, "optimizer": optimizer, "loader": iter(torch.ones(3, 4))}
     with served() as running:
         names |= {"address": running.address, "train_step": lambda _: descend(model, optimizer)}
-        exec(blocks(LOOP)[number], names)
+        exec(next(block for block in blocks(LOOP) if marker in block), names)
     assert names["learner"].local_step == 3
 
 
 def test_a_learner_that_survives_everything_is_made_as_the_reference_says():
-    [block] = blocks(LOOP)[3:]
+    [block] = [block for block in blocks(LOOP) if "SnapshotDirectory" in block]
     model = make_model()
     optimizer = torch.optim.AdamW(model.parameters())
     descend(model, optimizer)
