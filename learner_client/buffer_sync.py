@@ -167,7 +167,7 @@ class BufferSync:
         if names := newly_non_finite(tensors, self._sound):
             self._warn_once(
                 "non-finite",
-                f"the buffers {some_of(names)} hold NaN or infinity; restoring their earlier values",
+                f"the buffers {some_of(names)} hold NaN or infinity; restoring earlier values",
             )
             self.repair()
             return None
