@@ -26,6 +26,8 @@ from diloco_fleet.chaos.kubernetes_pods import FROZEN
 from diloco_fleet.commands import chaos
 from tests.fleet.fake_cluster import FakeCluster, serving, write_config
 
+pytestmark = pytest.mark.integration
+
 NUM_LEARNERS = 3
 SETTINGS = types_pb2.RunSettings(sync_interval=8)
 _ROUND_S = 0.1

@@ -212,6 +212,7 @@ def test_status_of_a_fleet_whose_synchronizer_is_down(
     assert values["fleet"]["processes"][0]["restarts"] == 3
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("arguments", "code"),
     [

@@ -24,6 +24,8 @@ from diloco_fleet.chaos.scenario import Fault, FaultKind
 from diloco_fleet.chaos.undo import Undo
 from tests.fleet.bridged import PATIENCE_S, Bridged, network_of
 
+pytestmark = pytest.mark.integration
+
 DELAY_S = 0.05
 ANY: dict[str, Any] = {"who": "random learner", "at_s": (1.0,), "duration_s": 5.0}
 LATE = Fault(fault=FaultKind.LATENCY, delay_s=DELAY_S, **ANY)

@@ -29,7 +29,7 @@ from synchronizer_server.store import DiskStore
 from tests.integration.fleet_view import wait_for
 from tests.synchronizer.redis_server import free_port, running_redis
 
-pytestmark = pytest.mark.redis
+pytestmark = [pytest.mark.redis, pytest.mark.integration]
 
 PATIENCE_S = 60.0
 RUN = RunSettings(

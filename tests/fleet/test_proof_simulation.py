@@ -9,6 +9,8 @@ from click.testing import CliRunner
 
 from benchmarks.proofs import simulation
 
+pytestmark = pytest.mark.integration
+
 
 @pytest.fixture
 def state(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:

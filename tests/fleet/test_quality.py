@@ -15,6 +15,8 @@ from benchmarks.quality_report import markdown, trend
 from benchmarks.quality_runs import DENSE, MOE, VISION, Ledger, Run, perform
 from learner_client.train.image_corpus import write_corpus_for
 
+pytestmark = pytest.mark.integration
+
 FORM = replace(FORMS["full"], is_whole=False, seeds=(0, 1))
 HASHES = dict.fromkeys((DENSE, MOE, VISION), "a")
 

@@ -217,6 +217,7 @@ def test_two_learners_recover_at_once():
 PHASES = ["joining", "syncing", "recovering", "training"]
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("mode", ["params", "peer", "checkpoint"])
 @pytest.mark.parametrize("phase", PHASES)
 def test_a_learner_killed_in_any_phase_comes_back_in_any_mode(phase, mode, monkeypatch):

@@ -71,6 +71,7 @@ def said(*arguments):
     return done.stdout
 
 
+@pytest.mark.integration
 def test_it_trains_alike_in_one_process_and_in_many(tmp_path):
     path, text = write_tape(tmp_path / "peer.tape", ("a", 5)), tmp_path / "text.txt"
     text.write_text("nobody waits for anybody. " * 200)

@@ -281,6 +281,7 @@ def test_what_was_accepted_above_the_cut_counts_as_not_accepted(
 SEEDS = range(4)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("seed", SEEDS)
 def test_whatever_happens_a_complete_snapshot_holds_nothing_above_its_cut_and_can_be_resumed(
     tmp_path: Path, seed: int

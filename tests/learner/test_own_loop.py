@@ -229,6 +229,7 @@ def test_with_amp_an_overflow_changes_nothing_and_updates_arrive(fused):
 
 
 # PyTorch warns of its own code when the compiler is imported.
+@pytest.mark.integration
 @pytest.mark.filterwarnings("ignore:`torch.jit.script_method` is deprecated")
 def test_compiled_model_and_optimizer_step_see_updates_without_compiling_again():
     model = make_model()
@@ -304,6 +305,7 @@ with Learner(torch.nn.GRU(2, 2), address=sys.argv[1], learner_id="a") as learner
 """
 
 
+@pytest.mark.integration
 def test_a_loader_forks_its_workers_beside_open_streams(monkeypatch):
     monkeypatch.delenv("GRPC_ENABLE_FORK_SUPPORT", raising=False)
     with served() as running:

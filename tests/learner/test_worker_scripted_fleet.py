@@ -98,6 +98,7 @@ async def fleet(dtype: torch.dtype, periods: tuple[int, ...], num_ticks: int):
     return published, held, statuses, [t.losses for t in trainees], engine
 
 
+@pytest.mark.integration
 @pytest.mark.asyncio
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
 async def test_a_fleet_learns_and_every_learner_holds_what_is_published(dtype):

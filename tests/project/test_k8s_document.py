@@ -8,6 +8,8 @@ import pytest
 
 from tests.project.manifests import FOLDERS, ROOT, build, find, of_kind, pods, require_builder
 
+pytestmark = pytest.mark.integration
+
 require_builder()
 
 DEPLOY = (ROOT / "docs/deploy-kubernetes.md").read_text(encoding="utf-8")

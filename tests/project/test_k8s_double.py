@@ -26,6 +26,8 @@ from tests.k8s_double.fleet import Fleet
 from tests.k8s_double.objects import RefusedError
 from tests.project.manifests import ROOT, build, find, require_builder
 
+pytestmark = pytest.mark.release
+
 require_builder()
 if shutil.which("kubectl") is None:
     pytest.skip("no kubectl here", allow_module_level=True)

@@ -48,6 +48,8 @@ from tests.project.manifests import (
     walk,
 )
 
+pytestmark = pytest.mark.integration
+
 require_builder()
 
 PROGRAMS: dict[str, Any] = {

@@ -20,6 +20,8 @@ from tests.synchronizer.keepers import RedisKeeper, claim_of, take
 from tests.synchronizer.redis_server import free_port
 from tests.tls_files import Authority
 
+pytestmark = pytest.mark.integration
+
 require_builder()
 
 PASSWORD = "secret"

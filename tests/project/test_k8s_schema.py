@@ -10,6 +10,8 @@ import pytest
 
 from tests.project.manifests import FOLDERS, build, name_of, require_builder
 
+pytestmark = pytest.mark.integration
+
 require_builder()
 kubernetes_validate = pytest.importorskip(
     "kubernetes_validate", reason="kubernetes-validate, which has the schemas, is not installed"

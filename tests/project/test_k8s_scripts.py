@@ -15,6 +15,8 @@ from tests.k8s.cluster import COMPONENT, NUM_LEARNERS, PATIENCE_S, Cluster
 from tests.project import k8s_checks
 from tests.project.manifests import ROOT, builder, name_of, pods
 
+pytestmark = pytest.mark.integration
+
 SCRIPTS = ROOT / "scripts"
 
 

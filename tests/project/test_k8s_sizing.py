@@ -18,6 +18,8 @@ from tests.project.manifests import (
     require_builder,
 )
 
+pytestmark = pytest.mark.integration
+
 require_builder()
 
 DEPLOY = (ROOT / "docs/deploy-kubernetes.md").read_text(encoding="utf-8")

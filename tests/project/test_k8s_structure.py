@@ -19,6 +19,8 @@ from tests.project.manifests import (
     require_builder,
 )
 
+pytestmark = pytest.mark.integration
+
 require_builder()
 
 

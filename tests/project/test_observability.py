@@ -276,6 +276,7 @@ def test_promtool_accepts_configuration_and_rules():
     promtool("check", "config", str(FOLDER / "prometheus.yml"))
 
 
+@pytest.mark.integration
 def test_alerts_fire_when_they_should_and_not_before():
     promtool("test", "rules", str(RULES_TEST))
 

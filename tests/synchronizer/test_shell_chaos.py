@@ -32,7 +32,7 @@ from tests.synchronizer.fake_learner import (
 from tests.synchronizer.fake_watcher import FakeWatcher
 from tests.synchronizer.vectors import vector_for
 
-pytestmark = pytest.mark.asyncio
+pytestmark = [pytest.mark.asyncio, pytest.mark.integration]
 
 NUM_ROUNDS = 40
 

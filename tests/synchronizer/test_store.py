@@ -266,6 +266,7 @@ def _hold(path: str, ready: multiprocessing.synchronize.Event) -> None:
     threading.Event().wait()
 
 
+@pytest.mark.integration
 def test_a_second_writer_is_refused_until_the_first_is_dead(tmp_path: Path) -> None:
     """Another process, killed without a chance to clean up."""
     context = multiprocessing.get_context("spawn")

@@ -118,6 +118,7 @@ def prepare(path: Path, scenario: str) -> tuple[DiskStore, RoundRecord | None, R
     return store, before, after
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("after_effect", [False, True], ids=["before", "after"])
 @pytest.mark.parametrize("operation", OPERATIONS)
 @pytest.mark.parametrize("scenario", ["empty", "behind", "divergent"])
@@ -168,6 +169,7 @@ def advanced(record: RoundRecord, how: str) -> RoundRecord:
     return record
 
 
+@pytest.mark.integration
 @settings(max_examples=40)
 @given(steps=st.lists(st.tuples(ADVANCE, CRASH), max_size=8), data=st.data())
 def test_a_standby_that_crashes_again_and_again_ends_with_the_leaders_cut(

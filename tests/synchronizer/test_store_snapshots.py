@@ -240,6 +240,7 @@ def test_it_helps_where_what_is_newer_is_damaged(tmp_path: Path) -> None:
 OPERATIONS = ["replace", "fsync", "unlink", "link", "mkdir", "rmdir"]
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("after_effect", [False, True], ids=["before", "after"])
 @pytest.mark.parametrize("operation", OPERATIONS)
 def test_a_crash_at_any_file_operation_leaves_the_complete_ones_before_or_after(
