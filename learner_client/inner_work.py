@@ -53,7 +53,7 @@ class InnerWork:
 
     def repair(self) -> None:
         """Resets the parts of the state that are not finite. On the training thread."""
-        if isinstance(self._inner_state, Repairable):
+        if self._inner_state is not None and isinstance(self._inner_state, Repairable):
             self._inner_state.repair()
 
     # -- in the event loop -----------------------------------------------------------------

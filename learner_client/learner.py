@@ -12,7 +12,7 @@ import time
 from collections.abc import Callable, Collection, Mapping, Sequence
 from pathlib import Path
 from types import TracebackType
-from typing import Final, Literal, Self
+from typing import Any, Final, Literal, Self
 
 import torch
 from torch import nn
@@ -40,9 +40,9 @@ from learner_client.journal import LearnerJournal
 from learner_client.learner_view import LearnerView
 from learner_client.link import Identity
 from learner_client.local import LocalRun, local_settings
-from learner_client.metrics import serve_metrics
 from learner_client.model_checks import check_single_process
 from learner_client.module_buffers import buffers_of
+from learner_client.monitor import Monitor
 from learner_client.parameters import KnowsModel, ModuleParameters, Parameters, without_ddp
 from learner_client.runtime import Runtime
 from learner_client.snapshots import PartExchange, SnapshotDirectory
@@ -160,65 +160,87 @@ class Learner(LearnerView):
     ) -> None:
         self._local_settings = local_settings(mode, settings)
         self._uses_grpc = self._local_settings is None
-        environ = os.environ if environ is None else environ
-        self._defaults = defaults = read_environment(environ)
-        if fault_points.VARIABLE in environ:
-            fault_points.arm(environ)
-        if self._uses_grpc and transport is None and not address:
-            address = defaults.required("address")
-        if learner_id is None:
-            learner_id = defaults.required("learner_id") if self._uses_grpc else "local"
-        run_id = defaults.run_id if run_id is None else run_id
-        security = security or defaults.security()
-        self._metrics_address = metrics_address or defaults.metrics_address
+        self._environ = os.environ if environ is None else environ
+        self._defaults = defaults = read_environment(self._environ)
+        if self._uses_grpc and transport is None:
+            address = address or defaults.required("address")
+        self._identity = self._identify(learner_id, run_id, labels)
+        name, security = self._identity.learner_id, security or defaults.security()
         self._is_metrics_public = security.insecure or defaults.is_page_open
-        self._journal = journal if isinstance(journal, LearnerJournal) else LearnerJournal(None)
-        self._journal_path = (
-            None if isinstance(journal, LearnerJournal) else journal or defaults.journal
+        self._monitor = Monitor(
+            journal or defaults.journal,
+            metrics_address or defaults.metrics_address,
+            on_change,
+            on_move,
         )
-        self._on_change, self._on_move = on_change, on_move
-        self._resources = contextlib.ExitStack()
-        super().__init__(learner_id, Exchange(learner_id, on_change=self._changed), security)
+        super().__init__(name, Exchange(name, on_change=self._monitor.on_change), security)
+        self._join_timeout_s, self._runtime = join_timeout_s, runtime
         self._hooks = StepHooks(model, optimizer, tokens_per_step, weight_copies)
         self._schedule = GlobalSchedule(scheduler)
+        self._set_up_state(inner_state, recover, snapshots, training_state)
+        options = optimizer_options(inner_state, self._hooks, weight_copies)
+        options |= {"embedding_names": embedding_names, "check_updates": check_updates}
+        self._set_up_model(model, frozen_weights or defaults.frozen_weights, options)
+        if self._uses_grpc:
+            self._set_up_search(address, security, transport, connect)
+
+    def _identify(
+        self, learner_id: str | None, run_id: str | None, labels: Mapping[str, str] | None
+    ) -> Identity:
+        if learner_id is None:
+            learner_id = self._defaults.required("learner_id") if self._uses_grpc else "local"
+        return Identity(
+            learner_id=learner_id,
+            run_id=self._defaults.run_id if run_id is None else run_id,
+            labels={"pid": str(os.getpid()), "host": socket.gethostname(), **(labels or {})},
+        )
+
+    def _set_up_state(
+        self,
+        inner_state: InnerState | None,
+        recover: str | None,
+        snapshots: SnapshotDirectory | None,
+        training_state: Callable[[SavedLearner], TrainingState] | None,
+    ) -> None:
         inner_state = inner_state or self._hooks.inner_state
         if recover is None:
-            recover = "params" if inner_state is None else defaults.recover
+            recover = "params" if inner_state is None else self._defaults.recover
         self._inner = InnerWork(inner_state, recover)
         if (snapshots is None) != (training_state is None):
             raise UsageError(Reason.CONFIG_CONFLICT, "give snapshots and training_state together")
+        self._exchange.snapshots = PartExchange(snapshots)
+        self._capture = None if training_state is None else (lambda: training_state(self))
+
+    def _set_up_model(
+        self, model: nn.Module | Parameters, frozen_weights: str, options: Mapping[str, Any]
+    ) -> None:
         if isinstance(model, nn.Module):
             check_single_process(model)
-            model = ModuleParameters(
-                without_ddp(model),
-                embedding_names=embedding_names,
-                frozen_weights=frozen_weights or defaults.frozen_weights,
-                check_updates=check_updates,
-                **optimizer_options(inner_state, self._hooks, weight_copies),
-            )
+            model = ModuleParameters(without_ddp(model), frozen_weights=frozen_weights, **options)
+        name, exchange = self._identity.learner_id, self._exchange
         self._parameters: Parameters = model
         self._model = model if isinstance(model, KnowsModel) else None
-        self._divergence = DivergenceGuard(learner_id, self._exchange)
-        labels = {"pid": str(os.getpid()), "host": socket.gethostname(), **(labels or {})}
-        self._identity = Identity(learner_id=learner_id, run_id=run_id, labels=labels)
-        if self._uses_grpc:
-            self._search = search_for(
-                address,
-                name=learner_id,
-                run_id=run_id,
-                security=security,
-                transport=transport,
-                connect=connect,
-                runtime=runtime,
-                on_move=self._moved,
-            )
-        self._join_timeout_s = join_timeout_s
-        self._runtime = runtime
-        self._exchange.snapshots = PartExchange(snapshots)
-        buffers = buffers_of(self._parameters) if self._uses_grpc else None
-        self._buffers = BufferSync(learner_id, buffers, self._exchange)
-        self._boundary = Boundary(learner_id, self._parameters, self._exchange)
-        self._capture = None if training_state is None else (lambda: training_state(self))
+        self._buffers = BufferSync(name, buffers_of(model) if self._uses_grpc else None, exchange)
+        self._boundary = Boundary(name, model, exchange)
+        self._divergence = DivergenceGuard(name, exchange)
+
+    def _set_up_search(
+        self,
+        address: str | Sequence[str],
+        security: Security,
+        transport: Callable[[], Transport] | None,
+        connect: Callable[[str], Transport] | None,
+    ) -> None:
+        self._search = search_for(
+            address,
+            name=self._identity.learner_id,
+            run_id=self._identity.run_id,
+            security=security,
+            transport=transport,
+            connect=connect,
+            runtime=self._runtime,
+            on_move=self._monitor.on_move,
+        )
 
     # -- the loop --------------------------------------------------------------------------
 
@@ -292,7 +314,7 @@ class Learner(LearnerView):
             progress=progress,
         )
         self._wake()
-        self._journal.on_step(
+        self._monitor.journal.on_step(
             self._exchange, num_tokens=num_tokens, loss=loss, step_s=loop_s, overhead_s=now - began
         )
         self._meter.add(inside_s=time.perf_counter() - began, loop_s=loop_s)
@@ -410,6 +432,8 @@ class Learner(LearnerView):
 
     def close(self, reason: str = "done", timeout_s: float = _CLOSE_S) -> None:
         """Leaves the fleet and ends the background thread, within ``timeout_s``. Idempotent."""
+        if self._worker is None:
+            return
         with self._resources:
             self._hooks.remove()
             self._buffers.before_leaving()
@@ -419,15 +443,14 @@ class Learner(LearnerView):
         self._leave("SIGTERM", _CLOSE_S)
 
     def _leave(self, reason: str, timeout_s: float) -> None:
-        if self._worker is None:
-            return
+        assert self._worker is not None, "entered"
         was_training, self._is_training = self._is_training, False
         draining = self.draining  # Leaving changes the state.
         self._worker.stop(reason)
         if isinstance(self._worker, Worker) and not self._worker.join_thread(timeout_s):
             _LOG.warning("%s: the background thread did not end in time", self._identity.learner_id)
         if was_training:
-            self._journal.on_leave(
+            self._monitor.journal.on_leave(
                 local_step=self.local_step,
                 finished=self.finished,
                 draining=draining,
@@ -473,12 +496,11 @@ class Learner(LearnerView):
                 Reason.CONFIG_CONFLICT, "a Learner is entered once; create a new one to join again"
             )
         self._stepped_at = time.perf_counter()
+        if fault_points.VARIABLE in self._environ:  # Set by `diloco chaos run`.
+            fault_points.arm(self._environ)
         with contextlib.ExitStack() as opened:
-            if self._journal_path is not None:
-                self._journal = LearnerJournal(Path(self._journal_path))
-                opened.callback(self._journal.close)
             opened.enter_context(
-                serve_metrics(self._metrics_address, self.metrics, insecure=self._is_metrics_public)
+                self._monitor.running(self.metrics, insecure=self._is_metrics_public)
             )
             self._worker = self._new_worker()
             self._resources = opened.pop_all()
@@ -513,17 +535,7 @@ class Learner(LearnerView):
         self._hooks.attach(lambda num_tokens: self._step(num_tokens, None, None))
         self._stepped_at = self._meter.joined(entered_at=self._stepped_at)
         self._is_training = True
-        self._journal.on_join(self._exchange)
-
-    def _changed(self, change: Change) -> None:
-        self._journal.on_change(change)
-        if self._on_change is not None:
-            self._on_change(change)
-
-    def _moved(self, move: Move) -> None:
-        self._journal.on_move(move)
-        if self._on_move is not None:
-            self._on_move(move)
+        self._monitor.journal.on_join(self._exchange)
 
     def _wake(self) -> None:
         if isinstance(self._worker, Worker):
