@@ -146,7 +146,7 @@ def _write_safetensors(entries: list[_Entry], metadata: dict[str, str], file: Bi
 def _dtype_code(dtype: torch.dtype) -> str:
     """The name that safetensors has for a dtype, such as ``BF16``."""
     sample = safetensors.torch.save({"sample": torch.empty(1, dtype=dtype)})
-    return str(safetensors.deserialize(sample)[0][1]["dtype"])
+    return str(json.loads(sample[8 : -dtype.itemsize])["sample"]["dtype"])
 
 
 def _check_no_base_model(model: PublishedModel, old: list[Path]) -> None:

@@ -73,8 +73,8 @@ class GroupService(rpc.SynchronizerServiceServicer):
     ) -> AsyncIterator[NoReturn]:
         yield await self._elsewhere(request_iterator, context)
 
-    Join = LeaseData = Leave = _elsewhere
-    Report = Recover = _stream_elsewhere
+    Join = LeaseData = Leave = OfferBuffers = _elsewhere
+    Report = Recover = FetchBuffers = _stream_elsewhere
 
 
 def _not_leading() -> DilocoError:
