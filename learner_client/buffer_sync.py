@@ -134,8 +134,8 @@ class BufferSync:
     def before_leaving(self) -> None:
         """Offers what was trained since the last offer; a run without an end has no final one."""
         if self._has_trained and self._final is None:
-            # A device that has failed must not hide the loop's own exception.
-            with contextlib.suppress(RuntimeError):
+            # A failed device, or ranks that are gone, must not hide the loop's own exception.
+            with contextlib.suppress(RuntimeError, DilocoError):
                 self._offer(self._exchange.core.global_step, is_last=True)
 
     def _write(self, tensors: Tensors) -> None:

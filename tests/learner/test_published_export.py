@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import errno
 import json
 import shutil
@@ -255,20 +254,17 @@ def test_live_address_gives_what_the_learner_adopts_also_within_an_event_loop(tm
     assert bits(other.state_dict()) == bits(model.state_dict())
 
 
-def test_live_address_defaults_to_the_environment_and_knows_frozen_parameters(
-    tmp_path, monkeypatch
-):
-    model, base = tied_model(), tied_model()
+@pytest.mark.parametrize("mode", ["auto", "fixed"])
+def test_live_address_comes_from_the_environment_and_knows_frozen_parameters(monkeypatch, mode):
+    model, other = tied_model(), tied_model(1)
     model[1].bias.requires_grad_(False)
-    frozen = [{"name": "1.bias", "digest": "", "shared": False}]
-    run = StoredRun(tmp_path, model, described={"frozen": frozen})
-    with (
-        contextlib.closing(run.store),
-        synchronizer(run.store, run_id="run-1", num_fragments=9, strategy="balanced") as fleet,
-    ):
+    own_bias = other[1].bias.detach().clone()
+    with synchronizer() as fleet:
         monkeypatch.setenv("DILOCO_ADDRESS", fleet.address)
-        assert load_published(base) == 0
-    assert bits(base.state_dict()) == bits(model.state_dict())
+        with Learner(model, learner_id="a", frozen_weights=mode):
+            assert load_published(other) == 0
+    expected = model.state_dict() | ({"1.bias": own_bias} if mode == "fixed" else {})
+    assert bits(other.state_dict()) == bits(expected)
 
 
 def test_address_that_does_not_answer_fails_after_the_timeout(tmp_path):
