@@ -73,8 +73,11 @@ class GroupService(rpc.SynchronizerServiceServicer):
     ) -> AsyncIterator[NoReturn]:
         yield await self._elsewhere(request_iterator, context)
 
-    Join = LeaseData = Leave = OfferBuffers = _elsewhere
-    Report = Recover = FetchBuffers = _stream_elsewhere
+    Join = LeaseData = Leave = _elsewhere
+    Report = Recover = _stream_elsewhere
+    # Only the name of the first argument differs, and gRPC passes it by position.
+    OfferBuffers = _elsewhere  # type: ignore[assignment]
+    FetchBuffers = _stream_elsewhere  # type: ignore[assignment]
 
 
 def _not_leading() -> DilocoError:
