@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import dataclasses
 import logging
+import random
 import secrets
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from decoupled_diloco.channel import ChannelOpener, open_channel
 from decoupled_diloco.claims import Claim
 from decoupled_diloco.codecs import check_codecs
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
@@ -55,6 +57,8 @@ class Outside:
         security: how connections to other synchronizers are protected.
         refusals: hears of what is refused.
         tape: how the tape is recorded; None for no tape.
+        opener: opens the gRPC channels to other synchronizers.
+        rng: draws the term of a forced promotion.
     """
 
     store: RoundStore
@@ -67,6 +71,8 @@ class Outside:
     security: Security = PLAINTEXT
     refusals: Refusals = field(default_factory=Refusals)
     tape: TapeOptions | None = None
+    opener: ChannelOpener = open_channel
+    rng: random.Random = field(default_factory=random.SystemRandom)
 
 
 @dataclass(slots=True, kw_only=True)

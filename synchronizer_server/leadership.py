@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
-import secrets
+import random
 from collections.abc import Awaitable, Callable, Collection, Coroutine
 from dataclasses import dataclass
 from typing import Final
@@ -64,6 +64,7 @@ class Leadership:
         clock: monotonic seconds.
         word_term: term of an operator's word that was kept; 0 for none.
         keep_word: keeps one, so that the next process on our store leads by it.
+        rng: draws the term of a forced promotion; the system's generator by default.
 
     Attributes:
         in_sync: stores that a keeper that was emptied is told about; set by who replicates,
@@ -83,7 +84,9 @@ class Leadership:
         clock: Callable[[], float],
         word_term: int = 0,
         keep_word: Callable[[int], Awaitable[None]] | None = None,
+        rng: random.Random | None = None,
     ) -> None:
+        self._rng = rng or random.SystemRandom()
         self._bidder = bidder
         self._keeper = keeper
         self._ask_peers = ask_peers
@@ -196,7 +199,7 @@ class Leadership:
                 be kept.
         """
         self._word_failure = None
-        self._do(self.core.give_word(secrets.randbelow(SPREAD)))
+        self._do(self.core.give_word(self._rng.randrange(SPREAD)))
         while self.core.word.wanted:
             await self._changed.wait()
         if self._word_failure is not None:

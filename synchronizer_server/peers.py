@@ -9,7 +9,7 @@ from typing import Final
 
 import grpc
 
-from decoupled_diloco.channel import error_from_rpc, open_channel, parse_address
+from decoupled_diloco.channel import ChannelOpener, error_from_rpc, open_channel, parse_address
 from decoupled_diloco.claims import Claim, claim_from
 from decoupled_diloco.errors import Reason
 from decoupled_diloco.logs import ChangeLogger
@@ -34,6 +34,7 @@ class PeerAsker:
         heard: takes every claim with its address; says whether it is signed.
         security: how connections are protected.
         known: the claim of who leads as far as we know: peers are told by being asked.
+        opener: opens the gRPC channels.
 
     Attributes:
         num_unproven: answers that were not signed with our key for the question they came to.
@@ -48,7 +49,9 @@ class PeerAsker:
         heard: Callable[[Claim, str], bool],
         security: Security,
         known: Callable[[], Claim | None] = lambda: None,
+        opener: ChannelOpener = open_channel,
     ) -> None:
+        self._opener = opener
         self._addresses = addresses
         self._run_id = run_id
         self._key = key
@@ -76,7 +79,7 @@ class PeerAsker:
         return peers
 
     async def _status(self, address: str) -> admin_pb2.GetStatusResponse | None:
-        channel = open_channel(address, "peers", self._security)
+        channel = self._opener(address, "peers", self._security)
         nonce, claim = new_nonce(), self._known()
         try:
             stub = admin_pb2_grpc.AdminServiceStub(channel)

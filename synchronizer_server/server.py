@@ -20,7 +20,6 @@ from decoupled_diloco.channel import (
     require_secure,
     tune_allocator,
 )
-from decoupled_diloco.claims import Claim
 from decoupled_diloco.errors import EXIT_DRAINED, EXIT_OK, Reason, UsageError
 from decoupled_diloco.platforms import this_platform
 from decoupled_diloco.settings import RunSettings
@@ -31,11 +30,11 @@ from decoupled_diloco.v1 import (
     synchronizer_pb2_grpc,
 )
 from synchronizer_server.assembly import Outside
-from synchronizer_server.election import Election
+from synchronizer_server.election import Election, new_election
 from synchronizer_server.http.facts import Sources
 from synchronizer_server.http.history import History
 from synchronizer_server.http.listener import SAY_HTTP, StatusPage
-from synchronizer_server.leadership import Bidder, Leadership
+from synchronizer_server.leadership import Bidder
 from synchronizer_server.loop_delay import LoopDelay
 from synchronizer_server.membership import (
     LeaseKeeper,
@@ -49,7 +48,6 @@ from synchronizer_server.membership import (
 from synchronizer_server.metrics import Metrics, Source, source_of
 from synchronizer_server.node import Node
 from synchronizer_server.owners.process import OwnerProcess
-from synchronizer_server.peers import PeerAsker
 from synchronizer_server.ports import Ports
 from synchronizer_server.refusals import Refusals
 from synchronizer_server.runner import ThreadRunner
@@ -166,36 +164,12 @@ class Server:
             timeout_s=self._run.lease_timeout_s,
             num_peers=len(peers),
         )
-
-        def heard(claim: Claim, address: str) -> bool:
-            return leadership.heard(claim, address)
-
-        def known() -> Claim | None:
-            return leadership.known_claim()
-
-        asker = PeerAsker(
-            peers,
-            run_id=bidder.run_id,
-            key=bidder.key,
-            heard=heard,
-            security=self._security,
-            known=known,
-        )
-        leadership = Leadership(
+        return new_election(
             bidder,
             keeper=keeper,
-            ask_peers=asker.ask,
-            clock=time.monotonic,
-            word_term=identity.word_term,
-            keep_word=lambda term: outside.store_runner.submit(lambda: identity.set_word(term)),
-        )
-        return Election(
-            leadership=leadership,
-            keeper=keeper,
             identity=identity,
-            key=bidder.key,
-            address=bidder.address,
             peers=peers,
+            outside=outside,
             runner=self._replication_runner,
         )
 

@@ -109,6 +109,7 @@ class StandbyCopy:
             key=self._election.key,
             security=self._outside.security,
             on_change=self._changed,
+            opener=self._outside.opener,
         )
 
     def _changed(self) -> None:

@@ -10,6 +10,8 @@ from decoupled_diloco.channel import (
     JOIN_DEADLINE_S,
     LEASE_DEADLINE_S,
     LEAVE_DEADLINE_S,
+    ChannelOpener,
+    open_channel,
 )
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.security.credentials import PLAINTEXT, Security
@@ -27,15 +29,18 @@ class GrpcTransport:
     Args:
         address: ``host:port`` of the synchronizer.
         security: how connections are protected.
+        opener: opens the gRPC channels.
 
     Raises:
         UsageError: ``CONFIG_INVALID`` for no address, ``CONFIG_CONFLICT`` for plaintext elsewhere.
     """
 
-    def __init__(self, address: str, security: Security = PLAINTEXT) -> None:
+    def __init__(
+        self, address: str, security: Security = PLAINTEXT, *, opener: ChannelOpener = open_channel
+    ) -> None:
         self._address = address
-        self._control = RotatingConnection(address, "control", security)
-        self._bulk = RotatingConnection(address, "bulk", security)
+        self._control = RotatingConnection(address, "control", security, opener)
+        self._bulk = RotatingConnection(address, "bulk", security, opener)
 
     async def get_run(self, request: admin_pb2.GetRunRequest) -> admin_pb2.GetRunResponse:
         """See ``Transport``."""

@@ -10,7 +10,7 @@ from typing import Any, Final, TypeVar
 
 import grpc.aio
 
-from decoupled_diloco.channel import error_from_rpc, open_channel, parse_address
+from decoupled_diloco.channel import ChannelOpener, error_from_rpc, open_channel, parse_address
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.security.credentials import Security
 from decoupled_diloco.security.handshake import Examiner
@@ -56,12 +56,16 @@ class RotatingConnection:
         address: ``host:port`` of the synchronizer.
         purpose: see ``channel_options``.
         security: how it is protected.
+        opener: opens the gRPC channels.
 
     Raises:
         UsageError: as ``open_channel``.
     """
 
-    def __init__(self, address: str, purpose: str, security: Security) -> None:
+    def __init__(
+        self, address: str, purpose: str, security: Security, opener: ChannelOpener = open_channel
+    ) -> None:
+        self._opener = opener
         self._address = address
         self._purpose = purpose
         self._security = security
@@ -119,7 +123,7 @@ class RotatingConnection:
     def _opened(self) -> Link:
         # Before the channel: files that change in between make the next call open another one.
         credentials = self._security.channel_credentials()
-        channel = open_channel(self._address, self._purpose, self._security)
+        channel = self._opener(self._address, self._purpose, self._security)
         return Link(
             credentials=credentials,
             channel=channel,

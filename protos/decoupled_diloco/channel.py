@@ -11,6 +11,7 @@ import ctypes
 import ipaddress
 import logging
 import os
+from collections.abc import Callable
 from typing import Final, NamedTuple, NoReturn
 
 import grpc
@@ -247,6 +248,10 @@ def open_channel(
     if credentials is None:
         return grpc.aio.insecure_channel(str(target), options=options)
     return grpc.aio.secure_channel(str(target), credentials, options=options)
+
+
+ChannelOpener = Callable[..., grpc.aio.Channel]
+"""A function with the signature of `open_channel`; the fault simulation supplies its own."""
 
 
 def open_blocking_channel(

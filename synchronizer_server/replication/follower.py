@@ -16,6 +16,7 @@ from decoupled_diloco.buffer_sets import BufferReceiver, BufferSet
 from decoupled_diloco.channel import (
     ADMIN_DEADLINE_S,
     MAX_LISTING_MESSAGE_BYTES,
+    ChannelOpener,
     error_from_rpc,
     open_channel,
     parse_address,
@@ -65,6 +66,7 @@ class Follower:
         key: both sides of a stream prove that they hold it.
         security: how connections are protected.
         on_change: called after every change of what is exposed here.
+        opener: opens the gRPC channel to the leader.
 
     Attributes:
         streaming: True while a leader's stream is open and has said which run it leads.
@@ -86,7 +88,9 @@ class Follower:
         key: bytes,
         security: Security = PLAINTEXT,
         on_change: Callable[[], None] = lambda: None,
+        opener: ChannelOpener = open_channel,
     ) -> None:
+        self._opener = opener
         self._store = store
         self._runner = runner
         self._settings = settings
@@ -148,7 +152,7 @@ class Follower:
                 what a message or the store was refused for.
         """
         await self.load()
-        channel = open_channel(
+        channel = self._opener(
             address,
             "replication",
             self._security,
