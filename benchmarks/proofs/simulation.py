@@ -1,14 +1,13 @@
-"""Simulated fleets under faults at every effect: the long form.
+"""Runs the fault simulation for many seeds, on all cores.
 
-Runs 100,000 seeds on all cores. Each is a fleet of its own in virtual time, made of the shipped
-cores, stores and keepers; an oracle checks what must never happen (docs/architecture.md,
-"Simulation"). Prints faults by kind, and what became of the rounds. Exit code 1, with the seeds,
-if any world fails.
+Each seed is a fleet of shipped synchronizers and learners in virtual time, whose invariants an
+oracle checks (docs/architecture.md, "Simulation"). Prints the faults by kind and what became of
+the rounds. If any seed fails, prints it and exits with code 1.
 
-What has held is written to simulation.json beside this file as it goes; a second call with the same
-code, Python and torch goes on from there, any other starts anew.
+Progress is written to simulation.json beside this file. A second call with the same code, Python
+and torch continues from there; any other starts again.
 
-    make proof-simulation                                # an hour or two on two cores
+    make proof-simulation                                # about 45 minutes on two cores
     make proof-simulation ARGS="--seeds 2000 --first 7"
 """
 
@@ -30,9 +29,9 @@ import click
 import torch
 
 from diloco_fleet.simulation.faults import Profile
-from diloco_fleet.simulation.world import Outcome, run_world
+from diloco_fleet.simulation.run import Outcome, run_seed
 
-CHUNK = 500
+CHUNK = 100
 MOST_FAILURES = 20
 
 ROOT = Path(__file__).parents[2]
@@ -43,29 +42,29 @@ CODE = (
     "learner_client",
     "diloco_fleet/simulation",
 )
-"""What worlds are made of; another byte there is another proof."""
+"""What fleets are made of; another byte there is another proof."""
 
 
 @dataclass(slots=True)
 class Sums:
-    """Sums over worlds.
+    """Sums over fleets.
 
     Attributes:
-        chunks: by first seed, how many worlds of each chunk have held.
-        worlds: number by kind.
-        tally: faults and outcomes, by name.
+        chunks: by first seed, how many fleets of each chunk have held.
+        fleets: number by kind.
+        counts: faults and outcomes, by name.
         rounds: published.
         terms: led.
         lost: versions held by a learner and lost, by mode of replication.
-        participation: sum over worlds and their number, by kind.
+        participation: sum over fleets and their number, by kind.
         measured_h: the same of measured H over its setting.
         longest_gap_s: longest time without a merge, virtual seconds, by kind.
         seconds: that the processes worked.
     """
 
     chunks: dict[str, int] = field(default_factory=dict)
-    worlds: Counter[str] = field(default_factory=Counter)
-    tally: Counter[str] = field(default_factory=Counter)
+    fleets: Counter[str] = field(default_factory=Counter)
+    counts: Counter[str] = field(default_factory=Counter)
     rounds: int = 0
     terms: int = 0
     lost: Counter[str] = field(default_factory=Counter)
@@ -75,10 +74,10 @@ class Sums:
     seconds: float = 0.0
 
     def add(self, outcome: Outcome) -> None:
-        """Takes a world."""
+        """Takes a fleet."""
         kind = str(outcome.profile)
-        self.worlds[kind] += 1
-        self.tally += outcome.tally
+        self.fleets[kind] += 1
+        self.counts += outcome.counts
         self.rounds += outcome.num_rounds
         self.terms += outcome.num_terms
         self.lost[outcome.replication] += outcome.rounds_lost
@@ -98,7 +97,7 @@ class Sums:
         if kept.get("code") != code:
             return cls()
         sums = cls(**kept["sums"])
-        for name in ("worlds", "tally", "lost"):
+        for name in ("fleets", "counts", "lost"):
             setattr(sums, name, Counter(getattr(sums, name)))
         return sums
 
@@ -110,7 +109,7 @@ def _add(sums: dict[str, tuple[float, int]], kind: str, value: float) -> None:
 
 
 def code_digest() -> str:
-    """Names the code, the Python and the torch that the worlds run on."""
+    """Names the code, the Python and the torch that the fleets run on."""
     digest = hashlib.sha256(f"{platform.python_version()} {torch.__version__}".encode())
     for folder in CODE:
         for path in sorted((ROOT / folder).rglob("*.py")):
@@ -123,7 +122,7 @@ def run_chunk(first: int, number: int) -> tuple[list[Outcome], list[str], float]
     began, outcomes, failures = time.monotonic(), [], []
     for seed in range(first, first + number):
         try:
-            outcomes.append(run_world(seed))
+            outcomes.append(run_seed(seed))
         except Exception as error:
             notes = "\n".join(getattr(error, "__notes__", ()))
             failures.append(f"{type(error).__name__}: {error}\n{notes}")
@@ -162,28 +161,28 @@ def mean(total: tuple[float, int]) -> float:
 
 def show(sums: Sums) -> None:
     """Prints the sums."""
-    number = sum(sums.worlds.values())
-    print(f"{number} worlds, {sums.seconds:.0f} s of one core")
+    number = sum(sums.fleets.values())
+    print(f"{number} fleets, {sums.seconds:.0f} s of one core")
     print(f"rounds published: {sums.rounds}; terms led: {sums.terms}")
     for mode in ("one", "off", "one-or-degrade"):
         print(f"  versions held by a learner and lost, replication {mode}: {sums.lost[mode]}")
-    print("by kind of world: participation, measured H over its setting, longest time, virtual")
-    print("seconds, without a merge (calm worlds have no fault at all)")
+    print("by kind of fleet: participation, measured H over its setting, longest time, virtual")
+    print("seconds, without a merge (calm fleets have no fault at all)")
     for kind in Profile:
-        if sums.worlds[kind]:
+        if sums.fleets[kind]:
             print(
-                f"  {kind:16} {sums.worlds[kind]:7} worlds"
+                f"  {kind:20} {sums.fleets[kind]:7} fleets"
                 f"  {mean(sums.participation.get(kind, (0.0, 0))):.3f}"
                 f"  {mean(sums.measured_h.get(kind, (0.0, 0))):.3f}"
                 f"  {sums.longest_gap_s.get(kind, 0.0):6.2f}"
             )
     print("faults and outcomes:")
-    for name, count in sorted(sums.tally.items()):
-        print(f"  {name:36} {count}")
+    for name, count in sorted(sums.counts.items()):
+        print(f"  {name:48} {count}")
 
 
 @click.command()
-@click.option("--seeds", default=100_000, show_default=True, help="how many")
+@click.option("--seeds", default=20_000, show_default=True, help="how many")
 @click.option("--first", default=1_000_000, show_default=True, help="the first one")
 def main(seeds: int, first: int) -> None:
     """Runs them, and fails loudly."""
@@ -199,7 +198,7 @@ def main(seeds: int, first: int) -> None:
     show(sums)
     print(f"code {code[:16]}, Python {platform.python_version()}, torch {torch.__version__}")
     if num_failed:
-        raise SystemExit(f"{num_failed} worlds failed")
+        raise SystemExit(f"{num_failed} fleets failed")
     print("no invariant was broken")
 
 

@@ -10,7 +10,6 @@ from itertools import zip_longest
 
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.v1.tape_pb2 import TapeRecord, TapeTerm
-from diloco_fleet.simulation.kernel import Kernel, Process, Work
 from synchronizer_server.core.effects import Effect, PublishRound
 from synchronizer_server.core.events import Event
 from synchronizer_server.core.state import Restored
@@ -37,22 +36,17 @@ def replay_decisions(tape: Iterable[TapeRecord]) -> Decided:
         DilocoError: REPLAY_DIVERGED at the first effect that differs; NOT_REPLAYABLE where the tape
             is not of level full, or has a hole; what reading raises.
     """
-    kernel, decided = Kernel(), Decided()
-    process = Process(kernel, "synchronizer")
-    process.begin()
-    task = process.spawn(_feed(tape, decided))
-    kernel.run(math.inf, lambda: task.done)
-    task.result()
+    decided = Decided()
+    _feed(tape, decided)
     if not decided.num_events:
         raise DilocoError(
             Reason.NOT_REPLAYABLE,
             "the tape holds no inputs of the core; record a real fleet with --tape full",
         )
-    decided.virtual_s = kernel.now
     return decided
 
 
-def _feed(tape: Iterable[TapeRecord], decided: Decided) -> Work:
+def _feed(tape: Iterable[TapeRecord], decided: Decided) -> None:
     term, core, number = TapeTerm(), None, 0
     for record in tape:
         if record.HasField("term"):
@@ -73,7 +67,7 @@ def _feed(tape: Iterable[TapeRecord], decided: Decided) -> Work:
             decided.num_terms += 1
             continue
         assert core is not None, "input 0 starts it"
-        yield record.at - core.state.now
+        decided.virtual_s += record.at - core.state.now
         if record.input.num_fragments != core.state.num_fragments:
             core.fix_layout(record.input.num_fragments)
         # The recorded time itself: a sum of delays would differ from it in the last bit.

@@ -1,1 +1,1 @@
-"""A whole fleet in virtual time: the real cores under seeded faults (design section 7)."""
+"""The fault simulation: shipped synchronizers and learners in virtual time, under seeded faults."""

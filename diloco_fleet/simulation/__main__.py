@@ -1,20 +1,20 @@
-"""Runs worlds: ``python -m diloco_fleet.simulation [--lost-hub] SEED [SEED ...]``."""
+"""Runs fault simulations: ``python -m diloco_fleet.simulation [--lost-hub] SEED [SEED ...]``."""
 
 from __future__ import annotations
 
-import sys
+import click
 
-from diloco_fleet.simulation.world import run_world
+from diloco_fleet.simulation.run import run_seed
 
 
-def main(seeds: list[str]) -> int:
-    """Prints what became of each; a world that fails raises."""
-    is_hub_lost = seeds[:1] == ["--lost-hub"]
-    for seed in seeds[is_hub_lost:]:
-        outcome = run_world(int(seed), is_hub_lost=is_hub_lost)
-        sys.stdout.write(f"{outcome}\n")
-    return 0
+@click.command()
+@click.option("--lost-hub", is_flag=True, help="partition the hub and force a promotion")
+@click.argument("seeds", nargs=-1, required=True, type=int)
+def main(seeds: tuple[int, ...], *, lost_hub: bool) -> None:
+    """Simulates the fleet of each seed and prints its outcome; stops at a broken invariant."""
+    for seed in seeds:
+        click.echo(run_seed(seed, is_hub_lost=lost_hub))
 
 
 if __name__ == "__main__":
-    raise SystemExit(main(sys.argv[1:]))
+    main()

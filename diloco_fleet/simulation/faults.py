@@ -1,360 +1,376 @@
-"""What goes wrong: one fault after another, chosen by the seed, until they stop.
+"""Injects faults into a fleet, one after another as the seed decides, until it is stopped.
 
-Processes die and freeze at a named effect, just before or after it is carried out; the rest
-strikes at a time. Where a world is to have a single fault at a time, the next one waits until the
-fleet has recovered from the one before.
+Synchronizers are killed or frozen at named fault points; all other faults happen at a drawn time.
 """
 
 from __future__ import annotations
 
+import asyncio
+import contextlib
 import functools
 import random
 from collections.abc import Callable
-from dataclasses import replace
 from enum import StrEnum
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
-from diloco_fleet.simulation.kernel import CrashedError, Process, Work
-from diloco_fleet.simulation.messages import Push
-from synchronizer_server.core.lease_values import Role
+from decoupled_diloco.errors import DilocoError
+from decoupled_diloco.versions import Version
+from diloco_fleet.simulation.fleet import Fleet
+from diloco_fleet.simulation.learner import Push, SimulatedLearner, stream_of
+from diloco_fleet.simulation.loop import Process
+from diloco_fleet.simulation.synchronizer import SimulatedSynchronizer
+from learner_client.transport.grpc import GrpcTransport
 
-if TYPE_CHECKING:
-    from decoupled_diloco.versions import Version
-    from diloco_fleet.simulation.learner import LearnerProcess
-    from diloco_fleet.simulation.node import Node
-    from diloco_fleet.simulation.world import World
+
+def around(*names: str) -> tuple[str, ...]:
+    """Returns the fault points before and after each of these operations."""
+    return tuple(f"{name}:{moment}" for name in names for moment in ("before", "after"))
+
+
+async def poll(is_done: Callable[[], bool]) -> None:
+    """Waits for a condition of the fleet."""
+    while not is_done():  # noqa: ASYNC110  the shipped code has no event for these conditions
+        await asyncio.sleep(0.1)
+
 
 POINTS: Final = (
-    *("renew", "bid", "lead", "keeper_answer", "step_down", "write_in_sync", "release"),
-    *("load:before", "load:after", "begin_term:before", "begin_term:after", "identity:before"),
-    *("identity:after", "open_run:before", "open_run:after", "install:before", "install:after"),
-    *("ack", "ack_heard", "sent", "record_sent", "pull", "granted", "update_sent"),
-    *("accumulate:before", "accumulate:after", "merge:before", "merge:after"),
-    *("persist:before", "persist:after", "publish", "published"),
-    *("persist_seed:before", "persist_seed:after", "publish_seed", "decode:after"),
+    # Effects of the election and of the engine.
+    *("Bid", "Lead", "StepDown", "AcceptPush", "MergeRound", "PersistRound", "PublishRound"),
+    # Calls to the lease store.
+    *around("renew", "acquire", "set_in_sync", "grant_incarnation"),
+    "lease_store_answer",
+    # Disk accesses.
+    *around("load", "begin_term", "write_identity", "commit", "install"),
+    # Messages.
+    *around("ReplicateRequest.ack", "ReportResponse.pull", "JoinResponse", "PushResponse"),
+    *("ReplicateRequest.ack:received", "PushRequest.chunk:received"),
+    *("ReplicateResponse.record:after", "ReplicateResponse.chunk:after"),
+    *("WatchResponse.header:after", "WatchResponse.chunk:after"),
 )
-"""Effects at which a synchronizer may die or freeze."""
+"""Where a synchronizer may be killed or frozen at any time of a run."""
 
-_PATIENCE_S = 3.0
-_EARLY = frozenset({"persist_seed:before", "persist_seed:after", "publish_seed", "open_run:before"})
+SEEDING_POINTS: Final = (
+    *around("open_run", "commit_seed", "mark_seeded"),
+    *("ReplicateResponse.record:before", "PublishSeed"),
+)
+"""The same while a run is seeded; only a fault that is armed from the start meets these."""
 
-
-def _start_learner(learner: LearnerProcess) -> None:
-    if not learner.alive:
-        learner.start()
-
-
-def _start(node: Node) -> None:
-    if not node.alive:
-        node.start()
+_LEARNER_FAULTS: Final = (
+    "kill",
+    "freeze",
+    "slow",
+    "replace",
+    "replace_in_push",
+    "replay",
+    "break_call",
+)
+_ARMED_S: Final = 3.0
 
 
 class Profile(StrEnum):
-    """What kind of world it is."""
+    """Which faults a simulation has."""
 
     CALM = "calm"
+    """None."""
     LEARNERS = "learners"
+    """Faults of learners only."""
     SINGLE = "single"
+    """One at a time: the next fault waits until the fleet has recovered."""
     MULTI = "multi"
-    RESTORED_KEEPER = "restored_keeper"
+    """Overlapping faults."""
+    RESTORED_LEASE_STORE = "restored_lease_store"
+    """Overlapping faults, and the lease store is restored from old backups."""
     LOST_HUB = "lost_hub"
+    """See `diloco_fleet.simulation.lost_hub`."""
 
 
-class Faults:
-    """Injects them.
+class Faults(Process):
+    """The process that injects faults.
 
     Args:
-        world: the world.
-        rng: chance.
-        profile: what may happen.
+        fleet: the target.
+        rng: decides the faults.
+        profile: which faults may happen.
 
     Attributes:
-        least_s: how long faults may go on at least, seconds of virtual time.
+        limit_s: virtual time after which the faults stop at the latest.
     """
 
-    least_s = 0.0
-
-    def __init__(self, world: World, rng: random.Random, profile: Profile) -> None:
+    def __init__(self, fleet: Fleet, rng: random.Random, profile: Profile) -> None:
+        super().__init__(fleet.scheduler, "faults")
+        self.fleet = fleet
+        self.rng = rng
         self.profile = profile
-        self.is_over = profile is Profile.CALM
-        self._world = world
-        self._rng = rng
-        self._armed: tuple[str, int, str] | None = None
-        self._full_until = 0.0
-        self._slow: dict[str, tuple[float, float]] = {}
+        self.limit_s = rng.uniform(8.0, 16.0)
+        self._num_rounds_wanted = rng.randint(8, 20)
         self._backup: dict[str, Any] | None = None
-        self._held_rng = random.Random(world.seed + 3)
-        self._grant_rng = random.Random(world.seed + 4)
-        self._disk_rng = random.Random(world.seed + 5)
-        self._push_loss = 0.0 if self.is_over else rng.choice((0.0, 0.02, 0.1))
+        self._replaced: list[SimulatedLearner] = []
+        overlapping = {Profile.MULTI, Profile.RESTORED_LEASE_STORE}
+        fleet.oracle.has_overlapping_faults = profile in overlapping
+        if profile is not Profile.CALM:
+            fleet.environment.is_faulty = True
+            fleet.network.slow_transfers = rng.choice((0.01, 0.03, 0.1))
+            fleet.network.push_loss = rng.choice((0.0, 0.01, 0.05))
+        if profile is Profile.MULTI:
+            fleet.lease_store.extra_delay_s = self._delay_lease_store_call
 
-    def run(self) -> Work:
-        """Strikes again and again."""
-        rng, world = self._rng, self._world
-        is_early = rng.random() < 0.15
-        if not is_early:
-            yield rng.uniform(0.5, 4.0)
-        while not self.is_over:
-            if self.profile is Profile.LEARNERS:
-                yield from self._strike_learner()
-            else:
-                yield from self._strike(is_early=is_early)
-                if self._disk_rng.random() < 0.04:
-                    self._lose_disk()
-            is_early = False
-            yield rng.uniform(0.05, 2.5)
-            while self.profile is Profile.SINGLE and not world.is_healthy() and not self.is_over:
-                yield 0.25
+    async def main(self) -> None:
+        """Injects faults until `stop`."""
+        rng, profile = self.rng, self.profile
+        if profile is Profile.CALM:
+            return
+        if profile is not Profile.LEARNERS and rng.random() < 0.15:
+            self.arm(rng.choice(SEEDING_POINTS), 1)
+            await self._wait_for_armed_fault(2 * _ARMED_S)
+        else:
+            await asyncio.sleep(rng.uniform(0.5, 4.0))
+            await self._inject()
+        while True:
+            await asyncio.sleep(rng.uniform(0.05, 2.5))
+            if profile is Profile.SINGLE:
+                await poll(self.fleet.is_healthy)
+            await self._inject()
 
-    def is_enough(self, num_rounds: int) -> bool:
-        """Whether the time of faults may end, after so many rounds."""
-        return self._world.oracle.num_rounds_published >= num_rounds
+    def is_finished(self) -> bool:
+        """Returns whether the faults may stop before ``limit_s``."""
+        return self.fleet.oracle.num_rounds_published >= self._num_rounds_wanted
 
     def stop(self) -> None:
-        """No fault happens any more; who is dead is started."""
-        self.is_over, self._armed = True, None
-        self._slow.clear()
-        self._full_until = self._push_loss = 0.0
+        """Ends all faults, and from now on restarts every process that is dead."""
+        fleet = self.fleet
+        self.kill()
+        self.disarm()
+        fleet.environment.is_faulty = False
+        fleet.lease_store.extra_delay_s = lambda _caller, _name: 0.0
+        fleet.network.heal()
+        for synchronizer in fleet.synchronizers:
+            synchronizer.disk_full_until = 0.0
+        for learner in fleet.learners:
+            learner.slow_until, learner.on_point = 0.0, None
+        for learner in self._replaced:
+            learner.kill()
+        self._supervise()
 
     def check_lost(self, lost: set[tuple[int, Version]]) -> None:
-        """Says more about what may be lost, by (fragment, version), than a world as such."""
+        """Checks the lost versions against what this scenario allows, beyond the oracle's rule."""
 
-    # -- at an effect ----------------------------------------------------------------------------
+    def _supervise(self) -> None:
+        """Repeats, because a delayed Join of a dead process may still fence a learner."""
+        for process in (self.fleet.lease_store, *self.fleet.synchronizers, *self.fleet.learners):
+            process.start()
+        self.scheduler.call_later(0.5, self._supervise)
 
-    def point(self, node: Node, name: str) -> None:
-        """An effect of a synchronizer: it may die, or freeze, here."""
-        armed = self._armed
-        if armed is None or armed[0] != name:
+    async def _inject(self) -> None:
+        rng = self.rng
+        if self.profile is Profile.LEARNERS:
+            self._hit_learner()
             return
-        if armed[1] > 1:
-            self._armed = (name, armed[1] - 1, armed[2])
-            return
-        self._armed = None
-        self._world.tally[f"{armed[2]}_at_{name}"] += 1
-        self._hit(node, armed[2])
-
-    def _hit(self, node: Node, action: str) -> None:
-        if action == "freeze":
-            node.freeze(self._length())
+        if rng.random() < 0.6:
+            self.arm(rng.choice(POINTS), rng.choice((1, 1, 2, 3, 5)))
+            await self._wait_for_armed_fault(_ARMED_S)
         else:
-            self._later(self._length(), functools.partial(_start, node))
-            raise CrashedError
-
-    def _length(self) -> float:
-        return self._rng.choice((self._rng.uniform(0.1, 1.0), self._rng.uniform(1.0, 6.0)))
-
-    def _strike(self, *, is_early: bool) -> Work:
-        rng = self._rng
-        if is_early or rng.random() < 0.6:
-            name = rng.choice(tuple(sorted(_EARLY)) if is_early else POINTS)
-            self._armed = (name, 1 if is_early else rng.choice((1, 1, 2, 3, 5)), rng.choice(
-                ("crash", "crash", "freeze")
-            ))  # fmt: skip
-            waited = 0.0
-            while self._armed is not None and waited < _PATIENCE_S:
-                yield 0.1
-                waited += 0.1
-            self._armed = None
-        else:
-            strikes: tuple[Callable[[], None], ...] = (
-                *(self._cut_leader,) * 4, self._kill_keeper, self._freeze_keeper,
-                self._empty_keeper, self._break_stream, self._break_stream, self._fill_disk,
-                self._hold_up, self._strike_random, self._kill_both,
-            )  # fmt: skip
-            if self.profile is Profile.RESTORED_KEEPER:
-                strikes = (*strikes, self._restore_keeper, self._restore_keeper)
-            strike = rng.choice(strikes)
-            if self.profile is Profile.SINGLE and strike in {self._kill_both, self._hold_up}:
-                return
-            self._world.tally[f"fault{strike.__name__}"] += 1
-            strike()
+            fault = rng.choice(self._timed_faults())
+            self.fleet.counts[f"fault{fault.__name__}"] += 1
+            fault()
             if rng.random() < 0.3:
-                yield from self._strike_learner()
-        yield 0.0
+                self._hit_learner()
+        if rng.random() < 0.04:
+            self._lose_standby_disk()
 
-    # -- at a time -------------------------------------------------------------------------------
+    def _timed_faults(self) -> list[Callable[[], None]]:
+        faults = [self._partition_leader] * 4 + [self._break_call] * 2
+        faults += [self._kill_lease_store, self._freeze_lease_store, self._erase_lease_store]
+        faults += [self._fill_disks, self._hit_synchronizer]
+        if self.profile is not Profile.SINGLE:
+            faults += [self._degrade_network, self._kill_all_synchronizers]
+        if self.profile is Profile.RESTORED_LEASE_STORE:
+            faults += [self._restore_lease_store] * 2
+        return faults
 
-    def _later(self, delay: float, what: Callable[[], None]) -> None:
-        self._world.kernel.at(delay, what)
+    # -- faults at a point -----------------------------------------------------------------------
 
-    def _leader(self) -> Node:
-        leaders = [node for node in self._world.nodes if node.engine is not None]
-        return self._rng.choice(leaders or self._world.nodes)
+    @property
+    def is_armed(self) -> bool:
+        """Whether a fault waits for its point."""
+        return self.fleet.synchronizers[0].on_point is not None
 
-    def _cut_leader(self) -> None:
-        """From the keeper, from the standbys, from both, from half of the learners."""
-        world, rng, leader = self._world, self._rng, self._leader()
-        others = [node.name for node in world.nodes if node is not leader]
-        half = [learner.name for learner in world.learners[::2]]
-        far = rng.choice((["keeper"], others, ["keeper", *others], half, [*others, *half]))
+    def arm(self, point: str, nth: int) -> None:
+        """Kills or freezes the synchronizer that passes a point for the nth time from now."""
+
+        def on_point(synchronizer: SimulatedSynchronizer, name: str) -> None:
+            nonlocal nth
+            nth -= name == point
+            if nth > 0:
+                return
+            self.disarm()
+            action = self.rng.choice(("kill", "kill", "freeze"))
+            self.fleet.counts[f"{action}_at_{point}"] += 1
+            if action == "kill":
+                self.kill_for_a_while(synchronizer)
+            else:
+                synchronizer.freeze(self._duration_s())
+
+        for synchronizer in self.fleet.synchronizers:
+            synchronizer.on_point = functools.partial(on_point, synchronizer)
+
+    def disarm(self) -> None:
+        """Withdraws the fault that waits for its point."""
+        for synchronizer in self.fleet.synchronizers:
+            synchronizer.on_point = None
+
+    async def _wait_for_armed_fault(self, limit_s: float) -> None:
+        end = self.scheduler.now + limit_s
+        await poll(lambda: not self.is_armed or self.scheduler.now >= end)
+        self.disarm()
+
+    # -- faults of synchronizers, lease store and network ----------------------------------------
+
+    def kill_for_a_while(self, process: Process, seconds: float | None = None) -> None:
+        """Kills a live process, and restarts it later."""
+        if process.is_alive:
+            process.kill()
+            self.loop.call_later(seconds or self._duration_s(), process.start)
+
+    def pick_leader(self) -> SimulatedSynchronizer:
+        """Returns a synchronizer that serves a term, or any if none does."""
+        synchronizers = self.fleet.synchronizers
+        return self.rng.choice([x for x in synchronizers if x.engine is not None] or synchronizers)
+
+    def _duration_s(self) -> float:
+        return self.rng.choice((self.rng.uniform(0.1, 1.0), self.rng.uniform(1.0, 6.0)))
+
+    def _partition_leader(self) -> None:
+        fleet, rng, leader = self.fleet, self.rng, self.pick_leader()
+        store = [fleet.lease_store.name]
+        standbys = [x.name for x in fleet.synchronizers if x is not leader]
+        learners = [x.name for x in fleet.learners[::2]]
         seconds = rng.choice((rng.uniform(0.2, 2.0), rng.uniform(2.0, 7.0)))
-        for name in far:
-            world.network.cut(leader.name, name, seconds)
+        for name in rng.choice((store, standbys, store + standbys, learners, standbys + learners)):
+            fleet.network.cut(leader.name, name, seconds)
 
-    def _kill_keeper(self) -> None:
-        keeper = self._world.keeper
-        if keeper.alive:
-            keeper.die()
-            self._later(self._length(), lambda: None if keeper.alive else keeper.begin())
+    def _kill_lease_store(self) -> None:
+        self.kill_for_a_while(self.fleet.lease_store)
 
-    def _freeze_keeper(self) -> None:
-        self._world.keeper.freeze(self._length())
+    def _freeze_lease_store(self) -> None:
+        self.fleet.lease_store.freeze(self._duration_s())
 
-    def _empty_keeper(self) -> None:
-        self._kill_keeper()
-        self._world.keeper.empty()
+    def _erase_lease_store(self) -> None:
+        self._kill_lease_store()
+        self.fleet.lease_store.erase()
 
-    def _restore_keeper(self) -> None:
+    def _restore_lease_store(self) -> None:
+        """Takes a backup and restores it, in turns."""
         if self._backup is None:
-            self._backup = self._world.keeper.backup()
+            self._backup = self.fleet.lease_store.backup()
         else:
-            self._world.keeper.restore(self._backup)
+            self.fleet.lease_store.restore(self._backup)
             self._backup = None
 
-    def _break_stream(self) -> None:
-        streams = [stream for stream in self._world.network.streams if not stream.broken]
-        if streams:
-            self._rng.choice(streams).break_off()
+    def _break_call(self) -> None:
+        if calls := list(self.fleet.environment.rpc.calls):
+            self.rng.choice(calls).break_off()
 
-    def _fill_disk(self) -> None:
-        self._full_until = self._world.kernel.now + self._rng.uniform(0.5, 3.0)
+    def _fill_disks(self) -> None:
+        until = self.scheduler.now + self.rng.uniform(0.5, 3.0)
+        for synchronizer in self.fleet.synchronizers:
+            synchronizer.disk_full_until = until
 
-    def _lose_disk(self) -> None:
-        """A standby comes back on an empty disk; who leads keeps its own, though it may die."""
-        leader = self._leader()
-        others = [node for node in self._world.nodes if node is not leader]
-        if leader.engine is None or any(n.leadership.core.role is Role.LEADING for n in others):
+    def _lose_standby_disk(self) -> None:
+        """Restarts a standby on an empty disk. The leader keeps its disk, though it may die."""
+        fleet, leader = self.fleet, self.pick_leader()
+        standbys = [x for x in fleet.synchronizers if x is not leader]
+        if leader.engine is None or any(x.is_leader for x in standbys):
             return
-        node = self._disk_rng.choice(others)
-        self._world.tally["fault_lose_disk"] += 1
-        if node.alive:
-            node.die()
-            self._later(self._length(), functools.partial(_start, node))
-        node.lose_store()
-        if self.profile is Profile.MULTI and self._disk_rng.random() < 0.5:
-            self._empty_keeper()
-            leader.die()
-            self._later(self._disk_rng.uniform(2.0, 9.0), functools.partial(_start, leader))
+        standby = self.rng.choice(standbys)
+        fleet.counts["fault_lose_standby_disk"] += 1
+        self.kill_for_a_while(standby)
+        fleet.oracle.on_store_destroyed(standby.identity.store_id)
+        standby.replace_disk()
+        if self.profile is Profile.MULTI and self.rng.random() < 0.5:
+            self._erase_lease_store()
+            self.kill_for_a_while(leader, self.rng.uniform(2.0, 9.0))
 
-    def _hold_up(self) -> None:
-        """Messages are held up for seconds, each by itself."""
-        network = self._world.network
-        network.held_up, network.loss = self._rng.choice(((0.05, 0.0), (0.15, 0.1), (0.02, 0.2)))
+    def _degrade_network(self) -> None:
+        network = self.fleet.network
+        network.delayed, network.loss = self.rng.choice(((0.05, 0.0), (0.15, 0.1), (0.02, 0.2)))
 
-        def over() -> None:
-            network.held_up = network.loss = 0.0
+        def recover() -> None:
+            network.delayed = network.loss = 0.0
 
-        self._later(self._rng.uniform(1.0, 5.0), over)
+        self.loop.call_later(self.rng.uniform(1.0, 5.0), recover)
 
-    def _strike_random(self) -> None:
-        """Somebody dies or freezes, wherever it stands."""
-        node = self._rng.choice(self._world.nodes)
-        if not node.alive:
-            return
-        if self._rng.random() < 0.5:
-            node.freeze(self._length())
+    def _hit_synchronizer(self) -> None:
+        synchronizer = self.rng.choice(self.fleet.synchronizers)
+        if self.rng.random() < 0.5:
+            synchronizer.freeze(self._duration_s())
         else:
-            node.die()
-            self._later(self._length(), functools.partial(_start, node))
+            self.kill_for_a_while(synchronizer)
 
-    def _kill_both(self) -> None:
-        for node in self._world.nodes:
-            if node.alive:
-                node.die()
-                self._later(self._length(), functools.partial(_start, node))
+    def _kill_all_synchronizers(self) -> None:
+        for synchronizer in self.fleet.synchronizers:
+            self.kill_for_a_while(synchronizer)
 
-    # -- learners --------------------------------------------------------------------------------
+    def _delay_lease_store_call(self, leader: Process, command: str) -> float:
+        """Delays some writes by seconds, and arranges that they are outdated when they arrive."""
+        fleet, rng = self.fleet, self.rng
+        if command == "set_in_sync" and rng.random() < 0.1:
+            fleet.counts["fault_delay_set_in_sync"] += 1
+            if rng.random() < 0.7:
+                standby = rng.choice([x for x in fleet.synchronizers if x is not leader])
+                fleet.network.cut(leader.name, standby.name, rng.uniform(2.0, 5.0))
+            return rng.uniform(0.4, 3.0)
+        if command == "grant_incarnation" and rng.random() < 0.15:
+            fleet.counts["fault_delay_grant_incarnation"] += 1
+            delay_s = rng.uniform(0.4, 4.0)
+            if rng.random() < 0.7:
+                killed_s, dead_s = delay_s + rng.uniform(0.1, 1.5), rng.uniform(2.0, 6.0)
+                self.loop.call_later(killed_s, self.kill_for_a_while, leader, dead_s)
+            return delay_s
+        return 0.0
 
-    def _strike_learner(self) -> Work:
-        rng, world = self._rng, self._world
-        victims = world.learners[1:] or world.learners
-        learner = rng.choice(victims)
-        kind = rng.choice(("kill", "freeze", "slow", "replace", "replay", "stream"))
-        world.tally[f"fault_learner_{kind}"] += 1
-        if kind == "kill" and learner.alive:
-            learner.die()
-            self._later(self._length(), functools.partial(_start_learner, learner))
+    # -- faults of learners ----------------------------------------------------------------------
+
+    def _hit_learner(self) -> None:
+        rng, fleet = self.rng, self.fleet
+        learner = rng.choice(fleet.learners[1:])
+        kind = rng.choice(_LEARNER_FAULTS)
+        fleet.counts[f"fault_learner_{kind}"] += 1
+        if kind == "kill":
+            self.kill_for_a_while(learner)
         elif kind == "freeze":
-            learner.freeze(self._length())
+            learner.freeze(self._duration_s())
         elif kind == "slow":
-            self._slow[learner.name] = (world.kernel.now + rng.uniform(1, 5), rng.uniform(2, 8))
-        elif kind == "replace" and learner.alive:
-            world.replace(learner)
+            learner.slow_until = self.scheduler.now + rng.uniform(1.0, 5.0)
+            learner.slowdown = rng.uniform(2.0, 8.0)
+        elif kind == "replace" and learner.is_alive:
+            self._replace(learner, is_frozen=rng.random() < 0.5)
+        elif kind == "replace_in_push":
+            learner.on_point = functools.partial(self._replace_in_push, learner)
         elif kind == "replay":
-            world.replay(learner, rng)
-        elif kind == "stream":
-            self._break_stream()
-        yield 0.0
+            for push in rng.sample(learner.sent, min(3, len(learner.sent))):
+                self.spawn(self._replay(push, rng.choice(fleet.synchronizers).address))
+        elif kind == "break_call":
+            self._break_call()
 
-    # -- how long things take --------------------------------------------------------------------
+    def _replace_in_push(self, learner: SimulatedLearner, point: str) -> None:
+        if point == "PushRequest.header:after":
+            self._replace(learner, is_frozen=True)
 
-    def job_s(self, name: str) -> float:
-        """Duration of a job of a runner, seconds."""
-        if name in {"accumulate", "decode", "wait"}:
-            return 0.0005
-        slow = not self.is_over and self._rng.random() < 0.03
-        return self._rng.uniform(0.05, 0.6) if slow else 0.001 + 0.01 * self._rng.random()
+    def _replace(self, learner: SimulatedLearner, *, is_frozen: bool) -> None:
+        """Starts a second process under the same id while the first still runs or is frozen."""
+        learner.on_point = None
+        self._replaced.append(learner)
+        name = f"{learner.learner_id}-{len(self._replaced)}"
+        successor = SimulatedLearner(
+            self.fleet.environment, learner.learner_id, learner.step_s, name=name
+        )
+        if is_frozen:
+            learner.freeze(self._duration_s())
+        self.fleet.learners[self.fleet.learners.index(learner)] = successor
+        successor.start()
 
-    def step_s(self, learner: LearnerProcess) -> float:
-        """Duration of an inner step, seconds."""
-        until, factor = self._slow.get(learner.name, (0.0, 1.0))
-        step_s = learner.step_s * self._rng.uniform(0.9, 1.1)
-        return step_s * factor if self._world.kernel.now < until else step_s
-
-    def transfer_s(self) -> float:
-        """Duration of half a push, seconds."""
-        if not self.is_over and self._rng.random() < 0.03:
-            return self._rng.uniform(0.3, 3.0)
-        return 0.002 + 0.02 * self._rng.random()
-
-    def write_held_s(self, leader: Node) -> float:
-        """How long a word about who is in sync is held up, seconds; its standby goes meanwhile."""
-        rng = self._held_rng
-        if self.is_over or self.profile is not Profile.MULTI or rng.random() > 0.1:
-            return 0.0
-        self._world.tally["write_held_up"] += 1
-        others = [node.name for node in self._world.nodes if node is not leader]
-        if rng.random() < 0.7:
-            self._world.network.cut(leader.name, rng.choice(others), rng.uniform(2.0, 5.0))
-        return rng.uniform(0.4, 3.0)
-
-    def grant_held_s(self, leader: Node) -> float:
-        """How long the entry of a new life is held up, seconds; its leader may be gone soon."""
-        rng = self._grant_rng
-        if self.is_over or self.profile is not Profile.MULTI or rng.random() > 0.15:
-            return 0.0
-        self._world.tally["grant_held_up"] += 1
-        held_s = rng.uniform(0.4, 4.0)
-        if rng.random() < 0.7:
-            self._later(held_s + rng.uniform(0.1, 1.5), functools.partial(self._kill, leader))
-        return held_s
-
-    def _kill(self, node: Node) -> None:
-        if node.alive and not self.is_over:
-            node.die()
-            self._later(self._grant_rng.uniform(2.0, 6.0), functools.partial(_start, node))
-
-    def breaks_push(self) -> bool:
-        """Whether the stream of a push breaks now."""
-        return self._rng.random() < self._push_loss
-
-    def disk_is_full(self, process: Process) -> bool:
-        """Whether a commit fails now."""
-        del process
-        return self._world.kernel.now < self._full_until
-
-    def hostile(self, learner: LearnerProcess, push: Push) -> Push:
-        """What a learner that lies sends in place of a push."""
-        if learner.name != "hostile" or self.is_over:
-            return push
-        rng, lies = self._rng, replace(push, work=None)
-        return rng.choice((
-            push,
-            replace(lies, num_tokens=rng.choice((0, 2**63 - 1, 10**9)), num_steps=1),
-            replace(lies, num_steps=rng.choice((0, 10**6))),
-            replace(lies, fragment=rng.choice((0, 99))),
-            replace(lies, global_step=push.global_step + rng.choice((-1, 1, 7))),
-            replace(lies, payload=lies.payload[:-1]),
-            replace(lies, payload=b"\xff" * len(lies.payload)),
-            replace(lies, term=push.term + rng.choice((-1, 1))),
-        ))  # fmt: skip
+    async def _replay(self, push: Push, address: str) -> None:
+        """Sends an old push again."""
+        transport = GrpcTransport(address, opener=self.fleet.environment.rpc.open_channel)
+        with contextlib.suppress(DilocoError):
+            await transport.push(stream_of(push))

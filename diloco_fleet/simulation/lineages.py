@@ -1,95 +1,104 @@
-"""Every round record that was ever persisted, and which follows which."""
+"""Every round record that any store has persisted, with the record that each one follows."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
+from typing import NamedTuple
 
-from decoupled_diloco.versions import Version, digest_of
+from decoupled_diloco.versions import Version
 from synchronizer_server.core.records import RoundRecord
 from synchronizer_server.merge.fragment_state import FragmentState
 
 Key = tuple[int, int]
-"""(term, global step) of a record."""
-
-Span = tuple[int, int, int, int]
-"""Inner steps of process ``[0]`` on fragment ``[1]`` after step ``[2]``, up to ``[3]``."""
+"""The term and global step of a record."""
 
 
-def fingerprint(state: FragmentState) -> bytes:
-    """Digest of all three tensors."""
-    tensors = state.named().values()
-    return digest_of(b"".join(t.contiguous().numpy().tobytes() for t in tensors))
+class Span(NamedTuple):
+    """The inner steps ``first + 1`` to ``last`` of one learner's model, on one fragment."""
+
+    model: int
+    fragment: int
+    first: int
+    last: int
+
+
+def bits_of(state: FragmentState) -> bytes:
+    """Returns the bytes of all tensors of a fragment."""
+    return b"".join(tensor.numpy().tobytes() for tensor in state.named().values())
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Entry:
-    """A record in its lineage."""
+    """A record, the record before it, and the inner steps that it merged."""
 
     record: RoundRecord
     parent: Key | None
-    work: tuple[Span, ...]
+    spans: tuple[Span, ...]
 
 
 class Lineages:
-    """What was persisted, anywhere."""
+    """The tree of all records.
+
+    Attributes:
+        entries: the records.
+        tips: the newest record of each store, by store id.
+        states: the tensors of each fragment at each of its versions.
+    """
 
     def __init__(self) -> None:
         self.entries: dict[Key, Entry] = {}
         self.tips: dict[str, Key] = {}
-        self.states: dict[tuple[int, Version], bytes] = {}
+        self.states: dict[tuple[int, Version], FragmentState] = {}
 
-    def add(self, store: str, record: RoundRecord, work: tuple[Span, ...]) -> None:
-        """A store has a new record on top of what it had."""
-        key, parent = (record.term, record.global_step), self.tips.get(store)
-        known = self.entries.get(key)
-        assert known is None, f"two records of term and t {key}"
+    def add(self, store_id: str, record: RoundRecord, spans: tuple[Span, ...]) -> None:
+        """Appends a leader's new record to the newest record of its store."""
+        key, parent = (record.term, record.global_step), self.tips.get(store_id)
+        assert key not in self.entries, f"two records have term and global step {key}"
         if parent is None:
             assert record.global_step == 0, "a lineage begins with the seed"
         else:
             steps = 0 if record.fragment is None else 1
             assert record.global_step == parent[1] + steps, f"{key} does not follow {parent}"
             assert record.term >= parent[0], f"{key} follows {parent}"
-        self.entries[key] = Entry(record=record, parent=parent, work=work)
-        self.tips[store] = key
+        self.entries[key] = Entry(record=record, parent=parent, spans=spans)
+        self.tips[store_id] = key
 
-    def install(self, store: str, record: RoundRecord) -> None:
-        """A standby keeps a record that another store has."""
+    def install(self, store_id: str, record: RoundRecord) -> None:
+        """Notes that a standby has persisted a leader's record."""
         key = (record.term, record.global_step)
         known = self.entries.get(key)
-        assert known is not None, f"{store} installs {key}, which nobody persisted"
-        assert known.record == record, f"{store} installs another {key}"
-        if key > self.tips.get(store, (0, -1)):
-            self.tips[store] = key
+        assert known is not None, f"{store_id} installs {key}, which no leader persisted"
+        assert known.record == record, f"{store_id} installs a different {key}"
+        if key > self.tips.get(store_id, (0, -1)):
+            self.tips[store_id] = key
 
-    def line(self, key: Key | None) -> Iterator[tuple[Key, Entry]]:
-        """A record and all before it, newest first."""
+    def ancestry(self, key: Key | None) -> Iterator[tuple[Key, Entry]]:
+        """Yields a record and all before it, newest first."""
         while key is not None:
             entry = self.entries[key]
             yield key, entry
             key = entry.parent
 
-    def is_on(self, key: Key, tip: Key | None) -> bool:
-        """Whether a record is the tip, or before it."""
-        return any(key == other for other, _ in self.line(tip))
+    def leads_to(self, key: Key, tip: Key | None) -> bool:
+        """Returns whether a record is ``tip`` or one of its ancestors."""
+        return any(key == other for other, _ in self.ancestry(tip))
 
     def check_states(
         self, versions: tuple[Version, ...], states: Mapping[int, FragmentState]
     ) -> None:
-        """Restored tensors are those of the version, bit for bit, all three of them."""
+        """Checks that loaded tensors equal those of their versions, bit for bit."""
         for fragment, version in enumerate(versions):
-            known = self.states[fragment, version]
-            assert fingerprint(states[fragment]) == known, f"fragment {fragment} is not {version}"
+            expected = bits_of(self.states[fragment, version])
+            assert bits_of(states[fragment]) == expected, f"fragment {fragment} is not {version}"
 
-    def check_work(self, tip: Key | None) -> int:
-        """No inner step is merged twice into one fragment; returns how many were merged."""
+    def count_merged_steps(self, tip: Key | None) -> int:
+        """Counts the inner steps merged up to ``tip``, and checks that none was merged twice."""
         merged: dict[tuple[int, int], set[int]] = {}
-        total = 0
-        for key, entry in self.line(tip):
-            for uid, fragment, first, last in entry.work:
-                known = merged.setdefault((uid, fragment), set())
-                steps = set(range(first + 1, last + 1))
-                assert not known & steps, f"merged twice, the second time before {key}: {steps}"
+        for key, entry in self.ancestry(tip):
+            for span in entry.spans:
+                known = merged.setdefault((span.model, span.fragment), set())
+                steps = set(range(span.first + 1, span.last + 1))
+                assert not known & steps, f"steps {known & steps} of {key} are merged again later"
                 known |= steps
-                total += len(steps)
-        return total
+        return sum(len(steps) for steps in merged.values())

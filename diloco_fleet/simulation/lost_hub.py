@@ -1,216 +1,190 @@
-"""A datacenter with leader and keeper is cut off, an operator promotes a standby, and all heals.
+"""The scenario of `diloco promote --lost-hub`: a partition, a forced promotion, and the healing.
 
-The mirror of `diloco promote --lost-hub`. Once the fleet is healthy, the hub (the leader, the
-keeper, some learners and, of three synchronizers, at times another one) is cut off from the rest;
-an operator promotes a standby there, again and again until it is taken, and processes die at every
-effect on the way; both sides go on, and processes die meanwhile. Then links heal, one kind after
-the other, in an order that the seed chooses, and the hub hears of the later term from the keeper, a
-peer or a learner. The seed also chooses what else happens: two standbys that do not hear of each
-other are both promoted, the keeper forgets everything, the hub is cut off again while links heal,
-learners hop from one side to the other, or the operator gives up since no term can begin.
+Once the fleet is healthy, the hub is partitioned from the rest. The hub holds the leader, the lease
+store, some learners and sometimes a standby. An operator promotes a standby outside the hub, and
+retries while processes die on the way. Both sides then merge, and more processes die. Finally the
+links heal one kind after another, so the hub learns of the later term from the lease store, a peer
+or a learner.
 
-What is given up in the end is nothing but rounds of the fenced lineage, beyond the cut with which
-the promoted store began, and rounds of the lower one of two words (`LostHub.check_lost`).
+The seed adds variants: two standbys that cannot reach each other are both promoted, the lease store
+loses its data, the hub is partitioned again while links heal, learners change sides, or the
+operator gives up because the standby's disk is full.
 """
 
 from __future__ import annotations
 
-import functools
+import asyncio
 import random
+from collections import Counter
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
+import grpc.aio
+
+from decoupled_diloco.channel import error_from_rpc
 from decoupled_diloco.errors import Reason
-from diloco_fleet.simulation.faults import POINTS, Faults, Profile
-from diloco_fleet.simulation.final import is_healthy
-from diloco_fleet.simulation.kernel import Either, Process, Work
-from synchronizer_server.core.word import SPREAD, TERM_GAP
+from decoupled_diloco.v1 import admin_pb2, admin_pb2_grpc
+from decoupled_diloco.versions import Version
+from diloco_fleet.simulation.faults import POINTS, Faults, Profile, around, poll
+from diloco_fleet.simulation.fleet import Fleet
+from diloco_fleet.simulation.loop import Process
+from diloco_fleet.simulation.synchronizer import SimulatedSynchronizer
+from synchronizer_server.core.word import TERM_GAP
 
-if TYPE_CHECKING:
-    from decoupled_diloco.versions import Version
-    from diloco_fleet.simulation.node import Node
-    from diloco_fleet.simulation.world import World
-
-FOREVER_S: Final = 1e6
-
-WORD_POINTS: Final = (
-    *("word:before", "word:after", "lead", "step_down", "load:before", "load:after"),
-    *("begin_term:before", "begin_term:after", "identity:before", "identity:after"),
-    *("persist:before", "persist:after", "publish"),
+PROMOTION_POINTS: Final = (
+    *around("write_promotion", "load", "begin_term", "write_identity", "commit"),
+    *("Lead", "StepDown", "PublishRound"),
 )
-"""Effects between an operator's word and the first round that is published on it."""
+"""The fault points between a forced promotion and the first round that it publishes."""
+
+_FOREVER_S: Final = 1e6
+_PROMOTE_DEADLINE_S: Final = 6.0
 
 
 class LostHub(Faults):
-    """One hub that is lost, and found again.
+    """Loses the hub once, and heals the partition.
 
     Args:
-        world: the world.
-        rng: chance.
-
-    Attributes:
-        is_found: True once all links have healed.
-        refused: how often the operator was refused, by reason.
+        fleet: the target.
+        rng: decides the faults and variants.
     """
 
-    least_s = 120.0
+    def __init__(self, fleet: Fleet, rng: random.Random) -> None:
+        super().__init__(fleet, rng, Profile.LOST_HUB)
+        self.limit_s = 120.0
+        fleet.oracle.has_forced_promotion = True
+        self._refusals: Counter[Reason] = Counter()
+        self._promoted: list[SimulatedSynchronizer] = []
+        self._is_healed = self._was_partitioned_again = False
+        self._operator_gives_up = rng.random() < 0.1
 
-    def __init__(self, world: World, rng: random.Random) -> None:
-        super().__init__(world, rng, Profile.LOST_HUB)
-        self.is_found = False
-        self.refused: dict[str, int] = {}
-        self._promoted: list[Node] = []
-        self._is_cut_again = False
-        self._gives_up = rng.random() < 0.1
-
-    def run(self) -> Work:
-        """See the module."""
-        world, rng = self._world, self._rng
-        while not (world.oracle.num_rounds_published >= 3 and is_healthy(world)):
-            yield 0.25
-        yield rng.uniform(0.0, 3.0)
-        leader = self._leader()
-        others = [node for node in world.nodes if node is not leader]
-        promoted = rng.choice(others)
-        hub: list[Process] = [leader, world.keeper]
-        hub += [x for x in others if x is not promoted and rng.random() < 0.5]
-        hub += [x for x in world.learners[1:] if rng.random() < 0.5]
-        far = [x for x in (*world.nodes, *world.learners) if x not in hub]
-        if rng.random() < 0.3:  # it is not in sync, and may know an older term
-            world.network.cut(promoted.name, leader.name, FOREVER_S)
-            yield rng.uniform(0.5, 4.0)
-        self._cut_off(hub, far)
+    async def main(self) -> None:
+        """Plays the scenario."""
+        fleet, rng = self.fleet, self.rng
+        await poll(lambda: fleet.oracle.num_rounds_published >= 3 and fleet.is_healthy())
+        await asyncio.sleep(rng.uniform(0.0, 3.0))
+        leader = self.pick_leader()
+        standbys = [x for x in fleet.synchronizers if x is not leader]
+        promoted = rng.choice(standbys)
+        hub: list[Process] = [leader, fleet.lease_store]
+        hub += [x for x in standbys if x is not promoted and rng.random() < 0.5]
+        hub += [x for x in fleet.learners[1:] if rng.random() < 0.5]
+        outside = [x for x in (*fleet.synchronizers, *fleet.learners) if x not in hub]
+        if rng.random() < 0.3:  # the standby falls out of sync first
+            self._partition([promoted], [leader])
+            await asyncio.sleep(rng.uniform(0.5, 4.0))
+        self._partition(hub, outside)
         self._promoted = [promoted]
-        rest = [x for x in others if x is not promoted and x in far]
-        if rest and rng.random() < 0.5:
-            self._cut_off(rest, [x for x in far if x not in rest and x not in world.learners])
-            self._promoted += rest
-        for node in self._promoted:
-            yield from self._promote(node)
-        yield from self._go_on([leader, *self._promoted], rng.uniform(1.0, 8.0))
+        third = [x for x in standbys if x is not promoted and x in outside]
+        if third and rng.random() < 0.5:
+            self._partition(third, [promoted])
+            self._promoted += third
+        for synchronizer in self._promoted:
+            await self._promote(synchronizer)
+        await self._run_split([leader, *self._promoted], rng.uniform(1.0, 8.0))
         if rng.random() < 0.15:
-            world.tally["keeper_emptied"] += 1
-            world.keeper.empty()
+            fleet.counts["fault_erase_lease_store"] += 1
+            fleet.lease_store.erase()
         if rng.random() < 0.3:
-            yield from self._heal(hub, far, rng.randint(1, 2))
-            self._cut_off(hub, far)
-            self._is_cut_again = True
-            world.tally["cut_off_again"] += 1
-            yield from self._go_on([leader, *self._promoted], rng.uniform(0.5, 4.0))
-        yield from self._heal(hub, far, 3)
-        for here in rest:
-            for there in world.nodes:
-                world.network.cut(here.name, there.name, 0.0)
-        self.is_found = True
+            await self._heal(hub, outside, num_kinds=rng.randint(1, 2))
+            self._partition(hub, outside)
+            self._was_partitioned_again = True
+            fleet.counts["partitioned_again"] += 1
+            await self._run_split([leader, *self._promoted], rng.uniform(0.5, 4.0))
+        await self._heal(hub, outside, num_kinds=3)
+        self._is_healed = True
 
-    def is_enough(self, num_rounds: int) -> bool:
-        """Whether the time of faults may end."""
-        del num_rounds
-        return self.is_found
-
-    @property
-    def _may_lose_words(self) -> bool:
-        """Whether rounds that were merged on a word may be lost: those of the lower of two words,
-        and once the keeper had confirmed it, what is published unsafely.
-        """
-        is_unsafe = self._world.settings.replication != "one" and self._is_cut_again
-        return len(self._promoted) > 1 or is_unsafe
+    def is_finished(self) -> bool:
+        """Returns whether the scenario has ended."""
+        return self._is_healed
 
     def check_lost(self, lost: set[tuple[int, Version]]) -> None:
-        """Nothing is given up but what the hub merged beyond the cut."""
-        assert self.is_found, f"the hub was not found again: {self.refused}"
-        self._world.tally["given_up"] += len(lost)
-        entries = self._world.oracle.lineages.entries
-        words = [entries[key].parent or (0, 0) for key in entries if key[0] >= TERM_GAP]
-        cut = min((key for key in words if key[0] < TERM_GAP), default=(TERM_GAP, 0))
+        """Checks that only rounds after the promoted store's newest record are lost.
+
+        Rounds of a forced term may be lost only to a second forced term, or if they were published
+        without replication before a second partition.
+        """
+        fleet = self.fleet
+        assert self._is_healed, f"the scenario did not end; refusals: {self._refusals}"
+        is_replicated = fleet.settings.replication == "one"
+        entries = fleet.oracle.lineages.entries
+        parents = [entry.parent or (0, 0) for key, entry in entries.items() if key[0] >= TERM_GAP]
+        if not parents and not is_replicated:
+            return  # no forced term began, and these modes may lose rounds in any failover
+        fork = min((key for key in parents if key[0] < TERM_GAP), default=(TERM_GAP, 0))
+        may_lose_forced = len(self._promoted) > 1 or (
+            self._was_partitioned_again and not is_replicated
+        )
         for fragment, version in lost:
             key = (version.term, version.global_step)
-            if not words and self._world.settings.replication != "one":
-                continue  # nobody led on a word: what is lost was published unsafely
-            may_be = version.term < TERM_GAP or self._may_lose_words
-            assert may_be, f"{fragment} {key} of the word is lost"
-            assert key > cut, f"{fragment} {key} is lost, and the cut was at {cut}"
+            assert version.term < TERM_GAP or may_lose_forced, f"{key} of a forced term is lost"
+            assert key > fork, f"{key} of fragment {fragment} is lost before the fork at {fork}"
 
-    def _cut_off(self, hub: Sequence[Process], far: Sequence[Process]) -> None:
-        for here in hub:
-            for there in far:
-                self._world.network.cut(here.name, there.name, FOREVER_S)
+    def _partition(self, side: Sequence[Process], other_side: Sequence[Process]) -> None:
+        for here in side:
+            for there in other_side:
+                self.fleet.network.cut(here.name, there.name, _FOREVER_S)
 
-    def _promote(self, node: Node) -> Work:
-        """An operator does not give up; the process may die at every effect while it is told."""
-        world, rng = self._world, self._rng
-        num_deaths = rng.choice((0, 0, 1, 2))
-        while not node.leadership.core.by_word:
-            if self._armed is None and num_deaths:
-                num_deaths -= 1
-                action = rng.choice(("crash", "crash", "freeze"))
-                self._armed = (rng.choice(WORD_POINTS), rng.choice((1, 1, 2)), action)
-            if node.alive and rng.random() < (1.0 if self._gives_up else 0.1):
-                self._full_until = world.kernel.now + rng.uniform(0.5, 3.0)
-            if node.alive and node.leadership.core.word.term == 0:
-                told = node.spawn(node.leadership.promote(rng.randrange(SPREAD)))
-                yield Either((told,), 6.0)
-                if told.done and (why := told.result()):
-                    self.refused[why] = self.refused.get(why, 0) + 1
-                    if self._gives_up and why == Reason.DISK_FULL:
-                        world.tally["operator_gave_up"] += 1
-                        return
-            yield 0.3
-        world.tally["promoted"] += 1
+    async def _promote(self, standby: SimulatedSynchronizer) -> None:
+        """Calls Promote until the standby leads; it may die at any point on the way."""
+        fleet, rng = self.fleet, self.rng
+        admin = admin_pb2_grpc.AdminServiceStub(fleet.environment.rpc.open_channel(standby.address))
+        num_faults = rng.choice((0, 0, 1, 2))
+        while not (standby.engine is not None and standby.leadership.core.by_word):
+            if num_faults and not self.is_armed:
+                num_faults -= 1
+                self.arm(rng.choice(PROMOTION_POINTS), rng.choice((1, 1, 2)))
+            if self._operator_gives_up or rng.random() < 0.1:
+                standby.disk_full_until = self.scheduler.now + rng.uniform(0.5, 3.0)
+            request_id = f"promote-{next(self.scheduler.serial)}"
+            request = admin_pb2.PromoteRequest(lost_hub=True, request_id=request_id)
+            try:
+                await admin.Promote(request, timeout=_PROMOTE_DEADLINE_S)
+            except grpc.aio.AioRpcError as error:
+                reason = error_from_rpc(error).reason
+                self._refusals[reason] += 1
+                if self._operator_gives_up and reason is Reason.DISK_FULL:
+                    fleet.counts["operator_gave_up"] += 1
+                    return
+            await asyncio.sleep(0.3)
+        fleet.counts["promoted"] += 1
 
-    def _go_on(self, leaders: list[Node], seconds: float) -> Work:
-        """All sides lead; some of them die and come back, and learners hop."""
-        world, rng = self._world, self._rng
-        until = world.kernel.now + seconds
-        while world.kernel.now < until:
-            yield rng.uniform(0.3, 2.0)
-            victim = rng.choice((*leaders, leaders[-1], None))
-            if victim is None:
-                points = rng.choice((POINTS, WORD_POINTS))
-                self._armed = (rng.choice(points), 1, rng.choice(("crash", "freeze")))
-            elif victim.alive and rng.random() < 0.4:
-                victim.die()
-                self._later(self._length(), functools.partial(_start, victim))
+    async def _run_split(self, leaders: list[SimulatedSynchronizer], seconds: float) -> None:
+        """Lets all sides merge, while their leaders die and learners change sides."""
+        rng, end = self.rng, self.scheduler.now + seconds
+        while self.scheduler.now < end:
+            await asyncio.sleep(rng.uniform(0.3, 2.0))
+            target = rng.choice((*leaders, leaders[-1], None))
+            if target is None:
+                self.arm(rng.choice(rng.choice((POINTS, PROMOTION_POINTS))), 1)
+            elif rng.random() < 0.4:
+                self.kill_for_a_while(target)
             if rng.random() < 0.2:
-                self._hop(leaders)
-        self._armed = None
+                self._move_learner(leaders)
+        self.disarm()
 
-    def _hop(self, leaders: list[Node]) -> None:
-        """A learner reaches the other side alone for a while, or for good."""
-        learner, there = self._rng.choice(self._world.learners), self._rng.choice(leaders)
-        for node in leaders:
-            seconds = 0.0 if node is there else FOREVER_S
-            self._world.network.cut(learner.name, node.name, seconds)
-        self._world.tally["hops"] += 1
+    def _move_learner(self, leaders: list[SimulatedSynchronizer]) -> None:
+        """Lets one learner reach exactly one of the leaders."""
+        learner, reachable = self.rng.choice(self.fleet.learners), self.rng.choice(leaders)
+        self._partition([learner], leaders)
+        self.fleet.network.cut(learner.name, reachable.name, 0.0)
+        self.fleet.counts["learner_changed_sides"] += 1
 
-    def _heal(self, hub: list[Process], far: list[Process], number: int) -> Work:
-        """Links to the keeper, between synchronizers, and to learners, one kind after the other.
-
-        Args:
-            hub: who was cut off.
-            far: from whom.
-            number: how many of the three kinds heal.
-        """
-        world, rng = self._world, self._rng
-        synchronizers = {node.name for node in world.nodes}
+    async def _heal(self, hub: list[Process], outside: Sequence[Process], num_kinds: int) -> None:
+        """Heals ``num_kinds`` of the three kinds of links, in a drawn order."""
+        fleet, rng = self.fleet, self.rng
 
         def kind_of(here: Process, there: Process) -> str:
-            if here is world.keeper:
-                return "keeper"
-            names = {here.name, there.name}
-            return "synchronizers" if names <= synchronizers else "learners"
+            if here is fleet.lease_store:
+                return "lease_store"
+            are_peers = here in fleet.synchronizers and there in fleet.synchronizers
+            return "synchronizers" if are_peers else "learners"
 
-        kinds = ["keeper", "synchronizers", "learners"]
-        rng.shuffle(kinds)
-        for kind in kinds[:number]:
+        kinds = rng.sample(("lease_store", "synchronizers", "learners"), num_kinds)
+        fleet.counts[f"healed_first_{kinds[0]}"] += 1
+        for kind in kinds:
             for here in hub:
-                for there in far:
+                for there in outside:
                     if kind_of(here, there) == kind:
-                        world.network.cut(here.name, there.name, 0.0)
-            world.tally[f"healed_first_{kind}"] += kind == kinds[0]
-            yield rng.choice((0.0, rng.uniform(0.5, 6.0)))
-
-
-def _start(node: Node) -> None:
-    if not node.alive:
-        node.start()
+                        fleet.network.cut(here.name, there.name, 0.0)
+            await asyncio.sleep(rng.choice((0.0, rng.uniform(0.5, 6.0))))

@@ -1,348 +1,339 @@
-"""What must never happen (design section 7): shadows everything, and raises AssertionError."""
+"""The safety invariants. The oracle sees what all processes do and raises ``AssertionError``."""
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
 
 import torch
 
+from decoupled_diloco.claims import Claim
 from decoupled_diloco.codecs import get_codec
 from decoupled_diloco.codecs.slabs import dense
 from decoupled_diloco.errors import DilocoError, Reason
-from decoupled_diloco.layout import Role as TensorRole
+from decoupled_diloco.layout import Layout, Role
+from decoupled_diloco.settings import RunSettings
+from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from decoupled_diloco.versions import Incarnation, Version
-from diloco_fleet.simulation.lineages import Key, Lineages, Span, fingerprint
-from diloco_fleet.simulation.messages import Join, Push
+from decoupled_diloco.wire import incarnation_from, version_from
+from diloco_fleet.simulation.lease_store import LeaseStore
+from diloco_fleet.simulation.lineages import Key, Lineages, Span, bits_of
 from synchronizer_server.core import effects as fx
 from synchronizer_server.core import events as ev
 from synchronizer_server.core.records import RoundRecord
 from synchronizer_server.core.rounds import RoundState
+from synchronizer_server.engine import Engine
 from synchronizer_server.merge.accumulate import Accumulator, MergeMethod
 from synchronizer_server.merge.fragment_state import FragmentState, advance
 from synchronizer_server.merge.heloco import corrected
 from synchronizer_server.merge.outer import OuterSettings
 from synchronizer_server.merge.units import Granularity
 
-if TYPE_CHECKING:
-    from diloco_fleet.simulation.leading import Engine, Ticket
-    from diloco_fleet.simulation.learner import LearnerProcess
-    from diloco_fleet.simulation.node import Node
-    from diloco_fleet.simulation.world import World
-    from synchronizer_server.tensors import Merged
 
+class BeyondGuaranteesError(Exception):
+    """Two leaders took the same term after more simultaneous faults than the design tolerates.
 
-class BeyondError(Exception):
-    """More broke at once than the design can tell apart: two leaders took one number.
-
-    It takes a keeper that is emptied while its leader is cut off from the others, before anything
-    is persisted that would tell them of its term.
+    This needs a lease store that loses its data while the leader is partitioned from its peers,
+    before any record of the leader's term has reached them.
     """
 
 
 @dataclass(frozen=True, slots=True)
-class Accepted:
-    """An accepted push, as the oracle saw it."""
+class _Accepted:
+    """An accepted push, with the vector that the leader must add to its sum."""
 
     learner_id: str
     weight: float
     vector: torch.Tensor
-    work: Span | None
+    span: Span | None
 
 
 class Oracle:
-    """Hears of every effect that matters."""
+    """Checks every step of a simulation against the invariants.
 
-    def __init__(self, world: World) -> None:
+    Args:
+        settings: settings of the run.
+        layout: layout of the model.
+        lease_store: the simulated Redis.
+        counts: receives counts of terms and restores.
+
+    Attributes:
+        lineages: all persisted records.
+        has_overlapping_faults: whether a fault may begin before the fleet has recovered.
+        has_forced_promotion: whether an operator may force a promotion.
+        num_rounds_published: rounds published by all leaders.
+        longest_gap_s: longest virtual time between two publications.
+        received_versions: every (fragment, version) that a learner has held.
+    """
+
+    def __init__(
+        self, settings: RunSettings, layout: Layout, lease_store: LeaseStore, counts: Counter[str]
+    ) -> None:
         self.lineages = Lineages()
+        self.has_overlapping_faults = self.has_forced_promotion = False
         self.num_rounds_published = 0
         self.longest_gap_s = 0.0
-        self.seen_versions: set[tuple[int, Version]] = set()
-        self._world = world
-        self._terms: dict[int, str] = {}
-        self._idle: set[int] = set()
+        self.received_versions: set[tuple[int, Version]] = set()
+        self._settings = settings
+        self._layout = layout
+        self._lease_store = lease_store
+        self._counts = counts
+        self._leaders: dict[int, str] = {}
+        self._traceless_terms: set[int] = set()
+        self._destroyed_stores: set[str] = set()
         self._copies: dict[tuple[int, bytes], torch.Tensor] = {}
-        self._locals: dict[Span, torch.Tensor] = {}
-        self._accepted: dict[Key, list[Accepted]] = {}
+        self._sent: dict[tuple[object, ...], tuple[Span, torch.Tensor]] = {}
+        self._accepted: dict[Key, list[_Accepted]] = {}
         self._granted: dict[tuple[int, str], Incarnation] = {}
-        self._ever_granted: dict[str, Incarnation] = {}
-        self._proposed: dict[str, dict[str, Incarnation]] = {}
-        self._reported: dict[tuple[int, str, Incarnation], int] = {}
-        self._asked: dict[tuple[int, str, Incarnation], int] = {}
-        self._published: Key | None = None
+        self._highest_granted: dict[str, Incarnation] = {}
+        self._proposed: dict[str, dict[object, Incarnation]] = {}
+        self._reported_step: dict[tuple[int, str, Incarnation], int] = {}
+        self._pulled_step: dict[tuple[int, str, Incarnation], int] = {}
+        self._newest_published: Key | None = None
         self._seeds: set[Key] = set()
         self._published_at: float | None = None
-        self._num_states = 0
+        self._num_events = 0
 
-    # -- leadership and stores -------------------------------------------------------------------
+    @property
+    def is_strict(self) -> bool:
+        """Whether the faults so far are within the guarantee that no published round is lost."""
+        store = self._lease_store
+        if self._settings.replication != "one" or store.num_restored or self.has_forced_promotion:
+            return False
+        return not (self.has_overlapping_faults and store.num_erased)
 
-    def leads(self, node: Node, term: int) -> None:
-        """A process has the lease."""
-        highest = node.store.highest_term()
-        assert term > highest, f"term {term} is led over a store that knows {highest}"
-        self._world.tally["terms"] += 1
+    # -- terms and stores ------------------------------------------------------------------------
 
-    def tip_of(self, node: Node) -> Key | None:
-        """Newest record in a store."""
-        return self.lineages.tips.get(node.name)
+    def on_term_won(self, term: int, highest_stored_term: int) -> None:
+        """Checks that a new leader's term is above every term in its store."""
+        assert term > highest_stored_term, f"term {term} is won after {highest_stored_term}"
+        self._counts["terms"] += 1
 
-    def lost(self, node: Node) -> None:
-        """A store is empty."""
-        self.lineages.tips.pop(node.name, None)
-
-    def restored(
-        self, node: Node, record: RoundRecord, states: Mapping[int, FragmentState]
+    def on_term_begun(
+        self, store_id: str, leader_id: str, term: int, record: RoundRecord | None
     ) -> None:
-        """A store gave a run back."""
-        assert (record.term, record.global_step) == self.tip_of(node), "not the newest record"
-        self.lineages.check_states(record.versions, states)
-        self._world.tally["restores"] += 1
+        """Checks that no term begins twice.
 
-    def began(self, node: Node, record: RoundRecord | None, before: Key | None) -> None:
-        """A term began in a store, with the record that it takes over; no term begins twice.
-
-        But one that left nothing: begun in an empty store, never served, and then forgotten by a
-        keeper that was emptied.
+        The exception is a term that left no trace: it began in an empty store, was never served,
+        and the lease store has lost its data since.
         """
-        leader_id = node.leadership.claim().leader_id
-        term = node.leadership.claim().term if record is None else record.term
-        known = self._terms.setdefault(term, leader_id)
-        if known != leader_id and term in self._idle:
-            self._terms[term], known = leader_id, leader_id
+        if term in self._traceless_terms:
+            self._leaders[term] = leader_id
+        self._check_only_leader(term, leader_id)
+        is_empty = store_id not in self.lineages.tips
+        assert (record is None) == is_empty, f"term {term} ignores the content of {store_id}"
+        if record is None:
+            self._traceless_terms.add(term)
+        else:
+            self._traceless_terms.discard(term)
+            self.lineages.add(store_id, record, ())
+
+    def on_term_served(self, store_id: str, claim: Claim) -> None:
+        """Checks a leader that starts to serve, which publishes the record it took over."""
+        self._counts["terms_served"] += 1
+        self._traceless_terms.discard(claim.term)
+        self._check_only_leader(claim.term, claim.leader_id)
+        if (tip := self.lineages.tips.get(store_id)) is not None:
+            self._check_publication(store_id, tip)
+
+    def _check_only_leader(self, term: int, leader_id: str) -> None:
+        known = self._leaders.setdefault(term, leader_id)
         if known != leader_id:
-            assert not self._world.is_strict, f"{known} and {leader_id} lead term {term}"
-            raise BeyondError
-        (self._idle.add if record is None else self._idle.discard)(term)
-        assert (record is None) == (before is None), "a term begins beside what is there"
-        if record is not None:
-            self.lineages.add(node.name, record, ())
+            assert not self.is_strict, f"{known} and {leader_id} both lead term {term}"
+            raise BeyondGuaranteesError
 
-    def serves(self, node: Node, record: RoundRecord | None) -> None:
-        """A term that has begun is served from now on: watchers get what it took over."""
-        self._world.tally["terms_served"] += 1
-        claim = node.leadership.claim()
-        self._idle.discard(claim.term)
-        known = self._terms[claim.term]
-        if known != claim.leader_id:
-            assert not self._world.is_strict, f"{known} and {claim} serve one term"
-            raise BeyondError
-        if record is not None:
-            self._publish(node, (record.term, record.global_step))
+    def on_store_destroyed(self, store_id: str) -> None:
+        """Notes that a store is gone and can never take over."""
+        self._destroyed_stores.add(store_id)
 
-    def seeds(self, learner: LearnerProcess) -> None:
-        """A learner offers its first parameters: it holds nothing that was merged."""
-        assert all(version.global_step == 0 for version, _ in learner.held.values()), (
-            f"{learner.name} seeds a run of which it holds merged versions"
-        )
-
-    def persisted(
-        self, engine: Engine, record: RoundRecord, states: Mapping[int, FragmentState]
+    def on_loaded(
+        self, store_id: str, record: RoundRecord, states: Mapping[int, FragmentState]
     ) -> None:
-        """A round, or the seed, is durable at the leader."""
+        """Checks that a store returns its newest record, with the right tensors."""
         key = (record.term, record.global_step)
+        assert key == self.lineages.tips.get(store_id), f"{key} is not the newest in {store_id}"
+        self.lineages.check_states(record.versions, states)
+        self._counts["restores"] += 1
+
+    def on_committed(
+        self, store_id: str, record: RoundRecord, states: Mapping[int, FragmentState]
+    ) -> None:
+        """Checks that a leader's record holds the merge of exactly the accepted pushes."""
+        key, lineages = (record.term, record.global_step), self.lineages
         accepted = self._accepted.pop(key, [])
-        told = [(c.learner_id, c.weight) for c in record.contributions]
-        assert told == [(x.learner_id, x.weight) for x in accepted], (
-            f"{key}: recorded {told}, accepted {accepted}"
-        )
+        recorded = [(x.learner_id, x.weight) for x in record.contributions]
+        expected = [(x.learner_id, x.weight) for x in accepted]
+        assert recorded == expected, f"{key} records {recorded}, but {expected} were accepted"
+        parent = lineages.tips.get(store_id)
+        lineages.add(store_id, record, tuple(x.span for x in accepted if x.span is not None))
         for fragment, state in states.items():
+            if parent is not None:
+                base = lineages.entries[parent].record.versions[fragment]
+                merged = self._merge(fragment, lineages.states[fragment, base], accepted)
+                assert bits_of(state) == bits_of(merged), f"{key} merged something else"
             version = record.versions[fragment]
-            self._copies[fragment, version.digest] = state.published
-            if record.fragment is None:
-                self.lineages.states[fragment, version] = fingerprint(state)
-        work = tuple(x.work for x in accepted if x.work is not None)
-        self.lineages.add(engine.node.name, record, work)
+            lineages.states[fragment, version] = copy = state.clone()
+            self._copies[fragment, version.digest] = copy.published
 
-    def installed(self, node: Node, record: RoundRecord) -> None:
-        """A standby persisted a record."""
-        self.lineages.install(node.name, record)
+    def _merge(
+        self, fragment: int, before: FragmentState, accepted: list[_Accepted]
+    ) -> FragmentState:
+        settings, spec = self._settings, self._layout.fragments[fragment]
+        method = MergeMethod.AVERAGE if spec.role is Role.EMBEDDING else MergeMethod(settings.merge)
+        outer = OuterSettings.of(settings)
+        total = Accumulator(spec.pieces, method, Granularity(settings.granularity))
+        for push in accepted:
+            vector = push.vector
+            if outer.heloco:
+                vector = corrected(vector, before.momentum, spec.pieces, outer.momentum)
+            total.add(vector, push.weight)
+        return advance(before, total.result(), outer, get_codec(settings.codec_down))[0]
 
-    # -- publication -----------------------------------------------------------------------------
+    # -- the leader's engine ---------------------------------------------------------------------
 
-    def published(self, engine: Engine, global_step: int) -> None:
-        """A round is about to be put before watchers."""
+    def on_event(self, engine: Engine, event: ev.Event) -> None:
+        """Checks the state of a leader after its core has handled an event."""
+        state, now = engine.core.state, engine.parts.clock()
+        if isinstance(event, ev.StepReported):
+            key = (state.term, event.learner_id, event.incarnation)
+            self._reported_step[key] = max(self._reported_step.get(key, 0), event.local_step)
+        elif isinstance(event, ev.LearnerJoined):
+            self._check_grant(state.term, event.learner_id, event.incarnation)
+        assert len(state.rounds) <= state.settings.overlap, "too many rounds are in flight"
+        for expected_step, round_ in enumerate(state.rounds, state.committed + 1):
+            assert round_.global_step == expected_step, f"round {expected_step} is skipped"
+            for learner_id, pending in round_.pending.items():
+                assert pending.limit_s <= state.settings.push_timeout_s
+                assert now < pending.late_at, f"a round waits for {learner_id} beyond its limit"
+            if round_.state is RoundState.GRACE:
+                assert now < round_.grace_until, "a grace window is overdue"
+        self._num_events += 1
+        if self._num_events % 16 == 0:  # listing the waits is slow
+            waits = engine.core.waits(now)
+            assert bool(waits) != state.complete, "the leader waits without a reason"
+            assert all(x.reason and x.detail for x, _ in waits), f"no reason in {waits}"
+
+    def on_effect(self, store_id: str, engine: Engine, effect: fx.Effect) -> None:
+        """Checks an effect before the engine carries it out."""
+        if isinstance(effect, fx.SendPull):
+            self._check_pull(engine, effect)
+        elif isinstance(effect, fx.AcceptPush):
+            self._check_acceptance(engine, effect)
+        elif isinstance(effect, fx.PublishRound):
+            self._on_published(store_id, engine, effect.summary.global_step)
+        elif isinstance(effect, fx.PublishSeed):
+            self._on_published(store_id, engine, 0)
+
+    def _check_grant(self, term: int, learner_id: str, incarnation: Incarnation) -> None:
+        highest = self._highest_granted.get(learner_id)
+        if highest is not None and self.is_strict:
+            is_new = incarnation > highest or incarnation.term < highest.term
+            assert is_new, f"{learner_id} is granted {incarnation} after {highest}"
+        self._highest_granted[learner_id] = max(incarnation, highest or incarnation)
+        self._granted[term, learner_id] = incarnation
+
+    def _check_pull(self, engine: Engine, pull: fx.SendPull) -> None:
+        """One local step serves one round."""
+        key = (engine.core.state.term, pull.learner_id, pull.incarnation)
+        reported = self._reported_step.get(key, 0)
+        assert reported > self._pulled_step.get(key, 0), f"{key} is pulled twice for one step"
+        self._pulled_step[key] = reported
+        learner = engine.core.state.roster.find(pull.learner_id)
+        assert learner is not None, f"{pull.learner_id} is pulled and has not joined"
+        assert learner.live, f"{pull.learner_id} is pulled and is {learner.state}"
+        assert pull.fragment == pull.global_step % self._layout.num_fragments
+
+    def _check_acceptance(self, engine: Engine, effect: fx.AcceptPush) -> None:
+        key, term = effect.key, engine.core.state.term
+        newest = self._granted.get((term, key.learner_id))
+        assert newest == key.incarnation, f"{key} is accepted after {newest} has joined"
+        round_ = engine.core.state.round(key.global_step)
+        assert round_ is not None, f"{key} is accepted into no round"
+        contribution = round_.accepted[key.learner_id]
+        assert effect.weight == contribution.weight
+        accepted = self._accepted.setdefault((term, key.global_step), [])
+        assert all(x.learner_id != key.learner_id for x in accepted), f"{key} is accepted twice"
+        vector, span = self._expected_vector(engine, key, contribution.base)
+        accepted.append(_Accepted(key.learner_id, effect.weight, vector, span))
+
+    def _expected_vector(
+        self, engine: Engine, key: ev.PushKey, base: Version
+    ) -> tuple[torch.Tensor, Span | None]:
+        """Returns the newest published copy minus the learner's copy, and the steps behind it."""
+        staged = engine.tickets.find(key)
+        assert staged is not None, f"{key} is accepted and was never opened"
+        assert staged.vector is not None, f"{key} is accepted and was never decoded"
+        newest = engine.updates.published(key.fragment)
+        base_copy = self._copies[key.fragment, base.digest]
+        sent = self._sent.get(
+            (key.learner_id, key.incarnation, key.global_step, base, staged.encoding.digest)
+        )
+        # Without a match the push was falsified, and only its bytes say what it holds.
+        vector = dense(staged.vector.read()) if sent is None else base_copy - sent[1]
+        if base.digest != engine.updates.version(key.fragment).digest:
+            vector = vector + (newest - base_copy)
+        return vector, None if sent is None else sent[0]
+
+    def _on_published(self, store_id: str, engine: Engine, global_step: int) -> None:
         if engine.closed:
-            return  # nobody watches any more
-        key = (engine.claim.term, global_step)
+            return  # it has no watchers any more
+        key = (engine.core.state.term, global_step)
         assert key in self.lineages.entries, f"{key} is published and was not persisted"
         if global_step == 0:
             self._seeds.add(key)
-            assert len(self._seeds) == 1 or not self._world.is_strict, f"seeds: {self._seeds}"
+            assert len(self._seeds) == 1 or not self.is_strict, f"two seeds: {self._seeds}"
         self.num_rounds_published += global_step > 0
-        now = self._world.kernel.now
+        now = engine.parts.clock()
         if self._published_at is not None:
             self.longest_gap_s = max(self.longest_gap_s, now - self._published_at)
         self._published_at = now
-        self._publish(engine.node, key)
+        self._check_publication(store_id, key)
 
-    def _publish(self, node: Node, key: Key) -> None:
-        lineages = self.lineages
-        assert lineages.is_on(key, self.tip_of(node)), f"{key} is not in the store of {node.name}"
-        keeper = self._world.keeper.server
-        newest = self._published
-        if newest is None or lineages.is_on(newest, key):
-            self._published = key
-        elif not lineages.is_on(key, newest):
-            assert not self._world.is_strict, f"{key} is published, and {newest} beside it"
-            self._published = key
-        if self._world.is_strict and keeper.term <= key[0]:
-            for other in self._world.nodes:
-                if other.store_id in (keeper.in_sync or ()):
-                    tip = self.tip_of(other)
-                    has = lineages.is_on(key, tip) or self._took_over(other, key)
-                    assert has, f"{key} is published; {other.name}, in sync, is at {tip}"
+    def _check_publication(self, store_id: str, key: Key) -> None:
+        """A published record extends one lineage, and every store that may take over has it."""
+        lineages, newest = self.lineages, self._newest_published
+        assert lineages.leads_to(key, lineages.tips.get(store_id)), f"{store_id} lacks {key}"
+        if newest is None or lineages.leads_to(newest, key):
+            self._newest_published = key
+        elif not lineages.leads_to(key, newest):
+            assert not self.is_strict, f"{key} and {newest} are published on different lineages"
+            self._newest_published = key
+        data = self._lease_store.data
+        if not self.is_strict or data.term > key[0]:
+            return
+        # The first record of a term adds no tensors, so its parent is as good.
+        entry = lineages.entries[key]
+        needed = entry.parent if entry.record.fragment is None and entry.parent else key
+        for other in sorted((data.in_sync or frozenset()) - self._destroyed_stores):
+            tip = lineages.tips.get(other)
+            assert lineages.leads_to(needed, tip), f"{key} is published; {other} is at {tip}"
 
-    def _took_over(self, node: Node, key: Key) -> bool:
-        """The start of a term adds no tensors: who has what it took over misses nothing."""
-        entry = self.lineages.entries[key]
-        starts = entry.record.fragment is None and entry.parent is not None
-        return starts and self.lineages.is_on(entry.parent or key, self.tip_of(node))
+    # -- learners --------------------------------------------------------------------------------
 
-    def seen(self, learner: LearnerProcess, fragment: int, version: Version) -> None:
-        """A learner holds a version; its digest was checked."""
-        assert self._published is not None, f"{learner.name} holds what nobody published"
-        self.seen_versions.add((fragment, version))
-
-    def broken(self, learner: LearnerProcess, error: DilocoError) -> None:
-        """An update did not fit what the learner said that it holds."""
-        raise AssertionError(f"{learner.name}: {error}")
-
-    def stops(self, learner: LearnerProcess, error: DilocoError) -> None:
-        """A learner stops for good: only one does whose place another process asked for."""
-        grant, proposed = learner.exchange.grant, self._proposed.get(learner.learner_id, {})
-        others = [x for request_id, x in proposed.items() if request_id != learner.request_id]
-        replaced = any(grant is None or x > grant.incarnation for x in others)
-        is_allowed = error.reason is Reason.FENCED and replaced
-        assert is_allowed or learner.name == "hostile", f"{learner.name} stops: {error}"
-        learner.is_over = True
-
-    # -- the leader's core -----------------------------------------------------------------------
-
-    def proposes(self, request: Join, incarnation: Incarnation) -> None:
-        """A leader is about to grant this life to the process that asks."""
-        proposed = self._proposed.setdefault(request.learner_id, {})
-        proposed[request.request_id] = max(
-            incarnation, proposed.get(request.request_id, incarnation)
-        )
-
-    def granted(self, engine: Engine, learner_id: str, incarnation: Incarnation) -> None:
-        """A learner got a new life."""
-        known = self._ever_granted.get(learner_id)
-        if known is not None and self._world.is_strict:
-            is_new = incarnation > known or incarnation.term < known.term
-            assert is_new, f"{learner_id} gets {incarnation} after {known}"
-        self._ever_granted[learner_id] = max(incarnation, known or incarnation)
-        self._granted[engine.claim.term, learner_id] = incarnation
-
-    def event(self, engine: Engine, event: ev.Event) -> None:
-        """Something is fed to the core."""
-        if isinstance(event, ev.StepReported):
-            key = (engine.claim.term, event.learner_id, event.incarnation)
-            self._reported[key] = max(self._reported.get(key, 0), event.local_step)
-
-    def pulls(self, engine: Engine, pull: fx.SendPull) -> None:
-        """A learner is asked: one local step serves one round."""
-        key = (engine.claim.term, pull.learner_id, pull.incarnation)
-        reported = self._reported.get(key, 0)
-        assert reported > self._asked.get(key, 0), f"{key} is asked twice for one local step"
-        self._asked[key] = reported
-        learner = engine.core.state.roster.find(pull.learner_id)
-        assert learner is not None, "known"
-        assert learner.live, f"{pull.learner_id} is asked and is {learner.state}"
-        assert pull.fragment == pull.global_step % self._world.layout.num_fragments
-
-    def state(self, engine: Engine) -> None:
-        """After every event: bounds that hold whoever is silent, slow or hostile."""
-        state, now = engine.core.state, self._world.kernel.now
-        steps = [r.global_step for r in state.rounds]
-        assert steps == list(range(state.committed + 1, state.committed + 1 + len(steps)))
-        assert len(steps) <= state.settings.overlap, f"in flight: {steps}"
-        for round_ in state.rounds:
-            for learner_id, pending in round_.pending.items():
-                assert pending.limit_s <= state.settings.push_timeout_s
-                assert now < pending.late_at, f"waits for {learner_id} beyond its limit"
-            if round_.state is RoundState.GRACE:
-                assert now < round_.grace_until, "grace goes on for too long"
-        self._num_states += 1
-        if self._num_states % 16 == 0:
-            waits = engine.core.waits(now)
-            assert bool(waits) != state.complete, "it waits without a reason"
-            assert all(w.reason and w.detail for w, _ in waits), f"no reason in {waits}"
-
-    # -- contributions ---------------------------------------------------------------------------
-
-    def counts(self, learner: LearnerProcess, counted: int, origin: int, last: int) -> None:
-        """A learner counts steps since its last update, or acceptance that it heard of."""
-        assert counted <= last - origin, f"{learner.name} counts more than it trained since then"
-
-    def pushes(self, learner: LearnerProcess, push: Push, local: torch.Tensor) -> None:
-        """A learner computed an outer gradient from this local copy."""
-        assert push.work is not None, "honest"
-        uid, first, last = push.work
-        self._locals[uid, push.fragment, first, last] = local
-
-    def accepts(
-        self, engine: Engine, effect: fx.AcceptPush, ticket: Ticket,
-        older_base: torch.Tensor | None,
-    ) -> None:  # fmt: skip
-        """A push is accepted: the instant of accumulation."""
-        del older_base  # what the shell found is what is checked: see `_expected`
-        key, term = effect.key, engine.claim.term
-        newest = self._granted.get((term, key.learner_id))
-        assert newest == key.incarnation, f"{key} is accepted, and {newest} has joined"
-        round_ = engine.core.state.round(key.global_step)
-        assert round_ is not None, "in flight"
-        contribution = round_.accepted[key.learner_id]
-        assert effect.weight == contribution.weight
-        work = None if ticket.work is None else (
-            ticket.work[0], key.fragment, *ticket.work[1:],
-        )  # fmt: skip
-        vector = self._expected(engine, key.fragment, contribution.base, ticket, work)
-        accepted = Accepted(key.learner_id, effect.weight, vector, work)
-        known = self._accepted.setdefault((term, key.global_step), [])
-        assert key.learner_id not in {x.learner_id for x in known}, f"{key} is accepted twice"
-        known.append(accepted)
-
-    def _expected(
-        self, engine: Engine, fragment: int, base: Version, ticket: Ticket, work: Span | None
-    ) -> torch.Tensor:
-        """What must be accumulated: the newest published copy minus the local copy."""
-        now = engine.updates.published(fragment)
-        copy = self._copies[fragment, base.digest]
-        if work is None:
-            assert ticket.vector is not None, "staged"
-            vector = dense(ticket.vector.read())
-            return vector if base.digest == engine.updates.version(fragment).digest else (
-                vector + (now - copy)
-            )  # fmt: skip
-        local = self._locals[work]
-        vector = copy - local
-        if base.digest != engine.updates.version(fragment).digest:
-            vector = vector + (now - copy)
-        bound = 1e-4 * (1.0 + float(local.abs().max()) + float(copy.abs().max()))
-        assert float((vector - (now - local)).abs().max()) < bound, "not published minus local"
-        return vector
-
-    def merged(
-        self, engine: Engine, effect: fx.MergeRound, before: FragmentState, merged: Merged
+    def on_incarnation_proposed(
+        self, learner_id: str, requester: object, incarnation: Incarnation
     ) -> None:
-        """A round was merged: the same again from what the oracle saw."""
-        settings, layout = self._world.settings, self._world.layout
-        version = engine.updates.version(effect.fragment)
-        known = self.lineages.states[effect.fragment, version]
-        assert fingerprint(before) == known, f"fragment {effect.fragment} is not {version}"
-        spec = layout.fragments[effect.fragment]
-        average = spec.role is TensorRole.EMBEDDING
-        method = MergeMethod.AVERAGE if average else MergeMethod(settings.merge)
-        outer = OuterSettings.of(settings)
-        total = Accumulator(spec.pieces, method, Granularity(settings.granularity))
-        for accepted in self._accepted[engine.claim.term, effect.global_step]:
-            vector = accepted.vector
-            if outer.heloco:
-                vector = corrected(vector, before.momentum, spec.pieces, outer.momentum)
-            total.add(vector, accepted.weight)
-        after, _ = advance(before, total.result(), outer, get_codec(settings.codec_down))
-        mark = fingerprint(merged.state)
-        assert fingerprint(after) == mark, f"round {effect.global_step} merged something else"
-        self.lineages.states[effect.fragment, merged.update.result] = mark
+        """Notes that a leader proposes an incarnation for the process run ``requester``."""
+        proposed = self._proposed.setdefault(learner_id, {})
+        proposed[requester] = max(incarnation, proposed.get(requester, incarnation))
+
+    def on_learner_stopped(
+        self, learner_id: str, run: object, incarnation: Incarnation | None, error: DilocoError
+    ) -> None:
+        """Checks that a learner stops only because another process asked for its id."""
+        others = [x for by, x in self._proposed.get(learner_id, {}).items() if by is not run]
+        is_replaced = any(incarnation is None or x > incarnation for x in others)
+        assert error.reason is Reason.FENCED, f"{learner_id} stops: {error}"
+        assert is_replaced, f"{learner_id} is fenced and was not replaced: {error}"
+
+    def on_push_sent(self, header: pb.PushHeader, span: Span, local: torch.Tensor) -> None:
+        """Notes the inner steps and the local copy from which a learner computed a push."""
+        sender = (header.learner_id, incarnation_from(header.incarnation))
+        content = (version_from(header.base), header.encoding.digest)
+        self._sent[*sender, header.global_step, *content] = (span, local)
+
+    def on_update_received(self, fragment: int, version: Version) -> None:
+        """Notes a version that a learner has received and verified."""
+        assert self._newest_published is not None, "a learner holds what was never published"
+        self.received_versions.add((fragment, version))

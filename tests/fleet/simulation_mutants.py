@@ -1,8 +1,8 @@
 """Re-introduces known faults into the shipped code; a simulated fleet must notice each of them.
 
 Run as a script: ``python tests/fleet/simulation_mutants.py [name ...]``. One process imports what
-is heavy and forks once per mutant; the child imports the mutated source and runs seeds until one
-fails.
+is heavy and forks once per mutant; the child imports the mutated source and simulates until an
+invariant breaks.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from types import ModuleType
 
 ROOT = Path(__file__).parents[2]
 PACKAGES = ("synchronizer_server", "learner_client", "diloco_fleet")
-MOST_SEEDS = 200
+MOST_SEEDS = 600
 
 
 @dataclass(frozen=True, slots=True)
@@ -39,30 +39,38 @@ class Mutant:
         return ((self.module, self.before, self.after), *self.also)
 
 
-FIRST_SEEDS = {
-    "watch_by_number": 68,
-    "lineage_by_number": 3077,
-    "a_stale_standby_takes_over": 103,
-    "an_empty_synchronizer_seeds": 657,
-    "the_seed_is_marked_before_it_is_released": 2832,
-    "the_term_comes_from_an_emptied_keeper": 105,
-    "the_residual_is_forgotten_at_a_restart": 2,
-    "the_base_is_corrected_twice": 211,
-    "the_base_is_not_corrected": 211,
-    "acceptance_is_undone_by_fencing": 27,
-    "a_held_up_write_undoes_a_later_one": 142,
-    "serves_before_the_keeper_was_told": 62,
+SEEDS = {
+    "a_report_is_consumed_twice": 0,
+    "watch_by_number": 30,
+    "publish_before_acknowledged": 0,
+    "a_stale_standby_takes_over": 6,
+    "a_seeded_run_is_seeded_again": 0,
+    "the_seed_is_marked_before_it_is_released": 9,
+    "the_term_comes_from_an_erased_lease_store": 75,
+    "the_residual_is_forgotten_at_a_restart": 0,
+    "the_momentum_of_a_standby_is_forgotten": 0,
+    "the_base_is_corrected_twice": 4,
+    "the_base_is_not_corrected": 4,
+    "acceptance_is_undone_by_fencing": 6,
+    "acknowledged_before_persisted": 0,
+    "a_delayed_write_undoes_a_later_one": 55,
+    "serves_before_in_sync_is_written": 33,
     "a_lower_term_leads_on": 8,
-    "a_fenced_life_contributes": 49,
-    "counters_run_on_after_acceptance": 11,
-    "merged_work_is_merged_again": 18,
-    "a_late_grant_makes_a_life_that_nobody_lives": 62,
+    "a_fenced_incarnation_contributes": 122,
+    "counters_run_on_after_acceptance": 0,
+    "merged_work_is_merged_again": 1,
+    "rounds_commit_out_of_order": 0,
+    "an_incarnation_is_granted_twice": 0,
+    "a_late_grant_creates_an_unused_incarnation": 3,
 }
-"""Where to begin: the world known to meet the fault; more are run should it no longer do so."""
+"""A seed that catches each mutant; one without an entry is caught by a directed scenario.
 
-CORE, KEEPER = "synchronizer_server.core", "synchronizer_server.membership"
-SHELL = "diloco_fleet.simulation"
+A change to the code may shift the timing of every seed. The scenarios are then tried, and after
+them the first `MOST_SEEDS` seeds; this script prints the seed to enter here.
+"""
 
+SERVER = "synchronizer_server"
+CORE, MEMBERSHIP = f"{SERVER}.core", f"{SERVER}.membership"
 MUTANTS = (
     Mutant("a_report_is_consumed_twice", f"{CORE}.scheduler",
            "            learner.asked_step = learner.local_step\n", ""),
@@ -74,31 +82,32 @@ MUTANTS = (
            "        if version.global_step >= chain[-1].global_step:\n"),
     Mutant("publish_before_acknowledged", f"{CORE}.replication",
            "        if missing:\n", "        if False:\n"),
-    Mutant("a_stale_standby_takes_over", f"{KEEPER}.memory_lease",
+    Mutant("a_stale_standby_takes_over", f"{MEMBERSHIP}.memory_lease",
            "    return server.in_sync is None or standby_id in server.in_sync", "    return True",
            also=((f"{CORE}.lease", "        if self.store_id not in seen.in_sync:\n",
                   "        if False:\n"),)),
-    Mutant("who_joins_a_seeded_run_seeds_it_again", f"{CORE}.seeding",
+    Mutant("a_seeded_run_is_seeded_again", f"{CORE}.seeding",
            "        if state.seeded or state.seed_persisting or state.seed_forbidden:\n",
            "        if state.seed_persisting:\n",
            also=((f"{CORE}.seeding",
                   "        if state.seeded or state.seed_persisting:\n"
                   "            return Reason.ALREADY_MERGED\n", ""),)),
-    Mutant("an_empty_synchronizer_seeds", f"{SHELL}.services",
-           "    if request.merged and not state.seed_forbidden:\n", "    if False:\n",
-           also=((f"{SHELL}.node", "            yield from self._check_not_lost()\n",
-                  "            pass\n"),)),
-    Mutant("the_seed_is_marked_before_it_is_released", f"{SHELL}.leading",
-           "        yield from self.replicas.publishable(record, states)\n"
-           "        yield from self.mark_seeded()\n",
-           "        yield from self.mark_seeded()\n"
-           "        yield from self.replicas.publishable(record, states)\n",
-           also=((f"{SHELL}.node", "forget=is_forgotten", "forget=False"),
-                 (f"{SHELL}.services", "        engine.store_lost.set()\n", ""),
-                 (f"{KEEPER}.memory_lease",
+    Mutant("an_empty_synchronizer_seeds", f"{SERVER}.joining",
+           "        if merged and request.run_id and not state.seed_forbidden:\n",
+           "        if False:\n",
+           also=((f"{SERVER}.assembly",
+                  "        await _check_not_lost(membership, settings.run_id)\n",
+                  "        pass\n"),)),
+    Mutant("the_seed_is_marked_before_it_is_released", f"{SERVER}.round_work",
+           "            persisted = await self._parts.committer.persist_seed()\n",
+           "            persisted = await self._parts.committer.persist_seed()\n"
+           "            await self.mark_seeded()\n",
+           also=((f"{SERVER}.node", "forget=is_lost and leadership.core.is_alone", "forget=False"),
+                 (f"{SERVER}.joining", "            self._engine.store_lost.set()\n", ""),
+                 (f"{MEMBERSHIP}.memory_lease",
                   "(standby_id,) if server.in_sync is None else server.in_sync",
                   "(standby_id,)"))),
-    Mutant("the_term_comes_from_an_emptied_keeper", f"{CORE}.lease",
+    Mutant("the_term_comes_from_an_erased_lease_store", f"{CORE}.lease",
            "return max(stored, self.highest.term, self._led_term)", "return 0 * stored"),
     Mutant("the_residual_is_forgotten_at_a_restart", "synchronizer_server.store.memory",
            "        return self._tip, {p: tensors.clone() for p, tensors in "
@@ -125,23 +134,21 @@ MUTANTS = (
            "        for round_ in self.state.rounds:\n"
            "            round_.accepted.pop(learner_id, None)\n"
            "            if learner_id in round_.pending:\n"),
-    Mutant("acknowledged_before_persisted", f"{SHELL}.following",
-           '        yield self._node.store_runner.submit("install", '
-           "lambda: self._install(transfer))\n"
-           '        self._node.point("ack")\n'
-           "        end.send((record.term, record.global_step))\n",
-           "        end.send((record.term, record.global_step))\n"
-           '        yield self._node.store_runner.submit("install", '
-           "lambda: self._install(transfer))\n"),
-    Mutant("a_held_up_write_undoes_a_later_one", f"{KEEPER}.memory_lease",
+    Mutant("acknowledged_before_persisted", f"{SERVER}.replication.follower",
+           "        await self._runner.submit(lambda: self._install(transfer))\n", "",
+           also=((f"{SERVER}.replication.follower",
+                  "        await _write(call, pb.ReplicateRequest(ack=ack))\n",
+                  "        await _write(call, pb.ReplicateRequest(ack=ack))\n"
+                  "        await self._runner.submit(lambda: self._install(transfer))\n"),)),
+    Mutant("a_delayed_write_undoes_a_later_one", f"{MEMBERSHIP}.memory_lease",
            "            if server.in_sync_revision > revision:\n", "            if False:\n"),
-    Mutant("serves_before_the_keeper_was_told", f"{CORE}.replication",
+    Mutant("serves_before_in_sync_is_written", f"{CORE}.replication",
            "        if is_told or self.mode == \"off\" or not self.expects_standby:\n",
            "        if True:\n"),
     Mutant("a_lower_term_leads_on", f"{CORE}.lease",
            "        if self.role is Role.LEADING and holder.term > self.term:\n",
            "        if False:\n"),
-    Mutant("a_fenced_life_contributes", f"{CORE}.synchronizer",
+    Mutant("a_fenced_incarnation_contributes", f"{CORE}.synchronizer",
            '            self._desk.drop_learner(event.learner_id, Reason.FENCED, '
            '"a later incarnation joined")\n', "",
            also=((f"{CORE}.roster", "        if known.incarnation > incarnation:\n",
@@ -157,14 +164,18 @@ MUTANTS = (
            "            and round_ is self.state.rounds[0]\n", ""),
     Mutant("an_incarnation_is_granted_twice", f"{CORE}.roster",
            "return Incarnation(term, 1 + max(number, ", "return Incarnation(term, max(1, number, "),
-    Mutant("a_late_grant_makes_a_life_that_nobody_lives", f"{KEEPER}.memory",
+    Mutant("a_late_grant_creates_an_unused_incarnation", f"{MEMBERSHIP}.memory",
            "            if known.number >= proposed.number and known != proposed:\n"
            "                return known\n",
            "            higher = 1 + max(known.number, proposed.number - 1)\n"
            "            proposed = Incarnation(proposed.term, higher)\n",
-           also=((f"{SHELL}.services",
-                  "        if known == proposed:\n            return proposed\n",
-                  "        return known\n"),)),
+           also=((f"{SERVER}.joining",
+                  "            if known == proposed:\n                return proposed\n",
+                  "            return known\n"),)),
+    Mutant("a_lost_request_to_clear_in_sync_is_not_repeated", f"{CORE}.lease",
+           "        return [Forget(self._forget_term)]\n", "        return []\n"),
+    Mutant("a_standby_claims_the_term_that_it_only_followed", f"{SERVER}.leadership",
+           "self._bidder.claim(term, of_nobody=True)", "self._bidder.claim(term)"),
 )  # fmt: skip
 
 
@@ -189,37 +200,45 @@ class _Mutated(importlib.abc.MetaPathFinder, importlib.machinery.SourceFileLoade
         exec(compile(self._source, self.path, "exec"), module.__dict__)
 
 
-def run(mutant: Mutant | None, num_seeds: int = MOST_SEEDS) -> tuple[int, str]:
-    """Runs worlds in a fork; returns the seed that fails (-1: none), and how."""
+def run(mutant: Mutant) -> str:
+    """Simulates in a fork until something fails; returns what did, or "" if the mutant survives."""
     with tempfile.NamedTemporaryFile() as output:
         child = os.fork()
         if child == 0:
             try:
-                text = _child(mutant, num_seeds)
+                text, code = _first_failure(mutant), 0
             except BaseException:
-                text = f"-2 {traceback.format_exc()}"
+                text, code = traceback.format_exc(), 1
             Path(output.name).write_text(text)
-            os._exit(0)
-        os.waitpid(child, 0)
-        seed, _, how = Path(output.name).read_text().partition(" ")
-        assert seed not in {"", "-2"}, f"{mutant}: {how}"
-        return int(seed), how
+            os._exit(code)
+        _, status = os.waitpid(child, 0)
+        text = Path(output.name).read_text()
+        assert status == 0, f"{mutant.name}: {text}"
+        return text
 
 
-def _child(mutant: Mutant | None, num_seeds: int) -> str:
+def _first_failure(mutant: Mutant) -> str:
     assert not any(name.startswith(PACKAGES) for name in sys.modules), "imported before"
-    for module in {edit[0] for edit in mutant.edits} if mutant is not None else ():
+    for module in {edit[0] for edit in mutant.edits}:
         sys.meta_path.insert(0, _Mutated(module, mutant))
-    from diloco_fleet.simulation.world import run_world
+    from simulation_scenarios import SCENARIOS
 
-    first = FIRST_SEEDS.get(mutant.name, 0) if mutant is not None else 0
-    for seed in range(first, first + num_seeds):
+    from diloco_fleet.simulation.oracle import BeyondGuaranteesError
+    from diloco_fleet.simulation.run import run_seed
+
+    first = SEEDS.get(mutant.name)
+    attempts = [] if first is None else [(run_seed, first)]
+    attempts += [(scenario, 0) for scenario in SCENARIOS]
+    attempts += [(run_seed, seed) for seed in range(MOST_SEEDS)]
+    for simulate, seed in attempts:
         try:
-            run_world(seed)
+            simulate(seed)
+        except BeyondGuaranteesError:
+            continue
         except Exception as error:
             what = str(error).partition("\n")[0]
-            return f"{seed} {type(error).__name__}: {what[:120]}"
-    return "-1 "
+            return f"{simulate.__name__}({seed}): {type(error).__name__}: {what[:120]}"
+    return ""
 
 
 def main(names: list[str]) -> int:
@@ -235,10 +254,9 @@ def main(names: list[str]) -> int:
     for mutant in MUTANTS:
         if names and mutant.name not in names:
             continue
-        seed, how = run(mutant)
-        survivors += seed < 0
-        word = "SURVIVES" if seed < 0 else "caught  "
-        sys.stdout.write(f"{word} {mutant.name}: seed {seed}: {how}\n")
+        failure = run(mutant)
+        survivors += not failure
+        sys.stdout.write(f"{'caught  ' if failure else 'SURVIVES'} {mutant.name}: {failure}\n")
         sys.stdout.flush()
     sys.stdout.write(f"{survivors} survive\n")
     return 1 if survivors else 0

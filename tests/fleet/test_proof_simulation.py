@@ -1,4 +1,4 @@
-"""The proof by simulated worlds: it goes on where it stopped, and only with the same code."""
+"""The proof by simulated fleets: it goes on where it stopped, and only with the same code."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ def test_it_goes_on_where_it_stopped_and_says_the_same(
     told = [[x for x in lines if " s of one core" not in x and " to go" not in x]
             for lines in (whole[1], rest[1])]  # fmt: skip
     assert told[0] == told[1]
-    assert any(line.startswith("6 worlds") for line in rest[1])
+    assert any(line.startswith("6 fleets") for line in rest[1])
 
 
 def test_other_code_starts_anew(state: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -57,11 +57,11 @@ def test_other_code_starts_anew(state: Path, monkeypatch: pytest.MonkeyPatch) ->
     assert '"code": "another"' in state.read_text()
 
 
-def test_a_world_that_fails_is_told_and_never_counts_as_held(
+def test_a_failing_seed_is_reported_and_never_counts_as_passed(
     state: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(simulation, "ProcessPoolExecutor", InThisProcess)
-    monkeypatch.setattr(simulation, "run_world", fails)
+    monkeypatch.setattr(simulation, "run_seed", fails)
     code, lines = prove("--seeds", "4", "--first", "40")
     assert code == 1
     assert "AssertionError: seed 41 is broken" in lines

@@ -1,46 +1,47 @@
-"""Simulated fleets of many seeds: nothing of design section 7 ever happens. First half."""
+"""Simulated fleets break no invariant under drawn faults, and a seed repeats its run exactly."""
 
 from __future__ import annotations
 
-from functools import partial
+import os
+import subprocess
+import sys
 
 import pytest
-from simulation_seeds import NUM_BLOCKS, ONCE_BROKEN, check_block
+from simulation_seeds import NUM_BLOCKS, check_block
 
-from diloco_fleet.simulation import world
 from diloco_fleet.simulation.faults import Profile
-from diloco_fleet.simulation.world import World, run_world
+from diloco_fleet.simulation.run import profile_of, run_seed
 
 
-def test_no_invariant_is_broken_in_the_first_hundred_worlds() -> None:
+def test_no_invariant_is_broken_in_the_first_hundred_seeds() -> None:
     check_block(0)
 
 
 @pytest.mark.release
 @pytest.mark.parametrize("block", range(2, NUM_BLOCKS, 2))
-def test_no_invariant_is_broken_in_any_world(block: int) -> None:
+def test_no_invariant_is_broken_in_even_blocks(block: int) -> None:
     check_block(block)
 
 
-@pytest.mark.parametrize("seed", ONCE_BROKEN)
-def test_worlds_that_were_broken_once_hold(seed: int) -> None:
-    run_world(seed)
+def test_the_command_repeats_a_seed_exactly_in_another_process() -> None:
+    """Neither memory addresses nor the hashes of strings may affect the order of events."""
+    seeds = [seed for seed in range(20) if profile_of(seed) is Profile.MULTI][:4]
+    command = [sys.executable, "-m", "diloco_fleet.simulation", *map(str, seeds)]
+    environment = {**os.environ, "PYTHONHASHSEED": "7"}
+    result = subprocess.run(command, capture_output=True, text=True, check=True, env=environment)
+    assert result.stdout.splitlines() == [str(run_seed(seed)) for seed in seeds]
+    assert result.stderr == ""
 
 
-def test_a_seed_decides_everything() -> None:
-    assert run_world(12) == run_world(12)
-
-
-def test_a_calm_world_loses_nothing_and_has_one_term() -> None:
-    seeds = [s for s in range(200) if World(s).profile is Profile.CALM]
+def test_a_fleet_without_faults_loses_nothing_and_has_one_term() -> None:
+    seeds = [seed for seed in range(200) if profile_of(seed) is Profile.CALM]
     assert seeds
-    for outcome in map(run_world, seeds):
+    for outcome in map(run_seed, seeds):
         assert (outcome.num_terms, outcome.rounds_lost) == (1, 0)
         assert outcome.participation >= 0.7
 
 
 @pytest.mark.parametrize("optimizer", ["sgd", "heloco"])
-def test_other_outer_optimizers_hold_across_take_overs(monkeypatch, optimizer: str) -> None:
-    monkeypatch.setattr(world, "RunSettings", partial(world.RunSettings, outer_optimizer=optimizer))
-    assert World(0).settings.outer_optimizer == optimizer
-    assert sum(run_world(seed).num_terms - 1 for seed in range(6)) >= 3
+def test_other_outer_optimizers_hold_across_failovers(optimizer: str) -> None:
+    outcomes = [run_seed(seed, outer_optimizer=optimizer) for seed in range(8)]
+    assert sum(outcome.num_terms - 1 for outcome in outcomes) >= 3

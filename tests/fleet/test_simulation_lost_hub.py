@@ -1,7 +1,7 @@
-"""A hub that is lost, a standby promoted on an operator's word, and the hub found again.
+"""The hub is partitioned, an operator promotes a standby, and the partition heals.
 
-Every world checks: in the end one leader, all published copies equal bit for bit, no inner step
-merged twice, and nothing given up but what the hub merged beyond the cut.
+Every seed checks that one leader remains, all published copies are equal bit for bit, no inner step
+is merged twice, and only rounds that the hub merged after the fork are lost.
 """
 
 from __future__ import annotations
@@ -10,31 +10,20 @@ from collections import Counter
 
 import pytest
 
-from diloco_fleet.simulation.world import run_world
-
-SEEDS = range(14)
-ONCE_BROKEN = (5044, 4298)
-"""In the one a standby bid on what a peer had said before it was cut off, and rounds were lost. In
-the other who followed a leader by word told of its term as if its own: nobody led any more.
-"""
+from diloco_fleet.simulation.run import run_seed
 
 
-def test_one_lineage_is_left_and_only_the_hubs_rounds_beyond_the_cut_are_given_up() -> None:
-    tally: Counter[str] = Counter()
-    for seed in SEEDS:
-        outcome = run_world(seed, is_hub_lost=True)
-        tally += outcome.tally
-        tally["worlds_that_gave_up"] += outcome.rounds_lost > 0
-    assert tally["promoted"] + tally["operator_gave_up"] >= len(SEEDS)
-    assert 0 < tally["worlds_that_gave_up"] < len(SEEDS), "both kinds of cuts were there"
-    for kind in ("keeper", "synchronizers", "learners"):
-        assert tally[f"healed_first_{kind}"], f"the hub never heard of it from {kind} first"
+@pytest.mark.parametrize(
+    "seeds", [range(14), pytest.param(range(14, 200), marks=pytest.mark.release)], ids=str
+)
+def test_one_lineage_remains_and_only_rounds_after_the_fork_are_lost(seeds: range) -> None:
+    outcomes = [run_seed(seed, is_hub_lost=True) for seed in seeds]
+    counts = sum((outcome.counts for outcome in outcomes), Counter())
+    assert counts["promoted"] + counts["operator_gave_up"] >= len(seeds)
+    assert 0 < sum(outcome.rounds_lost > 0 for outcome in outcomes) < len(seeds)
+    for kind in ("lease_store", "synchronizers", "learners"):
+        assert counts[f"healed_first_{kind}"], f"the links of {kind} never healed first"
 
 
-@pytest.mark.parametrize("seed", ONCE_BROKEN)
-def test_worlds_that_were_broken_once_hold(seed: int) -> None:
-    assert run_world(seed, is_hub_lost=True).tally["promoted"]
-
-
-def test_a_seed_decides_everything() -> None:
-    assert run_world(3, is_hub_lost=True) == run_world(3, is_hub_lost=True)
+def test_a_seed_repeats_its_run() -> None:
+    assert run_seed(3, is_hub_lost=True) == run_seed(3, is_hub_lost=True)

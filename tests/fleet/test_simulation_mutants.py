@@ -1,4 +1,4 @@
-"""Faults of design section 7, re-introduced into the shipped code, are met by simulated fleets."""
+"""The simulation catches every known bug that is put back into the shipped code."""
 
 from __future__ import annotations
 
@@ -8,6 +8,7 @@ import sys
 from pathlib import Path
 
 import pytest
+from simulation_mutants import MUTANTS
 
 SCRIPT = Path(__file__).parent / "simulation_mutants.py"
 
@@ -22,4 +23,4 @@ def test_every_mutant_is_caught():
     )
     assert result.returncode == 0, result.stdout + result.stderr
     assert "SURVIVES" not in result.stdout
-    assert result.stdout.count("caught") >= 15
+    assert result.stdout.count("caught") == len(MUTANTS)

@@ -1,0 +1,67 @@
+"""What the simulated synchronizers and learners share, and how the simulation observes them."""
+
+from __future__ import annotations
+
+import random
+from collections import Counter
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Any
+
+from decoupled_diloco.layout import Layout
+from decoupled_diloco.settings import RunSettings
+from diloco_fleet.simulation.lease_store import LeaseStore
+from diloco_fleet.simulation.loop import ProcessLoop, Scheduler
+from diloco_fleet.simulation.oracle import Oracle
+from diloco_fleet.simulation.rpc import Rpc
+
+
+@dataclass(slots=True, kw_only=True)
+class Environment:
+    """The surroundings of every process in one simulation.
+
+    Attributes:
+        settings: settings of the run.
+        layout: layout of the model.
+        addresses: ``host:port`` of every synchronizer.
+        scheduler: virtual time.
+        rpc: gRPC on the simulated network.
+        lease_store: the simulated Redis.
+        oracle: checks the invariants.
+        rng: draws durations and the seeds of processes.
+        counts: faults and outcomes, by name.
+        is_faulty: whether jobs may be slow and hostile learners lie.
+        is_training: whether learners take inner steps.
+    """
+
+    settings: RunSettings
+    layout: Layout
+    addresses: tuple[str, ...]
+    scheduler: Scheduler
+    rpc: Rpc
+    lease_store: LeaseStore
+    oracle: Oracle
+    rng: random.Random
+    counts: Counter[str]
+    is_faulty: bool = False
+    is_training: bool = True
+
+
+def observe(loop: ProcessLoop, target: object, method: str, observer: Callable[..., None]) -> None:
+    """Calls ``observer(result, *arguments)`` after every call of one object's method.
+
+    The observer is skipped once the process run is dead. An error in it fails the simulation and
+    never reaches the observed code, which might catch it.
+    """
+    original = getattr(target, method)
+
+    def observed(*args: Any, **options: Any) -> object:  # noqa: ANN401
+        result = original(*args, **options)
+        if loop.is_alive:
+            try:
+                observer(result, *args, **options)
+            except Exception as error:
+                loop.scheduler.fail(error)
+        return result
+
+    setattr(target, method, observed)

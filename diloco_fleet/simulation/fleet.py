@@ -1,0 +1,126 @@
+"""The processes of one simulation: synchronizers, a lease store and learners."""
+
+from __future__ import annotations
+
+import random
+from collections import Counter
+
+from decoupled_diloco.layout import Role, TensorSpec, layout_in
+from decoupled_diloco.settings import RunSettings
+from diloco_fleet.simulation.environment import Environment
+from diloco_fleet.simulation.learner import SimulatedLearner
+from diloco_fleet.simulation.lease_store import LeaseStore
+from diloco_fleet.simulation.lineages import Key
+from diloco_fleet.simulation.loop import Scheduler
+from diloco_fleet.simulation.network import Network
+from diloco_fleet.simulation.oracle import Oracle
+from diloco_fleet.simulation.rpc import Rpc
+from diloco_fleet.simulation.synchronizer import SimulatedSynchronizer
+
+
+class Fleet:
+    """A simulated fleet without any faults; `Faults` adds those.
+
+    Args:
+        settings: settings of the run.
+        num_synchronizers: how many may lead.
+        rng: decides speeds, latencies and whether the last learner is hostile.
+    """
+
+    def __init__(self, settings: RunSettings, num_synchronizers: int, rng: random.Random) -> None:
+        self.settings = settings
+        self.scheduler = Scheduler()
+        self.counts: Counter[str] = Counter()
+        self.network = Network(self.scheduler, random.Random(rng.random()))
+        self.lease_store = LeaseStore(self.network, settings.lease_timeout_s / 2)
+        layout = layout_in(settings, _tensors(settings.num_fragments))
+        self.oracle = Oracle(settings, layout, self.lease_store, self.counts)
+        self.environment = environment = Environment(
+            settings=settings,
+            layout=layout,
+            addresses=tuple(f"s{i}:50051" for i in range(num_synchronizers)),
+            scheduler=self.scheduler,
+            rpc=Rpc(self.network),
+            lease_store=self.lease_store,
+            oracle=self.oracle,
+            rng=random.Random(rng.random()),
+            counts=self.counts,
+        )
+        self.synchronizers = [SimulatedSynchronizer(environment, x) for x in environment.addresses]
+        step_s = rng.uniform(0.15, 0.4)
+        self.learners = [
+            SimulatedLearner(environment, f"l{i}", step_s * rng.choice((1.0, 1.0, 1.3, 2.0)))
+            for i in range(settings.num_learners)
+        ]
+        self.learners[-1].is_hostile = len(self.learners) > 2 and rng.random() < 0.2
+
+    def start(self) -> None:
+        """Starts all processes within the next 0.6 virtual seconds."""
+        rng = self.environment.rng
+        self.lease_store.start()
+        for synchronizer in self.synchronizers:
+            self.scheduler.call_later(rng.uniform(0.0, 0.3), synchronizer.start)
+        for learner in self.learners:
+            self.scheduler.call_later(rng.uniform(0.0, 0.6), learner.start)
+
+    def leader(self) -> SimulatedSynchronizer | None:
+        """Returns the synchronizer that serves as leader; None if none or several do."""
+        leaders = [x for x in self.synchronizers if x.engine is not None and x.is_leader]
+        return leaders[0] if len(leaders) == 1 else None
+
+    def tip_of(self, synchronizer: SimulatedSynchronizer) -> Key | None:
+        """Returns the newest record in a synchronizer's store."""
+        return self.oracle.lineages.tips.get(synchronizer.identity.store_id)
+
+    def is_healthy(self) -> bool:
+        """Returns whether all processes run, one synchronizer leads and the others are in sync."""
+        leader = self.leader()
+        if leader is None or leader.engine is None or not leader.leadership.holds():
+            return False
+        if not all(x.is_running for x in (self.lease_store, *self.synchronizers, *self.learners)):
+            return False
+        state, in_sync = leader.engine.core.state, self.lease_store.data.in_sync or ()
+        live = {learner.learner_id for learner in state.roster.live()}
+        return (
+            state.committed > 0
+            and all(x.identity.store_id in in_sync for x in self.synchronizers)
+            and all(
+                x.leadership.leader_address() in {leader.address, ""} for x in self.synchronizers
+            )
+            and all(learner.learner_id in live for learner in self.learners)
+        )
+
+    def describe(self) -> str:
+        """Returns the state of every process, for the message of a failure."""
+        now, data = self.scheduler.now, self.lease_store.data
+        lines = [f"t={now:.2f}, replication {self.settings.replication}"]
+        for synchronizer in self.synchronizers:
+            state = "dead"
+            if synchronizer.is_alive and hasattr(synchronizer, "leadership"):
+                core = synchronizer.leadership.core
+                state = f"{core.role} term {core.term}, {core.why_waiting}"
+            lines.append(
+                f"{synchronizer.name}: {state}; newest record {self.tip_of(synchronizer)}; "
+                f"in sync {synchronizer.identity.in_sync}"
+            )
+            if (engine := synchronizer.engine) is not None:
+                lines += [f"  waits: {wait}" for wait, _ in engine.core.waits(now)]
+                roster = engine.core.state.roster
+                lines += [f"  {x.learner_id} {x.state} {x.incarnation}" for x in roster]
+        in_sync = None if data.in_sync is None else sorted(data.in_sync)
+        lines.append(f"lease store: term {data.term}, in sync {in_sync}, {data.lease}")
+        for learner in self.learners:
+            state = "dead"
+            if learner.is_alive and learner.exchange is not None:
+                link = learner.exchange.connection
+                state = f"{link.state}, online {link.online} {link.reason} {link.detail}"
+            lines.append(f"{learner.name}: {state}")
+        return "\n".join(lines)
+
+
+def _tensors(num_fragments: int) -> list[TensorSpec]:
+    embedding = TensorSpec(name="embedding", shape=(2, 2), dtype="float32", role=Role.EMBEDDING)
+    return [embedding] + [
+        TensorSpec(name=f"layer{i}", shape=(3,), dtype="float32", role=Role.BODY)
+        for i in range(num_fragments)
+    ]

@@ -1,0 +1,182 @@
+"""Runs the simulation of one seed: draws a fleet and its faults, then checks that it converges."""
+
+from __future__ import annotations
+
+import contextlib
+import gc
+import logging
+import random
+import warnings
+from collections import Counter
+from collections.abc import Iterator
+from dataclasses import dataclass, replace
+from typing import Any, Final
+
+from decoupled_diloco.settings import RunSettings
+from diloco_fleet.simulation.convergence import check_convergence, run_until
+from diloco_fleet.simulation.faults import Faults, Profile
+from diloco_fleet.simulation.fleet import Fleet
+from diloco_fleet.simulation.loop import Scheduler
+from diloco_fleet.simulation.lost_hub import LostHub
+from diloco_fleet.simulation.oracle import BeyondGuaranteesError
+
+_PROFILE_WEIGHTS: Final = {
+    Profile.CALM: 3,
+    Profile.LEARNERS: 12,
+    Profile.SINGLE: 40,
+    Profile.MULTI: 42,
+    Profile.RESTORED_LEASE_STORE: 3,
+}
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Outcome:
+    """The figures of a simulation that broke no invariant.
+
+    Attributes:
+        seed: its seed.
+        profile: which faults it had.
+        replication: its replication mode.
+        num_rounds: rounds published.
+        rounds_lost: versions that a learner held and that are not on the final lineage.
+        num_terms: terms that were won.
+        participation: contributors over live learners, in the last term.
+        measured_h: inner steps between two merges of one fragment, over the setting.
+        longest_gap_s: longest virtual time without a publication.
+        counts: faults and outcomes, by name.
+    """
+
+    seed: int
+    profile: Profile
+    replication: str
+    num_rounds: int
+    rounds_lost: int
+    num_terms: int
+    participation: float
+    measured_h: float
+    longest_gap_s: float
+    counts: Counter[str]
+
+
+def run_seed(seed: int, *, is_hub_lost: bool = False, **settings: Any) -> Outcome:  # noqa: ANN401
+    """Runs one simulation; the same arguments give the same outcome.
+
+    Args:
+        seed: decides the fleet, its faults and all timing.
+        is_hub_lost: plays the lost-hub scenario instead of drawn faults.
+        **settings: run settings that replace the drawn ones.
+
+    Raises:
+        Exception: an invariant broke (``AssertionError``) or the shipped code failed. A note gives
+            the command that repeats it, and the state of the fleet.
+    """
+    rng = random.Random(seed)
+    profile = Profile.LOST_HUB if is_hub_lost else profile_of(seed)
+    num_synchronizers = 3 if rng.random() < (0.5 if is_hub_lost else 0.2) else 2
+    fleet = Fleet(replace(draw_settings(rng, profile), **settings), num_synchronizers, rng)
+    faults = LostHub(fleet, rng) if is_hub_lost else Faults(fleet, rng, profile)
+    with running(fleet):
+        try:
+            faults.start()
+            run_until(fleet, faults.limit_s, faults.is_finished)
+            faults.stop()
+            lost = check_convergence(fleet)
+            faults.check_lost(lost)
+        except BeyondGuaranteesError:
+            fleet.counts["beyond_guarantees"] += 1
+            lost = set()
+        except Exception as error:
+            command = f"python -m diloco_fleet.simulation {'--lost-hub ' * is_hub_lost}{seed}"
+            error.add_note(f"seed {seed} ({profile}): repeat with `{command}`\n{fleet.describe()}")
+            raise
+        return _outcome(seed, profile, fleet, len(lost))
+
+
+def profile_of(seed: int) -> Profile:
+    """Returns which faults a seed has, unless the hub is lost."""
+    rng = random.Random(f"profile {seed}")
+    return rng.choices(list(_PROFILE_WEIGHTS), list(_PROFILE_WEIGHTS.values()))[0]
+
+
+def draw_settings(rng: random.Random, profile: Profile) -> RunSettings:
+    """Draws the settings of a small run with short time-outs."""
+    num_fragments = rng.randint(3, 5)
+    has_stable_synchronizers = profile in {Profile.CALM, Profile.LEARNERS}
+    return RunSettings(
+        run_id="simulated",
+        num_learners=rng.randint(2, 4),
+        quorum=1 if has_stable_synchronizers else rng.choice((1, 1, 2)),
+        num_fragments=num_fragments,
+        sync_interval=num_fragments * rng.choice((1, 1, 2)),
+        overlap=rng.choice((1, 2)),
+        startup_wait_s=2.0,
+        granularity=rng.choice(("tensor", "fragment")),
+        merge=rng.choice(("rda", "rda", "average")),
+        codec_up="fp32",
+        codec_down=rng.choice(("bf16", "bf16", "fp32")),
+        retained_updates=rng.choice((1, 4)),
+        heartbeat_interval_s=0.5,
+        heartbeat_timeout_s=2.0,
+        lease_timeout_s=rng.choice((0.8, 1.5)),
+        replication=rng.choices(("one", "off", "one-or-degrade"), (15, 3, 2))[0],
+        push_floor_s=0.4,
+        push_timeout_s=2.5,
+    )
+
+
+@contextlib.contextmanager
+def running(fleet: Fleet) -> Iterator[None]:
+    """Starts a fleet, and unwinds all its tasks afterwards.
+
+    Meanwhile the garbage collector is off, because the moment at which it finalizes a generator
+    would change the order of events. Logging is off too, except that a logged exception fails the
+    simulation.
+    """
+    level, was_collecting = logging.root.manager.disable, gc.isenabled()
+    handler = _FailOnLoggedException(fleet.scheduler)
+    logging.disable(logging.WARNING)
+    logging.root.addHandler(handler)
+    gc.disable()
+    with warnings.catch_warnings():
+        # A task that is cancelled before its first step never awaits its arguments.
+        warnings.filterwarnings("ignore", "coroutine .* was never awaited")
+        try:
+            fleet.start()
+            yield
+        finally:
+            logging.disable(logging.CRITICAL)
+            fleet.scheduler.close()
+            logging.root.removeHandler(handler)
+            logging.disable(level)
+            if was_collecting:
+                gc.enable()
+
+
+class _FailOnLoggedException(logging.Handler):
+    """The shipped code logs a traceback only for an error that it did not expect."""
+
+    def __init__(self, scheduler: Scheduler) -> None:
+        super().__init__()
+        self._scheduler = scheduler
+
+    def emit(self, record: logging.LogRecord) -> None:
+        if record.exc_info and record.exc_info[1] is not None:
+            self._scheduler.fail(record.exc_info[1])
+
+
+def _outcome(seed: int, profile: Profile, fleet: Fleet, rounds_lost: int) -> Outcome:
+    leader = fleet.leader()
+    engine = None if leader is None else leader.engine
+    measured_h = 0.0 if engine is None else engine.ledger.measured_h
+    return Outcome(
+        seed=seed,
+        profile=profile,
+        replication=fleet.settings.replication,
+        num_rounds=fleet.oracle.num_rounds_published,
+        rounds_lost=rounds_lost,
+        num_terms=fleet.counts["terms"],
+        participation=0.0 if engine is None else engine.ledger.participation,
+        measured_h=measured_h / fleet.settings.sync_interval,
+        longest_gap_s=fleet.oracle.longest_gap_s,
+        counts=fleet.counts.copy(),
+    )
