@@ -15,6 +15,7 @@ import torch
 
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.layout import Layout
+from decoupled_diloco.logs import StartUp
 from decoupled_diloco.versions import Version
 from learner_client.buffers import BufferPool
 from learner_client.captures import Capture, PushWork
@@ -50,6 +51,8 @@ class Exchange:
         self._learner_id = learner_id
         self._on_change = on_change
         self._connection = Connection()
+        self._start_up = StartUp()
+        self._offline_level = logging.WARNING
         self._pending: PendingUpdates[Update] = PendingUpdates()
         self._captures: dict[int, Capture] = {}
         self._bases: dict[int, torch.Tensor] = {}
@@ -99,14 +102,14 @@ class Exchange:
         with self._lock:
             return dict(self._bases)
 
-    def say(self, change: Change | None) -> None:
-        """Logs a change of state and hands it on."""
+    def say(self, change: Change | None, fault_level: int = logging.WARNING) -> None:
+        """Logs a change of state, at ``fault_level`` where it is a fault, and hands it on."""
         if change is None:
             return
         self.tally.offline.heed(online=change.online)
         is_fault = not change.online and change.state is not State.LEFT
         is_fault = is_fault or change.reason == Reason.QUARANTINED
-        level = logging.WARNING if is_fault or change.state in _BAD else logging.INFO
+        level = fault_level if is_fault or change.state in _BAD else logging.INFO
         mode = "online" if change.online else "offline"
         text = f"{self._learner_id}: {change.state}, {mode}"
         if change.reason:
@@ -155,6 +158,7 @@ class Exchange:
             return
         with self._lock:
             change = self._connection.up()
+        self._start_up.end()
         self.say(change)
 
     def lost(self, error: DilocoError) -> None:
@@ -162,7 +166,11 @@ class Exchange:
         with self._lock:
             self._connection.happened(Event.LOST)
             change = self._connection.down(error.reason, error.message)
-        self.say(change)
+        level = self._start_up.level(error.reason)
+        if change is None and level > self._offline_level:
+            _LOG.log(level, "%s: still waits for a synchronizer: %s", self._learner_id, error)
+        self._offline_level = level
+        self.say(change, level)
 
     def waits(self, reason: str, detail: str) -> None:
         """Says once what is waited for."""

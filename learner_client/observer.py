@@ -6,7 +6,7 @@ import asyncio
 import contextlib
 import logging
 import random
-from collections.abc import AsyncGenerator, AsyncIterator
+from collections.abc import AsyncGenerator
 from dataclasses import dataclass
 
 import torch
@@ -61,7 +61,7 @@ class Observer:
         self._backoff = Backoff()
         self._away = False
 
-    async def follow(self) -> AsyncIterator[Published]:
+    async def follow(self) -> AsyncGenerator[Published, None]:
         """Yields the published copy whenever everything committed so far is held.
 
         Reconnects by itself, to another synchronizer where that leads by now. Whoever takes its
@@ -73,9 +73,10 @@ class Observer:
         while True:
             try:
                 await self._search.settle()
-                async for published in self._watch():
-                    self._came_back()
-                    yield published
+                async with contextlib.aclosing(self._watch()) as copies:
+                    async for published in copies:
+                        self._came_back()
+                        yield published
                 error = DilocoError(Reason.UNAVAILABLE, "the synchronizer ended the stream")
             except DilocoError as caught:
                 error = caught

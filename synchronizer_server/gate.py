@@ -28,6 +28,7 @@ class PublishGate:
 
     Attributes:
         on_hold: told why the waiting round is held back (reason and detail; empty: no longer).
+        is_ending: whether no round opens any more, so that a standby is not missed.
     """
 
     def __init__(
@@ -46,6 +47,7 @@ class PublishGate:
         self._clock = clock
         self._tell = tell
         self.on_hold: Callable[[str, str], None] = lambda *_: None
+        self.is_ending: Callable[[], bool] = lambda: False
         self._changed = asyncio.Event()
         self._released: asyncio.Future[replication.Release] | None = None
         self._writes: set[asyncio.Task[None]] = set()
@@ -139,7 +141,8 @@ class PublishGate:
 
     def lost(self, standby_id: str) -> None:
         """A standby's stream is over."""
-        logger.warning("standby %s is gone", standby_id)
+        level = logging.INFO if self.is_ending() else logging.WARNING
+        logger.log(level, "standby %s is gone", standby_id)
         held = self._held()
         self._do(self.core.lost(standby_id, lease_held=held, now=self._clock()))
 

@@ -21,6 +21,9 @@ from synchronizer_server.membership.lease_base import LeaseKeeper, LeaseView
 
 logger = logging.getLogger(__name__)
 
+STOPPING: Final = "the process stops"
+"""The one reason for stepping down that is no fault."""
+
 _REACHABLE: Final = "reachable"
 
 AskPeers = Callable[[], Awaitable[Collection[lease.Peer]]]
@@ -297,7 +300,8 @@ class Leadership:
                         self.heard(self.claim())
                     self._wake()
                 case lease.StepDown():
-                    logger.warning("leads no longer: %s", effect.reason)
+                    level = logging.INFO if effect.reason == STOPPING else logging.WARNING
+                    logger.log(level, "leads no longer: %s", effect.reason)
                     self._forget_standbys()
                     self._wake()
         if self.core.role is Role.FOLLOWING:

@@ -19,7 +19,7 @@ from synchronizer_server.core.lease_values import Role
 from synchronizer_server.election import Election
 from synchronizer_server.engine import Engine
 from synchronizer_server.heartbeats import run_heartbeats
-from synchronizer_server.leadership import Leadership
+from synchronizer_server.leadership import STOPPING, Leadership
 from synchronizer_server.promotion import PromotionDesk
 from synchronizer_server.refusals import Refusals
 from synchronizer_server.replicas import Replicas
@@ -122,7 +122,7 @@ class Node:
                     return
                 await self._lead(stopping, election)
         finally:
-            await election.leadership.give_up("the process stops")
+            await election.leadership.give_up(STOPPING)
             await _cancel(ticking)
 
     # -- following -------------------------------------------------------------------------------
@@ -216,6 +216,8 @@ class Node:
             parts.replicas.gate.on_hold = lambda reason, detail: _ignore(
                 engine.handle(ev.RoundHeld(reason=reason, detail=detail))
             )
+            state = engine.core.state
+            parts.replicas.gate.is_ending = lambda: state.finished or state.draining
             engine.spawn(parts.replicas.run())
         if parts.tape is not None:
             engine.spawn(parts.tape.run(engine.tell))

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import dataclasses
 import logging
 import os
-from collections.abc import AsyncIterator
+from collections.abc import AsyncGenerator
 
 from decoupled_diloco.errors import EXIT_DRAINED, EXIT_OK
 from decoupled_diloco.journal import Journal
@@ -139,18 +140,19 @@ class Evaluator:
         logger.info("the model is in %s", folder)
 
 
-async def _follow(observer: Observer, stop: StopRequest) -> AsyncIterator[Published | None]:
-    """Yields published copies; None once the process is asked to stop."""
-    copies = aiter(observer.follow())
-    while True:
-        reading = asyncio.ensure_future(anext(copies))
-        while not reading.done():
-            await asyncio.wait({reading}, timeout=0.2)
-            if stop.is_set() and not reading.done():
+async def _follow(observer: Observer, stop: StopRequest) -> AsyncGenerator[Published, None]:
+    """Yields published copies until the process is asked to stop."""
+    async with contextlib.aclosing(observer.follow()) as copies:
+        while True:
+            reading = asyncio.ensure_future(anext(copies))
+            try:
+                while not (await asyncio.wait({reading}, timeout=0.2))[0]:
+                    if stop.is_set():
+                        return
+            finally:
                 reading.cancel()
-                yield None
-                return
-        yield reading.result()
+                await asyncio.wait({reading})  # a generator cannot be closed while it runs
+            yield reading.result()
 
 
 async def _run(
@@ -165,11 +167,9 @@ async def _run(
         on_move=evaluator.moved,
     )
     newest: Published | None = None
+    copies = _follow(Observer(search, evaluator.layout, evaluator.run, name="evaluator"), stop)
     try:
-        observer = Observer(search, evaluator.layout, evaluator.run, name="evaluator")
-        async for published in _follow(observer, stop):
-            if published is None:
-                break
+        async for published in copies:
             if newest is None and published.global_step > 0:
                 await asyncio.to_thread(evaluator.measure_seed, known=seed_known)
             newest = published
@@ -179,6 +179,7 @@ async def _run(
                 await asyncio.to_thread(evaluator.export, published)
                 return EXIT_OK
     finally:
+        await copies.aclose()  # or the loop's shutdown closes the nested streams in any order
         await search.transport.aclose()
     if newest is not None:
         evaluator.export(newest)

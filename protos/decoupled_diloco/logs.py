@@ -9,8 +9,11 @@ from __future__ import annotations
 import json
 import logging
 import sys
+import time
 from datetime import UTC, datetime
 from typing import Final, Literal, TextIO
+
+from decoupled_diloco.errors import Reason
 
 LogFormat = Literal["text", "json"]
 LOG_FORMATS: Final[tuple[LogFormat, ...]] = ("text", "json")
@@ -98,6 +101,31 @@ def configure_logging(
     root.addHandler(handler)
     root.setLevel(level)
     logging.captureWarnings(capture=True)
+
+
+class StartUp:
+    """Chooses the log level while a process waits for a leader that it has never reached.
+
+    The processes of a fleet start in any order, so at first such a wait is no fault.
+    """
+
+    _PATIENCE_S: Final = 30.0
+    _USUAL: Final = frozenset({Reason.UNAVAILABLE, Reason.STARTING, Reason.NOT_LEADING})
+
+    def __init__(self) -> None:
+        self._began_at: float | None = None
+        self._is_over = False
+
+    def end(self) -> None:
+        """Notes that the leader has answered: every wait from now on is a warning."""
+        self._is_over = True
+
+    def level(self, reason: Reason) -> int:
+        """INFO for a missing leader within 30 s of the first failure, else WARNING."""
+        now = time.monotonic()
+        self._began_at = now if self._began_at is None else self._began_at
+        is_early = not self._is_over and now - self._began_at < self._PATIENCE_S
+        return logging.INFO if is_early and reason in self._USUAL else logging.WARNING
 
 
 class ChangeLogger:

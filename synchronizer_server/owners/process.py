@@ -24,6 +24,7 @@ from decoupled_diloco.channel import (
 from decoupled_diloco.claims import claim_from
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
 from decoupled_diloco.layout import Layout, layout_in
+from decoupled_diloco.logs import StartUp
 from decoupled_diloco.platforms import this_platform
 from decoupled_diloco.security.handshake import Examiner
 from decoupled_diloco.settings import RunSettings
@@ -84,7 +85,8 @@ class OwnerProcess:
             self.service, self._ports.server
         )
         self.address = settings.advertise or str(Address(host, self._ports.port))
-        self._said: dict[str, Reason] = {}
+        self._said: dict[str, tuple[Reason, int]] = {}
+        self._start_up = StartUp()
 
     async def run(self) -> None:
         """Works until it is cancelled.
@@ -99,9 +101,10 @@ class OwnerProcess:
                 error = await self._work_for(peer)
                 if error.reason in _FATAL:
                     raise DilocoError(error.reason, f"{peer}: {error.message}")
-                if self._said.get(peer) is not error.reason:
-                    self._said[peer] = error.reason
-                    level = logging.INFO if error.reason in _USUAL else logging.WARNING
+                is_usual = error.reason in _USUAL
+                level = logging.INFO if is_usual else self._start_up.level(error.reason)
+                if self._said.get(peer) != (error.reason, level):
+                    self._said[peer] = error.reason, level
                     logger.log(level, "waits for a leader; %s: %s", peer, error)
                 await asyncio.sleep(RETRY_S)
         finally:
@@ -131,6 +134,7 @@ class OwnerProcess:
         layout, run = await self._greet(call, orders)
         logger.info("owns fragments of run %s for %s, at %s", run.run_id, peer, self.address)
         self._said.clear()
+        self._start_up.end()
         tickets = TicketDesk(self._settings.max_staged_mb << 20, self._settings.max_peer_mb << 20)
         async with asyncio.TaskGroup() as tasks:
             group = Group(layout, run, tickets, self._runner, tasks.create_task)

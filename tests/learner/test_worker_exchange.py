@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from types import SimpleNamespace
 
 import pytest
 import torch
 
+from decoupled_diloco import logs
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.layout import Strategy, TensorSpec, build_layout
 from decoupled_diloco.settings import RunSettings
@@ -148,3 +150,20 @@ def test_a_failure_reaches_whoever_waits_for_the_first_parameters():
     ended.ended()
     with pytest.raises(DilocoError, match="ended before the parameters came"):
         ended.synced.result(0)
+
+
+@pytest.mark.parametrize("then", ["half a minute passes", "it was connected"])
+def test_missing_synchronizer_is_a_warning_only_after_the_start(then, caplog, monkeypatch):
+    caplog.set_level("INFO")
+    now = [0.0]
+    monkeypatch.setattr(logs, "time", SimpleNamespace(monotonic=lambda: now[0]))
+    exchange, away = Exchange("a"), DilocoError(Reason.UNAVAILABLE, "connection refused")
+    exchange.lost(away)
+    assert [record.levelname for record in caplog.records] == ["INFO"]
+    if then == "it was connected":
+        exchange.up()
+    else:
+        now[0] = 31.0
+    exchange.lost(away)
+    exchange.lost(away)
+    assert [record.levelname for record in caplog.records].count("WARNING") == 1
