@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import dataclasses
 import shutil
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from decoupled_diloco.errors import Reason, UsageError
+from decoupled_diloco.errors import DilocoError, Reason, UsageError
 from diloco_fleet.fleet_settings import Resolved
 from diloco_fleet.run_files import RunFiles
 from learner_client.files import storage_errors
@@ -76,6 +77,26 @@ def with_corpus(files: RunFiles, resolved: Resolved) -> Resolved:
         info = write_corpus_for(trainer, resolved.fleet.value.data, files.data)
     config_for(trainer, info)  # a model that does not fit its data is refused before any start
     return resolved.with_corpus(info.hash, info.num_samples(trainer.sequence_length))
+
+
+def check_stores(files: RunFiles, resolved: Resolved) -> None:
+    """Refuses settings that conflict with a run's stores, before they replace those of the run.
+
+    Raises:
+        UsageError: CONFIG_CONFLICT, naming the setting. A damaged store is left to its
+            synchronizer, since a standby may replace it.
+    """
+    # Not at the top: it imports torch, which takes seconds.
+    from synchronizer_server.stored_settings import check_settings
+
+    trainer_json = "" if resolved.command else resolved.trainer.value.to_json()
+    run = dataclasses.replace(resolved.run.value, trainer_json=trainer_json)
+    for store in (files.store_of(0), files.store_of(1)):
+        try:
+            check_settings(store, run)
+        except DilocoError as error:
+            if error.reason is Reason.CONFIG_CONFLICT:
+                raise
 
 
 def write_run(files: RunFiles, resolved: Resolved) -> None:

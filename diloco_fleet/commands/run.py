@@ -26,7 +26,7 @@ from diloco_fleet.journal import FleetJournal
 from diloco_fleet.local import ENDED_EARLY, Bounds, Outcome, Supervisor, describe_log_tail
 from diloco_fleet.metrics import FLEET, Round, last_outcome, last_round
 from diloco_fleet.plan import Plan, check_machine, make_plan
-from diloco_fleet.prepare import existing_run, new_run, with_corpus, write_run
+from diloco_fleet.prepare import check_stores, existing_run, new_run, with_corpus, write_run
 from diloco_fleet.process import Restart, RestartPolicy
 from diloco_fleet.report_text import summary_lines
 from diloco_fleet.reporting import make_report
@@ -143,6 +143,8 @@ def command(
             return _nothing_to_resume(files)
         check_machine(given, os.environ)
         resolved = with_corpus(files, given)
+        if resume:
+            check_stores(files, resolved)
         plan = make_plan(resolved, files, os.environ, log_format=log_format)
         write_run(files, resolved)
         if plan.redis is not None:

@@ -151,6 +151,18 @@ def fill(path: Path) -> None:
     os.close(descriptor)
 
 
+@pytest.mark.parametrize(
+    ("flag", "name"), [("--learners", "num_learners"), ("--batch-size", "batch_size")]
+)
+def test_resume_with_a_conflicting_setting_changes_nothing(
+    fleet: Fleet, flag: str, name: str
+) -> None:
+    before = fleet.files.config.read_text()
+    resume = ("run", "--run-dir", str(fleet.files.root), "--resume", "--global-steps", "1000")
+    assert_refused(diloco(*resume, flag, "3"), "CONFIG_CONFLICT", name, "not 3")
+    assert fleet.files.config.read_text() == before
+
+
 def test_a_damaged_store_is_refused_and_left_alone(fleet: Fleet) -> None:
     """One flipped byte in the newest fragment: which file, what to do, and nothing is written."""
     terms = sorted((fleet.files.store / "group-000").glob("term-*"))
