@@ -102,26 +102,27 @@ class LearnerCallback:
     def _take_over(self, scheduler: LRScheduler, span: Span | None, *, period: float = 1) -> None:
         """Moves a scheduler by the fleet's progress, one step per ``period`` inner steps."""
         run_length = self._run_steps / period if self._stretch_schedule else 0
-        if span is not None and not run_length and self._progress / period >= span.length:
+        is_complete = 0 < self.learner.settings.total_global_steps <= self._global_step
+        if span and not is_complete and self._progress / period >= (run_length or span.length):
             _LOG.warning(
                 "the fleet is past the end of this learning-rate schedule, so the learner trains "
-                "at its final rate; lengthen the schedule, or give the run total_global_steps"
+                "at its final rate; raise max_steps or the length of the schedule"
             )
         schedule = FleetSchedule(scheduler, span, run_length)
         self._joined.callback(schedule.release)
         self._schedules.append((schedule, period))
         schedule.follow(self._progress / period)
 
-    def _check_limit(self, num_left: float) -> None:
-        """Warns where the trainer's limit, ``num_left`` inner steps away, precedes the run's."""
-        needed = self._run_steps - self._progress
-        if num_left < needed:
+    def _limit_run(self, max_steps: float) -> None:
+        """Lets schedules end at the trainer's own limit, where that comes before the run's end."""
+        if max_steps < self._run_steps:
             _LOG.warning(
-                "the trainer stops after %d more steps, but the run and its learning-rate schedule "
-                "take about %d more; raise max_steps, or lower the run's total_global_steps",
-                num_left,
-                needed,
+                "the trainer stops after %d steps and the run takes about %d, so the learning-rate "
+                "schedule ends early; raise max_steps, or lower the run's total_global_steps",
+                max_steps,
+                self._run_steps,
             )
+            self._run_steps = max_steps
 
     def _step(
         self, num_tokens: int, loss: float | None, num_samples: int | None = None, *, is_last: bool

@@ -71,7 +71,7 @@ class DilocoCallback(LearnerCallback, TrainerCallback):
                 "Trainers with the same data and seed train on the same batches; give each "
                 "learner a ShardedStream, data of its own, or its own data_seed"
             )
-        self._check_limit(state.max_steps - state.global_step)
+        self._limit_run(state.max_steps)
         if can_follow(scheduler := kwargs["lr_scheduler"]):
             span = span_of(scheduler, state.max_steps)
             if span is not None and 0 < args.warmup_steps < 1:

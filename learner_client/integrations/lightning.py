@@ -69,7 +69,7 @@ class DilocoCallback(LearnerCallback, Callback):
         accumulated, limit = trainer.accumulate_grad_batches, trainer.estimated_stepping_batches
         has_limit = 0 <= limit < math.inf
         if has_limit:
-            self._check_limit(limit - trainer.global_step)
+            self._limit_run(limit)
         for config in trainer.lr_scheduler_configs:
             scheduler: Any = config.scheduler
             if config.reduce_on_plateau or not can_follow(scheduler):

@@ -89,11 +89,10 @@ def test_schedule_keeps_its_length_in_an_endless_run_or_on_request(total, option
     assert rates == pytest.approx([1, 0.75, 0.5, 0.25])
 
 
-def test_trainer_whose_limit_comes_first_stays_in_phase_and_warns(tmp_path, caplog):
+def test_trainer_whose_limit_comes_first_ends_its_schedule_there_and_warns(tmp_path, caplog):
     rates = hf_rates(tmp_path, local(huggingface, 20), max_steps=10)
-    assert rates == pytest.approx([1 - step / 20 for step in range(10)], abs=0.051)
-    assert "stops after 10 more steps" in caplog.text
-    assert "about 20 more" in caplog.text
+    assert rates == pytest.approx([1 - step / 10 for step in range(10)])
+    assert "stops after 10 steps and the run takes about 20" in caplog.text
 
 
 def test_fast_learner_waits_at_the_next_global_step(serve, tmp_path):
