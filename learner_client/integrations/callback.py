@@ -14,6 +14,7 @@ from torch import nn
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 
+from decoupled_diloco.config import ENV_PREFIX
 from decoupled_diloco.errors import Reason, UsageError
 from learner_client import Island, Learner, OptimizerState
 from learner_client.integrations.schedule import FleetSchedule, Span
@@ -77,14 +78,18 @@ class LearnerCallback:
     ) -> None:
         self._joined.__exit__(kind, error, trace)
 
-    def _join(self, model: nn.Module, optimizers: Sequence[Optimizer], *, is_resumed: bool) -> None:
+    def _join(
+        self, model: nn.Module, optimizers: Sequence[Optimizer], *, is_resumed: bool, **usual: str
+    ) -> None:
+        """Joins the run; ``usual`` are options that yield to both arguments and variables."""
         self._joined.close()  # a trainer may begin again after an exception that it told nobody
         options = {"inner_state": OptimizerState(model, optimizers), **self._options}
         environ = os.environ if options.get("environ") is None else options["environ"]
+        for name, value in {"recover": "peer", **usual}.items():
+            if options.get(name) is None and not environ.get(ENV_PREFIX + name.upper(), "").strip():
+                options[name] = value
         if is_resumed:  # the trainer's checkpoint has the optimizer's state
             options["recover"] = "params"
-        elif options.get("recover") is None and not environ.get("DILOCO_RECOVER", "").strip():
-            options["recover"] = "peer"
         if dist.is_initialized() and dist.get_world_size() > 1:
             self._learner = self._joined.enter_context(Island(model, **options))
         else:

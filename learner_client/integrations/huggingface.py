@@ -58,8 +58,6 @@ class DilocoCallback(LearnerCallback, TrainerCallback):
         self._tokens_seen = int(state.num_input_tokens_seen)
         self._loss: float | None = None
         optimizer = kwargs["optimizer"]
-        while hasattr(optimizer, "optimizer"):  # Accelerate's wrappers
-            optimizer = optimizer.optimizer
         # With save_only_model, a checkpoint has no state of the optimizer.
         self._join(kwargs["model"], [optimizer], is_resumed=is_resumed and bool(optimizer.state))
         run = self.learner.settings

@@ -10,6 +10,7 @@ from typing import Any
 
 import torch
 from lightning.pytorch import Callback, LightningModule, Trainer
+from lightning.pytorch.callbacks import BaseFinetuning
 from lightning.pytorch.strategies import DDPStrategy, DeepSpeedStrategy, SingleDeviceStrategy
 from lightning.pytorch.utilities.data import extract_batch_size
 from lightning.pytorch.utilities.exceptions import SIGTERMException
@@ -28,6 +29,7 @@ class DilocoCallback(LearnerCallback, Callback):
         Trainer(callbacks=[diloco], max_epochs=-1).fit(module, datamodule)
 
     It has joined by the time ``train_dataloader`` is called, which may use ``diloco.learner``.
+    Beside a ``BaseFinetuning`` callback, ``frozen_weights`` is ``shared`` by default.
 
     Args:
         learner_id: stable id of this learner; ``DILOCO_LEARNER_ID`` by default.
@@ -62,7 +64,13 @@ class DilocoCallback(LearnerCallback, Callback):
 
     def on_fit_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Joins, and writes the published parameters into the module."""
-        self._join(trainer.model, trainer.optimizers, is_resumed=trainer.ckpt_path is not None)
+        unfreezes = any(isinstance(callback, BaseFinetuning) for callback in trainer.callbacks)
+        self._join(
+            trainer.model,
+            trainer.optimizers,
+            is_resumed=trainer.ckpt_path is not None,
+            frozen_weights="shared" if unfreezes else "auto",
+        )
 
     def on_train_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Takes the schedulers over, now that a checkpoint's are restored."""

@@ -129,10 +129,8 @@ def load_settings(
         name, variable = setting.name, prefix + setting.name.upper()
         flag = flags.get(name)
         if flag is not None and flag != ():
-            origins[name], values[name] = (
-                "flag",
-                check_native(setting, flag, f"flag {setting.flag}"),
-            )
+            where = f"flag {setting.flag}"
+            origins[name], values[name] = "flag", check_native(setting, flag, where)
         elif variable in environ:
             text = environ[variable]
             origins[name], values[name] = "env", parse_text(setting, text, f"variable {variable}")

@@ -161,7 +161,7 @@ def test_missing_synchronizer_is_a_warning_only_after_the_start(then, caplog, mo
     exchange.lost(away)
     assert [record.levelname for record in caplog.records] == ["INFO"]
     if then == "it was connected":
-        exchange.up()
+        exchange.connected()
     else:
         now[0] = 31.0
     exchange.lost(away)
