@@ -277,7 +277,8 @@ def resolve(
         raise UsageError(
             Reason.CONFIG_CONFLICT,
             f"num_shards is {trainer.value.num_shards} but {run.value.num_learners} learners are "
-            "planned, and each has a shard of its own; leave num_shards out",
+            "planned, and each has a shard of its own; leave num_shards out of a new run, and "
+            "resume a run with its own num_learners",
         )
     fleet.value.slow_factors(run.value.num_learners)
     if fleet.value.owners:

@@ -57,6 +57,8 @@ class Outside:
         security: how connections to other synchronizers are protected.
         refusals: hears of what is refused.
         tape: how the tape is recorded; None for no tape.
+        record_settings: writes the run's settings into the store. Called once the store has
+            loaded, so that a damaged one is left as it is.
         opener: opens the gRPC channels to other synchronizers.
         rng: draws the term of a forced promotion.
     """
@@ -71,6 +73,7 @@ class Outside:
     security: Security = PLAINTEXT
     refusals: Refusals = field(default_factory=Refusals)
     tape: TapeOptions | None = None
+    record_settings: Callable[[], None] = lambda: None
     opener: ChannelOpener = open_channel
     rng: random.Random = field(default_factory=random.SystemRandom)
 
@@ -108,11 +111,8 @@ async def assemble(
         DilocoError: STORE_CORRUPT, STORE_LOST, RUN_MISMATCH, CONFIG_CONFLICT.
     """
     check_codecs(settings)
-    store, membership = outside.store, outside.membership
-    # Off the loop: a take-over must renew its lease while a large store is read.
-    loaded = await outside.store_runner.submit(store.load)
-    if loaded is None:
-        await _check_not_lost(membership, settings.run_id)
+    store, membership, runner = outside.store, outside.membership, outside.store_runner
+    loaded = await _load(outside, settings.run_id)
     layout = layout_from(store.read_run(), settings) if loaded is not None else None
     claim = claim or _lone_claim(settings, store)
     restored = await _restored(loaded[0], membership, settings) if loaded is not None else None
@@ -131,18 +131,29 @@ async def assemble(
         replicas=replicas,
     )
     if outside.tape is not None:
-        parts.tape = TapeDesk(outside.tape, parts.core.state, restored, outside.store_runner)
+        parts.tape = TapeDesk(outside.tape, parts.core.state, restored, runner)
     engine = Engine(parts, layout)
     parts.committer.make_record = _record_maker(engine)
-    await outside.store_runner.submit(lambda: _begin_term(engine, store, loaded, restored))
+    await runner.submit(lambda: _begin_term(engine, store, loaded, restored))
     _start(engine, store, loaded)
-    engine.snapshots.start(await outside.store_runner.submit(store.snapshots))
+    engine.snapshots.start(await runner.submit(store.snapshots))
     await engine.buffers.load()
     if before_serving is not None:
         await before_serving()
     if loaded is not None:
         await engine.rounds.mark_seeded()  # it may have been away when the run was seeded
     return Assembled(engine=engine, joins=JoinDesk(engine, store))
+
+
+async def _load(
+    outside: Outside, run_id: str
+) -> tuple[RoundRecord, dict[int, FragmentState]] | None:
+    # Off the loop: a take-over must renew its lease while a large store is read.
+    loaded = await outside.store_runner.submit(outside.store.load)
+    if loaded is None:
+        await _check_not_lost(outside.membership, run_id)
+    await outside.store_runner.submit(outside.record_settings)
+    return loaded
 
 
 def _new_core(

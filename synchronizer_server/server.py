@@ -117,10 +117,10 @@ class Server:
             on_event=None if settings.http_address is None else self._history.take,
             refusals=self._refusals,
             tape=_tape_options(settings),
+            record_settings=lambda: record_settings(settings.store, self._run),
         )
         try:
             check_settings(settings.store, self._run, settings.tape_dir)
-            record_settings(settings.store, self._run)
             election = None if keeper is None else self._election(keeper, outside)
             return await self._serve(outside, election)
         finally:

@@ -58,6 +58,7 @@ class StandbyCopy:
         self._follower = self._new_follower()
         self._bidding = False
         await self._follower.load()
+        await self._outside.store_runner.submit(self._outside.record_settings)
         try:
             while True:
                 await self._follow_leader()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import re
 from contextlib import closing
 from pathlib import Path
@@ -31,3 +32,5 @@ def test_healthy_run_logs_no_warning(arguments: tuple[str, ...], tmp_path: Path)
     lines = [line for text in logs.values() for line in text.splitlines()]
     assert [line for line in lines if not INFO.match(line)] == []
     assert fleet.report()["problems"] == []
+    for store in fleet.files.root.glob("store*"):
+        assert json.loads((store / "settings.json").read_text())["num_learners"] == 2

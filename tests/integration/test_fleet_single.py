@@ -159,7 +159,7 @@ def test_resume_with_a_conflicting_setting_changes_nothing(
 ) -> None:
     before = fleet.files.config.read_text()
     resume = ("run", "--run-dir", str(fleet.files.root), "--resume", "--global-steps", "1000")
-    assert_refused(diloco(*resume, flag, "3"), "CONFIG_CONFLICT", name, "not 3")
+    assert_refused(diloco(*resume, flag, "3"), "CONFIG_CONFLICT", name)
     assert fleet.files.config.read_text() == before
 
 

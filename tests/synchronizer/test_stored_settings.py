@@ -182,13 +182,11 @@ def test_store_of_another_run_is_reported_before_its_settings(tmp_path):
     assert caught.value.reason is Reason.RUN_MISMATCH
 
 
-def test_standby_records_an_old_store_and_then_refuses_a_conflict_before_any_election(tmp_path):
-    make_store(tmp_path, SHARDS, evidence="none")
+def test_standby_refuses_a_conflict_before_any_election(tmp_path):
+    make_store(tmp_path, SHARDS)
     standby = ServerSettings(
         address="127.0.0.1:0", store=tmp_path, peers="127.0.0.1:1", redis="redis://127.0.0.1:1"
-    )
-    with pytest.raises(UsageError, match="no key_file"):  # ends it before it calls anything
-        asyncio.run(Server(SHARDS, standby).serve())
+    )  # without a key file it could not get as far as calling either address
     with pytest.raises(UsageError, match="num_learners = 6, not 7"):
         asyncio.run(Server(dataclasses.replace(SHARDS, num_learners=7), standby).serve())
     assert stored_settings(tmp_path)["num_learners"] == 6
