@@ -152,7 +152,8 @@ class Node:
             await _cannot_begin(election.leadership, claim.term, error)
             if self._promotion is not None:
                 self._promotion.cannot_lead(claim.term, error)
-            await asyncio.sleep(_RETRY_S)
+            # A process that stops must not stay long enough to bid for the lease again.
+            await _first_of(asyncio.sleep(_RETRY_S), stopping.wait())
             return
         if election is not None:
             election.leadership.begun()
