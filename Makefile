@@ -28,7 +28,11 @@ export PYTHONDONTWRITEBYTECODE :=
 export PYTHONPYCACHEPREFIX := $(CURDIR)/$(VENV)/bytecode
 
 STAMP := $(VENV)/.installed-$(TORCH)
-PROOFS := $(sort $(subst _,-,$(patsubst benchmarks/proofs/%.py,%,\
+# The module behind each `make proof-NAME`: a benchmark, or the long form of a test.
+PROOF_determinism := tests.simulation.determinism_campaign
+PROOF_failover := tests.integration.failover_campaign
+PROOF_fuzz := tests.simulation.fuzz_campaign
+PROOFS := $(sort determinism failover fuzz $(subst _,-,$(patsubst benchmarks/proofs/%.py,%,\
 	$(filter-out %/__init__.py,$(wildcard benchmarks/proofs/*.py)))))
 EXPERIMENTS = $(subst _,-,$(basename $(notdir $(shell grep -l __main__ benchmarks/paper/*.py))))
 BENCHMARKS = $(basename $(notdir $(shell grep -l __main__ benchmarks/speed/*.py)))
@@ -54,7 +58,7 @@ help:
 	@echo 'make storm        kill learners at random for a minute, beside the same fleet left alone'
 	@echo 'make load         200 learners for a minute, a tenth of them going and coming back every 10 s'
 	@echo 'make fuzz         20,000 messages that are almost right, to every RPC: nothing may change by them'
-	@echo 'make lint         ruff, mypy and buf'
+	@echo 'make lint         ruff, mypy, import-linter and buf'
 	@echo 'make audit        why every pinned package is there, advisories, bills of materials: artifacts/'
 	@echo 'make images       build the container images of compose/ (decoupled-diloco/NAME:dev)'
 	@echo 'make test-containers   run a fleet of containers and test it; starts an engine if need be'
@@ -128,6 +132,7 @@ lint: $(STAMP)
 	@$(BIN)/ruff check --quiet .
 	@$(BIN)/ruff format --quiet --check .
 	@$(BIN)/mypy --no-error-summary
+	@PYTHONPATH=protos $(BIN)/lint-imports --no-cache --no-logo
 	@$(BIN)/buf lint protos
 	@$(BIN)/buf format --diff --exit-code protos
 	@for image in protos/released/*.binpb; do $(BIN)/buf breaking protos --against "$$image"; done
@@ -157,7 +162,7 @@ manifests: $(STAMP)
 # The short form of proof-fuzz; a shorter one is among the tests.
 .PHONY: fuzz
 fuzz: $(STAMP)
-	@$(BIN)/python -u -m benchmarks.proofs.fuzz --messages 20000 $(ARGS)
+	@$(BIN)/python -u -m tests.simulation.fuzz_campaign --messages 20000 $(ARGS)
 
 # The short form of proof-load.
 .PHONY: load
@@ -177,10 +182,10 @@ released-protos: $(STAMP)
 		$(BIN)/python -c 'from decoupled_diloco.protocol import PROTOCOL_VERSION as v; print(v)').binpb"
 
 proof-%: FORCE
-	@if [[ ! -f benchmarks/proofs/$(subst -,_,$*).py ]]; then \
+	@if [[ -z "$(filter $*,$(PROOFS))" ]]; then \
 		echo "error: no proof is called $*; there are: $(or $(PROOFS),none yet)" >&2; exit 64; fi
 	@$(MAKE) --silent --no-print-directory $(STAMP)
-	@$(BIN)/python -u -m benchmarks.proofs.$(subst -,_,$*) $(ARGS) \
+	@$(BIN)/python -u -m $(or $(PROOF_$*),benchmarks.proofs.$(subst -,_,$*)) $(ARGS) \
 		| tee benchmarks/proofs/$*.txt
 
 paper-%: FORCE

@@ -16,8 +16,8 @@ from pathlib import Path
 from typing import Any, Final
 
 from decoupled_diloco.errors import Reason, UsageError
-from decoupled_diloco.snapshots import part_name
-from learner_client.files import storage_errors, write_atomically
+from decoupled_diloco.storage.snapshots import part_name
+from learner_client.checkpoint.files import storage_errors, write_atomically
 
 RUNS_FOLDER: Final = Path("runs")
 """Where runs go when nothing else is said, below the current folder."""
@@ -57,6 +57,17 @@ _WORDS = (
     "lotus",
     "maple",
 )
+
+SYNCHRONIZER: Final = "synchronizer"
+"""The only synchronizer of a fleet; with a standby, a dash and a number follow."""
+
+EVALUATOR: Final = "evaluator"
+FLEET: Final = "fleet"
+
+
+def is_synchronizer(process: str) -> bool:
+    """Says whether a process of this name is a synchronizer."""
+    return process == SYNCHRONIZER or process.startswith(SYNCHRONIZER + "-")
 
 
 @dataclass(frozen=True, slots=True)

@@ -14,8 +14,8 @@ import torch
 import torch.nn.functional as F
 from torch import nn
 
-from diloco_fleet.plan import free_ports
-from diloco_fleet.status import StatusClient
+from diloco_fleet.admin.status import StatusClient
+from diloco_fleet.local.plan import free_ports
 
 CONTEXT = 32
 BATCH = 16

@@ -12,28 +12,28 @@ from typing import TYPE_CHECKING
 if TYPE_CHECKING:
     from decoupled_diloco.security.credentials import Security
     from decoupled_diloco.settings import RunSettings
-    from decoupled_diloco.versions import Version
-    from learner_client.core.connection import Change, State
-    from learner_client.core.leadership import Move
-    from learner_client.data import DataStatus, LeasedData, epoch_order
-    from learner_client.errors import DilocoError, Reason, UsageError
-    from learner_client.inner_state import InnerState, OptimizerState
-    from learner_client.island.island import Island
-    from learner_client.learner import Learner
-    from learner_client.metrics import serve_metrics
-    from learner_client.overhead import Overhead
-    from learner_client.parameters import ModuleParameters, Parameters
-    from learner_client.published.loading import load_published
-    from learner_client.run_info import fetch_settings, wait_for_settings
-    from learner_client.runtime import Runtime
-    from learner_client.snapshots import SnapshotDirectory
-    from learner_client.status import LearnerStatus
-    from learner_client.training_state import (
+    from decoupled_diloco.values.versions import Version
+    from learner_client.checkpoint.snapshots import SnapshotDirectory
+    from learner_client.checkpoint.training_state import (
         SavedLearner,
         TrainingState,
         load_training_state,
         save_training_state,
     )
+    from learner_client.core.connection import Change, State
+    from learner_client.core.leadership import Move
+    from learner_client.data.leased_data import DataStatus, LeasedData, epoch_order
+    from learner_client.errors import DilocoError, Reason, UsageError
+    from learner_client.island.island import Island
+    from learner_client.learner import Learner
+    from learner_client.model.inner_state import InnerState, OptimizerState
+    from learner_client.model.parameters import ModuleParameters, Parameters
+    from learner_client.monitoring.metrics import serve_metrics
+    from learner_client.monitoring.overhead import Overhead
+    from learner_client.monitoring.status import LearnerStatus
+    from learner_client.published.loading import load_published
+    from learner_client.transport.run_info import fetch_settings, wait_for_settings
+    from learner_client.transport.runtime import Runtime
 
 __all__ = [
     "Change",
@@ -71,23 +71,23 @@ __all__ = [
 _HOMES = {
     "decoupled_diloco.security.credentials": ("Security",),
     "decoupled_diloco.settings": ("RunSettings",),
-    "decoupled_diloco.versions": ("Version",),
+    "decoupled_diloco.values.versions": ("Version",),
     "learner_client.core.connection": ("Change", "State"),
     "learner_client.core.leadership": ("Move",),
-    "learner_client.data": ("DataStatus", "LeasedData", "epoch_order"),
+    "learner_client.data.leased_data": ("DataStatus", "LeasedData", "epoch_order"),
     "learner_client.errors": ("DilocoError", "Reason", "UsageError"),
-    "learner_client.inner_state": ("InnerState", "OptimizerState"),
+    "learner_client.model.inner_state": ("InnerState", "OptimizerState"),
     "learner_client.island.island": ("Island",),
     "learner_client.learner": ("Learner",),
-    "learner_client.metrics": ("serve_metrics",),
-    "learner_client.overhead": ("Overhead",),
-    "learner_client.parameters": ("ModuleParameters", "Parameters"),
+    "learner_client.monitoring.metrics": ("serve_metrics",),
+    "learner_client.monitoring.overhead": ("Overhead",),
+    "learner_client.model.parameters": ("ModuleParameters", "Parameters"),
     "learner_client.published.loading": ("load_published",),
-    "learner_client.run_info": ("fetch_settings", "wait_for_settings"),
-    "learner_client.runtime": ("Runtime",),
-    "learner_client.snapshots": ("SnapshotDirectory",),
-    "learner_client.status": ("LearnerStatus",),
-    "learner_client.training_state": (
+    "learner_client.transport.run_info": ("fetch_settings", "wait_for_settings"),
+    "learner_client.transport.runtime": ("Runtime",),
+    "learner_client.checkpoint.snapshots": ("SnapshotDirectory",),
+    "learner_client.monitoring.status": ("LearnerStatus",),
+    "learner_client.checkpoint.training_state": (
         "SavedLearner",
         "TrainingState",
         "load_training_state",

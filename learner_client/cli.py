@@ -10,10 +10,10 @@ from typing import Any, TypeVar
 import click
 
 from decoupled_diloco import fault_points
-from decoupled_diloco.channel import tune_allocator
-from decoupled_diloco.config import cli_errors, click_options, load_settings
-from decoupled_diloco.logs import configure_logging
-from learner_client.settings import EvaluatorSettings, LearnerSettings
+from decoupled_diloco.config.loading import cli_errors, click_options, load_settings
+from decoupled_diloco.rpc.channel import tune_allocator
+from decoupled_diloco.telemetry.logs import configure_logging
+from learner_client.config.settings import EvaluatorSettings, LearnerSettings
 
 T = TypeVar("T")
 

@@ -23,41 +23,46 @@ from decoupled_diloco import fault_points
 from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.security.credentials import Security
 from decoupled_diloco.settings import RunSettings
-from learner_client import termination
-from learner_client.boundary import Boundary
-from learner_client.buffer_sync import BufferSync
-from learner_client.checkpoint import SavedState, saved_state_from
-from learner_client.core.connection import Change
+from decoupled_diloco.values.versions import Incarnation, Version
+from learner_client.checkpoint.saved_state import SavedState, saved_state_from
+from learner_client.checkpoint.snapshots import PartExchange, SnapshotDirectory
+from learner_client.checkpoint.training_state import SavedLearner, TrainingState
+from learner_client.config.environment import read_environment
+from learner_client.core.connection import Change, State
 from learner_client.core.leadership import Move
-from learner_client.dialling import search_for
-from learner_client.divergence import DivergenceGuard
-from learner_client.environment import read_environment
-from learner_client.exchange import Exchange
-from learner_client.hooks import GlobalSchedule, StepHooks, optimizer_options
-from learner_client.inner_state import InnerState
-from learner_client.inner_work import InnerWork
-from learner_client.journal import LearnerJournal
-from learner_client.learner_view import LearnerView
-from learner_client.link import Identity
-from learner_client.local import LocalRun, local_settings
-from learner_client.model_checks import check_single_process
-from learner_client.module_buffers import buffers_of
-from learner_client.monitor import Monitor
-from learner_client.parameters import KnowsModel, ModuleParameters, Parameters, without_ddp
-from learner_client.runtime import Runtime
-from learner_client.snapshots import PartExchange, SnapshotDirectory
-from learner_client.status import not_joined
-from learner_client.training_state import SavedLearner, TrainingState
+from learner_client.data.leased_data import LeasedData
+from learner_client.model.checks import check_single_process
+from learner_client.model.inner_state import InnerState
+from learner_client.model.module_buffers import buffers_of
+from learner_client.model.parameters import KnowsModel, ModuleParameters, Parameters, without_ddp
+from learner_client.model.weight_copies import WeightCopiesAdapter
+from learner_client.monitoring.journal import LearnerJournal
+from learner_client.monitoring.metrics import LearnerCollector
+from learner_client.monitoring.monitor import Monitor
+from learner_client.monitoring.overhead import Overhead, OverheadMeter
+from learner_client.monitoring.status import LearnerStatus, not_joined, status_of
+from learner_client.state.exchange import Exchange
+from learner_client.state.grants import Grant
+from learner_client.step import termination
+from learner_client.step.batching import Batching
+from learner_client.step.boundary import Boundary
+from learner_client.step.divergence import DivergenceGuard
+from learner_client.step.hooks import GlobalSchedule, StepHooks, optimizer_options
+from learner_client.sync.buffer_sync import BufferSync
+from learner_client.sync.inner_work import InnerWork
+from learner_client.sync.link import Identity
+from learner_client.sync.local import LocalRun, local_settings
+from learner_client.sync.worker import Worker
 from learner_client.transport.base import Transport
-from learner_client.weight_copies import WeightCopiesAdapter
-from learner_client.worker import Worker
+from learner_client.transport.leaders import LeaderSearch, search_for
+from learner_client.transport.runtime import Runtime
 
 _LOG = logging.getLogger(__name__)
 _CLOSE_S: Final = 5.0
 _ADOPT_S: Final = 10.0
 
 
-class Learner(LearnerView):
+class Learner(Batching):
     """Connects an existing PyTorch training loop to a Decoupled DiLoCo run.
 
     ::
@@ -115,10 +120,15 @@ class Learner(LearnerView):
         training_state: copies everything that the loop depends on (`TrainingState.capture`);
             called within ``step`` where a snapshot is due.
 
+    Attributes:
+        metrics: the Prometheus collector, for a registry or for ``serve_metrics``.
+        trace: records this learner's timing for the run's tape.
+
     Raises:
         UsageError: where model or arguments cannot be right.
     """
 
+    _search: LeaderSearch | None = None
     _saved: SavedState | None = None
     _worker: Worker | LocalRun | None = None
     _task: asyncio.Task[None] | None = None
@@ -165,7 +175,7 @@ class Learner(LearnerView):
         if self._uses_grpc and transport is None:
             address = address or defaults.required("address")
         self._identity = self._identify(learner_id, run_id, labels)
-        name, security = self._identity.learner_id, security or defaults.security()
+        security = security or defaults.security()
         self._is_metrics_public = security.insecure or defaults.is_page_open
         self._monitor = Monitor(
             journal or defaults.journal,
@@ -173,7 +183,7 @@ class Learner(LearnerView):
             on_change,
             on_move,
         )
-        super().__init__(name, Exchange(name, on_change=self._monitor.on_change), security)
+        self._set_up_exchange(security)
         self._join_timeout_s, self._runtime = join_timeout_s, runtime
         self._hooks = StepHooks(model, optimizer, tokens_per_step, weight_copies)
         self._schedule = GlobalSchedule(scheduler)
@@ -189,11 +199,20 @@ class Learner(LearnerView):
     ) -> Identity:
         if learner_id is None:
             learner_id = self._defaults.required("learner_id") if self._uses_grpc else "local"
+        if not learner_id:
+            raise UsageError(Reason.CONFIG_INVALID, "learner_id is empty; give a stable name")
         return Identity(
             learner_id=learner_id,
             run_id=self._defaults.run_id if run_id is None else run_id,
             labels={"pid": str(os.getpid()), "host": socket.gethostname(), **(labels or {})},
         )
+
+    def _set_up_exchange(self, security: Security) -> None:
+        name = self._identity.learner_id
+        self._exchange = Exchange(name, on_change=self._monitor.on_change)
+        self._meter = OverheadMeter()
+        self.metrics = LearnerCollector(name, self._exchange, self._meter, security)
+        self.trace = self._exchange.trace
 
     def _set_up_state(
         self,
@@ -350,6 +369,81 @@ class Learner(LearnerView):
         is_done = self._boundary.catch_up(until, timeout_s if has_thread else 0.0)
         self._schedule.follow(self.global_step)
         return is_done
+
+    # -- where the learner stands ------------------------------------------------------------
+
+    @property
+    def finished(self) -> bool:
+        """True once the run is complete."""
+        if self._exchange.connection.state is State.FINISHED:
+            return True
+        total = self.settings.total_global_steps
+        return total > 0 and self.global_step >= total
+
+    @property
+    def draining(self) -> bool:
+        """True once this learner was asked to finish its step and leave."""
+        return self._exchange.connection.state is State.DRAINING
+
+    @property
+    def global_step(self) -> int:
+        """Global step of the newest update applied; learning-rate schedules follow it."""
+        self._granted()
+        return self._exchange.core.global_step
+
+    @property
+    def global_version(self) -> Version:
+        """Term, global step and digest of the newest update applied.
+
+        A global step may come twice, as after going back to a snapshot; a version never does.
+        ``status.versions`` has that of every fragment.
+        """
+        self._granted()
+        versions = self._exchange.core.versions.values()
+        return max(versions, key=lambda v: (v.term, v.global_step, v.digest))
+
+    @property
+    def local_step(self) -> int:
+        """Inner steps over all lives of this learner id: where its data goes on."""
+        self._granted()
+        return self._exchange.core.local_step
+
+    @property
+    def shard(self) -> int:
+        """Data shard of this learner id; below ``settings.num_learners`` where shards are fixed."""
+        return self._granted().shard
+
+    @property
+    def data(self) -> LeasedData:
+        """Which samples to train on, where the run leases its data."""
+        self._granted()
+        return self._exchange.data
+
+    @property
+    def settings(self) -> RunSettings:
+        """Settings of the run, as served."""
+        return self._granted().settings
+
+    @property
+    def incarnation(self) -> Incarnation:
+        """This life of the learner."""
+        return self._granted().incarnation
+
+    @property
+    def overhead(self) -> Overhead:
+        """Time inside ``step``."""
+        return self._meter.read()
+
+    @property
+    def status(self) -> LearnerStatus:
+        """How the learner stands."""
+        address = "" if self._search is None else self._search.leadership.current
+        return status_of(self._exchange, address)
+
+    def _granted(self) -> Grant:
+        if self._exchange.grant is None:
+            raise UsageError(Reason.CONFIG_CONFLICT, "the learner has not joined; enter it first")
+        return self._exchange.grant
 
     # -- saving ----------------------------------------------------------------------------
 

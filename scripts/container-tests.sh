@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# The container tests: builds the images, starts a fleet with compose, and runs tests/containers on it.
+# The container tests: builds the images, starts a fleet with compose, and runs tests/deploy/containers on it.
 # Everything that it made is removed at the end, also after a failure or Ctrl-C.
 #
 #   container-tests.sh [--short] [arguments for pytest]
@@ -77,7 +77,7 @@ scripts/build-images.sh "$IMAGE_TAG"
 step "running tests"
 # In the background: who ends this script does not wait for them.
 PYTEST_DISABLE_PLUGIN_AUTOLOAD=1 CONTAINER_TESTS=1 "$PYTHON" -m pytest -p timeout -p asyncio -q \
-    tests/containers "$@" &
+    tests/deploy/containers "$@" &
 tests=$!
 wait "$tests"
 tests=

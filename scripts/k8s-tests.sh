@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# The cluster tests: applies overlays/local of k8s/ in a namespace of its own, or in TEST_NAMESPACE, and runs tests/k8s.
+# The cluster tests: applies overlays/local of k8s/ in a namespace of its own, or in TEST_NAMESPACE, and runs tests/deploy/k8s.
 # What it made is removed at the end, also after a failure or Ctrl-C.
 #
 #   KUBECONFIG=FILE k8s-tests.sh [arguments for pytest]
@@ -113,7 +113,7 @@ else
 fi
 step "running tests in namespace $K8S_NAMESPACE"
 # In the background: who ends this script does not wait for them.
-PYTEST_DISABLE_PLUGIN_AUTOLOAD=1 "$PYTHON" -m pytest -p timeout -p asyncio -q --timeout 7200 tests/k8s "$@" &
+PYTEST_DISABLE_PLUGIN_AUTOLOAD=1 "$PYTHON" -m pytest -p timeout -p asyncio -q --timeout 7200 tests/deploy/k8s "$@" &
 tests=$!
 wait "$tests"
 tests=

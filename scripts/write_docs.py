@@ -10,10 +10,10 @@ import click
 import pdoc
 import pdoc.render
 
-from decoupled_diloco.setting_fields import Setting, parse_text, settings_of, toml_value, with_unit
-from diloco_fleet import fleet_settings
+from decoupled_diloco.config.fields import Setting, parse_text, settings_of, toml_value, with_unit
 from diloco_fleet.commands import run, simulate
-from diloco_fleet.report_text import markdown_table
+from diloco_fleet.local import settings as fleet_settings
+from diloco_fleet.report.text import markdown_table
 from diloco_fleet.simulation.scale.model import FleetModel
 from learner_client import cli as learner
 from synchronizer_server import cli as synchronizer

@@ -13,15 +13,15 @@ from typing import Any, Final, TypeVar
 import click
 
 from decoupled_diloco import fault_points
-from decoupled_diloco.config import cli_errors, click_options, load_settings
+from decoupled_diloco.config.loading import cli_errors, click_options, load_settings
 from decoupled_diloco.errors import EXIT_OK, Reason, UsageError
-from decoupled_diloco.logs import configure_logging
 from decoupled_diloco.settings import RunSettings
-from synchronizer_server.going_back import LATEST, go_back
+from decoupled_diloco.telemetry.logs import configure_logging
+from synchronizer_server.node.restore import LATEST, go_back
 from synchronizer_server.server import Server, serve_owner
 from synchronizer_server.settings import ServerSettings
 from synchronizer_server.store.disk import DiskStore
-from synchronizer_server.stored_settings import stored_settings
+from synchronizer_server.store.stored_settings import stored_settings
 
 T = TypeVar("T")
 

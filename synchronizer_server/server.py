@@ -13,29 +13,27 @@ from typing import Final
 
 import torch
 
-from decoupled_diloco.channel import (
+from decoupled_diloco.errors import EXIT_DRAINED, EXIT_OK, Reason, UsageError
+from decoupled_diloco.rpc.channel import (
     Address,
     check_target,
     parse_address,
     require_secure,
     tune_allocator,
 )
-from decoupled_diloco.errors import EXIT_DRAINED, EXIT_OK, Reason, UsageError
-from decoupled_diloco.platforms import this_platform
 from decoupled_diloco.settings import RunSettings
+from decoupled_diloco.telemetry.platforms import this_platform
 from decoupled_diloco.v1 import (
     admin_pb2_grpc,
     owner_pb2_grpc,
     replication_pb2_grpc,
     synchronizer_pb2_grpc,
 )
-from synchronizer_server.assembly import Outside
-from synchronizer_server.election import Election, new_election
+from synchronizer_server.election.leadership import Bidder
 from synchronizer_server.http.facts import Sources
 from synchronizer_server.http.history import History
 from synchronizer_server.http.listener import SAY_HTTP, StatusPage
-from synchronizer_server.leadership import Bidder
-from synchronizer_server.loop_delay import LoopDelay
+from synchronizer_server.http.metrics import Metrics, Source, source_of
 from synchronizer_server.membership import (
     LeaseKeeper,
     Membership,
@@ -45,20 +43,22 @@ from synchronizer_server.membership import (
     RedisLease,
     RedisMembership,
 )
-from synchronizer_server.metrics import Metrics, Source, source_of
-from synchronizer_server.node import Node
-from synchronizer_server.owners.process import OwnerProcess
-from synchronizer_server.ports import Ports
-from synchronizer_server.refusals import Refusals
+from synchronizer_server.node.assembly import Outside
+from synchronizer_server.node.election_setup import Election, new_election
+from synchronizer_server.node.node import Node
+from synchronizer_server.node.owner import OwnerProcess
+from synchronizer_server.node.ports import Ports
+from synchronizer_server.rpc.refusals import Refusals
 from synchronizer_server.runner import ThreadRunner
 from synchronizer_server.service.own import OwnerService
 from synchronizer_server.service.replicate import ReplicationService
 from synchronizer_server.service.switchboard import Switchboard, SwitchedAdmin, SwitchedSynchronizer
 from synchronizer_server.settings import ServerSettings
+from synchronizer_server.stats.loop_delay import LoopDelay
 from synchronizer_server.store.disk import DiskStore
 from synchronizer_server.store.identity import StoreIdentity
-from synchronizer_server.stored_settings import check_settings, record_settings
-from synchronizer_server.tape.desk import TapeOptions
+from synchronizer_server.store.stored_settings import check_settings, record_settings
+from synchronizer_server.tape.recording import TapeOptions
 
 logger = logging.getLogger(__name__)
 

@@ -5,11 +5,11 @@ from __future__ import annotations
 from dataclasses import dataclass
 from pathlib import Path
 
-from decoupled_diloco.channel import parse_address
+from decoupled_diloco.config.fields import setting
 from decoupled_diloco.errors import Reason, UsageError
+from decoupled_diloco.rpc.channel import parse_address
 from decoupled_diloco.security.settings import SecuritySettings
-from decoupled_diloco.setting_fields import setting
-from synchronizer_server.limits import PeerBounds
+from synchronizer_server.rpc.limits import PeerBounds
 from synchronizer_server.tape.levels import TAPE_HELP, TAPE_LEVELS
 
 

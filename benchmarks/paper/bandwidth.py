@@ -9,10 +9,10 @@ from functools import partial
 from statistics import fmean
 from typing import Any
 
-from benchmarks.output import SEEDS, publish, spread
+from benchmarks.harness.output import SEEDS, publish, spread
 from decoupled_diloco.settings import RunSettings
-from diloco_fleet.plots import new_figure
-from diloco_fleet.report_text import markdown_table
+from diloco_fleet.report.plots import new_figure
+from diloco_fleet.report.text import markdown_table
 from diloco_fleet.simulation.scale.baselines import BASELINES
 from diloco_fleet.simulation.scale.model import (
     FleetModel,

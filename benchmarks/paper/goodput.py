@@ -5,11 +5,11 @@ from __future__ import annotations
 import math
 from statistics import fmean
 
-from benchmarks.output import SEEDS, publish, spread
-from decoupled_diloco.setting_fields import with_unit
+from benchmarks.harness.output import SEEDS, publish, spread
+from decoupled_diloco.config.fields import with_unit
 from decoupled_diloco.settings import RunSettings
-from diloco_fleet.plots import new_figure
-from diloco_fleet.report_text import markdown_table
+from diloco_fleet.report.plots import new_figure
+from diloco_fleet.report.text import markdown_table
 from diloco_fleet.simulation.scale.model import (
     COUNT,
     DAY_S,

@@ -25,8 +25,8 @@ from diloco_fleet.replay.run import replay
 from diloco_fleet.replay.trainer import ShippedTrainer
 from diloco_fleet.simulation.scale.model import FleetModel
 from diloco_fleet.simulation.scale.simulate import make_timelines, simulate
-from learner_client.files import write_atomically
-from learner_client.parameters import ModuleParameters
+from learner_client.checkpoint.files import write_atomically
+from learner_client.model.parameters import ModuleParameters
 from learner_client.train.corpus import Corpus
 from learner_client.train.evaluate import evaluate
 from learner_client.train.model_config import config_for

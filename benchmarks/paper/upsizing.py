@@ -6,10 +6,10 @@ import math
 from dataclasses import replace
 from statistics import fmean
 
-from benchmarks.output import SEEDS, publish, spread
+from benchmarks.harness.output import SEEDS, publish, spread
 from decoupled_diloco.settings import RunSettings
-from diloco_fleet.plots import new_figure
-from diloco_fleet.report_text import markdown_table
+from diloco_fleet.report.plots import new_figure
+from diloco_fleet.report.text import markdown_table
 from diloco_fleet.simulation.scale.model import (
     INNER_STATE_BITS,
     PARAMETER_BITS,

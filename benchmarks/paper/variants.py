@@ -8,7 +8,7 @@ from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.v1.trace_pb2 import TraceEntry
 from diloco_fleet.replay.host import LocalHost
 from diloco_fleet.replay.traces import Who
-from learner_client.training_state import Tensors
+from learner_client.checkpoint.training_state import Tensors
 
 
 def with_outer_decay(run: RunSettings, num_rounds: int, global_step: int) -> RunSettings:

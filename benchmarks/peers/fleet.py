@@ -28,7 +28,7 @@ from benchmarks.peers.job import (
     Job,
 )
 from benchmarks.peers.network import HUB, Network, Node, refusal
-from diloco_fleet.launch import launch_command
+from diloco_fleet.local.launch import launch_command
 from diloco_fleet.replay.stats import stats_of
 from synchronizer_server.tape.reader import Tape
 

@@ -7,7 +7,7 @@ from contextlib import ExitStack
 from pathlib import Path
 from typing import Final
 
-from diloco_fleet.chaos.docker_host import Host
+from diloco_fleet.chaos.host import Host
 
 HUB: Final = "10.77.0.1"
 _QUEUE: Final = ("burst", "128kb", "latency", "100ms")

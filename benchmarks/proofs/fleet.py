@@ -25,8 +25,8 @@ from typing import Any, BinaryIO
 import click
 import torch
 
-from diloco_fleet.metrics import SYNCHRONIZER, Mark, Round, RunMetrics, parse_metrics, read_metrics
-from diloco_fleet.run_files import RunFiles, read_fleet
+from diloco_fleet.report.records import Mark, Round, RunMetrics, parse_metrics, read_metrics
+from diloco_fleet.run_files import SYNCHRONIZER, RunFiles, read_fleet
 
 HERE = Path(__file__).parent
 ROOT = HERE.parents[1]

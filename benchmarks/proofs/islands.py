@@ -24,9 +24,9 @@ import click
 import torch
 
 from decoupled_diloco.errors import EXIT_DRAINED
-from diloco_fleet.metrics import read_metrics
-from diloco_fleet.plan import free_ports
-from diloco_fleet.report import compute_report
+from diloco_fleet.local.plan import free_ports
+from diloco_fleet.report.figures import compute_report
+from diloco_fleet.report.records import read_metrics
 
 EXAMPLE = Path(__file__).resolve().parents[2] / "examples" / "island.py"
 BATCH = 64

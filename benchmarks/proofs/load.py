@@ -34,8 +34,8 @@ from statistics import linear_regression
 import click
 import torch
 
-from benchmarks.load_processes import Synchronizer, Values, stub_processes
-from benchmarks.load_stubs import Plan, Tally
+from benchmarks.load.processes import Synchronizer, Values, stub_processes
+from benchmarks.load.stubs import Plan, Tally
 from decoupled_diloco.errors import EXIT_DRAINED, Reason
 from decoupled_diloco.settings import RunSettings
 

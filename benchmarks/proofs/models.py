@@ -15,9 +15,9 @@ import tempfile
 from collections.abc import Iterator
 from pathlib import Path
 
-from benchmarks.churned_fleet import DILOCO, run_fleet
+from benchmarks.harness.churned_fleet import DILOCO, run_fleet
 from decoupled_diloco.errors import EXIT_USAGE
-from diloco_fleet.metrics import read_metrics
+from diloco_fleet.report.records import read_metrics
 from diloco_fleet.run_files import RunFiles
 
 CASES = (("moe-micro", "muon", "shards"), ("vit-micro", "adamw", "leases"))

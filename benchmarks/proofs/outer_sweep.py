@@ -26,8 +26,15 @@ import click
 import torch
 from torch import Tensor
 
-from benchmarks.outer_sweep_results import STOCK, Run, conclusion, earlier_results, table, write
-from benchmarks.toy_model import (
+from benchmarks.harness.outer_sweep_results import (
+    STOCK,
+    Run,
+    conclusion,
+    earlier_results,
+    table,
+    write,
+)
+from benchmarks.harness.toy_model import (
     Config,
     Data,
     held_out_loss,

@@ -28,7 +28,7 @@ import click
 
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.v1.tape_pb2 import TapeFrame, TapeRound
-from diloco_fleet.chaos.own_fleet import OwnFleet, resolve_shape
+from diloco_fleet.chaos.process.own_fleet import OwnFleet, resolve_shape
 from diloco_fleet.chaos.scenario import FleetShape
 from diloco_fleet.replay.run import hash_of
 from diloco_fleet.replay.stats import stats_of
@@ -47,7 +47,7 @@ import sys
 from pathlib import Path
 
 if "synchronizer_server.cli" in sys.orig_argv:
-    from benchmarks.tape_cost import install
+    from benchmarks.harness.tape_cost import install
 
     install(Path(__file__).with_name("cost.json"))
 """

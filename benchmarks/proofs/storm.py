@@ -35,13 +35,13 @@ import torch
 from decoupled_diloco.errors import EXIT_DRAINED
 from decoupled_diloco.settings import RunSettings
 from diloco_fleet.chaos.judge import Verdict
-from diloco_fleet.chaos.process_injector import ProcessInjector
+from diloco_fleet.chaos.process.injector import ProcessInjector
 from diloco_fleet.chaos.result import Result, write_result
 from diloco_fleet.chaos.runner import Interruption, World, run_scenario
 from diloco_fleet.chaos.scenario import Fault, FaultKind, FleetShape, Hypothesis, Scenario
 from diloco_fleet.chaos.schedule import draw_schedule
 from diloco_fleet.chaos.timeline import write_timeline
-from diloco_fleet.metrics import Evaluation, RunMetrics
+from diloco_fleet.report.records import Evaluation, RunMetrics
 
 HERE = Path(__file__).parent
 LOSS_SHARE = 0.02

@@ -10,13 +10,13 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Final
 
-from benchmarks.load_processes import Synchronizer
-from benchmarks.output import publish
+from benchmarks.harness.output import publish
+from benchmarks.load.processes import Synchronizer
 from benchmarks.speed.measuring import bars, summary
 from benchmarks.speed.stand_in import StandIn
 from decoupled_diloco.v1.tape_pb2 import TapeRound
-from diloco_fleet.chaos.proxy import Proxies
-from diloco_fleet.report_text import markdown_table
+from diloco_fleet.chaos.network.proxy import Proxies
+from diloco_fleet.report.text import markdown_table
 from learner_client import Learner
 from synchronizer_server.tape.reader import Tape
 

@@ -12,12 +12,12 @@ from typing import Any, Final
 
 import click
 
-from benchmarks.output import publish
+from benchmarks.harness.output import publish
 from benchmarks.peers.environments import environments_option, version_of
 from benchmarks.peers.fleet import LOOK_S, OURS, Fleet, is_possible, write_option
 from benchmarks.peers.job import MOST_LIVES, STREAMED_FRAGMENTS, SYNC_INTERVAL, Job
 from benchmarks.speed.measuring import Goal, bars, goals_table, summary
-from diloco_fleet.report_text import markdown_table
+from diloco_fleet.report.text import markdown_table
 
 SYSTEMS: Final = {OURS: (OURS, 5.0), "torchft": ("torchft", 5.0), "torchft-1s": ("torchft", 1.0)}
 """What runs, and its heartbeat time-out: 5 s is the default of both."""

@@ -12,25 +12,25 @@ from typing import Final
 import torch
 from torch import Tensor
 
-from benchmarks.output import publish
+from benchmarks.harness.output import publish
 from benchmarks.speed.measuring import Goal, bars, goals_table, interleaved, ratios, summary
-from decoupled_diloco.channel import tune_allocator
 from decoupled_diloco.codecs import codec_names, get_codec
 from decoupled_diloco.layout import Layout, layout_in
+from decoupled_diloco.rpc.channel import tune_allocator
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.v1.trace_pb2 import ShardPlace, TraceEntry
-from decoupled_diloco.versions import Version
+from decoupled_diloco.values.versions import Version
 from diloco_fleet.replay.host import vector_of
 from diloco_fleet.replay.trainer import ShippedTrainer
-from diloco_fleet.report_text import markdown_table
-from learner_client.feedback import lost_by
+from diloco_fleet.report.text import markdown_table
+from learner_client.sync.feedback import lost_by
 from learner_client.train.corpus import open_corpus, write_corpus
 from learner_client.train.model import ModelConfig
 from learner_client.train.settings import TrainSettings
 from learner_client.train.setup import Setup
 from learner_client.train.tokenizer import build_tokenizer
+from synchronizer_server.fragments.tensors import Staged, TensorBook
 from synchronizer_server.merge.fragment_state import FragmentState
-from synchronizer_server.tensors import Staged, TensorBook
 
 RUN: Final = RunSettings(num_learners=2, codec_down="fp32")
 WARM_UP: Final = 6

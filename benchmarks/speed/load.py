@@ -15,14 +15,14 @@ from typing import Final
 
 import click
 
-from benchmarks.heard_synchronizer import p99_ms, read_delays
-from benchmarks.load_processes import Synchronizer
-from benchmarks.output import publish
+from benchmarks.harness.latency_synchronizer import p99_ms, read_delays
+from benchmarks.harness.output import publish
+from benchmarks.load.processes import Synchronizer
 from benchmarks.proofs.load import Measured
 from benchmarks.speed.measuring import Goal, bars, goals_table, ratios, summary
 from benchmarks.speed.wire_stubs import PATIENT, Crowd, until
-from decoupled_diloco.channel import tune_allocator
-from diloco_fleet.report_text import markdown_table
+from decoupled_diloco.rpc.channel import tune_allocator
+from diloco_fleet.report.text import markdown_table
 from synchronizer_server.cli import _loop_factory
 
 PACE_S: Final = 1.0

@@ -8,8 +8,8 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
-from diloco_fleet.plots import new_figure
-from diloco_fleet.report_text import markdown_table
+from diloco_fleet.report.plots import new_figure
+from diloco_fleet.report.text import markdown_table
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure

@@ -12,15 +12,15 @@ from typing import TYPE_CHECKING, Final
 
 import click
 
-from benchmarks.load_processes import Synchronizer
-from benchmarks.output import publish
+from benchmarks.harness.output import publish
+from benchmarks.load.processes import Synchronizer
 from benchmarks.proofs.load import Measured
 from benchmarks.speed.measuring import Goal, goals_table, summary
 from benchmarks.speed.wire_stubs import PATIENT, Crowd
-from decoupled_diloco.channel import tune_allocator
+from decoupled_diloco.rpc.channel import tune_allocator
 from decoupled_diloco.settings import RunSettings
-from diloco_fleet.plots import new_figure
-from diloco_fleet.report_text import markdown_table
+from diloco_fleet.report.plots import new_figure
+from diloco_fleet.report.text import markdown_table
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure

@@ -8,15 +8,15 @@ from typing import Final
 import torch
 from torch import Tensor
 
-from benchmarks.output import publish
+from benchmarks.harness.output import publish
 from benchmarks.speed.measuring import Goal, bars, goals_table, interleaved, ratios
-from decoupled_diloco.channel import tune_allocator
 from decoupled_diloco.codecs import get_codec
 from decoupled_diloco.layout import Strategy, build_layout
+from decoupled_diloco.rpc.channel import tune_allocator
 from decoupled_diloco.settings import RunSettings
-from learner_client.parameters import ModuleParameters
+from learner_client.model.parameters import ModuleParameters
+from synchronizer_server.fragments.tensors import TensorBook
 from synchronizer_server.merge.outer import OuterSettings, outer_step
-from synchronizer_server.tensors import TensorBook
 
 WIDTH: Final = 1000
 NUM_TENSORS: Final = 16

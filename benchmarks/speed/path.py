@@ -16,16 +16,16 @@ from typing import Final
 
 import click
 
-from benchmarks.load_processes import Synchronizer, Values
-from benchmarks.output import publish
+from benchmarks.harness.output import publish
+from benchmarks.harness.timed_synchronizer import STAGES, read_stages
+from benchmarks.load.processes import Synchronizer, Values
 from benchmarks.speed.measuring import REPEATS, Goal, bars, goals_table, summary
 from benchmarks.speed.stand_in import StandIn
 from benchmarks.speed.streams import open_sender
-from benchmarks.timed_synchronizer import STAGES, read_stages
-from decoupled_diloco.channel import tune_allocator
-from diloco_fleet.plan import free_ports
-from diloco_fleet.report_text import markdown_table
-from diloco_fleet.standby import write_key
+from decoupled_diloco.rpc.channel import tune_allocator
+from diloco_fleet.local.plan import free_ports
+from diloco_fleet.local.standby import write_key
+from diloco_fleet.report.text import markdown_table
 from learner_client import Learner
 
 LEARNERS: Final = 8
@@ -143,7 +143,7 @@ async def start_fleet(stack: AsyncExitStack, durability: str, millions: float) -
     for port, more in flags.items():
         file = root / str(port) / "stages"
         file.parent.mkdir()
-        program = ("benchmarks.timed_synchronizer", str(file))
+        program = ("benchmarks.harness.timed_synchronizer", str(file))
         given = (*FLAGS, *more, "--durability", durability)
         server = Synchronizer(file.parent, LEARNERS, *given, port=port, program=program)
         stack.callback(server.stop)

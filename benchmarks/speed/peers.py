@@ -15,12 +15,12 @@ from typing import Any, Final
 import click
 import torch
 
-from benchmarks.output import publish
+from benchmarks.harness.output import publish
 from benchmarks.peers.environments import PEERS, environments_option, version_of
 from benchmarks.peers.fleet import OURS, Fleet, is_possible, write_option
 from benchmarks.peers.job import Job
 from benchmarks.speed.measuring import Goal, bars, goals_table, ratios, summary
-from diloco_fleet.report_text import markdown_table
+from diloco_fleet.report.text import markdown_table
 
 CELLS: Final = ("25x2", "25x4", "100x2", "100x4")
 LINKS: Final = "0,1000,100"

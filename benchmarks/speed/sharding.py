@@ -15,14 +15,14 @@ from typing import Final
 
 import click
 
-from benchmarks.load_processes import ROOT, Synchronizer, cpu_s_of
-from benchmarks.output import publish
+from benchmarks.harness.output import publish
+from benchmarks.load.processes import ROOT, Synchronizer, cpu_s_of
 from benchmarks.proofs.load import Measured
 from benchmarks.speed.measuring import Goal, bars, goals_table, ratios, summary
 from benchmarks.speed.wire_stubs import PATIENT, Crowd, until
-from decoupled_diloco.channel import tune_allocator
-from diloco_fleet.report_text import markdown_table
-from diloco_fleet.standby import write_key
+from decoupled_diloco.rpc.channel import tune_allocator
+from diloco_fleet.local.standby import write_key
+from diloco_fleet.report.text import markdown_table
 
 PROCESSES: Final = (1, 2, 4)
 FRAGMENTS: Final = 4

@@ -12,13 +12,13 @@ import click
 import numpy as np
 import torch
 
-from benchmarks.load_processes import Synchronizer
-from benchmarks.output import publish
+from benchmarks.harness.output import publish
+from benchmarks.load.processes import Synchronizer
 from benchmarks.speed.measuring import Goal, bars, goals_table
 from benchmarks.speed.stand_in import StandIn
-from decoupled_diloco.channel import tune_allocator
-from diloco_fleet.chaos.proxy import Proxies
-from diloco_fleet.report_text import markdown_table
+from decoupled_diloco.rpc.channel import tune_allocator
+from diloco_fleet.chaos.network.proxy import Proxies
+from diloco_fleet.report.text import markdown_table
 from learner_client import Learner
 
 FRAGMENTS: Final = 24

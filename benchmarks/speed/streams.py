@@ -17,12 +17,12 @@ from typing import Final
 
 import grpc
 
-from decoupled_diloco.channel import add_port, open_channel, server_options, tune_allocator
 from decoupled_diloco.codecs import Stager, iter_chunks, payload_digest
 from decoupled_diloco.protocol import PROTOCOL_VERSION
+from decoupled_diloco.rpc.channel import add_port, open_channel, server_options, tune_allocator
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from decoupled_diloco.v1 import synchronizer_pb2_grpc, types_pb2
-from learner_client.pushes import send
+from learner_client.sync.push_messages import send
 from learner_client.transport import GrpcTransport
 from synchronizer_server.cli import _loop_factory
 

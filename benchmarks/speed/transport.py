@@ -9,13 +9,13 @@ from statistics import linear_regression
 
 import click
 
-from benchmarks.output import publish
+from benchmarks.harness.output import publish
 from benchmarks.speed.measuring import REPEATS, Goal, bars, goals_table, ratios, summary
 from benchmarks.speed.streams import Sample, open_sender
-from decoupled_diloco.channel import tune_allocator
 from decoupled_diloco.codecs import payload_digest
 from decoupled_diloco.protocol import PROTOCOL_VERSION
-from diloco_fleet.report_text import markdown_table
+from decoupled_diloco.rpc.channel import tune_allocator
+from diloco_fleet.report.text import markdown_table
 
 TCP, BARE, PUSH = "raw TCP", "bare gRPC stream", "push"
 

@@ -1,6 +1,6 @@
 """Learners that are only their messages: no model, one payload for every push, updates unread.
 
-Those of `benchmarks.load_stubs` run the whole library, which a machine cannot do a thousand times,
+Those of `benchmarks.load.stubs` run the whole library, which a machine cannot do a thousand times,
 or for 100M parameters, beside the synchronizer that is measured.
 """
 
@@ -16,15 +16,15 @@ from typing import Final, TypeVar
 
 import torch
 
-from benchmarks.load_stubs import TOKENS_PER_STEP
+from benchmarks.load.stubs import TOKENS_PER_STEP
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.protocol import PROTOCOL_VERSION
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from decoupled_diloco.v1 import types_pb2
-from learner_client.pushes import encode, send
-from learner_client.routes import Routes
-from learner_client.tasks import cancel
+from learner_client.sync.push_messages import encode, send
+from learner_client.sync.routes import Routes
 from learner_client.transport import GrpcTransport
+from learner_client.transport.tasks import cancel
 
 T = TypeVar("T")
 

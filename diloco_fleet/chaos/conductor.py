@@ -17,7 +17,7 @@ from diloco_fleet.chaos.sample import Progress, Sample, advance, begin
 from diloco_fleet.chaos.scenario import Fault, FaultKind, Scenario
 from diloco_fleet.chaos.schedule import Strike
 from diloco_fleet.chaos.targets import DONOR, REST, is_learner, resolve_groups, resolve_target
-from diloco_fleet.metrics import is_synchronizer
+from diloco_fleet.run_files import is_synchronizer
 
 _REDIS_FAULTS = frozenset({FaultKind.REDIS_LOSS, FaultKind.REDIS_EMPTY})
 

@@ -12,8 +12,8 @@ from diloco_fleet.chaos.sample import Sample
 from diloco_fleet.chaos.scenario import Fault, FaultKind, Scenario
 from diloco_fleet.chaos.schedule import Strike
 from diloco_fleet.chaos.targets import REST, check_exists
-from diloco_fleet.metrics import RunMetrics
-from diloco_fleet.standby import REDIS
+from diloco_fleet.local.standby import REDIS
+from diloco_fleet.report.records import RunMetrics
 
 _OF_REDIS: Final = frozenset({FaultKind.REDIS_LOSS, FaultKind.REDIS_EMPTY})
 

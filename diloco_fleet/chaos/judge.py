@@ -12,10 +12,10 @@ from diloco_fleet.chaos.conductor import Conductor, Phase
 from diloco_fleet.chaos.record import Record
 from diloco_fleet.chaos.scenario import Hypothesis
 from diloco_fleet.chaos.targets import is_learner
-from diloco_fleet.goodput import clip, length, stepping_intervals, union
-from diloco_fleet.lineage import leaderships, standing_rounds
-from diloco_fleet.metrics import RunMetrics
-from diloco_fleet.report import Report, compute_report
+from diloco_fleet.report.figures import Report, compute_report
+from diloco_fleet.report.goodput import clip, length, stepping_intervals, union
+from diloco_fleet.report.lineage import leaderships, standing_rounds
+from diloco_fleet.report.records import RunMetrics
 
 
 class Verdict(StrEnum):

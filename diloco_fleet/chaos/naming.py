@@ -10,7 +10,7 @@ from dataclasses import replace
 from typing import Final, NamedTuple
 
 from diloco_fleet.chaos.sample import Sample
-from diloco_fleet.metrics import RunMetrics, parse_metrics
+from diloco_fleet.report.records import RunMetrics, parse_metrics
 
 ROLES: Final = ("learner", "synchronizer", "redis", "evaluator")
 """Roles of processes that can be struck."""

@@ -11,7 +11,7 @@ from typing import Any, Final
 from diloco_fleet.chaos.judge import Check, Figures, Verdict
 from diloco_fleet.chaos.record import Record
 from diloco_fleet.chaos.scenario import Scenario
-from learner_client.files import write_atomically
+from learner_client.checkpoint.files import write_atomically
 
 RESULT_NAME: Final = "chaos"
 """Name of the files of a result, without their endings."""

@@ -15,7 +15,7 @@ from diloco_fleet.chaos.result import Result
 from diloco_fleet.chaos.scenario import Scenario
 from diloco_fleet.chaos.schedule import Strike
 from diloco_fleet.chaos.targets import is_learner
-from diloco_fleet.metrics import RunMetrics
+from diloco_fleet.report.records import RunMetrics
 
 LOOK_S: Final = 0.2
 """Time between two samples."""

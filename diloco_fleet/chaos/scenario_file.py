@@ -29,7 +29,7 @@ from importlib import resources
 from pathlib import Path
 from typing import Any, Final, TypeVar
 
-from decoupled_diloco.config import refuse_unknown
+from decoupled_diloco.config.loading import refuse_unknown
 from decoupled_diloco.errors import Reason, UsageError
 from diloco_fleet.chaos.scenario import AbortWhen, Fault, FleetShape, Hypothesis, Scenario
 

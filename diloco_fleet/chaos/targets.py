@@ -20,7 +20,7 @@ from collections.abc import Collection, Sequence
 from typing import Final
 
 from decoupled_diloco.errors import Reason, UsageError
-from diloco_fleet.metrics import is_synchronizer
+from diloco_fleet.run_files import is_synchronizer
 
 LEARNER: Final = "learner"
 LEADER: Final = "the leader"

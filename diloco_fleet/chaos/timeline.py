@@ -9,10 +9,10 @@ from typing import TYPE_CHECKING, Final
 from diloco_fleet.chaos.record import Record
 from diloco_fleet.chaos.result import RESULT_NAME, Result
 from diloco_fleet.chaos.targets import is_learner
-from diloco_fleet.goodput import stepping_intervals
-from diloco_fleet.lineage import leaderships
-from diloco_fleet.metrics import RunMetrics
-from diloco_fleet.plots import new_figure, save_figure
+from diloco_fleet.report.goodput import stepping_intervals
+from diloco_fleet.report.lineage import leaderships
+from diloco_fleet.report.plots import new_figure, save_figure
+from diloco_fleet.report.records import RunMetrics
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes

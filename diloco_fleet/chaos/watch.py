@@ -17,9 +17,9 @@ import grpc
 from decoupled_diloco.errors import DilocoError
 from decoupled_diloco.security.credentials import PLAINTEXT, Security
 from decoupled_diloco.v1 import admin_pb2
+from diloco_fleet.admin.status import Seen, StatusClient, who_leads
 from diloco_fleet.chaos.record import STALE_S
 from diloco_fleet.chaos.sample import LearnerSeen, Sample
-from diloco_fleet.status import Seen, StatusClient, who_leads
 
 LOOK_S: Final = 0.25
 """Time between two looks."""

@@ -12,7 +12,7 @@ import click
 
 from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.security.identity import Role
-from diloco_fleet.issuing import CertificateFolder, Existing, Principal
+from diloco_fleet.admin.certificates import CertificateFolder, Existing, Principal
 
 F = TypeVar("F", bound=Callable[..., Any])
 

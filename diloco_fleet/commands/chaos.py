@@ -15,17 +15,17 @@ import click
 
 from decoupled_diloco.errors import EXIT_DRAINED, EXIT_OK, DilocoError, Reason, UsageError
 from decoupled_diloco.security.credentials import Security
-from diloco_fleet.chaos.alone import alone_at
+from diloco_fleet.admin.security_options import security_of, security_options
+from diloco_fleet.chaos.exclusive import alone_at
 from diloco_fleet.chaos.scenario import Scenario
 from diloco_fleet.chaos.scenario_file import SHIPPED, load_scenario
 from diloco_fleet.chaos.schedule import Strike, draw_schedule
-from diloco_fleet.command_argument import TakesCommand
+from diloco_fleet.local.command_argument import TakesCommand
 from diloco_fleet.run_files import RUNS_FOLDER, RunFiles
-from diloco_fleet.security_options import security_of, security_options
 
 if TYPE_CHECKING:
     from diloco_fleet.chaos.injector import Injector
-    from diloco_fleet.chaos.kubernetes_cluster import Cluster
+    from diloco_fleet.chaos.kubernetes.cluster import Cluster
     from diloco_fleet.chaos.result import Result
     from diloco_fleet.chaos.runner import Interruption, World
 
@@ -208,8 +208,8 @@ def _alone(fleet: _Fleet, interruption: Interruption) -> Iterator[Cluster | None
 
 @contextmanager
 def _alone_in_cluster(fleet: _Fleet, interruption: Interruption) -> Iterator[Cluster]:
-    from diloco_fleet.chaos.kubernetes_cluster import open_cluster
-    from diloco_fleet.chaos.kubernetes_lease import alone_in
+    from diloco_fleet.chaos.kubernetes.cluster import open_cluster
+    from diloco_fleet.chaos.kubernetes.lease import alone_in
 
     def lost(why: str) -> None:
         interruption.why = why
@@ -269,7 +269,7 @@ def _run(experiment: _Experiment, world: World) -> Result:
     from diloco_fleet.chaos.result import summary_lines, write_result
     from diloco_fleet.chaos.runner import run_scenario
     from diloco_fleet.chaos.timeline import write_timeline
-    from learner_client.files import storage_errors
+    from learner_client.checkpoint.files import storage_errors
 
     scenario, folder = experiment.scenario, experiment.folder
     with experiment.hands as hands:
@@ -298,14 +298,14 @@ def _make_injector(  # noqa: PLR0917 - each is one thing that some injector need
     attach = fleet.attach
     _check_folder(folder, is_new=fleet.is_new)
     if cluster is not None:
-        from diloco_fleet.chaos.kubernetes_injector import KubernetesInjector
+        from diloco_fleet.chaos.kubernetes.injector import KubernetesInjector
 
         return KubernetesInjector(cluster, fleet.addresses, fleet.security)
     if fleet.injector == "docker":
-        from diloco_fleet.chaos.docker_injector import connect
+        from diloco_fleet.chaos.docker.injector import connect
 
         return connect(fleet.project, fleet.security)
-    from diloco_fleet.chaos.process_injector import AttachedInjector, ProcessInjector
+    from diloco_fleet.chaos.process.injector import AttachedInjector, ProcessInjector
 
     if attach is not None:
         return AttachedInjector(RunFiles(attach.resolve()))

@@ -17,13 +17,13 @@ from torch import nn
 
 from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.security.identity import Role
+from diloco_fleet.admin.operator_client import fleet_address
+from diloco_fleet.admin.security_options import security_of, security_options
 from diloco_fleet.doctor import machine
 from diloco_fleet.doctor.examination import Candidate, examine
 from diloco_fleet.doctor.findings import Finding, Status, exit_code_of
-from diloco_fleet.operator_client import fleet_address
 from diloco_fleet.run_files import RUNS_FOLDER, find_run
-from diloco_fleet.security_options import security_of, security_options
-from learner_client.addresses import read_addresses
+from learner_client.config.addresses import read_addresses
 from learner_client.train.device import resolve_device
 
 _COLOURS: Final = {Status.OK: "green", Status.WARN: "yellow", Status.FAIL: "red"}

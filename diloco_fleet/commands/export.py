@@ -9,7 +9,7 @@ from typing import Final
 import click
 
 from decoupled_diloco.errors import Reason, UsageError
-from diloco_fleet.security_options import security_of, security_options
+from diloco_fleet.admin.security_options import security_of, security_options
 from learner_client.errors import some_of
 
 _SIZE: Final = re.compile(r"(\d{1,18}(?:\.\d+)?) ?(?:([KMGT])(I?))?B?")

@@ -7,9 +7,9 @@ from pathlib import Path
 import click
 
 from decoupled_diloco.errors import Reason, UsageError
-from diloco_fleet.fleet_settings import stored_fleet
+from diloco_fleet.local.settings import stored_fleet
+from diloco_fleet.report.sample import sample_text
 from diloco_fleet.run_files import RUNS_FOLDER, RunFiles, find_run
-from diloco_fleet.sample import sample_text
 
 
 @click.command()

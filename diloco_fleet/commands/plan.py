@@ -12,9 +12,9 @@ import click
 from rich.console import Console
 from rich.table import Column, Table
 
+from decoupled_diloco.config.fields import with_unit
 from decoupled_diloco.errors import Reason, UsageError
-from decoupled_diloco.setting_fields import with_unit
-from diloco_fleet.plots import new_figure, save_figure
+from diloco_fleet.report.plots import new_figure, save_figure
 from diloco_fleet.simulation.scale.model import CODEC_BITS, COUNT, RATE, FleetModel
 from diloco_fleet.simulation.scale.options import fleet_options, load_fleet
 from diloco_fleet.simulation.scale.planner import GOODPUT_GIVEN_UP, Option, recommend, survey

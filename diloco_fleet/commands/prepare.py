@@ -7,11 +7,11 @@ from pathlib import Path
 
 import click
 
-from diloco_fleet.fleet_settings import resolve
-from diloco_fleet.prepare import with_corpus, write_run
+from diloco_fleet.local.prepare import with_corpus, write_run
+from diloco_fleet.local.settings import resolve
+from diloco_fleet.local.standby import write_key
 from diloco_fleet.run_files import RunFiles, hold_run
-from diloco_fleet.standby import write_key
-from learner_client.files import storage_errors
+from learner_client.checkpoint.files import storage_errors
 from learner_client.train.stopping import stop_on_signals
 
 

@@ -12,9 +12,9 @@ import click
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
 from decoupled_diloco.security.credentials import Security
 from decoupled_diloco.v1 import admin_pb2
-from diloco_fleet.operator_client import OperatorClient, fleet_address, fleet_options
-from diloco_fleet.security_options import security_of
-from diloco_fleet.status import LEADING, StatusClient
+from diloco_fleet.admin.operator_client import OperatorClient, fleet_address, fleet_options
+from diloco_fleet.admin.security_options import security_of
+from diloco_fleet.admin.status import LEADING, StatusClient
 
 
 @click.command()

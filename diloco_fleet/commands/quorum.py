@@ -8,7 +8,7 @@ import click
 
 from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.v1 import admin_pb2
-from diloco_fleet.operator_client import fleet_options, open_operator
+from diloco_fleet.admin.operator_client import fleet_options, open_operator
 
 _SET_WORDS: Final = 2
 _MAX_DIGITS: Final = 18

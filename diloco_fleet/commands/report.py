@@ -6,9 +6,9 @@ from pathlib import Path
 
 import click
 
-from diloco_fleet.prepare import existing_run
-from diloco_fleet.report_text import summary_lines
-from diloco_fleet.reporting import make_report
+from diloco_fleet.local.prepare import existing_run
+from diloco_fleet.report.text import summary_lines
+from diloco_fleet.report.writing import make_report
 from diloco_fleet.run_files import RUNS_FOLDER
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import click
 
 from decoupled_diloco.errors import Reason, UsageError
-from diloco_fleet.operator_client import fleet_options, open_operator
+from diloco_fleet.admin.operator_client import fleet_options, open_operator
 
 
 @click.command()

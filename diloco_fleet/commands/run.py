@@ -14,28 +14,41 @@ from typing import cast
 import click
 from rich.console import Console
 
-from decoupled_diloco.config import click_options
+from decoupled_diloco.config.loading import click_options
 from decoupled_diloco.errors import EXIT_OK, DilocoError, Reason, UsageError
-from decoupled_diloco.logs import LOG_FORMATS
 from decoupled_diloco.settings import RunSettings
-from diloco_fleet.command_argument import TakesCommand
-from diloco_fleet.director import Director
-from diloco_fleet.fleet_settings import FleetSettings, Resolved, resolve, stored_fleet
-from diloco_fleet.going_back import forget_resume, resume_from
-from diloco_fleet.journal import FleetJournal
-from diloco_fleet.local import ENDED_EARLY, Bounds, Outcome, Supervisor, describe_log_tail
-from diloco_fleet.metrics import FLEET, Round, last_outcome, last_round
-from diloco_fleet.plan import Plan, check_machine, make_plan
-from diloco_fleet.prepare import check_stores, existing_run, new_run, with_corpus, write_run
-from diloco_fleet.process import Restart, RestartPolicy
-from diloco_fleet.report_text import summary_lines
-from diloco_fleet.reporting import make_report
-from diloco_fleet.run_files import RUNS_FOLDER, RunFiles, hold_run, new_run_id, refuse_running
-from diloco_fleet.screen import Screen, open_screen
-from diloco_fleet.standby import write_key, write_standby
-from diloco_fleet.status import StatusPoller
-from diloco_fleet.user_command import describe_command, directory_on_resume
-from diloco_fleet.view import pages_line
+from decoupled_diloco.telemetry.logs import LOG_FORMATS
+from diloco_fleet.admin.status import StatusPoller
+from diloco_fleet.local.command_argument import TakesCommand
+from diloco_fleet.local.journal import FleetJournal
+from diloco_fleet.local.plan import Plan, check_machine, make_plan
+from diloco_fleet.local.prepare import check_stores, existing_run, new_run, with_corpus, write_run
+from diloco_fleet.local.process import Restart, RestartPolicy
+from diloco_fleet.local.restore import forget_resume, resume_from
+from diloco_fleet.local.settings import FleetSettings, Resolved, resolve, stored_fleet
+from diloco_fleet.local.standby import write_key, write_standby
+from diloco_fleet.local.supervisor import (
+    ENDED_EARLY,
+    Bounds,
+    Outcome,
+    Supervisor,
+    describe_log_tail,
+)
+from diloco_fleet.local.user_command import describe_command, directory_on_resume
+from diloco_fleet.report.records import Round, last_outcome, last_round
+from diloco_fleet.report.text import summary_lines
+from diloco_fleet.report.writing import make_report
+from diloco_fleet.run_files import (
+    FLEET,
+    RUNS_FOLDER,
+    RunFiles,
+    hold_run,
+    new_run_id,
+    refuse_running,
+)
+from diloco_fleet.view.director import Director
+from diloco_fleet.view.live import pages_line
+from diloco_fleet.view.screen import Screen, open_screen
 from learner_client.train.presets import PRESETS
 from learner_client.train.settings import TrainSettings
 

@@ -13,8 +13,8 @@ from typing import Final, get_args
 import click
 from rich.console import Console
 
+from decoupled_diloco.config.fields import with_unit
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
-from decoupled_diloco.setting_fields import with_unit
 from decoupled_diloco.settings import RunSettings
 from diloco_fleet.simulation.scale.availability import Availability
 from diloco_fleet.simulation.scale.baselines import BASELINES

@@ -9,10 +9,15 @@ from typing import Final
 import click
 
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
-from decoupled_diloco.snapshots import SnapshotName
+from decoupled_diloco.storage.snapshots import SnapshotName
 from decoupled_diloco.v1 import admin_pb2
-from diloco_fleet.going_back import list_snapshots
-from diloco_fleet.operator_client import OperatorClient, Patience, fleet_options, open_operator
+from diloco_fleet.admin.operator_client import (
+    OperatorClient,
+    Patience,
+    fleet_options,
+    open_operator,
+)
+from diloco_fleet.local.restore import list_snapshots
 from diloco_fleet.run_files import RUNS_FOLDER, RunFiles, find_run
 
 _POLL_S: Final = 0.2

@@ -12,10 +12,13 @@ import click
 from rich.console import Console
 
 from decoupled_diloco.errors import CATALOGUE, EXIT_OK, DilocoError, Reason, UsageError
-from decoupled_diloco.plain import to_plain
+from decoupled_diloco.rpc.plain import to_plain
 from decoupled_diloco.security.credentials import Security
-from diloco_fleet.metrics import EVALUATOR, last_evaluation
+from diloco_fleet.admin.security_options import security_of, security_options
+from diloco_fleet.admin.status import Seen, Snapshot, StatusClient, StatusPoller, newest
+from diloco_fleet.report.records import last_evaluation
 from diloco_fleet.run_files import (
+    EVALUATOR,
     RUNS_FOLDER,
     FleetFile,
     RunFiles,
@@ -23,10 +26,8 @@ from diloco_fleet.run_files import (
     is_running,
     read_fleet,
 )
-from diloco_fleet.screen import open_screen
-from diloco_fleet.security_options import security_of, security_options
-from diloco_fleet.status import Seen, Snapshot, StatusClient, StatusPoller, newest
-from diloco_fleet.view import Eta, Scene, process_table, render
+from diloco_fleet.view.live import Eta, Scene, process_table, render
+from diloco_fleet.view.screen import open_screen
 
 _SILENCE = {
     "running": "the fleet runs and its synchronizer does not answer right now: it is starting or "

@@ -10,7 +10,7 @@ from typing import Final
 
 import click
 
-from decoupled_diloco.plain import to_plain
+from decoupled_diloco.rpc.plain import to_plain
 from decoupled_diloco.v1.tape_pb2 import TapeRecord
 from diloco_fleet.replay.lines import line_of, printable
 from diloco_fleet.replay.script import Script, script_of

@@ -14,13 +14,14 @@ from typing import Final
 
 import grpc
 
-from decoupled_diloco.channel import (
+from decoupled_diloco.protocol import ours
+from decoupled_diloco.rpc.channel import (
     ADMIN_DEADLINE_S,
     Address,
     error_from_rpc,
     open_blocking_channel,
 )
-from decoupled_diloco.protocol import ours
+from decoupled_diloco.rpc.wire import malformed
 from decoupled_diloco.security.credentials import Security
 from decoupled_diloco.security.handshake import Examiner
 from decoupled_diloco.v1 import admin_pb2
@@ -28,7 +29,6 @@ from decoupled_diloco.v1.admin_pb2_grpc import AdminServiceStub
 from decoupled_diloco.v1.probe_pb2 import ProbeRequest, ProbeResponse
 from decoupled_diloco.v1.probe_pb2_grpc import ProbeServiceStub
 from decoupled_diloco.v1.types_pb2 import Chunk
-from decoupled_diloco.wire import malformed
 
 NUM_PINGS: Final = 7
 MESSAGE_BYTES: Final = 256 << 10

@@ -11,18 +11,18 @@ from typing import Final
 
 import torch
 
-from decoupled_diloco.channel import Address, is_loopback, parse_address
 from decoupled_diloco.errors import DilocoError, Reason
-from decoupled_diloco.metrics import version
 from decoupled_diloco.protocol import UNNEGOTIATED, ours
+from decoupled_diloco.rpc.channel import Address, is_loopback, parse_address
 from decoupled_diloco.security.credentials import Security
 from decoupled_diloco.security.handshake import TIMEOUT_S
 from decoupled_diloco.security.identity import Role
+from decoupled_diloco.telemetry.metrics import version
 from decoupled_diloco.v1.admin_pb2 import GetRunResponse
 from decoupled_diloco.v1.probe_pb2 import ProbeResponse
+from diloco_fleet.admin.status import REFUSALS
 from diloco_fleet.doctor.client import Client
 from diloco_fleet.doctor.findings import Check, Finding, failed
-from diloco_fleet.status import REFUSALS
 
 _NOT_LEADING: Final = frozenset({Reason.NOT_LEADING, Reason.STARTING, Reason.DRAINING})
 _ISSUE: Final = "get a certificate or token that the fleet takes: see `diloco certs --help`"

@@ -8,15 +8,15 @@ from dataclasses import dataclass
 from datetime import UTC, datetime
 from pathlib import Path
 
-from decoupled_diloco.channel import parse_address
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.layout import Layout, layout_in
+from decoupled_diloco.rpc.channel import parse_address
+from decoupled_diloco.rpc.settings_proto import settings_from_proto
+from decoupled_diloco.rpc.wire import tensors_from
 from decoupled_diloco.security.credentials import Security
 from decoupled_diloco.security.identity import Role
 from decoupled_diloco.settings import RunSettings
-from decoupled_diloco.settings_proto import settings_from_proto
 from decoupled_diloco.v1.admin_pb2 import GetStatusResponse
-from decoupled_diloco.wire import tensors_from
 from diloco_fleet.doctor import contact, link, machine, model
 from diloco_fleet.doctor.client import Client
 from diloco_fleet.doctor.findings import Check, Finding, failed, skipped

@@ -12,7 +12,7 @@ from typing import Final
 
 from decoupled_diloco.errors import Reason
 from diloco_fleet.doctor.findings import Check, Finding, skipped
-from diloco_fleet.learner_table import size
+from diloco_fleet.view.learner_table import size
 
 _PROCESS_BYTES: Final = 700 << 20
 _LOG_BYTES: Final = 64 << 20

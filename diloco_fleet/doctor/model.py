@@ -10,11 +10,11 @@ from torch import nn
 
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.layout import Layout, first_difference, layout_in
+from decoupled_diloco.rpc.wire import tensors_from
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.v1.admin_pb2 import GetRunResponse
-from decoupled_diloco.wire import tensors_from
 from diloco_fleet.doctor.findings import Check, Finding, failed, skipped
-from learner_client.parameters import ModuleParameters
+from learner_client.model.parameters import ModuleParameters
 from learner_client.train.setup import setup_of
 
 Factory = Callable[[], nn.Module]

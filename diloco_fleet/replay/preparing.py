@@ -7,7 +7,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
-from decoupled_diloco.platforms import this_platform
+from decoupled_diloco.telemetry.platforms import this_platform
 from diloco_fleet.replay.script import Follow, Merge, Script
 from diloco_fleet.replay.stats import platform_text
 from diloco_fleet.run_files import RunFiles

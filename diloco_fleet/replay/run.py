@@ -13,7 +13,7 @@ from decoupled_diloco.errors import DilocoError, Reason, UsageError
 from decoupled_diloco.layout import Layout, layout_in
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.v1.tape_pb2 import TapeContribution, TapeRound
-from decoupled_diloco.versions import Version, digest_of
+from decoupled_diloco.values.versions import Version, digest_of
 from diloco_fleet.replay.host import (
     VECTOR,
     Host,
@@ -35,11 +35,11 @@ from diloco_fleet.replay.script import (
     script_of,
 )
 from diloco_fleet.replay.traces import Who
-from learner_client.feedback import Feedback, lost_by
-from learner_client.training_state import Tensors
+from learner_client.checkpoint.training_state import Tensors
+from learner_client.sync.feedback import Feedback, lost_by
+from synchronizer_server.fragments.tensors import TensorBook
 from synchronizer_server.merge.fragment_state import FragmentState
 from synchronizer_server.tape.reader import Tape, settings_in
-from synchronizer_server.tensors import TensorBook
 
 
 @dataclass(frozen=True, slots=True, kw_only=True, eq=False)

@@ -7,13 +7,13 @@ from dataclasses import dataclass, replace
 import torch
 
 from decoupled_diloco.errors import DilocoError, Reason
+from decoupled_diloco.rpc.settings_proto import settings_from_proto
 from decoupled_diloco.settings import RunSettings
-from decoupled_diloco.settings_proto import settings_from_proto
 from decoupled_diloco.v1.trace_pb2 import TraceEntry
 from diloco_fleet.replay.run import Replayed
-from learner_client.data import epoch_order
-from learner_client.inner_state import OptimizerState
-from learner_client.parameters import ModuleParameters
+from learner_client.data.leased_data import epoch_order
+from learner_client.model.inner_state import OptimizerState
+from learner_client.model.parameters import ModuleParameters
 from learner_client.train.data import ShardedBatches, batch_of
 from learner_client.train.device import resolve_device
 from learner_client.train.evaluate import EvaluationResult, evaluate

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final
 
-from decoupled_diloco.versions import Version
+from decoupled_diloco.values.versions import Version
 from diloco_fleet.simulation.fleet import Fleet
 
 _RECOVERY_S: Final = 60.0

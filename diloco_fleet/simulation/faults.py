@@ -14,7 +14,7 @@ from enum import StrEnum
 from typing import Any, Final
 
 from decoupled_diloco.errors import DilocoError
-from decoupled_diloco.versions import Version
+from decoupled_diloco.values.versions import Version
 from diloco_fleet.simulation.fleet import Fleet
 from diloco_fleet.simulation.learner import Push, SimulatedLearner, stream_of
 from diloco_fleet.simulation.loop import Process

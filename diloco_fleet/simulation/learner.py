@@ -18,10 +18,10 @@ from diloco_fleet.simulation.environment import Environment, observe
 from diloco_fleet.simulation.lineages import Span
 from diloco_fleet.simulation.loop import Process
 from learner_client import Learner, Runtime
-from learner_client.captures import PushWork
 from learner_client.core.learner_core import PullRequest, Stamp
-from learner_client.exchange import Exchange
-from learner_client.grants import Update
+from learner_client.model.captures import PushWork
+from learner_client.state.exchange import Exchange
+from learner_client.state.grants import Update
 from learner_client.transport.grpc import GrpcTransport
 
 Push = Sequence[pb.PushRequest]

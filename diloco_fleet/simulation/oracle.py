@@ -8,22 +8,22 @@ from dataclasses import dataclass
 
 import torch
 
-from decoupled_diloco.claims import Claim
 from decoupled_diloco.codecs import get_codec
 from decoupled_diloco.codecs.slabs import dense
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.layout import Layout, Role
+from decoupled_diloco.rpc.claims import Claim
+from decoupled_diloco.rpc.wire import incarnation_from, version_from
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
-from decoupled_diloco.versions import Incarnation, Version
-from decoupled_diloco.wire import incarnation_from, version_from
+from decoupled_diloco.values.versions import Incarnation, Version
 from diloco_fleet.simulation.lease_store import LeaseStore
 from diloco_fleet.simulation.lineages import Key, Lineages, Span, bits_of
 from synchronizer_server.core import effects as fx
 from synchronizer_server.core import events as ev
 from synchronizer_server.core.records import RoundRecord
 from synchronizer_server.core.rounds import RoundState
-from synchronizer_server.engine import Engine
+from synchronizer_server.leader.engine import Engine
 from synchronizer_server.merge.accumulate import Accumulator, MergeMethod
 from synchronizer_server.merge.fragment_state import FragmentState, advance
 from synchronizer_server.merge.heloco import corrected

@@ -80,7 +80,7 @@ class Rpc:
         self.calls: dict[Call, None] = {}
 
     def open_channel(self, address: str, *_: object, **__: object) -> grpc.aio.Channel:
-        """Replaces `decoupled_diloco.channel.open_channel` for the running process."""
+        """Replaces `decoupled_diloco.rpc.channel.open_channel` for the running process."""
         loop = asyncio.get_running_loop()
         assert isinstance(loop, ProcessLoop), "only simulated processes open channels"
         return cast("grpc.aio.Channel", Channel(self, loop, address.partition(":")[0]))

@@ -10,23 +10,23 @@ from typing import Any, Final, TypeVar, cast
 
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.v1 import admin_pb2_grpc, replication_pb2_grpc, synchronizer_pb2_grpc
-from decoupled_diloco.versions import Incarnation
+from decoupled_diloco.values.versions import Incarnation
 from diloco_fleet.simulation.environment import Environment, observe
 from diloco_fleet.simulation.lease_store import LeaseStoreClient
 from diloco_fleet.simulation.loop import Process, ProcessLoop, complete
 from diloco_fleet.simulation.rpc import CALLER, Server
-from synchronizer_server.assembly import Outside
 from synchronizer_server.core import effects as fx
+from synchronizer_server.core import election as lease_values
 from synchronizer_server.core import events as ev
-from synchronizer_server.core import lease_values
 from synchronizer_server.core.records import RoundRecord
-from synchronizer_server.election import new_election
-from synchronizer_server.engine import Engine
-from synchronizer_server.leadership import Bidder, Leadership
+from synchronizer_server.election.leadership import Bidder, Leadership
+from synchronizer_server.leader.engine import Engine
 from synchronizer_server.membership import LeaseKeeper, Membership
 from synchronizer_server.merge.fragment_state import FragmentState
-from synchronizer_server.node import Node
-from synchronizer_server.refusals import Refusals
+from synchronizer_server.node.assembly import Outside
+from synchronizer_server.node.election_setup import new_election
+from synchronizer_server.node.node import Node
+from synchronizer_server.rpc.refusals import Refusals
 from synchronizer_server.service.replicate import ReplicationService
 from synchronizer_server.service.switchboard import Switchboard, SwitchedAdmin, SwitchedSynchronizer
 from synchronizer_server.settings import ServerSettings

@@ -7,7 +7,7 @@ accepted contribution, so the order in which these become known does not matter.
 
 from __future__ import annotations
 
-from decoupled_diloco.values import frequent
+from decoupled_diloco.values.frequent import frequent
 
 
 @frequent

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from decoupled_diloco.counts import MOST_STEPS
 from decoupled_diloco.errors import Reason
-from decoupled_diloco.values import frequent
-from decoupled_diloco.versions import Version
+from decoupled_diloco.values.counts import MOST_STEPS
+from decoupled_diloco.values.frequent import frequent
+from decoupled_diloco.values.versions import Version
 from learner_client.core.counters import Counters, Totals
 from learner_client.core.due import DueFragments
 from learner_client.core.reports import StepReport, merge_reports

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from decoupled_diloco.values import frequent
+from decoupled_diloco.values.frequent import frequent
 
 
 @frequent

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from decoupled_diloco.versions import Version
+from decoupled_diloco.values.versions import Version
 
 
 class SnapshotMarks:

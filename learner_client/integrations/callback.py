@@ -14,7 +14,7 @@ from torch import nn
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 
-from decoupled_diloco.config import ENV_PREFIX
+from decoupled_diloco.config.loading import ENV_PREFIX
 from decoupled_diloco.errors import Reason, UsageError
 from learner_client import Island, Learner, OptimizerState
 from learner_client.integrations.schedule import FleetSchedule, Span

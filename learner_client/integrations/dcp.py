@@ -40,7 +40,7 @@ from torch.distributed.tensor import DTensor
 from torch.optim import Optimizer
 
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
-from learner_client.files import fsync_path, storage_errors
+from learner_client.checkpoint.files import fsync_path, storage_errors
 
 _Tensors = dict[str, torch.Tensor]
 

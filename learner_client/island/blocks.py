@@ -13,7 +13,7 @@ from math import prod
 import torch
 from torch.distributed.tensor import DTensor, Replicate, Shard
 
-from decoupled_diloco.parts import Fragment, Piece, Role, impossible
+from decoupled_diloco.layout.parts import Fragment, Piece, Role, impossible
 
 Box = Sequence[Sequence[int]]
 """Start and stop in each dimension of the whole tensor."""

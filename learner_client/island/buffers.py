@@ -10,7 +10,7 @@ import torch.distributed as dist
 from torch import nn
 
 from learner_client.island.ranks import SPEAKER, Ranks, reaching_ranks
-from learner_client.module_buffers import ModuleBuffers
+from learner_client.model.module_buffers import ModuleBuffers
 
 
 class IslandBuffers(ModuleBuffers):

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 
 from decoupled_diloco.errors import Reason, UsageError
-from learner_client.data import Index, LeasedData
+from learner_client.data.leased_data import Index, LeasedData
 from learner_client.island.ranks import Ranks
 
 

@@ -8,11 +8,11 @@ import torch
 from torch import Tensor
 
 from decoupled_diloco.errors import Reason, UsageError
-from learner_client.inner_state import PREFIX, InnerState, OptimizerState, Repairable
 from learner_client.island.blocks import Block, Box, blocks_of, fragment_of_tensor
 from learner_client.island.parameters import IslandParameters
 from learner_client.island.ranks import Ranks
 from learner_client.island.transfers import Gather, scatter
+from learner_client.model.inner_state import PREFIX, InnerState, OptimizerState, Repairable
 
 _Kinds = Mapping[str, tuple[Sequence[int], str]]
 """Whole shape and dtype of each tensor of a state."""

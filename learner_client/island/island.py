@@ -6,7 +6,7 @@ import contextlib
 import os
 import time
 from collections.abc import Callable, Collection, Mapping, Sequence
-from dataclasses import asdict
+from dataclasses import asdict, fields
 from types import TracebackType
 from typing import Any, Literal, Self, TypeVar
 
@@ -17,17 +17,44 @@ from torch.optim.lr_scheduler import LRScheduler
 
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
 from decoupled_diloco.settings import RunSettings
-from learner_client.environment import read_environment
-from learner_client.hooks import GlobalSchedule, StepHooks, optimizer_options
-from learner_client.inner_state import InnerState
+from decoupled_diloco.values.versions import Incarnation, Version
+from learner_client.config.environment import read_environment
+from learner_client.core.connection import State
 from learner_client.island.data import IslandData
 from learner_client.island.inner_state import IslandInnerState
 from learner_client.island.parameters import IslandParameters
 from learner_client.island.ranks import Ranks
-from learner_client.island.view import IslandView, standing_of
 from learner_client.learner import Learner
-from learner_client.metrics import LearnerCollector
-from learner_client.weight_copies import WeightCopiesAdapter
+from learner_client.model.inner_state import InnerState
+from learner_client.model.weight_copies import WeightCopiesAdapter
+from learner_client.monitoring.metrics import LearnerCollector
+from learner_client.monitoring.overhead import Overhead, OverheadMeter
+from learner_client.monitoring.status import LearnerStatus
+from learner_client.step.batching import Batching
+from learner_client.step.hooks import GlobalSchedule, StepHooks, optimizer_options
+
+
+def standing_of(learner: Learner) -> dict[str, Any]:
+    """What the speaker tells the other ranks after every call, as JSON values."""
+    status = learner.status
+    told = {field.name: getattr(status, field.name) for field in fields(status)}
+    told["versions"] = [(p, *_row(version)) for p, version in status.versions.items()]
+    return {
+        "status": told,
+        "finished": learner.finished,
+        "shard": learner.shard,
+        "incarnation": learner.incarnation,
+        "version": _row(learner.global_version),
+    }
+
+
+def _row(version: Version) -> tuple[int, int, str]:
+    return version.term, version.global_step, version.digest.hex()
+
+
+def _version(term: int, global_step: int, digest: str) -> Version:
+    return Version(term, global_step, bytes.fromhex(digest))
+
 
 T = TypeVar("T")
 
@@ -35,7 +62,7 @@ _Step = tuple[int, float | None, int | None]
 """One rank's tokens, loss and samples."""
 
 
-class Island(IslandView):
+class Island(Batching):
     """All ranks of a job take part in a run as one learner; used like ``Learner``.
 
     ::
@@ -47,6 +74,9 @@ class Island(IslandView):
 
     Every rank creates it, enters it and makes the same calls in the same order. All get the same
     results and errors; ``UNAVAILABLE`` where a rank is gone. There is no ``async with``.
+
+    Properties are not collectives. They give the state as of the last call, the same on all ranks:
+    ranks that saw the end of the run at different steps would hang in their next collective.
 
     Args:
         model: wrapped in ``DistributedDataParallel``, or with DTensors as by ``fully_shard``.
@@ -65,6 +95,8 @@ class Island(IslandView):
             so callbacks are called there only.
 
     Attributes:
+        rank: of this process; rank 0 talks to the synchronizer.
+        world_size: number of ranks.
         data: which samples this rank trains on, where the run leases its data.
 
     Raises:
@@ -96,7 +128,9 @@ class Island(IslandView):
                 'recover="peer" or checkpoints of your own (docs/islands.md)',
             )
         self._ranks = ranks = Ranks(rank_timeout_s)
-        super().__init__(ranks.rank, ranks.world_size)
+        self.rank, self.world_size = ranks.rank, ranks.world_size
+        self._standing: dict[str, Any] = {}
+        self._meter = OverheadMeter()
         self._hooks = StepHooks(model, optimizer, tokens_per_step, weight_copies)
         defaults = read_environment(options.get("environ", os.environ))
         self._parameters = IslandParameters(
@@ -186,6 +220,75 @@ class Island(IslandView):
         """As ``Learner.load_state_dict``; all ranks call it, and the state of rank 0 counts."""
         self._ranks.meet("load_state_dict", None)
         self._ranks.on_speaker(lambda: self._speaker.load_state_dict(state))
+
+    @property
+    def rank_shard(self) -> tuple[int, int]:
+        """(index, count): where shards are fixed, this rank trains on ``samples[index::count]``.
+
+        Together the ranks have ``samples[shard::num_learners]``, however many they are: islands
+        of different sizes never overlap.
+        """
+        num_learners = self.settings.num_learners
+        return self.shard + num_learners * self.rank, num_learners * self.world_size
+
+    @property
+    def finished(self) -> bool:
+        """True once the run is complete."""
+        return bool(self._known["finished"])
+
+    @property
+    def draining(self) -> bool:
+        """True once this island was asked to finish its step and leave."""
+        return State(self._known["status"]["state"]) is State.DRAINING
+
+    @property
+    def global_step(self) -> int:
+        """Global step of the newest update applied."""
+        return int(self._known["status"]["global_step"])
+
+    @property
+    def global_version(self) -> Version:
+        """Term, global step and digest of the newest update applied."""
+        return _version(*self._known["version"])
+
+    @property
+    def local_step(self) -> int:
+        """Inner steps over all lives of this learner id."""
+        return int(self._known["status"]["local_step"])
+
+    @property
+    def shard(self) -> int:
+        """Data shard of the whole island; see `rank_shard`."""
+        return int(self._known["shard"])
+
+    @property
+    def settings(self) -> RunSettings:
+        """Settings of the run, as served when the island was entered."""
+        settings: RunSettings = self._known["settings"]
+        return settings
+
+    @property
+    def incarnation(self) -> Incarnation:
+        """This life of the island."""
+        return Incarnation(*self._known["incarnation"])
+
+    @property
+    def status(self) -> LearnerStatus:
+        """How the island stands."""
+        told = self._known["status"]
+        versions = {p: _version(*row) for p, *row in told["versions"]}
+        return LearnerStatus(**told | {"state": State(told["state"]), "versions": versions})
+
+    @property
+    def overhead(self) -> Overhead:
+        """This rank's time inside ``step``, with its waits for slower ranks."""
+        return self._meter.read()
+
+    @property
+    def _known(self) -> dict[str, Any]:
+        if not self._standing:
+            raise UsageError(Reason.CONFIG_CONFLICT, "the island has not joined; enter it first")
+        return self._standing
 
     def __enter__(self) -> Self:
         """Joins, waits for the published parameters and writes them into every rank's model."""

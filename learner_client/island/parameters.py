@@ -13,15 +13,15 @@ from torch.distributed.fsdp import FSDPModule, FullyShardedDataParallel
 from torch.distributed.tensor import DTensor
 
 from decoupled_diloco.errors import Reason, UsageError
-from decoupled_diloco.frozen import FrozenTensor
 from decoupled_diloco.layout import Fragment, Layout, Piece, Role, TensorSpec
-from decoupled_diloco.parts import impossible
-from learner_client.captures import Capture
+from decoupled_diloco.layout.parts import impossible
+from decoupled_diloco.rpc.frozen import FrozenTensor
 from learner_client.island.blocks import Block, Box, blocks_of, box_of, fragment_of_tensor
 from learner_client.island.buffers import IslandBuffers
 from learner_client.island.ranks import Ranks
 from learner_client.island.transfers import Gather, scatter
-from learner_client.parameters import ModuleParameters, without_ddp
+from learner_client.model.captures import Capture
+from learner_client.model.parameters import ModuleParameters, without_ddp
 
 _ONE_TENSOR: Final = -1
 """The index under which a single tensor is planned as if it were a fragment."""

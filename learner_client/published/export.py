@@ -17,8 +17,8 @@ import safetensors.torch
 import torch
 
 from decoupled_diloco.errors import Reason, UsageError
+from learner_client.checkpoint.files import fsync_path, storage_errors
 from learner_client.errors import some_of
-from learner_client.files import fsync_path, storage_errors
 from learner_client.published.model import PublishedModel
 
 MODEL_FILE: Final = "model.safetensors"

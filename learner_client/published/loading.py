@@ -10,10 +10,10 @@ from torch import nn
 
 from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.security.credentials import Security
-from learner_client.environment import read_environment
+from learner_client.config.environment import read_environment
 from learner_client.errors import some_of
-from learner_client.module_buffers import ModuleBuffers, persistent_buffers
-from learner_client.parameters import plain_name, without_ddp
+from learner_client.model.module_buffers import ModuleBuffers, persistent_buffers
+from learner_client.model.parameters import plain_name, without_ddp
 from learner_client.published.model import PublishedModel
 from learner_client.published.sources import TIMEOUT_S, Source, open_published
 

@@ -7,8 +7,8 @@ from collections.abc import Callable
 
 import torch
 
-from decoupled_diloco.buffer_sets import BufferSet
 from decoupled_diloco.layout import Layout, Piece, TensorSpec
+from decoupled_diloco.storage.buffer_sets import BufferSet
 
 ReadRange = Callable[[int, int, int], torch.Tensor]
 """(fragment, offset, n) -> that range of the fragment's published copy, fp32 [n]."""

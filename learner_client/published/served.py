@@ -11,16 +11,15 @@ from concurrent.futures import ThreadPoolExecutor
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.layout import layout_in
 from decoupled_diloco.protocol import ours
+from decoupled_diloco.rpc.settings_proto import settings_from_proto
+from decoupled_diloco.rpc.wire import tensors_from
 from decoupled_diloco.security.credentials import Security
-from decoupled_diloco.settings_proto import settings_from_proto
 from decoupled_diloco.v1 import admin_pb2
-from decoupled_diloco.wire import tensors_from
 from learner_client.core.retry import Backoff
-from learner_client.dialling import search_for
-from learner_client.leaders import LeaderSearch
-from learner_client.observer import Observer
 from learner_client.published.model import PublishedModel
+from learner_client.sync.observer import Observer
 from learner_client.transport.buffers import download_buffers
+from learner_client.transport.leaders import LeaderSearch, search_for
 
 _NAME = "export"
 

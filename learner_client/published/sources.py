@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Final
 
 from decoupled_diloco.security.credentials import Security
-from learner_client.environment import read_environment
+from learner_client.config.environment import read_environment
 from learner_client.published.model import PublishedModel
 from learner_client.published.served import download
 from learner_client.published.stored import open_stored

@@ -18,12 +18,12 @@ from typing import Any, Final
 
 import torch
 
-from decoupled_diloco import store_format as names
-from decoupled_diloco.buffer_sets import BufferSet
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
 from decoupled_diloco.layout import Layout, Strategy, build_layout
-from decoupled_diloco.snapshots import MANIFEST
-from learner_client.files import storage_errors
+from decoupled_diloco.storage import store_format as names
+from decoupled_diloco.storage.buffer_sets import BufferSet
+from decoupled_diloco.storage.snapshots import MANIFEST
+from learner_client.checkpoint.files import storage_errors
 from learner_client.published.model import PublishedModel
 
 _LOG = logging.getLogger(__name__)

@@ -9,8 +9,8 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from pathlib import Path
 
 from decoupled_diloco.errors import DilocoError
-from learner_client.files import storage_errors
-from learner_client.training_state import (
+from learner_client.checkpoint.files import storage_errors
+from learner_client.checkpoint.training_state import (
     TrainingState,
     load_training_state,
     save_training_state,

@@ -22,7 +22,7 @@ import torch
 from torch import Tensor
 
 from decoupled_diloco.errors import Reason, UsageError
-from learner_client.data import LeasedData
+from learner_client.data.leased_data import LeasedData
 from learner_client.train.corpus import Corpus, Tokens, num_windows
 from learner_client.train.images import ImageShape
 

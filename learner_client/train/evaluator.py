@@ -10,18 +10,18 @@ import os
 from collections.abc import AsyncGenerator
 
 from decoupled_diloco.errors import EXIT_DRAINED, EXIT_OK
-from decoupled_diloco.journal import Journal
 from decoupled_diloco.layout import Layout, layout_in
+from decoupled_diloco.telemetry.journal import Journal
+from learner_client.config.settings import EvaluatorSettings
 from learner_client.core.leadership import Move
-from learner_client.dialling import search_for
-from learner_client.observer import Observer, Published
-from learner_client.parameters import ModuleParameters
-from learner_client.settings import EvaluatorSettings
+from learner_client.model.parameters import ModuleParameters
+from learner_client.sync.observer import Observer, Published
 from learner_client.train.device import resolve_device
 from learner_client.train.evaluate import EvaluationResult, evaluate
 from learner_client.train.export import export_model
 from learner_client.train.setup import Setup, load_setup
 from learner_client.train.stopping import StopRequest
+from learner_client.transport.leaders import search_for
 
 logger = logging.getLogger(__name__)
 

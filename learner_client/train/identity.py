@@ -9,8 +9,8 @@ from typing import Final
 
 from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.security.identity import Role, named_by
-from learner_client.files import storage_errors, write_atomically
-from learner_client.settings import LearnerSettings
+from learner_client.checkpoint.files import storage_errors, write_atomically
+from learner_client.config.settings import LearnerSettings
 from learner_client.train.tls_pool import with_certificate
 
 _MAX_BYTES: Final = 256

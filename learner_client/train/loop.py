@@ -9,13 +9,18 @@ from collections.abc import Callable, Mapping
 import torch
 
 from decoupled_diloco.errors import EXIT_DRAINED, EXIT_OK, DilocoError, UsageError
-from learner_client.inner_state import OptimizerState
+from learner_client.checkpoint.snapshots import SnapshotDirectory
+from learner_client.checkpoint.training_state import (
+    SavedLearner,
+    TrainingState,
+    load_training_state,
+)
+from learner_client.config.settings import LearnerSettings
 from learner_client.integrations.trackers import Trackers, check_trackers
-from learner_client.journal import LearnerJournal
 from learner_client.learner import Learner
-from learner_client.metrics import serve_metrics
-from learner_client.settings import LearnerSettings
-from learner_client.snapshots import SnapshotDirectory
+from learner_client.model.inner_state import OptimizerState
+from learner_client.monitoring.journal import LearnerJournal
+from learner_client.monitoring.metrics import serve_metrics
 from learner_client.train.checkpoints import Checkpoints
 from learner_client.train.data import LeasedBatches
 from learner_client.train.device import resolve_device
@@ -24,7 +29,6 @@ from learner_client.train.optimizer import build_optimizer, inner_step
 from learner_client.train.schedule import learning_rate_at
 from learner_client.train.setup import Setup, load_setup
 from learner_client.train.stopping import StopRequest
-from learner_client.training_state import SavedLearner, TrainingState, load_training_state
 
 logger = logging.getLogger(__name__)
 

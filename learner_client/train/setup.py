@@ -8,12 +8,12 @@ from pathlib import Path
 from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.security.credentials import Security
 from decoupled_diloco.settings import RunSettings
-from learner_client.run_info import wait_for_settings
 from learner_client.train.corpus import Corpus, open_corpus
 from learner_client.train.data import ShardedBatches
 from learner_client.train.model import Model, ModelConfig, build_model
 from learner_client.train.model_config import config_for
 from learner_client.train.settings import TrainSettings
+from learner_client.transport.run_info import wait_for_settings
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

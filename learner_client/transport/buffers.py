@@ -6,11 +6,11 @@ import contextlib
 from collections.abc import AsyncGenerator, AsyncIterator
 from typing import Protocol, runtime_checkable
 
-from decoupled_diloco.buffer_sets import BufferReceiver, BufferSet
 from decoupled_diloco.codecs import chunk_messages
 from decoupled_diloco.errors import DilocoError, Reason
+from decoupled_diloco.rpc.wire import malformed
+from decoupled_diloco.storage.buffer_sets import BufferReceiver, BufferSet
 from decoupled_diloco.v1 import buffers_pb2 as pb
-from decoupled_diloco.wire import malformed
 
 
 @runtime_checkable

@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
 from typing import TypeVar
 
-from decoupled_diloco.channel import (
+from decoupled_diloco.errors import DilocoError, Reason
+from decoupled_diloco.rpc.channel import (
     ADMIN_DEADLINE_S,
     JOIN_DEADLINE_S,
     LEASE_DEADLINE_S,
@@ -13,7 +14,6 @@ from decoupled_diloco.channel import (
     ChannelOpener,
     open_channel,
 )
-from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.security.credentials import PLAINTEXT, Security
 from decoupled_diloco.v1 import admin_pb2, buffers_pb2, synchronizer_pb2
 from learner_client.transport.rotating import Link, RotatingConnection

@@ -15,8 +15,8 @@ from typing import Any, Final, NoReturn, Protocol, TypeVar
 import grpc
 import grpc.aio
 
-from decoupled_diloco.channel import error_from_rpc
 from decoupled_diloco.errors import DilocoError, Reason
+from decoupled_diloco.rpc.channel import error_from_rpc
 from decoupled_diloco.v1 import admin_pb2, buffers_pb2, synchronizer_pb2
 
 T = TypeVar("T")

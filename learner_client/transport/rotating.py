@@ -10,8 +10,8 @@ from typing import Any, Final, TypeVar
 
 import grpc.aio
 
-from decoupled_diloco.channel import ChannelOpener, error_from_rpc, open_channel, parse_address
 from decoupled_diloco.errors import DilocoError, Reason
+from decoupled_diloco.rpc.channel import ChannelOpener, error_from_rpc, open_channel, parse_address
 from decoupled_diloco.security.credentials import Security
 from decoupled_diloco.security.handshake import Examiner
 from decoupled_diloco.v1 import admin_pb2_grpc, synchronizer_pb2_grpc

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import click
 
-from decoupled_diloco.config import cli_errors
+from decoupled_diloco.config.loading import cli_errors
 from decoupled_diloco.errors import EXIT_OK, DilocoError, Reason, UsageError
 
 
@@ -64,7 +64,7 @@ def check_serving(address: str, *, timeout_s: float) -> None:
     import grpc
     from grpc_health.v1 import health_pb2
 
-    from decoupled_diloco.channel import channel_options, parse_address
+    from decoupled_diloco.rpc.channel import channel_options, parse_address
 
     target = parse_address(address)
     with grpc.insecure_channel(str(target), options=channel_options(target, "health")) as channel:

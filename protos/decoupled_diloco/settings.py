@@ -6,9 +6,9 @@ import math
 from dataclasses import dataclass
 from typing import Final
 
+from decoupled_diloco.config.fields import setting
 from decoupled_diloco.errors import Reason, UsageError
-from decoupled_diloco.parts import Strategy
-from decoupled_diloco.setting_fields import setting
+from decoupled_diloco.layout.parts import Strategy
 
 MERGE_METHODS: Final = ("rda", "average")
 OUTER_OPTIMIZERS: Final = ("nesterov", "sgd", "heloco")

@@ -11,9 +11,9 @@ from dataclasses import dataclass
 from enum import StrEnum
 
 from decoupled_diloco.errors import Reason
-from decoupled_diloco.values import frequent
-from decoupled_diloco.versions import Incarnation, Version
-from synchronizer_server.core.data_records import DataLease, DataRange, DataTotals
+from decoupled_diloco.values.frequent import frequent
+from decoupled_diloco.values.versions import Incarnation, Version
+from synchronizer_server.core.data.records import DataLease, DataRange, DataTotals
 from synchronizer_server.core.events import PushKey
 from synchronizer_server.core.records import ContributionRecord, DropRecord
 

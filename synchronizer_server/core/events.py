@@ -9,9 +9,9 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 from decoupled_diloco.errors import Reason
-from decoupled_diloco.values import frequent
-from decoupled_diloco.versions import Incarnation, Version
-from synchronizer_server.core.data_records import DataLease
+from decoupled_diloco.values.frequent import frequent
+from decoupled_diloco.values.versions import Incarnation, Version
+from synchronizer_server.core.data.records import DataLease
 
 
 class PushKey(NamedTuple):

@@ -6,7 +6,7 @@ from collections import deque
 from collections.abc import Sequence
 from enum import StrEnum
 
-from decoupled_diloco.versions import Version
+from decoupled_diloco.values.versions import Version
 
 
 class Place(StrEnum):

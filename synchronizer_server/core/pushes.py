@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from decoupled_diloco.errors import DilocoError, Reason
-from decoupled_diloco.versions import Incarnation
+from decoupled_diloco.values.versions import Incarnation
 from synchronizer_server.core.counters import credible, is_plainly_credible
 from synchronizer_server.core.effects import (
     AcceptPush,

@@ -15,9 +15,9 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Final
 
-from decoupled_diloco.values import frequent
-from decoupled_diloco.versions import DIGEST_BYTES, Incarnation, Version
-from synchronizer_server.core.data_records import (
+from decoupled_diloco.values.frequent import frequent
+from decoupled_diloco.values.versions import DIGEST_BYTES, Incarnation, Version
+from synchronizer_server.core.data.records import (
     DataRecord,
     LeaseRecord,
     check_data,

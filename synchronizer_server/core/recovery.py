@@ -14,7 +14,7 @@ from enum import StrEnum
 from typing import Final
 
 from decoupled_diloco.errors import Reason
-from decoupled_diloco.versions import Incarnation
+from decoupled_diloco.values.versions import Incarnation
 from synchronizer_server.core import events as ev
 from synchronizer_server.core.effects import AskDonor, DropDonor, EndRecovery
 from synchronizer_server.core.roster import Learner

@@ -14,9 +14,9 @@ from dataclasses import dataclass, field
 from enum import StrEnum
 from typing import Final
 
-from decoupled_diloco.counts import MAX_COUNT, MOST_STEPS
 from decoupled_diloco.errors import Reason
-from decoupled_diloco.versions import Incarnation
+from decoupled_diloco.values.counts import MAX_COUNT, MOST_STEPS
+from decoupled_diloco.values.versions import Incarnation
 from synchronizer_server.core.events import LearnerJoined, StepReported
 from synchronizer_server.core.pacing import RECENT_STEPS, sorted_fleet_step_s
 from synchronizer_server.core.records import DrainRecord

@@ -11,8 +11,8 @@ from enum import StrEnum
 from typing import Final
 
 from decoupled_diloco.errors import Reason
-from decoupled_diloco.versions import Incarnation, Version
-from synchronizer_server.core.data_records import DataRange, DataTotals
+from decoupled_diloco.values.versions import Incarnation, Version
+from synchronizer_server.core.data.records import DataRange, DataTotals
 from synchronizer_server.core.effects import RoundSummary
 from synchronizer_server.core.events import PushOpened
 from synchronizer_server.core.records import ContributionRecord, DropRecord

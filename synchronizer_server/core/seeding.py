@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from decoupled_diloco.errors import Reason
-from decoupled_diloco.versions import Incarnation
+from decoupled_diloco.values.versions import Incarnation
 from synchronizer_server.core.effects import (
     CloseStream,
     GrantSeed,

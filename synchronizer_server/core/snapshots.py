@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
-from decoupled_diloco.versions import Incarnation
+from decoupled_diloco.values.versions import Incarnation
 from synchronizer_server.core import events as ev
 from synchronizer_server.core.effects import BeginSnapshot, EndSnapshot, KeepSnapshot
 from synchronizer_server.core.roster import LearnerState

@@ -7,10 +7,10 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 
 from decoupled_diloco.settings import RunSettings
-from decoupled_diloco.versions import Incarnation, Version
-from synchronizer_server.core.data_records import DataRecord, LeaseRecord
+from decoupled_diloco.values.versions import Incarnation, Version
+from synchronizer_server.core.data.leases import DataLeases
+from synchronizer_server.core.data.records import DataRecord, LeaseRecord
 from synchronizer_server.core.effects import Effect
-from synchronizer_server.core.leases import DataLeases
 from synchronizer_server.core.lineage import Lineage
 from synchronizer_server.core.pacing import Pace
 from synchronizer_server.core.quarantine import Quarantine

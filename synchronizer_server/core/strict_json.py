@@ -11,7 +11,7 @@ from collections.abc import Callable
 from typing import Final, TypeVar
 
 from decoupled_diloco.errors import DilocoError, Reason
-from decoupled_diloco.versions import Incarnation
+from decoupled_diloco.values.versions import Incarnation
 
 _MAX_INTEGER: Final = 2**63 - 1
 

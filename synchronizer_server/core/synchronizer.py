@@ -10,10 +10,10 @@ import math
 
 from decoupled_diloco.errors import Reason
 from decoupled_diloco.settings import RunSettings
-from decoupled_diloco.versions import Incarnation
+from decoupled_diloco.values.versions import Incarnation
 from synchronizer_server.core import events as ev
-from synchronizer_server.core.data_desk import DataDesk
-from synchronizer_server.core.data_records import DataLease
+from synchronizer_server.core.data.dispatch import DataDesk
+from synchronizer_server.core.data.records import DataLease
 from synchronizer_server.core.effects import CloseStream, Effect, Fence, LearnerChanged, SendDrain
 from synchronizer_server.core.pushes import PushDesk
 from synchronizer_server.core.recovery import RecoveryDesk

@@ -12,7 +12,7 @@ from typing import Final
 
 from aiohttp import web
 
-from decoupled_diloco.channel import Address, is_local_name, is_loopback
+from decoupled_diloco.rpc.channel import Address, is_local_name, is_loopback
 from synchronizer_server.http.feed import GZIP_HEADER, Feed, Sparing, pack
 
 logger = logging.getLogger(__name__)

@@ -11,13 +11,13 @@ from pathlib import Path
 from typing import Any, Final
 
 from decoupled_diloco.fault_points import wall
-from decoupled_diloco.plain import to_plain
+from decoupled_diloco.rpc.plain import to_plain
 from decoupled_diloco.v1 import admin_pb2
-from synchronizer_server.engine import Engine
+from synchronizer_server.election.leadership import Leadership
 from synchronizer_server.http.history import History, Remembered
-from synchronizer_server.leadership import Leadership
+from synchronizer_server.http.metrics import Exposition, Source
+from synchronizer_server.leader.engine import Engine
 from synchronizer_server.membership import RedisClient
-from synchronizer_server.metrics import Exposition, Source
 
 FORMAT: Final = 1
 """Version of the shape; new keys do not change it."""

@@ -11,7 +11,7 @@ from typing import Final
 
 from aiohttp import web
 
-from decoupled_diloco.channel import Address, not_bound, parse_address, require_secure
+from decoupled_diloco.rpc.channel import Address, not_bound, parse_address, require_secure
 from synchronizer_server.http.application import DEFAULT_LIMITS, Limits, Pages
 from synchronizer_server.http.facts import Sources
 from synchronizer_server.http.feed import Feed, Sparing

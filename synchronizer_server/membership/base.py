@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from typing import Protocol
 
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
-from decoupled_diloco.versions import Incarnation
+from decoupled_diloco.values.versions import Incarnation
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -6,7 +6,7 @@ from collections.abc import Collection
 from dataclasses import dataclass
 from typing import Protocol
 
-from decoupled_diloco.claims import Claim
+from decoupled_diloco.rpc.claims import Claim
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

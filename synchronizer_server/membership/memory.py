@@ -5,7 +5,7 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Mapping
 
-from decoupled_diloco.versions import Incarnation
+from decoupled_diloco.values.versions import Incarnation
 from synchronizer_server.membership.base import Member, Roll, check_quorum, stale_grant
 from synchronizer_server.membership.memory_server import MemoryLeaseServer, MemoryUser
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Collection
 
-from decoupled_diloco.claims import Claim
+from decoupled_diloco.rpc.claims import Claim
 from synchronizer_server.membership.lease_base import LeaseView
 from synchronizer_server.membership.memory_server import HeldLease, MemoryLeaseServer, MemoryUser
 

@@ -8,9 +8,9 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from enum import StrEnum
 
-from decoupled_diloco.claims import Claim
 from decoupled_diloco.errors import DilocoError, Reason
-from decoupled_diloco.versions import Incarnation
+from decoupled_diloco.rpc.claims import Claim
+from decoupled_diloco.values.versions import Incarnation
 from synchronizer_server.membership.base import stale_term
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 
-from decoupled_diloco.versions import Incarnation
+from decoupled_diloco.values.versions import Incarnation
 from synchronizer_server.membership import scripts
 from synchronizer_server.membership.base import (
     Member,

@@ -22,10 +22,10 @@ from redis import exceptions as redis_errors
 from redis.asyncio.retry import Retry
 from redis.backoff import NoBackoff
 
-from decoupled_diloco.channel import is_loopback
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
+from decoupled_diloco.rpc.channel import is_loopback
 from decoupled_diloco.security.files import WatchedFiles
-from decoupled_diloco.versions import Incarnation
+from decoupled_diloco.values.versions import Incarnation
 
 logger = logging.getLogger(__name__)
 

@@ -7,7 +7,7 @@ import re
 from collections.abc import Collection
 from typing import Final
 
-from decoupled_diloco.claims import Claim
+from decoupled_diloco.rpc.claims import Claim
 from synchronizer_server.membership import lease_scripts
 from synchronizer_server.membership.lease_base import LeaseView
 from synchronizer_server.membership.redis_client import MAX_EXACT, RedisClient, Script

@@ -12,7 +12,7 @@ from torch import Tensor
 
 from decoupled_diloco.codecs.slabs import combine, dense
 from decoupled_diloco.errors import DilocoError, Reason
-from decoupled_diloco.versions import digest_of
+from decoupled_diloco.values.versions import digest_of
 from synchronizer_server.merge.norms import vector_norm
 from synchronizer_server.merge.outer import OuterSettings, outer_step
 

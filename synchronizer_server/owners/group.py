@@ -17,18 +17,18 @@ from decoupled_diloco.codecs import (
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.fault_points import FaultPoint, reach
 from decoupled_diloco.layout import Layout
+from decoupled_diloco.rpc.wire import incarnation_from, malformed
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.v1 import owner_pb2, types_pb2
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
-from decoupled_diloco.wire import incarnation_from, malformed
 from synchronizer_server.core.events import PushKey
-from synchronizer_server.limits import HELLO_S
+from synchronizer_server.fragments.pending_pushes import Ticket, TicketDesk
+from synchronizer_server.fragments.staging import new_stager, receive, resumption
+from synchronizer_server.fragments.tensors import TensorBook
+from synchronizer_server.fragments.updates import FULL_CODEC
 from synchronizer_server.owners.pipe import Outbox
+from synchronizer_server.rpc.limits import HELLO_S
 from synchronizer_server.runner import Runner
-from synchronizer_server.staging import new_stager, receive, resumption
-from synchronizer_server.tensors import TensorBook
-from synchronizer_server.tickets import Ticket, TicketDesk
-from synchronizer_server.updates import FULL_CODEC
 
 
 class Group:

@@ -6,7 +6,6 @@ import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator, Callable
 from typing import Final, Generic, TypeVar
 
-from decoupled_diloco.claims import Claim
 from decoupled_diloco.codecs import (
     CHUNK_BYTES,
     Payload,
@@ -18,9 +17,10 @@ from decoupled_diloco.codecs import (
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.layout import Layout
 from decoupled_diloco.protocol import PROTOCOL_VERSION
+from decoupled_diloco.rpc.claims import Claim
+from decoupled_diloco.rpc.wire import malformed
 from decoupled_diloco.v1 import owner_pb2 as pb
-from decoupled_diloco.wire import malformed
-from synchronizer_server.proofs import Handshake
+from synchronizer_server.election.authentication import Handshake
 
 Message = TypeVar("Message", pb.OwnRequest, pb.OwnResponse)
 

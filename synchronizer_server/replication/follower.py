@@ -12,8 +12,11 @@ from typing import Any, Final
 import grpc
 import grpc.aio
 
-from decoupled_diloco.buffer_sets import BufferReceiver, BufferSet
-from decoupled_diloco.channel import (
+from decoupled_diloco.errors import DilocoError, Reason
+from decoupled_diloco.fault_points import FaultPoint, reach
+from decoupled_diloco.layout import Layout
+from decoupled_diloco.protocol import UNNEGOTIATED, Spoken, agree, answered, ours, spoken_from
+from decoupled_diloco.rpc.channel import (
     ADMIN_DEADLINE_S,
     MAX_LISTING_MESSAGE_BYTES,
     ChannelOpener,
@@ -21,21 +24,18 @@ from decoupled_diloco.channel import (
     open_channel,
     parse_address,
 )
-from decoupled_diloco.claims import Claim, claim_from
-from decoupled_diloco.errors import DilocoError, Reason
-from decoupled_diloco.fault_points import FaultPoint, reach
-from decoupled_diloco.layout import Layout
-from decoupled_diloco.protocol import UNNEGOTIATED, Spoken, agree, answered, ours, spoken_from
+from decoupled_diloco.rpc.claims import Claim, claim_from
+from decoupled_diloco.rpc.wire import held_to, malformed
 from decoupled_diloco.security.credentials import PLAINTEXT, Security
 from decoupled_diloco.security.handshake import Examiner
 from decoupled_diloco.settings import RunSettings
+from decoupled_diloco.storage.buffer_sets import BufferReceiver, BufferSet
 from decoupled_diloco.v1 import buffers_pb2
 from decoupled_diloco.v1 import replication_pb2 as pb
 from decoupled_diloco.v1 import replication_pb2_grpc as rpc
-from decoupled_diloco.wire import held_to, malformed
 from synchronizer_server.core.records import RoundRecord
 from synchronizer_server.core.strict_json import canonical_json
-from synchronizer_server.proofs import Handshake, new_nonce
+from synchronizer_server.election.authentication import Handshake, new_nonce
 from synchronizer_server.replication.messages import (
     RecordStager,
     Transfer,
@@ -43,9 +43,9 @@ from synchronizer_server.replication.messages import (
     description_from,
 )
 from synchronizer_server.replication.outbox import MAX_RECORDS
-from synchronizer_server.run_layout import layout_from
 from synchronizer_server.runner import Runner
 from synchronizer_server.store.base import RoundStore, RunDescription
+from synchronizer_server.store.run_layout import layout_from
 
 logger = logging.getLogger(__name__)
 

@@ -9,21 +9,18 @@ import logging
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Mapping
 from typing import Final, Protocol
 
-from decoupled_diloco.buffer_sets import BufferSet
-from decoupled_diloco.claims import Claim, claim_from
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.fault_points import FaultPoint, reach
-from decoupled_diloco.logs import ChangeLogger
 from decoupled_diloco.protocol import UNNEGOTIATED, agree, spoken_from
+from decoupled_diloco.rpc.claims import Claim, claim_from
+from decoupled_diloco.rpc.wire import held_from, malformed
 from decoupled_diloco.settings import RunSettings
+from decoupled_diloco.storage.buffer_sets import BufferSet
+from decoupled_diloco.telemetry.logs import ChangeLogger
 from decoupled_diloco.v1 import replication_pb2 as pb
-from decoupled_diloco.wire import held_from, malformed
-from synchronizer_server.convert import check_id
 from synchronizer_server.core.records import RoundRecord
-from synchronizer_server.limits import StreamLimits
+from synchronizer_server.election.authentication import Handshake, new_nonce
 from synchronizer_server.merge.fragment_state import FragmentState
-from synchronizer_server.proofs import Handshake, new_nonce
-from synchronizer_server.refusals import Refusals
 from synchronizer_server.replication.messages import (
     Transfer,
     challenge_message,
@@ -33,6 +30,9 @@ from synchronizer_server.replication.messages import (
     state_message,
 )
 from synchronizer_server.replication.outbox import Outbox
+from synchronizer_server.rpc.convert import check_id
+from synchronizer_server.rpc.limits import StreamLimits
+from synchronizer_server.rpc.refusals import Refusals
 from synchronizer_server.runner import Runner
 from synchronizer_server.store.base import RunDescription
 

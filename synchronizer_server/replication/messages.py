@@ -13,7 +13,6 @@ from typing import Final
 import numpy as np
 import torch
 
-from decoupled_diloco.claims import Claim, claim_from
 from decoupled_diloco.codecs import (
     CHUNK_BYTES,
     Payload,
@@ -26,10 +25,11 @@ from decoupled_diloco.codecs.chunks import payload_digest
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
 from decoupled_diloco.layout import Layout
 from decoupled_diloco.protocol import PROTOCOL_VERSION, UNNEGOTIATED, Spoken, ours
+from decoupled_diloco.rpc.claims import Claim, claim_from
+from decoupled_diloco.rpc.wire import malformed
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.v1 import replication_pb2 as pb
 from decoupled_diloco.v1 import types_pb2
-from decoupled_diloco.wire import malformed
 from synchronizer_server.core.records import RoundRecord
 from synchronizer_server.core.strict_json import canonical_json, strict_json
 from synchronizer_server.merge.fragment_state import FragmentState

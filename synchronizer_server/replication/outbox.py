@@ -7,9 +7,9 @@ from collections import deque
 from collections.abc import Mapping
 from typing import Final
 
+from decoupled_diloco.rpc.wire import malformed
 from decoupled_diloco.v1 import replication_pb2 as pb
-from decoupled_diloco.versions import Version
-from decoupled_diloco.wire import malformed
+from decoupled_diloco.values.versions import Version
 from synchronizer_server.replication.messages import Transfer
 
 MAX_RECORDS: Final = 4

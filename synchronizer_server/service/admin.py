@@ -6,17 +6,17 @@ from typing import NoReturn
 
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.protocol import agree, spoken_from
-from decoupled_diloco.settings_proto import settings_to_proto
-from decoupled_diloco.store_format import unshared_parameters
+from decoupled_diloco.rpc.settings_proto import settings_to_proto
+from decoupled_diloco.rpc.wire import tensors_to
+from decoupled_diloco.storage.store_format import unshared_parameters
 from decoupled_diloco.v1 import admin_pb2 as pb
 from decoupled_diloco.v1 import admin_pb2_grpc as rpc
-from decoupled_diloco.wire import tensors_to
-from synchronizer_server.convert import check_id
-from synchronizer_server.engine import Engine
-from synchronizer_server.joining import JoinDesk
-from synchronizer_server.operators import OperatorDesk
-from synchronizer_server.service.synchronizer import Context, answer
-from synchronizer_server.status import status_message
+from synchronizer_server.leader.engine import Engine
+from synchronizer_server.leader.joining import JoinDesk
+from synchronizer_server.leader.operators import OperatorDesk
+from synchronizer_server.leader.status import status_message
+from synchronizer_server.rpc.answers import Context, answer
+from synchronizer_server.rpc.convert import check_id
 
 
 class AdminService(rpc.AdminServiceServicer):

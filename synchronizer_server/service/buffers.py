@@ -6,15 +6,15 @@ import asyncio
 from collections.abc import AsyncIterator
 from typing import Final
 
-from decoupled_diloco.buffer_sets import MAX_PAYLOAD_BYTES, BufferReceiver, BufferSet
 from decoupled_diloco.errors import DilocoError, Reason
+from decoupled_diloco.rpc.wire import incarnation_from, malformed
+from decoupled_diloco.storage.buffer_sets import MAX_PAYLOAD_BYTES, BufferReceiver, BufferSet
 from decoupled_diloco.v1 import buffers_pb2 as pb
-from decoupled_diloco.wire import incarnation_from, malformed
-from synchronizer_server.buffers import Offer
-from synchronizer_server.convert import check_id
-from synchronizer_server.engine import Engine
-from synchronizer_server.limits import MAX_OBSERVERS, MAX_PER_PEER
-from synchronizer_server.service.identity import require_current
+from synchronizer_server.leader.buffers import Offer
+from synchronizer_server.leader.engine import Engine
+from synchronizer_server.leader.incarnations import require_current
+from synchronizer_server.rpc.convert import check_id
+from synchronizer_server.rpc.limits import MAX_OBSERVERS, MAX_PER_PEER
 
 MAX_UPLOAD_BYTES: Final = 2 * MAX_PAYLOAD_BYTES
 """Of all offers that arrive at one time. One learner sends one at a time, so it cannot fill it."""

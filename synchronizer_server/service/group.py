@@ -9,11 +9,11 @@ from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.fault_points import FaultPoint, reach
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from decoupled_diloco.v1 import synchronizer_pb2_grpc as rpc
-from synchronizer_server.limits import StreamLimits
+from synchronizer_server.fragments.staging import most_pushes, read_header
 from synchronizer_server.owners.group import Group
-from synchronizer_server.refusals import Refusals
-from synchronizer_server.service.synchronizer import Context, answer, answers, refuse
-from synchronizer_server.staging import most_pushes, read_header
+from synchronizer_server.rpc.answers import Context, answer, answers, refuse
+from synchronizer_server.rpc.limits import StreamLimits
+from synchronizer_server.rpc.refusals import Refusals
 
 
 class GroupService(rpc.SynchronizerServiceServicer):

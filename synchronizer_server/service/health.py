@@ -7,7 +7,7 @@ from typing import Final
 from grpc_health.v1 import health, health_pb2
 
 from decoupled_diloco.errors import DilocoError, Reason
-from synchronizer_server.service.synchronizer import Context, refuse
+from synchronizer_server.rpc.answers import Context, refuse
 
 MAX_WATCHES: Final = 64
 """Watches of health of all together: nobody says who he is here, and each is kept in memory."""

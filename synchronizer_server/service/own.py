@@ -10,23 +10,23 @@ from contextlib import aclosing
 
 from google.protobuf.message import DecodeError
 
-from decoupled_diloco.channel import parse_address
 from decoupled_diloco.codecs import Payload
 from decoupled_diloco.errors import DilocoError, Reason, reason_of
 from decoupled_diloco.layout import Layout
-from decoupled_diloco.platforms import this_platform
-from decoupled_diloco.settings_proto import settings_to_proto
+from decoupled_diloco.rpc.channel import parse_address
+from decoupled_diloco.rpc.settings_proto import settings_to_proto
+from decoupled_diloco.rpc.wire import malformed, tensors_to
+from decoupled_diloco.telemetry.platforms import this_platform
 from decoupled_diloco.v1 import owner_pb2 as pb
 from decoupled_diloco.v1 import owner_pb2_grpc as rpc
-from decoupled_diloco.wire import malformed, tensors_to
-from synchronizer_server.convert import check_id, one_line
 from synchronizer_server.core import events as ev
-from synchronizer_server.engine import Engine
-from synchronizer_server.owners.desk import Owner
+from synchronizer_server.election.authentication import new_nonce
+from synchronizer_server.fragments.updates import FULL_CODEC
+from synchronizer_server.leader.engine import Engine
+from synchronizer_server.leader.owners import Owner
 from synchronizer_server.owners.pipe import handshake_of, read_whole
-from synchronizer_server.proofs import new_nonce
-from synchronizer_server.service.synchronizer import Context, refuse
-from synchronizer_server.updates import FULL_CODEC
+from synchronizer_server.rpc.answers import Context, refuse
+from synchronizer_server.rpc.convert import check_id, one_line
 
 logger = logging.getLogger(__name__)
 

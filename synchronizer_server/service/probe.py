@@ -12,14 +12,14 @@ from typing import Final
 from decoupled_diloco.codecs import CHUNK_BYTES
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.fault_points import wall
-from decoupled_diloco.metrics import version
-from decoupled_diloco.platforms import this_platform
+from decoupled_diloco.telemetry.metrics import version
+from decoupled_diloco.telemetry.platforms import this_platform
 from decoupled_diloco.v1 import probe_pb2 as pb
 from decoupled_diloco.v1 import probe_pb2_grpc as rpc
-from synchronizer_server.limits import StreamLimits
-from synchronizer_server.refusals import Refusals
-from synchronizer_server.service.guard import Identify
-from synchronizer_server.service.synchronizer import Context, refuse
+from synchronizer_server.rpc.answers import Context, refuse
+from synchronizer_server.rpc.guard import Identify
+from synchronizer_server.rpc.limits import StreamLimits
+from synchronizer_server.rpc.refusals import Refusals
 
 PEER_STREAMS: Final = 8
 TOTAL_STREAMS: Final = 64

@@ -9,15 +9,14 @@ import torch
 
 from decoupled_diloco.codecs import Stager
 from decoupled_diloco.errors import DilocoError, Reason
+from decoupled_diloco.rpc.wire import check_count, malformed, version_from
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from decoupled_diloco.v1 import types_pb2
-from decoupled_diloco.wire import check_count, malformed, version_from
 from synchronizer_server.core import events as ev
 from synchronizer_server.core.events import PushKey
 from synchronizer_server.core.pushes import SUM_LOST
-from synchronizer_server.engine import Engine
-from synchronizer_server.owners.desk import RemoteSum
-from synchronizer_server.staging import (
+from synchronizer_server.fragments.pending_pushes import Ticket
+from synchronizer_server.fragments.staging import (
     chunk_of,
     most_pushes,
     new_stager,
@@ -26,9 +25,10 @@ from synchronizer_server.staging import (
     receive,
     resumption,
 )
-from synchronizer_server.tensors import Staged
-from synchronizer_server.tickets import Ticket
-from synchronizer_server.updates import FULL_CODEC
+from synchronizer_server.fragments.tensors import Staged
+from synchronizer_server.fragments.updates import FULL_CODEC
+from synchronizer_server.leader.engine import Engine
+from synchronizer_server.leader.owners import RemoteSum
 
 
 async def push(engine: Engine, requests: AsyncIterator[pb.PushRequest]) -> pb.PushResponse:

@@ -6,19 +6,19 @@ from collections.abc import AsyncIterator
 
 from decoupled_diloco.codecs import CHUNK_BYTES
 from decoupled_diloco.errors import DilocoError, Reason
-from decoupled_diloco.v1 import synchronizer_pb2 as pb
-from decoupled_diloco.v1 import types_pb2
-from decoupled_diloco.wire import (
+from decoupled_diloco.rpc.wire import (
     INNER_STATE_CODEC,
     incarnation_from,
     inner_state_limit,
     malformed,
 )
-from synchronizer_server.convert import MAX_FRAGMENTS, check_id
+from decoupled_diloco.v1 import synchronizer_pb2 as pb
+from decoupled_diloco.v1 import types_pb2
 from synchronizer_server.core import events as ev
-from synchronizer_server.engine import Engine
-from synchronizer_server.recovery import Donation, Relay, first_of
-from synchronizer_server.service.identity import require_current
+from synchronizer_server.leader.engine import Engine
+from synchronizer_server.leader.incarnations import require_current
+from synchronizer_server.leader.recovery import Donation, Relay, first_of
+from synchronizer_server.rpc.convert import MAX_FRAGMENTS, check_id
 
 
 async def recover(

@@ -8,7 +8,7 @@ from decoupled_diloco.errors import DilocoError
 from decoupled_diloco.v1 import replication_pb2 as pb
 from decoupled_diloco.v1 import replication_pb2_grpc as rpc
 from synchronizer_server.replication.leader import ReplicationLeader
-from synchronizer_server.service.synchronizer import Context, answers, refuse
+from synchronizer_server.rpc.answers import Context, answers, refuse
 
 
 class ReplicationService(rpc.ReplicationServiceServicer):

@@ -6,14 +6,14 @@ import asyncio
 from collections.abc import AsyncIterator
 
 from decoupled_diloco.errors import reason_of
+from decoupled_diloco.rpc.wire import check_count, incarnation_from, malformed
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
-from decoupled_diloco.versions import Incarnation
-from decoupled_diloco.wire import check_count, incarnation_from, malformed
-from synchronizer_server.convert import MAX_FRAGMENTS, loss_from, one_line
+from decoupled_diloco.values.versions import Incarnation
 from synchronizer_server.core import events as ev
-from synchronizer_server.engine import Engine
-from synchronizer_server.service.identity import require_current
-from synchronizer_server.streams import ReportStream
+from synchronizer_server.leader.engine import Engine
+from synchronizer_server.leader.incarnations import require_current
+from synchronizer_server.leader.streams import ReportStream
+from synchronizer_server.rpc.convert import MAX_FRAGMENTS, loss_from, one_line
 
 
 async def report(

@@ -5,20 +5,16 @@ from __future__ import annotations
 from collections.abc import AsyncIterator, Awaitable, Callable
 from dataclasses import dataclass, field
 
-from decoupled_diloco.claims import Claim, claim_from
 from decoupled_diloco.errors import DilocoError, Reason
+from decoupled_diloco.rpc.claims import Claim, claim_from
+from decoupled_diloco.rpc.wire import malformed
 from decoupled_diloco.v1 import admin_pb2, admin_pb2_grpc, buffers_pb2, synchronizer_pb2_grpc
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
-from decoupled_diloco.wire import malformed
-from synchronizer_server.proofs import NONCE_BYTES, signed_status
+from synchronizer_server.election.authentication import NONCE_BYTES, signed_status
 from synchronizer_server.replication.leader import ReplicationLeader
+from synchronizer_server.rpc.answers import Context, answer, refuse
 from synchronizer_server.service.admin import AdminService
-from synchronizer_server.service.synchronizer import (
-    Context,
-    SynchronizerService,
-    answer,
-    refuse,
-)
+from synchronizer_server.service.synchronizer import SynchronizerService
 
 
 @dataclass(slots=True, kw_only=True)

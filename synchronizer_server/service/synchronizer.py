@@ -3,68 +3,27 @@
 from __future__ import annotations
 
 import logging
-import traceback
-from collections.abc import AsyncIterator, Awaitable
-from typing import Any, NoReturn, TypeVar
+from collections.abc import AsyncIterator
 
-import grpc
-from google.protobuf.message import DecodeError
-
-from decoupled_diloco.channel import abort
-from decoupled_diloco.errors import DilocoError, Reason
+from decoupled_diloco.errors import DilocoError
+from decoupled_diloco.rpc.wire import incarnation_from
 from decoupled_diloco.v1 import buffers_pb2
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from decoupled_diloco.v1 import synchronizer_pb2_grpc as rpc
-from decoupled_diloco.wire import incarnation_from, malformed
-from synchronizer_server.convert import one_line
 from synchronizer_server.core import events as ev
-from synchronizer_server.engine import Engine
-from synchronizer_server.joining import JoinDesk
+from synchronizer_server.leader.engine import Engine
+from synchronizer_server.leader.incarnations import require_current
+from synchronizer_server.leader.joining import JoinDesk
+from synchronizer_server.rpc.answers import Context, answer, answers
+from synchronizer_server.rpc.convert import one_line
 from synchronizer_server.service.buffers import fetch_buffers, offer_buffers
 from synchronizer_server.service.data import lease_data
-from synchronizer_server.service.identity import require_current
 from synchronizer_server.service.push import push
 from synchronizer_server.service.recover import recover
 from synchronizer_server.service.report import report
 from synchronizer_server.service.watch import watch
 
 logger = logging.getLogger(__name__)
-
-T = TypeVar("T")
-Context = grpc.aio.ServicerContext[Any, Any]
-
-
-async def refuse(context: Context, error: Exception) -> NoReturn:
-    """Ends an RPC with a status: ours as it is, any other as INTERNAL (the log says more)."""
-    answer = error
-    if isinstance(error, DecodeError):
-        answer = malformed("a message that is no protobuf of this protocol")
-    elif not isinstance(error, DilocoError):
-        logger.error("an RPC failed", exc_info=error)
-        answer = DilocoError(Reason.INTERNAL, "the synchronizer failed; its log says more")
-    # What the failed call held (whole messages of strangers) would live on with the exception. One
-    # error may end many streams: frames of the others, which answer still, must not be among them.
-    frames, error.__traceback__ = error.__traceback__, None
-    traceback.clear_frames(frames)
-    assert isinstance(answer, DilocoError), "one of the three"
-    await abort(context, answer)
-
-
-async def answer(context: Context, work: Awaitable[T]) -> T:
-    """Awaits a unary answer; an error becomes a status."""
-    try:
-        return await work
-    except Exception as error:
-        await refuse(context, error)
-
-
-async def answers(context: Context, work: AsyncIterator[T]) -> AsyncIterator[T]:
-    """Yields a stream of answers; an error becomes a status."""
-    try:
-        async for message in work:
-            yield message
-    except Exception as error:
-        await refuse(context, error)
 
 
 class SynchronizerService(rpc.SynchronizerServiceServicer):

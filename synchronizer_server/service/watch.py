@@ -8,14 +8,14 @@ from collections.abc import AsyncGenerator, AsyncIterator
 from decoupled_diloco.codecs import CHUNK_BYTES
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.fault_points import FaultPoint, reach
+from decoupled_diloco.rpc.wire import held_from, incarnation_from
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
-from decoupled_diloco.versions import Version
-from decoupled_diloco.wire import held_from, incarnation_from
-from synchronizer_server.convert import check_id
-from synchronizer_server.engine import Engine
-from synchronizer_server.limits import MAX_OBSERVERS, MAX_PER_PEER
-from synchronizer_server.service.identity import require_current
-from synchronizer_server.updates import Update
+from decoupled_diloco.values.versions import Version
+from synchronizer_server.fragments.updates import Update
+from synchronizer_server.leader.engine import Engine
+from synchronizer_server.leader.incarnations import require_current
+from synchronizer_server.rpc.convert import check_id
+from synchronizer_server.rpc.limits import MAX_OBSERVERS, MAX_PER_PEER
 
 
 async def watch(engine: Engine, request: pb.WatchRequest) -> AsyncIterator[pb.WatchResponse]:

@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from typing import Protocol
 
-from decoupled_diloco.buffer_sets import BufferSet
 from decoupled_diloco.errors import DilocoError, Reason
-from decoupled_diloco.snapshots import SnapshotName
-from decoupled_diloco.versions import Version
+from decoupled_diloco.storage.buffer_sets import BufferSet
+from decoupled_diloco.storage.snapshots import SnapshotName
+from decoupled_diloco.values.versions import Version
 from synchronizer_server.core.records import RoundRecord
 from synchronizer_server.merge.fragment_state import FragmentState
 from synchronizer_server.store.manifest import Manifest

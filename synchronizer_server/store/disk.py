@@ -39,9 +39,9 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import get_args
 
-from decoupled_diloco.buffer_sets import BufferSet
 from decoupled_diloco.errors import DilocoError, Reason
-from decoupled_diloco.snapshots import SnapshotName
+from decoupled_diloco.storage.buffer_sets import BufferSet
+from decoupled_diloco.storage.snapshots import SnapshotName
 from synchronizer_server.core.records import RoundRecord
 from synchronizer_server.merge.fragment_state import FragmentState
 from synchronizer_server.store.base import RunDescription, check_begin, check_commit, check_install

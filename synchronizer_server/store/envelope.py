@@ -16,9 +16,9 @@ import safetensors.torch
 from decoupled_diloco.codecs import Payload
 from decoupled_diloco.codecs.base import bytes_of
 from decoupled_diloco.errors import DilocoError, Reason
-from decoupled_diloco.snapshots import SnapshotName
-from decoupled_diloco.store_format import STORE_FORMAT, seal, unseal
-from decoupled_diloco.versions import Incarnation
+from decoupled_diloco.storage.snapshots import SnapshotName
+from decoupled_diloco.storage.store_format import STORE_FORMAT, seal, unseal
+from decoupled_diloco.values.versions import Incarnation
 from synchronizer_server.core.records import RoundRecord
 from synchronizer_server.core.strict_json import canonical_json
 from synchronizer_server.merge.fragment_state import FragmentState

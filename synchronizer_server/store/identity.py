@@ -8,8 +8,8 @@ import secrets
 from pathlib import Path
 from typing import Final
 
-from decoupled_diloco.counts import MAX_COUNT
 from decoupled_diloco.errors import DilocoError, Reason
+from decoupled_diloco.values.counts import MAX_COUNT
 from synchronizer_server.store.files import make_directory, read_if_exists, sync_path, write_atomic
 
 _ID: Final = re.compile(r"[0-9a-f]{16}")

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass
 
-from decoupled_diloco.snapshots import SnapshotName
-from decoupled_diloco.versions import Incarnation
+from decoupled_diloco.storage.snapshots import SnapshotName
+from decoupled_diloco.values.versions import Incarnation
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -5,8 +5,8 @@ from __future__ import annotations
 import copy
 from collections.abc import Mapping
 
-from decoupled_diloco.buffer_sets import BufferSet
-from decoupled_diloco.snapshots import SnapshotName
+from decoupled_diloco.storage.buffer_sets import BufferSet
+from decoupled_diloco.storage.snapshots import SnapshotName
 from synchronizer_server.core.records import RoundRecord
 from synchronizer_server.merge.fragment_state import FragmentState
 from synchronizer_server.store.base import (

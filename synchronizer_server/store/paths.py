@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
 
-from decoupled_diloco import store_format as names
+from decoupled_diloco.storage import store_format as names
 from synchronizer_server.store.envelope import FileRef
 from synchronizer_server.store.files import TEMPORARY_SUFFIX, storage_errors
 

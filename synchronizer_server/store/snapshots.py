@@ -23,8 +23,8 @@ from typing import Final
 
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
 from decoupled_diloco.fault_points import FaultPoint, reach
-from decoupled_diloco.snapshots import MANIFEST, SnapshotName
-from decoupled_diloco.store_format import BUFFERS_FILE, RUN_FILE
+from decoupled_diloco.storage.snapshots import MANIFEST, SnapshotName
+from decoupled_diloco.storage.store_format import BUFFERS_FILE, RUN_FILE
 from synchronizer_server.merge.fragment_state import FragmentState
 from synchronizer_server.store.base import snapshot_missing
 from synchronizer_server.store.envelope import (

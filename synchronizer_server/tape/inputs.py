@@ -7,9 +7,10 @@ import json
 from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
-from decoupled_diloco import versions
 from decoupled_diloco.errors import Reason
-from synchronizer_server.core import data_records, events, records
+from decoupled_diloco.values import versions
+from synchronizer_server.core import events, records
+from synchronizer_server.core.data import records as data_records
 from synchronizer_server.core.state import Restored
 
 _VALUES: Final[dict[str, type]] = {

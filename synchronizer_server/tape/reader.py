@@ -8,8 +8,8 @@ from collections.abc import Iterator
 from itertools import pairwise
 from pathlib import Path
 
+from decoupled_diloco.config.fields import check_native, settings_of
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
-from decoupled_diloco.setting_fields import check_native, settings_of
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.v1.tape_pb2 import TapeRecord, TapeTerm
 from synchronizer_server.tape.frames import SUFFIX, read_file

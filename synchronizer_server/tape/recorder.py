@@ -8,9 +8,9 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Final
 
+from decoupled_diloco.rpc.wire import version_to
 from decoupled_diloco.v1.tape_pb2 import TapeFrame, TapeNote, TapeRecord, TapeSeed, TapeTerm
-from decoupled_diloco.versions import Incarnation, Version
-from decoupled_diloco.wire import version_to
+from decoupled_diloco.values.versions import Incarnation, Version
 from synchronizer_server.core import effects as fx
 from synchronizer_server.core import events as ev
 from synchronizer_server.core.state import CoreState

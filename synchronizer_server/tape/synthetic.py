@@ -8,7 +8,7 @@ from pathlib import Path
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.v1.tape_pb2 import TapeFrame, TapeTrace
 from decoupled_diloco.v1.trace_pb2 import Apply, Begin, ShardPlace, Trace
-from decoupled_diloco.versions import Version
+from decoupled_diloco.values.versions import Version
 from synchronizer_server.core import effects as fx
 from synchronizer_server.core import events as ev
 from synchronizer_server.core.synchronizer import SynchronizerCore

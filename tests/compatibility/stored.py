@@ -15,7 +15,7 @@ from pathlib import Path
 import torch
 from torch import nn
 
-from diloco_fleet.plan import free_ports
+from diloco_fleet.local.plan import free_ports
 from learner_client import Learner, load_training_state
 from learner_client.train.export import load_model
 from tests.compatibility.versions import Source

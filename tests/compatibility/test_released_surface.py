@@ -12,9 +12,9 @@ import pytest
 from click.testing import CliRunner
 
 from diloco_fleet.cli import diloco
-from learner_client.metrics import TABLE as LEARNER_METRICS
+from learner_client.monitoring.metrics import TABLE as LEARNER_METRICS
 from scripts.write_docs import SECTIONS
-from synchronizer_server.metric_table import TABLE as SYNCHRONIZER_METRICS
+from synchronizer_server.stats.metric_table import TABLE as SYNCHRONIZER_METRICS
 from tests.compatibility import surface
 from tests.compatibility.versions import RECORDED
 

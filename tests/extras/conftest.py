@@ -7,7 +7,7 @@ import os
 
 import pytest
 
-from diloco_fleet.operator_client import OperatorClient
+from diloco_fleet.admin.operator_client import OperatorClient
 from examples.common import synchronizer
 from learner_client import wait_for_settings
 from tests.extras.running import Run

@@ -11,7 +11,7 @@ from dataclasses import dataclass
 
 import torch
 
-from diloco_fleet.operator_client import OperatorClient
+from diloco_fleet.admin.operator_client import OperatorClient
 
 
 @dataclass

@@ -18,9 +18,9 @@ from torch.utils.data import DataLoader
 from examples.common import SAMPLES, train_step
 from learner_client import Learner, OptimizerState, UsageError
 from learner_client import learner as learner_module
-from learner_client.inner_work import InnerWork
 from learner_client.integrations import huggingface, lightning
 from learner_client.integrations.loading import ShardedStream
+from learner_client.sync.inner_work import InnerWork
 from tests.extras.running import assert_same, python, until
 from tests.extras.trainers import QUIET, Module, Padded, hf_trainer, local, pl_trainer
 

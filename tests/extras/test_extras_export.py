@@ -8,7 +8,7 @@ from transformers import AutoModelForCausalLM, GPT2Config
 
 from learner_client.published.export import write_export
 from learner_client.published.sources import open_published
-from tests.learner.published_kit import StoredRun, bits
+from tests.support.learner.published_kit import StoredRun, bits
 
 
 @pytest.mark.parametrize("max_shard_bytes", [10**9, 2000], ids=["one file", "shards"])

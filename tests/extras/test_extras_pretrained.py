@@ -12,7 +12,7 @@ from tokenizers.pre_tokenizers import ByteLevel
 
 from diloco_fleet.run_files import RunFiles
 from tests.extras.running import assert_same, python, pythons, until
-from tests.integration.fleet_view import FleetView
+from tests.support.fleet.view import FleetView
 
 SCRIPT = Path(__file__).parents[2] / "examples/distilgpt2/train.py"
 DILOCO = ["-m", "diloco_fleet.cli"]

@@ -7,8 +7,9 @@ import pytest
 import torch
 from torch.optim.lr_scheduler import CosineAnnealingLR
 
-from learner_client import Learner, frozen
+from learner_client import Learner
 from learner_client.integrations import huggingface, lightning
+from learner_client.model import frozen
 from tests.extras.running import assert_same
 from tests.extras.trainers import QUIET, Module, Padded, hf_trainer, pl_trainer
 

@@ -10,7 +10,6 @@ from pathlib import Path
 import grpc
 import pytest
 import torch
-from fleet_harness import Fleet, small
 from safetensors.torch import load_file
 from torch import nn
 
@@ -19,6 +18,7 @@ from decoupled_diloco.security.credentials import PLAINTEXT
 from decoupled_diloco.v1 import admin_pb2, admin_pb2_grpc, synchronizer_pb2, synchronizer_pb2_grpc
 from learner_client import Learner
 from learner_client.train.setup import load_setup
+from tests.support.fleet.harness import Fleet, small
 
 pytestmark = pytest.mark.integration
 

@@ -8,8 +8,9 @@ import sys
 from pathlib import Path
 
 import pytest
-from fleet_harness import run_command
-from fleet_view import pids_naming, read_lines
+
+from tests.support.fleet.harness import run_command
+from tests.support.fleet.view import pids_naming, read_lines
 
 pytestmark = pytest.mark.integration
 

@@ -12,7 +12,8 @@ from itertools import pairwise
 from typing import Any
 
 import pytest
-from fleet_harness import IN_FLIGHT, Fleet, Lines, between, diloco, first_after, small
+
+from tests.support.fleet.harness import IN_FLIGHT, Fleet, Lines, between, diloco, first_after, small
 
 pytestmark = pytest.mark.integration
 

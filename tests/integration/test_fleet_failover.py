@@ -7,10 +7,10 @@ import signal
 from collections.abc import Iterator
 
 import pytest
-from fleet_harness import Fleet, between, small
 
-from diloco_fleet.lineage import leaderships, lost_rounds
-from diloco_fleet.metrics import RunMetrics
+from diloco_fleet.report.lineage import leaderships, lost_rounds
+from diloco_fleet.report.records import RunMetrics
+from tests.support.fleet.harness import Fleet, between, small
 
 pytestmark = pytest.mark.integration
 

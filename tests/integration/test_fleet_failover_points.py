@@ -9,11 +9,11 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 
 import pytest
-from fault_script import FaultScript
-from fleet_harness import Fleet, between, small
 
 from decoupled_diloco.fault_points import Fault, FaultPoint
-from diloco_fleet.lineage import leaderships, lost_rounds
+from diloco_fleet.report.lineage import leaderships, lost_rounds
+from tests.support.fleet.fault_script import FaultScript
+from tests.support.fleet.harness import Fleet, between, small
 
 pytestmark = pytest.mark.integration
 

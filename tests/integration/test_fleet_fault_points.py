@@ -10,12 +10,12 @@ from dataclasses import dataclass
 from typing import Any
 
 import pytest
-from fault_script import FaultScript
-from fleet_harness import Fleet, between, small
 
 from decoupled_diloco.fault_points import Fault, FaultPoint
-from diloco_fleet.lineage import leaderships, lost_rounds, standing_rounds
-from diloco_fleet.metrics import is_synchronizer
+from diloco_fleet.report.lineage import leaderships, lost_rounds, standing_rounds
+from diloco_fleet.run_files import is_synchronizer
+from tests.support.fleet.fault_script import FaultScript
+from tests.support.fleet.harness import Fleet, between, small
 
 pytestmark = pytest.mark.integration
 

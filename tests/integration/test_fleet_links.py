@@ -6,11 +6,11 @@ import time
 from collections.abc import Iterator
 
 import pytest
-from fleet_harness import IN_FLIGHT, Lines, small
-from wired_fleet import WiredFleet
 
-from diloco_fleet.chaos.proxy import Cut
-from diloco_fleet.lineage import leaderships, lost_rounds
+from diloco_fleet.chaos.network.proxy import Cut
+from diloco_fleet.report.lineage import leaderships, lost_rounds
+from tests.support.fleet.harness import IN_FLIGHT, Lines, small
+from tests.support.fleet.wired_fleet import WiredFleet
 
 pytestmark = pytest.mark.integration
 

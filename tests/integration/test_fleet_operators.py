@@ -11,11 +11,11 @@ from collections.abc import Iterator
 from typing import Any
 
 import pytest
-from fleet_harness import IN_FLIGHT, Fleet, Lines, diloco, small
-from replaying import assert_replays, said
 
 from decoupled_diloco.errors import EXIT_TOLD_TO_LEAVE
-from diloco_fleet.report import compute_report
+from diloco_fleet.report.figures import compute_report
+from tests.support.fleet.harness import IN_FLIGHT, Fleet, Lines, diloco, small
+from tests.support.fleet.replaying import assert_replays, said
 
 pytestmark = pytest.mark.integration
 

@@ -6,12 +6,12 @@ from contextlib import closing
 from pathlib import Path
 
 import pytest
-from fault_script import FaultScript
-from fleet_harness import Fleet
-from replaying import assert_replays, said
 
 from decoupled_diloco.fault_points import FaultPoint
-from diloco_fleet.lineage import leaderships, lost_rounds
+from diloco_fleet.report.lineage import leaderships, lost_rounds
+from tests.support.fleet.fault_script import FaultScript
+from tests.support.fleet.harness import Fleet
+from tests.support.fleet.replaying import assert_replays, said
 
 pytestmark = pytest.mark.integration
 

@@ -8,7 +8,8 @@ from contextlib import closing
 from pathlib import Path
 
 import pytest
-from fleet_harness import Fleet, small
+
+from tests.support.fleet.harness import Fleet, small
 
 pytestmark = pytest.mark.integration
 

@@ -8,7 +8,8 @@ from collections.abc import Iterator
 from typing import Any
 
 import pytest
-from fleet_harness import Fleet, assert_refused, diloco, run_command
+
+from tests.support.fleet.harness import Fleet, assert_refused, diloco, run_command
 
 pytestmark = pytest.mark.integration
 

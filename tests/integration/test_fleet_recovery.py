@@ -9,8 +9,9 @@ import signal
 from pathlib import Path
 
 import pytest
-from fleet_harness import Fleet, small
-from replaying import assert_replays, said
+
+from tests.support.fleet.harness import Fleet, small
+from tests.support.fleet.replaying import assert_replays, said
 
 pytestmark = pytest.mark.integration
 

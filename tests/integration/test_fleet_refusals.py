@@ -7,7 +7,8 @@ import subprocess
 from pathlib import Path
 
 import pytest
-from fleet_harness import assert_refused, diloco
+
+from tests.support.fleet.harness import assert_refused, diloco
 
 pytestmark = pytest.mark.integration
 

@@ -17,7 +17,8 @@ from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
-from fleet_harness import PATIENCE_S, Fleet, assert_refused, diloco, wait_for
+
+from tests.support.fleet.harness import PATIENCE_S, Fleet, assert_refused, diloco, wait_for
 
 pytestmark = pytest.mark.integration
 

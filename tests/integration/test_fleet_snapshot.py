@@ -11,15 +11,15 @@ from dataclasses import dataclass
 from pathlib import Path
 
 import pytest
-from fault_script import FaultScript
-from fleet_harness import Fleet, assert_refused, diloco
-from replaying import assert_complete
 
 from decoupled_diloco.fault_points import Fault, FaultPoint
-from decoupled_diloco.snapshots import SnapshotName
-from learner_client.checkpoint import saved_state_from
-from learner_client.snapshots import SnapshotDirectory
-from learner_client.training_state import load_training_state
+from decoupled_diloco.storage.snapshots import SnapshotName
+from learner_client.checkpoint.saved_state import saved_state_from
+from learner_client.checkpoint.snapshots import SnapshotDirectory
+from learner_client.checkpoint.training_state import load_training_state
+from tests.support.fleet.fault_script import FaultScript
+from tests.support.fleet.harness import Fleet, assert_refused, diloco
+from tests.support.fleet.replaying import assert_complete
 
 pytestmark = pytest.mark.integration
 

@@ -5,10 +5,10 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
-from fleet_harness import Fleet, diloco, small
 
-from decoupled_diloco.snapshots import SnapshotName
-from diloco_fleet.lineage import leaderships, lost_rounds
+from decoupled_diloco.storage.snapshots import SnapshotName
+from diloco_fleet.report.lineage import leaderships, lost_rounds
+from tests.support.fleet.harness import Fleet, diloco, small
 
 pytestmark = pytest.mark.integration
 

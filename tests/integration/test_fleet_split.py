@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 import pytest
-from fleet_harness import between, small
-from wired_fleet import WiredFleet
 
-from diloco_fleet.lineage import leaderships, lost_rounds
+from diloco_fleet.report.lineage import leaderships, lost_rounds
 from synchronizer_server.store import DiskStore
+from tests.support.fleet.harness import between, small
+from tests.support.fleet.wired_fleet import WiredFleet
 
 pytestmark = pytest.mark.integration
 

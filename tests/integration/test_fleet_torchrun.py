@@ -7,7 +7,8 @@ import subprocess
 import sys
 
 import pytest
-from fleet_view import pids_naming
+
+from tests.support.fleet.view import pids_naming
 
 pytestmark = pytest.mark.integration
 

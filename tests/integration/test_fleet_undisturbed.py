@@ -10,7 +10,8 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from fleet_harness import Fleet, diloco
+
+from tests.support.fleet.harness import Fleet, diloco
 
 pytestmark = pytest.mark.integration
 

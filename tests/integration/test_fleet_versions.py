@@ -9,10 +9,10 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 import pytest
-from fleet_harness import Fleet, small
 
 from decoupled_diloco.protocol import PROTOCOL_VERSION, ours
-from diloco_fleet.lineage import leaderships, lost_rounds
+from diloco_fleet.report.lineage import leaderships, lost_rounds
+from tests.support.fleet.harness import Fleet, small
 
 OLDER = {"learner-0", "synchronizer-1"}
 

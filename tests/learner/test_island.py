@@ -5,18 +5,18 @@ from __future__ import annotations
 import contextlib
 import itertools
 
-import island_cases as cases
 import pytest
 import torch
-from island_ranks import Job
-from scripted_synchronizer import ScriptedSynchronizer
-from served_synchronizer import served
 from torch import nn
 
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
 from decoupled_diloco.v1 import synchronizer_pb2
 from learner_client import Island, Learner, ModuleParameters, SnapshotDirectory
-from tests.learner.published_kit import synchronizer
+from tests.support.learner import island_cases as cases
+from tests.support.learner.island_ranks import Job
+from tests.support.learner.published_kit import synchronizer
+from tests.support.learner.scripted_synchronizer import ScriptedSynchronizer
+from tests.support.learner.served_synchronizer import served
 
 pytestmark = pytest.mark.integration
 PATIENCE_S = 120

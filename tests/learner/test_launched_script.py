@@ -11,12 +11,12 @@ import urllib.request
 
 import pytest
 import torch
-from learner_kit import alone, descend, make_model
-from served_synchronizer import served
 from torch.optim import AdamW
 
-from diloco_fleet.plan import free_ports
+from diloco_fleet.local.plan import free_ports
 from learner_client import Learner, UsageError, serve_metrics, wait_for_settings
+from tests.support.learner.learner_kit import alone, descend, make_model
+from tests.support.learner.served_synchronizer import served
 
 
 def set_variables(monkeypatch, **values):

@@ -6,13 +6,13 @@ import threading
 
 import pytest
 import torch
-from learner_kit import make_learner, make_model, make_settings, train
-from scripted_synchronizer import ScriptedSynchronizer
 
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
-from decoupled_diloco.versions import Incarnation
-from learner_client.data import LeasedData, epoch_order
-from learner_client.leases import Lease, Progress, saved_leases_from
+from decoupled_diloco.values.versions import Incarnation
+from learner_client.data.leased_data import LeasedData, epoch_order
+from learner_client.data.leases import Lease, Progress, saved_leases_from
+from tests.support.learner.learner_kit import make_learner, make_model, make_settings, train
+from tests.support.learner.scripted_synchronizer import ScriptedSynchronizer
 
 SETTINGS = {"data_mode": "leases", "data_length": 20, "data_lease_length": 4}
 

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import pytest
 import torch
-from learner_kit import alone, descend, flat, make_model, make_settings
 from torch.utils.data import DataLoader, DistributedSampler, IterableDataset
 
 from learner_client import State, UsageError
+from tests.support.learner.learner_kit import alone, descend, flat, make_model, make_settings
 
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])

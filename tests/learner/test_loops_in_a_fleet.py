@@ -7,13 +7,14 @@ import contextlib
 
 import pytest
 import torch
-from learner_kit import descend, flat, loss_of, make_model, make_settings
 from torch.optim import SGD, AdamW
 
-from learner_client import DilocoError, Learner, OptimizerState, Reason, UsageError, frozen
-from learner_client.divergence import MAX_RESTORES
+from learner_client import DilocoError, Learner, OptimizerState, Reason, UsageError
+from learner_client.model import frozen
+from learner_client.step.divergence import MAX_RESTORES
 from synchronizer_server.store.memory import MemoryStore
-from tests.synchronizer.fake_learner import serving
+from tests.support.learner.learner_kit import descend, flat, loss_of, make_model, make_settings
+from tests.support.synchronizer.fake_learner import serving
 
 pytestmark = pytest.mark.asyncio
 SETTINGS = make_settings(num_learners=2, startup_wait_s=0.0, sync_interval=8)

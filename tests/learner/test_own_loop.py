@@ -8,13 +8,21 @@ import sys
 
 import pytest
 import torch
-from learner_kit import NAME, alone, descend, flat, local_vector, loss_of, make_model
-from served_synchronizer import served
 from torch import distributed, nn
 from torch.optim import LBFGS, SGD, AdamW, lr_scheduler
 
 from learner_client import Learner, ModuleParameters, OptimizerState, TrainingState, UsageError
-from learner_client.model_checks import CHECK_EVERY
+from learner_client.model.checks import CHECK_EVERY
+from tests.support.learner.learner_kit import (
+    NAME,
+    alone,
+    descend,
+    flat,
+    local_vector,
+    loss_of,
+    make_model,
+)
+from tests.support.learner.served_synchronizer import served
 
 
 @contextlib.contextmanager

@@ -20,7 +20,7 @@ from decoupled_diloco.errors import DilocoError, Reason
 from diloco_fleet.commands.export import command
 from learner_client import Learner, load_published
 from learner_client.published import export, stored
-from tests.learner.published_kit import StoredRun, bits, synchronizer, tied_model
+from tests.support.learner.published_kit import StoredRun, bits, synchronizer, tied_model
 
 
 def run_export(source, out, *options) -> str:

@@ -13,13 +13,13 @@ from pathlib import Path
 
 import pytest
 import torch
-from learner_kit import descend, make_model
 from safetensors.torch import load_model
-from served_synchronizer import served
 from torch import nn
 
 import learner_client
 from learner_client import Learner
+from tests.support.learner.learner_kit import descend, make_model
+from tests.support.learner.served_synchronizer import served
 
 ROOT = Path(__file__).parents[2]
 README, LOOP, TUTORIAL, FAQ = (

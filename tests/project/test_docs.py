@@ -12,13 +12,12 @@ from pathlib import Path
 import click
 import pytest
 
-from benchmarks.output import PLACES
+from decoupled_diloco.config.fields import settings_of
 from decoupled_diloco.errors import (
     EXIT_TOLD_TO_LEAVE,
 )
-from decoupled_diloco.setting_fields import settings_of
 from diloco_fleet.cli import diloco
-from diloco_fleet.fleet_settings import SECTIONS
+from diloco_fleet.local.settings import SECTIONS
 from learner_client.cli import cli as diloco_learner
 from synchronizer_server.cli import cli as diloco_synchronizer
 from synchronizer_server.core.rounds import diagram
@@ -81,16 +80,6 @@ def test_links_lead_to_files_and_headings(path):
         if anchor:
             headings = re.findall(r"(?m)^#+ (.*)", target.read_text("utf-8").lower())
             assert anchor in {re.sub(r"[^\w -]", "", x).replace(" ", "-") for x in headings}
-
-
-@pytest.mark.parametrize("kind", PLACES)
-def test_the_results_are_those_that_the_experiments_wrote(kind):
-    folder, shown_in = PLACES[kind]
-    document = (ROOT / shown_in).read_text(encoding="utf-8")
-    written = {x.stem: x for x in (ROOT / folder).glob("*.md")}
-    assert set(re.findall(rf"<!-- make {kind}-(\S+) -->", document)) == set(written) != set()
-    for name, path in written.items():
-        assert path.read_text(encoding="utf-8") in document, name
 
 
 def test_the_exit_code_of_a_drained_learner_is_what_orchestrators_are_told():

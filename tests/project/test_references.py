@@ -9,7 +9,7 @@ from dataclasses import make_dataclass
 import pytest
 
 import learner_client
-from decoupled_diloco.setting_fields import check_native, settings_of
+from decoupled_diloco.config.fields import check_native, settings_of
 from scripts.write_docs import CONFIGURATION, SECTIONS, configuration, meaning, write_api
 
 

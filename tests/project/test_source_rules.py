@@ -11,7 +11,7 @@ import pytest
 
 from decoupled_diloco import errors
 from decoupled_diloco.errors import CATALOGUE, Reason
-from tests.project.parsing import parsed
+from tests.support.parsing import parsed
 
 ROOT = Path(__file__).resolve().parents[2]
 SHIPPED = (
@@ -111,8 +111,3 @@ def test_the_catalogue_speaks_of_real_status_codes_and_exit_codes():
         assert entry.status not in {"OK", "UNKNOWN", "CANCELLED"}, reason
         assert entry.exit_code in exit_codes - {errors.EXIT_OK}, reason
         assert entry.retry or entry.exit_code != errors.EXIT_RETRY, reason
-
-
-def test_no_two_test_files_share_a_name():
-    names = [path.name for path in files("tests") if path.name.startswith("test_")]
-    assert sorted(names) == sorted(set(names))

@@ -9,7 +9,7 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
 from decoupled_diloco.settings import RunSettings
-from decoupled_diloco.versions import DIGEST_BYTES, Incarnation, Version
+from decoupled_diloco.values.versions import DIGEST_BYTES, Incarnation, Version
 from diloco_fleet.simulation.kernel import Kernel
 from diloco_fleet.simulation.scale.link import TIMER
 from diloco_fleet.simulation.scale.model import FleetModel

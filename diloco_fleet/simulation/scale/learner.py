@@ -7,7 +7,7 @@ import math
 from array import array
 from collections import deque
 
-from decoupled_diloco.versions import Incarnation, Version
+from decoupled_diloco.values.versions import Incarnation, Version
 from diloco_fleet.simulation.scale.hub import Hub
 from diloco_fleet.simulation.scale.link import MESSAGE, STEP, Pipe
 from diloco_fleet.simulation.scale.recovery import Recovery

@@ -6,8 +6,8 @@ import math
 from dataclasses import dataclass
 from typing import Final
 
+from decoupled_diloco.config.fields import quantity, setting
 from decoupled_diloco.errors import Reason, UsageError
-from decoupled_diloco.setting_fields import quantity, setting
 from decoupled_diloco.settings import RunSettings
 
 DAY_S: Final = 86400.0

@@ -10,7 +10,7 @@ from typing import Final
 
 import click
 
-from decoupled_diloco.config import CommandT, click_options, load_settings
+from decoupled_diloco.config.loading import CommandT, click_options, load_settings
 from decoupled_diloco.settings import RunSettings
 from diloco_fleet.simulation.scale.model import FleetModel
 

@@ -13,7 +13,7 @@ from decoupled_diloco.codecs.base import Payload
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.protocol import UNNEGOTIATED
 from decoupled_diloco.v1 import types_pb2
-from decoupled_diloco.versions import digest_of
+from decoupled_diloco.values.versions import digest_of
 
 CHUNK_BYTES: Final = 1024 * 1024
 """Bytes per chunk; 256 KiB to 4 MiB measure alike, less and more are slower."""

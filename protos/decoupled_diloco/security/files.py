@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Final, Generic, TypeVar
 
 from decoupled_diloco.errors import Reason, UsageError
-from decoupled_diloco.logs import ChangeLogger
+from decoupled_diloco.telemetry.logs import ChangeLogger
 
 T = TypeVar("T")
 

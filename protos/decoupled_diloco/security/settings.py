@@ -5,8 +5,8 @@ from __future__ import annotations
 from dataclasses import dataclass
 from pathlib import Path
 
+from decoupled_diloco.config.fields import setting
 from decoupled_diloco.security.credentials import Security
-from decoupled_diloco.setting_fields import setting
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

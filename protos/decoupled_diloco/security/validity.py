@@ -10,8 +10,8 @@ from typing import Final, NamedTuple
 
 from cryptography import x509
 
-from decoupled_diloco.logs import ChangeLogger
-from decoupled_diloco.metrics import MetricSpec, Sheet, gauge
+from decoupled_diloco.telemetry.logs import ChangeLogger
+from decoupled_diloco.telemetry.metrics import MetricSpec, Sheet, gauge
 
 logger = logging.getLogger(__name__)
 

@@ -1,0 +1,1 @@
+"""Instrumented synchronizers, toy models and output formats for the benchmarks."""

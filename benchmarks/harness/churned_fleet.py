@@ -1,0 +1,78 @@
+"""`diloco run` to its end, with learners killed at given global steps.
+
+The scenarios of `diloco chaos` last for a time. A comparison of quality needs a run that ends with
+its schedule of learning rates, and as many kills on a slow machine as on a fast one.
+"""
+
+from __future__ import annotations
+
+import os
+import random
+import signal
+import subprocess
+import sys
+import time
+from collections.abc import Mapping, Sequence
+from typing import Final
+
+from decoupled_diloco.config.fields import toml_value
+from diloco_fleet.local.launch import launch_command
+from diloco_fleet.report.records import last_round
+from diloco_fleet.run_files import RunFiles, read_fleet
+
+DILOCO: Final = (sys.executable, "-m", "diloco_fleet.cli")
+_PATIENCE_S: Final = 600.0
+
+
+def run_fleet(
+    files: RunFiles, settings: Mapping[str, Mapping[str, object]], kills: Sequence[int], seed: int
+) -> None:
+    """Runs a fleet in a folder that holds nothing, or a corpus.
+
+    Args:
+        files: the run directory.
+        settings: by section.
+        kills: global steps at which one of the latest contributors gets SIGKILL; put off while
+            there is only one.
+        seed: of the choice among them.
+
+    Raises:
+        RuntimeError: the run failed, or merged nothing for ten minutes.
+    """
+    files.config.write_text(
+        "".join(
+            f"[{section}]\n" + "".join(f"{k} = {toml_value(v)}\n" for k, v in values.items())
+            for section, values in settings.items()
+        )
+    )
+    command = launch_command([*DILOCO, "run", "--resume", "--run-dir", str(files.root)])
+    environ = {k: v for k, v in os.environ.items() if not k.startswith("DILOCO_")}
+    said = files.root / "output.txt"
+    with (
+        said.open("wb") as output,
+        subprocess.Popen(command, stdout=output, stderr=output, env=environ) as fleet,
+    ):
+        try:
+            _strike(fleet, files, sorted(kills), random.Random(seed))
+        finally:
+            fleet.kill()
+    if fleet.returncode:
+        raise RuntimeError(f"diloco run ended with {fleet.returncode}:\n{said.read_text()[-3000:]}")
+
+
+def _strike(
+    fleet: subprocess.Popen[bytes], files: RunFiles, kills: list[int], chance: random.Random
+) -> None:
+    reached, since = 0, time.monotonic()
+    while fleet.poll() is None and time.monotonic() < since + _PATIENCE_S:
+        time.sleep(0.2)
+        newest = last_round(files.metrics)
+        if newest is None or newest.global_step == reached:
+            continue
+        reached, since = newest.global_step, time.monotonic()
+        if kills and kills[0] <= reached:
+            processes = read_fleet(files.fleet).processes
+            pids = [x.pid for x in processes if x.pid and x.name in newest.contributors]
+            if len(pids) > 1:
+                os.kill(chance.choice(pids), signal.SIGKILL)
+                del kills[0]

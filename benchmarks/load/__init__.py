@@ -1,0 +1,1 @@
+"""Learner stubs and processes for the load test."""

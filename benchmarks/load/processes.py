@@ -1,0 +1,144 @@
+"""The processes of the proof of the load: a synchronizer as it ships, and those of its learners."""
+
+from __future__ import annotations
+
+import ctypes
+import logging
+import multiprocessing
+import os
+import signal
+import subprocess
+import sys
+import time
+import urllib.request
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from multiprocessing.queues import SimpleQueue
+from multiprocessing.synchronize import Event
+from pathlib import Path
+
+from prometheus_client.parser import text_string_to_metric_families
+
+from benchmarks.load.stubs import Plan, Tally, run_stubs
+from diloco_fleet.local.plan import free_ports
+
+ROOT = Path(__file__).resolve().parents[2]
+END_S = 60.0
+
+Values = dict[tuple[str, tuple[tuple[str, str], ...]], float]
+"""Metrics: values by name and labels."""
+
+
+def cpu_s_of(pid: int) -> float:
+    """Processor time that a process has used."""
+    clock = ctypes.c_int()  # /proc counts in ticks of 10 ms: too coarse for an idle process
+    if error := ctypes.CDLL(None).clock_getcpuclockid(pid, ctypes.byref(clock)):
+        raise OSError(error, os.strerror(error))
+    return time.clock_gettime(clock.value)
+
+
+class Synchronizer:
+    """A synchronizer process.
+
+    Args:
+        folder: takes its store and its log.
+        learners: planned learners.
+        flags: further flags of ``serve``.
+        port: to listen on; 0 for any.
+        program: the module that is run, and its arguments before ``serve``.
+    """
+
+    def __init__(
+        self,
+        folder: Path,
+        learners: int,
+        *flags: str,
+        port: int = 0,
+        program: Sequence[str] = ("synchronizer_server.cli",),
+    ) -> None:
+        port, page = free_ports(port, 0)
+        self.address = f"127.0.0.1:{port}"
+        self._page = f"http://127.0.0.1:{page}/metrics"
+        self._log = folder / "synchronizer.log"
+        command = [
+            *(sys.executable, "-m", *program, "serve", *flags),
+            *("--address", self.address, "--http-address", f"127.0.0.1:{page}"),
+            *("--store", str(folder / "store"), "--run-id", "load"),
+            *("--num-learners", str(learners), "--drain-s", "5"),
+        ]
+        with self._log.open("wb") as log:
+            self.process = subprocess.Popen(command, stdout=log, stderr=log, cwd=ROOT)
+
+    def scrape(self) -> Values:
+        """Its metrics; nothing before it answers."""
+        try:
+            with urllib.request.urlopen(self._page, timeout=10.0) as answer:
+                text = answer.read().decode()
+        except OSError:
+            return {}
+        return {
+            (sample.name, tuple(sorted(sample.labels.items()))): sample.value
+            for family in text_string_to_metric_families(text)
+            for sample in family.samples
+        }
+
+    def memory_mb(self) -> float:
+        """Its resident memory, MiB."""
+        pages = int(Path(f"/proc/{self.process.pid}/statm").read_text().split()[1])
+        return pages * os.sysconf("SC_PAGE_SIZE") / 2**20
+
+    def peak_memory_mb(self) -> float:
+        """The most that was ever resident, MiB."""
+        status = Path(f"/proc/{self.process.pid}/status").read_text()
+        return int(status.partition("VmHWM:")[2].split()[0]) / 2**10
+
+    def cpu_s(self) -> float:
+        """Processor time that it has used."""
+        return cpu_s_of(self.process.pid)
+
+    def warnings(self) -> list[str]:
+        """Lines of its log that no undisturbed synchronizer writes."""
+        lines = self._log.read_text(errors="replace").splitlines()
+        return [x for x in lines if " W " in x[:40] or " E " in x[:40] or " C " in x[:40]]
+
+    def stop(self) -> int:
+        """Ends it; its exit code."""
+        self.process.send_signal(signal.SIGTERM)
+        try:
+            return self.process.wait(END_S)
+        except subprocess.TimeoutExpired:
+            self.process.kill()
+            return self.process.wait()
+
+
+@contextmanager
+def stub_processes(
+    plans: Sequence[Plan],
+) -> Iterator[tuple[Event, Event, Callable[[], list[Tally]]]]:
+    """Learners in processes of their own: what lets them come and go, what ends them, tallies."""
+    context = multiprocessing.get_context("spawn")
+    go, stop, results = context.Event(), context.Event(), context.SimpleQueue()
+    processes = [
+        context.Process(target=_run, args=(plan, go, stop, results), daemon=True) for plan in plans
+    ]
+    try:
+        for process in processes:
+            process.start()
+        yield go, stop, lambda: [results.get() for _ in plans]
+    finally:
+        stop.set()
+        for process in processes:
+            process.join(END_S)
+            if process.is_alive():
+                process.kill()
+
+
+def _run(plan: Plan, go: Event, stop: Event, results: SimpleQueue[Tally]) -> None:
+    signal.signal(signal.SIGINT, signal.SIG_IGN)
+    # Who is killed in the midst of a call would say on stderr that its connection was closed.
+    logging.getLogger().addHandler(logging.NullHandler())
+    try:
+        results.put(run_stubs(plan, go, stop))
+    except BaseException as error:
+        results.put(Tally(failures=[f"a process of learners failed: {error!r}"]))
+        raise

@@ -1,0 +1,1 @@
+"""Model quality against data-parallel training: `make quality`."""

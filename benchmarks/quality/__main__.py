@@ -1,0 +1,180 @@
+"""Decoupled DiLoCo beside tuned data-parallel training on equal tokens: text, experts, vision.
+
+Every finished run is kept at once, and the next call goes on from there, the most important cells
+first. docs/models.md describes the method.
+"""
+
+from __future__ import annotations
+
+import math
+import multiprocessing
+import platform
+import subprocess
+import sysconfig
+import tempfile
+import time
+from collections.abc import Callable, Iterator, Sequence
+from concurrent.futures import FIRST_COMPLETED, Future, ProcessPoolExecutor, wait
+from pathlib import Path
+from typing import Final
+
+import click
+import torch
+
+from benchmarks.paper.training import SEQUENCE_LENGTH, Trained
+from benchmarks.quality.cells import FORMS, Form, Results, runs_left, survey
+from benchmarks.quality.report import markdown, picture
+from benchmarks.quality.runs import DENSE, MOE, VISION, Ledger, Run, perform, slowness_here
+from diloco_fleet.report.plots import save_figure
+from learner_client.train.corpus import Corpus, open_corpus, write_corpus
+from learner_client.train.image_corpus import write_image_corpus
+from learner_client.train.tokenizer import ByteTokenizer
+
+ROOT: Final = Path(__file__).parents[2]
+FOLDERS: Final = {"short": "artifacts/quality", "full": "benchmarks/quality_results"}
+MIN_TEXT_BYTES: Final = 10_000_000
+_LEFT_OUT: Final = ("test", "site-packages", "dist-packages", "config-", "_sysconfigdata")
+"""Of the standard library: what is malformed on purpose, or differs between installations."""
+
+
+def _standard_library() -> list[str]:
+    root = Path(sysconfig.get_path("stdlib"))
+    paths = (x.relative_to(root) for x in sorted(root.rglob("*.py")))
+    return [str(root / x) for x in paths if not any(p.startswith(_LEFT_OUT) for p in x.parts)]
+
+
+def write_corpora(folder: Path, sources: Sequence[str]) -> dict[str, Corpus]:
+    """The corpus of each model.
+
+    Raises:
+        ValueError: the text is too short, or as `write_corpus`.
+    """
+    info = write_corpus(
+        sources or _standard_library(),
+        folder / "text",
+        ByteTokenizer(),
+        sequence_length=SEQUENCE_LENGTH,
+        held_out_fraction=0.01,
+    )
+    if info.num_tokens < MIN_TEXT_BYTES:
+        raise ValueError(f"the text has {info.num_tokens:,} bytes; give 10 MB or more with --data")
+    write_image_corpus((), folder / "images")
+    text = open_corpus(folder / "text")
+    return {DENSE: text, MOE: text, VISION: open_corpus(folder / "images")}
+
+
+def work(
+    form: Form,
+    done: Results,
+    start: Callable[[Run], Future[Trained]],
+    *,
+    jobs: int,
+    is_wanted: Callable[[Run], bool],
+) -> Iterator[tuple[Run, Trained]]:
+    """Trains what is missing and wanted now; yields each run as it ends.
+
+    A fleet of real processes has the machine to itself: its result depends on timing.
+    """
+    results = dict(done)
+    running: dict[Future[Trained], Run] = {}
+    while True:
+        for run in survey(form, results)[1]:
+            if run in running.values() or not is_wanted(run):
+                continue
+            if len(running) >= (1 if any(x.churn for x in (run, *running.values())) else jobs):
+                break
+            running[start(run)] = run
+        if not running:
+            return
+        for future in wait(running, return_when=FIRST_COMPLETED).done:
+            run = running.pop(future)
+            results[run] = future.result()
+            yield run, results[run]
+
+
+def _made_with() -> str:
+    git = ["git", "-C", str(ROOT), "describe", "--always", "--dirty"]
+    try:
+        commit = subprocess.run(git, capture_output=True, text=True, check=True).stdout.strip()
+    except (OSError, subprocess.CalledProcessError):
+        commit = "unknown"
+    return f"Python {platform.python_version()}, torch {torch.__version__}, commit {commit}"
+
+
+def _say_left(form: Form, results: Results, slowness: float) -> None:
+    left = runs_left(form, results)
+    minutes = slowness * sum(x.cost_s for x in left) / 60
+    print(f"{len(results)} runs are done; about {len(left)} are left, {minutes:.0f} core-minutes")
+
+
+@click.command(help=__doc__)
+@click.option("--form", "name", type=click.Choice(FORMS), default="short", show_default=True)
+@click.option(
+    "--minutes",
+    type=click.FloatRange(min=0.0),
+    default=math.inf,
+    help="start no run that is expected to end later; 0 only reports  [default: no limit]",
+)
+@click.option(
+    "--jobs", type=click.IntRange(min=1), default=2, show_default=True, help="runs at once"
+)
+@click.option(
+    "--only",
+    type=click.Choice(("churn", "calm")),
+    help="runs with real processes, or all others, which do not mind a busy machine",
+)
+@click.option("--data", multiple=True, help="text  [default: Python's standard library]")
+@click.option(
+    "--results",
+    type=click.Path(path_type=Path, file_okay=False),
+    help=f"folder of runs and tables  [default: {' or '.join(FOLDERS.values())}]",
+)
+def main(
+    *,
+    name: str,
+    only: str | None,
+    minutes: float,
+    jobs: int,
+    data: Sequence[str],
+    results: Path | None,
+) -> None:
+    form, folder, made_with = FORMS[name], results or ROOT / FOLDERS[name], _made_with()
+    deadline = time.monotonic() + 60.0 * minutes
+
+    def is_wanted(run: Run) -> bool:
+        kind = "churn" if run.churn else "calm"
+        return only in {None, kind} and time.monotonic() + slowness * run.cost_s <= deadline
+
+    with (
+        tempfile.TemporaryDirectory(prefix="quality-") as scratch,
+        ProcessPoolExecutor(jobs, mp_context=multiprocessing.get_context("spawn")) as pool,
+    ):
+        try:
+            corpora = write_corpora(Path(scratch), data)
+            ledger = Ledger(folder / "runs.jsonl", {k: v.info.hash for k, v in corpora.items()})
+        except ValueError as error:
+            raise click.ClickException(str(error)) from error
+        folder.mkdir(parents=True, exist_ok=True)
+        slowness = slowness_here(corpora[DENSE])
+        _say_left(form, ledger.results, slowness)
+        for run, result in work(
+            form,
+            ledger.results,
+            lambda run: pool.submit(perform, run, corpora[run.model].folder, slowness),
+            jobs=jobs,
+            is_wanted=is_wanted,
+        ):
+            ledger.add(run, result, made_with)
+            expected_s = slowness * run.cost_s
+            print(f"{run}: {result.loss:.4f} in {result.cpu_s:.0f} s ({expected_s:.0f} expected)")
+    complete, _ = survey(form, ledger.results)
+    size = corpora[DENSE].info.num_tokens / 1e6
+    text = f"# Quality, {name} form\n\n{size:.1f} MB of text. {markdown(form, complete)}"
+    (folder / f"{name}.md").write_text(f"{text}\n![trends]({name}.png)\n", encoding="utf-8")
+    save_figure(picture(complete), folder / f"{name}.png")
+    print(f"\n{text}")
+    _say_left(form, ledger.results, slowness)
+
+
+if __name__ == "__main__":
+    main()

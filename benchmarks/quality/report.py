@@ -1,0 +1,142 @@
+"""Tables, trends and picture of `make quality`, of the cells that are complete."""
+
+from __future__ import annotations
+
+import math
+import statistics
+from collections.abc import Mapping, Sequence
+from typing import TYPE_CHECKING, Final
+
+from benchmarks.harness.output import spread
+from benchmarks.paper.training import Trained
+from benchmarks.quality.cells import (
+    BATCH,
+    HORIZON,
+    SIDE_BY_SIDE,
+    TRIED,
+    Cell,
+    Form,
+    Measured,
+    cells_of,
+)
+from benchmarks.quality.runs import H
+from diloco_fleet.report.plots import new_figure
+from diloco_fleet.report.text import markdown_table
+
+if TYPE_CHECKING:
+    from matplotlib.figure import Figure
+
+GOALS: Final = (1.0, 1.5)
+"""Per cent above data-parallel of the first two cells: undisturbed, and under churn."""
+_AXES: Final = {HORIZON: "T/H", BATCH: "batch"}
+_BEYOND: Final = 4
+
+Complete = Mapping[Cell, Measured]
+Points = Mapping[int, Sequence[float]]
+"""Gaps of the seeds in per cent, by horizon or batch."""
+
+
+def _spread(values: Sequence[float], digits: int) -> str:
+    return spread(values, digits) if all(map(math.isfinite, values)) else "diverged"
+
+
+def _accuracy(runs: Sequence[Trained]) -> str:
+    values = [100.0 * x.accuracy for x in runs if x.accuracy is not None]
+    return spread(values) if values else "-"
+
+
+def _line(cell: Cell, found: Measured) -> dict[str, str]:
+    def mean(name: str) -> float:
+        return statistics.fmean(getattr(x, name) for x in found.ours)
+
+    run, settings = found.run, found.run.trial().run
+    return {
+        "model": run.model,
+        "run": cell.name,
+        "T/H": f"{mean('merges'):.0f}",
+        "batch": f"{run.learners} x {run.targets_per_step // run.learners}",
+        "loss": _spread([x.loss for x in found.ours], 3),
+        "data-parallel": _spread([x.loss for x in found.baselines], 3),
+        "% above": _spread(found.gaps, 2),
+        "accuracy, %": _accuracy(found.ours),
+        "data-parallel, %": _accuracy(found.baselines),
+        "participation": f"{mean('participation'):.2f}",
+        "measured H": f"{mean('measured_h'):.1f}",
+        "goodput": f"{mean('goodput'):.0%}",
+        "recoveries": f"{mean('num_recoveries'):.1f}" if run.churn else "-",
+        "tokens": f"{mean('num_tokens'):,.0f}",
+        "inner rate": f"{run.learning_rate:g}",
+        "outer": f"{settings.outer_learning_rate:g} / {settings.outer_momentum:g}",
+    }
+
+
+def _points(complete: Complete, table: str) -> Points:
+    return {
+        cell.run.steps // H if table == HORIZON else cell.run.batch: found.gaps
+        for cell, found in complete.items()
+        if cell.table == table
+    }
+
+
+def trend(points: Points, name: str) -> str:
+    """A power law through the mean gaps and what it says beyond them, or why there is none."""
+    means = {x: statistics.fmean(gaps) for x, gaps in points.items()}
+    if len(means) < 3 or not all(0.0 < gap < math.inf for gap in means.values()):
+        return "No extrapolation: a power law takes three gaps or more, all above 0."
+    far = _BEYOND * max(means)
+
+    def fit(places: Sequence[int]) -> tuple[float, float]:
+        slope, intercept = statistics.linear_regression(
+            [math.log(x / far) for x in places], [math.log(means[x]) for x in places]
+        )
+        return slope, math.exp(intercept)
+
+    power, gap = fit(list(means))
+    if power >= 0.0:
+        return "No extrapolation: the gap does not fall yet, as in runs that have hardly begun."
+    others = [fit([x for x in means if x != left_out])[1] for left_out in means]
+    return (
+        f"The gap goes as ({name})^{power:.2f}. Extrapolated, not measured: {gap:.2f} % at "
+        f"{name} = {far} ({min(others):.2f} to {max(others):.2f} % with one point left out)."
+    )
+
+
+def _verdict(found: Measured, goal: float) -> str:
+    if any(abs((x.measured_h or 0.0) / H - 1.0) > 0.2 for x in found.ours):
+        return "not judged, measured H is more than 20 % off; was the machine busy?"
+    is_met = statistics.fmean(found.gaps) <= goal
+    return f"{'met' if is_met else 'missed'}, {_spread(found.gaps, 2)} %."
+
+
+def markdown(form: Form, complete: Complete) -> str:
+    """The goals, and every table that has a line."""
+    cells = cells_of(form)
+    parts = [
+        f"{len(complete)} of {len(cells)} cells. Held-out nats per byte or image; mean and "
+        f"standard deviation over seeds {', '.join(map(str, form.seeds))}."
+    ]
+    for cell, goal in zip(cells, GOALS, strict=False):
+        verdict = _verdict(complete[cell], goal) if cell in complete else "not measured yet."
+        parts.append(f"Within {goal:g} % at T/H = {form.horizons[-1]}, {cell.name}: {verdict}")
+    ordered = sorted(complete, key=lambda x: (x.run.model, x.run.steps, x.run.batch, x.name))
+    for table in (SIDE_BY_SIDE, HORIZON, BATCH, TRIED):
+        if lines := [_line(x, complete[x]) for x in ordered if x.table == table]:
+            names = [name for name in lines[0] if any(x[name] != "-" for x in lines)]
+            rows = ([line[name] for name in names] for line in lines)
+            parts += [f"## {table}", markdown_table(names, rows).rstrip()]
+            if table in _AXES:
+                parts.append(trend(_points(complete, table), _AXES[table]))
+    return "\n\n".join(parts) + "\n"
+
+
+def picture(complete: Complete) -> Figure:
+    """The gap over horizon and batch."""
+    figure = new_figure(9.0, 3.5)
+    for axes, (table, name) in zip(figure.subplots(1, 2), _AXES.items(), strict=True):
+        if points := _points(complete, table):
+            axes.semilogx(list(points), [statistics.fmean(x) for x in points.values()], base=2)
+            axes.plot(list(points), list(points.values()), "k.")
+            axes.set_xticks(list(points), map(str, points))
+        axes.axhline(GOALS[0], color="grey", linestyle=":")
+        axes.set(xlabel=name, ylabel="% above data-parallel (dots: seeds)")
+    return figure

@@ -1,0 +1,178 @@
+"""One run of `make quality`: what decides it, what it costs, how it is trained and kept."""
+
+from __future__ import annotations
+
+import json
+import os
+import random
+import tempfile
+from dataclasses import asdict, dataclass
+from pathlib import Path
+from typing import Final
+
+from benchmarks.harness.churned_fleet import run_fleet
+from benchmarks.paper.training import SEQUENCE_LENGTH, Trained, Trial, settings_for, train
+from diloco_fleet.report.records import read_metrics
+from diloco_fleet.run_files import SYNCHRONIZER, RunFiles
+from learner_client.checkpoint.files import write_atomically
+from learner_client.train.corpus import Corpus, open_corpus
+from learner_client.train.evaluate import evaluate
+from learner_client.train.export import load_model
+
+DENSE, MOE, VISION = "micro", "moe-micro", "vit-micro"
+H: Final = 12
+KILL_EVERY: Final = 25 * H
+"""Global steps between two kills, in the mean."""
+
+_STEP_S: Final = {DENSE: (4e-3, 10e-6), MOE: (7e-3, 12e-6), VISION: (4e-3, 7e-6)}
+"""Processor time of an inner step, and of each of its tokens, at a `slowness_here` of 1."""
+_REPLAYED_ROUND_S, _REAL_ROUND_S, _START_S = 1.5e-3, 7e-3, 4.0
+"""The same per learner and round, and for the start of a process."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Run:
+    """Everything that decides a run, but for data and code; see `Trial`.
+
+    Attributes:
+        learners: M; 0 is data-parallel.
+        churn: real processes of which learners are killed, in place of a replayed tape.
+        changes: settings of the run by name, sorted.
+    """
+
+    model: str
+    steps: int
+    batch: int
+    learning_rate: float = 0.0
+    learners: int = 0
+    churn: bool = False
+    outer_decay: bool = False
+    momentum_reset: bool = False
+    changes: tuple[tuple[str, object], ...] = ()
+    seed: int = 0
+
+    def __str__(self) -> str:
+        return " ".join(f"{name}={value}" for name, value in asdict(self).items() if value)
+
+    def trial(self) -> Trial:
+        """The same in the terms of the paper's experiments."""
+        usual = {"num_learners": self.learners or 1, "sync_interval": H, "num_fragments": H}
+        return Trial(
+            model=self.model,
+            steps=self.steps,
+            batch=self.batch,
+            learning_rate=self.learning_rate,
+            data_parallel=not self.learners,
+            outer_decay=self.outer_decay,
+            momentum_reset=self.momentum_reset,
+            seed=self.seed,
+        ).with_run(**usual | dict(self.changes))
+
+    @property
+    def targets_per_step(self) -> int:
+        """Tokens, or images, of all learners together."""
+        return self.batch // SEQUENCE_LENGTH if self.model == VISION else self.batch
+
+    @property
+    def num_kills(self) -> int:
+        """Under churn."""
+        return max(self.steps // KILL_EVERY, 1)
+
+    @property
+    def step_s(self) -> float:
+        """Estimated processor time of one step of all learners."""
+        fixed, per_token = _STEP_S[self.model]
+        merging = self.learners * (_REAL_ROUND_S if self.churn else _REPLAYED_ROUND_S)
+        return max(self.learners, 1) * fixed + self.batch * per_token + merging
+
+    @property
+    def cost_s(self) -> float:
+        """Estimated processor time of the run."""
+        starts = self.learners + 3 + self.num_kills if self.churn else 0
+        return self.steps * self.step_s + starts * _START_S
+
+
+def slowness_here(text: Corpus) -> float:
+    """How many times as long as estimated a short run takes: machines differ twofold and more."""
+    run = Run(model=DENSE, steps=20 * H, batch=1024, learning_rate=0.01, learners=4)
+    return train(run.trial(), text).cpu_s / run.cost_s
+
+
+def perform(run: Run, data: Path, slowness: float = 1.0) -> Trained:
+    """Trains a run on the corpus in the folder ``data``; churn is paced by `slowness_here`."""
+    corpus = open_corpus(data)
+    if not run.churn:
+        return train(run.trial(), corpus)
+    with tempfile.TemporaryDirectory(prefix="quality-") as folder:
+        return _under_churn(run, corpus, RunFiles(Path(folder)), slowness * run.step_s)
+
+
+def _under_churn(run: Run, corpus: Corpus, files: RunFiles, pace: float) -> Trained:
+    trial, began = run.trial(), sum(os.times()[:4])
+    files.data.symlink_to(corpus.folder.resolve())
+    settings = {
+        "run": asdict(trial.run) | {"total_global_steps": run.steps},
+        "trainer": asdict(settings_for(trial, run.steps)),
+        "fleet": {
+            "pace": pace,  # one core trains; the other is for who starts again
+            "device": "cpu",
+            "tape": "off",
+            "evaluate_every": run.steps,
+            "restart_wait_s": 1.0,
+            "max_restarts": run.steps,
+        },
+    }
+    kills = random.Random(run.seed).sample(range(H, run.steps * 9 // 10), run.num_kills)
+    run_fleet(files, settings, kills, run.seed)
+    report = json.loads((files.root / "report.json").read_text(encoding="utf-8"))
+    model = load_model(files.model).model
+    result = evaluate(model, corpus.held_out, sequence_length=SEQUENCE_LENGTH, batch_size=64)
+    return Trained(
+        loss=result.loss,
+        accuracy=result.accuracy,
+        num_tokens=report["tokens"],
+        cpu_s=sum(os.times()[:4]) - began,
+        goodput=report["goodput"],
+        participation=report["participation"],
+        measured_h=report["measured_h"],
+        merges=report["rounds"] / trial.run.num_fragments,
+        num_recoveries=len(read_metrics(files.metrics).marks_of(SYNCHRONIZER, "recovered")),
+    )
+
+
+class Ledger:
+    """The finished runs, one a line in a file that is meant to be committed.
+
+    Args:
+        path: the file.
+        hashes: of the corpus of each model.
+
+    Raises:
+        ValueError: the file holds runs on other data.
+    """
+
+    def __init__(self, path: Path, hashes: dict[str, str]) -> None:
+        self._path, self._hashes = path, hashes
+        self._lines = path.read_text(encoding="utf-8").splitlines() if path.exists() else []
+        self.results: dict[Run, Trained] = {}
+        for line in map(json.loads, self._lines):
+            run = Run(**line["run"] | {"changes": tuple(map(tuple, line["run"]["changes"]))})
+            if line["corpus"] != hashes[run.model]:
+                raise ValueError(
+                    f"{path} holds runs on other data, made with {line['made_with']}; use that "
+                    "Python and the same --data, or begin anew with --results FOLDER"
+                )
+            self.results[run] = Trained(**line["result"])
+
+    def add(self, run: Run, result: Trained, made_with: str) -> None:
+        """Keeps a run; the file is whole whenever this process dies."""
+        line = {
+            "run": asdict(run),
+            "result": asdict(result),
+            "corpus": self._hashes[run.model],
+            "made_with": made_with,
+        }
+        self._lines.append(json.dumps(line))
+        text = "\n".join(self._lines) + "\n"
+        write_atomically(self._path, lambda path: path.write_text(text, encoding="utf-8"))
+        self.results[run] = result

@@ -1,0 +1,122 @@
+"""`make quality`: its search, its order, its budget, and that it goes on where it stopped."""
+
+import math
+from concurrent.futures import Future
+from dataclasses import replace
+from itertools import islice
+
+import numpy as np
+import pytest
+
+from benchmarks.paper.training import Trained, settings_for
+from benchmarks.quality.__main__ import work
+from benchmarks.quality.cells import FORMS, cells_of, runs_left, survey
+from benchmarks.quality.report import markdown, trend
+from benchmarks.quality.runs import DENSE, MOE, VISION, Ledger, Run, perform
+from learner_client.train.image_corpus import write_corpus_for
+
+pytestmark = pytest.mark.integration
+
+FORM = replace(FORMS["full"], is_whole=False, seeds=(0, 1))
+HASHES = dict.fromkeys((DENSE, MOE, VISION), "a")
+
+
+def invented(run):
+    """Best at a rate of 0.0566 and outer 0.6; a fleet is 1.2 % behind; churn costs a tenth."""
+    loss = 2.0 + abs(math.log(run.learning_rate / 0.0566)) if run.learning_rate < 0.1 else math.nan
+    if run.learners:
+        loss *= 1.012 + abs(dict(run.changes)["outer_learning_rate"] - 0.6)
+    tokens = round(run.steps * run.targets_per_step * (0.9 if run.churn else 1.0))
+    figures = dict.fromkeys(("cpu_s", "goodput", "participation", "merges"), 1.0)
+    future = Future()
+    future.set_result(Trained(loss=loss, num_tokens=tokens, measured_h=12.0, **figures))
+    return future
+
+
+def played(done, start=invented, jobs=1, left_s=math.inf):
+    return work(FORM, done, start, jobs=jobs, is_wanted=lambda run: run.cost_s <= left_s)
+
+
+@pytest.fixture(scope="module")
+def results():
+    return dict(played({}))
+
+
+def test_every_cell_is_held_against_the_best_data_parallel_run_on_its_tokens(results):
+    complete, _ = survey(FORM, results)
+    assert list(complete) == cells_of(FORM)
+    for found in complete.values():
+        assert found.run.learning_rate == 0.0566
+        assert found.gaps == pytest.approx([1.2, 1.2])
+        assert [x.num_tokens for x in found.ours] == [x.num_tokens for x in found.baselines]
+
+
+def test_the_goal_comes_first_and_is_judged(results):
+    first = dict(islice(results.items(), [x.model for x in results].index(MOE)))
+    text = markdown(FORM, survey(FORM, first)[0])
+    assert "T/H = 400, M = 4: missed, 1.20" in text
+    assert "T/H = 400, M = 4, churn: met, 1.20" in text
+    assert markdown(FORM, {}).count("not measured yet") == 2
+    busy = {run: replace(x, measured_h=20.0) if run.churn else x for run, x in first.items()}
+    assert "churn: not judged" in markdown(FORM, survey(FORM, busy)[0])
+
+
+def test_it_goes_on_from_its_file_and_never_on_other_data(results, tmp_path):
+    ledger = Ledger(path := tmp_path / "runs.jsonl", HASHES)
+    for run, result in islice(played({}), 14):
+        ledger.add(run, result, "Python 3")
+    assert [run for run, _ in played(Ledger(path, HASHES).results)] == list(results)[14:]
+    with pytest.raises(ValueError, match="other data, made with Python 3"):
+        Ledger(path, HASHES | {DENSE: "b"})
+
+
+def test_no_run_begins_that_would_end_too_late():
+    assert 0.0 < max(run.cost_s for run, _ in played({}, left_s=20.0)) <= 20.0
+
+
+def test_real_processes_have_the_machine_to_themselves():
+    running, seen = [], set()
+
+    def start(run):
+        running.append(run)
+        seen.add(tuple(x.churn for x in running))
+        return invented(run)
+
+    for run, _ in played({}, start, jobs=2):
+        running.remove(run)
+    assert seen == {(False,), (False, False), (True,)}
+
+
+def test_what_is_left_is_counted(results):
+    *before, last = results.items()
+    assert runs_left(FORM, dict(before)) == [last[0]]
+
+
+def test_a_power_law_is_extrapolated_and_nothing_else():
+    assert "^-0.50. Extrapolated, not measured: 1.00 % at T/H = 1600" in trend(
+        {25: [7.0, 9.0], 100: [4.0], 400: [2.0]}, "T/H"
+    )
+    assert trend({25: [8.0], 100: [4.0], 400: [-0.1]}, "T/H").startswith("No extrapolation")
+    assert trend({12: [5.4], 25: [9.8], 50: [8.2]}, "T/H").startswith("No extrapolation")
+
+
+@pytest.mark.parametrize("model", [MOE, VISION])
+def test_a_fleet_learns_on_as_many_tokens_as_data_parallel(tmp_path, model):
+    labels, images = np.arange(100) % 2, tmp_path / "images.npz"
+    np.savez(images, images=np.uint8(255 * labels[:, None, None] * np.ones((4, 4))), labels=labels)
+    run, data = Run(model=model, steps=26, batch=128, learning_rate=0.01), tmp_path / "data"
+    source = str(images) if model == VISION else __file__
+    info = write_corpus_for(settings_for(run.trial(), run.steps), [source], data)
+    for result in (perform(run, data), perform(replace(run, learners=2), data)):
+        assert result.num_tokens == run.steps * run.targets_per_step
+        assert result.loss < 0.9 * math.log(info.vocab_size)
+        assert result.accuracy == (1.0 if model == VISION else None)
+
+
+def test_each_variant_that_is_tried_changes_the_model_and_not_its_tokens(tmp_path):
+    run = Run(model=DENSE, steps=14, batch=32, learning_rate=0.01, learners=2)
+    write_corpus_for(settings_for(run.trial(), run.steps), [__file__], data := tmp_path / "data")
+    variants = ({}, {"outer_decay": True}, {"momentum_reset": True})
+    found = [perform(replace(run, **x), data) for x in variants]
+    assert len({x.loss for x in found}) == 3
+    assert {x.num_tokens for x in found} == {14 * 32}

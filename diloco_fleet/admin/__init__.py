@@ -1,0 +1,1 @@
+"""Clients of a running fleet's admin service, and its certificates."""

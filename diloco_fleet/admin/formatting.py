@@ -1,0 +1,20 @@
+"""Formats the values of a status for people."""
+
+from __future__ import annotations
+
+from decoupled_diloco.v1 import admin_pb2
+
+
+def duration(seconds: float) -> str:
+    """Returns a time for people, as in ``45 s`` or ``1:02:03``."""
+    if seconds < 60.0:
+        return f"{seconds:.0f} s"
+    minutes, rest = divmod(round(seconds), 60)
+    hours, minutes = divmod(minutes, 60)
+    return f"{hours}:{minutes:02}:{rest:02}" if hours else f"{minutes}:{rest:02}"
+
+
+def wait_text(wait: admin_pb2.Wait) -> str:
+    """Returns what waits, for how long and for what, in words."""
+    detail = f": {wait.detail}" if wait.detail else ""
+    return f"{wait.subject} has waited {duration(wait.seconds)}, {wait.reason}{detail}"

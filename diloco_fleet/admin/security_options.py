@@ -1,0 +1,43 @@
+"""How commands protect their connections to a running fleet: flags, else the environment."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Mapping
+from typing import Any, Final
+
+from decoupled_diloco.config.fields import settings_of
+from decoupled_diloco.config.loading import ENV_PREFIX, click_options, load_settings
+from decoupled_diloco.errors import Reason, UsageError
+from decoupled_diloco.security.credentials import PLAINTEXT, Security
+from decoupled_diloco.security.settings import SecuritySettings
+
+security_options = click_options(SecuritySettings)
+"""Adds ``--tls-cert`` and its like to a command, as `SecuritySettings` has them."""
+
+_NAMES: Final = tuple(setting.name for setting in settings_of(SecuritySettings))
+
+
+def security_of(flags: Mapping[str, Any], *, is_run_dir: bool) -> Security:
+    """Returns how a command's connections are protected.
+
+    Args:
+        flags: parameters of the command line by name.
+        is_run_dir: True where the fleet is that of a run directory of this machine: it speaks
+            plaintext on loopback, whatever the environment says of others.
+
+    Raises:
+        UsageError: CONFIG_CONFLICT, CONFIG_INVALID.
+    """
+    if is_run_dir:
+        given = [name for name in _NAMES if flags.get(name) is not None and name != "insecure"]
+        if given:
+            raise UsageError(
+                Reason.CONFIG_CONFLICT,
+                f"{given[0]} is given without an address: fleets of `diloco run` speak plaintext "
+                "within this machine; give --address",
+            )
+        return PLAINTEXT
+    variables = {ENV_PREFIX + name.upper() for name in _NAMES}
+    environ = {key: value for key, value in os.environ.items() if key in variables}
+    return load_settings(SecuritySettings, flags=flags, environ=environ).value.security()

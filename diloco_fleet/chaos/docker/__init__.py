@@ -1,0 +1,1 @@
+"""Injects faults into the containers of a Compose fleet."""

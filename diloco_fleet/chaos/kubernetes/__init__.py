@@ -1,0 +1,1 @@
+"""Injects faults into the pods of a fleet on Kubernetes."""

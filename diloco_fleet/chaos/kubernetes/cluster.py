@@ -1,0 +1,363 @@
+"""One namespace of a cluster: what is asked of its API, in plain JSON."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from typing import Any, Final
+
+from decoupled_diloco.errors import DilocoError, Reason, UsageError
+from diloco_fleet.chaos.kubernetes.errors import call_cluster, command_not_run
+from diloco_fleet.chaos.kubernetes.forward import Tunnel
+
+Object = dict[str, Any]
+"""An object of the API, as its JSON says it."""
+
+FLEET: Final = "app.kubernetes.io/part-of=decoupled-diloco"
+"""Selects whatever belongs to a fleet."""
+
+_CALL_S: Final = 10.0
+_COMMAND_S: Final = 30.0
+_ERRORS: Final = 3
+"""Channel on which a command's end is told."""
+
+
+def open_cluster(namespace: str, context: str | None = None) -> Cluster:
+    """Returns a namespace of the cluster that kubectl would ask, or of the one we are in.
+
+    Args:
+        namespace: of the fleet.
+        context: of the kubeconfig; None for its current one.
+
+    Raises:
+        UsageError: ENGINE_UNAVAILABLE where no cluster can be asked, saying what is missing.
+    """
+    try:
+        from kubernetes import client, config
+    except ImportError as error:
+        raise UsageError(
+            Reason.ENGINE_UNAVAILABLE,
+            "injector kubernetes needs the Python package kubernetes: pip install kubernetes",
+        ) from error
+    configuration = client.Configuration()
+    try:
+        try:
+            config.load_kube_config(client_configuration=configuration, context=context)
+        except config.ConfigException:
+            if context is not None:
+                raise
+            config.load_incluster_config(client_configuration=configuration)
+    except (config.ConfigException, OSError) as error:
+        raise UsageError(
+            Reason.ENGINE_UNAVAILABLE,
+            f"no cluster is known: {error}; set KUBECONFIG, or give --context",
+        ) from error
+    cluster = Cluster(lambda: client.ApiClient(configuration), namespace)
+    try:
+        cluster.may("get", "pods")
+    except DilocoError as error:
+        cluster.close()
+        raise UsageError(Reason.ENGINE_UNAVAILABLE, error.message) from error
+    return cluster
+
+
+class Cluster:
+    """The objects of a namespace, and the nodes.
+
+    Every method raises DilocoError: TARGET_NOT_FOUND, ENGINE_UNAVAILABLE, or FAULT_IMPOSSIBLE with
+    the cluster's words.
+
+    Args:
+        connect: makes one more client of its API. Commands and connections have one each, for they
+            change it while they begin.
+        namespace: which one.
+    """
+
+    def __init__(self, connect: Callable[[], Any], namespace: str) -> None:
+        from kubernetes import client
+
+        self.namespace = namespace
+        self._connect = connect
+        self._client = connect()
+        self._core = client.CoreV1Api(self._client)
+        self._apps = client.AppsV1Api(self._client)
+        self._batch = client.BatchV1Api(self._client)
+        self._networking = client.NetworkingV1Api(self._client)
+        self._leases = client.CoordinationV1Api(self._client)
+        self._reviews = client.AuthorizationV1Api(self._client)
+
+    def close(self) -> None:
+        """Lets go of its connections."""
+        self._client.close()
+
+    # -- reading ----------------------------------------------------------------------------------
+
+    def pods(self, selector: str = FLEET) -> list[Object]:
+        """Pods, by labels."""
+        return self._items(self._core.list_namespaced_pod, label_selector=selector)
+
+    def pod(self, name: str) -> Object:
+        """One pod."""
+        return self._one(f"pod {name}", self._core.read_namespaced_pod, name, self.namespace)
+
+    def workloads(self) -> list[Object]:
+        """What starts the processes of a fleet: StatefulSets and Jobs, each with its kind.
+
+        Known by the labels of their pods: Jobs that a JobSet makes have none of the fleet's.
+        """
+        listers = {
+            "StatefulSet": self._apps.list_namespaced_stateful_set,
+            "Job": self._batch.list_namespaced_job,
+        }
+        key, _, value = FLEET.partition("=")
+        return [
+            {**found, "kind": kind}
+            for kind, lister in listers.items()
+            for found in self._items(lister)
+            if labels_of_pods(found).get(key) == value
+        ]
+
+    def policies(self) -> list[Object]:
+        """Every NetworkPolicy of the namespace."""
+        return self._items(self._networking.list_namespaced_network_policy)
+
+    def node(self, name: str) -> Object:
+        """A node."""
+        return self._one(f"node {name}", self._core.read_node, name)
+
+    def nodes(self, selector: str) -> list[Object]:
+        """Nodes, by labels."""
+        answer = self._one("nodes", self._core.list_node, label_selector=selector)
+        found: list[Object] = answer["items"]
+        return found
+
+    def may(
+        self, verb: str, resource: str, *, group: str = "", only: str = "", whole: bool = False
+    ) -> bool:
+        """Whether whoever asks may do something.
+
+        Args:
+            verb: get, create, ...
+            resource: such as ``pods``, or ``pods/exec``.
+            group: of the API.
+            only: name of the only object that is meant; empty for any.
+            whole: True for what is in no namespace.
+        """
+        kind, _, sub = resource.partition("/")
+        attributes = {
+            "verb": verb, "resource": kind, "subresource": sub, "group": group, "name": only
+        }  # fmt: skip
+        if not whole:
+            attributes["namespace"] = self.namespace
+        body = {
+            "apiVersion": "authorization.k8s.io/v1",
+            "kind": "SelfSubjectAccessReview",
+            "spec": {"resourceAttributes": attributes},
+        }
+        create = self._reviews.create_self_subject_access_review
+        return bool(self._one("rights", create, body)["status"].get("allowed"))
+
+    # -- changing ---------------------------------------------------------------------------------
+
+    def mark_pod(self, name: str, labels: Mapping[str, str | None]) -> None:
+        """Sets labels of a pod; None takes one away. One that is gone meanwhile is no error."""
+        patch = {"metadata": {"labels": dict(labels)}}
+        change = self._core.patch_namespaced_pod
+        with _may_be_gone():
+            self._one(f"pod {name}", change, name, self.namespace, patch)
+
+    def delete_pod(self, pod: Object, *, grace_s: int | None = None) -> None:
+        """Deletes this very pod.
+
+        Args:
+            pod: which one.
+            grace_s: how long it may take to end; None for as long as it says itself.
+        """
+        options: Object = {"preconditions": {"uid": pod["metadata"]["uid"]}}
+        if grace_s is not None:
+            options["gracePeriodSeconds"] = grace_s
+        name = pod["metadata"]["name"]
+        delete = self._core.delete_namespaced_pod
+        self._one(f"pod {name}", delete, name, self.namespace, body=options)
+
+    def evict_pod(self, pod: Object) -> None:
+        """Evicts this very pod.
+
+        Raises:
+            HeldUpError: a disruption budget does not allow it now.
+        """
+        meta = pod["metadata"]
+        eviction = {
+            "apiVersion": "policy/v1",
+            "kind": "Eviction",
+            "metadata": {"name": meta["name"], "namespace": self.namespace},
+            "deleteOptions": {"preconditions": {"uid": meta["uid"]}},
+        }
+        evict = self._core.create_namespaced_pod_eviction
+        self._one(f"pod {meta['name']}", evict, meta["name"], self.namespace, eviction)
+
+    def patch_stateful_set(self, name: str, patch: Object) -> None:
+        """Changes a StatefulSet."""
+        change = self._apps.patch_namespaced_stateful_set
+        self._one(f"StatefulSet {name}", change, name, self.namespace, patch)
+
+    def patch_node(self, name: str, patch: Object) -> None:
+        """Changes a node."""
+        self._one(f"node {name}", self._core.patch_node, name, patch)
+
+    def create_policy(self, policy: Object) -> None:
+        """Creates a NetworkPolicy."""
+        create = self._networking.create_namespaced_network_policy
+        self._one(policy["metadata"]["name"], create, self.namespace, policy)
+
+    def delete_policy(self, name: str) -> None:
+        """Deletes a NetworkPolicy; one that is gone already is no error."""
+        delete = self._networking.delete_namespaced_network_policy
+        with _may_be_gone():
+            self._one(f"NetworkPolicy {name}", delete, name, self.namespace)
+
+    def lease(self, name: str) -> Object:
+        """A Lease."""
+        return self._one(f"Lease {name}", self._leases.read_namespaced_lease, name, self.namespace)
+
+    def write_lease(self, lease: Object) -> Object:
+        """Creates a Lease, or replaces the one of its resource version; returns it as it is now.
+
+        Raises:
+            ConflictError: it is there already, or somebody has changed it.
+        """
+        name = lease["metadata"]["name"]
+        if "resourceVersion" in lease["metadata"]:
+            replace = self._leases.replace_namespaced_lease
+            return self._one(f"Lease {name}", replace, name, self.namespace, lease)
+        create = self._leases.create_namespaced_lease
+        return self._one(f"Lease {name}", create, self.namespace, lease)
+
+    def delete_lease(self, lease: Object) -> None:
+        """Deletes this very Lease, as it was read."""
+        meta = lease["metadata"]
+        options = {
+            "preconditions": {"uid": meta["uid"], "resourceVersion": meta["resourceVersion"]}
+        }
+        delete = self._leases.delete_namespaced_lease
+        self._one(f"Lease {meta['name']}", delete, meta["name"], self.namespace, body=options)
+
+    # -- inside a pod -----------------------------------------------------------------------------
+
+    def execute(self, pod: str, container: str, command: Sequence[str]) -> tuple[int | None, str]:
+        """Runs a command in a container.
+
+        Returns:
+            Its exit code, None where the connection ended without one, and what it said.
+
+        Raises:
+            DilocoError: TARGET_NOT_FOUND also where the container does not run at the moment.
+        """
+        from kubernetes import client, stream
+
+        core = client.CoreV1Api(self._connect())
+
+        def run() -> tuple[int | None, str]:
+            connection = stream.stream(
+                core.connect_get_namespaced_pod_exec,
+                pod,
+                self.namespace,
+                container=container,
+                command=list(command),
+                stdin=False,
+                stdout=True,
+                stderr=True,
+                tty=False,
+                binary=True,  # else each frame is decoded alone, and may end within a character
+                _preload_content=False,
+            )
+            try:
+                connection.run_forever(timeout=_COMMAND_S)
+                if connection.is_open():
+                    raise DilocoError(
+                        Reason.FAULT_IMPOSSIBLE,
+                        f"{command[0]} in pod {pod} does not end within {_COMMAND_S:g} s",
+                    )
+                end = connection.read_channel(_ERRORS)
+                # Some versions of the client answer "" where nothing was said.
+                said = (connection.read_stdout() or b"") + (connection.read_stderr() or b"")
+            finally:
+                connection.close()
+                # Closing leaves it open where the other side was first.
+                connection.sock.shutdown()
+            return _exit_code(end, pod), said.decode(errors="replace")
+
+        try:
+            result: tuple[int | None, str] = call_cluster(run, f"pod {pod}")
+            return result
+        finally:
+            core.api_client.close()
+
+    def dial(self, pod: str, port: int) -> Tunnel:
+        """Returns a connection to a port of a pod, as ``kubectl port-forward`` makes them."""
+        from kubernetes import client, stream
+
+        core = client.CoreV1Api(self._connect())
+        forward = core.connect_get_namespaced_pod_portforward
+
+        def run() -> Tunnel:
+            opened = stream.stream(
+                forward, pod, self.namespace, ports=str(port), _preload_content=False
+            )
+            return Tunnel(opened.sock)
+
+        try:
+            result: Tunnel = call_cluster(run, f"pod {pod}")
+            return result
+        finally:
+            core.api_client.close()
+
+    # -- calls ------------------------------------------------------------------------------------
+
+    def _items(self, lister: Callable[..., Any], **kwargs: str) -> list[Object]:
+        answer = self._one(f"namespace {self.namespace}", lister, self.namespace, **kwargs)
+        found: list[Object] = answer["items"]
+        return found
+
+    @staticmethod
+    def _one(what: str, method: Callable[..., Any], *args: object, **kwargs: object) -> Object:
+        answer = call_cluster(
+            lambda: method(*args, **kwargs, _preload_content=False, _request_timeout=_CALL_S), what
+        )
+        found: Object = json.loads(answer.data)
+        return found
+
+
+@contextmanager
+def _may_be_gone() -> Iterator[None]:
+    try:
+        yield
+    except DilocoError as error:
+        if error.reason is not Reason.TARGET_NOT_FOUND:
+            raise
+
+
+def labels_of_pods(workload: Object) -> dict[str, str]:
+    """The labels of the pods that a workload starts."""
+    labels: dict[str, str] = workload["spec"]["template"].get("metadata", {}).get("labels") or {}
+    return labels
+
+
+def _exit_code(end: bytes, pod: str) -> int | None:
+    """The exit code in what is told of a command's end; None where nothing is.
+
+    Raises:
+        DilocoError: see `command_not_run`.
+    """
+    try:
+        status = json.loads(end)
+    except ValueError:
+        return None
+    if status.get("status") == "Success":
+        return 0
+    causes = status.get("details", {}).get("causes", [])
+    codes = [x.get("message", "") for x in causes if x.get("reason") == "ExitCode"]
+    if not codes or not codes[0].isdigit():
+        raise command_not_run(f"pod {pod}", status.get("message", ""))
+    return int(codes[0])

@@ -1,0 +1,296 @@
+"""A fleet as its cluster knows it: which pod is who, and what its processes wrote."""
+
+from __future__ import annotations
+
+import re
+import shlex
+from collections import Counter
+from collections.abc import Iterable, Mapping
+from typing import Final
+
+from decoupled_diloco.errors import DilocoError, Reason, UsageError
+from diloco_fleet.chaos.kubernetes.cluster import FLEET, Cluster, Object, labels_of_pods
+from diloco_fleet.chaos.naming import Place, name_places
+from diloco_fleet.chaos.targets import is_learner
+from diloco_fleet.run_files import is_synchronizer
+
+_ROLE: Final = "app.kubernetes.io/component"
+_INDEX: Final = "batch.kubernetes.io/job-completion-index"
+_GRPC: Final = "grpc"
+_OVER: Final = frozenset({"Succeeded", "Failed"})
+_HEADER: Final = re.compile(r"\n==> (.+) <==\n")
+"""What `_reading` sets before the content of each file."""
+
+
+class KubernetesFleet:
+    """The pods of a fleet.
+
+    Learners are called ``learner-0`` and so on, in the order of Job and completion index;
+    synchronizers by their ordinal. A name is kept by whatever pod has that index.
+
+    Args:
+        cluster: the namespace in which they are.
+
+    Raises:
+        UsageError: TARGET_NOT_FOUND where there is no such fleet.
+    """
+
+    def __init__(self, cluster: Cluster) -> None:
+        self._cluster = cluster
+        self._places = name_places(_places(cluster.workloads()))
+        self._pods: dict[str, Object] = {}
+        self._there: set[str] = set()
+        self._lives: Counter[str] = Counter()
+        self._awaited: Counter[str] = Counter()
+        self._lines: dict[str, dict[str, None]] = {}
+        self._read: dict[str, dict[str, int]] = {}
+        if not any(map(is_learner, self._places)):
+            raise UsageError(
+                Reason.TARGET_NOT_FOUND,
+                f"namespace {cluster.namespace} has no Job of learners that is at work, labelled "
+                f"{FLEET} and {_ROLE}=learner; start the fleet, or name its --namespace",
+            )
+        self.refresh()
+
+    # -- who is there -----------------------------------------------------------------------------
+
+    def refresh(self) -> None:
+        """Looks which pods there are now.
+
+        Raises:
+            DilocoError: ENGINE_UNAVAILABLE.
+        """
+        # Of two with one index the newer one counts, and one that runs before one that is over.
+        found = self._cluster.pods()
+        found.sort(key=lambda pod: (not is_over(pod), _meta(pod, "creationTimestamp")))
+        by_place = {_place(pod): pod for pod in found}
+        here = {name: by_place[place] for name, place in self._places.items() if place in by_place}
+        for name, pod in here.items():
+            before = self._pods.get(name)
+            if before is not None and _meta(before, "uid") != _meta(pod, "uid"):
+                self._lives[name] += num_restarts(before)
+                if self._awaited[name] > 0:
+                    self._awaited[name] -= 1
+                else:
+                    self._lives[name] += 1
+        self._there = set(here)
+        self._pods |= here
+
+    def names(self) -> frozenset[str]:
+        """Everybody of the fleet, whether there is a pod now or not."""
+        return frozenset(self._places)
+
+    def pod(self, name: str) -> Object:
+        """The pod of a name, as it is now.
+
+        Raises:
+            DilocoError: TARGET_NOT_FOUND where there is none, or it has ended.
+        """
+        self.refresh()
+        pod = self._pods[name] if name in self._there else None
+        if pod is None or is_over(pod):
+            raise DilocoError(Reason.TARGET_NOT_FOUND, f"{name} has no pod that runs now")
+        return pod
+
+    def pods(self, names: Iterable[str]) -> dict[str, Object]:
+        """Pods of those that had one at the last `refresh`, by name."""
+        return {name: self._pods[name] for name in names if name in self._there}
+
+    def running(self) -> list[str]:
+        """Names of those that ran at the last `refresh`, frozen or not."""
+        return [name for name in self._there if _runs(self._pods[name])]
+
+    def has_ended(self) -> bool:
+        """Whether no learner ran at the last `refresh`, and no Job is left that would start one.
+
+        Raises:
+            DilocoError: ENGINE_UNAVAILABLE.
+        """
+        if any(map(is_learner, self.running())):
+            return False
+        return not any(map(is_learner, name_places(_places(self._cluster.workloads()))))
+
+    def restarts(self) -> dict[str, int]:
+        """How often each process had begun anew, in the same pod or another, at the last look."""
+        return {name: self._lives[name] + num_restarts(pod) for name, pod in self._pods.items()}
+
+    def await_another(self, name: str) -> None:
+        """Says that the next pod of a name is no sign of a crash."""
+        self._awaited[name] += 1
+
+    def nodes(self) -> dict[str, str]:
+        """On which node each of those is that had a pod at the last `refresh`."""
+        placed = {name: self._pods[name]["spec"].get("nodeName", "") for name in self._there}
+        return {name: node for name, node in placed.items() if node}
+
+    def workload(self, name: str) -> str:
+        """What starts the pods of a name."""
+        return self._places[name].service
+
+    def stable_pod(self, name: str) -> str:
+        """What the pods of a StatefulSet's name are called, one after the other."""
+        place = self._places[name]
+        return f"{place.service}-{place.number}"
+
+    def by_host(self) -> dict[str, str]:
+        """Names by what their processes take for their host."""
+        return {
+            pod["spec"].get("hostname") or _meta(pod, "name"): name
+            for name, pod in self._pods.items()
+        }
+
+    def port(self, name: str) -> int:
+        """The port of a synchronizer.
+
+        Raises:
+            DilocoError: TARGET_NOT_FOUND where it has no pod.
+        """
+        ports = main_container(self.pod(name)).get("ports") or []
+        found = [port["containerPort"] for port in ports if port.get("name") == _GRPC]
+        if not found:
+            raise DilocoError(Reason.TARGET_NOT_FOUND, f"{name} has no port that is called {_GRPC}")
+        return int(found[0])
+
+    # -- what it wrote ----------------------------------------------------------------------------
+
+    def collect(self, names: Iterable[str]) -> None:
+        """Reads what processes have written: it goes with their pods. Who is not there is left out.
+
+        Synchronizers are read last: a round that a learner has applied by then is in a journal.
+
+        Raises:
+            DilocoError: ENGINE_UNAVAILABLE.
+        """
+        self.refresh()
+        for name in sorted(names, key=lambda name: (is_synchronizer(name), name)):
+            files = _written(name, self._pods[name]) if name in self._there else ""
+            if not files:
+                continue
+            pod = self._pods[name]
+            read = self._read.setdefault(_meta(pod, "uid"), {})
+            command = ["sh", "-c", _reading(files, read)]
+            try:
+                _, said = self._cluster.execute(
+                    _meta(pod, "name"), main_container(pod)["name"], command
+                )
+            except DilocoError as error:
+                if error.reason is Reason.ENGINE_UNAVAILABLE:
+                    raise
+                continue
+            self._keep(name, said, read)
+
+    def _keep(self, name: str, said: str, read: dict[str, int]) -> None:
+        """Keeps lines once, also those that were read before: files may outlive their pods."""
+        parts = _HEADER.split(said)[1:]
+        for path, text in zip(parts[::2], parts[1::2], strict=True):
+            writer = name if is_synchronizer(name) else _stem(path)
+            # What is torn is read once more, or is lost with its pod.
+            whole = text.rpartition("\n")[0] + "\n" if "\n" in text else ""
+            read[path] = read.get(path, 0) + len(whole.encode())
+            lines = self._lines.setdefault(writer, {})
+            lines.update(dict.fromkeys(filter(None, whole.split("\n"))))
+
+    def written(self) -> dict[str, str]:
+        """What was collected, by who wrote it: learners by their ids in the run."""
+        return {writer: "".join(f"{x}\n" for x in lines) for writer, lines in self._lines.items()}
+
+
+def role_of(pod: Object) -> str:
+    """The role of a pod; empty for none."""
+    return str((pod["metadata"].get("labels") or {}).get(_ROLE, ""))
+
+
+def main_container(pod: Object) -> Object:
+    """The container of the process: the one that is called like its role, else the first."""
+    containers: list[Object] = pod["spec"]["containers"]
+    return next((x for x in containers if x["name"] == role_of(pod)), containers[0])
+
+
+def shares_processes(pod: Object) -> bool:
+    """Whether its processes have an init that is not one of them, so that signals reach them."""
+    return bool(pod["spec"].get("shareProcessNamespace"))
+
+
+def num_restarts(pod: Object) -> int:
+    """How often the containers of a pod were started again."""
+    statuses = pod.get("status", {}).get("containerStatuses") or []
+    return sum(int(status.get("restartCount", 0)) for status in statuses)
+
+
+def is_over(pod: Object) -> bool:
+    """Whether no process of it will run any more."""
+    return pod.get("status", {}).get("phase") in _OVER
+
+
+def _runs(pod: Object) -> bool:
+    statuses = pod.get("status", {}).get("containerStatuses") or []
+    up = [x for x in statuses if x["name"] == main_container(pod)["name"]]
+    return "deletionTimestamp" not in pod["metadata"] and any(
+        "running" in (status.get("state") or {}) for status in up
+    )
+
+
+def _meta(found: Object, key: str) -> str:
+    return str(found["metadata"].get(key, ""))
+
+
+def _places(workloads: Iterable[Object]) -> list[Place]:
+    places = []
+    for found in workloads:
+        spec = found["spec"]
+        if found["kind"] == "Job":
+            ends = (found.get("status") or {}).get("conditions") or []
+            if any(x["type"] in {"Complete", "Failed"} and x["status"] == "True" for x in ends):
+                continue
+            first, number = 0, spec.get("completions") or spec.get("parallelism") or 1
+        else:
+            first, number = (spec.get("ordinals") or {}).get("start", 0), spec.get("replicas", 1)
+        role = labels_of_pods(found).get(_ROLE, "")
+        name = _meta(found, "name")
+        places += [Place(role, name, index) for index in range(first, first + number)]
+    return places
+
+
+def _place(pod: Object) -> Place:
+    labels = pod["metadata"].get("labels") or {}
+    owners = pod["metadata"].get("ownerReferences") or []
+    owner: Object = next((x for x in owners if x.get("controller")), {})
+    index = labels.get(_INDEX, "0")
+    if owner.get("kind") == "StatefulSet":
+        index = _meta(pod, "name").rpartition("-")[2]
+    number = int(index) if index.isdigit() else 0
+    return Place(role_of(pod), owner.get("name", ""), number)
+
+
+def _written(name: str, pod: Object) -> str:
+    """The files that a process writes, quoted for a shell; empty for none."""
+    if is_synchronizer(name):
+        journal = _setting(pod, "DILOCO_JOURNAL")
+        return shlex.quote(journal) if journal else ""
+    folder = _setting(pod, "DILOCO_RUN_DIR")
+    return f"{shlex.quote(folder)}/metrics/*.jsonl" if folder else ""
+
+
+def _reading(files: str, read: Mapping[str, int]) -> str:
+    """A shell's script that tells what is new in files, each behind its name.
+
+    Args:
+        files: quoted, or a pattern.
+        read: bytes that were read of each already.
+    """
+    known = "".join(f"{shlex.quote(path)}) from={n + 1};; " for path, n in read.items())
+    return (
+        f'for file in {files}; do [ -f "$file" ] || continue; '
+        f'case "$file" in {known}*) from=1;; esac; '
+        'printf "\\n==> %s <==\\n" "$file"; tail -c "+$from" -- "$file"; done'
+    )
+
+
+def _setting(pod: Object, variable: str) -> str:
+    """A setting in the environment of a process; empty where it is not said there."""
+    env = main_container(pod).get("env") or []
+    return next((x.get("value", "") for x in env if x["name"] == variable), "")
+
+
+def _stem(path: str) -> str:
+    return path.rpartition("/")[2].removesuffix(".jsonl")

@@ -1,0 +1,313 @@
+"""Injector `kubernetes`: faults for the pods of a fleet that is in a cluster already, and goes on.
+
+A crash is SIGKILL from within the pod where its processes have an init of their own
+(``shareProcessNamespace``), so that whoever restarts containers or pods acts; elsewhere the pod is
+deleted without any grace.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterable, Mapping, Sequence
+from contextlib import ExitStack
+from functools import partial
+from typing import ClassVar, Final
+
+from decoupled_diloco.errors import DilocoError, Reason, UsageError
+from decoupled_diloco.security.credentials import PLAINTEXT, Security
+from diloco_fleet.admin.status import Seen
+from diloco_fleet.chaos.conductor import Arm, Begin
+from diloco_fleet.chaos.injector import Injector
+from diloco_fleet.chaos.kubernetes.cluster import Cluster
+from diloco_fleet.chaos.kubernetes.fleet import KubernetesFleet, shares_processes
+from diloco_fleet.chaos.kubernetes.forward import Forward
+from diloco_fleet.chaos.kubernetes.nodes import Drains
+from diloco_fleet.chaos.kubernetes.partition import KubernetesPartitions
+from diloco_fleet.chaos.kubernetes.pods import empty_redis, freeze, scale_away, signal_pod
+from diloco_fleet.chaos.naming import parse_named, with_names
+from diloco_fleet.chaos.sample import Sample
+from diloco_fleet.chaos.scenario import ENDS_LIVES, Fault, FaultKind
+from diloco_fleet.chaos.targets import LEARNER, REDIS, is_learner
+from diloco_fleet.chaos.undo import Undo
+from diloco_fleet.chaos.watch import Watch, ask_sync_interval, make_sample
+from diloco_fleet.report.records import RunMetrics
+from diloco_fleet.run_files import is_synchronizer
+
+_LOOK_S: Final = 1.0
+_PATIENCE_S: Final = 30.0
+"""How long the cluster may not answer; what is known of its pods is that old then."""
+
+_ALL_ENDED: Final = "no learner runs any more; is the run complete?"
+_NEVER: Final[Mapping[FaultKind, str]] = {
+    FaultKind.CLOCK_SKEW: "the processes of pods were started without faults; use injector process",
+    FaultKind.DISK_FULL: "a store lies on a volume of the cluster, which must not be filled; use "
+    "injector process or docker",
+    **dict.fromkeys(
+        (FaultKind.LATENCY, FaultKind.BANDWIDTH, FaultKind.LOSS),
+        "a NetworkPolicy lets traffic pass or not, and shapes none; use the manifests for Chaos "
+        "Mesh in k8s/components/chaos/mesh, or another injector",
+    ),
+}
+_SCALED: Final = "statefulsets"
+_WATCHING: Final = (
+    ("list", "pods", ""),
+    ("create", "pods/exec", ""),
+)
+_RIGHTS: Final[Mapping[FaultKind, tuple[tuple[str, str, str], ...]]] = {
+    FaultKind.KILL: (("delete", "pods", ""),),
+    FaultKind.RESTART: (("delete", "pods", ""),),
+    FaultKind.EVICT: (("create", "pods/eviction", ""),),
+    FaultKind.DRAIN: (("create", "pods/eviction", ""),),
+    FaultKind.FREEZE: (("patch", "pods", ""),),
+    FaultKind.PARTITION: (
+        ("patch", "pods", ""),
+        ("list", "networkpolicies", "networking.k8s.io"),
+        ("create", "networkpolicies", "networking.k8s.io"),
+        ("delete", "networkpolicies", "networking.k8s.io"),
+    ),
+    FaultKind.REDIS_LOSS: (("delete", "pods", ""), ("patch", _SCALED, "apps")),
+}
+_OF_NODES: Final = (("get", "nodes"), ("list", "nodes"), ("patch", "nodes"))
+
+
+class KubernetesInjector(Injector):
+    """Strikes the pods of a fleet.
+
+    Args:
+        cluster: the namespace of the fleet.
+        addresses: of the synchronizers, in their order; empty to reach them through the cluster.
+        security: how connections to them are protected, also those through the cluster.
+
+    Raises:
+        UsageError: TARGET_NOT_FOUND where there is no fleet.
+        DilocoError: whatever the cluster says.
+    """
+
+    name: ClassVar[str] = "kubernetes"
+
+    def __init__(
+        self, cluster: Cluster, addresses: Sequence[str] = (), security: Security = PLAINTEXT
+    ) -> None:
+        self._cluster = cluster
+        self._fleet = KubernetesFleet(cluster)
+        self._partitions = KubernetesPartitions(cluster, self._fleet)
+        self._drains = Drains(cluster)
+        self._given = tuple(addresses)
+        self._security = security
+        self._undo = Undo()
+        self._stack = ExitStack()
+        self._addresses: dict[str, str] = {}
+        self._ids: dict[str, str] = {}
+        self._has_ended = False
+        self._tried_at_s = 0.0
+        self._seen_at_s = time.monotonic()
+
+    # -- what can be done -------------------------------------------------------------------------
+
+    def refusal(self, fault: Fault) -> str:
+        """See `Injector.refusal`."""
+        kind = fault.fault
+        if fault.at_point:
+            return _NEVER[FaultKind.CLOCK_SKEW]
+        if kind in _NEVER:
+            return _NEVER[kind]
+        return (
+            self._lacks_right(fault)
+            or (self._heeds_no_signal(fault) if kind is FaultKind.FREEZE else "")
+            or (self._partitions.refusal() if kind is FaultKind.PARTITION else "")
+            or (self._not_scalable() if kind is FaultKind.REDIS_LOSS else "")
+        )
+
+    def _lacks_right(self, fault: Fault) -> str:
+        """Says which right is missing; empty where none is."""
+        wanted = [*_WATCHING, *_RIGHTS.get(fault.fault, ())]
+        if not self._given:
+            wanted.append(("create", "pods/portforward", ""))
+        lacking = [
+            f"{verb} {resource}"
+            for verb, resource, group in wanted
+            if not self._cluster.may(
+                verb, resource, group=group, only=self._redis() if resource == _SCALED else ""
+            )
+        ]
+        if fault.fault is FaultKind.DRAIN:
+            lacking += [
+                f"{verb} {resource}"
+                for verb, resource in _OF_NODES
+                if not self._cluster.may(verb, resource, whole=True)
+            ]
+        if not lacking:
+            return ""
+        extra = "-nodes" if any("nodes" in x for x in lacking) else ""
+        return f"no right to {', '.join(lacking)}; see k8s/components/chaos{extra}"
+
+    def _heeds_no_signal(self, fault: Fault) -> str:
+        """Says whose process nobody could let stand still; empty where it can be."""
+        for name, pod in self._fleet.pods(self._whom(fault)).items():
+            if not shares_processes(pod):
+                return (
+                    f"the process of {name} is the first one of its container, which heeds no "
+                    "signal from within; set shareProcessNamespace (k8s/components/chaos)"
+                )
+        return ""
+
+    def _whom(self, fault: Fault) -> list[str]:
+        """Everybody whom a fault may strike."""
+        names, who = self._fleet.names(), fault.who
+        if who in names:
+            return [who]
+        of_role = is_learner if who.rpartition(" ")[2] == LEARNER else is_synchronizer
+        return sorted(filter(of_role, names))
+
+    def _redis(self) -> str:
+        """What starts Redis; empty where the fleet has none."""
+        return self._fleet.workload(REDIS) if REDIS in self._fleet.names() else ""
+
+    def _not_scalable(self) -> str:
+        kinds = {x["metadata"]["name"]: x["kind"] for x in self._cluster.workloads()}
+        name = self._redis()
+        return "" if kinds.get(name) in {None, "StatefulSet"} else f"{name} is no StatefulSet"
+
+    def names(self) -> frozenset[str]:
+        """See `Injector.names`."""
+        return self._fleet.names()
+
+    # -- watching ---------------------------------------------------------------------------------
+
+    def __enter__(self) -> KubernetesInjector:
+        synchronizers = sorted(filter(is_synchronizer, self._fleet.names()))
+        try:
+            if self._given and len(self._given) != len(synchronizers):
+                raise UsageError(
+                    Reason.CONFIG_CONFLICT,
+                    f"the fleet has {len(synchronizers)} synchronizers, and --address names "
+                    f"{len(self._given)}; give one each, in their order",
+                )
+            for index, name in enumerate(synchronizers):
+                if self._given:
+                    self._addresses[name] = self._given[index]
+                else:
+                    pod, port = self._fleet.stable_pod(name), self._fleet.port(name)
+                    forward = Forward(partial(self._cluster.dial, pod, port), name)
+                    self._addresses[name] = self._stack.enter_context(forward).address
+            watch = Watch(self._addresses, self._security)
+            self._watch = self._stack.enter_context(watch)
+        except BaseException:
+            self._stack.close()
+            raise
+        self._stack.callback(self.heal_all)
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self._stack.close()
+
+    def look(self) -> Sample:
+        """See `Injector.look`."""
+        now = time.monotonic()
+        answers = self._watch.answers()
+        if now - self._tried_at_s > _LOOK_S:
+            self._tried_at_s = now
+            self._refresh(now, answers.values())
+        sample = with_names(
+            make_sample(
+                answers,
+                at_s=now,
+                running=self._fleet.running(),
+                restarts=self._fleet.restarts(),
+                ended=_ALL_ENDED if self._has_ended else "",
+                nodes=self._fleet.nodes(),
+            ),
+            self._ids,
+        )
+        self._partitions.watch(sample)
+        return sample
+
+    def _refresh(self, now: float, answers: Iterable[Seen]) -> None:
+        """Asks the cluster; that it does not answer for a while is borne."""
+        try:
+            self._fleet.refresh()
+            self._has_ended = self._fleet.has_ended()
+            self._partitions.keep_up()
+            self._drains.go_on()
+        except DilocoError as error:
+            if error.reason is not Reason.ENGINE_UNAVAILABLE or now > self._seen_at_s + _PATIENCE_S:
+                raise
+            return
+        self._seen_at_s = now
+        self._note_ids(answers)
+
+    def _note_ids(self, answers: Iterable[Seen]) -> None:
+        """Learners tell on which host they are, and that is their pod."""
+        hosts = self._fleet.by_host()
+        for seen in answers:
+            for learner in seen.status.learners if seen.status is not None else ():
+                name = hosts.get(learner.labels.get("host", ""))
+                if name is not None:
+                    self._ids[learner.learner_id] = name
+
+    # -- striking ---------------------------------------------------------------------------------
+
+    def begin(self, action: Begin) -> None:
+        """See `Injector.begin`."""
+        kind, names, number = action.fault.fault, action.groups[0], action.number
+        keep = partial(self._undo.add, number)
+        if kind in ENDS_LIVES:
+            self._end_lives(kind, names, number)
+        elif kind is FaultKind.FREEZE:
+            for name in names:
+                freeze(self._cluster, self._fleet.pod(name), keep)
+        elif kind is FaultKind.PARTITION:
+            self._partitions.cut(number, action.groups, keep)
+        elif kind is FaultKind.REDIS_LOSS:
+            pod = self._fleet.pod(REDIS)
+            self._fleet.await_another(REDIS)
+            scale_away(self._cluster, self._fleet.workload(REDIS), pod, keep)
+        else:
+            empty_redis(self._cluster, self._fleet.pod(REDIS))
+
+    def _end_lives(self, kind: FaultKind, names: Sequence[str], number: int) -> None:
+        # What they wrote goes with their pods.
+        self._fleet.collect(names)
+        if kind is FaultKind.DRAIN:
+            pods = list(self._fleet.pods(names).values())
+            self._drains.begin(number, pods, partial(self._undo.add, number))
+            return
+        for name in names:
+            pod = self._fleet.pod(name)
+            if kind is FaultKind.EVICT:
+                self._cluster.evict_pod(pod)
+            elif kind is FaultKind.RESTART:
+                self._cluster.delete_pod(pod)
+            elif shares_processes(pod):
+                signal_pod(self._cluster, pod, "KILL")
+            else:
+                self._cluster.delete_pod(pod, grace_s=0)
+
+    def arm(self, action: Arm) -> None:
+        """Pods strike themselves at no point of the protocol; refused before."""
+        raise DilocoError(Reason.FAULT_IMPOSSIBLE, self.refusal(action.fault))
+
+    def heal(self, number: int) -> None:
+        """See `Injector.heal`."""
+        self._undo.heal(number)
+        problems = [self._partitions.heard(number), self._drains.kept(number)]
+        if any(problems):
+            raise DilocoError(Reason.FAULT_IMPOSSIBLE, "; ".join(filter(None, problems)))
+
+    def heal_all(self) -> list[str]:
+        """See `Injector.heal_all`."""
+        return self._undo.heal_all()
+
+    # -- afterwards -------------------------------------------------------------------------------
+
+    def settle(self) -> None:
+        """The fleet goes on."""
+
+    def metrics(self) -> RunMetrics:
+        """See `Injector.metrics`."""
+        self._fleet.collect(self._fleet.names())
+        return parse_named(self._fleet.written(), self._ids)
+
+    def sync_interval(self) -> int | None:
+        """See `Injector.sync_interval`."""
+        return ask_sync_interval(self._addresses.values(), self._security)

@@ -1,0 +1,1 @@
+"""Cuts, delays and throttles network links."""

@@ -1,0 +1,1 @@
+"""Injects faults into the processes of a fleet on this machine."""

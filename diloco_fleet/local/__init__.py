@@ -1,0 +1,1 @@
+"""Starts and supervises a fleet on this machine."""

@@ -1,0 +1,395 @@
+"""What ``diloco run`` starts: commands, environment, port and devices of every process."""
+
+from __future__ import annotations
+
+import dataclasses
+import os
+import random
+import socket
+import sys
+from collections.abc import Mapping, Sequence
+from contextlib import ExitStack, suppress
+from dataclasses import dataclass
+from typing import Final
+
+from decoupled_diloco.config.fields import Setting, settings_of
+from decoupled_diloco.config.loading import ENV_PREFIX
+from decoupled_diloco.errors import Reason, UsageError
+from decoupled_diloco.fault_points import VARIABLE as FAULTS
+from decoupled_diloco.fault_points import for_process
+from decoupled_diloco.settings import RunSettings
+from diloco_fleet.local.process import ProcessSpec
+from diloco_fleet.local.settings import Resolved
+from diloco_fleet.local.standby import RedisPlan, plan_redis
+from diloco_fleet.local.user_command import (
+    TORCHRUN_VARIABLES,
+    check_command,
+    gpu_variables,
+    inherited_variables,
+    num_ranks,
+)
+from diloco_fleet.run_files import EVALUATOR, SYNCHRONIZER, RunFiles
+from learner_client.integrations.trackers import check_trackers
+
+MAX_LOCAL_LEARNERS: Final = 256
+"""Learners that `diloco run` starts at most: each is a process with its own PyTorch."""
+
+_HOST: Final = "127.0.0.1"
+_SERVER: Final = "synchronizer_server.cli"
+_TRAINER: Final = "learner_client.cli"
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Plan:
+    """The processes of a fleet.
+
+    Attributes:
+        addresses: host:port of each synchronizer.
+        synchronizers: their processes.
+        evaluator: its process; None where the learners are a user's command.
+        learners: their processes, by index.
+        owners: processes that take a share of the fragments off the leader.
+        redis: what the synchronizers meet on; None without a standby.
+        pages: where a browser finds the status page of each synchronizer.
+    """
+
+    addresses: tuple[str, ...]
+    synchronizers: tuple[ProcessSpec, ...]
+    evaluator: ProcessSpec | None
+    learners: tuple[ProcessSpec, ...]
+    owners: tuple[ProcessSpec, ...] = ()
+    redis: RedisPlan | None = None
+    pages: tuple[str, ...] = ()
+
+    @property
+    def address(self) -> str:
+        """Where the synchronizers listen, separated by commas."""
+        return ",".join(self.addresses)
+
+    def synchronizer_at(self, address: str | None) -> str | None:
+        """Returns the name of the synchronizer that listens at an address; None for no such."""
+        names = {a: spec.name for a, spec in zip(self.addresses, self.synchronizers, strict=True)}
+        return names.get(address or "")
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class _Planner:
+    """What the commands of all processes are made from.
+
+    Attributes:
+        resolved: all settings.
+        files: the run directory.
+        environment: environment of every process.
+        faults: script of faults of a test; empty without one.
+        log_format: format of the logs.
+    """
+
+    resolved: Resolved
+    files: RunFiles
+    environment: Mapping[str, str]
+    faults: str
+    log_format: str
+
+    def process(self, name: str, command: Sequence[str], **variables: str) -> ProcessSpec:
+        faults = {FAULTS: for_process(self.faults, name)} if self.faults else {}
+        return ProcessSpec(
+            name=name,
+            command=tuple(command),
+            log=self.files.log_of(name),
+            environment={**self.environment, **variables, **faults},
+        )
+
+    def spec(self, name: str, module: str, *arguments: str, **variables: str) -> ProcessSpec:
+        command = (sys.executable, "-m", module, *arguments, "--log-format", self.log_format)
+        spec = self.process(name, command, **variables)
+        return dataclasses.replace(spec, finishes=module != _SERVER)
+
+    def synchronizer(
+        self, name: str, index: int, address: str, page: str, *more: str
+    ) -> ProcessSpec:
+        trainer = () if self.resolved.command else ("--trainer-json-file", str(self.files.trainer))
+        return self.spec(
+            name,
+            _SERVER,
+            *("serve", "--address", address, "--http-address", page),
+            *("--store", str(self.files.store_of(index))),
+            *("--snapshots", str(self.files.snapshots)),
+            *("--tape", self.resolved.fleet.value.tape),
+            *("--journal", str(self.files.metrics_of(name))),
+            *trainer,
+            *more,
+            *run_flags(self.resolved.run.value),
+        )
+
+    def owners(self, peers: str) -> tuple[ProcessSpec, ...]:
+        # Any port, in every life: the leader tells learners where an owner is.
+        arguments = ("--address", f"{_HOST}:0", "--peers", peers, "--key-file", str(self.files.key))
+        return tuple(
+            self.spec(f"owner-{index}", _SERVER, "own", *arguments)
+            for index in range(self.resolved.fleet.value.owners)
+        )
+
+    def learner_variables(self, index: int, address: str) -> dict[str, str]:
+        """The variables that connect any learner to the fleet, whatever its program."""
+        fleet = self.resolved.fleet.value
+        values = {"ADDRESS": address, "LEARNER_ID": _learner_name(index), "RECOVER": fleet.recover}
+        if fleet.pace:
+            values["PACE"] = repr(fleet.pace)
+        if factor := fleet.slow_factors().get(index):
+            values["SLOW"] = repr(factor)
+        return {ENV_PREFIX + name: value for name, value in values.items()}
+
+    def trainers(self, address: str) -> tuple[ProcessSpec, ...]:
+        """The learners as processes of the shipped trainer."""
+        fleet = self.resolved.fleet.value
+        specs = []
+        for index, device in enumerate(_devices(self.resolved)):
+            name = _learner_name(index)
+            # Address and id repeat the variables, so that `ps` tells the learners apart.
+            arguments = ["train", "--address", address, "--learner-id", name]
+            arguments += ["--run-dir", str(self.files.root), "--device", device]
+            if fleet.recover == "checkpoint":
+                arguments += ["--checkpoint-every-s", repr(fleet.checkpoint_every_s)]
+            arguments += ["--snapshots", str(self.files.snapshots)]
+            arguments += ["--resume-from", str(self.files.resume_part(name))]
+            arguments += [f"--tracker={kind}" for kind in fleet.tracker]
+            variables = self.learner_variables(index, address)
+            specs.append(self.spec(name, _TRAINER, *arguments, **variables))
+        return tuple(specs)
+
+    def evaluator(self, address: str) -> ProcessSpec:
+        return self.spec(
+            EVALUATOR,
+            _TRAINER,
+            *("evaluate", "--address", address, "--run-dir", str(self.files.root)),
+            *("--every", str(self.resolved.fleet.value.evaluate_every)),
+            *("--device", _devices(self.resolved)[0]),
+        )
+
+    def commands(
+        self, address: str, environ: Mapping[str, str], ports: Sequence[int]
+    ) -> tuple[ProcessSpec, ...]:
+        """The learners as copies of the user's command, each with a free port for its ranks."""
+        fleet = self.resolved.fleet.value
+        specs = []
+        for index, gpus in enumerate(gpu_variables(fleet, len(ports), environ)):
+            name = _learner_name(index)
+            journal = self.files.metrics_of(name)
+            variables = {
+                **inherited_variables(environ, index),
+                **self.learner_variables(index, address),
+                f"{ENV_PREFIX}RUN_ID": self.resolved.run.value.run_id,
+                f"{ENV_PREFIX}JOURNAL": str(journal),
+                **gpus,
+                **TORCHRUN_VARIABLES,
+                "MASTER_PORT": str(ports[index]),
+                "PWD": str(fleet.directory),
+            }
+            spec = self.process(name, fleet.command, **variables)
+            specs.append(dataclasses.replace(spec, directory=fleet.directory, journal=journal))
+        return tuple(specs)
+
+
+def _learner_name(index: int) -> str:
+    return f"learner-{index}"
+
+
+def check_machine(resolved: Resolved, environ: Mapping[str, str]) -> None:
+    """Refuses at once what this machine cannot give: writing a corpus takes seconds.
+
+    Raises:
+        UsageError: PORT_IN_USE, DEVICE_UNAVAILABLE, CONFIG_INVALID for no device, tracker or
+            command.
+    """
+    fleet = resolved.fleet.value
+    _check_size(resolved.run.value.num_learners)
+    if resolved.command:
+        check_command(fleet, environ)
+        gpu_variables(fleet, resolved.run.value.num_learners, environ)
+    else:
+        _devices(resolved)
+        check_trackers(fleet.tracker)
+    free_ports(fleet.port)
+
+
+def _devices(resolved: Resolved) -> list[str]:
+    """The device of each learner."""
+    device = resolved.fleet.value.device
+    return [learner_device(device, index) for index in range(resolved.run.value.num_learners)]
+
+
+def make_plan(
+    resolved: Resolved, files: RunFiles, environ: Mapping[str, str], *, log_format: str = "text"
+) -> Plan:
+    """Decides everything that is needed to start the fleet.
+
+    Raises:
+        UsageError: PORT_IN_USE, DEVICE_UNAVAILABLE, CONFIG_INVALID for no device or no Redis,
+            CONFIG_CONFLICT for a run that had a standby and shall have none.
+    """
+    run, fleet = resolved.run.value, resolved.fleet.value
+    _check_size(run.num_learners)
+    _check_stores(files, standby=fleet.standby)
+    num_processes = run.num_learners * (num_ranks(fleet.command) or 1)
+    planner = _Planner(
+        resolved=resolved,
+        files=files,
+        environment=child_environment(environ, num_learners=num_processes),
+        faults=environ.get(FAULTS, ""),
+        log_format=log_format,
+    )
+    num_synchronizers = 2 if fleet.standby else 1
+    num_ports = 2 * num_synchronizers + (run.num_learners if resolved.command else 0)
+    *ports, redis_port = free_ports(fleet.port, *[0] * num_ports)
+    ports, rank_ports = ports[: 2 * num_synchronizers], ports[2 * num_synchronizers :]
+    redis = None
+    if fleet.standby:
+        redis = plan_redis(fleet.redis, files, redis_port, planner.environment)
+    local = tuple(f"{_HOST}:{port}" for port in ports)
+    addresses, pages = local[:num_synchronizers], local[num_synchronizers:]
+    address = ",".join(addresses)
+    if resolved.command:
+        evaluator, learners = None, planner.commands(address, environ, rank_ports)
+    else:
+        evaluator, learners = planner.evaluator(address), planner.trainers(address)
+    return Plan(
+        addresses=addresses,
+        synchronizers=_synchronizers(planner, addresses, pages, redis),
+        evaluator=evaluator,
+        learners=learners,
+        owners=planner.owners(address),
+        redis=redis,
+        pages=tuple(f"http://{page}/" for page in pages),
+    )
+
+
+def _synchronizers(
+    planner: _Planner,
+    addresses: tuple[str, ...],
+    pages: tuple[str, ...],
+    redis: RedisPlan | None,
+) -> tuple[ProcessSpec, ...]:
+    """One synchronizer; or several that know of one another and meet on a Redis."""
+    url = planner.resolved.fleet.value.redis if redis is None else redis.url
+    # Not as a flag: everybody on the machine could read the password in it.
+    secrets = {f"{ENV_PREFIX}REDIS": url} if url else {}
+    specs = []
+    for index, address in enumerate(addresses):
+        name = SYNCHRONIZER
+        more: tuple[str, ...] = ()
+        if redis is not None:
+            name = f"{SYNCHRONIZER}-{index}"
+            peers = ",".join(other for other in addresses if other != address)
+            more = ("--peers", peers, "--advertise", address)
+        if redis is not None or planner.resolved.fleet.value.owners:
+            more += ("--key-file", str(planner.files.key))
+        spec = planner.synchronizer(name, index, address, pages[index], *more)
+        environment = {**spec.environment, **secrets}
+        specs.append(dataclasses.replace(spec, environment=environment))
+    return tuple(specs)
+
+
+def _check_stores(files: RunFiles, *, standby: bool) -> None:
+    second = files.store_of(1)
+    if not standby and second.exists():
+        raise UsageError(
+            Reason.CONFIG_CONFLICT,
+            f"standby is off, but this run had one whose store {second.name} may hold the newest "
+            "rounds; resume it with --standby",
+            path=second,
+        )
+
+
+def _check_size(num_learners: int) -> None:
+    if num_learners > MAX_LOCAL_LEARNERS:
+        raise UsageError(
+            Reason.CONFIG_INVALID,
+            f"num_learners is {num_learners}; one machine runs at most {MAX_LOCAL_LEARNERS} "
+            "learners as processes: lower --learners, or start learners on more machines",
+        )
+
+
+def run_flags(run: RunSettings) -> list[str]:
+    """Returns the settings of a run as flags of the synchronizer, without the trainer's."""
+    flags: list[str] = []
+    for setting in settings_of(RunSettings):
+        if setting.name != "trainer_json":
+            flags += _flag(setting, getattr(run, setting.name))
+    return flags
+
+
+def _flag(setting: Setting, value: object) -> list[str]:
+    if isinstance(value, bool):
+        return [setting.flag if value else setting.flag.replace("--", "--no-", 1)]
+    return [setting.flag, str(value)]
+
+
+def child_environment(environ: Mapping[str, str], *, num_learners: int) -> dict[str, str]:
+    """Returns the environment of the fleet's processes.
+
+    Settings are resolved already, so their variables are left out; threads are shared out so
+    that learners do not fight over the cores, unless OMP_NUM_THREADS is set.
+
+    Args:
+        environ: this process's environment.
+        num_learners: processes that train; each rank of a torchrun job counts.
+    """
+    threads = max(1, (os.cpu_count() or 1) // (num_learners + 1))
+    kept = {key: value for key, value in environ.items() if not key.startswith(ENV_PREFIX)}
+    return {"OMP_NUM_THREADS": str(threads), "PYTHONUNBUFFERED": "1", **kept}
+
+
+_OWN_PORTS: Final = range(20_000, 30_000)
+"""Systems give no port of these to an outgoing connection, which might come between the look for a
+free port and its use."""
+
+_TRIES: Final = 100
+
+
+def free_ports(*ports: int) -> list[int]:
+    """Returns ports of the loopback interface that nobody listens on, no two the same.
+
+    Args:
+        *ports: the ports wanted; 0 for any.
+
+    Raises:
+        UsageError: PORT_IN_USE.
+    """
+    with ExitStack() as probes:
+        return [_free_port(probes, port) for port in ports]
+
+
+def _free_port(probes: ExitStack, port: int) -> int:
+    # At random: others look for free ports at the same time.
+    for candidate in () if port else random.sample(_OWN_PORTS, _TRIES):
+        with suppress(UsageError):
+            return _probe(probes, candidate)
+    return _probe(probes, port)
+
+
+def _probe(probes: ExitStack, port: int) -> int:
+    probe = probes.enter_context(socket.socket(socket.AF_INET, socket.SOCK_STREAM))
+    probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+    try:
+        probe.bind((_HOST, port))
+    except OSError as error:
+        raise UsageError(
+            Reason.PORT_IN_USE,
+            f"port {port} of {_HOST} cannot be used ({error.strerror}); choose another --port, "
+            "or leave it out for a free one",
+            port=port,
+        ) from error
+    return int(probe.getsockname()[1])
+
+
+def learner_device(name: str, index: int) -> str:
+    """Returns the device of a learner; learner i of a GPU machine uses ``cuda:(i mod n)``.
+
+    Raises:
+        UsageError: CONFIG_INVALID for no device, DEVICE_UNAVAILABLE for one that is not there.
+    """
+    if name == "cpu":
+        return name
+    from learner_client.train.device import resolve_device
+
+    return str(resolve_device(name, index))

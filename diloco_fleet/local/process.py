@@ -1,0 +1,314 @@
+"""One process of the fleet: how it is started, what its end means, when it starts again."""
+
+from __future__ import annotations
+
+import os
+import signal
+import subprocess
+import sys
+from collections.abc import Mapping
+from dataclasses import dataclass
+from enum import StrEnum
+from pathlib import Path
+from typing import Final
+
+from decoupled_diloco.errors import (
+    EXIT_DRAINED,
+    EXIT_INCOMPATIBLE,
+    EXIT_OK,
+    EXIT_STORAGE,
+    EXIT_TOLD_TO_LEAVE,
+    EXIT_USAGE,
+    Reason,
+    UsageError,
+)
+from diloco_fleet.local.attempt import Attempt, Progress
+from diloco_fleet.local.launch import launch_command
+from diloco_fleet.local.process_tree import KILL_TREE, reaper_command
+from diloco_fleet.run_files import ProcessEntry
+from learner_client.checkpoint.files import storage_errors
+
+HOPELESS: Final = frozenset({EXIT_USAGE, EXIT_INCOMPATIBLE, EXIT_STORAGE})
+"""Exit codes that another start of the same process would only repeat."""
+
+STABLE_S: Final = 30.0
+"""A process that lived for this long starts again as if it had never failed."""
+
+_BACKOFF_FIRST_S = 0.5
+_TRIES_WITHOUT_A_STEP: Final = 2
+_TRIES_AT_THE_SAME_STEP: Final = 3
+
+
+class Restart(StrEnum):
+    """Which ends of a process are followed by another start."""
+
+    ALWAYS = "always"
+    ON_FAILURE = "on-failure"
+    NEVER = "never"
+
+
+class State(StrEnum):
+    """State of one process."""
+
+    RUNNING = "running"
+    WAITING = "waiting"
+    DONE = "done"
+    DRAINED = "drained"
+    LEFT = "left"
+    """A user's command exited with 0 before the run was complete."""
+    STOPPED = "stopped"
+    FAILED = "failed"
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ProcessSpec:
+    """What to start.
+
+    Attributes:
+        name: ``synchronizer``, ``evaluator``, ``learner-0`` and so on; with a standby
+            ``synchronizer-0``, ``synchronizer-1`` and ``redis``.
+        command: program and arguments.
+        log: file to which its output is appended.
+        environment: its whole environment.
+        finishes: True where exit code 0 means that its work is done.
+        directory: its working directory; None for the supervisor's.
+        journal: for a user's command, the file in which the library records its progress. Such a
+            command does not follow our exit codes and may start processes of its own.
+    """
+
+    name: str
+    command: tuple[str, ...]
+    log: Path
+    environment: Mapping[str, str]
+    finishes: bool = True
+    directory: Path | None = None
+    journal: Path | None = None
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class RestartPolicy:
+    """When a process that ended by itself is started again.
+
+    Attributes:
+        restart: which ends are followed by another start; the exit codes of ``HOPELESS`` never
+            are, and that of a learner that an operator drained.
+        max_restarts: give up after so many starts in a row of which none lived for ``STABLE_S``.
+        max_wait_s: longest wait before a start; waits double from start to start up to this.
+        restart_left: also restart a user's command that exits with 0 before the run is complete.
+    """
+
+    restart: Restart = Restart.ALWAYS
+    max_restarts: int = 10
+    max_wait_s: float = 15.0
+    restart_left: bool = False
+
+    def delay_s(self, exit_code: int, num_short_lives: int) -> float | None:
+        """Returns how long to wait before the next start; None for no further start.
+
+        Args:
+            exit_code: of the life that ended; minus the signal's number for a signal.
+            num_short_lives: lives in a row that were shorter than ``STABLE_S``, this one too.
+        """
+        if exit_code in HOPELESS | {EXIT_TOLD_TO_LEAVE} or self.restart is Restart.NEVER:
+            return None
+        on_purpose = exit_code in (EXIT_OK, EXIT_DRAINED, -signal.SIGTERM)
+        if on_purpose and self.restart is Restart.ON_FAILURE:
+            return None
+        if num_short_lives > self.max_restarts:
+            return None
+        return float(
+            min(_BACKOFF_FIRST_S * 2 ** min(max(num_short_lives - 1, 0), 30), self.max_wait_s)
+        )
+
+
+class Process:
+    """A process and its lives. Time is a monotonic clock's, as an argument."""
+
+    def __init__(self, spec: ProcessSpec, policy: RestartPolicy, root: Path) -> None:
+        self.spec = spec
+        self.state = State.WAITING
+        self.num_restarts = 0
+        self.exit_code: int | None = None
+        self.attempt = Attempt(spec.log, spec.journal)
+        self.failure = ""
+        """Why a user's command is not started again, where its exit code does not say."""
+        self._policy = policy
+        self._pid: int | None = None
+        self._has_reaper = spec.journal is not None and sys.platform == "linux"
+        self._has_stepped = False
+        self._failures: list[tuple[int, int]] = []
+        self._root = root
+        self._popen: subprocess.Popen[bytes] | None = None
+        self._started = 0.0
+        self._due = 0.0
+        self._num_short_lives = 0
+        self._told_to_stop = False
+
+    @property
+    def name(self) -> str:
+        """Name of the process."""
+        return self.spec.name
+
+    @property
+    def pid(self) -> int | None:
+        """Process id while it runs: that of the command, not of its reaper."""
+        return self._pid
+
+    @property
+    def ended(self) -> bool:
+        """True when it neither runs nor will be started again."""
+        return self.state not in (State.RUNNING, State.WAITING)
+
+    def start(self, now: float) -> None:
+        """Starts a life.
+
+        Raises:
+            UsageError: CONFIG_INVALID when the program is missing.
+            DilocoError: DISK_FULL or STORAGE_FAILED for the log.
+        """
+        with storage_errors(self.spec.log, "opening"):
+            log = self.spec.log.open("ab", buffering=0)
+        self.attempt = Attempt(self.spec.log, self.spec.journal)
+        try:
+            if self._has_reaper:
+                self._pid = self._spawn_under_reaper(log.fileno())
+            else:
+                self._pid = self._spawn(launch_command(list(self.spec.command)), log.fileno())
+        except OSError as error:
+            raise UsageError(
+                Reason.CONFIG_INVALID, f"{self.name} cannot be started: {error}"
+            ) from error
+        finally:
+            log.close()
+        self._started = now
+        self.state = State.RUNNING
+
+    def _spawn(self, command: list[str], log: int, *pass_fds: int) -> int:
+        # A session of its own: Ctrl-C at the terminal reaches the supervisor alone.
+        self._popen = subprocess.Popen(
+            command,
+            stdin=subprocess.DEVNULL,
+            stdout=log,
+            stderr=subprocess.STDOUT,
+            cwd=self.spec.directory,
+            env=dict(self.spec.environment),
+            pass_fds=pass_fds,
+            start_new_session=True,
+        )
+        return self._popen.pid
+
+    def _spawn_under_reaper(self, log: int) -> int:
+        reading, writing = os.pipe()
+        with os.fdopen(reading, "rb") as pipe:
+            try:
+                reaper = self._spawn(reaper_command(self.spec.command, writing), log, writing)
+            finally:
+                os.close(writing)
+            return int(pipe.read() or reaper)
+
+    def poll(self, now: float) -> bool:
+        """Notices an end; returns True once for each life that has ended."""
+        if self._popen is None:
+            return False
+        exit_code = self._popen.poll()
+        if exit_code is None:
+            return False
+        self._popen = self._pid = None
+        self.exit_code = exit_code
+        short = now - self._started < STABLE_S
+        self._num_short_lives = self._num_short_lives + 1 if short else 0
+        if self.spec.journal is None:
+            final = self._final_state(exit_code)
+        else:
+            final = self._final_state_of_command(exit_code, self.attempt.progress())
+        delay_s = self._policy.delay_s(exit_code, self._num_short_lives)
+        if final is not None:
+            self.state = final
+        elif delay_s is None:
+            self.state = State.FAILED
+        else:
+            self.state = State.WAITING
+            self._due = now + delay_s
+        return True
+
+    def _final_state(self, exit_code: int) -> State | None:
+        """The state after an exit of one of our programs; None if the restart policy decides."""
+        if exit_code == EXIT_OK and self.spec.finishes:
+            return State.DONE
+        if self._told_to_stop:
+            return State.STOPPED
+        return State.DRAINED if exit_code == EXIT_TOLD_TO_LEAVE else None
+
+    def _final_state_of_command(self, exit_code: int, progress: Progress) -> State | None:
+        """The state after an exit of a user's command; None if the restart policy decides."""
+        self._has_stepped |= progress.num_steps > 0
+        if exit_code == EXIT_OK and progress.finished:
+            return State.DONE
+        if self._told_to_stop:
+            return State.STOPPED
+        if exit_code == EXIT_TOLD_TO_LEAVE or (progress.drained and not progress.finished):
+            return State.DRAINED
+        if exit_code == EXIT_OK and progress.joined:
+            return None if self._policy.restart_left else State.LEFT
+        self.failure = self._why_hopeless(exit_code, progress)
+        return State.FAILED if self.failure else None
+
+    def _why_hopeless(self, exit_code: int, progress: Progress) -> str:
+        """Says why another start would end in the same way; empty if it may not."""
+        if exit_code < 0:
+            self._failures.clear()
+            return ""
+        if exit_code == EXIT_OK:
+            return "without joining the fleet; it must enter a Learner or Island, or use a callback"
+        if progress.finished:
+            return "after the run was complete"
+        failure = (exit_code, progress.num_steps)
+        self._failures = [*self._failures, failure] if failure in self._failures else [failure]
+        if not self._has_stepped and len(self._failures) >= _TRIES_WITHOUT_A_STEP:
+            return "twice before its first step"
+        if progress.num_steps and len(self._failures) >= _TRIES_AT_THE_SAME_STEP:
+            return f"three times after its step {progress.num_steps}"
+        return ""
+
+    def restart_if_due(self, now: float) -> bool:
+        """Starts the next life when its time has come; returns True if it did."""
+        if self.state is not State.WAITING or now < self._due:
+            return False
+        self.num_restarts += 1
+        self.start(now)
+        return True
+
+    def stop(self, number: signal.Signals) -> None:
+        """Sends a signal, or drops a restart that waits; there will be no further life."""
+        self._told_to_stop = True
+        if self._popen is not None:
+            kills_tree = self._has_reaper and number is signal.SIGKILL
+            self._popen.send_signal(KILL_TREE if kills_tree else number)
+        elif self.state is State.WAITING:
+            self.state = State.STOPPED
+
+    def entry(self) -> ProcessEntry:
+        """Returns this process as ``fleet.json`` shows it."""
+        return ProcessEntry(
+            name=self.name,
+            pid=self.pid,
+            state=self.state.value,
+            restarts=self.num_restarts,
+            exit_code=self.exit_code,
+            log=os.path.relpath(self.spec.log, self._root),
+        )
+
+    def describe_end(self) -> str:
+        """Returns how the last start ended, as in ``ended (exit code 1) twice before ...``."""
+        how = "never ran" if self.exit_code is None else describe_exit(self.exit_code)
+        return f"ended ({how}) {self.failure}".strip()
+
+
+def describe_exit(exit_code: int) -> str:
+    """Returns an exit code in words."""
+    if exit_code >= 0:
+        return f"exit code {exit_code}"
+    try:
+        return f"killed by {signal.Signals(-exit_code).name}"
+    except ValueError:
+        return f"killed by signal {-exit_code}"

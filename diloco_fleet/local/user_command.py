@@ -1,0 +1,151 @@
+"""A user's command as the learner of a local fleet: its checks, GPUs and environment."""
+
+from __future__ import annotations
+
+import os
+import re
+import shlex
+import shutil
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import Final
+
+from decoupled_diloco.config.loading import ENV_PREFIX
+from decoupled_diloco.errors import Reason, UsageError
+from decoupled_diloco.rpc.channel import parse_address
+from diloco_fleet.local.settings import FleetSettings, foreign_variables
+from diloco_fleet.run_files import RunFiles
+
+_VISIBLE_GPUS: Final = "CUDA_VISIBLE_DEVICES"
+_METRICS_ADDRESS: Final = f"{ENV_PREFIX}METRICS_ADDRESS"
+_RANKS_FLAG: Final = re.compile(r"(?:^|\s)--(?:nproc[-_]per[-_]node|num[-_]processes)[=\s](\w+)")
+_LAUNCHER: Final = re.compile(r"\b(torchrun|torch\.distributed\.(run|launch)|accelerate)\b")
+
+_NOT_INHERITED: Final = frozenset(
+    ENV_PREFIX + name
+    for name in (
+        *("ADDRESS", "LEARNER_ID", "JOURNAL", "SLOW"),
+        *("TLS_CERT", "TLS_KEY", "TLS_CA", "TOKEN_FILE", "INSECURE"),
+    )
+)
+"""Variables that the fleet sets itself, and those of TLS: a local fleet speaks plaintext."""
+
+TORCHRUN_VARIABLES: Final[Mapping[str, str]] = {
+    "PET_STANDALONE": "1",
+    "PET_LOCAL_ADDR": "127.0.0.1",
+}
+"""Give every torchrun job a rendezvous of its own on a free port, whatever its flags say."""
+
+
+def check_command(fleet: FleetSettings, environ: Mapping[str, str]) -> None:
+    """Refuses a command that cannot be started.
+
+    Raises:
+        UsageError: CONFIG_INVALID.
+    """
+    program, directory = fleet.command[0], fleet.directory or Path()
+    if not directory.is_dir():
+        raise UsageError(
+            Reason.CONFIG_INVALID,
+            f"the command's working directory {directory} does not exist; repeat the command "
+            f"from where it should run: -- {shlex.join(fleet.command)}",
+        )
+    path = str(directory / program) if os.sep in program else program
+    if shutil.which(path, path=environ.get("PATH", os.defpath)):
+        return
+    if " " in program:
+        remedy = "give the program and its arguments as separate words, without quotes around all"
+    elif program.endswith(".py"):
+        remedy = f"name the interpreter: -- python {shlex.join(fleet.command)}"
+    else:
+        remedy = "activate the environment that has it, or give its full path"
+    raise UsageError(
+        Reason.CONFIG_INVALID, f"the command {program!r} is not found or not executable; {remedy}"
+    )
+
+
+def num_ranks(command: Sequence[str]) -> int | None:
+    """Returns the processes that a launcher such as torchrun starts; None for one per GPU."""
+    text = " ".join(command)
+    found = _RANKS_FLAG.search(text) if _LAUNCHER.search(text) else None
+    if found is None:
+        return 1
+    return max(int(found[1]), 1) if found[1].isdigit() else None
+
+
+def gpu_variables(
+    fleet: FleetSettings, num_learners: int, environ: Mapping[str, str]
+) -> list[dict[str, str]]:
+    """Returns ``CUDA_VISIBLE_DEVICES`` for each learner; nothing on a machine without GPUs.
+
+    Learners take the visible GPUs in turn, and share them if there are too few.
+
+    Raises:
+        UsageError: CONFIG_INVALID for no device, DEVICE_UNAVAILABLE for too few GPUs.
+    """
+    if fleet.device == "cpu":
+        return [{_VISIBLE_GPUS: ""}] * num_learners
+    import torch
+
+    from learner_client.train.device import resolve_device
+
+    device = resolve_device(fleet.device)
+    if device.type == "cpu":
+        return [{}] * num_learners
+    count = torch.cuda.device_count()
+    listed = environ.get(_VISIBLE_GPUS)
+    gpus = [x.strip() for x in listed.split(",")][:count] if listed else [*map(str, range(count))]
+    if ":" in fleet.device:
+        gpus = [gpus[device.index]]
+    each = fleet.gpus_per_learner or num_ranks(fleet.command) or max(len(gpus) // num_learners, 1)
+    if each > len(gpus):
+        raise UsageError(
+            Reason.DEVICE_UNAVAILABLE,
+            f"each learner needs {each} GPUs, but {len(gpus)} can be used; start fewer ranks, "
+            "lower --gpus-per-learner, or pass --device cpu",
+        )
+    return [
+        {_VISIBLE_GPUS: ",".join(gpus[(index * each + n) % len(gpus)] for n in range(each))}
+        for index in range(num_learners)
+    ]
+
+
+def inherited_variables(environ: Mapping[str, str], index: int) -> dict[str, str]:
+    """Returns the user's ``DILOCO_`` variables that learner ``index`` gets.
+
+    The port of ``DILOCO_METRICS_ADDRESS`` is the first learner's; the others count up from it.
+
+    Raises:
+        UsageError: CONFIG_INVALID for a metrics address that is none.
+    """
+    kept = {x: environ[x] for x in foreign_variables(environ) if x not in _NOT_INHERITED}
+    if address := kept.get(_METRICS_ADDRESS):
+        _, port = parse_address(address)
+        kept[_METRICS_ADDRESS] = f"{address.rpartition(':')[0]}:{port + index if port else 0}"
+    return kept
+
+
+def describe_command(files: RunFiles, environ: Mapping[str, str]) -> list[str]:
+    """Says what becomes of unknown ``DILOCO_`` variables, which may be typos, and of the output."""
+    variables = [
+        f"{name} is ignored: the fleet connects its learners itself"
+        if name in _NOT_INHERITED
+        else f"{name} is no setting of the fleet; it is passed on to the command"
+        for name in foreign_variables(environ)
+    ]
+    logs = shlex.quote(str(files.logs))
+    return [*variables, f"output of the command: tail -f {logs}/learner-*.log"]
+
+
+def directory_on_resume(command: Sequence[str], stored: FleetSettings) -> Path:
+    """Returns where a command that was typed with ``--resume`` runs.
+
+    That is the current directory, unless the command is the stored one and names a file that
+    exists in the stored directory only.
+    """
+    before = stored.directory
+    if before is None or tuple(command) != stored.command:
+        return Path.cwd()
+    # os.path.exists, unlike Path.exists, accepts words that are too long for a file name.
+    is_elsewhere = any(os.path.exists(before / x) and not os.path.exists(x) for x in command)
+    return before if is_elsewhere else Path.cwd()

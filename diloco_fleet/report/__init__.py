@@ -1,0 +1,1 @@
+"""Computes the report of a run from its journals."""

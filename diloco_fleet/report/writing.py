@@ -1,0 +1,80 @@
+"""Makes the report of a run directory from what lies in it."""
+
+from __future__ import annotations
+
+import dataclasses
+import shlex
+from typing import Final
+
+from decoupled_diloco.errors import UsageError
+from diloco_fleet.local.settings import TRAINER_ONLY, Resolved, resolve
+from diloco_fleet.report.figures import Report, compute_report, training_losses
+from diloco_fleet.report.plots import plot_losses
+from diloco_fleet.report.records import RunMetrics, read_metrics
+from diloco_fleet.report.sample import sample_text
+from diloco_fleet.report.text import write_report
+from diloco_fleet.run_files import FLEET, RunFiles
+from learner_client.train.presets import preset_named
+from learner_client.train.settings import TrainSettings
+
+_PROMPT: Final = "The "
+_SAMPLE_TOKENS: Final = 300
+
+
+def make_report(files: RunFiles) -> Report:
+    """Computes the report of a run and writes ``report.json``, ``report.md`` and ``loss.png``.
+
+    Raises:
+        UsageError: CONFIG_INVALID for a damaged ``config.toml``.
+        DilocoError: DISK_FULL or STORAGE_FAILED.
+    """
+    resolved = resolve({}, {}, files.config, default_run_id=files.root.name)
+    metrics = read_metrics(files.metrics)
+    run = resolved.run.value
+    report = compute_report(
+        metrics,
+        run_id=run.run_id,
+        num_learners=run.num_learners,
+        settings=settings_of_run(resolved),
+        outcome=_outcome(metrics),
+        sample="" if resolved.command else _sample(files, resolved.trainer.value),
+    )
+    if resolved.command:
+        first, last = training_losses(metrics)
+        report = dataclasses.replace(
+            report,
+            training_loss_first=first,
+            training_loss_last=last,
+            export_command=shlex.join(
+                ["diloco", "export", str(files.root), "--out", str(files.model)]
+            ),
+        )
+    write_report(files, report)
+    plot_losses(metrics, files.root / "loss.png", title=f"run {run.run_id}")
+    return report
+
+
+def settings_of_run(resolved: Resolved) -> dict[str, dict[str, object]]:
+    """Returns all settings by section, without what is secret, unused or repeated."""
+    settings = {str(x.section): dataclasses.asdict(x.value) for x in resolved.sections}
+    fleet = settings["fleet"]
+    del fleet["redis"], settings["run"]["trainer_json"]
+    fleet["directory"] = str(fleet["directory"])
+    for name in TRAINER_ONLY if resolved.command else ("command", "directory", "gpus_per_learner"):
+        del fleet[name]
+    return settings
+
+
+def _outcome(metrics: RunMetrics) -> str:
+    ends = metrics.marks_of(FLEET, "end")
+    return str(ends[-1].values.get("outcome", "unknown")) if ends else "unknown"
+
+
+def _sample(files: RunFiles, trainer: TrainSettings) -> str:
+    """Text from the model; empty for a run that has none, and for a vision model."""
+    if not files.model.is_dir() or preset_named(trainer.preset).patches_per_side:
+        return ""
+    try:
+        return sample_text(files.model, _PROMPT, num_tokens=_SAMPLE_TOKENS, seed=trainer.seed)
+    except UsageError as error:
+        return f"(no sample: {error.message})"

@@ -1,0 +1,1 @@
+"""A learner's saved state, its snapshot checkpoints and its trace."""

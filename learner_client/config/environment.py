@@ -1,0 +1,49 @@
+"""Defaults for a user's script, read from the ``DILOCO_*`` variables that a launcher sets."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+
+from decoupled_diloco.config.fields import setting, settings_of
+from decoupled_diloco.config.loading import ENV_PREFIX, load_settings
+from decoupled_diloco.errors import Reason, UsageError
+from learner_client.config.settings import ClientSettings
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ScriptSettings(ClientSettings):
+    """The settings that ``Learner`` takes from the environment where it has no argument."""
+
+    address: str = setting("", "host:port of the synchronizer; of several, separated by commas")
+    recover: str = setting("params", "params, or peer to take another learner's optimizer state")
+    frozen_weights: str = setting("auto", "auto, shared, fixed or local: see Learner")
+
+    def required(self, name: str) -> str:
+        """Returns ``address`` or ``learner_id``, which have no default.
+
+        Raises:
+            UsageError: ``CONFIG_CONFLICT`` where the variable is not set.
+        """
+        value: str = getattr(self, name)
+        if not value:
+            raise UsageError(
+                Reason.CONFIG_CONFLICT,
+                f"the learner has no {name}; start the script with `diloco run -- python "
+                f"SCRIPT`, set {ENV_PREFIX}{name.upper()}, or pass {name}=...; to train alone, "
+                'pass mode="local"',
+            )
+        return value
+
+
+def read_environment(environ: Mapping[str, str]) -> ScriptSettings:
+    """Reads the library's variables. Empty ones count as unset.
+
+    Other ``DILOCO_*`` variables are ignored, because the script may define its own.
+
+    Raises:
+        UsageError: ``CONFIG_INVALID``, naming the variable.
+    """
+    names = (ENV_PREFIX + field.name.upper() for field in settings_of(ScriptSettings))
+    given = {name: value for name in names if (value := environ.get(name, "").strip())}
+    return load_settings(ScriptSettings, flags={}, environ=given).value

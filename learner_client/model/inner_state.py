@@ -1,0 +1,323 @@
+"""Inner state: what the inner optimizer remembers, named by parameter, so that a peer can go on.
+
+Captured on the training thread between two steps; sent, or written to disk, as safetensors. Never
+pickled.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping, Sequence
+from typing import Final, Protocol, runtime_checkable
+
+import safetensors.torch
+import torch
+from safetensors import SafetensorError
+from torch import nn
+from torch.optim import LBFGS, Optimizer
+
+from decoupled_diloco.codecs.base import Payload
+from decoupled_diloco.errors import DilocoError, Reason, UsageError
+from learner_client.model import lbfgs_state
+from learner_client.model.optimizers import (
+    Slots,
+    first_slots,
+    is_partitioned,
+    layers_of,
+    parameters_of,
+    slots_of,
+)
+from learner_client.model.parameters import plain_name, without_ddp
+from learner_client.model.tensors import local_tensor
+from learner_client.model.weight_copies import KNOWN_KEYS, WeightCopiesAdapter, adapted_copies
+
+PREFIX: Final = "optimizer."
+
+
+class InnerState(Protocol):
+    """State of the training loop that peers share and that is not merged."""
+
+    def capture(self) -> dict[str, torch.Tensor]:
+        """Copies the state on the host. On the training thread, between two steps.
+
+        Returns:
+            contiguous CPU tensors by name; none shares memory with what the loop goes on changing.
+        """
+
+    def restore(self, state: Mapping[str, torch.Tensor]) -> None:
+        """Takes over a captured state, all of it or nothing. On the training thread.
+
+        Raises:
+            DilocoError: why it does not fit; nothing was changed.
+        """
+
+
+@runtime_checkable
+class Repairable(Protocol):
+    """Optional methods of an ``InnerState``."""
+
+    def is_stateless(self) -> bool:
+        """Whether the state is empty even after training, as that of plain SGD."""
+
+    def repair(self) -> None:
+        """Resets what is NaN or infinite to its initial value."""
+
+
+class OptimizerState:
+    """Inner state of a ``torch.optim`` optimizer, by parameter name.
+
+    ``optimizer.<parameter name>.<key>``, such as ``optimizer.0.weight.exp_avg``; ``step`` and other
+    numbers are tensors of no dimension. Hyper-parameters (``param_groups``) belong to the run's
+    settings and are not part of it. A parameter that was never trained has no state. Of a DTensor
+    it is this rank's shard, which ``Island`` puts together.
+
+    Args:
+        model: gives the parameters their names; tied ones have the first.
+        optimizer: its optimizer; or several, each with parameters of its own. Of a wrapper, the
+            state is that of the optimizer inside.
+        weight_copies: as for ``Learner``; needed where the optimizer steps copies of the
+            parameters instead of the parameters themselves.
+
+    Attributes:
+        optimizers: as given.
+        weight_copies: as given.
+
+    Raises:
+        UsageError: ``CONFIG_INVALID`` as ``check``.
+    """
+
+    def __init__(
+        self,
+        model: nn.Module,
+        optimizer: Optimizer | Sequence[Optimizer],
+        *,
+        weight_copies: WeightCopiesAdapter | None = None,
+    ) -> None:
+        self._model = without_ddp(model)
+        self.optimizers = tuple(optimizer) if isinstance(optimizer, Sequence) else (optimizer,)
+        self.weight_copies = weight_copies
+        if not self.optimizers:
+            raise _unfit("the list of optimizers is empty; give those that train the model")
+        self.check()
+
+    def check(self) -> None:
+        """Looks at the parameter groups as they are now.
+
+        Raises:
+            UsageError: ``CONFIG_INVALID`` for a parameter that the model has not, or that two
+                optimizers have.
+        """
+        self._parameters()
+
+    def capture(self) -> dict[str, torch.Tensor]:
+        """See ``InnerState``.
+
+        Raises:
+            UsageError: ``CONFIG_INVALID`` where the optimizer keeps what has no name or is no
+                tensor or number.
+        """
+        parameters = self._local_parameters()
+        known = {id(parameter) for _, parameter in parameters.values()}
+        for optimizer in {optimizer for optimizer, _ in parameters.values()}:
+            if any(id(key) not in known for key in optimizer.state):
+                raise _unfit(
+                    f"{type(optimizer).__name__} keeps state that belongs to no parameter; "
+                    "inner state is moved by parameter name only"
+                )
+        return {
+            f"{PREFIX}{name}.{key}": _copied(value, f"{name}.{key}")
+            for name, held in parameters.items()
+            for key, value in _flat_slots(*held).items()
+        }
+
+    @torch.no_grad()
+    def restore(self, state: Mapping[str, torch.Tensor]) -> None:
+        """See ``InnerState``; the optimizer's state may still be empty.
+
+        Raises:
+            UsageError: ``LAYOUT_MISMATCH`` where names, keys, shapes or dtypes are not those of
+                this optimizer; ``NON_FINITE``.
+        """
+        known, local = self._parameters(), self._local_parameters()
+        given = _by_parameter(state)
+        for name in given:
+            if name not in known:
+                raise _mismatch(f"the state of {name!r} is of no parameter of this optimizer")
+        checked = {name: _checked(name, given[name], *local[name]) for name in local.keys() & given}
+        for name, (optimizer, parameter) in local.items():
+            if name not in checked:
+                optimizer.state.pop(parameter, None)
+                continue
+            slots = checked[name]
+            if not isinstance(optimizer, LBFGS):
+                slots = {key: _moved(given[name][key], target) for key, target in slots.items()}
+            optimizer.state[parameter] = slots
+
+    @property
+    def is_partitioned(self) -> bool:
+        """Whether other ranks keep the state of some parameters."""
+        return any(is_partitioned(x) for each in self.optimizers for x in layers_of(each))
+
+    def is_stateless(self) -> bool:
+        """See ``Repairable``."""
+        asked = set()
+        for optimizer, parameter in self._local_parameters().values():
+            if optimizer not in asked and parameter.requires_grad:
+                asked.add(optimizer)
+                if isinstance(optimizer, LBFGS) or _target(optimizer, parameter):
+                    return False
+        return True
+
+    @torch.no_grad()
+    def repair(self) -> None:
+        """See ``Repairable``. It writes in place, since CUDA graphs may refer to the memory."""
+        for optimizer, parameter in self._local_parameters().values():
+            slots = _flat_slots(optimizer, parameter)
+            broken = [key for key, value in slots.items() if not _is_finite(value)]
+            if not broken:
+                continue
+            if isinstance(optimizer, LBFGS):
+                del optimizer.state[parameter]
+                continue
+            try:
+                fresh = first_slots(optimizer, parameter)
+            except UsageError:
+                fresh = {}
+            # Step counts restart too, or Adam's bias correction would not fit the new moments.
+            counts = [key for key, value in fresh.items() if not getattr(value, "ndim", 0)]
+            for key in slots.keys() & {*broken, *counts}:
+                value = _as_tensor(fresh.get(key, 0.0), key)
+                optimizer.state[parameter][key] = _moved(value, slots[key])
+
+    def _local_parameters(self) -> dict[str, tuple[Optimizer, torch.Tensor]]:
+        """As `_parameters`, without those whose state another rank keeps."""
+        return {name: x for name, x in self._parameters().items() if not is_partitioned(x[0])}
+
+    def _parameters(self) -> dict[str, tuple[Optimizer, torch.Tensor]]:
+        """Returns the stepped tensors by parameter name, each with its innermost optimizer."""
+        held: dict[torch.Tensor, Optimizer] = {}
+        for optimizer in self.optimizers:
+            own = {p: layer for layer in layers_of(optimizer) for p in parameters_of(layer)}
+            for parameter in own.keys() & held:
+                raise _unfit(
+                    f"two optimizers train one parameter of shape {tuple(parameter.shape)}; "
+                    "give each parameter to one, tied ones too"
+                )
+            held |= own
+        named = {}
+        for name, parameter in self._model.named_parameters():
+            for tensor in (parameter, *adapted_copies(self.weight_copies, parameter)):
+                if tensor in held:
+                    named[plain_name(name)] = held.pop(tensor), tensor
+        if held:
+            raise _unfit(
+                f"the optimizer has {len(held)} parameters that the model has not; give the model "
+                "whose parameters it trains or, if they are master weights, name them with "
+                "weight_copies=..."
+            )
+        return named
+
+
+def encode_state(state: Mapping[str, torch.Tensor]) -> bytes:
+    """A captured state as one safetensors payload."""
+    return safetensors.torch.save(dict(state))
+
+
+def decode_state(payload: Payload) -> dict[str, torch.Tensor]:
+    """Reads a payload from anywhere into fresh tensors.
+
+    Raises:
+        DilocoError: ``CORRUPT`` where it is no safetensors payload.
+    """
+    try:
+        return safetensors.torch.load(bytes(payload))
+    except (SafetensorError, ValueError, KeyError, TypeError, RuntimeError) as error:
+        raise DilocoError(
+            Reason.CORRUPT, f"inner state of {len(payload)} bytes is no safetensors: {error}"
+        ) from None
+
+
+def _target(optimizer: Optimizer, parameter: torch.Tensor) -> Slots:
+    """The slots to fill for a parameter: its own, or those that a first step would make."""
+    return slots_of(optimizer, parameter) or first_slots(optimizer, parameter)
+
+
+def _flat_slots(optimizer: Optimizer, parameter: torch.Tensor) -> Slots:
+    slots = slots_of(optimizer, parameter)
+    return lbfgs_state.flatten(slots) if isinstance(optimizer, LBFGS) else slots
+
+
+def _by_parameter(state: Mapping[str, torch.Tensor]) -> dict[str, dict[str, torch.Tensor]]:
+    slots: dict[str, dict[str, torch.Tensor]] = {}
+    for full, value in state.items():
+        name, _, key = full.removeprefix(PREFIX).rpartition(".")
+        if not full.startswith(PREFIX) or not name or not key:
+            raise _mismatch(f"{full!r} is no name of inner state ({PREFIX}<parameter>.<key>)")
+        slots.setdefault(name, {})[key] = value
+    return slots
+
+
+def _checked(
+    name: str, slots: dict[str, torch.Tensor], optimizer: Optimizer, parameter: torch.Tensor
+) -> Slots:
+    """Returns the slots that take a given state, once it is known to fit; changes nothing."""
+    for key, value in slots.items():
+        if not _is_finite(value):
+            raise UsageError(Reason.NON_FINITE, f"state {key} of {name!r} is not finite")
+    if isinstance(optimizer, LBFGS):
+        return lbfgs_state.unflatten(slots, optimizer)
+    target = _target(optimizer, parameter)
+    # A wrapper such as Lookahead may add its copy of the weights later, and recreates it.
+    if slots.keys() - (KNOWN_KEYS - target.keys()) != target.keys():
+        raise _mismatch(
+            f"state of {name!r} has {sorted(slots)}, this optimizer keeps {sorted(target)}; every "
+            "learner needs the same optimizer with the same options"
+        )
+    for key, slot in target.items():
+        value, wanted = slots[key], _as_tensor(slot, f"{name}.{key}")
+        if value.shape != wanted.shape or value.dtype != wanted.dtype:
+            raise _mismatch(
+                f"state {key} of {name!r} is {value.dtype} {tuple(value.shape)}, this optimizer "
+                f"keeps {wanted.dtype} {tuple(wanted.shape)}"
+            )
+    return target
+
+
+def _is_finite(value: object) -> bool:
+    if isinstance(value, torch.Tensor):
+        return not value.is_floating_point() or bool(local_tensor(value).isfinite().all())
+    return not isinstance(value, float) or math.isfinite(value)
+
+
+def _moved(value: torch.Tensor, target: object) -> object:
+    """``value`` where ``target`` is: written into its memory, or as a number of its kind."""
+    if isinstance(target, torch.Tensor):
+        local_tensor(target).copy_(value)
+        return target
+    return value.item()
+
+
+def _copied(value: object, name: str) -> torch.Tensor:
+    tensor = _as_tensor(value, name).detach()
+    return torch.empty(tensor.shape, dtype=tensor.dtype, device="cpu").copy_(tensor)
+
+
+def _as_tensor(value: object, name: str) -> torch.Tensor:
+    if isinstance(value, torch.Tensor):
+        return local_tensor(value)
+    if isinstance(value, bool | int):
+        return torch.tensor(value)
+    if isinstance(value, float):
+        return torch.tensor(value, dtype=torch.float64)
+    raise _unfit(
+        f"the optimizer keeps a {type(value).__name__} as {name}; only tensors and numbers can be "
+        "moved"
+    )
+
+
+def _mismatch(message: str) -> UsageError:
+    return UsageError(Reason.LAYOUT_MISMATCH, message)
+
+
+def _unfit(message: str) -> UsageError:
+    return UsageError(Reason.CONFIG_INVALID, message)

@@ -1,0 +1,335 @@
+"""Reads and writes a model's parameters by fragment."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from typing import Final, Protocol, runtime_checkable
+
+import torch
+from torch import nn
+from torch.optim import LBFGS, Optimizer
+
+from decoupled_diloco.errors import Reason, UsageError
+from decoupled_diloco.layout import Fragment, Layout, Piece, Role, TensorSpec
+from decoupled_diloco.rpc.frozen import FrozenTensor
+from learner_client.model.captures import Capture
+from learner_client.model.checks import CHECK_EVERY, check_all_merged
+from learner_client.model.frozen import (
+    can_share,
+    check_frozen_mode,
+    digest_of_weights,
+    is_worth_sharing,
+)
+from learner_client.model.side_stream import SideStream
+from learner_client.model.survival import SurvivalCheck
+from learner_client.model.tensors import local_tensor
+from learner_client.model.weight_copies import WeightCopies, WeightCopiesAdapter
+
+Region = tuple[str, tuple[slice, ...]]
+"""The name of a parameter, and an index into this rank's local tensor."""
+
+_WRAPPERS: Final = frozenset({"_orig_mod", "_checkpoint_wrapped_module"})
+
+
+def plain_name(name: str) -> str:
+    """A tensor's name without what ``torch.compile`` and activation checkpointing put into it.
+
+    Learners of one run may differ in both.
+    """
+    return ".".join(part for part in name.split(".") if part not in _WRAPPERS)
+
+
+def without_ddp(model: nn.Module) -> nn.Module:
+    """The model inside ``DistributedDataParallel``, compiled or not; any other one as it is."""
+    inner = getattr(model, "_orig_mod", model)
+    return inner.module if isinstance(inner, nn.parallel.DistributedDataParallel) else model
+
+
+class Parameters(Protocol):
+    """Access to the trainable parameters of a model, as flat fp32 vectors per fragment."""
+
+    @property
+    def tensors(self) -> tuple[TensorSpec, ...]:
+        """The trainable tensors, tied ones once."""
+
+    def read_fragment(self, fragment: Fragment, out: torch.Tensor) -> None:
+        """Copies a fragment into ``out`` (fp32, CPU, ``fragment.num_elements``)."""
+
+    def write_fragment(self, fragment: Fragment, vector: torch.Tensor) -> None:
+        """Overwrites a fragment with ``vector`` (fp32, CPU), cast into the model's dtypes."""
+
+    def local_view_of(self, fragment: Fragment, vector: torch.Tensor) -> torch.Tensor:
+        """The published copy ``vector`` as the model holds it after writing, in fp32.
+
+        This is what an outer gradient is computed against; ``vector`` itself for fp32 models.
+        """
+
+
+@runtime_checkable
+class CapturesAhead(Protocol):
+    """What ``Parameters`` may offer beside: copies that arrive while the next step runs."""
+
+    def capture(self, fragment: Fragment, capture: Capture) -> None:
+        """Copies a fragment as it is now; ``capture.vector`` holds it after ``capture.wait``."""
+
+
+@runtime_checkable
+class KnowsModel(Protocol):
+    """Optional methods of ``Parameters`` that need the model itself."""
+
+    def frozen_tensors(self) -> tuple[FrozenTensor, ...]:
+        """Describes the frozen parameters for the join; reads all their values once."""
+
+    def check_step(self, layout: Layout) -> None:
+        """Raises ``UsageError`` where the inner step shows that the loop defeats merging."""
+
+
+class ModuleParameters:
+    """The parameters of a plain ``nn.Module``, on CPU or CUDA, in any mix of floating dtypes.
+
+    Tied parameters count once, under the name that comes first in the model. Embeddings are the
+    weights of ``nn.Embedding`` and ``nn.EmbeddingBag`` with whatever is tied to them, unless
+    ``embedding_names`` says otherwise.
+
+    Args:
+        model: the model; its parameters must stay the same objects while it is used here.
+        embedding_names: names of the parameters whose role is embedding; replaces the default.
+        optimizers: searched for copies of the weights, which are written with the parameters.
+        weight_copies: as for ``Learner``.
+        frozen_weights: as for ``Learner``.
+        check_updates: as for ``Learner``.
+
+    Attributes:
+        specs: every parameter that a layout may hold, trainable or frozen, by name.
+        named: those parameters.
+        module: the model.
+
+    Raises:
+        UsageError: ``LAYOUT_IMPOSSIBLE`` where a parameter cannot be merged, ``CONFIG_INVALID``
+            where an embedding name is not a trainable parameter.
+    """
+
+    def __init__(
+        self,
+        model: nn.Module,
+        *,
+        embedding_names: Collection[str] | None = None,
+        optimizers: Sequence[Optimizer] = (),
+        weight_copies: WeightCopiesAdapter | None = None,
+        frozen_weights: str = "auto",
+        check_updates: bool = True,
+    ) -> None:
+        check_frozen_mode(frozen_weights)
+        names: dict[nn.Parameter, list[str]] = {}
+        for name, parameter in model.named_parameters(remove_duplicate=False):
+            names.setdefault(parameter, []).append(plain_name(name))
+        mergeable = {p: found for p, found in names.items() if p.requires_grad or can_share(p)}
+        merged = {
+            p: found
+            for p, found in mergeable.items()
+            if p.requires_grad or frozen_weights == "shared"
+        }
+        embeddings = _embeddings(model, merged, embedding_names)
+        self.specs = {
+            name: _spec(name, aliases, parameter, is_embedding=parameter in embeddings)
+            for parameter, (name, *aliases) in mergeable.items()
+        }
+        self.named = {found[0]: parameter for parameter, found in mergeable.items()}
+        self.module = model
+        self._tensors = tuple(self.specs[found[0]] for found in merged.values())
+        self._frozen = {
+            found[0]: p
+            for p, found in names.items()
+            if p not in merged and frozen_weights != "local"
+        }
+        self._shares_frozen = frozen_weights == "auto" and is_worth_sharing(model, names)
+        self._copies = WeightCopies(optimizers, weight_copies)
+        self._with_master: dict[int, set[str]] = {}
+        # A step of L-BFGS is a whole minimization, which may well lead back to where it was.
+        is_checked = check_updates and not any(isinstance(x, LBFGS) for x in optimizers)
+        self._survival = SurvivalCheck() if is_checked else None
+        self._num_steps = 0
+        devices = {parameter.device for parameter in merged}
+        is_one_gpu = [device.type for device in devices] == ["cuda"]
+        self._side = SideStream(devices.pop()) if is_one_gpu else None
+
+    @property
+    def tensors(self) -> tuple[TensorSpec, ...]:
+        """See ``Parameters``."""
+        return self._tensors
+
+    def frozen_tensors(
+        self, whole: Callable[[str, torch.Tensor], torch.Tensor] = lambda _, tensor: tensor
+    ) -> tuple[FrozenTensor, ...]:
+        """See ``KnowsModel``; ``whole`` gathers a sharded parameter, given with its name."""
+        return tuple(
+            FrozenTensor(
+                name=name,
+                digest=digest,
+                spec=self.specs.get(name),
+                shared=self._shares_frozen and name in self.specs,
+            )
+            for name, parameter in self._frozen.items()
+            if (digest := digest_of_weights(whole(name, parameter))) is not None
+        )
+
+    def check_step(self, layout: Layout) -> None:
+        """See ``KnowsModel``."""
+        if self._num_steps % CHECK_EVERY == 0:
+            check_all_merged(self.module, {self.named[spec.name] for spec in layout.tensors})
+        self._num_steps += 1
+        if self._survival is not None:
+            self._survival.on_step()
+
+    def weights(self, name: str) -> torch.Tensor:
+        """Returns this rank's master weights of a parameter, or else its local tensor."""
+        parameter = self.named[name]
+        master = self._copies.of(parameter).master
+        return local_tensor(parameter) if master is None else master
+
+    @contextlib.contextmanager
+    def overwriting(self, fragment: int, regions: Sequence[Region]) -> Iterator[None]:
+        """Carries what the block writes into `weights` over to the parameters and other copies."""
+        self._copies.refresh()
+        self._watch(regions)
+        self._with_master[fragment] = set()
+        pending = []
+        for name, index in regions:
+            master, others = self._copies.of(self.named[name])
+            if master is not None:
+                self._with_master[fragment].add(name)
+            if master is not None or others:
+                target, weights = local_tensor(self.named[name])[index], self.weights(name)[index]
+                before = weights.clone() if others else weights
+                pending.append((target, weights, before, [other[index] for other in others]))
+        yield
+        for target, weights, before, others in pending:
+            target.copy_(weights)
+            for other in others:
+                _shift(other, before, weights)
+        if self._survival is not None:
+            self._survival.after_write()
+
+    @torch.no_grad()
+    def read_fragment(self, fragment: Fragment, out: torch.Tensor) -> None:
+        """See ``Parameters``."""
+        assert out.shape == (fragment.num_elements,), (out.shape, fragment.num_elements)
+        _copy_all((part, self._part_of(piece)) for piece, part in _parts(fragment, out))
+
+    def capture(self, fragment: Fragment, capture: Capture) -> None:
+        """`read_fragment` into a capture; from one GPU, without waiting for the transfer."""
+        if self._side is None:
+            self.read_fragment(fragment, capture.vector)
+            return
+        flat = torch.empty_like(capture.vector, device=self._side.device)
+        self.read_fragment(fragment, flat)
+        if not capture.buffer.is_pinned():
+            # Once, since the pool gets this one back. It may lend it again while a transfer that
+            # nobody reads is under way: the next comes after it on the same stream.
+            with torch.cuda.device_of(flat):  # type: ignore[no-untyped-call]
+                capture.buffer = capture.buffer.pin_memory()
+            capture.vector = capture.buffer[: fragment.num_elements]
+        capture.wait = self._side.to_host(flat, capture.vector)
+
+    @torch.no_grad()
+    def write_fragment(self, fragment: Fragment, vector: torch.Tensor) -> None:
+        """See ``Parameters``."""
+        assert vector.shape == (fragment.num_elements,), (vector.shape, fragment.num_elements)
+        flat = vector if self._side is None else self._side.to_device(vector)
+        with self.overwriting(fragment.index, [(x.tensor, _index(x)) for x in fragment.pieces]):
+            _copy_all((self._part_of(piece), part) for piece, part in _parts(fragment, flat))
+
+    def local_view_of(self, fragment: Fragment, vector: torch.Tensor) -> torch.Tensor:
+        """See ``Parameters``."""
+        # Master weights that were created after the last write began as the rounded parameter.
+        with_master = self._with_master.get(fragment.index)
+        dtypes = [
+            self.weights(piece.tensor).dtype
+            if with_master is None or piece.tensor in with_master
+            else self.named[piece.tensor].dtype
+            for piece in fragment.pieces
+        ]
+        if all(dtype in (torch.float32, torch.float64) for dtype in dtypes):
+            return vector
+        view = torch.empty_like(vector)
+        parts = zip(_parts(fragment, vector), _parts(fragment, view), dtypes, strict=True)
+        for (_, source), (_, target), dtype in parts:
+            target.copy_(source.to(dtype))
+        return view
+
+    def _part_of(self, piece: Piece) -> torch.Tensor:
+        return self.weights(piece.tensor)[_index(piece)]
+
+    def _watch(self, regions: Sequence[Region]) -> None:
+        trained = [region for region in regions if self.named[region[0]].requires_grad]
+        if self._survival is not None and trained:
+            name, index = max(trained, key=lambda region: self.specs[region[0]].num_elements)
+            names = {name for name, _ in regions}
+            self._survival.before_write(names, name, lambda: local_tensor(self.named[name])[index])
+
+
+def _index(piece: Piece) -> tuple[slice, ...]:
+    return (*[slice(None)] * piece.dim, slice(piece.start, piece.stop)) if piece.shape else ()
+
+
+def _shift(copy: torch.Tensor, before: torch.Tensor, after: torch.Tensor) -> None:
+    """Moves a copy of the weights as the weights have moved; to them where it is not finite."""
+    copy.add_((after.float() - before.float()).to(copy.device))
+    copy.copy_(torch.where(copy.isfinite(), copy, after.to(copy)))
+
+
+def _copy_all(pairs: Iterable[tuple[torch.Tensor, torch.Tensor]]) -> None:
+    """Copies (target, source) pairs, those of like dtypes in one call, which CUDA can fuse."""
+    alike: dict[object, tuple[list[torch.Tensor], list[torch.Tensor]]] = {}
+    for target, source in pairs:
+        targets, sources = alike.setdefault((target.dtype, source.dtype), ([], []))
+        targets.append(target)
+        sources.append(source)
+    for targets, sources in alike.values():
+        torch._foreach_copy_(targets, sources)
+
+
+def _parts(fragment: Fragment, vector: torch.Tensor) -> Iterator[tuple[Piece, torch.Tensor]]:
+    """Each piece with its part of the vector, in the piece's shape."""
+    for piece, offset in zip(fragment.pieces, fragment.offsets, strict=True):
+        yield piece, vector.narrow(0, offset, piece.num_elements).view(piece.shape)
+
+
+def _spec(
+    name: str, aliases: list[str], parameter: nn.Parameter, *, is_embedding: bool
+) -> TensorSpec:
+    if parameter.is_meta:
+        raise UsageError(
+            Reason.LAYOUT_IMPOSSIBLE,
+            f"parameter {name!r} is on the meta device and has no values; materialise the model "
+            "before it is trained",
+            tensor=name,
+        )
+    return TensorSpec(
+        name=name,
+        shape=tuple(parameter.shape),
+        dtype=str(parameter.dtype).removeprefix("torch."),
+        role=Role.EMBEDDING if is_embedding else Role.BODY,
+        aliases=tuple(aliases),
+    )
+
+
+def _embeddings(
+    model: nn.Module,
+    trainable: dict[nn.Parameter, list[str]],
+    embedding_names: Collection[str] | None,
+) -> set[torch.Tensor]:
+    """Returns the parameters whose role is embedding."""
+    if embedding_names is None:
+        kinds = nn.Embedding | nn.EmbeddingBag
+        return {module.weight for module in model.modules() if isinstance(module, kinds)}
+    by_name = {name: parameter for parameter, names in trainable.items() for name in names}
+    for name in embedding_names:
+        if plain_name(name) not in by_name:
+            raise UsageError(
+                Reason.CONFIG_INVALID,
+                f"embedding_names has {name!r}, which is no trainable parameter of the model; "
+                "the names are those of model.named_parameters()",
+            )
+    return {by_name[plain_name(name)] for name in embedding_names}

@@ -1,0 +1,1 @@
+"""Status, metrics and journal of a learner."""

@@ -1,0 +1,112 @@
+"""The learner's journal, from which ``diloco run`` and ``diloco chaos`` make their reports."""
+
+from __future__ import annotations
+
+import dataclasses
+import math
+import os
+from pathlib import Path
+
+from decoupled_diloco.telemetry.journal import Journal
+from decoupled_diloco.values.versions import Version
+from learner_client.core.connection import Change
+from learner_client.core.leadership import Move
+from learner_client.state.exchange import Exchange
+from learner_client.transport.calls import num_calls
+
+
+class LearnerJournal(Journal):
+    """Appends one JSON line per inner step and per change of the connection.
+
+    Opening it writes a ``start`` line, which separates this process from earlier ones.
+
+    Args:
+        path: the file; None records nothing.
+
+    Raises:
+        DilocoError: ``STORAGE_FAILED`` or ``DISK_FULL`` where the file cannot be opened.
+    """
+
+    def __init__(self, path: Path | None) -> None:
+        super().__init__(path)
+        self._versions: dict[int, Version] = {}
+        self._calls_at_join = 0
+        self.write("start", pid=os.getpid())
+
+    def on_change(self, change: Change) -> None:
+        """Records a change of the learner's state."""
+        self.write(
+            "online" if change.online else "offline",
+            state=str(change.state),
+            reason=change.reason,
+            detail=change.detail,
+        )
+
+    def on_move(self, move: Move) -> None:
+        """Records a move to another synchronizer."""
+        self.write("moved", **dataclasses.asdict(move))
+
+    def on_join(self, exchange: Exchange) -> None:
+        """Records that the learner has the published parameters and starts to train."""
+        assert exchange.grant is not None, "joined"
+        self._calls_at_join = num_calls()
+        self.write(
+            "joined",
+            incarnation=str(exchange.grant.incarnation),
+            local_step=exchange.core.local_step,
+            shard=exchange.grant.shard,
+        )
+
+    def on_step(
+        self,
+        exchange: Exchange,
+        *,
+        num_tokens: int,
+        loss: float | None,
+        step_s: float,
+        overhead_s: float,
+    ) -> None:
+        """Records an inner step, with the versions applied since the previous one.
+
+        Args:
+            exchange: the learner's state.
+            num_tokens: tokens of the step.
+            loss: training loss; None where the script reports none.
+            step_s: duration of the whole loop iteration, seconds.
+            overhead_s: the part of it spent inside ``learner.step``.
+        """
+        if self._path is None:
+            return
+        assert exchange.grant is not None, "joined"
+        core = exchange.core
+        before, self._versions = self._versions, core.versions
+        self.write(
+            "step",
+            local_step=core.local_step,
+            global_step=core.global_step,
+            loss=loss if loss is not None and math.isfinite(loss) else None,
+            num_tokens=num_tokens,
+            step_s=step_s,
+            compute_s=step_s - overhead_s,
+            overhead_s=overhead_s,
+            state="online" if exchange.connection.online else "offline",
+            incarnation=str(exchange.grant.incarnation),
+            applied=[
+                [fragment, version.term, version.global_step, version.digest.hex()]
+                for fragment, version in sorted(self._versions.items())
+                if before.get(fragment) != version
+            ],
+        )
+
+    def on_leave(
+        self, *, local_step: int, finished: bool, draining: bool, calls_in_training: int
+    ) -> None:
+        """Records that the learner has left the fleet in an orderly way."""
+        self.write(
+            "stop",
+            local_step=local_step,
+            finished=finished,
+            draining=draining,
+            network_calls=num_calls() - self._calls_at_join,
+            network_calls_in_training=calls_in_training,
+        )

@@ -1,0 +1,54 @@
+"""Makes a learner visible from outside: journal, metrics endpoint and the user's callbacks."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable, Iterator
+from pathlib import Path
+
+from learner_client.core.connection import Change
+from learner_client.core.leadership import Move
+from learner_client.monitoring.journal import LearnerJournal
+from learner_client.monitoring.metrics import LearnerCollector, serve_metrics
+
+
+class Monitor:
+    """Holds the monitoring arguments of a ``Learner``, which documents them.
+
+    Attributes:
+        journal: records nothing before `running` opens it, unless it was given open.
+    """
+
+    def __init__(
+        self,
+        journal: str | Path | LearnerJournal | None,
+        metrics_address: str | None,
+        on_change: Callable[[Change], None] | None,
+        on_move: Callable[[Move], None] | None,
+    ) -> None:
+        self.journal = journal if isinstance(journal, LearnerJournal) else LearnerJournal(None)
+        self._path = Path(journal) if isinstance(journal, str | Path) else None
+        self._metrics_address = metrics_address
+        self._on_change = on_change
+        self._on_move = on_move
+
+    @contextlib.contextmanager
+    def running(self, metrics: LearnerCollector, *, insecure: bool) -> Iterator[None]:
+        """Keeps the journal open and serves the metrics; raises as ``serve_metrics``."""
+        with contextlib.ExitStack() as opened:
+            if self._path is not None:
+                self.journal = opened.enter_context(contextlib.closing(LearnerJournal(self._path)))
+            with serve_metrics(self._metrics_address, metrics, insecure=insecure):
+                yield
+
+    def on_change(self, change: Change) -> None:
+        """Passes on a change of the learner's state."""
+        self.journal.on_change(change)
+        if self._on_change is not None:
+            self._on_change(change)
+
+    def on_move(self, move: Move) -> None:
+        """Passes on a move to another synchronizer."""
+        self.journal.on_move(move)
+        if self._on_move is not None:
+            self._on_move(move)

@@ -1,0 +1,1 @@
+"""State that the training thread and the background thread share."""

@@ -1,0 +1,1 @@
+"""Code that runs on the training thread between two inner steps."""

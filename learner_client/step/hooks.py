@@ -1,0 +1,164 @@
+"""What ties a learner to ``torch.optim``: hooks on optimizers, schedulers by global step."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import Any
+
+import torch
+from torch import nn
+from torch.optim import Optimizer
+from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
+from torch.utils.hooks import RemovableHandle
+
+from decoupled_diloco.errors import Reason, UsageError
+from learner_client.model.inner_state import InnerState, OptimizerState
+from learner_client.model.optimizers import hookable_layers
+from learner_client.model.parameters import Parameters
+from learner_client.model.weight_copies import WeightCopiesAdapter
+
+
+class StepHooks:
+    """Ends an inner step whenever the last of the optimizers has stepped.
+
+    Attributes:
+        inner_state: the state of the optimizers; None without any, and then nothing is hooked.
+
+    Raises:
+        UsageError: ``CONFIG_CONFLICT`` where the arguments, which are those of ``Learner``, do not
+            go together; as ``OptimizerState``.
+    """
+
+    def __init__(
+        self,
+        model: nn.Module | Parameters,
+        optimizer: Optimizer | Sequence[Optimizer] | None,
+        tokens_per_step: int | Callable[[], int] | None,
+        weight_copies: WeightCopiesAdapter | None,
+    ) -> None:
+        if (optimizer is None) != (tokens_per_step is None):
+            raise _conflict(
+                "give optimizer and tokens_per_step together, since merges are weighted by tokens; "
+                "or neither, and call learner.step(num_tokens=...) after each optimizer step"
+            )
+        self.inner_state: OptimizerState | None = None
+        if optimizer is not None:
+            if not isinstance(model, nn.Module):
+                raise _conflict("optimizers are hooked for an nn.Module only; call learner.step")
+            self.inner_state = OptimizerState(model, optimizer, weight_copies=weight_copies)
+            last = self.inner_state.optimizers[-1]
+            self._layers = hookable_layers(last)
+            if not self._layers:
+                raise _conflict(
+                    f"{type(last).__name__} runs no step hooks; leave out optimizer and "
+                    "tokens_per_step, pass inner_state=OptimizerState(model, optimizer), and call "
+                    "learner.step(num_tokens=...) after each optimizer step"
+                )
+        self._tokens = tokens_per_step or 0
+        if not callable(self._tokens) and self._tokens < 0:
+            raise UsageError(
+                Reason.CONFIG_INVALID, f"tokens_per_step is {self._tokens}; at least 0"
+            )
+        self._handles: list[RemovableHandle] = []
+        self._num_groups = 0
+        self._stepping: int | None = None
+
+    def attach(self, step: Callable[[int], None]) -> None:
+        """Calls ``step`` with the tokens of every inner step from now on."""
+        state = self.inner_state
+        if state is None:
+            return
+
+        # The outermost layer that steps ends the inner step. That is not always the wrapper:
+        # SAM's second_step calls only the optimizer inside.
+        def before(optimizer: Optimizer, *_: object) -> None:
+            num_groups = sum(len(getattr(x, "param_groups", ())) for x in state.optimizers)
+            if num_groups != self._num_groups:
+                state.check()
+            self._num_groups = num_groups
+            depth = self._layers.index(optimizer)
+            self._stepping = depth if self._stepping is None else min(depth, self._stepping)
+
+        def after(optimizer: Optimizer, *_: object) -> None:
+            # An optimizer whose step calls that of its base class runs its hooks twice.
+            if self._stepping == self._layers.index(optimizer):
+                self._stepping = None
+                step(self._tokens() if callable(self._tokens) else self._tokens)
+
+        uncompiled: Callable[..., Callable[..., None]] = torch.compiler.disable
+        for layer in self._layers:
+            self._handles.append(layer.register_step_pre_hook(uncompiled(before)))
+            self._handles.append(layer.register_step_post_hook(uncompiled(after)))
+
+    def remove(self) -> None:
+        """Leaves the optimizers as they were; again is harmless."""
+        while self._handles:
+            self._handles.pop().remove()
+
+    def check_unhooked(self) -> None:
+        """Refuses a call of ``learner.step`` beside the hooks, with ``CONFIG_CONFLICT``."""
+        if self._handles:
+            raise _conflict(
+                "optimizer.step is hooked, so learner.step would count this step twice; leave out "
+                "the call, or optimizer and tokens_per_step"
+            )
+
+
+def optimizer_options(
+    inner_state: InnerState | None, hooks: StepHooks, weight_copies: WeightCopiesAdapter | None
+) -> dict[str, Any]:
+    """Returns the arguments with which ``ModuleParameters`` finds the optimizers' weight copies."""
+    for state in (hooks.inner_state, inner_state):
+        if isinstance(state, OptimizerState):
+            copies = state.weight_copies if weight_copies is None else weight_copies
+            return {"optimizers": state.optimizers, "weight_copies": copies}
+    return {"weight_copies": weight_copies}
+
+
+class GlobalSchedule:
+    """Steps learning-rate schedulers once per global step, so that all learners are in phase.
+
+    Raises:
+        UsageError: ``CONFIG_INVALID`` for a scheduler that is no function of a step count.
+    """
+
+    def __init__(self, scheduler: LRScheduler | Sequence[LRScheduler] | None) -> None:
+        given = scheduler if isinstance(scheduler, Sequence) else [scheduler]
+        self._schedulers = [each for each in given if each is not None]
+        self._left_at: list[int] | None = None
+        for each in self._schedulers:
+            if isinstance(each, ReduceLROnPlateau) or not hasattr(each, "last_epoch"):
+                raise UsageError(
+                    Reason.CONFIG_INVALID,
+                    f"{type(each).__name__} cannot follow the global step; give a scheduler that "
+                    "counts its steps and needs no metric, and those of a chain as a list",
+                )
+
+    def follow(self, global_step: int) -> None:
+        """Brings the schedulers up to a global step; those that are beyond wait for it.
+
+        Raises:
+            UsageError: ``CONFIG_CONFLICT`` where somebody else has stepped one.
+        """
+        if not self._schedulers:
+            return
+        if self._left_at not in (None, self._positions()):
+            raise _conflict(
+                "the Learner steps the scheduler, once per global step; take scheduler.step() out "
+                "of the loop"
+            )
+        # One step at a time: most schedulers compute a rate from the one before.
+        for step in range(min(self._positions()), global_step):
+            for scheduler in self._schedulers:
+                if scheduler.last_epoch <= step:
+                    # Or PyTorch warns who joins late that the first rates are skipped, as intended.
+                    scheduler.optimizer._opt_called = True  # type: ignore[attr-defined]
+                    scheduler.step()
+        self._left_at = self._positions()
+
+    def _positions(self) -> list[int]:
+        return [scheduler.last_epoch for scheduler in self._schedulers]
+
+
+def _conflict(message: str) -> UsageError:
+    return UsageError(Reason.CONFIG_CONFLICT, message)

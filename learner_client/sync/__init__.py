@@ -1,0 +1,1 @@
+"""The background thread, which joins, reports, pushes and receives updates."""

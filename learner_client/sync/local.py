@@ -1,0 +1,116 @@
+"""``mode="local"``: a run of one learner, without synchronizer, network or thread."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+import torch
+
+from decoupled_diloco.codecs.base import bytes_of
+from decoupled_diloco.errors import Reason, UsageError
+from decoupled_diloco.layout import layout_in
+from decoupled_diloco.rpc.frozen import FrozenTensor
+from decoupled_diloco.settings import RunSettings
+from decoupled_diloco.values.versions import Incarnation, Version, digest_of
+from learner_client.checkpoint.saved_state import SavedState
+from learner_client.core.connection import Event
+from learner_client.model.parameters import Parameters
+from learner_client.state.exchange import Exchange
+from learner_client.state.grants import Grant, Update
+from learner_client.sync.admission import begin_exchange
+
+
+def local_settings(mode: str, settings: RunSettings | None) -> RunSettings | None:
+    """The settings of a local run; None for a learner of a fleet.
+
+    Raises:
+        UsageError: ``CONFIG_INVALID`` for another mode, ``CONFIG_CONFLICT`` for settings that
+            this mode cannot honour.
+    """
+    if mode not in ("fleet", "local"):
+        raise UsageError(Reason.CONFIG_INVALID, f"mode is {mode!r}; one of fleet, local")
+    if settings is None:
+        return RunSettings(num_learners=1) if mode == "local" else None
+    if mode == "fleet":
+        raise UsageError(
+            Reason.CONFIG_CONFLICT,
+            'settings are for mode="local"; give those of a fleet to its synchronizer',
+        )
+    if settings.data_mode != "shards":
+        raise UsageError(
+            Reason.CONFIG_CONFLICT,
+            'with mode="local" nobody leases data; use data_mode = shards, or a synchronizer',
+        )
+    return settings
+
+
+class LocalRun:
+    """Publishes the learner's own fragments unchanged, at a fleet's pace of P per H inner steps.
+
+    So the model trains as without a learner, while layout, versions, schedules and saved states
+    take the paths that they take in a fleet.
+
+    Raises:
+        DilocoError: ``LAYOUT_IMPOSSIBLE`` and ``LAYOUT_MISMATCH``, as on joining a fleet.
+    """
+
+    def __init__(
+        self,
+        exchange: Exchange,
+        parameters: Parameters,
+        settings: RunSettings,
+        saved: SavedState | None,
+        frozen: Sequence[FrozenTensor],
+    ) -> None:
+        self._exchange = exchange
+        self._parameters = parameters
+        self._settings = settings
+        shared = [x.spec for x in frozen if x.spec and x.shared]
+        self._layout = layout_in(settings, [*parameters.tensors, *shared])
+        if saved is not None and saved.fingerprint != self._layout.fingerprint:
+            # The state may be of a run that shares no frozen weights.
+            self._layout = layout_in(settings, parameters.tensors)
+        begin_exchange(exchange, self._layout, settings, saved)
+        core = exchange.core
+        # Term 0 is before any of a synchronizer, whose versions therefore replace these.
+        self._term = max((version.term for version in core.versions.values()), default=0)
+        exchange.granted(
+            Grant(
+                incarnation=Incarnation(self._term, 1),
+                term=self._term,
+                settings=settings,
+                shard=0,
+                local_step=core.local_step,
+                global_step=core.global_step,
+                seed=False,
+            )
+        )
+        if saved is None:
+            self.publish_all()
+        exchange.is_caught_up = True
+        exchange.all_held()
+
+    def publish_due(self) -> None:
+        """Makes the global steps that fall into the inner step that is about to be counted."""
+        core, settings = self._exchange.core, self._settings
+        num_fragments, interval = self._layout.num_fragments, settings.sync_interval
+        before, after = ((core.local_step + n) * num_fragments // interval for n in (0, 1))
+        last = core.global_step + after - before
+        for step in range(core.global_step + 1, min(last, settings.total_global_steps or last) + 1):
+            self._publish(step % num_fragments, step)
+
+    def publish_all(self) -> None:
+        """Makes the model, as it is, the published copy."""
+        for fragment in self._layout.fragments:
+            self._publish(fragment.index, self._exchange.core.global_step)
+
+    def stop(self, reason: str) -> None:
+        """Ends the run."""
+        self._exchange.happened(Event.LEAVE, "left", reason)
+
+    def _publish(self, index: int, global_step: int) -> None:
+        fragment = self._layout.fragments[index]
+        vector = torch.empty(fragment.num_elements, dtype=torch.float32, device="cpu")
+        self._parameters.read_fragment(fragment, vector)
+        version = Version(self._term, global_step, digest_of(bytes_of(vector)))
+        self._exchange.offer(Update(fragment=index, version=version, vector=vector))

@@ -1,0 +1,130 @@
+"""Pushes: an outer gradient (or, when seeding, a fragment) on its way up, resumable."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncGenerator
+from typing import Final
+
+import torch
+
+from decoupled_diloco.codecs import Payload, chunk_message, get_codec, iter_chunks, payload_digest
+from decoupled_diloco.codecs.slabs import Vector, combine
+from decoupled_diloco.errors import DilocoError, Reason
+from decoupled_diloco.fault_points import FaultPoint, crosses_half, reach
+from decoupled_diloco.rpc.wire import incarnation_to, version_to
+from decoupled_diloco.v1 import synchronizer_pb2, types_pb2
+from decoupled_diloco.values.versions import Incarnation
+from learner_client.model.captures import PushWork
+from learner_client.transport.base import Transport
+
+SMALL_CHUNK_BYTES: Final = 1024
+"""A synchronizer sees whole chunks only, and gives more time only to a link that has brought one.
+This much comes with the header on any link."""
+
+
+def outer_gradient(base: torch.Tensor, local: torch.Tensor) -> Vector:
+    """``v = base - local`` (design section 4): fp32 [n], computed where it is read."""
+    return combine(torch.sub, base, local)
+
+
+def encode(vector: Vector, codec: str, protocol: int) -> tuple[types_pb2.Encoding, Payload]:
+    """Encodes a vector for a synchronizer that speaks ``protocol``, and says how."""
+    payload = get_codec(codec).encode(vector)
+    encoding = types_pb2.Encoding(
+        codec=codec,
+        num_elements=vector.numel(),
+        payload_bytes=len(payload),
+        digest=payload_digest(payload, protocol),
+    )
+    return encoding, payload
+
+
+def push_header(
+    work: PushWork,
+    *,
+    learner_id: str,
+    incarnation: Incarnation,
+    encoding: types_pb2.Encoding,
+    clock: types_pb2.Clock,
+) -> synchronizer_pb2.PushHeader:
+    """Header of an outer gradient."""
+    pull, stamp, counters = work.answer.pull, work.answer.stamp, work.answer.counters
+    return synchronizer_pb2.PushHeader(
+        kind=synchronizer_pb2.PUSH_KIND_OUTER_GRADIENT,
+        learner_id=learner_id,
+        incarnation=incarnation_to(incarnation),
+        term=pull.term,
+        group=pull.group,
+        global_step=pull.global_step,
+        fragment=pull.fragment,
+        base=version_to(stamp.base),
+        local_step=stamp.local_step,
+        num_tokens=counters.num_tokens,
+        num_steps=counters.num_steps,
+        encoding=encoding,
+        clock=clock,
+    )
+
+
+def seed_header(
+    fragment: int,
+    *,
+    learner_id: str,
+    incarnation: Incarnation,
+    term: int,
+    encoding: types_pb2.Encoding,
+    clock: types_pb2.Clock,
+) -> synchronizer_pb2.PushHeader:
+    """Header of the first parameters of a fragment."""
+    return synchronizer_pb2.PushHeader(
+        kind=synchronizer_pb2.PUSH_KIND_SEED,
+        learner_id=learner_id,
+        incarnation=incarnation_to(incarnation),
+        term=term,
+        fragment=fragment,
+        encoding=encoding,
+        clock=clock,
+    )
+
+
+async def send(
+    transport: Transport,
+    header: synchronizer_pb2.PushHeader,
+    payload: Payload,
+    offset: int,
+    *,
+    begins_small: bool = False,
+) -> synchronizer_pb2.PushResponse:
+    """Sends a push from byte ``offset`` on; with ``begins_small``, `SMALL_CHUNK_BYTES` first.
+
+    Raises:
+        DilocoError: where the call failed, or the answer makes no sense (``MALFORMED``).
+    """
+    sent = synchronizer_pb2.PushHeader()
+    sent.CopyFrom(header)
+    sent.offset_bytes = offset
+    response = await transport.push(
+        _requests(sent, payload, offset, SMALL_CHUNK_BYTES * begins_small)
+    )
+    if response.outcome == synchronizer_pb2.PUSH_OUTCOME_UNSPECIFIED:
+        raise DilocoError(Reason.MALFORMED, "a push was answered without an outcome")
+    if response.outcome == synchronizer_pb2.PUSH_OUTCOME_RESUME and not (
+        0 <= response.staged_bytes <= len(payload)
+    ):
+        raise DilocoError(
+            Reason.MALFORMED,
+            f"asked to resume at byte {response.staged_bytes} of a push of {len(payload)}",
+        )
+    return response
+
+
+async def _requests(
+    header: synchronizer_pb2.PushHeader, payload: Payload, offset: int, first_bytes: int
+) -> AsyncGenerator[synchronizer_pb2.PushRequest, None]:
+    yield synchronizer_pb2.PushRequest(header=header)
+    head = memoryview(payload)[: offset + first_bytes]
+    for chunk in (*iter_chunks(head, offset), *iter_chunks(payload, len(head))):
+        if crosses_half(offset, len(chunk), len(payload)):
+            reach(FaultPoint.MID_PUSH)
+        yield chunk_message(synchronizer_pb2.PushRequest, offset, chunk)
+        offset += len(chunk)

@@ -1,0 +1,1 @@
+"""Loads settings from flags, variables and TOML files."""

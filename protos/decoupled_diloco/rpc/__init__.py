@@ -1,0 +1,1 @@
+"""gRPC channels, and conversions between messages and values."""

@@ -1,0 +1,1 @@
+"""Names and formats of stored files that both sides read."""

@@ -1,0 +1,1 @@
+"""Logs, journals and metrics."""

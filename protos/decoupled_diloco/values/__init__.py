@@ -1,0 +1,1 @@
+"""Small value types: versions, incarnations and bounded counters."""

@@ -1,0 +1,1 @@
+"""Data leases: which samples are free, leased or merged."""

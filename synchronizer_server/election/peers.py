@@ -1,0 +1,107 @@
+"""Asks the other synchronizers of a run where they stand."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable, Collection, Sequence
+from typing import Final
+
+import grpc
+
+from decoupled_diloco.errors import Reason
+from decoupled_diloco.rpc.channel import ChannelOpener, error_from_rpc, open_channel, parse_address
+from decoupled_diloco.rpc.claims import Claim, claim_from
+from decoupled_diloco.security.credentials import Security
+from decoupled_diloco.security.handshake import Examiner
+from decoupled_diloco.telemetry.logs import ChangeLogger
+from decoupled_diloco.v1 import admin_pb2, admin_pb2_grpc
+from synchronizer_server.core.election import Holder, Peer
+from synchronizer_server.election.authentication import new_nonce, proves_status
+
+logger = logging.getLogger(__name__)
+
+_DEADLINE_S: Final = 2.0
+
+
+class PeerAsker:
+    """Asks peers; believes those that prove that they hold the run's key.
+
+    Args:
+        addresses: ``host:port`` of each.
+        run_id: the run.
+        key: its key.
+        heard: takes every claim with its address; says whether it is signed.
+        security: how connections are protected.
+        known: the claim of who leads as far as we know: peers are told by being asked.
+        opener: opens the gRPC channels.
+
+    Attributes:
+        num_unproven: answers that were not signed with our key for the question they came to.
+    """
+
+    def __init__(
+        self,
+        addresses: Sequence[str],
+        *,
+        run_id: str,
+        key: bytes,
+        heard: Callable[[Claim, str], bool],
+        security: Security,
+        known: Callable[[], Claim | None] = lambda: None,
+        opener: ChannelOpener = open_channel,
+    ) -> None:
+        self._opener = opener
+        self._addresses = addresses
+        self._run_id = run_id
+        self._key = key
+        self._heard = heard
+        self._security = security
+        self._known = known
+        self._examiners = {x: Examiner(parse_address(x), security) for x in addresses}
+        self._says = ChangeLogger(logger)
+        self.num_unproven = 0
+
+    async def ask(self) -> Collection[Peer]:
+        """Returns what those that answer say of themselves; a stranger counts as not there."""
+        answers = await asyncio.gather(*(self._status(address) for address in self._addresses))
+        peers = []
+        for address, status in zip(self._addresses, answers, strict=True):
+            if status is None:
+                continue
+            leads = None
+            claim, is_leading = claim_from(status.claim), status.role == "leading"
+            # Who does not lead may have heard of a term that nobody else knows: it is not taken
+            # again.
+            if self._heard(claim, address if is_leading else "") and is_leading:
+                leads = Holder(term=claim.term, leader_id=claim.leader_id, address=address)
+            peers.append(Peer(position=(status.record_term, status.global_step), leads=leads))
+        return peers
+
+    async def _status(self, address: str) -> admin_pb2.GetStatusResponse | None:
+        channel = self._opener(address, "peers", self._security)
+        nonce, claim = new_nonce(), self._known()
+        try:
+            stub = admin_pb2_grpc.AdminServiceStub(channel)
+            request = admin_pb2.GetStatusRequest(
+                nonce=nonce, claim=None if claim is None else claim.to_proto()
+            )
+            status = await stub.GetStatus(request, timeout=_DEADLINE_S)
+        except grpc.aio.AioRpcError as error:
+            why = await self._examiners[address].explain(error_from_rpc(error))
+            if why.reason is not Reason.UNAVAILABLE:
+                self._says.log(address, str(why.reason), why.message, level=logging.WARNING)
+            return None
+        finally:
+            await channel.close()
+        if proves_status(status, self._key, run_id=self._run_id, nonce=nonce):
+            self._says.forget(address)
+            return status
+        self.num_unproven += 1
+        self._says.log(
+            address, "BAD_CLAIM",
+            f"who answers there does not prove that it holds the key of run {self._run_id!r}: what "
+            "it says of itself is not believed; give all synchronizers the same key file",
+            level=logging.WARNING,
+        )  # fmt: skip
+        return None

@@ -1,0 +1,1 @@
+"""The tensors of a run: staged pushes, sums, commits and encoded updates."""

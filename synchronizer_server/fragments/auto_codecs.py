@@ -1,0 +1,67 @@
+"""Names the codec of each push and each update, where the settings say ``auto``."""
+
+from __future__ import annotations
+
+import time
+import timeit
+from collections.abc import Iterable
+from functools import cache
+from typing import Final
+
+import torch
+
+from decoupled_diloco.codecs import AUTO, AUTO_CODECS, get_codec
+from synchronizer_server.core.codec_choice import CodecChoice, CodecCost
+from synchronizer_server.core.state import CoreState
+from synchronizer_server.fragments.updates import UpdateBook
+
+_PROBE_ELEMENTS: Final = 1 << 17
+
+
+@cache
+def measure_cost(name: str) -> CodecCost:
+    """What a codec costs on this processor; takes a few milliseconds, once."""
+    codec = get_codec(name)
+    probe = torch.randn(_PROBE_ELEMENTS, generator=torch.Generator().manual_seed(0))
+    timer = timeit.Timer(
+        lambda: codec.decode(codec.encode(probe), len(probe)), timer=time.thread_time
+    )
+    return CodecCost(
+        codec=name,
+        num_bytes=len(codec.encode(probe)) / len(probe),
+        cpu_s=min(timer.repeat(repeat=3, number=1)) / len(probe),
+    )
+
+
+class AutoCodecs:
+    """The choices of one term; the empty name stands for the codec of the settings.
+
+    Args:
+        state: state of the core; only read.
+        updates: knows the sizes of the fragments.
+    """
+
+    def __init__(self, state: CoreState, updates: UpdateBook) -> None:
+        self._state, self._updates = state, updates
+        is_used = AUTO in (state.settings.codec_up, state.settings.codec_down)
+        self._choice = CodecChoice([measure_cost(x) for x in AUTO_CODECS]) if is_used else None
+
+    def observe(self, learner_id: str, num_bytes: int, seconds: float) -> None:
+        """See `CodecChoice.observe`."""
+        if self._choice is not None:
+            self._choice.observe(learner_id, num_bytes, seconds)
+
+    def up(self, learner_id: str, fragment: int) -> str:
+        """For a push: each learner has its own."""
+        return self._choose(self._state.settings.codec_up, [learner_id], fragment)
+
+    def down(self, fragment: int) -> str:
+        """For an update: all apply the same bits, so the slowest link decides."""
+        learner_ids = (x.learner_id for x in self._state.roster.taking_part())
+        return self._choose(self._state.settings.codec_down, learner_ids, fragment)
+
+    def _choose(self, setting: str, learner_ids: Iterable[str], fragment: int) -> str:
+        if self._choice is None or setting != AUTO:
+            return ""
+        num_elements = len(self._updates.published(fragment))
+        return self._choice.choose(learner_ids, num_elements, self._state.pace.opening_interval_s())

@@ -1,0 +1,160 @@
+"""From the messages of a push to its payload, at the leader and at an owner alike."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Callable
+from typing import Any
+
+from decoupled_diloco.codecs import Stager, codec_in_force, get_codec
+from decoupled_diloco.errors import DilocoError, Reason
+from decoupled_diloco.fault_points import FaultPoint, crosses_half, reach
+from decoupled_diloco.layout import Layout
+from decoupled_diloco.rpc.wire import incarnation_from, malformed
+from decoupled_diloco.v1 import synchronizer_pb2 as pb
+from decoupled_diloco.v1 import types_pb2
+from synchronizer_server.core.events import PushKey
+from synchronizer_server.fragments.pending_pushes import Ticket, TicketDesk
+from synchronizer_server.rpc.convert import check_id
+from synchronizer_server.rpc.limits import MAX_PER_PEER, StreamLimits
+
+
+def most_pushes(overlap: int) -> int:
+    """Push streams that one learner may have open."""
+    return max(MAX_PER_PEER, 4 * overlap + 8)
+
+
+async def read_header(
+    limits: StreamLimits, requests: AsyncIterator[pb.PushRequest]
+) -> tuple[PushKey, pb.PushHeader]:
+    """The first message of a push.
+
+    Raises:
+        DilocoError: MALFORMED; as `StreamLimits.first`.
+    """
+    first = await limits.first("push", requests)
+    if first is None or first.WhichOneof("kind") != "header":
+        raise malformed("a push does not begin with a header")
+    header = first.header
+    check_id(header.learner_id, "learner_id")
+    key = PushKey(
+        header.learner_id, incarnation_from(header.incarnation), header.global_step, header.fragment
+    )
+    if header.group != 0:
+        raise malformed(f"a push to group {header.group}, which is not here")
+    if header.kind not in {pb.PUSH_KIND_SEED, pb.PUSH_KIND_OUTER_GRADIENT}:
+        raise malformed(f"a push of kind {header.kind}")
+    return key, header
+
+
+def resumption(ticket: Ticket, clock: types_pb2.Clock | None = None) -> pb.PushResponse:
+    """Asks for the rest; what is staged stays until the core drops the push."""
+    return pb.PushResponse(
+        outcome=pb.PUSH_OUTCOME_RESUME,
+        reason=str(Reason.OFFSET_MISMATCH),
+        staged_bytes=ticket.stager.num_bytes if ticket.stager else 0,
+        clock=clock,
+    )
+
+
+def new_stager(
+    tickets: TicketDesk, layout: Layout, key: PushKey, encoding: types_pb2.Encoding, codec_name: str
+) -> Stager:
+    """Sets aside room for a payload that can be what its header claims.
+
+    Raises:
+        DilocoError: why it cannot, before anything is allocated.
+    """
+    num_elements = layout.fragments[key.fragment].num_elements
+    if encoding.codec != codec_in_force(codec_name, encoding.codec):
+        raise DilocoError(
+            Reason.CODEC_MISMATCH, f"encoded as {encoding.codec[:40]!r}; this run uses {codec_name}"
+        )
+    if encoding.num_elements != num_elements:
+        raise DilocoError(
+            Reason.MALFORMED,
+            f"{encoding.num_elements} elements, but fragment {key.fragment} has {num_elements}",
+        )
+    low, high = get_codec(encoding.codec).payload_bounds(num_elements)
+    if encoding.payload_bytes < low:
+        raise DilocoError(
+            Reason.TRUNCATED,
+            f"{encoding.payload_bytes} bytes claimed; {encoding.codec} takes at least {low}",
+        )
+    num_bytes = encoding.payload_bytes
+    if num_bytes <= high and not tickets.has_room(key.learner_id, num_bytes):
+        raise DilocoError(
+            Reason.OUT_OF_MEMORY_BUDGET, "too many bytes are in flight; push again later"
+        )
+    return Stager(encoding.payload_bytes, encoding.digest, high)
+
+
+async def receive(
+    ticket: Ticket, requests: AsyncIterator[pb.PushRequest], progressed: Callable[[int], object]
+) -> bool:
+    """Stages chunks until the stream ends or the push is answered; tells the bytes so far.
+
+    Returns:
+        False where another stream of the same push took over.
+
+    Raises:
+        DilocoError: what is wrong with the bytes.
+    """
+    ticket.streams += 1
+    stream = ticket.streams
+    iterator = aiter(requests)
+    while (request := await _next(ticket, iterator)) is not None and ticket.streams == stream:
+        assert ticket.stager is not None, "there until it is answered"
+        chunk = chunk_of(request)
+        data = chunk.data  # every access copies
+        total = ticket.encoding.payload_bytes
+        if crosses_half(ticket.stager.num_bytes, len(data), total):
+            reach(FaultPoint.MID_PUSH)
+        ticket.stager.add(chunk.offset_bytes, data)
+        progressed(ticket.stager.num_bytes)
+    return ticket.streams == stream
+
+
+async def _next(ticket: Ticket, iterator: AsyncIterator[pb.PushRequest]) -> pb.PushRequest | None:
+    """The next message; None at the end, or once the push is answered: stalled senders too."""
+    if ticket.answer.done():
+        return None
+    reading = asyncio.ensure_future(_read(iterator))
+    waiting: list[asyncio.Future[Any]] = [reading, ticket.answer]
+    try:
+        await asyncio.wait(waiting, return_when=asyncio.FIRST_COMPLETED)
+        return None if ticket.answer.done() else await reading
+    finally:
+        reading.cancel()
+
+
+async def _read(iterator: AsyncIterator[pb.PushRequest]) -> pb.PushRequest | None:
+    return await anext(iterator, None)
+
+
+async def read_within(
+    iterator: AsyncIterator[pb.PushRequest], limit_s: float
+) -> pb.PushRequest | None:
+    """The next message; None at the end.
+
+    Raises:
+        DilocoError: NO_PROGRESS where none comes within ``limit_s`` seconds.
+    """
+    try:
+        async with asyncio.timeout(limit_s):
+            return await _read(iterator)
+    except TimeoutError:
+        raise DilocoError(
+            Reason.NO_PROGRESS, f"nothing more of the push came within {limit_s:g} s"
+        ) from None
+
+
+def chunk_of(request: pb.PushRequest) -> types_pb2.Chunk:
+    """The chunk in a message.
+
+    Raises:
+        DilocoError: MALFORMED where it is none.
+    """
+    if request.WhichOneof("kind") != "chunk":
+        raise malformed("a push of more than one header")
+    return request.chunk

@@ -1,0 +1,104 @@
+"""Compares a joining learner's frozen weights with those that the run began with."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any, NamedTuple
+
+from decoupled_diloco.errors import DilocoError, Reason
+from decoupled_diloco.layout import Layout, TensorSpec
+from decoupled_diloco.rpc.frozen import FrozenTensor
+from synchronizer_server.store.base import RunDescription
+
+
+class _Entry(NamedTuple):
+    digest: str
+    shared: bool
+
+
+def describe_frozen(frozen: Sequence[FrozenTensor]) -> dict[str, object]:
+    """Returns the keys that the first learner's frozen weights add to the run's description."""
+    rows = [{"name": x.name, "digest": x.digest.hex(), "shared": x.shared} for x in frozen]
+    return {"frozen": rows} if rows else {}
+
+
+def shared_specs(frozen: Sequence[FrozenTensor], layout: Layout | None) -> list[TensorSpec]:
+    """Returns the frozen tensors that are in the layout, or that a new run puts into its layout."""
+    if layout is None:
+        names = {tensor.name for tensor in frozen if tensor.shared}
+    else:
+        names = {spec.name for spec in layout.tensors}
+    return [tensor.spec for tensor in frozen if tensor.spec is not None and tensor.name in names]
+
+
+class FrozenWeights:
+    """The frozen weights of a run. A run that has recorded none compares nothing.
+
+    Raises:
+        DilocoError: ``STORE_CORRUPT`` where the description cannot be read.
+    """
+
+    def __init__(self, description: RunDescription | None) -> None:
+        rows: Any = (description or {}).get("frozen", [])
+        try:
+            self._entries = {row["name"]: _Entry(row["digest"], row["shared"]) for row in rows}
+        except (KeyError, TypeError) as error:
+            raise DilocoError(
+                Reason.STORE_CORRUPT,
+                f"the store's list of frozen weights cannot be read ({error}); restore a backup",
+            ) from error
+
+    def check(
+        self,
+        learner_id: str,
+        trainable: Sequence[TensorSpec],
+        frozen: Sequence[FrozenTensor],
+        layout: Layout,
+        *,
+        has_merged: bool,
+    ) -> None:
+        """Refuses a learner whose frozen weights are not the run's.
+
+        Args:
+            learner_id: the learner.
+            trainable: its trainable tensors.
+            frozen: its frozen tensors; none where it does not want them compared.
+            layout: the run's layout.
+            has_merged: whether the run has merged a round. Shared weights may have been trained
+                since, so they are no longer compared: the learner takes the published ones.
+
+        Raises:
+            DilocoError: ``LAYOUT_MISMATCH``, naming the first tensor that differs.
+        """
+        digests = {tensor.name: tensor.digest.hex() for tensor in frozen}
+        trained = {spec.name for spec in trainable}
+        for name, entry in self._entries.items():
+            if name in digests:
+                if digests[name] != entry.digest and not (entry.shared and has_merged):
+                    raise _mismatch(
+                        name,
+                        f"has other values at {learner_id} than at the run's first learner; load "
+                        "the same frozen weights, or seed their initialization alike. If they "
+                        'are meant to differ, begin the run with frozen_weights="local"',
+                    )
+            elif not entry.shared and name in trained:
+                raise _mismatch(
+                    name,
+                    f"is trainable at {learner_id} but not part of this run; to unfreeze it, "
+                    'begin the run with frozen_weights="shared"',
+                )
+            elif entry.shared and name not in trained:
+                raise _mismatch(
+                    name,
+                    f"is part of this run, but {learner_id} does not share it; upgrade that "
+                    "learner, and give all learners the same model and frozen_weights",
+                )
+            elif not entry.shared and digests:
+                raise _mismatch(name, f"is missing at {learner_id}; train the same model")
+        known = self._entries.keys() | {spec.name for spec in layout.tensors}
+        if self._entries and (extra := digests.keys() - known):
+            raise _mismatch(min(extra), f"exists only at {learner_id}; train the same model")
+
+
+def _mismatch(name: str, problem: str) -> DilocoError:
+    return DilocoError(Reason.LAYOUT_MISMATCH, f"frozen tensor {name!r} {problem}", tensor=name)

@@ -1,0 +1,57 @@
+"""What operators ask, each request once."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import OrderedDict
+from collections.abc import Awaitable, Callable
+from typing import Final, TypeVar
+
+from google.protobuf.message import Message
+
+from synchronizer_server.rpc.convert import check_id
+
+M = TypeVar("M", bound=Message)
+
+_MAX_REMEMBERED: Final = 256
+
+
+class Once:
+    """Does each request the first time; a repetition gets the same answer."""
+
+    def __init__(self) -> None:
+        self._answers: OrderedDict[tuple[str, str], asyncio.Task[Message]] = OrderedDict()
+
+    async def do(self, what: str, request_id: str, work: Callable[[], Awaitable[M]]) -> M:
+        """Does it, or answers as before. Failures are no answer.
+
+        The caller may hang up and ask again: the work goes on.
+
+        Args:
+            what: kind of request.
+            request_id: chosen by who asks.
+            work: does it.
+
+        Raises:
+            DilocoError: MALFORMED for an id that cannot be; what the work raises.
+        """
+        key = (what, check_id(request_id, "request_id"))
+        task = self._answers.get(key)
+        if task is None:
+
+            async def run() -> Message:
+                return await work()
+
+            task = asyncio.get_running_loop().create_task(run())
+            task.add_done_callback(lambda done: self._ended(key, done))
+            self._answers[key] = task
+            while len(self._answers) > _MAX_REMEMBERED:
+                self._answers.popitem(last=False)
+        answer: Message = await asyncio.shield(task)
+        return answer  # type: ignore[return-value]
+
+    def _ended(self, key: tuple[str, str], task: asyncio.Task[Message]) -> None:
+        """Forgets a failure, also one that nobody waits for any more."""
+        has_failed = task.cancelled() or task.exception() is not None
+        if has_failed and self._answers.get(key) is task:
+            del self._answers[key]

@@ -1,0 +1,306 @@
+"""Puts a synchronizer together: from a store that may hold a run to an engine that serves it."""
+
+from __future__ import annotations
+
+import dataclasses
+import logging
+import random
+import secrets
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass, field
+from pathlib import Path
+
+from decoupled_diloco.codecs import check_codecs
+from decoupled_diloco.errors import DilocoError, Reason, UsageError
+from decoupled_diloco.layout import Layout
+from decoupled_diloco.rpc.channel import ChannelOpener, open_channel
+from decoupled_diloco.rpc.claims import Claim
+from decoupled_diloco.security.credentials import PLAINTEXT, Security
+from decoupled_diloco.settings import RunSettings
+from decoupled_diloco.telemetry.journal import Journal, Observer
+from decoupled_diloco.values.versions import Version
+from synchronizer_server.core.effects import RoundSummary
+from synchronizer_server.core.records import RoundRecord
+from synchronizer_server.core.state import Restored
+from synchronizer_server.core.synchronizer import SynchronizerCore
+from synchronizer_server.fragments.commits import Committer
+from synchronizer_server.fragments.tensors import TensorBook
+from synchronizer_server.fragments.updates import UpdateBook
+from synchronizer_server.leader.dependencies import Parts
+from synchronizer_server.leader.engine import Engine
+from synchronizer_server.leader.joining import JoinDesk
+from synchronizer_server.membership.base import Membership, Roll
+from synchronizer_server.merge.fragment_state import FragmentState
+from synchronizer_server.replication.replicas import Replicas
+from synchronizer_server.rpc.refusals import Refusals
+from synchronizer_server.runner import Runner
+from synchronizer_server.stats.totals import make_record, restored_from
+from synchronizer_server.store.base import RoundStore
+from synchronizer_server.store.run_layout import layout_from
+from synchronizer_server.tape.recording import TapeDesk, TapeOptions
+
+logger = logging.getLogger(__name__)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Outside:
+    """Everything of the world that a synchronizer touches; scripted fleets give their own.
+
+    Attributes:
+        store: durable records.
+        membership: who is alive.
+        tensors_runner: runs tensor work.
+        store_runner: runs the store.
+        clock: monotonic seconds.
+        journal_path: file of events, if wanted.
+        on_event: hears of the same events.
+        security: how connections to other synchronizers are protected.
+        refusals: hears of what is refused.
+        tape: how the tape is recorded; None for no tape.
+        record_settings: writes the run's settings into the store. Called once the store has
+            loaded, so that a damaged one is left as it is.
+        opener: opens the gRPC channels to other synchronizers.
+        rng: draws the term of a forced promotion.
+    """
+
+    store: RoundStore
+    membership: Membership
+    tensors_runner: Runner
+    store_runner: Runner
+    clock: Callable[[], float]
+    journal_path: Path | None = None
+    on_event: Observer | None = None
+    security: Security = PLAINTEXT
+    refusals: Refusals = field(default_factory=Refusals)
+    tape: TapeOptions | None = None
+    record_settings: Callable[[], None] = lambda: None
+    opener: ChannelOpener = open_channel
+    rng: random.Random = field(default_factory=random.SystemRandom)
+
+
+@dataclass(slots=True, kw_only=True)
+class Assembled:
+    """An engine, and who grants its incarnations."""
+
+    engine: Engine
+    joins: JoinDesk
+
+
+async def assemble(
+    settings: RunSettings,
+    outside: Outside,
+    *,
+    max_staged_bytes: int,
+    max_peer_bytes: int | None = None,
+    claim: Claim | None = None,
+    replicas: Replicas | None = None,
+    before_serving: Callable[[], Awaitable[None]] | None = None,
+) -> Assembled:
+    """Builds a synchronizer; goes on where the store left off.
+
+    Args:
+        settings: settings of the run.
+        outside: the world.
+        max_staged_bytes: bound on pushes under way.
+        max_peer_bytes: the same of one learner; None where the other bound is all there is.
+        claim: our claim of leadership, whose term begins; None where nobody else could lead.
+        replicas: our standbys; None as above.
+        before_serving: awaited once the store has begun the term, before anybody hears of it.
+
+    Raises:
+        DilocoError: STORE_CORRUPT, STORE_LOST, RUN_MISMATCH, CONFIG_CONFLICT.
+    """
+    check_codecs(settings)
+    store, membership, runner = outside.store, outside.membership, outside.store_runner
+    loaded = await _load(outside, settings.run_id)
+    layout = layout_from(store.read_run(), settings) if loaded is not None else None
+    claim = claim or _lone_claim(settings, store)
+    restored = await _restored(loaded[0], membership, settings) if loaded is not None else None
+    parts = Parts(
+        settings=settings,
+        core=_new_core(settings, layout, claim.term, restored, outside.clock()),
+        membership=membership,
+        committer=_new_committer(settings, outside, claim.term),
+        tensors_runner=outside.tensors_runner,
+        clock=outside.clock,
+        journal=Journal(outside.journal_path, observer=outside.on_event),
+        max_staged_bytes=max_staged_bytes,
+        max_peer_bytes=max_staged_bytes if max_peer_bytes is None else max_peer_bytes,
+        refusals=outside.refusals,
+        claim=claim,
+        replicas=replicas,
+    )
+    if outside.tape is not None:
+        parts.tape = TapeDesk(outside.tape, parts.core.state, restored, runner)
+    engine = Engine(parts, layout)
+    parts.committer.make_record = _record_maker(engine)
+    await runner.submit(lambda: _begin_term(engine, store, loaded, restored))
+    _start(engine, store, loaded)
+    engine.snapshots.start(await runner.submit(store.snapshots))
+    await engine.buffers.load()
+    if before_serving is not None:
+        await before_serving()
+    if loaded is not None:
+        await engine.rounds.mark_seeded()  # it may have been away when the run was seeded
+    return Assembled(engine=engine, joins=JoinDesk(engine, store))
+
+
+async def _load(
+    outside: Outside, run_id: str
+) -> tuple[RoundRecord, dict[int, FragmentState]] | None:
+    # Off the loop: a take-over must renew its lease while a large store is read.
+    loaded = await outside.store_runner.submit(outside.store.load)
+    if loaded is None:
+        await _check_not_lost(outside.membership, run_id)
+    await outside.store_runner.submit(outside.record_settings)
+    return loaded
+
+
+def _new_core(
+    settings: RunSettings, layout: Layout | None, term: int, restored: Restored | None, now: float
+) -> SynchronizerCore:
+    num_fragments = layout.num_fragments if layout is not None else 0
+    return SynchronizerCore(
+        settings, term=term, num_fragments=num_fragments, restored=restored, now=now
+    )
+
+
+def _new_committer(settings: RunSettings, outside: Outside, term: int) -> Committer:
+    return Committer(
+        store=outside.store,
+        tensors_runner=outside.tensors_runner,
+        store_runner=outside.store_runner,
+        updates=UpdateBook(settings.retained_updates),
+        term=term,
+        make_record=lambda *_: _never(),
+    )
+
+
+def _never() -> RoundRecord:
+    raise AssertionError("records are made once the engine is there")
+
+
+def _record_maker(
+    engine: Engine,
+) -> Callable[[int, tuple[Version, ...], RoundSummary | None], RoundRecord]:
+    def make(
+        global_step: int, versions: tuple[Version, ...], summary: RoundSummary | None
+    ) -> RoundRecord:
+        assert engine.layout is not None, "a record needs the layout"
+        return make_record(
+            engine.core.state,
+            global_step=global_step,
+            versions=versions,
+            fingerprint=engine.layout.fingerprint,
+            summary=summary,
+        )
+
+    return make
+
+
+def _begin_term(
+    engine: Engine,
+    store: RoundStore,
+    loaded: tuple[RoundRecord, dict[int, FragmentState]] | None,
+    restored: Restored | None,
+) -> None:
+    term = engine.core.state.term
+    journal = engine.parts.journal
+    if loaded is None or restored is None:
+        store.begin_term(term)
+        journal.write("start", term=term, global_step=0, restored=False)
+        logger.info("a new run, term %d", term)
+        return
+    record = loaded[0]
+    assert engine.layout is not None, "a record belongs to a layout"
+    if record.layout_fingerprint != engine.layout.fingerprint:
+        raise DilocoError(
+            Reason.STORE_CORRUPT, "the newest record belongs to another layout; restore a backup"
+        )
+    store.begin_term(term, _taken_over(record, term))
+    journal.write("start", term=term, global_step=record.global_step, restored=True)
+    logger.info("goes on at global step %d, term %d", record.global_step, term)
+
+
+def _start(
+    engine: Engine,
+    store: RoundStore,
+    loaded: tuple[RoundRecord, dict[int, FragmentState]] | None,
+) -> None:
+    """Fills tensors, updates and standbys with what was loaded."""
+    parts = engine.parts
+    if loaded is None or engine.layout is None:
+        return
+    record, tensors = loaded
+    states = [tensors[i] for i in sorted(tensors)]
+    parts.committer.begin(TensorBook(engine.layout, parts.settings, parts.claim.term))
+    parts.committer.start(record.versions, states)
+    if parts.replicas is not None:
+        taken_over = _taken_over(record, parts.claim.term)
+        parts.replicas.start(store.read_run(), taken_over, states)
+
+
+def _taken_over(record: RoundRecord, term: int) -> RoundRecord:
+    """The record with which a term begins: the newest one, which it takes over."""
+    return dataclasses.replace(
+        record, term=term, fragment=None, contributions=(), dropped=(), rolled_back=""
+    )
+
+
+async def _check_not_lost(membership: Membership, run_id: str) -> None:
+    """A run that was seeded is never seeded again by a synchronizer that lost its store."""
+    try:
+        seeded = await membership.is_seeded()
+    except DilocoError as error:
+        raise DilocoError(
+            error.reason, f"{error.message}; a new run needs its membership to start"
+        ) from error
+    if seeded:
+        raise DilocoError(
+            Reason.STORE_LOST,
+            f"run {run_id!r} has merged before, but the store is empty: start with the store of "
+            "that run, or choose a new run_id",
+        )
+
+
+def _lone_claim(settings: RunSettings, store: RoundStore) -> Claim:
+    """The claim of a synchronizer that nobody could compete with."""
+    term = 1 + store.highest_term()
+    return Claim(run_id=settings.run_id, term=term, leader_id=secrets.token_hex(8))
+
+
+async def _restored(record: RoundRecord, membership: Membership, settings: RunSettings) -> Restored:
+    """What the core needs of a record to go on.
+
+    Raises:
+        UsageError: CONFIG_CONFLICT.
+    """
+    _check_data(record, settings)
+    return restored_from(record, await _read_back(membership), settings.quorum)
+
+
+def _check_data(record: RoundRecord, settings: RunSettings) -> None:
+    """Data that is leased stays so, in passes of one length, or the ledger means nothing.
+
+    Raises:
+        UsageError: CONFIG_CONFLICT.
+    """
+    data = record.data
+    is_leased = settings.data_mode == "leases"
+    if data.num_issued and not (is_leased and settings.data_length == data.length):
+        raise UsageError(
+            Reason.CONFIG_CONFLICT,
+            f"run {settings.run_id!r} leases its data, {data.length} samples per pass, but the "
+            f"settings say data_mode = {settings.data_mode} and data_length = "
+            f"{settings.data_length}: go on with the settings of the run, or choose a new run_id "
+            "and store",
+        )
+
+
+async def _read_back(membership: Membership) -> Roll | None:
+    """What the membership knows of the run; None where it does not answer."""
+    try:
+        return await membership.read_back()
+    except DilocoError as error:
+        logger.warning("members and quorum from the last round record: %s", error)
+        return None

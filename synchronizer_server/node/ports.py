@@ -1,0 +1,98 @@
+"""The gRPC ports of a process: the guarded one, and one for health checks alone."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from typing import Final
+
+import grpc
+from grpc_health.v1 import health_pb2, health_pb2_grpc
+
+from decoupled_diloco.rpc.channel import add_port, server_options
+from decoupled_diloco.security.credentials import Security
+from decoupled_diloco.security.tokens import KnownTokens
+from decoupled_diloco.settings import RunSettings
+from decoupled_diloco.v1.probe_pb2_grpc import add_ProbeServiceServicer_to_server
+from synchronizer_server.rpc.decoding import DecodingInterceptor
+from synchronizer_server.rpc.deny_list import DenyList
+from synchronizer_server.rpc.guard import Guard, identify_by
+from synchronizer_server.rpc.limits import PeerLimits, backlog_options
+from synchronizer_server.rpc.refusals import Refusals
+from synchronizer_server.service.health import BoundedHealth
+from synchronizer_server.service.probe import ProbeService
+from synchronizer_server.settings import ServerSettings
+
+SERVICES: Final = (
+    "decoupled_diloco.v1.SynchronizerService",
+    "decoupled_diloco.v1.AdminService",
+    "decoupled_diloco.v1.ReplicationService",
+    "",
+)
+STOP_GRACE_S: Final = 1.0
+CERTIFICATES_S: Final = 30.0
+"""How often certificates are looked at."""
+
+
+class Ports:
+    """Binds the ports; services are added to ``server`` before `start`.
+
+    Args:
+        settings: settings of this process.
+        run: says how many calls there may be at once.
+        security: how connections are protected.
+        refusals: hears of what is refused.
+
+    Attributes:
+        server: the guarded server.
+        port: its port.
+
+    Raises:
+        UsageError: as `add_port`.
+    """
+
+    def __init__(
+        self, settings: ServerSettings, run: RunSettings, security: Security, refusals: Refusals
+    ) -> None:
+        limits = PeerLimits(settings.peer_bounds(run.overlap), time.monotonic)
+        tokens = None if settings.known_tokens is None else KnownTokens(settings.known_tokens)
+        denied = None if settings.denied_file is None else DenyList(settings.denied_file).check
+        guard = Guard(identify_by(tokens), limits, refusals, denied)
+        options = server_options() + backlog_options(run.num_learners, run.overlap)
+        self.server = grpc.aio.server(options=options, interceptors=(guard, DecodingInterceptor()))
+        add_ProbeServiceServicer_to_server(ProbeService(identify_by(tokens), refusals), self.server)
+        self.port = add_port(self.server, settings.address, security, by_token=tokens is not None)
+        self._servers = [self.server]
+        if settings.health_address is not None:
+            self._servers.append(grpc.aio.server(options=server_options()))
+            add_port(self._servers[-1], settings.health_address, Security(insecure=True))
+        self._health = BoundedHealth()
+        for server in self._servers:
+            health_pb2_grpc.add_HealthServicer_to_server(self._health, server)
+        self._security = security
+        self._next_look: asyncio.TimerHandle | None = None
+
+    async def start(self) -> None:
+        """Opens them."""
+        self._look_at_certificates()
+        for server in self._servers:
+            await server.start()
+
+    async def set_health(self, *, serving: bool) -> None:
+        """What health checks hear from now on."""
+        response = health_pb2.HealthCheckResponse
+        for name in SERVICES:
+            await self._health.set(name, response.SERVING if serving else response.NOT_SERVING)
+
+    async def stop(self) -> None:
+        """Closes them; calls under way get a moment."""
+        if self._next_look is not None:
+            self._next_look.cancel()
+        for server in self._servers:
+            await server.stop(STOP_GRACE_S)
+
+    def _look_at_certificates(self) -> None:
+        """Says in time where one ends soon, also where nobody connects or scrapes."""
+        self._security.look()
+        loop = asyncio.get_running_loop()
+        self._next_look = loop.call_later(CERTIFICATES_S, self._look_at_certificates)

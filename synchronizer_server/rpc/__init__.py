@@ -1,0 +1,1 @@
+"""What every RPC passes through: access control, limits, decoding and error statuses."""

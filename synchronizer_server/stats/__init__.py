@@ -1,0 +1,1 @@
+"""Counters and timings that status and metrics report."""

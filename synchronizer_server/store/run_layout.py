@@ -1,0 +1,41 @@
+"""The layout of a run as the description of the run keeps it."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from decoupled_diloco.errors import DilocoError, Reason, UsageError
+from decoupled_diloco.layout import Layout, layout_in
+from decoupled_diloco.settings import RunSettings
+from decoupled_diloco.storage.store_format import described_tensors
+from synchronizer_server.store.base import RunDescription
+
+
+def layout_from(description: RunDescription | None, settings: RunSettings) -> Layout:
+    """The layout that a store keeps, checked against the settings.
+
+    Raises:
+        DilocoError: STORE_CORRUPT; UsageError CONFIG_CONFLICT where the settings changed.
+    """
+    kept: Any = (description or {}).get("layout")
+    try:
+        tensors = described_tensors(kept)
+        fingerprint = str(kept["fingerprint"])
+    except (KeyError, TypeError, ValueError) as error:
+        raise DilocoError(
+            Reason.STORE_CORRUPT, f"the store's layout cannot be read ({error}); restore a backup"
+        ) from error
+    problem = ""
+    try:
+        layout = layout_in(settings, tensors)
+    except UsageError as error:
+        layout, problem = None, f" ({error.message})"
+    if layout is None or layout.fingerprint != fingerprint:
+        raise UsageError(
+            Reason.CONFIG_CONFLICT,
+            f"the store holds strategy {kept.get('strategy')!r} with {kept.get('num_fragments')} "
+            f"fragments, but strategy = {settings.strategy} and num_fragments = "
+            f"{settings.num_fragments} give another layout{problem}: the layout of a run is fixed "
+            "once; leave these settings out, or choose a new run_id and store",
+        )
+    return layout

@@ -1,0 +1,197 @@
+"""The settings that a store's state depends on: recorded, used as defaults, and enforced.
+
+They are kept in ``settings.json`` beside the run's description, which is written once and which
+standbys compare byte for byte. Every synchronizer writes the file of its own store when it starts.
+A standby follows only a leader with equal settings, so the files of a run agree.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+from collections.abc import Iterator, Mapping
+from pathlib import Path
+from typing import Any, Final
+
+from decoupled_diloco.errors import DilocoError, Reason, UsageError
+from decoupled_diloco.settings import RunSettings
+from synchronizer_server.core.records import RoundRecord
+from synchronizer_server.store.base import RunDescription
+from synchronizer_server.store.envelope import decode_record
+from synchronizer_server.store.files import read_if_exists, sync_path, write_atomic
+from synchronizer_server.store.paths import StorePaths
+from synchronizer_server.store.run_file import read_run
+from synchronizer_server.store.run_layout import layout_from
+from synchronizer_server.tape.reader import Tape
+
+STORED: Final = (
+    "num_learners", "data_mode", "data_length", "strategy", "num_fragments", "overlap",
+    "outer_optimizer", "outer_learning_rate", "outer_momentum", "trainer_json",
+)  # fmt: skip
+"""Settings whose stored value replaces the default; `check_settings` says which cannot change."""
+
+_FILE: Final = "settings.json"
+
+_FIXED: Final = {
+    "shards": ("data_mode", "num_learners"),
+    "leases": ("data_mode", "data_length"),
+}
+"""By data mode, the settings that decide which samples a stored position or lease stands for."""
+
+_FIXED_OF_TRAINER: Final = {
+    "shards": ("corpus_hash", "seed", "sequence_length", "batch_size"),
+    "leases": ("corpus_hash", "seed", "sequence_length"),
+}
+"""The same among the shipped trainer's settings. A position in a shard counts batches."""
+
+
+def stored_settings(store: Path, tape_dir: Path | None = None) -> dict[str, Any]:
+    """Returns what is known of the `STORED` settings of the run in a store, by name.
+
+    Only reads, and needs no lock. The result is empty until the run has its first record. A store
+    of an earlier version has no file: its tape has the settings, and without a tape the newest
+    record and the layout show some of them.
+
+    Args:
+        store: directory of the store; it may be missing.
+        tape_dir: directory of the tape, where that is not within the store.
+
+    Raises:
+        DilocoError: STORE_CORRUPT for a damaged file of settings, STORAGE_FAILED.
+    """
+    paths = StorePaths(store, group=0)
+    if not _has_records(paths):
+        return {}
+    data = read_if_exists(store / _FILE)
+    if data is not None:
+        return _decode(data, store / _FILE)
+    record = _newest_record(paths)
+    return {} if record is None else _infer(paths, record, tape_dir or store / "tape")
+
+
+def check_settings(store: Path, settings: RunSettings, tape_dir: Path | None = None) -> None:
+    """Refuses settings under which the state in a store would mean something else.
+
+    The outer optimizer may change, because its buffer means the same to all of them.
+
+    Raises:
+        UsageError: CONFIG_CONFLICT, naming each setting with both values.
+        DilocoError: RUN_MISMATCH for the store of another run; as `stored_settings`.
+    """
+    paths = StorePaths(store, group=0)
+    if not _has_records(paths):
+        return
+    description = read_run(paths, settings.run_id)
+    stored = stored_settings(store, tape_dir)
+    conflicts = list(_conflicts(stored, settings))
+    if "num_learners" not in stored and settings.data_mode == "shards" and not conflicts:
+        record = _newest_record(paths)
+        num_shards = 1 + max(record.shards.values(), default=0) if record is not None else 1
+        if settings.num_learners < num_shards:
+            conflicts = [f"num_learners = {num_shards} or more, not {settings.num_learners}"]
+    if conflicts:
+        raise UsageError(
+            Reason.CONFIG_CONFLICT,
+            f"run {settings.run_id!r} has {'; '.join(conflicts)}. With another value, samples "
+            "would be repeated and skipped: leave the setting out, or begin a new run in an "
+            "empty store",
+        )
+    layout_from(description, settings)
+
+
+def record_settings(store: Path, settings: RunSettings) -> None:
+    """Writes the `STORED` settings where they differ; the caller holds the store's lock.
+
+    Raises:
+        DilocoError: STORAGE_FAILED, DISK_FULL.
+    """
+    data = json.dumps({name: getattr(settings, name) for name in STORED}, indent=2).encode()
+    if data != read_if_exists(store / _FILE):
+        write_atomic(store / _FILE, data, sync=True)
+        sync_path(store)
+
+
+def _conflicts(stored: Mapping[str, Any], settings: RunSettings) -> Iterator[str]:
+    mode = stored.get("data_mode", settings.data_mode)
+    for name in _FIXED[mode]:
+        if name in stored and stored[name] != (given := getattr(settings, name)):
+            yield f"{name} = {stored[name]}, not {given}"
+    before, now = _trainer(stored.get("trainer_json", "")), _trainer(settings.trainer_json)
+    for name in _FIXED_OF_TRAINER[mode]:
+        if name in before and name in now and before[name] != now[name]:
+            yield f"the trainer's {name} = {before[name]}, not {now[name]}"
+
+
+def _trainer(text: str) -> dict[str, Any]:
+    """The trainer's settings that have a value; learners report a text that cannot be read."""
+    try:
+        return {name: value for name, value in dict(json.loads(text)).items() if value != ""}
+    except (ValueError, TypeError):
+        return {}
+
+
+def _decode(data: bytes, path: Path) -> dict[str, Any]:
+    try:
+        kept = dict(json.loads(data))
+        values = {name: kept[name] for name in STORED}
+        RunSettings(**values)
+    except (ValueError, KeyError, TypeError, UsageError) as error:
+        raise DilocoError(
+            Reason.STORE_CORRUPT,
+            f"{path} is damaged ({error}); remove it and start with the settings of the run",
+            path=path,
+        ) from error
+    return values
+
+
+def _has_records(paths: StorePaths) -> bool:
+    return paths.directory.is_dir() and bool(paths.records())
+
+
+def _newest_record(paths: StorePaths) -> RoundRecord | None:
+    """The newest record that can be read; loading the store reports damage."""
+    for _, _, path in reversed(paths.records()):
+        try:
+            return decode_record(read_if_exists(path) or b"").record
+        except DilocoError:
+            continue
+    return None
+
+
+def _infer(paths: StorePaths, record: RoundRecord, tape_dir: Path) -> dict[str, Any]:
+    """What a store without the file shows of its settings."""
+    taped = _taped(tape_dir, record.run_id)
+    values = {} if taped is None else {name: getattr(taped, name) for name in STORED}
+    if record.data.num_issued:
+        values |= {"data_mode": "leases", "data_length": record.data.length}
+    elif record.global_step:  # rounds were merged, and no data was ever leased
+        values.setdefault("data_mode", "shards")
+    return _layout_settings(read_run(paths, record.run_id), len(record.versions)) | values
+
+
+def _layout_settings(description: RunDescription | None, num_found: int) -> dict[str, Any]:
+    """Settings that give the stored layout again; empty where none are found.
+
+    A layout of ``num_found`` fragments may stem from a higher ``num_fragments``.
+    """
+    usual = RunSettings()
+    kept: Any = (description or {}).get("layout")
+    for num_fragments in (usual.num_fragments, num_found):
+        with contextlib.suppress(DilocoError, KeyError, TypeError):
+            values = {
+                "strategy": kept["strategy"],
+                "num_fragments": num_fragments,
+                "overlap": min(usual.overlap, num_found - 1),
+            }
+            layout_from(description, RunSettings(**values))
+            return values
+    return {}
+
+
+def _taped(tape_dir: Path, run_id: str) -> RunSettings | None:
+    """The settings of the newest term on the tape of this run; None without such a tape."""
+    try:
+        settings = Tape(Tape(tape_dir).files[-1]).settings
+    except DilocoError:
+        return None
+    return settings if settings.run_id == run_id else None

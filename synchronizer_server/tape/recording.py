@@ -1,0 +1,232 @@
+"""Records the tape of a synchronizer at work.
+
+Records gather in memory. They are written by the job that persists a round, before the round, so
+that the store never holds one that the tape lacks; and every few seconds, when they are also forced
+to the disk and the learners' traces are acknowledged.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import time
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Final
+
+from decoupled_diloco.v1 import synchronizer_pb2 as pb
+from decoupled_diloco.v1.tape_pb2 import TapeFrame, TapeInput
+from decoupled_diloco.v1.trace_pb2 import Platform, Trace, Traced
+from decoupled_diloco.values.counts import MAX_COUNT
+from decoupled_diloco.values.versions import Incarnation
+from synchronizer_server.core import effects as fx
+from synchronizer_server.core import events as ev
+from synchronizer_server.core.state import CoreState, Restored
+from synchronizer_server.runner import Runner
+from synchronizer_server.tape.inputs import to_json
+from synchronizer_server.tape.recorder import Recorder, term_record
+from synchronizer_server.tape.writer import TapeWriter
+
+logger = logging.getLogger(__name__)
+
+SYNC_S: Final = 10.0
+"""Seconds between two times that the tape is forced to the disk."""
+
+BURST_BYTES: Final = 1 << 18
+ROUND_BYTES: Final = 1 << 10
+"""What one learner may bring onto the tape, at once and per round; of trace and notes each."""
+
+_RECORD_BYTES: Final = 16
+_PASSING: Final = frozenset({fx.SendPull, fx.SendSchedule, fx.PublishRound, fx.WaitChanged})
+"""Frequent effects of which nothing is recorded."""
+
+Tell = Callable[[str, Incarnation, pb.ReportResponse], None]
+"""Says something to a learner."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class TapeOptions:
+    """How a tape is recorded.
+
+    Attributes:
+        folder: takes its files.
+        max_bytes: bound on that folder.
+        is_full: True to record every input of the core, too.
+        platform: where this process computes.
+    """
+
+    folder: Path
+    max_bytes: int
+    is_full: bool
+    platform: Platform
+
+
+class _Allowance:
+    """Bytes by learner. They come back with rounds, of which no learner can make more."""
+
+    def __init__(self, state: CoreState) -> None:
+        self.num_refused = 0
+        self._state = state
+        self._spent: dict[str, int] = {}
+
+    def admits(self, learner_id: str, num_bytes: int) -> bool:
+        earned = self._state.committed * ROUND_BYTES
+        spent = max(self._spent.get(learner_id, 0), earned) + num_bytes + _RECORD_BYTES
+        if spent > earned + BURST_BYTES:
+            self.num_refused += 1
+            return False
+        self._spent[learner_id] = spent
+        return True
+
+
+class TapeDesk:
+    """The tape of one term; belongs to the event loop.
+
+    Args:
+        options: how it is recorded.
+        state: of a core that has handled nothing yet.
+        restored: what that core was started with.
+        runner: runs the store.
+
+    Attributes:
+        is_full: whether events without effects, half of all, are to be observed too.
+    """
+
+    def __init__(
+        self, options: TapeOptions, state: CoreState, restored: Restored | None, runner: Runner
+    ) -> None:
+        record = term_record(state)
+        record.term.platform.CopyFrom(options.platform)
+        record.term.unix_time = time.time()
+        header = TapeFrame(records=[record]).SerializeToString()
+        self._writer = TapeWriter(options.folder, state.term, header, options.max_bytes)
+        self._state = state
+        self._runner = runner
+        self.is_full = options.is_full
+        self._notes, self._traces = _Allowance(state), _Allowance(state)
+        self._recorder = Recorder(state, self._notes.admits)
+        self._num_inputs = 0
+        self._is_over = False
+        self._reports: dict[str, tuple[Incarnation, pb.InnerStep]] = {}
+        self._told: dict[str, tuple[Incarnation, Trace]] = {}
+        self._known: dict[str, tuple[int, int, int]] = {}
+        """Process, entries and local step of each learner's trace, as recorded."""
+        self._owed: dict[str, Incarnation] = {}
+        if self.is_full:
+            self._input(restored, ())
+
+    def observe(self, event: ev.Event, effects: Sequence[fx.Effect]) -> None:
+        """Takes an event that the core has just handled, with its effects; raises nothing."""
+        if self._is_over:
+            return
+        try:
+            if self.is_full:
+                self._input(event, effects)
+            for effect in effects:
+                if type(effect) not in _PASSING:
+                    self._recorder.observe(event, effects)
+                    break
+        except Exception:
+            logger.exception("the tape of this term ends here, training goes on")
+            self._is_over = True
+
+    def _input(self, event: ev.Event | Restored | None, effects: Sequence[fx.Effect]) -> None:
+        given = TapeInput(
+            number=self._num_inputs,
+            event_json=to_json(event),
+            num_fragments=self._state.num_fragments,
+            effects_json=to_json(effects),
+        )
+        self._recorder.frame.records.add(at=self._state.now, input=given)
+        self._num_inputs += 1
+
+    def reported(self, learner_id: str, incarnation: Incarnation, step: pb.InnerStep) -> None:
+        """Takes the trace of a report. It repeats those before, so only the newest is looked at."""
+        before = self._reports.get(learner_id)
+        if before is not None and before[0] is not incarnation:
+            self._trace(learner_id, before[0], before[1].trace)
+        self._reports[learner_id] = incarnation, step
+
+    def told(self, learner_id: str, incarnation: Incarnation, trace: Trace) -> None:
+        """Takes the trace of a push or a donation, before the core hears of that."""
+        if self._state.roster.current(learner_id, incarnation) is not None:
+            self._recorder.processes[learner_id] = trace.process
+            # Recorded with the next cut: all at once is cheaper than each among other work.
+            if learner_id in self._told:
+                self._trace(learner_id, *self._told[learner_id])
+            self._told[learner_id] = incarnation, trace
+
+    def encoded(self, global_step: int, learner_id: str | None, codec: str) -> None:
+        """See `Recorder.encoded`."""
+        if not self._is_over:
+            self._recorder.encoded(global_step, learner_id, codec)
+
+    def note(self, kind: str, detail: str, **numbers: int) -> None:
+        """See `Recorder.note`."""
+        if not self._is_over:
+            self._recorder.note(kind, detail, None, **numbers)
+
+    def _record_told(self) -> None:
+        for learner_id, (incarnation, trace) in self._told.items():
+            self._trace(learner_id, incarnation, trace)
+        self._told.clear()
+
+    def _trace(self, learner_id: str, incarnation: Incarnation, trace: Trace) -> None:
+        process, first, entries = trace.process, trace.first, trace.entries
+        now = process, first + len(entries), trace.local_step
+        if not process or now[1] > MAX_COUNT:
+            return
+        known = self._known.get(learner_id)
+        if known is not None and known[0] == process:
+            self._owed[learner_id] = incarnation
+            if now <= known:
+                return
+            if known[1] > first:
+                del entries[: known[1] - first]
+                trace.first = known[1]
+        if self._traces.admits(learner_id, trace.ByteSize() + len(learner_id)):
+            record = self._recorder.frame.records.add()
+            record.at, stretch = self._state.now, record.trace
+            stretch.learner_id = learner_id
+            stretch.trace.CopyFrom(trace)
+            self._known[learner_id], self._owed[learner_id] = now, incarnation
+
+    def cut(self, *, sync: bool = False) -> Callable[[], bool]:
+        """Takes the records so far; returns the job that writes them, for the store's runner."""
+        self._record_told()
+        payload = self._recorder.take()
+        return lambda: self._writer.write(payload, sync=sync)
+
+    async def run(self, tell: Tell) -> None:
+        """Syncs until it is cancelled."""
+        while True:
+            await self.sync(tell)
+            await asyncio.sleep(SYNC_S)
+
+    async def sync(self, tell: Tell) -> None:
+        """Forces everything to the disk; then tells the learners what they may forget."""
+        self._gather()
+        owed, known, self._owed = self._owed, dict(self._known), {}
+        # Shielded: a job that is cancelled before its turn would take its records with it.
+        if await asyncio.shield(self._runner.submit(self.cut(sync=True))):
+            for learner_id, incarnation in owed.items():
+                traced = Traced(process=known[learner_id][0], num_entries=known[learner_id][1])
+                tell(learner_id, incarnation, pb.ReportResponse(traced=traced))
+
+    def close(self) -> None:
+        """Has the rest written, without waiting for a disk that may hang."""
+        self._gather()
+        self._is_over = True
+        self._runner.submit(self.cut(sync=True))
+        self._runner.submit(self._writer.close)
+
+    def _gather(self) -> None:
+        self._record_told()
+        reports, self._reports = self._reports, {}
+        for learner_id, (incarnation, step) in reports.items():
+            self._trace(learner_id, incarnation, step.trace)
+        notes, traces = self._notes, self._traces
+        if notes.num_refused or traces.num_refused:
+            self._recorder.note("omitted", notes=notes.num_refused, traces=traces.num_refused)
+            notes.num_refused = traces.num_refused = 0

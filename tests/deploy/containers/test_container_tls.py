@@ -1,0 +1,212 @@
+"""A fleet with certificates: it trains, renews them at work, and keeps strangers out."""
+
+from __future__ import annotations
+
+import re
+from pathlib import Path
+from typing import Any
+
+import pytest
+from click.testing import CliRunner
+
+from diloco_fleet.cli import diloco
+from tests.deploy.containers.compose_fleet import (
+    ComposeFleet,
+    health,
+    inspect,
+    require_containers,
+    run,
+    wait_for,
+)
+from tests.deploy.containers.conftest import SETTINGS
+
+require_containers()
+
+CERTS = "/var/lib/diloco/certs"
+OPERATOR = {"CERT": "tls.crt", "KEY": "tls.key", "CA": "ca.crt"}
+
+STRIKES = """
+about = "A learner is killed where everybody has a certificate."
+duration_s = 6
+[steady]
+rounds_lost = 0
+crashes = 0
+[[faults]]
+fault = "kill"
+who = "random learner"
+at_s = [1]
+recovery_s = 60
+"""
+
+
+class TlsFleet(ComposeFleet):
+    """The same with the overlay, seen with the operator's certificate."""
+
+    def compose(self, *arguments: str, overlay: str = "tls", check: bool = True) -> str:
+        return super().compose(*arguments, overlay=overlay, check=check)
+
+    def metric(self, name: str, **labels: str) -> float | None:
+        """A value that the first synchronizer exports."""
+        return _value(self.page("/metrics"), name, labels)
+
+    def learner_metric(self, service: str, name: str, **labels: str) -> float | None:
+        """A value that the first learner of a service exports."""
+        read = "import urllib.request as r; print(r.urlopen('http://127.0.0.1:8080/metrics').read()"
+        said = self.compose("exec", "-T", service, "python", "-c", f"{read}.decode())")
+        return _value(said, name, labels)
+
+    def lives(self) -> dict[str, Any]:
+        """The incarnation of every learner."""
+        return {name: known["incarnation"] for name, known in self.learners("live").items()}
+
+
+def _value(text: str, name: str, labels: dict[str, str]) -> float | None:
+    for line in re.findall(rf"(?m)^{name}\b.*$", text):
+        if all(f'{label}="{value}"' in line for label, value in labels.items()):
+            return float(line.rpartition(" ")[2])
+    return None
+
+
+@pytest.fixture(scope="module")
+def secured(tmp_path_factory: pytest.TempPathFactory) -> TlsFleet:
+    """A fleet of its own in the place of the one before."""
+    fleet = TlsFleet(**SETTINGS, MAX_LEARNERS=3)
+    fleet.compose("down", "--volumes", "--remove-orphans", "--timeout", "5")
+    fleet.compose("up", "--detach", "--no-build", "--quiet-pull")
+    folder = tmp_path_factory.mktemp("operator")
+    # As docs/deploy-compose.md says.
+    fleet.compose("--profile", "tools", "create", "--no-build", "operator")
+    fleet.compose("--profile", "tools", "cp", f"operator:{CERTS}/operator/operator/.", str(folder))
+    fleet.shown = {f"DILOCO_TLS_{part}": str(folder / file) for part, file in OPERATOR.items()}
+    return fleet
+
+
+def test_it_trains_and_learners_are_whom_their_certificates_name(secured: TlsFleet) -> None:
+    names = {"learner-a-0", "learner-a-1", "learner-b-0"}
+    wait_for("three live learners", lambda: set(secured.learners("live")) == names)
+    secured.wait_whole()
+    secured.rises()
+    secured.diloco("quorum", "set", "1")
+    for certificate in ("own", "authority"):
+        name = "certificate_expiry_timestamp_seconds"
+        assert secured.metric(f"diloco_{name}", certificate=certificate)
+        assert secured.learner_metric(
+            "learner-b", f"diloco_learner_{name}", certificate=certificate
+        )
+    assert secured.metric("diloco_lease_keeper_up") == 1, "Redis is used"
+
+
+def test_nothing_is_said_to_who_has_no_certificate(
+    secured: TlsFleet, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(secured, "shown", {})
+    with pytest.raises(AssertionError, match="TLS_FAILED"):
+        secured.diloco("status")
+
+
+def test_redis_takes_no_command_without_a_password_and_no_plaintext(secured: TlsFleet) -> None:
+    redis = secured.container("redis")
+    tls = "--tls --cacert ca.crt --cert tls.crt --key tls.key"
+    hangs_up = "(Connection reset|I/O error|Server closed)"
+    for flags, words in (
+        ("", hangs_up),
+        (tls, "NOAUTH"),
+        (f"{tls} --user synchronizer --pass wrong", "WRONGPASS"),
+        (f"{tls} --user default --pass wrong", "WRONGPASS"),
+        ("--tls --cacert ca.crt", f"certificate required|{hangs_up}"),
+    ):
+        script = f"cd {CERTS}/redis; redis-cli {flags} KEYS '*' 2>&1 || true"
+        assert re.search(words, run("docker", "exec", redis, "sh", "-c", script)), flags
+
+
+def test_all_certificates_change_while_it_trains_and_nobody_is_cut_off(secured: TlsFleet) -> None:
+    secured.wait_whole()
+    lives, started = secured.lives(), {x: inspect(x)["State"]["StartedAt"] for x in _ours(secured)}
+    name = "certificate_not_before_timestamp_seconds"
+    before = secured.metric(f"diloco_{name}", certificate="own") or 0.0
+    totals = _totals(secured)
+    since = run("date", "--utc", "+%FT%TZ").strip()
+    secured.compose(
+        *("run", "--rm", "--no-deps", "-T", "certs", f"--dir={CERTS}", "--renew"),
+        *("--learners=learner-a=3", "--learners=learner-b=3"),
+    )
+    wait_for(
+        "the synchronizer has read its own",
+        lambda: (secured.metric(f"diloco_{name}", certificate="own") or 0.0) > before,
+    )
+    for service in ("learner", "learner-b"):
+        wait_for(
+            f"{service} has read its own",
+            lambda s=service: (
+                (secured.learner_metric(s, f"diloco_learner_{name}", certificate="own") or 0.0)
+                > before
+            ),
+        )
+    redis = secured.container("redis")
+    wait_for("Redis was started with its own", lambda: inspect(redis)["RestartCount"] == 1)
+    wait_for("Redis is well", lambda: health(redis) == "healthy")
+    secured.rises(20)
+    after = _totals(secured)
+    contributions, live = (after[x] - totals[x] for x in ("contributions", "live"))
+    assert contributions / live > 0.9, "participation"
+    assert secured.lives() == lives
+    assert {x: inspect(x)["State"]["StartedAt"] for x in _ours(secured)} == started
+    logs = secured.compose("logs", "--since", since, "--no-color")
+    assert "offline" not in logs, "no stream was cut"
+    assert not re.findall(r"\bJoin by\b", logs), "nobody joined again"
+
+
+def _ours(fleet: TlsFleet) -> list[str]:
+    """Containers that are not to stop."""
+    return [*fleet.containers("learner"), *fleet.containers("synchronizer")]
+
+
+def _totals(fleet: TlsFleet) -> dict[str, int]:
+    totals = wait_for("a status", fleet.status)["status"]["totals"]
+    return {name: int(totals[name]) for name in ("rounds", "contributions", "live")}
+
+
+def test_a_learner_of_another_authority_is_refused_and_the_fleet_goes_on(
+    secured: TlsFleet, tmp_path: Path
+) -> None:
+    """It trusts whom the others trust, and shows what its own authority has signed."""
+    folder = tmp_path / "other"
+    issued = CliRunner().invoke(
+        diloco, ["certs", "fleet", "--dir", str(folder), "--learners", "learner-a=1"]
+    )
+    assert issued.exit_code == 0, issued.output
+    certified = folder / "learner/learner-a-0"
+    (certified / "ca.crt").write_bytes(Path(secured.shown["DILOCO_TLS_CA"]).read_bytes())
+    (certified / "tls.key").chmod(0o644)
+    known = set(secured.learners())
+    stranger = secured.compose(
+        *("run", "--detach", "--no-deps", "--volume", f"{folder}/learner:/other:ro"),
+        *("--env", "DILOCO_TLS_POOL=/other/*", "learner"),
+    ).split()[-1]
+    try:
+        refused = "TLS_FAILED.*no authority of tls_ca"
+        command = ("docker", "logs", stranger)
+        wait_for("it is refused", lambda: re.search(refused, _said(*command)))
+        secured.rises()
+        assert set(secured.learners()) == known
+    finally:
+        run("docker", "rm", "--force", "--volumes", stranger)
+
+
+def _said(*command: str) -> str:
+    return run("sh", "-c", '"$@" 2>&1', "sh", *command)
+
+
+def test_faults_are_done_to_it_as_to_any_other(secured: TlsFleet, tmp_path: Path) -> None:
+    scenario = tmp_path / "tls.toml"
+    scenario.write_text(STRIKES)
+    result = secured.strike(str(scenario), tmp_path / "result")
+    assert result["verdict"] == "passed"
+    assert result["rounds_lost"] == 0
+
+
+def test_more_learners_take_the_certificates_that_are_left(secured: TlsFleet) -> None:
+    up = ("up", "--detach", "--no-build", "--no-recreate", "--no-deps", "--scale", "learner=3")
+    secured.compose(*up, "learner")
+    wait_for("a fourth learner", lambda: "learner-a-2" in secured.learners("live"))
+    assert len(secured.learners("live")) == 4

@@ -1,0 +1,353 @@
+"""A fleet on a cluster as a test sees it: kubectl, and what the processes say of themselves."""
+
+from __future__ import annotations
+
+import functools
+import json
+import os
+import subprocess
+import tempfile
+import threading
+import time
+from collections import defaultdict
+from collections.abc import Callable, Iterable
+from pathlib import Path
+from typing import Any, TypeVar
+
+import pytest
+
+from diloco_fleet.report.lineage import leaderships, lost_rounds
+from diloco_fleet.report.records import parse_metrics
+from tests.deploy.k8s.trouble import is_away, is_hopeless, not_started
+
+Object = dict[str, Any]
+T = TypeVar("T")
+
+ROOT = Path(__file__).resolve().parents[3]
+PATIENCE_S = float(os.environ.get("K8S_PATIENCE", "600"))
+COMPONENT = "app.kubernetes.io/component"
+DEFAULT_CLASS = tuple(f"storageclass.{x}kubernetes.io/is-default-class" for x in ("", "beta."))
+COMPONENTS = ("redis", "synchronizer", "learner", "evaluator")
+SYNCHRONIZERS = ("synchronizer-0", "synchronizer-1")
+NUM_LEARNERS = 3
+POLL_S = float(os.environ.get("K8S_POLL", "2"))
+_TIMED_OUT = 124
+_ASK = (
+    "import sys, urllib.request as r; "
+    "sys.stdout.buffer.write(r.urlopen('http://127.0.0.1:8080/status.json', timeout=10).read())"
+)
+
+
+def require_cluster() -> None:
+    """Skips a module where scripts/k8s-tests.sh has not made a namespace for it."""
+    if "K8S_NAMESPACE" not in os.environ:
+        pytest.skip(
+            "no cluster: make test-k8s KUBECONFIG=FILE IMAGE=NAME:TAG", allow_module_level=True
+        )
+
+
+def wait_for(what: str, look: Callable[[], T | None], patience_s: float = PATIENCE_S) -> T:
+    """Looks again and again until there is something to see."""
+    give_up = time.monotonic() + patience_s
+    while (seen := look()) is None or seen is False:
+        if time.monotonic() > give_up:
+            raise AssertionError(f"not within {patience_s:.0f} s: {what}")
+        time.sleep(POLL_S)
+    return seen
+
+
+class Cluster:
+    """kubectl in the namespace of this run of the tests; scripts/k8s-tests.sh removes it."""
+
+    def __init__(self) -> None:
+        self.namespace = os.environ["K8S_NAMESPACE"]
+        self.own = f"decoupled-diloco/test={self.namespace}"
+        self._metrics: dict[str, dict[str, None]] = defaultdict(dict)
+        self._lock = threading.Lock()
+
+    # -- kubectl -----------------------------------------------------------------------------
+
+    def run(self, *arguments: str, given: str = "", timeout_s: float = 120.0) -> str:
+        """The standard output of kubectl, which must succeed, sooner or later."""
+        done = self.insist(*arguments, given=given, timeout_s=timeout_s)
+        if done.returncode:
+            raise AssertionError(f"kubectl {' '.join(arguments)}: {done.stdout}{done.stderr}")
+        return done.stdout
+
+    def insist(
+        self, *arguments: str, given: str = "", timeout_s: float = 120.0
+    ) -> subprocess.CompletedProcess[str]:
+        """What the cluster answers, again and again while its API is away."""
+        give_up = time.monotonic() + PATIENCE_S
+        while True:
+            done = self.attempt(*arguments, given=given, timeout_s=timeout_s)
+            is_over = done.returncode == 0 or not is_away(done.stderr)
+            if is_over or time.monotonic() > give_up:
+                return done
+            time.sleep(POLL_S)
+
+    def attempt(
+        self, *arguments: str, given: str = "", timeout_s: float = 120.0
+    ) -> subprocess.CompletedProcess[str]:
+        """The same, which may fail."""
+        command = ("kubectl", "--namespace", self.namespace, *arguments)
+        try:
+            return subprocess.run(
+                command, input=given, capture_output=True, text=True, check=False,
+                timeout=timeout_s + 60,
+            )  # fmt: skip
+        except subprocess.TimeoutExpired as error:
+            return subprocess.CompletedProcess(command, _TIMED_OUT, "", str(error))
+
+    def get(self, *arguments: str) -> dict[str, Any]:
+        """What the cluster knows of something."""
+        return dict(json.loads(self.run("get", *arguments, "--output=json")))
+
+    def may(self, verb: str, what: str, *options: str) -> bool:
+        """Whether whoever runs the tests has a right."""
+        return self.attempt("auth", "can-i", verb, what, *options).stdout.strip().startswith("yes")
+
+    @functools.cached_property
+    def has_storage(self) -> bool:
+        """Whether claims are served without naming a class, as far as is told or can be seen."""
+        if "K8S_STORAGE" in os.environ:
+            return os.environ["K8S_STORAGE"] != "0"
+        if not self.may("list", "storageclasses"):
+            return True
+        classes = self.get("storageclasses")["items"]
+        return any(
+            x["metadata"].get("annotations", {}).get(name) == "true"
+            for x in classes
+            for name in DEFAULT_CLASS
+        )
+
+    # -- the fleet ---------------------------------------------------------------------------
+
+    def apply(self) -> None:
+        """Applies overlays/local in this namespace, with the images that are on the nodes."""
+        with tempfile.TemporaryDirectory(prefix="k8s-") as folder:
+            (Path(folder) / "kustomization.yaml").write_text(json.dumps(self.overlay(folder)))
+            self.run("apply", "--kustomize", folder)
+
+    def overlay(self, folder: str) -> dict[str, Any]:
+        """The kustomization of a folder that makes it."""
+        k8s = os.path.relpath(ROOT / "k8s", Path(folder).resolve())
+        image, redis = os.environ["IMAGE"], os.environ["REDIS_IMAGE"]
+        key, _, value = self.own.partition("=")
+        components = ["namespaced", *([] if self.has_storage else ["ephemeral"])]
+        return {
+            "apiVersion": "kustomize.config.k8s.io/v1beta1",
+            "kind": "Kustomization",
+            "namespace": self.namespace,
+            "resources": [f"{k8s}/overlays/local"],
+            "components": [f"{k8s}/components/{name}" for name in components],
+            "images": [
+                _image("decoupled-diloco/synchronizer", image),
+                _image("decoupled-diloco/learner", image),
+                _image("redis", redis),
+            ],
+            "labels": [{"pairs": {key: value}, "includeTemplates": True}],
+            "generatorOptions": {"disableNameSuffixHash": True},
+            # The run has no end.
+            "configMapGenerator": [
+                {
+                    "name": "run",
+                    "behavior": "merge",
+                    "literals": ["DILOCO_TOTAL_GLOBAL_STEPS=0"],
+                }
+            ],
+        }
+
+    def pods(self, component: str) -> list[Object]:
+        """Pods of a component that are not over."""
+        return self._all_pods().get(component, [])
+
+    def _all_pods(self) -> dict[str, list[Object]]:
+        """Pods that are not over, by component: kubectl is asked once for all."""
+        found: dict[str, list[Object]] = {}
+        for pod in self.get("pods", "--selector", self.own)["items"]:
+            if pod["status"]["phase"] in ("Pending", "Running"):
+                found.setdefault(pod["metadata"]["labels"][COMPONENT], []).append(pod)
+        return found
+
+    def ready(self, component: str) -> list[str]:
+        """Names of its pods that are ready, and stay."""
+        return _names(filter(is_ready, self.pods(component)))
+
+    def staying(self, component: str) -> list[str]:
+        """Names of its pods that run, and were not told to end, whether they are ready or not."""
+        running = [x for x in self.pods(component) if x["status"]["phase"] == "Running"]
+        return _names(x for x in running if "deletionTimestamp" not in x["metadata"])
+
+    def node(self, pod: str) -> str:
+        """The node of a pod."""
+        return str(self.get("pod", pod)["spec"]["nodeName"])
+
+    def is_gone(self, pod: str, uid: str) -> bool:
+        """Whether a pod of this life is over."""
+        shown = ("--ignore-not-found", "--output=jsonpath={.metadata.uid}")
+        return self.run("get", "pod", pod, *shown) != uid
+
+    def look(self, pod: str) -> dict[str, Any] | None:
+        """What a synchronizer says of itself; None while it says nothing."""
+        try:
+            done = self.attempt("exec", pod, "--", "python", "-c", _ASK, timeout_s=30)
+            return dict(json.loads(done.stdout)["status"])
+        except (ValueError, KeyError):
+            return None
+
+    def leader(self) -> tuple[str, dict[str, Any]] | None:
+        """The pod that leads with the highest term, and what it says; None while nobody does."""
+        seen = [(pod, self.look(pod)) for pod in SYNCHRONIZERS]
+        leading = [
+            (pod, said)
+            for pod, said in seen
+            if said and said["role"] == "leading" and said["claim"]
+        ]
+        return max(leading, key=lambda x: int(x[1]["claim"]["term"]), default=None)
+
+    def global_step(self) -> int | None:
+        """Last committed global step; None while nobody leads."""
+        found = self.leader()
+        return int(found[1]["global_step"]) if found else None
+
+    def rises(self, steps: int = 5) -> None:
+        """The global step goes on."""
+        before = wait_for("a leader", self.global_step)
+
+        def has_risen() -> bool:
+            step = self.global_step()
+            return step is not None and step >= before + steps
+
+        wait_for(f"{steps} global steps after {before}", has_risen)
+
+    def missing(self) -> list[str]:
+        """What the fleet lacks, in words."""
+        found, pods = [], self._all_pods()
+        for component, number in {"redis": 1, "synchronizer": 2, "learner": NUM_LEARNERS}.items():
+            ready = list(filter(is_ready, pods.get(component, [])))
+            found += [] if len(ready) == number else [f"{len(ready)} of {component} are ready"]
+        leading = self.leader()
+        if leading is None:
+            return [*found, "nobody leads"]
+        said = leading[1]
+        live = [x["learner_id"] for x in said.get("learners", []) if x["state"] == "live"]
+        found += [] if len(live) == NUM_LEARNERS else [f"live: {live}"]
+        replicas = said["replication"]["replicas"]
+        in_sync = any(x["connected"] and x["in_sync"] for x in replicas)
+        return found if in_sync else [*found, "no standby is in sync"]
+
+    def wait_whole(self) -> None:
+        """Waits until everybody is ready, live and in sync."""
+        try:
+            wait_for("the fleet is whole", lambda: not self.missing())
+        except AssertionError as error:
+            found = [*self.missing(), *self.why_not_started()]
+            raise AssertionError(f"{error}: {', '.join(found)}") from None
+
+    def wait_started(self) -> None:
+        """Waits until every process was started once; what no waiting heals ends that early."""
+        since: dict[str, float] = {}
+
+        def has_started() -> bool:
+            waiting = self.why_not_started()
+            now = time.monotonic()
+            # Of a pod, whatever it says: ErrImagePull and ImagePullBackOff take turns.
+            hopeless = {x.partition(": ")[0]: x for x in waiting if is_hopeless(x)}
+            lasting = {pod: since.get(pod, now) for pod in hopeless}
+            since.clear()
+            since.update(lasting)
+            if any(now - begun > PATIENCE_S / 5 for begun in since.values()):
+                raise AssertionError("; ".join(hopeless.values()))
+            return not waiting
+
+        try:
+            wait_for("every process has started", has_started)
+        except AssertionError as error:
+            raise AssertionError(f"{error}: {'; '.join(self.why_not_started())}") from None
+
+    def why_not_started(self) -> list[str]:
+        """What every process waits for that has not begun, in words."""
+        found, pods = [], self._all_pods()
+        for component in COMPONENTS:
+            there = pods.get(component, [])
+            found += [words for pod in there for words in not_started(pod)]
+            found += [] if there else [f"there is no pod of {component}"]
+        return found
+
+    # -- what breaks it ----------------------------------------------------------------------
+
+    def delete(self, pod: str) -> None:
+        """Deletes a pod; what it has written is kept."""
+        self.keep(pod)
+        # Asked again where the answer was lost, it is gone already.
+        self.run("delete", "pod", pod, "--wait=false", "--ignore-not-found")
+
+    def evict(self, pod: str) -> str:
+        """Evicts a pod; returns why that was refused, nothing where it was not."""
+        eviction = {
+            "apiVersion": "policy/v1",
+            "kind": "Eviction",
+            "metadata": {"name": pod, "namespace": self.namespace},
+        }
+        path = f"/api/v1/namespaces/{self.namespace}/pods/{pod}/eviction"
+        given = json.dumps(eviction)
+        done = self.insist("create", "--raw", path, "--filename=-", given=given)
+        return "" if done.returncode == 0 else done.stdout + done.stderr
+
+    # -- what was written --------------------------------------------------------------------
+
+    def keep(self, *pods: str) -> None:
+        """Reads the metrics of some pods, while they are there."""
+        for pod in pods or self._writers():
+            learner = pod.startswith("learner-")
+            path = "run/metrics/local-*.jsonl" if learner else "state/journal.jsonl"
+            text = self._read(pod, f"/var/lib/diloco/{path}")
+            index = pod.split("-")[1]
+            name = f"local-{index}" if learner else pod
+            # A line that is being written is read whole another time.
+            whole = text[: text.rfind("\n") + 1]
+            with self._lock:
+                self._metrics[name].update(dict.fromkeys(whole.splitlines()))
+
+    def _read(self, pod: str, path: str) -> str:
+        """Asks again where nothing comes: kubectl may lose it (kubernetes/kubernetes#131189)."""
+        command = ("exec", pod, "--", "sh", "-c", f"cat {path}")
+        texts = (self.attempt(*command).stdout for _ in range(3))
+        return next(filter(None, texts), "")
+
+    def _writers(self) -> list[str]:
+        # Learners first: what they have applied by then is in the journals.
+        return [*self.ready("learner"), *SYNCHRONIZERS]
+
+    def lost(self) -> set[tuple[int, int]]:
+        """Rounds that a learner applied and that are not on the final lineage."""
+        self.keep()
+        texts = {name: "\n".join(lines) + "\n" for name, lines in self._metrics.items()}
+        metrics = parse_metrics(texts)
+        assert metrics.rounds, "the journals of the synchronizers were read"
+        assert metrics.steps, "the metrics of the learners were read"
+        return lost_rounds(metrics.rounds, leaderships(metrics), metrics.steps)
+
+
+def is_ready(pod: Object) -> bool:
+    """Whether a pod is ready, and was not told to end."""
+    conditions = pod["status"].get("conditions", [])
+    return "deletionTimestamp" not in pod["metadata"] and any(
+        x["type"] == "Ready" and x["status"] == "True" for x in conditions
+    )
+
+
+def _names(pods: Iterable[Object]) -> list[str]:
+    return [x["metadata"]["name"] for x in pods]
+
+
+def _image(name: str, image: str) -> dict[str, str]:
+    """The entry of a kustomization that puts another image in place of one."""
+    if "@" in image:
+        new, _, digest = image.partition("@")
+        return {"name": name, "newName": new, "digest": digest}
+    new, colon, tag = image.rpartition(":")
+    if not colon or "/" in tag:  # the port of a registry
+        return {"name": name, "newName": image, "newTag": "latest"}
+    return {"name": name, "newName": new, "newTag": tag}

@@ -1,0 +1,48 @@
+"""The containers of no engine, and the pods of no cluster, that some of these tests share."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Any, cast
+
+import pytest
+
+from diloco_fleet.chaos.docker.injector import DockerInjector
+from diloco_fleet.chaos.docker.links import Links
+from diloco_fleet.chaos.kubernetes.cluster import Cluster
+from diloco_fleet.chaos.kubernetes.injector import KubernetesInjector
+from tests.support.chaos.fake_cluster import NOWHERE, FakeCluster, cluster_of
+from tests.support.chaos.fake_engine import PROJECT, FakeEngine, FakeHold, FakeHost
+
+
+@pytest.fixture
+def engine() -> FakeEngine:
+    return FakeEngine()
+
+
+@pytest.fixture
+def host(engine: FakeEngine) -> FakeHost:
+    return FakeHost(engine)
+
+
+@pytest.fixture
+def injector(engine: FakeEngine, host: FakeHost) -> DockerInjector:
+    return DockerInjector(cast("Any", engine), PROJECT, host, Links(host, FakeHold))
+
+
+@pytest.fixture
+def fake() -> FakeCluster:
+    return FakeCluster()
+
+
+@pytest.fixture
+def cluster(fake: FakeCluster) -> Iterator[Cluster]:
+    with cluster_of(fake) as made:
+        yield made
+
+
+@pytest.fixture
+def striker(cluster: Cluster) -> Iterator[KubernetesInjector]:
+    """Strikes the pods of `fake`."""
+    with KubernetesInjector(cluster, NOWHERE) as made:
+        yield made

@@ -1,0 +1,399 @@
+"""Pods: who is who, what is struck, what is undone."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import signal
+import subprocess
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from decoupled_diloco.errors import EXIT_USAGE, DilocoError, Reason, UsageError
+from decoupled_diloco.v1 import admin_pb2
+from diloco_fleet.admin.status import Seen
+from diloco_fleet.chaos.kubernetes.cluster import Cluster
+from diloco_fleet.chaos.kubernetes.fleet import KubernetesFleet
+from diloco_fleet.chaos.kubernetes.injector import KubernetesInjector
+from diloco_fleet.chaos.kubernetes.partition import CUT, KubernetesPartitions, selects
+from diloco_fleet.chaos.kubernetes.pods import SIGNAL
+from diloco_fleet.chaos.sample import LearnerSeen, Sample
+from diloco_fleet.chaos.scenario import Fault, FaultKind
+from diloco_fleet.chaos.watch import Watch
+from tests.support.chaos.bench import (
+    AT,
+    DRAIN,
+    EVICT,
+    FREEZE,
+    KILL,
+    NO_REDIS,
+    RESTART,
+    strike_pods,
+    until,
+)
+from tests.support.chaos.bench import CUT as CUT_OFF
+from tests.support.chaos.fake_cluster import PART_OF, FakeCluster, component
+
+EMPTY = Fault(fault=FaultKind.REDIS_EMPTY, **AT)
+
+
+# -- who is who -----------------------------------------------------------------------------------
+
+
+def test_pods_have_the_names_that_scenarios_use(fake: FakeCluster, cluster: Cluster) -> None:
+    """Learners in the order of Job and index, also those that have no pod; ended Jobs are none."""
+    fake.workload("Job", "learner-b", "learner", 1)
+    fake.workload("Job", "before", "learner", 4)
+    fake.objects["Job"]["before"]["status"] = {
+        "conditions": [{"type": "Complete", "status": "True"}]
+    }
+    fake.start("learner-b", 0)
+    fake.end("learner-1")
+    fleet = KubernetesFleet(cluster)
+    learners = {f"learner-{index}" for index in range(4)}
+    assert fleet.names() == learners | {"synchronizer-0", "synchronizer-1", "redis"}
+    assert fleet.by_host()["learner-b-0"] == "learner-3"
+    assert set(fleet.running()) == fleet.names() - {"learner-1"}
+    with pytest.raises(DilocoError, match="learner-1 has no pod") as caught:
+        fleet.pod("learner-1")
+    assert caught.value.reason is Reason.TARGET_NOT_FOUND
+
+
+def test_who_begins_anew_in_another_pod_is_counted_and_keeps_its_name(
+    fake: FakeCluster, cluster: Cluster
+) -> None:
+    fleet = KubernetesFleet(cluster)
+    fake.pod("synchronizer-0")["status"]["containerStatuses"][0]["restartCount"] = 2
+    fleet.refresh()
+    fake.renew(fake.pod("synchronizer-0"))
+    fake.renew(fake.pod("learner-1"))
+    fleet.await_another("redis")
+    fake.renew(fake.pod("redis-0"))
+    fleet.refresh()
+    found = {name: count for name, count in fleet.restarts().items() if count}
+    assert found == {"synchronizer-0": 3, "learner-1": 1}
+
+
+def test_of_two_pods_of_one_index_the_one_that_runs_counts(
+    fake: FakeCluster, cluster: Cluster
+) -> None:
+    anew = fake.start("learner", 1)
+    fake.objects["Pod"]["learner-1-x2"]["status"]["phase"] = "Failed"
+    fake.objects["Pod"]["learner-1-x2"]["metadata"]["creationTimestamp"] = "2027-01-01T00:00:00Z"
+    assert KubernetesFleet(cluster).pod("learner-1")["metadata"] == anew["metadata"]
+
+
+def test_a_namespace_without_learners_is_refused(fake: FakeCluster, cluster: Cluster) -> None:
+    del fake.objects["Job"]["learner"]
+    with pytest.raises(UsageError, match="namespace diloco has no Job of learners") as caught:
+        KubernetesFleet(cluster)
+    assert caught.value.exit_code == EXIT_USAGE
+
+
+def test_learners_are_known_by_the_host_on_which_they_say_they_are(
+    striker: KubernetesInjector, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    learners = [
+        admin_pb2.LearnerStatus(learner_id="dc-a-1", labels={"host": "learner-1"}, local_step=7),
+        admin_pb2.LearnerStatus(learner_id="dc-z-1", labels={"host": "elsewhere"}),
+    ]
+    status = admin_pb2.GetStatusResponse(role="leading", learners=learners)
+    seen = {"synchronizer-1": Seen(address="x", status=status)}
+    monkeypatch.setattr(Watch, "answers", lambda _: seen)
+    sample = striker.look()
+    assert sample.leader == "synchronizer-1"
+    assert {name: learner.local_step for name, learner in sample.learners.items()} == {
+        "learner-1": 7
+    }
+    assert sample.nodes["learner-2"] == "node-b"
+
+
+def test_a_fleet_ends_with_its_jobs(fake: FakeCluster, striker: KubernetesInjector) -> None:
+    for index in range(3):
+        fake.end(f"learner-{index}")
+    assert not striker.look().ended, "their next pods are still to come"
+    fake.objects["Job"]["learner"]["status"]["conditions"] = [{"type": "Failed", "status": "True"}]
+    until(lambda: "no learner runs" in striker.look().ended, "its end is noticed")
+
+
+def test_a_cluster_that_is_away_for_a_moment_ends_nothing(
+    fake: FakeCluster, striker: KubernetesInjector
+) -> None:
+    fake.refused["GET", "pods"] = 503
+    assert "learner-1" in striker.look().running
+
+
+# -- what they wrote ------------------------------------------------------------------------------
+
+
+def test_what_they_wrote_is_read_before_their_pods_go(
+    fake: FakeCluster, striker: KubernetesInjector, tmp_path: Path
+) -> None:
+    """By a real shell. A line is kept once, in whatever life it is read, and a torn one never.
+
+    Learners are read first: what they have applied by then is in the journals.
+    """
+    start, again = '{"kind": "start", "time": 1.0}\n', '{"kind": "start", "time": 2.0}\n'
+    files = {
+        "synchronizer-0": tmp_path / "state" / "journal.jsonl",
+        "learner-1-x2": tmp_path / "first life" / "metrics" / "a-1.jsonl",
+        "learner-1-x4": tmp_path / "second" / "metrics" / "a-1.jsonl",
+    }
+    for path in files.values():
+        path.parent.mkdir(parents=True)
+        path.write_text(start)
+    read: list[str] = []
+    asked: list[str] = []
+
+    def answer(pod: str) -> tuple[int, str]:
+        asked.append(pod)
+        path, script = files.get(pod), fake.executed[-1][1][-1]
+        if path is None:
+            return 0, ""
+        script = script.replace("in /state/journal.jsonl;", f"in '{path}';")
+        script = script.replace("in /run/diloco/", f"in '{path.parents[1]}'/")
+        done = subprocess.run(["sh", "-c", script], capture_output=True, text=True, check=True)
+        assert not done.stderr
+        read.append(done.stdout)
+        return 0, done.stdout
+
+    fake.answers["tail"] = answer
+    strike_pods(striker, RESTART)
+    strike_pods(striker, EVICT, "synchronizer-0")
+    files["learner-1-x4"].write_text(start + again)
+    files["synchronizer-0"].write_text(start + again + '{"kind": "sta')
+    for _ in range(2):
+        asked.clear()
+        metrics = striker.metrics()
+        assert asked.index("synchronizer-0") > asked.index("learner-1-x4")
+    assert not metrics.problems
+    times = {name: [mark.time for mark in marks] for name, marks in metrics.marks.items()}
+    assert times["a-1"] == times["synchronizer-0"] == [1.0, 2.0]
+    assert "start" not in "".join(read[-2:]), "what was read is not sent again"
+
+
+# -- strikes --------------------------------------------------------------------------------------
+
+
+def test_a_process_is_killed_in_its_pod_where_that_can_be_and_else_with_it(
+    fake: FakeCluster, striker: KubernetesInjector
+) -> None:
+    before = fake.pod("redis-0")["metadata"]["uid"]
+    strike_pods(striker, KILL, "synchronizer-1", number=0)
+    strike_pods(striker, KILL, "redis", number=1)
+    [[pod, command]] = [x for x in fake.executed if "KILL" in x[1]]
+    assert (pod, command[-1]) == ("synchronizer-1", "diloco-synchron"), "as the kernel cuts it"
+    assert fake.pod("redis-0")["metadata"]["uid"] != before
+
+
+@pytest.mark.parametrize("fault", [RESTART, EVICT], ids=lambda x: str(x.fault))
+def test_a_pod_is_made_anew(fake: FakeCluster, striker: KubernetesInjector, fault: Fault) -> None:
+    before = fake.pod("learner-1")["metadata"]["uid"]
+    strike_pods(striker, fault)
+    assert fake.pod("learner-1")["metadata"]["uid"] != before
+    assert striker.heal_all() == []
+
+
+def test_what_a_disruption_budget_forbids_is_an_error(
+    fake: FakeCluster, striker: KubernetesInjector
+) -> None:
+    fake.held_up = {"synchronizer-0"}
+    with pytest.raises(DilocoError, match="cannot be evicted now"):
+        strike_pods(striker, EVICT, "synchronizer-0")
+
+
+def test_a_drained_node_takes_nobody_until_it_is_healed(
+    fake: FakeCluster, striker: KubernetesInjector
+) -> None:
+    """Who is held up is tried again; a node that was closed before stays so."""
+    fake.objects["Node"]["node-b"]["spec"]["unschedulable"] = True
+    fake.held_up = {"synchronizer-1"}
+    node, other = fake.objects["Node"]["node-a"], fake.objects["Node"]["node-b"]
+    before = fake.pod("synchronizer-1")["metadata"]["uid"]
+    strike_pods(striker, DRAIN, "learner-0", "learner-1", "synchronizer-1")
+    assert node["spec"]["unschedulable"]
+    assert fake.pod("synchronizer-1")["metadata"]["uid"] == before
+    fake.held_up.clear()
+    striker.look()
+    assert fake.pod("synchronizer-1")["metadata"]["uid"] != before
+    striker.heal(0)
+    assert "unschedulable" not in node["spec"]
+    assert other["spec"]["unschedulable"]
+    assert not fake.marks()
+
+
+def test_who_was_never_evicted_is_said_when_the_node_is_open_again(
+    fake: FakeCluster, striker: KubernetesInjector
+) -> None:
+    fake.held_up = {"synchronizer-0"}
+    strike_pods(striker, DRAIN, "synchronizer-0")
+    with pytest.raises(DilocoError, match="has kept synchronizer-0"):
+        striker.heal(0)
+    assert not fake.marks()
+    assert striker.heal_all() == []
+
+
+def test_redis_is_away_and_back_and_that_is_no_crash(
+    fake: FakeCluster, cluster: Cluster, striker: KubernetesInjector
+) -> None:
+    strike_pods(striker, NO_REDIS)
+    assert fake.replicas("redis") == 0
+    striker.heal(0)
+    assert fake.replicas("redis") == 1
+    assert striker.look().restarts["redis"] == 0
+
+
+@pytest.mark.parametrize("answer", [(0, "NOAUTH Authentication required."), (1, "no")])
+def test_a_redis_that_does_not_forget_is_an_error(
+    fake: FakeCluster, striker: KubernetesInjector, answer: tuple[int, str]
+) -> None:
+    fake.answers["flushall"] = lambda _: (0, "OK\n")
+    strike_pods(striker, EMPTY, "redis")
+    fake.answers["flushall"] = lambda _: answer
+    with pytest.raises(DilocoError, match=f"redis-cli in pod redis-0: {answer[1]}"):
+        strike_pods(striker, EMPTY, "redis")
+
+
+def test_a_redis_that_speaks_tls_is_emptied_with_its_own_certificate(
+    fake: FakeCluster, striker: KubernetesInjector
+) -> None:
+    fake.answers["flushall"] = lambda _: (0, "OK\n")
+    files = ["--tls-cert-file", "/t/crt", "--tls-key-file", "/t/key", "--tls-ca-cert-file", "/t/ca"]
+    fake.pod("redis-0")["spec"]["containers"][0]["args"] = ["--tls-port", "6379", *files]
+    strike_pods(striker, EMPTY, "redis")
+    [(_, command)] = fake.executed
+    options = ["--tls", "-p", "6379", "--cacert", "/t/ca", "--cert", "/t/crt", "--key", "/t/key"]
+    assert command == ["redis-cli", *options, "flushall"]
+
+
+def test_who_is_not_in_its_pod_was_not_struck(
+    fake: FakeCluster, striker: KubernetesInjector
+) -> None:
+    fake.answers["STOP"] = lambda _: (1, "")
+    with pytest.raises(DilocoError, match="no process diloco-learner of pod learner-1-x2"):
+        strike_pods(striker, FREEZE)
+    assert striker.heal_all() == []
+    assert not fake.marks()
+
+
+# -- partitions -----------------------------------------------------------------------------------
+
+
+def test_who_is_cut_off_meets_its_own_group_and_nobody_of_the_other(
+    fake: FakeCluster, cluster: Cluster
+) -> None:
+    """Also in another pod; whoever is in neither group is met by both."""
+    fleet = KubernetesFleet(cluster)
+    partitions, undoings = KubernetesPartitions(cluster, fleet), list[Callable[[], None]]()
+    partitions.cut(4, (("learner-1",), ("synchronizer-0", "synchronizer-1")), undoings.append)
+    [policy] = fake.objects["NetworkPolicy"].values()
+    [ingress], peers = policy["spec"]["ingress"], policy["spec"]["egress"][0]["to"]
+    assert ingress["from"] == peers
+    fake.renew(fake.pod("learner-1"))
+    fake.renew(fake.pod("learner-2"))
+    fleet.refresh()
+    partitions.keep_up()
+    labels = {x["spec"]["hostname"]: x["metadata"]["labels"] for x in fake.objects["Pod"].values()}
+    assert {x for x in labels if selects(policy["spec"]["podSelector"], labels[x])} == {"learner-1"}
+    met = {x for x in labels if any(selects(y["podSelector"], labels[x]) for y in peers)}
+    assert met == {"learner-0", "learner-1", "learner-2", "redis-0"}
+    assert fake.asked.index("POST /apis/networking.k8s.io/v1/namespaces/diloco/networkpolicies") < (
+        fake.asked.index("PATCH /api/v1/namespaces/diloco/pods/learner-1-x2")
+    ), "nobody is labelled before there is what denies"
+    for undoing in reversed(undoings):
+        undoing()
+    assert not fake.marks()
+
+
+@pytest.mark.parametrize(("silent_s", "said"), [(1.0, "learner-1 was heard"), (25.0, "")])
+def test_a_cut_that_cuts_nothing_is_found_out(cluster: Cluster, silent_s: float, said: str) -> None:
+    partitions, undoings = KubernetesPartitions(cluster, KubernetesFleet(cluster)), []
+    partitions.cut(0, (("learner-1",), ("synchronizer-0",)), undoings.append)
+    for at_s in (100.0, 120.0):
+        learner = LearnerSeen(
+            state="live", incarnation=(1, 1), local_step=1, accepted=1, silent_s=silent_s
+        )
+        partitions.watch(
+            Sample(
+                at_s=at_s,
+                running=frozenset(),
+                leader="synchronizer-0",
+                learners={"learner-1": learner},
+            )
+        )
+    for undoing in reversed(undoings):
+        undoing()
+    heard = partitions.heard(0)
+    assert said in heard
+    assert bool(said) == bool(heard)
+
+
+@pytest.mark.parametrize(
+    ("spec", "refused"),
+    [
+        ({"podSelector": {"matchLabels": component("learner")}, "egress": [{}]}, True),
+        ({"podSelector": {}, "ingress": [{"from": [{"podSelector": {}}]}]}, True),
+        ({"podSelector": {}, "ingress": [{"from": [{"ipBlock": {"cidr": "0.0.0.0/0"}}]}]}, True),
+        ({"podSelector": {}, "ingress": []}, False),
+        ({"podSelector": {"matchLabels": {"app": "other"}}, "egress": [{}]}, False),
+        (
+            {
+                "podSelector": {},
+                "egress": [
+                    {
+                        "to": [
+                            {
+                                "namespaceSelector": {
+                                    "matchLabels": {"kubernetes.io/metadata.name": "kube-system"}
+                                }
+                            },
+                            {"ipBlock": {"cidr": "169.254.20.10/32"}},
+                        ]
+                    }
+                ],
+            },
+            False,
+        ),
+        (
+            {
+                "podSelector": {
+                    "matchLabels": PART_OF,
+                    "matchExpressions": [{"key": CUT, "operator": "DoesNotExist"}],
+                },
+                "egress": [{}],
+            },
+            False,
+        ),
+    ],
+)
+def test_policies_that_would_let_the_cut_off_speak_are_named(
+    fake: FakeCluster, striker: KubernetesInjector, spec: dict[str, Any], refused: bool
+) -> None:
+    fake.add("NetworkPolicy", "theirs", spec=spec)
+    assert ("NetworkPolicy theirs" in striker.refusal(CUT_OFF)) == refused
+
+
+@pytest.mark.parametrize("name", ["x" * 40, "short"])
+def test_a_signal_reaches_whoever_runs_a_program_and_nobody_else(tmp_path: Path, name: str) -> None:
+    """By a real shell, and by as much of a name as the kernel keeps."""
+    own = f"{os.getpid() % 10000:04d}{name}"[:30]
+    program = tmp_path / own
+    program.symlink_to(shutil.which("sleep") or "")
+    with subprocess.Popen([program, "600"]) as struck, subprocess.Popen(["sleep", "600"]) as other:
+        try:
+            until(lambda: comm_of(struck.pid) == own[:15], "it runs")
+            command = ["sh", "-c", SIGNAL, "sh", "KILL"]
+            assert subprocess.run([*command, own[:15]], check=False).returncode == 0
+            assert struck.wait(60) == -signal.SIGKILL
+            assert subprocess.run([*command, own[:15]], check=False).returncode == 1
+            assert other.poll() is None
+        finally:
+            struck.kill()
+            other.kill()
+
+
+def comm_of(pid: int) -> str:
+    return Path(f"/proc/{pid}/comm").read_text().strip()

@@ -1,0 +1,344 @@
+"""Clusters: what is refused with which words, one experiment at a time, ways to the pods."""
+
+from __future__ import annotations
+
+import builtins
+import copy
+import socket
+import threading
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import pytest
+from click.testing import CliRunner
+from kubernetes.config import kube_config
+
+from decoupled_diloco.errors import EXIT_USAGE, Reason, UsageError
+from diloco_fleet.chaos.injector import refuse_impossible
+from diloco_fleet.chaos.kubernetes.cluster import Cluster, Object, open_cluster
+from diloco_fleet.chaos.kubernetes.forward import Forward
+from diloco_fleet.chaos.kubernetes.injector import KubernetesInjector
+from diloco_fleet.chaos.kubernetes.lease import LEASE, alone_in, clear_up
+from diloco_fleet.chaos.kubernetes.nodes import Drains
+from diloco_fleet.chaos.scenario import Fault, FaultKind
+from diloco_fleet.chaos.scenario_file import SHIPPED, load_scenario
+from diloco_fleet.commands import chaos
+from tests.support.chaos.bench import CUT as CUT_OFF
+from tests.support.chaos.bench import (
+    DRAIN,
+    EVICT,
+    FREEZE,
+    KILL,
+    LASTS,
+    LATE,
+    NO_REDIS,
+    PATIENCE_S,
+    SLOW,
+    strike_pods,
+    until,
+)
+from tests.support.chaos.fake_cluster import NAMESPACE, NOWHERE, FakeCluster, serving, write_config
+
+NOT_POSSIBLE = {"slow-link", "everything"}
+
+
+# -- refusals -------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("name", sorted(set(SHIPPED) - NOT_POSSIBLE))
+def test_shipped_scenarios_can_be_done(name: str, striker: KubernetesInjector) -> None:
+    refuse_impossible(striker, load_scenario(name))
+
+
+@pytest.mark.parametrize("name", sorted(NOT_POSSIBLE))
+def test_scenarios_that_shape_links_are_refused(name: str, striker: KubernetesInjector) -> None:
+    with pytest.raises(UsageError, match="Chaos Mesh"):
+        refuse_impossible(striker, load_scenario(name))
+
+
+@pytest.mark.parametrize(
+    ("fault", "words"),
+    [
+        (SLOW, "shapes none"),
+        (LATE, "shapes none"),
+        (Fault(fault=FaultKind.CLOCK_SKEW, who="learner-0", offset_s=60.0, **LASTS), "process"),
+        (Fault(fault=FaultKind.DISK_FULL, who="synchronizer-0", **LASTS), "volume"),
+        (Fault(fault=FaultKind.FREEZE, who="learner-0", on="mid_push", duration_s=5.0), "process"),
+        (Fault(fault=FaultKind.FREEZE, who="redis", **LASTS), "shareProcessNamespace"),
+    ],
+    ids=lambda x: str(getattr(x, "fault", "")),
+)
+def test_what_pods_cannot_do_is_refused_with_the_reason(
+    striker: KubernetesInjector, fault: Fault, words: str
+) -> None:
+    assert words in striker.refusal(fault)
+
+
+@pytest.mark.parametrize(
+    ("fault", "right"),
+    [
+        (EVICT, ("create", "pods/eviction")),
+        (DRAIN, ("patch", "nodes")),
+        (CUT_OFF, ("create", "networkpolicies")),
+        (NO_REDIS, ("patch", "statefulsets")),
+        (KILL, ("create", "pods/exec")),
+    ],
+    ids=lambda x: str(getattr(x, "fault", "")),
+)
+def test_a_right_that_is_missing_is_named_before_anything_begins(
+    fake: FakeCluster, striker: KubernetesInjector, fault: Fault, right: tuple[str, str]
+) -> None:
+    assert striker.refusal(fault) == ""
+    fake.forbidden.add(right)
+    assert f"no right to {' '.join(right)}" in striker.refusal(fault)
+
+
+def test_without_the_package_it_is_said_what_to_install(monkeypatch: pytest.MonkeyPatch) -> None:
+    real = builtins.__import__
+
+    def without(name: str, *args: Any, **kwargs: Any) -> Any:
+        if name.partition(".")[0] == "kubernetes":
+            raise ImportError(name)
+        return real(name, *args, **kwargs)
+
+    monkeypatch.setattr(builtins, "__import__", without)
+    with pytest.raises(UsageError, match="pip install kubernetes") as caught:
+        open_cluster("diloco")
+    assert caught.value.reason is Reason.ENGINE_UNAVAILABLE
+    assert caught.value.exit_code == EXIT_USAGE
+
+
+def test_where_no_cluster_is_known_it_is_said_how_to_name_one(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    monkeypatch.delenv("KUBERNETES_SERVICE_HOST", raising=False)
+    config = tmp_path / "config"
+    config.write_text("")
+    monkeypatch.setattr(kube_config, "KUBE_CONFIG_DEFAULT_LOCATION", str(config))
+    for context in (None, "nowhere"):
+        with pytest.raises(UsageError, match="no cluster is known") as caught:
+            open_cluster("diloco", context)
+        assert caught.value.reason is Reason.ENGINE_UNAVAILABLE
+
+
+def test_every_synchronizer_needs_an_address(cluster: Cluster) -> None:
+    with (
+        pytest.raises(UsageError, match="2 synchronizers, and --address names 1"),
+        KubernetesInjector(cluster, NOWHERE[:1]),
+    ):
+        pass
+
+
+# -- one at a time --------------------------------------------------------------------------------
+
+
+def quiet(_: object) -> None:
+    """Takes lines, or seconds, and does nothing."""
+
+
+def test_one_namespace_takes_one_experiment(fake: FakeCluster, cluster: Cluster) -> None:
+    def renew(_: float) -> None:
+        lease = fake.objects["Lease"][LEASE]
+        lease["metadata"]["resourceVersion"] += "0"
+
+    with (
+        alone_in(cluster, lost=quiet, say=quiet),
+        pytest.raises(UsageError, match="at work in namespace diloco") as caught,
+        alone_in(cluster, lost=quiet, say=quiet, sleep=renew),
+    ):
+        pass
+    assert caught.value.exit_code == EXIT_USAGE
+    fake.objects["Lease"].clear()
+
+
+def test_the_lease_is_given_back(fake: FakeCluster, cluster: Cluster) -> None:
+    for _ in range(2):
+        with alone_in(cluster, lost=quiet, say=quiet):
+            assert LEASE in fake.objects["Lease"]
+        assert not fake.objects["Lease"]
+
+
+def test_what_a_killed_experiment_has_left_is_undone_by_the_next(
+    fake: FakeCluster, cluster: Cluster
+) -> None:
+    """Its Lease, too, once nobody has renewed it for as long as it lasts."""
+    striker = KubernetesInjector(cluster, NOWHERE)
+    strike_pods(striker, NO_REDIS, number=0)
+    strike_pods(striker, CUT_OFF, number=1)
+    strike_pods(striker, FREEZE, "learner-0", number=2)
+    strike_pods(striker, DRAIN, "learner-2", number=3)
+    fake.add("Lease", LEASE, spec={"holderIdentity": "who was killed"})
+    said: list[str] = []
+    waited: list[float] = []
+    with alone_in(cluster, lost=quiet, say=said.append, sleep=waited.append):
+        assert sum(waited) == 30.0
+        assert not fake.marks()
+        assert not fake.pod("learner-0").get("frozen")
+        assert fake.replicas("redis") == 1
+        assert not any("unschedulable" in x["spec"] for x in fake.objects["Node"].values())
+    assert sum("left by an earlier experiment" in line for line in said) == 4
+    assert not fake.objects["Lease"]
+
+
+def test_a_node_that_another_namespace_drains_stays_closed(
+    fake: FakeCluster, cluster: Cluster
+) -> None:
+    """Nodes are in no namespace, and the Lease is no other's."""
+    cluster.namespace = "elsewhere"
+    Drains(cluster).begin(0, [fake.pod("learner-0")], quiet)
+    cluster.namespace = NAMESPACE
+    with alone_in(cluster, lost=quiet, say=quiet):
+        assert fake.objects["Node"]["node-a"]["spec"]["unschedulable"]
+
+
+def test_pods_that_go_while_they_are_labelled_end_no_experiment(
+    fake: FakeCluster, cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Between a list and what is done by it, a pod may be made anew under another name."""
+    striker, listed = KubernetesInjector(cluster, NOWHERE), cluster.pods
+
+    def renew() -> None:
+        for hostname in ("learner-0", "learner-1"):
+            fake.renew(fake.pod(hostname))
+
+    def outdated(*selector: str) -> list[Object]:
+        found = copy.deepcopy(listed(*selector))
+        renew()
+        return found
+
+    with striker:
+        for undo in (lambda: striker.heal(0), lambda: clear_up(cluster, quiet)):
+            strike_pods(striker, CUT_OFF)
+            with monkeypatch.context() as patch:
+                patch.setattr(cluster, "pods", outdated)
+                undo()
+            assert not fake.marks()
+        strike_pods(striker, CUT_OFF)
+        renew()
+        with monkeypatch.context() as patch:
+            patch.setattr(cluster, "pods", outdated)
+            assert "learner-1" in striker.look().running
+
+
+def test_a_lease_that_is_lost_is_told(
+    fake: FakeCluster, cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("diloco_fleet.chaos.kubernetes.lease._RENEW_S", 0.01)
+    told: list[str] = []
+    with alone_in(cluster, lost=told.append, say=quiet):
+        taken = copy.deepcopy(fake.objects["Lease"][LEASE])
+        taken["metadata"]["resourceVersion"] = "another"
+        taken["spec"]["holderIdentity"] = "another"
+
+        def is_told() -> bool:
+            fake.objects["Lease"][LEASE] = taken  # again: a renewal may be under way
+            return bool(told)
+
+        until(is_told, "it is told")
+        fake.objects["Lease"].clear()
+    assert told == [f"loss of Lease {LEASE}"]
+
+
+def test_a_lease_that_was_renewed_without_an_answer_is_still_held(
+    fake: FakeCluster, cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("diloco_fleet.chaos.kubernetes.lease._RENEW_S", 0.01)
+    told: list[str] = []
+    with alone_in(cluster, lost=told.append, say=quiet):
+        lease = copy.deepcopy(fake.objects["Lease"][LEASE])
+        lease["metadata"]["resourceVersion"] = "unanswered"
+        fake.objects["Lease"][LEASE] = lease
+        until(
+            lambda: (
+                fake.objects["Lease"][LEASE]["metadata"]["resourceVersion"] != "unanswered"
+                or bool(told)
+            ),
+            "it is renewed again",
+        )
+    assert not told
+    assert not fake.objects["Lease"]
+
+
+def test_a_lease_is_lost_before_it_ends_though_its_renewal_hangs(
+    fake: FakeCluster, cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Somebody else takes it once it was not renewed for as long as it lasts."""
+    for name, seconds in (("_RENEW_S", 0.01), ("_LOOK_S", 0.01), ("_LASTS_S", 0.1)):
+        monkeypatch.setattr(f"diloco_fleet.chaos.kubernetes.lease.{name}", seconds)
+    told: list[str] = []
+    write, answers = cluster.write_lease, threading.Event()
+
+    def hang(lease: Object) -> Object:
+        if "resourceVersion" in lease["metadata"]:
+            answers.wait(PATIENCE_S)
+        return write(lease)
+
+    monkeypatch.setattr(cluster, "write_lease", hang)
+    with alone_in(cluster, lost=told.append, say=quiet):
+        until(lambda: bool(told), "it is told")
+        answers.set()
+    assert told == [f"loss of Lease {LEASE}"]
+    assert not fake.objects["Lease"]
+
+
+# -- through the cluster --------------------------------------------------------------------------
+
+
+def test_a_port_leads_to_the_pod_and_ends_with_the_watch(
+    fake: FakeCluster, cluster: Cluster
+) -> None:
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        fake.ports["synchronizer-0"] = server.getsockname()[1]
+
+        def echo() -> None:
+            connection, _ = server.accept()
+            with connection:
+                while data := connection.recv(1024):
+                    connection.sendall(data.upper())
+
+        thread = threading.Thread(target=echo, daemon=True)
+        thread.start()
+        with Forward(partial(cluster.dial, "synchronizer-0", 50051), "synchronizer-0") as forward:
+            host, port = forward.address.split(":")
+            with socket.create_connection((host, int(port)), timeout=60) as near:
+                near.sendall(b"hello")
+                assert near.recv(1024) == b"HELLO"
+            thread.join(60)
+            assert not thread.is_alive(), "the pod hears of the end"
+    with pytest.raises(OSError, match="refused"):
+        socket.create_connection((host, int(port)), timeout=60)
+
+
+def test_a_connection_to_a_pod_in_which_nobody_listens_ends(cluster: Cluster) -> None:
+    """So that whoever dialled tries again; a thread that dies of it fails this test."""
+    with Forward(partial(cluster.dial, "synchronizer-0", 50051), "synchronizer-0") as forward:
+        host, port = forward.address.split(":")
+        with socket.create_connection((host, int(port)), timeout=60) as near:
+            near.sendall(b"hello")
+            assert near.recv(1024) == b""
+
+
+# -- the command ----------------------------------------------------------------------------------
+
+
+def test_what_is_refused_leaves_no_lease_behind(
+    fake: FakeCluster, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    """The cluster is the one of KUBECONFIG."""
+    with serving(fake) as server:
+        file = write_config(tmp_path, server)
+        monkeypatch.setattr(kube_config, "KUBE_CONFIG_DEFAULT_LOCATION", str(file))
+        monkeypatch.chdir(tmp_path)
+        arguments = ["run", "slow-link", "--injector", "kubernetes"]
+        result = CliRunner().invoke(chaos.command, arguments, standalone_mode=False)
+        assert isinstance(result.exception, UsageError)
+        assert "Chaos Mesh" in str(result.exception)
+        assert "POST /apis/coordination.k8s.io/v1/namespaces/diloco/leases" in fake.asked
+        assert not fake.objects["Lease"]
+
+
+def test_addresses_are_for_clusters_alone() -> None:
+    arguments = ["run", "leader-kill", "--injector", "docker", "--address", "a:1"]
+    result = CliRunner().invoke(chaos.command, arguments, standalone_mode=False)
+    assert "--address goes with --injector kubernetes" in str(result.exception)

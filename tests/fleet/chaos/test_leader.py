@@ -1,0 +1,49 @@
+"""A strike on who leads concerns every learner, not only whom it names."""
+
+from __future__ import annotations
+
+import math
+
+import pytest
+
+from diloco_fleet.chaos.conductor import Action, Begin
+from diloco_fleet.chaos.record import Record
+from diloco_fleet.chaos.scenario import Fault
+from tests.support.chaos.fake_fleet import World
+from tests.support.chaos.play import conducted, freeze, kill, over, play
+
+LEADER = "the leader"
+
+
+def struck(fault: Fault, *others: Fault, away_s: float, state: str = "disconnected") -> Record:
+    """What becomes of a strike on the leader, from which on learner-2 is away for so long."""
+    world = World()
+    conductor = conducted(world, fault, *others, duration_s=16.0)
+
+    def act(action: Action) -> None:
+        if isinstance(action, Begin) and action.fault == fault:
+            world.leader, world.term = "synchronizer-1", 2
+            world.away["learner-2"], world.states["learner-2"] = world.now_s + away_s, state
+
+    play(conductor, world, over(conductor), act)
+    return next(record for record in conductor.records if record.fault == fault)
+
+
+@pytest.mark.parametrize("fault", [kill(LEADER), freeze(LEADER)], ids=["kill", "freeze"])
+def test_a_fleet_that_has_lost_a_learner_with_its_leader_is_not_as_before(fault: Fault) -> None:
+    record = struck(fault, away_s=math.inf)
+    assert record.merging_s is not None
+    assert record.recovered_s is None
+
+
+def test_recovery_lasts_until_the_last_learner_has_found_the_new_leader() -> None:
+    assert struck(kill(LEADER), away_s=9.0).recovery_s == pytest.approx(9.5, abs=0.5)
+
+
+def test_who_leaves_for_good_meanwhile_is_not_waited_for() -> None:
+    assert struck(kill(LEADER), away_s=math.inf, state="drained").recovered_s is not None
+
+
+def test_who_is_held_by_another_strike_is_the_matter_of_that_one() -> None:
+    frozen = freeze("learner-2", at_s=1.0, duration_s=14.0)
+    assert struck(kill(LEADER), frozen, away_s=13.0).recovery_s == pytest.approx(2.0, abs=0.5)

@@ -1,0 +1,205 @@
+"""Manifests of experiments: the Role grants what the injector asks for, and Chaos Mesh is told of
+the same scenarios at the same times.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Any, Final
+
+import pytest
+import yaml
+
+from diloco_fleet.chaos.kubernetes import injector as kubernetes_injector
+from diloco_fleet.chaos.kubernetes.cluster import Cluster
+from diloco_fleet.chaos.kubernetes.fleet import KubernetesFleet, shares_processes
+from diloco_fleet.chaos.kubernetes.injector import KubernetesInjector
+from diloco_fleet.chaos.kubernetes.lease import LEASE
+from diloco_fleet.chaos.kubernetes.partition import CUT
+from diloco_fleet.chaos.scenario import FaultKind
+from diloco_fleet.chaos.scenario_file import SHIPPED, load_scenario
+from tests.support.chaos.bench import CUT as CUT_OFF
+from tests.support.chaos.bench import FREEZE, NO_REDIS
+from tests.support.chaos.fake_cluster import NOWHERE, FakeCluster
+from tests.support.deploy.manifests import build, require_builder
+
+COMPONENTS: Final = Path(__file__).parents[3] / "k8s" / "components"
+MESH: Final = COMPONENTS / "chaos" / "mesh"
+KINDS: Final = {
+    "container-kill": FaultKind.KILL,
+    "pod-failure": FaultKind.REDIS_LOSS,
+    "partition": FaultKind.PARTITION,
+    "bandwidth": FaultKind.BANDWIDTH,
+}
+BODIES: Final = {
+    "PodChaos": "podChaos",
+    "NetworkChaos": "networkChaos",
+    "StressChaos": "stressChaos",
+}
+
+
+def documents(path: Path) -> list[dict[str, Any]]:
+    return list(yaml.safe_load_all(path.read_text(encoding="utf-8")))
+
+
+def rules(folder: str, kind: str) -> list[dict[str, Any]]:
+    [role] = [x for x in documents(COMPONENTS / folder / "access.yaml") if x["kind"] == kind]
+    found: list[dict[str, Any]] = role["rules"]
+    return found
+
+
+def granted(rules: list[dict[str, Any]], verb: str, resource: str, group: str) -> bool:
+    return any(
+        verb in rule["verbs"] and resource in rule["resources"] and group in rule["apiGroups"]
+        for rule in rules
+    )
+
+
+def test_the_role_grants_whatever_is_asked_for() -> None:
+    found = rules("chaos", "Role")
+    wanted = [*kubernetes_injector._WATCHING, ("create", "pods/portforward", "")]
+    wanted += [x for rights in kubernetes_injector._RIGHTS.values() for x in rights]
+    assert [x for x in wanted if not granted(found, *x)] == []
+    [lease] = [
+        x["resourceNames"] for x in found if "get" in x["verbs"] and "leases" in x["resources"]
+    ]
+    assert lease == [LEASE]
+    nodes = rules("chaos-nodes", "ClusterRole")
+    assert all(granted(nodes, *right, "") for right in kubernetes_injector._OF_NODES)
+
+
+def test_policies_pass_over_the_label_by_which_pods_are_cut_off() -> None:
+    text = (COMPONENTS / "chaos" / "kustomization.yaml").read_text(encoding="utf-8")
+    assert f"{{key: {CUT}, operator: DoesNotExist}}" in text
+
+
+@pytest.fixture(scope="module")
+def builds() -> Callable[[str], list[dict[str, Any]]]:
+    """What folders of k8s/ come to."""
+    require_builder()
+    return build
+
+
+def lay_out(fake: FakeCluster, resources: list[dict[str, Any]]) -> None:
+    """Gives a cluster the workloads and policies of a build, and a pod for each of them."""
+    for kind in ("StatefulSet", "Job", "NetworkPolicy", "Pod"):
+        fake.objects[kind].clear()
+    for resource in resources:
+        if resource["kind"] in {"StatefulSet", "Job", "NetworkPolicy"}:
+            made = fake.add(resource["kind"], resource["metadata"]["name"])
+            made["spec"] = resource["spec"]
+    for kind, size in (("StatefulSet", "replicas"), ("Job", "completions")):
+        for name, found in fake.objects[kind].items():
+            for index in range(found["spec"].get(size, 1)):
+                pod = fake.start(name, index)
+                template = found["spec"]["template"]
+                pod["spec"] |= template["spec"]
+                pod["metadata"]["labels"] |= template["metadata"]["labels"]
+
+
+def test_the_shipped_fleet_is_known_by_its_names_and_what_it_writes_is_found(
+    fake: FakeCluster, cluster: Cluster, builds: Callable[[str], list[dict[str, Any]]]
+) -> None:
+    lay_out(fake, builds("tests/local-chaos"))
+    fleet = KubernetesFleet(cluster)
+    learners = {f"learner-{index}" for index in range(3)}
+    synchronizers = {"synchronizer-0", "synchronizer-1"}
+    assert fleet.names() == learners | synchronizers | {"redis", "evaluator"}
+    assert {fleet.port(name) for name in synchronizers} == {50051}
+    for name in fleet.names():
+        assert shares_processes(fleet.pod(name)), name
+    fleet.collect(fleet.names())
+    read = {command[-1].split(" in ")[1].partition(";")[0] for _, command in fake.executed}
+    journal, metrics = "/var/lib/diloco/state/journal.jsonl", "/var/lib/diloco/run/metrics/*.jsonl"
+    assert read == {journal, metrics}
+    assert len(fake.executed) == len(fleet.names()) - 1, "of all but Redis"
+
+
+@pytest.mark.parametrize(
+    ("folder", "refused"), [("overlays/local", True), ("tests/local-chaos", False)]
+)
+def test_the_component_lets_the_shipped_fleet_be_cut(
+    fake: FakeCluster,
+    cluster: Cluster,
+    builds: Callable[[str], list[dict[str, Any]]],
+    folder: str,
+    refused: bool,
+) -> None:
+    lay_out(fake, builds(folder))
+    striker = KubernetesInjector(cluster, NOWHERE)
+    assert ("k8s/components/chaos" in striker.refusal(CUT_OFF)) == refused
+    if not refused:
+        assert striker.refusal(FREEZE) == striker.refusal(NO_REDIS) == ""
+
+
+# -- Chaos Mesh -----------------------------------------------------------------------------------
+
+
+def workflow(name: str) -> tuple[str, dict[str, dict[str, Any]]]:
+    [found] = documents(MESH / f"{name}.yaml")
+    assert (found["kind"], found["metadata"]["name"]) == ("Workflow", name)
+    return found["spec"]["entry"], {x["name"]: x for x in found["spec"]["templates"]}
+
+
+def seconds(template: dict[str, Any]) -> int:
+    return int(template["deadline"].removesuffix("s"))
+
+
+def strikes(
+    templates: dict[str, dict[str, Any]], name: str, at_s: int = 0
+) -> Iterator[tuple[int, dict[str, Any]]]:
+    """Every strike of a template, with its time."""
+    template = templates[name]
+    kind = template["templateType"]
+    if kind in {"Serial", "Parallel"}:
+        for child in template["children"]:
+            yield from strikes(templates, child, at_s)
+            at_s += seconds(templates[child]) if kind == "Serial" else 0
+    elif kind != "Suspend":
+        yield at_s, template
+
+
+def what(template: dict[str, Any]) -> FaultKind:
+    if template["templateType"] == "StressChaos":
+        return FaultKind.FREEZE
+    return KINDS[template[BODIES[template["templateType"]]]["action"]]
+
+
+def test_every_shipped_scenario_has_its_manifest() -> None:
+    assert {path.stem for path in MESH.glob("*.yaml")} == set(SHIPPED)
+
+
+@pytest.mark.parametrize("name", SHIPPED)
+def test_a_manifest_strikes_at_the_times_of_its_scenario(name: str) -> None:
+    scenario = load_scenario(name)
+    entry, templates = workflow(name)
+    assert seconds(templates[entry]) == scenario.duration_s
+    found, by_chance = set(), set()
+    for at_s, template in strikes(templates, entry):
+        if template["templateType"] == "Schedule":
+            by_chance.add(float(template["schedule"]["schedule"].split()[1].removesuffix("s")))
+        else:
+            kind = what(template)
+            lasts = None if kind is FaultKind.KILL else float(seconds(template))
+            found.add((kind, float(at_s), lasts))
+    planned = {(x.fault, at_s, x.duration_s) for x in scenario.faults for at_s in x.at_s}
+    assert found == planned
+    assert by_chance == {x.mtbf_s for x in scenario.faults if x.mtbf_s is not None}
+
+
+@pytest.mark.parametrize("name", SHIPPED)
+def test_a_manifest_strikes_the_fleet_alone_and_has_an_end(name: str) -> None:
+    entry, templates = workflow(name)
+    used = {entry}
+    for template in templates.values():
+        assert seconds(template) > 0
+        used.update(template.get("children", ()))
+        body = template.get("schedule", template)
+        for key in set(BODIES.values()) & set(body):
+            targets = [body[key], *filter(None, [body[key].get("target")])]
+            for target in targets:
+                selector = target["selector"]
+                assert selector["namespaces"] == ["diloco"]
+                assert selector["labelSelectors"]["app.kubernetes.io/part-of"] == "decoupled-diloco"
+    assert used == set(templates)

@@ -1,0 +1,92 @@
+"""``diloco promote``: whom it asks, what it says first, and what it refuses."""
+
+from __future__ import annotations
+
+from contextlib import ExitStack
+from typing import Any
+
+import grpc
+import pytest
+
+from decoupled_diloco.errors import EXIT_USAGE, DilocoError, Reason
+from decoupled_diloco.v1 import admin_pb2 as pb
+from decoupled_diloco.v1 import types_pb2
+from tests.fleet.commands.test_operator_cli import Admin, diloco, refuse, served
+
+
+class Standby(Admin):
+    """A synchronizer that takes a word, or refuses it."""
+
+    def __init__(self, role: str = "following", refusal: DilocoError | None = None) -> None:
+        super().__init__(role)
+        self.refusal = refusal
+
+    def Promote(self, request: Any, context: Any) -> pb.PromoteResponse:  # noqa: N802
+        self.asked.append(request)
+        if self.refusal is not None:
+            refuse(context, self.refusal)
+        if self.slow and not request.preview:
+            self.slow -= 1
+            context.abort(grpc.StatusCode.DEADLINE_EXCEEDED, "")
+        claim = None if request.preview else types_pb2.LeadershipClaim(term=1_000_123)
+        return pb.PromoteResponse(
+            claim=claim, record_term=2, global_step=17, in_sync=False, silent_seconds=41.6,
+            tokens_merged={"dc-b-0": 12345, "dc-a-0": 7},
+        )  # fmt: skip
+
+
+def test_it_says_what_is_given_up_before_it_asks_for_anything() -> None:
+    standby = Standby()
+    with served(standby) as address:
+        shown = diloco("promote", "--lost-hub", "--address", address)
+        assert shown.exit_code == EXIT_USAGE, "nobody can be asked here"
+        assert [x.preview for x in standby.asked] == [True]
+        assert "from global step 17 of term 2: NOT all that was published" in shown.output
+        assert "42 s ago" in shown.output
+        assert "dc-a-0 7, dc-b-0 12,345" in shown.output
+        assert "every round that it merges after global step 17" in shown.output
+        standby.slow = 1
+        done = diloco("promote", "--lost-hub", "--yes", "--address", address)
+    assert done.exit_code == 0, done.output
+    assert "leads in term 1000123, from global step 17 on" in done.output
+    asked = [x for x in standby.asked if not x.preview]
+    assert all(x.lost_hub for x in asked)
+    assert len({x.request_id for x in asked}) == 1, "asked again, it is the same request"
+    assert len(asked) == 2
+
+
+def test_without_the_word_nobody_is_asked() -> None:
+    standby = Standby()
+    with served(standby) as address:
+        shown = diloco("promote", "--yes", "--address", address)
+    assert shown.exit_code == EXIT_USAGE
+    assert "--lost-hub" in shown.output
+    assert not standby.asked
+
+
+def test_a_refusal_is_passed_on() -> None:
+    with served(Standby(refusal=DilocoError(Reason.STORE_LOST, "no complete cut"))) as address:
+        shown = diloco("promote", "--lost-hub", "--yes", "--address", address)
+    assert shown.exit_code == DilocoError(Reason.STORE_LOST, "").exit_code
+    assert "STORE_LOST: no complete cut" in shown.output
+
+
+@pytest.mark.parametrize(
+    ("roles", "why"),
+    [
+        (("leading", "following"), "HUB_ANSWERS"),
+        (("following", "following"), "several answer"),
+        (("following",), ""),
+    ],
+)
+def test_of_several_the_only_standby_that_answers_is_meant(
+    roles: tuple[str, ...], why: str
+) -> None:
+    standbys = [Standby(role) for role in roles]
+    with ExitStack() as stack:
+        addresses = [stack.enter_context(served(x)) for x in standbys]
+        named = ",".join(("127.0.0.1:1", *addresses))
+        done = diloco("promote", "--lost-hub", "--yes", "--address", named)
+    assert (done.exit_code == 0) is not bool(why), done.output
+    assert why in done.output
+    assert any(x.asked for x in standbys) is not bool(why)

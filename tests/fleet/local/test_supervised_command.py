@@ -1,0 +1,200 @@
+"""How the supervisor reads the end of a user's command, with shell scripts as the commands."""
+
+from __future__ import annotations
+
+import dataclasses
+import json
+import os
+import signal
+import subprocess
+import sys
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+
+from decoupled_diloco.errors import Reason
+from diloco_fleet.local.attempt import Attempt
+from diloco_fleet.local.journal import FleetJournal
+from diloco_fleet.local.process import Process, RestartPolicy, State
+from diloco_fleet.local.supervisor import Bounds, Supervisor
+from diloco_fleet.run_files import read_fleet
+from tests.fleet.local.test_supervisor import SERVES, Fleet, gone, once, wait_until
+
+
+def record(kind, **values):
+    return f"echo '{json.dumps({'kind': kind, **values})}' >> metrics/{{name}}.jsonl; "
+
+
+TRAINS = record("joined") + record("step", local_step=7) + record("step", local_step=8)
+FINISHES = TRAINS + record("stop", finished=True, draining=False)
+LEAVES = TRAINS + record("stop", finished=False, draining=False)
+FOREVER = "while :; do sleep 0.02; done"
+STARTS_WORKER = "setsid sh -c 'echo $$ > new; mv new worker; exec sleep 300' & "
+
+
+@pytest.fixture
+def fleet(tmp_path):
+    return Fleet(tmp_path)
+
+
+def command(fleet, name, script):
+    return dataclasses.replace(fleet.spec(name, script), journal=fleet.files.metrics_of(name))
+
+
+def supervise(fleet, *scripts, is_complete=lambda: False, stop_when=lambda: False, **bounds):
+    with closing(FleetJournal(fleet.files.metrics_of("fleet"), fleet.said.append)) as journal:
+        supervisor = Supervisor(
+            files=fleet.files,
+            run_id="test",
+            address="127.0.0.1:1",
+            synchronizers=[fleet.spec("synchronizer", SERVES)],
+            evaluator=None,
+            learners=[command(fleet, f"learner-{n}", x) for n, x in enumerate(scripts)],
+            policy=RestartPolicy(max_wait_s=0.01),
+            bounds=Bounds(interval_s=0.01, **bounds),
+            journal=journal,
+            is_complete=is_complete,
+        )
+        return fleet.run(supervisor, once(stop_when))
+
+
+def states(fleet):
+    return [entry.state for entry in read_fleet(fleet.files.fleet).processes[1:]]
+
+
+@pytest.mark.parametrize(
+    ("script", "word", "exit_code", "state"),
+    [
+        (FINISHES, "complete", 0, "done"),
+        (LEAVES, "ended early", 0, "left"),
+        (TRAINS + record("stop", finished=False, draining=True), "drained", 143, "drained"),
+    ],
+)
+def test_the_journal_says_what_exit_code_0_means(fleet, script, word, exit_code, state):
+    outcome = supervise(fleet, script + "exit 0")
+    assert (outcome.word, outcome.exit_code, states(fleet)) == (word, exit_code, [state])
+    assert fleet.restarts() == {}
+
+
+def test_the_others_train_on_when_one_ends_by_itself(fleet):
+    waits = "until grep -q left metrics/fleet.jsonl; do sleep 0.02; done; "
+    assert supervise(fleet, LEAVES, waits + FINISHES).word == "complete"
+    assert states(fleet) == ["left", "done"]
+
+
+@pytest.mark.parametrize(
+    ("script", "words", "num_starts"),
+    [
+        ("echo hello", "without joining the fleet", 1),
+        ("echo 'KeyError: 3'; echo bye; exit 1", "before its first step: KeyError: 3", 2),
+        (TRAINS + "echo 'NameError: x'; exit 1", "three times after its step 2: NameError: x", 3),
+        (FINISHES + "echo 'OSError: full'; exit 1", "after the run was complete: OSError", 1),
+    ],
+)
+def test_a_hopeless_command_gives_one_error_with_its_output(fleet, script, words, num_starts):
+    outcome = supervise(fleet, "echo started; " + script)
+    assert (outcome.word, outcome.error.reason) == ("failed", Reason.COMMAND_FAILED)
+    assert words in outcome.error.message
+    assert outcome.log_tail.count("started") == 1, "the last start only"
+    assert fleet.files.log_of("learner-0").read_text().count("started") == num_starts
+
+
+def test_a_failure_after_the_last_step_fails_a_run_that_others_finished(fleet):
+    outcome = supervise(fleet, FINISHES, FINISHES + "exit 1")
+    assert outcome.word == "failed"
+    assert "learner-1" in outcome.error.message
+
+
+def test_an_error_of_the_library_keeps_its_reason(fleet):
+    line = "[rank0]: decoupled_diloco.errors.UsageError: LAYOUT_IMPOSSIBLE: no parameters"
+    outcome = supervise(fleet, f"echo '{line}'; exit 1")
+    assert outcome.error.reason is Reason.LAYOUT_IMPOSSIBLE
+
+
+def test_kills_and_failures_at_different_steps_are_restarted(fleet):
+    script = (
+        "echo >> starts; n=$(wc -l < starts); [ $n -lt 4 ] && kill -KILL $$; "
+        + record("step", local_step=0)
+        + """echo '{"kind": "step", "local_step": '$n'}' >> metrics/{name}.jsonl; """
+        + "[ $n -lt 8 ] && exit 1; "
+    )
+    assert supervise(fleet, script + FINISHES).word == "complete"
+    assert fleet.restarts() == {"learner-0": 7}
+
+
+def test_after_the_end_only_commands_that_still_train_are_stopped(fleet):
+    saves = FINISHES + "touch {name}.up; "
+    saves += "until grep -q stopped metrics/fleet.jsonl; do sleep 0.02; done"
+    answers = iter([False])
+    outcome = supervise(
+        fleet,
+        saves,
+        TRAINS + FOREVER,
+        is_complete=lambda: next(answers, fleet.up("learner-0")),
+        finish_s=0.1,
+    )
+    assert (outcome.word, states(fleet)) == ("complete", ["done", "stopped"])
+
+
+def test_rounds_that_a_restored_snapshot_gave_up_do_not_complete_the_run(fleet):
+    outcome = supervise(
+        fleet, SERVES, is_complete=lambda: True, stop_when=lambda: fleet.up("learner-0")
+    )
+    assert outcome.word == "drained"
+
+
+def test_a_command_that_does_not_join_is_pointed_out(fleet):
+    def is_pointed_out():
+        return any("learner-0 has not joined" in line for line in fleet.said)
+
+    assert supervise(fleet, FOREVER, stop_when=is_pointed_out, join_s=0).word == "drained"
+
+
+def test_the_tail_of_a_log_ends_before_the_summary_of_torchrun(tmp_path):
+    log = tmp_path / "log"
+    attempt = Attempt(log, None)
+    log.write_text(
+        "[rank1]: ValueError: mine\n"
+        "E1 torch/distributed/elastic/multiprocessing/api.py:9] failed (exitcode: 1) local_rank\n"
+        + "  frame\n" * 40
+        + "torch.distributed.elastic.multiprocessing.errors.ChildFailedError: \n"
+    )
+    assert attempt.last_error() == "ValueError: mine"
+
+
+def worker_of(folder):
+    wait_until((folder / "worker").exists, "the worker starts")
+    return int((folder / "worker").read_text())
+
+
+@pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGTERM])
+@pytest.mark.parametrize("by_pid", [False, True])
+def test_workers_in_other_sessions_end_with_the_command(fleet, number, by_pid):
+    spec = command(fleet, "learner-0", "echo $$ > pid; " + STARTS_WORKER + FOREVER)
+    process = Process(spec, RestartPolicy(), fleet.folder)
+    process.start(0.0)
+    worker = worker_of(fleet.folder)
+    assert process.pid == int((fleet.folder / "pid").read_text())
+    if by_pid:
+        os.kill(process.pid, number)
+    else:
+        process.stop(number)
+    wait_until(lambda: process.poll(1.0), "the command ends")
+    assert gone(worker)
+    assert process.exit_code == -number
+    assert process.state is (State.WAITING if by_pid else State.STOPPED)
+
+
+def test_workers_end_when_the_supervisor_is_killed(tmp_path):
+    script = (
+        "import sys, pathlib, tests.fleet.local.test_supervised_command as t\n"
+        "t.supervise(t.Fleet(pathlib.Path(sys.argv[1])), t.STARTS_WORKER + t.FOREVER)"
+    )
+    root = Path(__file__).parents[3]
+    with subprocess.Popen([sys.executable, "-c", script, str(tmp_path)], cwd=root) as parent:
+        try:
+            worker = worker_of(tmp_path)
+        finally:
+            parent.kill()
+    wait_until(lambda: gone(worker), "the worker dies")

@@ -1,0 +1,330 @@
+"""A fleet of real learners with a loop of their own, in one event loop: recorded, and replayed."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import dataclasses
+import itertools
+
+import pytest
+import torch
+from torch import nn
+
+from decoupled_diloco.codecs import AUTO_CODECS
+from decoupled_diloco.errors import DilocoError
+from decoupled_diloco.settings import RunSettings
+from decoupled_diloco.telemetry.platforms import this_platform
+from decoupled_diloco.v1.admin_pb2 import SetQuorumRequest
+from decoupled_diloco.v1.synchronizer_pb2 import InnerStep
+from decoupled_diloco.v1.tape_pb2 import TapeFrame
+from decoupled_diloco.v1.trace_pb2 import Begin, Trace, Traced, TraceEntry
+from decoupled_diloco.values.versions import Incarnation
+from diloco_fleet.replay.decisions import replay_decisions
+from diloco_fleet.replay.preparing import setup_for
+from diloco_fleet.replay.run import hash_of, replay
+from diloco_fleet.replay.script import Follow, script_of
+from diloco_fleet.replay.stats import stats_of
+from diloco_fleet.replay.traces import Who, put_together
+from learner_client import Learner, Runtime
+from learner_client.checkpoint.tracing import MOST_ENTRIES, Tracer
+from learner_client.model.inner_state import OptimizerState
+from learner_client.model.parameters import ModuleParameters
+from learner_client.train.optimizer import UncompiledAdamW
+from learner_client.transport import InMemoryTransport
+from synchronizer_server.core import events as ev
+from synchronizer_server.core.codec_choice import CodecChoice
+from synchronizer_server.core.pacing import Pace
+from synchronizer_server.leader.operators import OperatorDesk
+from synchronizer_server.membership.memory import MemoryMembership
+from synchronizer_server.node.assembly import Outside, assemble
+from synchronizer_server.runner import InlineRunner
+from synchronizer_server.service.synchronizer import SynchronizerService
+from synchronizer_server.store.memory import MemoryStore
+from synchronizer_server.tape.frames import PREAMBLE, Framer
+from synchronizer_server.tape.reader import Tape
+from synchronizer_server.tape.recording import BURST_BYTES, TapeOptions
+
+
+class Toy:
+    """A trainee."""
+
+    def __init__(self):
+        torch.manual_seed(0)
+        self.model = nn.Sequential(nn.Embedding(16, 8), nn.Linear(8, 8), nn.Linear(8, 16))
+        self.optimizer = UncompiledAdamW(self.model.parameters())
+        self.parameters = ModuleParameters(self.model)
+        self.inner_state = OptimizerState(self.model, self.optimizer)
+        self.data = torch.Generator()
+
+    def follow(self, entry):
+        if entry.HasField("shard"):
+            self.data.manual_seed(entry.shard.position)
+
+    def step(self, global_step):
+        tokens = torch.randint(0, 16, (8,), generator=self.data)
+        self.optimizer.param_groups[0]["lr"] = 1 / (50 + global_step)
+        self.optimizer.zero_grad()
+        nn.functional.cross_entropy(self.model(tokens), (tokens + 1) % 16).backward()
+        self.optimizer.step()
+        return 8
+
+
+class Bench:
+    """A synchronizer that records, and its learners."""
+
+    def __init__(self, stack):
+        self.stack, self.now, self.toys, self.learners = stack, 0.0, {}, {}
+
+    async def start(self, folder, is_full, **run):
+        outside = Outside(
+            store=MemoryStore(), membership=MemoryMembership(lambda: self.now),
+            tensors_runner=InlineRunner(), store_runner=InlineRunner(), clock=lambda: self.now,
+            tape=TapeOptions(
+                folder=folder, max_bytes=1 << 26, is_full=is_full, platform=this_platform()
+            ),
+        )  # fmt: skip
+        settings = RunSettings(num_learners=3, num_fragments=4, sync_interval=4, **run)
+        made = await assemble(settings, outside, max_staged_bytes=1 << 24)
+        self.engine, self.desk = made.engine, made.engine.parts.tape
+        self.service = SynchronizerService(made.engine, made.joins)
+        self.stack.callback(self.desk.close)
+        for seed, name in enumerate("abc"):
+            await self.join(name, seed)
+
+    async def join(self, name, seed, saved=None):
+        toy = self.toys.setdefault(name, Toy())
+        self.learners[name] = learner = Learner(
+            toy.model, learner_id=name, transport=lambda: InMemoryTransport(self.service),
+            runtime=Runtime.scripted(seed),
+        )  # fmt: skip
+        if saved:
+            learner.load_state_dict(saved)
+        await self.stack.enter_async_context(learner)
+        toy.data.manual_seed(seed)
+        learner.trace.shard(learner.shard, seed)
+
+    async def run(self, num_ticks, names="abc"):
+        for _ in range(num_ticks):
+            for name in names:
+                learner = self.learners[name]
+                learner.step(num_tokens=self.toys[name].step(learner.global_step))
+            for _ in range(2):
+                for _ in range(150):
+                    await asyncio.sleep(0)
+                self.now += 0.05
+                self.engine.handle(ev.Tick())
+
+
+@contextlib.asynccontextmanager
+async def bench_in(folder, *, is_full=False, **run):
+    async with contextlib.AsyncExitStack() as stack:
+        bench = Bench(stack)
+        await bench.start(folder, is_full, **run)
+        yield bench
+
+
+async def disturbed(folder, **run):
+    async with bench_in(folder, is_full=True, **run) as bench:
+        await bench.run(8)
+        await bench.desk.sync(bench.engine.tell)
+        await bench.run(8, "ab")
+        assert bench.learners["c"].trace.to_send().first > 0, "acknowledged"
+        exchange = bench.learners["c"]._exchange
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(exchange._pending, "take", list)  # its updates are late
+            await bench.run(4)
+        await bench.run(4)
+        exchange.leases_lost()
+        await bench.run(3)
+        exchange.granted(dataclasses.replace(exchange.grant, local_step=40))
+        bench.engine.handle(ev.RollBack(fragment=1, reason="a test"))
+        await bench.run(5)
+        saved = bench.learners["b"].state_dict()
+        await bench.learners["b"].aclose()
+        await bench.join("b", 7, saved)
+        await bench.run(6)
+        await bench.run(3, "")
+    return hash_of(x.digest for x in bench.engine.updates.versions())
+
+
+@pytest.fixture(scope="module")
+def recorded(tmp_path_factory):
+    folder = tmp_path_factory.mktemp("tape")
+    published = asyncio.run(disturbed(folder))
+    return Tape(folder), published
+
+
+@pytest.fixture
+def records(recorded):
+    return list(recorded[0])
+
+
+def round_of(records, step):
+    return next(x for x in records if x.round.global_step == step)
+
+
+def test_decisions_are_replayed_under_the_norm_rule_of_their_tape(tmp_path):
+    async def record():
+        async with bench_in(tmp_path, is_full=True) as bench:
+            bench.engine.core.state.norm_bound_follows = False  # as before the rule existed
+            await bench.run(24)
+            for toy in bench.toys.values():
+                toy.optimizer.register_step_pre_hook(
+                    lambda optimizer, *_: optimizer.param_groups[0].update(lr=30.0)
+                )
+            await bench.run(4)
+
+    asyncio.run(record())
+    records = list(Tape(tmp_path))
+    assert records[0].term.norm_bound_follows
+    with pytest.raises(DilocoError, match="NORM_BOUND"):
+        replay_decisions(records)
+    records[0].term.ClearField("norm_bound_follows")
+    assert replay_decisions(records).num_rounds > 16
+
+
+def test_a_disturbed_fleet_is_replayed_bit_for_bit(recorded):
+    tape, published = recorded
+    result, stats = replay(tape, Toy), stats_of(tape)
+    assert result.hash == result.recorded_hash == published
+    assert stats.num_rebased > 0
+    assert (stats.notes["rollback"], stats.recoveries) == (1, {"params": 3, "checkpoint": 1})
+    assert any(x.entry.discard for x in script_of(tape).actions if isinstance(x, Follow))
+    assert any(entry.renumber for x in tape for entry in x.trace.trace.entries)
+
+
+def test_error_feedback_is_replayed_and_brings_nothing_back_that_was_undone(tmp_path):
+    run = {"codec_up": "int4/16+zstd", "codec_down": "int4", "error_feedback": True}
+    published, tape = asyncio.run(disturbed(tmp_path, **run)), Tape(tmp_path)
+    assert replay(tape, Toy).hash == published
+    [undone] = [x.round.global_step for x in tape if x.round.HasField("rolled_back_to")]
+    pushes = [item for x in tape for item in x.round.contributions]
+    assert {x.has_feedback for x in pushes if x.base_step == undone} == {False}
+    with pytest.raises(DilocoError, match="REPLAY_DIVERGED: round 5 is the first"):
+        replay(tape, Toy, settings=dataclasses.replace(tape.settings, error_feedback=False))
+
+
+@pytest.mark.parametrize("optimizer", ["sgd", "heloco"])
+def test_other_outer_optimizers_are_replayed_across_stale_pushes_and_a_rollback(
+    tmp_path, optimizer
+):
+    published, tape = asyncio.run(disturbed(tmp_path, outer_optimizer=optimizer)), Tape(tmp_path)
+    assert replay(tape, Toy).hash == published
+    with pytest.raises(DilocoError, match="REPLAY_DIVERGED"):
+        replay(tape, Toy, settings=dataclasses.replace(tape.settings, outer_optimizer="nesterov"))
+
+
+def test_codecs_that_change_from_push_to_push_are_replayed(tmp_path, monkeypatch):
+    choices = itertools.cycle((*AUTO_CODECS, "int8"))
+    monkeypatch.setattr(CodecChoice, "choose", lambda *_: next(choices))
+    run = {"codec_up": "auto", "codec_down": "auto", "error_feedback": True}
+    published, tape = asyncio.run(disturbed(tmp_path, **run)), Tape(tmp_path)
+    assert replay(tape, Toy).hash == published
+    assert len(stats_of(tape).chosen_codecs) == 2 * len(AUTO_CODECS)
+
+
+def test_the_first_round_that_differs_is_named(records, tmp_path):
+    round_of(records, 6).round.contributions[0].weight *= 2
+    path = tmp_path / "x.tape"
+    path.write_bytes(PREAMBLE + Framer().frame(TapeFrame(records=records).SerializeToString()))
+    with pytest.raises(DilocoError, match="REPLAY_DIVERGED: round 6 is the first"):
+        replay(Tape(path), Toy)
+    assert replay(Tape(path), Toy, until=5).global_step == 5
+
+
+def test_what_cannot_be_replayed_is_refused_with_the_reason(recorded, records, tmp_path):
+    with pytest.raises(DilocoError, match="a loop of its own"):
+        setup_for(recorded[0], script_of(records), {}, (), tmp_path)
+    with pytest.raises(DilocoError, match=r"before round 7 .* --until 5"):
+        script_of(x for x in records if x.round.global_step != 6)
+    with pytest.raises(DilocoError, match=r"the trace of . .* ends at local step 3"):
+        script_of(x for x in records if x.trace.trace.local_step <= 3)
+    item = round_of(records, 6).round.contributions[0]
+    item.base_step += 4
+    with pytest.raises(DilocoError, match="contradicts its trace"):
+        script_of(records)
+    item.process = 0
+    with pytest.raises(DilocoError, match="earlier version"):
+        script_of(records)
+
+
+def test_the_core_decides_alike_in_virtual_time_and_another_core_does_not(records, monkeypatch):
+    assert replay_decisions(records).num_rounds == script_of(records).global_step > 20
+    with pytest.raises(DilocoError, match="--tape full"):
+        replay_decisions(x for x in records if not x.HasField("input"))
+    with pytest.raises(DilocoError, match="input 9 of term 1 is missing"):
+        replay_decisions(x for x in records if x.input.number != 9)
+    monkeypatch.setattr(Pace, "grace_s", lambda _: 0.0)
+    with pytest.raises(DilocoError, match="REPLAY_DIVERGED"):
+        replay_decisions(records)
+
+
+@pytest.mark.asyncio
+async def test_training_goes_on_without_a_disk_and_the_tape_catches_up(tmp_path):
+    async with bench_in(tmp_path / "away/tape") as bench:
+        await bench.run(4)
+        await bench.desk.sync(bench.engine.tell)
+        await bench.run(2)
+        assert bench.learners["a"].trace.to_send().first == 0, "not acknowledged"
+        (tmp_path / "away").mkdir()
+    assert replay(Tape(tmp_path), Toy).global_step >= 4
+
+
+@pytest.mark.asyncio
+async def test_a_hostile_learner_neither_bloats_the_tape_nor_spoils_it_for_others(tmp_path):
+    async with bench_in(tmp_path) as bench:
+        await bench.run(2, "ab")
+        life = bench.learners["c"].incarnation
+        for number in range(200):
+            process = bench.learners["a"].trace.process ^ number
+            junk = Trace(process=process, entries=[TraceEntry(begin=Begin(saved=b"x" * 50_000))])
+            bench.desk.told("c", life, junk)
+            bench.desk.told(f"stranger-{number}", life, junk)
+            bench.desk.reported("c", Incarnation(1, number), InnerStep(trace=junk))
+        await bench.learners["c"].aclose()
+        await bench.run(6, "ab")
+    stats = stats_of(Tape(tmp_path))
+    assert stats.num_bytes < BURST_BYTES + 20_000
+    assert stats.notes["omitted"] == 1
+    assert replay(Tape(tmp_path), Toy).global_step >= 4
+
+
+@pytest.mark.asyncio
+async def test_a_change_of_quorum_is_recorded_though_nothing_follows_from_it(tmp_path):
+    async with bench_in(tmp_path) as bench:
+        for number, quorum in enumerate((2, 2, 3)):
+            request = SetQuorumRequest(request_id=str(number), quorum=quorum)
+            await OperatorDesk(bench.engine).set_quorum(request)
+    assert [x.note.numbers["quorum"] for x in Tape(tmp_path) if x.note.kind == "quorum"] == [2, 3]
+
+
+def test_a_schedule_of_settings_takes_effect_at_its_round(recorded):
+    tape = recorded[0]
+    other = dataclasses.replace(tape.settings, outer_learning_rate=0.1)
+    with pytest.raises(DilocoError, match="round 6 is the first that differs"):
+        replay(tape, Toy, settings=lambda step: tape.settings if step < 6 else other)
+
+
+def test_a_saved_state_brings_what_its_process_never_got_onto_the_tape():
+    first, second = Tracer(), Tracer()
+    first.is_wanted = second.is_wanted = True
+    first.begin(None)
+    sent = first.to_send()
+    first.acknowledged(Traced(process=first.process, num_entries=1))
+    first.stepped()
+    first.discarded()
+    first.acknowledged(Traced(process=second.process, num_entries=2))
+    second.begin(first.saved())
+    known = put_together([("a", sent), ("a", second.to_send())])[Who("a", first.process)]
+    assert ([x.discard for x in known.entries], known.local_step) == ([False, True], 1)
+
+
+def test_a_trace_that_nobody_wants_is_not_sent_and_stays_bounded():
+    tracer = Tracer()
+    for _ in range(2 * MOST_ENTRIES):
+        tracer.discarded()
+    assert tracer.to_send() is None
+    tracer.is_wanted = True
+    kept = tracer.to_send()
+    assert 2 * MOST_ENTRIES - kept.first == len(kept.entries) <= MOST_ENTRIES

@@ -1,0 +1,84 @@
+"""What the answer to one push changes about the next."""
+
+from __future__ import annotations
+
+import pytest
+import torch
+
+from decoupled_diloco.codecs import Stager
+from decoupled_diloco.errors import Reason
+from tests.support.learner.learner_kit import (
+    NAME,
+    local_vector,
+    make_learner,
+    make_model,
+    make_settings,
+    train,
+)
+from tests.support.learner.scripted_synchronizer import ScriptedSynchronizer
+from tests.support.synchronizer.fake_learner import until
+
+pytestmark = pytest.mark.asyncio
+
+
+async def push(service, learner, model, global_step: int) -> None:
+    """Trains a step, and has fragment 1 pulled and answered."""
+    before = sum(learner.status.pushes.values())
+    learner._exchange.scheduled(global_step - 1, (1,))
+    train(model)
+    learner.step(num_tokens=4)
+    await until(lambda: service.steps)
+    service.pull(NAME, global_step, 1)
+    await until(lambda: sum(learner.status.pushes.values()) > before)
+
+
+async def test_after_a_push_that_failed_a_slow_link_can_show_progress(monkeypatch):
+    service, model = ScriptedSynchronizer(make_settings()), make_model()
+    offsets, add = [], Stager.add
+    async with make_learner(service, model) as learner:
+        monkeypatch.setattr("learner_client.sync.push_messages.SMALL_CHUNK_BYTES", 10)
+        monkeypatch.setattr(Stager, "add", lambda *x: offsets.append(x[1]) or add(*x))
+        for global_step, answer in ((1, Reason.NO_PROGRESS), (5, None), (9, None)):
+            service.answer_pushes_with = answer
+            await push(service, learner, model, global_step)
+    assert offsets == [0, 0, 10, 0]
+    assert len(service.pushes) == 2
+
+
+@pytest.mark.parametrize("reason", ["", Reason.DUPLICATE])
+async def test_a_residual_is_kept_only_of_the_very_push_that_was_merged(reason, monkeypatch):
+    settings = make_settings(codec_up="int4", error_feedback=True)
+    service, model = ScriptedSynchronizer(settings), make_model()
+    plain = service._answer
+
+    def answer(header, stager):
+        response = plain(header, stager)
+        response.reason = reason
+        return response
+
+    async with make_learner(service, model) as learner:
+        monkeypatch.setattr(service, "_answer", answer)
+        await push(service, learner, model, 1)
+        before = learner.status.num_updates
+        service.publish(1, 1, torch.ones_like(local_vector(learner, 1)))
+        await until(lambda: learner.status.num_updates > before)
+        learner.step(num_tokens=4)
+        await push(service, learner, model, 5)
+    assert [x.header.has_feedback for x in service.pushes] == [False, not reason]
+
+
+async def test_a_push_waits_for_a_copy_that_is_under_way(monkeypatch):
+    class Late:
+        device = torch.device("cpu")
+
+        def to_host(self, flat, out):
+            out.fill_(torch.nan)
+            return lambda: out.copy_(flat)
+
+    service, model = ScriptedSynchronizer(make_settings(codec_up="fp32")), make_model()
+    async with make_learner(service, model) as learner:
+        monkeypatch.setattr(learner._parameters, "_side", Late())
+        monkeypatch.setattr(torch.Tensor, "pin_memory", torch.Tensor.clone)
+        base = local_vector(learner, 1)
+        await push(service, learner, model, 1)
+        assert torch.equal(service.pushes[0].vector, base - local_vector(learner, 1))

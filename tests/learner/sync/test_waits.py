@@ -1,0 +1,67 @@
+"""A learner that waits says why, and `wait_synced` says whether it has caught up."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+
+import grpc.aio
+import pytest
+import torch
+
+from learner_client import DilocoError, Learner, Reason, wait_for_settings
+from learner_client.transport.tasks import cancel
+from tests.support.learner.learner_kit import NAME, local_vector, make_model, train
+from tests.support.learner.scripted_synchronizer import until
+from tests.support.learner.served_synchronizer import served
+
+
+def test_wait_synced_brings_what_an_outage_held_back_and_keeps_other_progress():
+    model = make_model()
+    with served() as running, Learner(model, address=running.address, learner_id=NAME) as learner:
+        service = running.service
+        assert learner.wait_synced(60)
+        assert not learner.wait_synced(0.05, global_step=1)
+        running.away()
+        running.wait(lambda: not learner.status.online)
+        assert not learner.wait_synced(0.05)
+        train(model)
+        progress = local_vector(learner, 2)
+        running.do(lambda: service.publish(1, 1, torch.ones_like(service.published[1][1])))
+        running.back()
+        assert learner.wait_synced(60)
+        version, vector = service.published[1]
+        assert learner.global_version == version
+        assert torch.equal(local_vector(learner, 1), vector)
+        assert torch.equal(local_vector(learner, 2), progress)
+
+
+def test_wait_synced_raises_what_no_waiting_heals():
+    model = make_model()
+    with served() as running, Learner(model, address=running.address, learner_id=NAME) as learner:
+        running.away()
+        running.service.refuses["Report"] = DilocoError(Reason.FENCED, "another one has this id")
+        running.back()
+        with pytest.raises(DilocoError, match="another one"):
+            learner.wait_synced(60, global_step=1)
+
+
+@pytest.mark.asyncio
+@pytest.mark.parametrize("num_ports", [1, 2])
+async def test_a_port_of_something_else_is_named_in_a_warning_with_the_remedy(num_ports, caplog):
+    caplog.set_level(logging.WARNING, "learner_client")
+    server = grpc.aio.server()
+    addresses = [f"127.0.0.1:{server.add_insecure_port('127.0.0.1:0')}" for _ in range(num_ports)]
+    await server.start()
+    why = f"{addresses[0]} is no synchronizer"
+    joining = asyncio.create_task(
+        Learner(make_model(), address=addresses, learner_id=NAME).__aenter__()
+    )
+    try:
+        await until(lambda: why in caplog.text, 60)
+        assert "give the --address" in caplog.text
+        with pytest.raises(DilocoError, match=why):
+            await asyncio.to_thread(wait_for_settings, addresses, timeout_s=60)
+    finally:
+        await cancel(joining)
+        await server.stop(0)

@@ -1,0 +1,101 @@
+"""How it is found out why no connection comes about: nobody is asked, held up or kept for it."""
+
+from __future__ import annotations
+
+import contextlib
+import gc
+import select
+import socket
+import struct
+import threading
+from pathlib import Path
+
+import pytest
+
+from decoupled_diloco.errors import DilocoError, Reason
+from decoupled_diloco.security import handshake
+from decoupled_diloco.security.credentials import PLAINTEXT
+from decoupled_diloco.security.handshake import Examiner
+from decoupled_diloco.security.identity import Role
+from tests.support.tls_files import Authority, lock_key, passwords_given
+
+
+def test_a_connection_that_is_reset_at_once_is_no_tls_and_is_closed(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """Where a link breaks in the instant it is looked at; what stayed open would be warned of."""
+    connect = socket.create_connection
+
+    def reset(address: tuple[str, int], timeout_s: float) -> socket.socket:
+        plain = connect(address, timeout_s)
+        there, _ = listener.accept()
+        there.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+        there.close()
+        select.select([plain], [], [], timeout_s)
+        return plain
+
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        monkeypatch.setattr(socket, "create_connection", reset)
+        address = "127.0.0.1", listener.getsockname()[1]
+        error = DilocoError(Reason.UNAVAILABLE, "failed to connect: Socket closed")
+        assert Examiner(address, PLAINTEXT).explain_now(error) is error
+    gc.collect()
+
+
+def test_who_says_little_at_a_time_is_not_listened_to_for_ever(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """All calls to that address wait for what is found out."""
+    monkeypatch.setattr(handshake, "TIMEOUT_S", 0.3)
+    is_left = threading.Event()
+
+    def trickle() -> None:
+        there, _ = listener.accept()
+        # Who hangs up with a byte unread resets the connection.
+        with there, contextlib.suppress(ConnectionError):
+            there.sendall(bytes.fromhex("1603034000"))  # a record of 16 KiB begins
+            while not select.select([there], [], [], 0.05)[0] or there.recv(1 << 16):
+                there.sendall(b"\0")
+        is_left.set()
+
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        thread = threading.Thread(target=trickle, daemon=True)
+        thread.start()
+        error = DilocoError(Reason.UNAVAILABLE, "failed to connect: Socket closed")
+        address = "127.0.0.1", listener.getsockname()[1]
+        assert Examiner(address, PLAINTEXT).explain_now(error) is error
+        thread.join(30)
+    assert is_left.is_set()
+
+
+def test_nobody_is_asked_for_the_password_of_a_key_that_came_later(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The files that are looked into may be others than those that are in use."""
+    security = Authority(tmp_path).security(Role.LEARNER, "learner-0")
+    assert security.key is not None
+    lock_key(security.key)
+    passwords = passwords_given(monkeypatch)
+    error = DilocoError(Reason.UNAVAILABLE, "failed to connect: Socket closed")
+    assert Examiner(("127.0.0.1", 1), security).explain_now(error) is error
+    assert passwords == [""], "None would ask on the terminal"
+
+
+@pytest.mark.asyncio
+async def test_what_was_found_is_an_error_of_its_own_each_time(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """One that is raised keeps the frames that it goes through, and all that they hold."""
+    monkeypatch.setattr(handshake, "_speaks_tls", lambda host, port: True)
+    examiner = Examiner(("127.0.0.1", 1), PLAINTEXT)
+    error = DilocoError(Reason.UNAVAILABLE, "failed to connect: Socket closed")
+    first, second = await examiner.explain(error), await examiner.explain(error)
+    assert first.reason is second.reason is Reason.TLS_FAILED
+    assert str(first) == str(second)
+    assert first is not second
+
+
+def test_a_cut_link_is_not_blamed_on_tls() -> None:
+    """gRPC calls connecting a handshake, too."""
+    error = DilocoError(Reason.UNAVAILABLE, "failed to connect: tcp handshaker shutdown")
+    assert Examiner(("127.0.0.1", 1), PLAINTEXT).explain_now(error) is error

@@ -1,0 +1,217 @@
+"""Messages that are almost right, to every RPC of every service: the long form.
+
+A synchronizer leads in its own process, behind gRPC on loopback, with three honest learners and six
+strangers who are all asked for the same round. Sequences of messages that would be right in the
+name of a stranger, operator, standby, owner or somebody who looks are changed field by field (by
+their descriptors), byte by byte and in their order, and sent. After every batch of them nothing
+may have changed that they have no right to: term and lease, committed step, versions, K, the
+honest learners; who is known beside them has asked to join. Then the honest learners answer, and
+their round has to be committed. Half of the calls come in plaintext, as from nobody in particular,
+who may say anything; half by TLS with the certificate of a learner, operator, standby or viewer:
+the right one, or another. What operators ask is done where it is right, so it has batches of
+its own, in which K and rounds may change.
+
+Exit code 1 at the first fault: an answer of INTERNAL, an error in the log, no answer in 20 s, a
+change of what stands, a call that is not refused because of who makes it, a round that does not go
+on, streams, calls, owners or recoveries held after their peers have gone, memory that grows. It
+names seed and batches: the same again with --seed, and --first where their world began. Memory is
+judged of the synchronizer's process alone; that of its callers is printed beside it.
+
+    make proof-fuzz                                      # 1,000,000 messages
+    make proof-fuzz ARGS="--messages 2000 --seed 7"
+"""
+
+from __future__ import annotations
+
+import asyncio
+import gc
+import multiprocessing
+import platform
+import sys
+import tempfile
+import time
+from concurrent.futures import FIRST_EXCEPTION, ProcessPoolExecutor, wait
+from contextlib import closing
+from dataclasses import dataclass
+from pathlib import Path
+from statistics import linear_regression
+
+import click
+import grpc.aio
+
+from tests.support.fuzz.batches import BATCHES_PER_WORLD, Aim, FaultError, Tally, fuzz_world
+from tests.support.fuzz.callers import Certificates
+from tests.support.fuzz.calls import OK, WENT
+from tests.support.fuzz.leader import HONEST, AnyLeader, LeaderApart, errors_logged
+from tests.support.fuzz.sequences import BUILDERS
+
+MAX_GROWTH_WITHIN_MB = 24.0
+"""In one world, after its first batches: it is sent some megabytes, and keeps names of learners."""
+
+MAX_GROWTH_MB = 32.0
+MAX_GROWTH_PER_WORLD_MB = 0.25
+"""By which a synchronizer may grow from its second world on; a world has 5,000 calls. gRPC itself
+keeps some 300 bytes of a write that fails because its peer has gone."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Share:
+    """What one process sends.
+
+    Attributes:
+        messages: how many.
+        seed: of everything that is drawn; with it and its number a batch is what it is.
+        first: batch to begin with; each world has the `BATCHES_PER_WORLD` from one on.
+        stride: from the beginning of one world to that of the next, in worlds.
+    """
+
+    messages: int
+    seed: int
+    first: int = 0
+    stride: int = 1
+
+
+async def fuzz(share: Share, leader: AnyLeader, aim: Aim | None = None) -> Tally:
+    """Sends so many messages; with an aim, one world's at most (see `fuzz_world`).
+
+    Raises:
+        FaultError: at the first fault, with seed and batch.
+    """
+    tally, began = Tally(), time.monotonic()
+    with errors_logged() as log, tempfile.TemporaryDirectory(prefix="proof-fuzz-") as name:
+        folder, first = Path(name), share.first
+        certificates = Certificates(folder)
+        while (missing := share.messages - tally.messages.total()) > 0:
+            parent = multiprocessing.parent_process()
+            if parent is not None and not parent.is_alive():
+                raise FaultError("nobody waits for the outcome any more")
+            path = folder / str(first)
+            path.mkdir()
+            tally.add(
+                await fuzz_world(
+                    leader,
+                    path,
+                    certificates,
+                    seed=share.seed,
+                    first=first,
+                    messages=missing,
+                    log=log,
+                    aim=aim,
+                )
+            )
+            check_memory(tally.memory_mb, tally.grown_mb)
+            first += BATCHES_PER_WORLD * share.stride
+            sent, seconds = tally.messages.total(), time.monotonic() - began
+            print(
+                f"{sent} of {share.messages}, {seconds:.0f} s, {tally.memory_mb[-1]:.0f} MiB",
+                file=sys.stderr,
+            )
+            if aim:
+                break
+    return tally
+
+
+def run_share(share: Share) -> Tally:
+    """Sends a share to a synchronizer in a process of its own; as `fuzz`."""
+    gc.freeze()  # or full collections walk through torch's modules
+    with closing(LeaderApart()) as leader:
+        return asyncio.run(fuzz(share, leader))
+
+
+def fuzz_in_processes(whole: Share, processes: int) -> list[Tally]:
+    """Sends so many messages from several processes, which take turns at the worlds.
+
+    Returns:
+        What each of them counts.
+
+    Raises:
+        FaultError: at the first fault in any of them; the others are ended.
+        BrokenProcessPool: where one has died.
+    """
+    shares = [
+        Share(
+            messages=-(-whole.messages // processes), seed=whole.seed,
+            first=whole.first + i * BATCHES_PER_WORLD, stride=processes,
+        )
+        for i in range(processes)
+    ]  # fmt: skip
+    context = multiprocessing.get_context("spawn")
+    with ProcessPoolExecutor(processes, mp_context=context) as pool:
+        futures = [pool.submit(run_share, x) for x in shares]
+        done, under_way = wait(futures, return_when=FIRST_EXCEPTION)
+        if under_way:
+            for process in multiprocessing.active_children():
+                process.terminate()
+            return [x.result() for x in done]
+        return [x.result() for x in futures]
+
+
+def check_memory(memory: list[float], within: list[float]) -> None:
+    """Refuses a process that grows, within a world, or from its second world on: all are alike.
+
+    Raises:
+        FaultError: where it does.
+    """
+    if max(within, default=0.0) > MAX_GROWTH_WITHIN_MB:
+        raise FaultError(f"memory grew by {max(within):.0f} MiB within a world: {within}")
+    for worlds, now in enumerate(memory[2:], start=1):
+        grown = now - memory[1]
+        if grown > MAX_GROWTH_MB + MAX_GROWTH_PER_WORLD_MB * worlds:
+            raise FaultError(f"memory has grown by {grown:.0f} MiB: {memory}")
+
+
+def show(tallies: list[Tally]) -> None:
+    """Prints the counts of all processes together, and the memory of each."""
+    tally = Tally()
+    for one in tallies:
+        tally.add(one)
+    print(
+        f"{tally.messages.total()} messages in {tally.answers.total()} calls, {tally.batches} "
+        f"batches, {tally.rounds} rounds of {len(HONEST)} honest learners between them"
+    )
+    for rpc in BUILDERS:
+        words = {w: n for (name, w), n in tally.answers.items() if name == rpc}
+        order = sorted(words, key=lambda w: (w not in {OK, WENT}, -words[w]))
+        told = ", ".join(f"{w} {words[w]}" for w in order)
+        print(f"{rpc:18}{tally.messages[rpc]:>9}  {told}")
+    roles = ", ".join(f"{who} {n}" for who, n in tally.callers.most_common())
+    print(f"calls by who made them: {roles}")
+    for one in tallies:
+        print(_memory("a synchronizer's process", one.memory_mb))
+        print("  grown within each: " + " ".join(f"{x:.1f}" for x in one.grown_mb))
+        print(_memory("the process that calls it", one.callers_mb))
+
+
+def _memory(whose: str, memory_mb: list[float]) -> str:
+    """Memory after each world, and its slope once the process is warm."""
+    text = f"{whose}, resident MiB after each world: " + " ".join(f"{x:.1f}" for x in memory_mb)
+    late = memory_mb[len(memory_mb) // 2 :]
+    if len(late) < 3:
+        return text
+    slope = linear_regression(range(len(late)), late).slope
+    return f"{text}\n  slope over the second half: {slope:+.3f} MiB a world"
+
+
+@click.command(help=__doc__)
+@click.option("--messages", default=1_000_000, show_default=True, help="how many")
+@click.option("--seed", default=0, show_default=True, help="of everything that is drawn")
+@click.option("--first", default=0, show_default=True, help="batch to begin with")
+@click.option("--processes", default=2, show_default=True, help="that send them")
+def main(messages: int, seed: int, first: int, processes: int) -> None:
+    whole = Share(messages=messages, seed=seed, first=first)
+    began = time.monotonic()
+    try:
+        tallies = fuzz_in_processes(whole, processes)
+    except FaultError as fault:
+        print(fault)
+        sys.exit(1)
+    show(tallies)
+    print(
+        f"seed {seed}, {processes} processes, {time.monotonic() - began:.0f} s, "
+        f"Python {platform.python_version()}, grpcio {grpc.__version__}"
+    )
+    print("no fault")
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,265 @@
+"""Re-introduces known faults into the shipped code; a simulated fleet must notice each of them.
+
+Run as a script: ``python tests/simulation/simulation_mutants.py [name ...]``. One process imports
+what is heavy and forks once per mutant; the child imports the mutated source and simulates until an
+invariant breaks.
+"""
+
+from __future__ import annotations
+
+import gc
+import importlib.abc
+import importlib.machinery
+import importlib.util
+import os
+import sys
+import tempfile
+import traceback
+from dataclasses import dataclass
+from pathlib import Path
+from types import ModuleType
+
+ROOT = Path(__file__).parents[2]
+PACKAGES = ("synchronizer_server", "learner_client", "diloco_fleet")
+MOST_SEEDS = 600
+
+
+@dataclass(frozen=True, slots=True)
+class Mutant:
+    """A fault: in ``module``, ``before`` becomes ``after``; ``also`` where two layers guard."""
+
+    name: str
+    module: str
+    before: str
+    after: str
+    also: tuple[tuple[str, str, str], ...] = ()
+
+    @property
+    def edits(self) -> tuple[tuple[str, str, str], ...]:
+        return ((self.module, self.before, self.after), *self.also)
+
+
+SEEDS = {
+    "a_report_is_consumed_twice": 0,
+    "watch_by_number": 30,
+    "publish_before_acknowledged": 0,
+    "a_stale_standby_takes_over": 6,
+    "a_seeded_run_is_seeded_again": 0,
+    "the_seed_is_marked_before_it_is_released": 9,
+    "the_term_comes_from_an_erased_lease_store": 75,
+    "the_residual_is_forgotten_at_a_restart": 0,
+    "the_momentum_of_a_standby_is_forgotten": 0,
+    "the_base_is_corrected_twice": 4,
+    "the_base_is_not_corrected": 4,
+    "acceptance_is_undone_by_fencing": 6,
+    "acknowledged_before_persisted": 0,
+    "a_delayed_write_undoes_a_later_one": 55,
+    "serves_before_in_sync_is_written": 33,
+    "a_lower_term_leads_on": 8,
+    "a_fenced_incarnation_contributes": 122,
+    "counters_run_on_after_acceptance": 0,
+    "merged_work_is_merged_again": 1,
+    "rounds_commit_out_of_order": 0,
+    "an_incarnation_is_granted_twice": 0,
+    "a_late_grant_creates_an_unused_incarnation": 3,
+}
+"""A seed that catches each mutant; one without an entry is caught by a directed scenario.
+
+A change to the code may shift the timing of every seed. The scenarios are then tried, and after
+them the first `MOST_SEEDS` seeds; this script prints the seed to enter here.
+"""
+
+SERVER = "synchronizer_server"
+CORE, MEMBERSHIP = f"{SERVER}.core", f"{SERVER}.membership"
+MUTANTS = (
+    Mutant("a_report_is_consumed_twice", f"{CORE}.scheduler",
+           "            learner.asked_step = learner.local_step\n", ""),
+    Mutant("watch_by_number", "synchronizer_server.fragments.updates",
+           "        if held == shelf.version:\n",
+           "        if held is not None and held.global_step >= shelf.version.global_step:\n"),
+    Mutant("lineage_by_number", f"{CORE}.lineage",
+           "        if version.digest == chain[-1].digest:\n",
+           "        if version.global_step >= chain[-1].global_step:\n"),
+    Mutant("publish_before_acknowledged", f"{CORE}.replication",
+           "        if missing:\n", "        if False:\n"),
+    Mutant("a_stale_standby_takes_over", f"{MEMBERSHIP}.memory_lease",
+           "    return server.in_sync is None or standby_id in server.in_sync", "    return True",
+           also=((f"{CORE}.election", "        if self.store_id not in seen.in_sync:\n",
+                  "        if False:\n"),)),
+    Mutant("a_seeded_run_is_seeded_again", f"{CORE}.seeding",
+           "        if state.seeded or state.seed_persisting or state.seed_forbidden:\n",
+           "        if state.seed_persisting:\n",
+           also=((f"{CORE}.seeding",
+                  "        if state.seeded or state.seed_persisting:\n"
+                  "            return Reason.ALREADY_MERGED\n", ""),)),
+    Mutant("an_empty_synchronizer_seeds", f"{SERVER}.leader.joining",
+           "        if merged and request.run_id and not state.seed_forbidden:\n",
+           "        if False:\n",
+           also=((f"{SERVER}.node.assembly",
+                  "        await _check_not_lost(membership, settings.run_id)\n",
+                  "        pass\n"),)),
+    Mutant("the_seed_is_marked_before_it_is_released", f"{SERVER}.leader.round_work",
+           "            persisted = await self._parts.committer.persist_seed()\n",
+           "            persisted = await self._parts.committer.persist_seed()\n"
+           "            await self.mark_seeded()\n",
+           also=((f"{SERVER}.node.node", "forget=is_lost and leadership.core.is_alone", "forget=False"),
+                 (f"{SERVER}.leader.joining", "            self._engine.store_lost.set()\n", ""),
+                 (f"{MEMBERSHIP}.memory_lease",
+                  "(standby_id,) if server.in_sync is None else server.in_sync",
+                  "(standby_id,)"))),
+    Mutant("the_term_comes_from_an_erased_lease_store", f"{CORE}.election",
+           "return max(stored, self.highest.term, self._led_term)", "return 0 * stored"),
+    Mutant("the_residual_is_forgotten_at_a_restart", "synchronizer_server.store.memory",
+           "        return self._tip, {p: tensors.clone() for p, tensors in "
+           "self._fragments.items()}\n",
+           "        return self._tip, {p: FragmentState(published=t.published, "
+           "residual=0 * t.residual, momentum=t.momentum) for p, t in self._fragments.items()}\n"),
+    Mutant("the_momentum_of_a_standby_is_forgotten", "synchronizer_server.store.memory",
+           "        self._highest_term = record.term\n"
+           "        self._fragments.update({p: tensors.clone() for p, tensors in "
+           "changed.items()})\n",
+           "        self._highest_term = record.term\n"
+           "        self._fragments.update({p: FragmentState.seeded(t.published) for p, t in "
+           "changed.items()})\n"),
+    Mutant("the_base_is_corrected_twice", "synchronizer_server.fragments.tensors",
+           "            vector = combine(torch.add, vector, shift)\n",
+           "            vector = combine(torch.add, vector, shift)\n"
+           "            vector = combine(torch.add, vector, shift)\n"),
+    Mutant("the_base_is_not_corrected", "synchronizer_server.fragments.tensors",
+           "            vector = combine(torch.add, vector, shift)\n",
+           "            pass\n"),
+    Mutant("acceptance_is_undone_by_fencing", f"{CORE}.pushes",
+           "        for round_ in self.state.rounds:\n"
+           "            if learner_id in round_.pending:\n",
+           "        for round_ in self.state.rounds:\n"
+           "            round_.accepted.pop(learner_id, None)\n"
+           "            if learner_id in round_.pending:\n"),
+    Mutant("acknowledged_before_persisted", f"{SERVER}.replication.follower",
+           "        await self._runner.submit(lambda: self._install(transfer))\n", "",
+           also=((f"{SERVER}.replication.follower",
+                  "        await _write(call, pb.ReplicateRequest(ack=ack))\n",
+                  "        await _write(call, pb.ReplicateRequest(ack=ack))\n"
+                  "        await self._runner.submit(lambda: self._install(transfer))\n"),)),
+    Mutant("a_delayed_write_undoes_a_later_one", f"{MEMBERSHIP}.memory_lease",
+           "            if server.in_sync_revision > revision:\n", "            if False:\n"),
+    Mutant("serves_before_in_sync_is_written", f"{CORE}.replication",
+           "        if is_told or self.mode == \"off\" or not self.expects_standby:\n",
+           "        if True:\n"),
+    Mutant("a_lower_term_leads_on", f"{CORE}.election",
+           "        if self.role is Role.LEADING and holder.term > self.term:\n",
+           "        if False:\n"),
+    Mutant("a_fenced_incarnation_contributes", f"{CORE}.synchronizer",
+           '            self._desk.drop_learner(event.learner_id, Reason.FENCED, '
+           '"a later incarnation joined")\n', "",
+           also=((f"{CORE}.roster", "        if known.incarnation > incarnation:\n",
+                  "        if False:\n"),
+                 (f"{CORE}.roster", "learner is not None and learner.incarnation == incarnation",
+                  "learner is not None"))),
+    Mutant("counters_run_on_after_acceptance", "learner_client.core.learner_core",
+           "        self.counters.reset(stamp.fragment, stamp.totals)\n", "        pass\n"),
+    Mutant("merged_work_is_merged_again", f"{CORE}.pushes",
+           "        if lineage.contributed_since(key.fragment, key.learner_id, event.base):",
+           "        if False:"),
+    Mutant("rounds_commit_out_of_order", f"{CORE}.scheduler",
+           "            and round_ is self.state.rounds[0]\n", ""),
+    Mutant("an_incarnation_is_granted_twice", f"{CORE}.roster",
+           "return Incarnation(term, 1 + max(number, ", "return Incarnation(term, max(1, number, "),
+    Mutant("a_late_grant_creates_an_unused_incarnation", f"{MEMBERSHIP}.memory",
+           "            if known.number >= proposed.number and known != proposed:\n"
+           "                return known\n",
+           "            higher = 1 + max(known.number, proposed.number - 1)\n"
+           "            proposed = Incarnation(proposed.term, higher)\n",
+           also=((f"{SERVER}.leader.joining",
+                  "            if known == proposed:\n                return proposed\n",
+                  "            return known\n"),)),
+    Mutant("a_lost_request_to_clear_in_sync_is_not_repeated", f"{CORE}.election",
+           "        return [Forget(self._forget_term)]\n", "        return []\n"),
+    Mutant("a_standby_claims_the_term_that_it_only_followed", f"{SERVER}.election.leadership",
+           "self._bidder.claim(term, of_nobody=True)", "self._bidder.claim(term)"),
+)  # fmt: skip
+
+
+class _Mutated(importlib.abc.MetaPathFinder, importlib.machinery.SourceFileLoader):
+    """Finds one module, and loads its mutated source."""
+
+    def __init__(self, module: str, mutant: Mutant) -> None:
+        path = ROOT.joinpath(*module.split(".")).with_suffix(".py")
+        super().__init__(module, str(path))
+        self._source = path.read_text()
+        for where, before, after in mutant.edits:
+            if where == module:
+                assert self._source.count(before) == 1, f"{mutant.name}: the source has changed"
+                self._source = self._source.replace(before, after)
+
+    def find_spec(self, fullname, path, target=None):
+        if fullname != self.name:
+            return None
+        return importlib.util.spec_from_loader(fullname, self, origin=self.path)
+
+    def exec_module(self, module: ModuleType) -> None:
+        exec(compile(self._source, self.path, "exec"), module.__dict__)
+
+
+def run(mutant: Mutant) -> str:
+    """Simulates in a fork until something fails; returns what did, or "" if the mutant survives."""
+    with tempfile.NamedTemporaryFile() as output:
+        child = os.fork()
+        if child == 0:
+            try:
+                text, code = _first_failure(mutant), 0
+            except BaseException:
+                text, code = traceback.format_exc(), 1
+            Path(output.name).write_text(text)
+            os._exit(code)
+        _, status = os.waitpid(child, 0)
+        text = Path(output.name).read_text()
+        assert status == 0, f"{mutant.name}: {text}"
+        return text
+
+
+def _first_failure(mutant: Mutant) -> str:
+    assert not any(name.startswith(PACKAGES) for name in sys.modules), "imported before"
+    for module in {edit[0] for edit in mutant.edits}:
+        sys.meta_path.insert(0, _Mutated(module, mutant))
+    from diloco_fleet.simulation.oracle import BeyondGuaranteesError
+    from diloco_fleet.simulation.run import run_seed
+    from tests.simulation.simulation_scenarios import SCENARIOS
+
+    first = SEEDS.get(mutant.name)
+    attempts = [] if first is None else [(run_seed, first)]
+    attempts += [(scenario, 0) for scenario in SCENARIOS]
+    attempts += [(run_seed, seed) for seed in range(MOST_SEEDS)]
+    for simulate, seed in attempts:
+        try:
+            simulate(seed)
+        except BeyondGuaranteesError:
+            continue
+        except Exception as error:
+            what = str(error).partition("\n")[0]
+            return f"{simulate.__name__}({seed}): {type(error).__name__}: {what[:120]}"
+    return ""
+
+
+def main(names: list[str]) -> int:
+    """Prints one line per mutant; returns 1 where one survives."""
+    sys.path[:0] = [str(ROOT / "protos"), str(ROOT)]
+    import grpc  # noqa: F401  heavy: once for all forks
+    import torch  # noqa: F401
+
+    import decoupled_diloco.layout  # noqa: F401
+
+    gc.freeze()  # or every fork searches them, and copies their pages
+    survivors = 0
+    for mutant in MUTANTS:
+        if names and mutant.name not in names:
+            continue
+        failure = run(mutant)
+        survivors += not failure
+        sys.stdout.write(f"{'caught  ' if failure else 'SURVIVES'} {mutant.name}: {failure}\n")
+        sys.stdout.flush()
+    sys.stdout.write(f"{survivors} survive\n")
+    return 1 if survivors else 0
+
+
+if __name__ == "__main__":
+    raise SystemExit(main(sys.argv[1:]))

@@ -1,0 +1,214 @@
+"""Directed scenarios for sequences of faults that drawn seeds meet too rarely.
+
+Each must converge with the shipped code, and catches a mutant in simulation_mutants.py.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import itertools
+import random
+from dataclasses import replace
+
+from decoupled_diloco.v1.admin_pb2 import PromoteRequest
+from decoupled_diloco.v1.admin_pb2_grpc import AdminServiceStub
+from diloco_fleet.simulation.convergence import check_convergence
+from diloco_fleet.simulation.faults import Faults, Profile
+from diloco_fleet.simulation.fleet import Fleet
+from diloco_fleet.simulation.learner import SimulatedLearner
+from diloco_fleet.simulation.loop import Process
+from diloco_fleet.simulation.run import draw_settings, running
+from synchronizer_server.core.election import TERM_GAP
+
+LIMIT_S = 120.0
+FOREVER_S = 1e6
+
+
+class DirectedFleet(Fleet):
+    """A fleet whose only faults are those of the test."""
+
+    def until(self, is_done):
+        assert self.scheduler.run(self.scheduler.now + LIMIT_S, is_done), self.describe()
+
+    def publish_rounds(self, number=3):
+        target = self.oracle.num_rounds_published + number
+        self.until(lambda: self.oracle.num_rounds_published >= target)
+
+    def until_healthy(self):
+        """Returns the leader, then the standbys."""
+        self.publish_rounds()
+        self.until(self.is_healthy)
+        return sorted(self.synchronizers, key=lambda x: x is not self.leader())
+
+    def wait(self, seconds):
+        self.scheduler.run(self.scheduler.now + seconds)
+
+    def partition(self, side, other_side, seconds=FOREVER_S):
+        for here, there in itertools.product(side, other_side):
+            self.network.cut(here.name, there.name, seconds)
+
+    def promote(self, standby):
+        """Forces the promotion of a standby that is partitioned from the hub."""
+
+        async def request():
+            await asyncio.sleep(2 * self.settings.lease_timeout_s)
+            admin = AdminServiceStub(self.environment.rpc.open_channel(standby.address))
+            await admin.Promote(PromoteRequest(lost_hub=True, request_id="promote"))
+
+        self.oracle.has_forced_promotion = True
+        operator = Process(self.scheduler, "operator")
+        operator.start()
+        operator.spawn(request())
+        self.until(lambda: standby.engine is not None)
+
+    def converge(self):
+        """Ends all faults and returns the versions that were lost."""
+        Faults(self, random.Random(0), Profile.CALM).stop()
+        return check_convergence(self)
+
+
+@contextlib.contextmanager
+def directed_fleet(seed, num_synchronizers=2, **settings):
+    rng = random.Random(seed)
+    drawn = replace(draw_settings(rng, Profile.CALM), **{"replication": "one", **settings})
+    fleet = DirectedFleet(drawn, num_synchronizers, rng)
+    with running(fleet):
+        yield fleet
+
+
+def an_empty_store_wins_and_its_request_to_clear_in_sync_is_lost(seed):
+    """It learns from a learner that it lacks the run, and must let the former leader back in."""
+    with directed_fleet(seed) as fleet:
+        leader, standby = fleet.until_healthy()
+        fleet.oracle.has_overlapping_faults = True
+        standby.kill()
+        fleet.oracle.on_store_destroyed(standby.identity.store_id)
+        standby.replace_disk()
+        fleet.partition([leader], [standby])
+        standby.start()
+        fleet.wait(0.2)  # it reads the leader's term from the lease store
+        leader.kill()
+        fleet.lease_store.erase()
+        delays = [FOREVER_S]
+        fleet.lease_store.extra_delay_s = lambda _, command: (
+            delays.pop() if command == "release" and delays else 0.0
+        )
+        fleet.until(lambda: not delays)
+        assert fleet.lease_store.data.in_sync == {standby.identity.store_id}
+        assert not fleet.converge()
+
+
+def a_restarted_standby_brings_a_forced_term_to_the_hub(seed):
+    """Its store knows the term but not its leader, who must not be deposed by the news."""
+    with directed_fleet(seed, 3) as fleet:
+        leader, promoted, standby = fleet.until_healthy()
+        hub = [leader, fleet.lease_store]
+        fleet.partition(hub, [promoted, standby, *fleet.learners])
+        fleet.promote(promoted)
+        fleet.until(lambda: fleet.tip_of(standby) > (TERM_GAP, 0))
+        standby.kill()
+        fleet.partition([standby], [promoted])
+        fleet.partition([standby], hub, seconds=0.0)
+        standby.start()
+        fleet.until(lambda: not leader.is_leader)
+        fleet.partition([leader], [promoted], seconds=0.0)
+        fleet.wait(5.0)
+        assert promoted.is_leader, "the forced leader was deposed"
+        assert not fleet.converge()
+
+
+def a_learner_pushes_against_a_lost_version(seed):
+    """It comes from the hub with versions of a higher number, and its updates are delayed."""
+    with directed_fleet(seed, num_learners=2) as fleet:
+        leader, promoted = fleet.until_healthy()
+        fleet.partition([leader, fleet.lease_store, *fleet.learners], [promoted])
+        fleet.promote(promoted)
+        fleet.publish_rounds(2 * fleet.settings.num_fragments)
+        delays = [2.0] * len(fleet.learners)
+
+        def delay_first_updates(name):
+            if name == "WatchResponse.header:after" and delays:
+                fleet.network.transfer_s = next_transfer_s
+
+        def next_transfer_s():
+            del fleet.network.transfer_s
+            return delays.pop()
+
+        promoted.on_point = delay_first_updates
+        fleet.network.heal()
+        fleet.wait(10.0)
+        assert fleet.converge(), "the hub's rounds after the fork are lost"
+
+
+def all_synchronizers_restart_on_an_erased_lease_store(seed):
+    """Only the stores remember the last term, and the next one must be higher."""
+    with directed_fleet(seed) as fleet:
+        fleet.until_healthy()
+        for synchronizer in fleet.synchronizers:
+            synchronizer.kill()
+        fleet.lease_store.erase()
+        assert not fleet.converge()
+
+
+def the_winner_loses_the_lease_store_before_it_writes_in_sync(seed):
+    """The former leader still counts as in sync, so no round may be published without it."""
+    with directed_fleet(seed, lease_timeout_s=4.0) as fleet:
+        leader, standby = fleet.until_healthy()
+
+        def partition(name):
+            if name == "begin_term:after":
+                fleet.partition([standby], [fleet.lease_store])
+
+        standby.on_point = partition
+        leader.kill()
+        fleet.wait(10.0)
+        assert not fleet.converge()
+
+
+def a_delayed_write_names_a_standby_that_has_died_since(seed):
+    """It arrives after the write that removed the standby again, and must be refused."""
+    with directed_fleet(seed, lease_timeout_s=4.0) as fleet:
+        leader, standby = fleet.until_healthy()
+        standby.kill()
+        fleet.until(lambda: fleet.lease_store.data.in_sync == {leader.identity.store_id})
+        delays = [6.5]
+        fleet.lease_store.extra_delay_s = lambda _, command: (
+            delays.pop() if command == "set_in_sync" and delays else 0.0
+        )
+        standby.start()
+        fleet.until(lambda: not delays)
+        standby.kill()
+        fleet.wait(9.0)
+        assert not fleet.converge()
+
+
+def a_learner_is_replaced_during_its_push(seed):
+    """The payload arrives in time, but from an incarnation that is fenced by then."""
+    with directed_fleet(seed, num_learners=2, push_floor_s=2.0) as fleet:
+        fleet.until_healthy()
+        learner = fleet.learners[0]
+        successor = SimulatedLearner(
+            fleet.environment, learner.learner_id, learner.step_s, name="successor"
+        )
+
+        def replace_learner(name):
+            if name == "PushRequest.header:after" and not successor.is_alive:
+                learner.freeze(0.5)
+                successor.start()
+
+        learner.on_point = replace_learner
+        fleet.until(lambda: not learner.is_alive)
+        fleet.learners[0] = successor
+        assert not fleet.converge()
+
+
+SCENARIOS = (
+    all_synchronizers_restart_on_an_erased_lease_store,
+    a_learner_is_replaced_during_its_push,
+    a_delayed_write_names_a_standby_that_has_died_since,
+    the_winner_loses_the_lease_store_before_it_writes_in_sync,
+    an_empty_store_wins_and_its_request_to_clear_in_sync_is_lost,
+    a_restarted_standby_brings_a_forced_term_to_the_hub,
+    a_learner_pushes_against_a_lost_version,
+)

@@ -1,0 +1,154 @@
+"""Fleets of many chips in virtual time: both modes agree, and each fault costs what it should."""
+
+from __future__ import annotations
+
+import math
+import random
+from dataclasses import replace
+
+import pytest
+
+from decoupled_diloco.errors import UsageError
+from decoupled_diloco.settings import RunSettings
+from diloco_fleet.simulation.scale import hub, learner, skipping
+from diloco_fleet.simulation.scale.baselines import BASELINES, all_reduce_s
+from diloco_fleet.simulation.scale.model import FleetModel
+from diloco_fleet.simulation.scale.simulate import Outcome, simulate
+from learner_client.state import exchange
+from synchronizer_server.node import assembly
+
+CALM = FleetModel(mtbi=math.inf, duration=400.0, params=1e9)
+RUN = RunSettings()
+
+
+def play(run: RunSettings = RUN, **changes) -> Outcome:
+    return simulate(replace(CALM, **changes), run, mode="exact")
+
+
+def random_fleet(seed: int) -> tuple[FleetModel, RunSettings]:
+    pick = random.Random(seed).choice
+    count = pick([1, 2, 3, 5, 8])
+    model = FleetModel(
+        seed=seed, duration=pick([1.0, 200.0, 300.0]), chips=pick([1e4, 6e5, 2.4e6]),
+        step=pick([2.0, 2.0, 1.3]), elastic=pick([True, True, False]), params=pick([1e6, 1e9, 5e9]),
+        step_jitter=pick([0, 0, 0.2]), speed_spread=pick([0.0, 0.5]), stragglers=pick([0, 0, 1]),
+        latency=pick([1e-4, 0.02, 0.25]), commit=pick([0.0, 0.1, 2.0, 5.0]),
+    )  # fmt: skip
+    run = RunSettings(
+        num_learners=count, quorum=pick([1, 1, count, (count + 1) // 2]), overlap=pick([1, 2, 3]),
+        grace=pick([True, True, False]), num_fragments=pick([6, 24]), grace_min=pick([0.0, 0.25]),
+        sync_interval=pick([12, 24, 48]), total_global_steps=pick([0, 0, 40]),
+    )  # fmt: skip
+    return model, run
+
+
+def test_the_cores_are_those_of_server_and_client() -> None:
+    assert hub.SynchronizerCore is assembly.SynchronizerCore
+    assert learner.LearnerCore is exchange.LearnerCore
+
+
+def test_skipping_decides_as_the_cores_do_or_says_that_it_cannot(monkeypatch) -> None:
+    monkeypatch.setattr(skipping, "_REPORTS_AT_ONCE", 100)
+    num_skipped = num_declined = 0
+    for seed in range(80):
+        outcome = simulate(*random_fleet(seed))
+        if outcome.effort.mode == "skip":
+            assert outcome == simulate(*random_fleet(seed), mode="exact"), seed
+            num_skipped += 1
+            num_declined += bool(outcome.merging.dropped)
+        else:
+            assert outcome.effort.why_exact
+    assert 40 <= num_skipped < 80
+    assert num_declined
+
+
+def test_sixteen_learners_on_millions_of_chips_can_be_skipped() -> None:
+    fleet = FleetModel(chips=2.4e6, duration=600.0), RunSettings(num_learners=16)
+    assert simulate(*fleet, mode="skip") == simulate(*fleet, mode="exact")
+
+
+def test_what_cannot_be_skipped_is_refused_with_the_reason() -> None:
+    with pytest.raises(UsageError, match="cannot be skipped: leaders die"):
+        simulate(replace(CALM, failover_every=100.0), RUN, mode="skip")
+
+
+def test_undisturbed_everybody_takes_part_and_sends_the_model_once_in_h_steps() -> None:
+    outcome = play()
+    assert (outcome.merging.participation, outcome.merging.measured_h) == (1.0, 24.0)
+    assert outcome.num_steps == 4 * 200
+    assert outcome.up_bits_per_s == pytest.approx(4 * 16e9 / 48, rel=0.01)
+    assert outcome.down_bits_per_s == outcome.up_bits_per_s
+
+
+def test_a_straggler_holds_merging_up_only_where_the_quorum_needs_it() -> None:
+    free, held = (play(replace(RUN, quorum=k), stragglers=1) for k in (1, 4))
+    assert free.merging.measured_h == pytest.approx(24, abs=0.5)
+    assert held.merging.measured_h == pytest.approx(72, abs=0.5)
+    assert free.num_steps == held.num_steps
+
+
+@pytest.mark.parametrize(("link", "loss"), [(1e9 / 6, 0.0), (1e9 / 4.8, 0.2)])
+def test_half_the_bandwidth_needed_halves_the_merges_and_costs_no_step(link, loss) -> None:
+    outcome = play(link=link, loss=loss, duration=800.0)
+    assert outcome.merging.measured_h == pytest.approx(48, rel=0.1)
+    assert outcome.availability.goodput == 1.0
+
+
+def test_a_fail_over_pauses_merging_and_longer_without_redis_but_never_training() -> None:
+    plain, worse = (play(failover_every=100.0, redis_loss_every=x) for x in (math.inf, 1.0))
+    assert plain.num_failovers > 0
+    assert RUN.lease_timeout_s < plain.merging.longest_gap_s < 20 < worse.merging.longest_gap_s
+    assert plain.num_steps == worse.num_steps == play().num_steps
+
+
+def test_scavenged_learners_recover_from_peers_and_contribute_at_night_only() -> None:
+    outcome = play(scavenged=2, day=100.0, night=100.0)
+    assert [from_peer for _, from_peer in outcome.recoveries] == [True] * 4
+    assert outcome.recoveries[0][0] == pytest.approx(96e9 / (10e9 - 16e9 / 48), abs=0.2)
+    assert outcome.merging.contributors[6] == pytest.approx(2 * 90 / 2, abs=4)
+    assert outcome.availability.goodput == pytest.approx(1 - 4 * 10 / 2000, abs=0.002)
+
+
+def test_inner_state_that_takes_more_than_h_rounds_is_given_up() -> None:
+    [(seconds, from_peer)] = play(scavenged=1, day=50.0, night=1e3, link=1e9).recoveries
+    assert not from_peer
+    assert seconds == pytest.approx(48 + 3 * 25 * 2, abs=4)
+
+
+@pytest.mark.parametrize("seed", range(10))
+def test_all_faults_at_once_are_decided_by_the_seed(seed: int) -> None:
+    model, run = random_fleet(seed)
+    model = replace(
+        model, duration=300.0, crash_every=100.0, restart=5.0, failover_every=60.0, loss=0.1,
+        redis_loss_every=200.0, scavenged=2, day=30.0, night=50.0, slowdown_every=100.0,
+    )  # fmt: skip
+    outcome = simulate(model, run)
+    assert outcome == simulate(model, run) != simulate(replace(model, seed=-1), run)
+    assert outcome.merging.num_contributions <= outcome.num_steps
+    assert min(outcome.merging.contributors, default=run.quorum) >= run.quorum
+
+
+def test_a_thousand_learners_take_part() -> None:
+    outcome = play(RunSettings(num_learners=1000), duration=5.0)
+    assert outcome.merging.contributors == {1000: 2}
+
+
+def test_blocking_methods_pay_for_what_they_cannot_overlap() -> None:
+    model = replace(CALM, duration=2e4)
+    reduce_s = all_reduce_s(model, 16e9, 4)
+    assert reduce_s == pytest.approx(1.5 * 1.6 + 6 * 0.02)
+    goodput = [method(model, RUN).goodput for method in BASELINES.values()]
+    data_parallel = 2 / (2 / 3 + reduce_s)
+    assert goodput == pytest.approx([data_parallel] * 2 + [48 / (48 + reduce_s), 1], abs=0.001)
+
+
+@pytest.mark.parametrize("name", BASELINES)
+def test_blocking_methods_step_at_the_pace_of_the_slowest(name: str) -> None:
+    model = replace(CALM, duration=2e4, stragglers=1, params=1.0, latency=1e-6)
+    assert BASELINES[name](model, RUN).goodput == pytest.approx((1 + 3 / 3) / 4, abs=0.005)
+
+
+def test_the_less_a_method_waits_the_less_failures_cost_it() -> None:
+    model, run = FleetModel(chips=1.2e6, duration=1e4, params=1.0), RunSettings(num_learners=8)
+    rigid, elastic, synchronous, streaming = (x(model, run).goodput for x in BASELINES.values())
+    assert rigid < elastic < streaming < synchronous < simulate(model, run).availability.goodput

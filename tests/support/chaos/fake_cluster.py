@@ -1,0 +1,386 @@
+"""The API of a cluster of a few dictionaries, over HTTP, for the real client. Pods that are ended
+are made anew at once.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import threading
+from collections import Counter
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any
+
+import yaml
+from aiohttp import WSMsgType, web
+
+from diloco_fleet.chaos.kubernetes.cluster import Cluster
+from tests.support.chaos.fake_exec import Answer, break_off, tell
+
+NAMESPACE = "diloco"
+NOWHERE = ("127.0.0.1:9", "127.0.0.1:9")
+"""Addresses at which no synchronizer listens."""
+PART_OF = {"app.kubernetes.io/part-of": "decoupled-diloco"}
+INDEX = "batch.kubernetes.io/job-completion-index"
+
+Object = dict[str, Any]
+
+PLURALS = {
+    "pods": "Pod",
+    "jobs": "Job",
+    "statefulsets": "StatefulSet",
+    "networkpolicies": "NetworkPolicy",
+    "leases": "Lease",
+    "nodes": "Node",
+}
+
+
+def component(role: str) -> dict[str, str]:
+    return {**PART_OF, "app.kubernetes.io/component": role}
+
+
+class FakeCluster:
+    """A namespace with two synchronizers, three learners and Redis on two nodes.
+
+    Attributes:
+        objects: by kind and name.
+        executed: pod and command of everything that was run in a pod.
+        held_up: pods that a disruption budget keeps where they are.
+        forbidden: what nobody may do: verb and resource.
+        refused: verb and resource of requests that fail, with their status.
+        answers: what a program answers in a pod, by a word of its command.
+        asked: method and path of every request.
+    """
+
+    def __init__(self) -> None:
+        self.objects: dict[str, dict[str, Object]] = {kind: {} for kind in PLURALS.values()}
+        self.executed: list[tuple[str, list[str]]] = []
+        self.held_up: set[str] = set()
+        self.forbidden: set[tuple[str, str]] = set()
+        self.refused: dict[tuple[str, str], int] = {}
+        self.answers: dict[str, Callable[[str], Answer]] = {}
+        self.asked: list[str] = []
+        self.ports: dict[str, int] = {}
+        self.lives: Counter[str] = Counter()
+        self._version = 0
+        for node in ("node-a", "node-b"):
+            self.add("Node", node, spec={})
+        self.workload("StatefulSet", "synchronizer", "synchronizer", 2)
+        self.workload("StatefulSet", "redis", "redis", 1)
+        self.workload("Job", "learner", "learner", 3)
+        for index in range(2):
+            self.start("synchronizer", index, node=f"node-{'ab'[index]}")
+        self.start("redis", 0, node="node-b")
+        for index in range(3):
+            self.start("learner", index, node=f"node-{'aab'[index]}")
+
+    # -- what there is ----------------------------------------------------------------------------
+
+    def add(self, kind: str, name: str, **values: Any) -> Object:
+        self._version += 1
+        made = {"metadata": {"name": name, "labels": {}}, **values}
+        made["metadata"] |= {"uid": f"uid-{self._version}", "resourceVersion": str(self._version)}
+        self.objects[kind][name] = made
+        return made
+
+    def workload(self, kind: str, name: str, role: str, number: int) -> None:
+        size = "replicas" if kind == "StatefulSet" else "completions"
+        template = {"metadata": {"labels": component(role)}}
+        self.add(kind, name, spec={size: number, "template": template}, status={})
+
+    def start(self, workload: str, index: int, node: str = "node-a", suffix: str = "") -> Object:
+        kind = "Job" if workload in self.objects["Job"] else "StatefulSet"
+        labels = self.objects[kind][workload]["spec"]["template"]["metadata"]["labels"]
+        role = labels["app.kubernetes.io/component"]
+        name = f"{workload}-{index}{'-' if kind == 'Job' else ''}{suffix}"
+        if kind == "Job":
+            self.lives[workload] += 1
+            name += f"x{self.lives[workload]}"
+        env = [
+            {"name": "DILOCO_RUN_DIR", "value": "/run/diloco"},
+            {"name": "DILOCO_JOURNAL", "value": "/state/journal.jsonl"},
+        ]
+        pod = self.add(
+            "Pod",
+            name,
+            spec={
+                "nodeName": node,
+                "hostname": f"{workload}-{index}",
+                "shareProcessNamespace": role != "redis",
+                "containers": [
+                    {
+                        "name": role,
+                        "env": env if role != "redis" else [],
+                        "ports": [{"name": "grpc", "containerPort": 50051}],
+                    }
+                ],
+            },
+            status={
+                "phase": "Running",
+                "containerStatuses": [{"name": role, "restartCount": 0, "state": {"running": {}}}],
+            },
+        )
+        meta = pod["metadata"]
+        meta["labels"] = labels | ({INDEX: str(index)} if kind == "Job" else {})
+        meta["ownerReferences"] = [{"kind": kind, "name": workload, "controller": True}]
+        meta["creationTimestamp"] = f"2026-01-01T00:00:{self._version % 60:02d}Z"
+        return pod
+
+    def pod(self, hostname: str) -> Object:
+        """The pod of a workload's index, as it is now."""
+        [found] = [x for x in self.objects["Pod"].values() if x["spec"]["hostname"] == hostname]
+        return found
+
+    def marks(self) -> set[str]:
+        """Every object that chaos has marked or made."""
+        return {
+            f"{kind} {name}"
+            for kind, named in self.objects.items()
+            for name, found in named.items()
+            if any("chaos" in key for key in found["metadata"]["labels"])
+        }
+
+    def end(self, hostname: str) -> None:
+        """A pod is gone, and nobody makes it anew."""
+        del self.objects["Pod"][self.pod(hostname)["metadata"]["name"]]
+
+    def renew(self, pod: Object) -> None:
+        """A pod is gone, and its workload makes it anew."""
+        del self.objects["Pod"][pod["metadata"]["name"]]
+        [owner] = pod["metadata"]["ownerReferences"]
+        index = int(pod["spec"]["hostname"].rpartition("-")[2])
+        if owner["kind"] == "Job" or self.replicas(owner["name"]) > index:
+            self.start(owner["name"], index)
+
+    def replicas(self, name: str) -> int:
+        return int(self.objects["StatefulSet"][name]["spec"]["replicas"])
+
+    def scaled(self, name: str) -> None:
+        """A StatefulSet has another size."""
+        there = {x["spec"]["hostname"]: x for x in self.objects["Pod"].values()}
+        wanted = {f"{name}-{index}" for index in range(self.replicas(name))}
+        for hostname, pod in there.items():
+            owner = pod["metadata"]["ownerReferences"][0]["name"]
+            if owner == name and hostname not in wanted:
+                del self.objects["Pod"][pod["metadata"]["name"]]
+        for hostname in wanted - set(there):
+            self.start(name, int(hostname.rpartition("-")[2]))
+
+    # -- what is asked ----------------------------------------------------------------------------
+
+    def handle(self, method: str, path: str, query: dict[str, str], body: Any) -> Object:
+        parts = path.strip("/").split("/")
+        if "selfsubjectaccessreviews" in parts:
+            wanted = body["spec"]["resourceAttributes"]
+            name = "/".join(filter(None, (wanted["resource"], wanted.get("subresource", ""))))
+            return {"status": {"allowed": (wanted["verb"], name) not in self.forbidden}}
+        plural = next(part for part in parts if part in PLURALS)
+        kind, rest = PLURALS[plural], parts[parts.index(plural) + 1 :]
+        failing = self.refused.get((method, plural))
+        if failing is not None:
+            raise RefusedError(failing, f"{plural} say no")
+        if not rest:
+            return self._create(kind, body) if method == "POST" else self._list(kind, query)
+        return self._of_one(method, kind, rest, body)
+
+    def _create(self, kind: str, body: Object) -> Object:
+        name = body["metadata"]["name"]
+        if name in self.objects[kind]:
+            raise RefusedError(409, f"{name} already exists")
+        made = self.add(kind, name)
+        made |= {key: value for key, value in body.items() if key != "metadata"}
+        made["metadata"] |= body["metadata"]
+        return made
+
+    def _list(self, kind: str, query: dict[str, str]) -> Object:
+        selector = [x for x in query.get("labelSelector", "").split(",") if x]
+        found = [
+            x
+            for x in self.objects[kind].values()
+            if all(_selects(x["metadata"]["labels"], part) for part in selector)
+        ]
+        return {"items": found}
+
+    def _of_one(self, method: str, kind: str, rest: list[str], body: Any) -> Object:
+        name = rest[0]
+        found = self.objects[kind].get(name)
+        if found is None:
+            raise RefusedError(404, f"{name} not found")
+        if rest[1:] == ["eviction"]:
+            self._check(found, body.get("deleteOptions") or {})
+            if name in self.held_up:
+                raise RefusedError(
+                    429, "Cannot evict pod as it would violate the disruption budget."
+                )
+            self.renew(found)
+        elif method == "DELETE":
+            self._check(found, body or {})
+            if kind == "Pod":
+                self.renew(found)
+            else:
+                del self.objects[kind][name]
+        elif method == "PUT":
+            self._check(found, {"preconditions": body["metadata"]})
+            self._version += 1
+            self.objects[kind][name] = body
+            body["metadata"]["resourceVersion"] = str(self._version)
+            return dict(body)
+        elif method == "PATCH":
+            _merge(found, body)
+            if kind == "StatefulSet":
+                self.scaled(name)
+        return found
+
+    @staticmethod
+    def _check(found: Object, options: Object) -> None:
+        for key, wanted in (options.get("preconditions") or {}).items():
+            if key in {"uid", "resourceVersion"} and found["metadata"][key] != wanted:
+                raise RefusedError(409, f"{key} is another one")
+
+    def execute(self, name: str, command: list[str]) -> Answer:
+        self.executed.append((name, command))
+        text = " ".join(command)
+        for word, answer in self.answers.items():
+            if word in text:
+                return answer(name)
+        pod = self.objects["Pod"][name]
+        if "KILL" in command:
+            if pod["metadata"]["ownerReferences"][0]["kind"] == "Job":
+                self.renew(pod)
+            else:
+                pod["status"]["containerStatuses"][0]["restartCount"] += 1
+            return 137, ""  # the shell is killed with its container
+        if "STOP" in command or "CONT" in command:
+            pod["frozen"] = "STOP" in command
+        return 0, ""
+
+
+class RefusedError(Exception):
+    """The API says no."""
+
+    def __init__(self, status: int, message: str) -> None:
+        super().__init__(message)
+        self.status = status
+
+
+def _selects(labels: dict[str, str], part: str) -> bool:
+    key, equals, value = part.partition("=")
+    return labels.get(key) == value if equals else key in labels
+
+
+def _merge(into: Object, patch: Object) -> None:
+    for key, value in patch.items():
+        if value is None:
+            into.pop(key, None)
+        elif isinstance(value, dict):
+            _merge(into.setdefault(key, {}), value)
+        else:
+            into[key] = value
+
+
+class _Server:
+    """Serves a fake cluster."""
+
+    def __init__(self, fake: FakeCluster) -> None:
+        self._fake = fake
+
+    async def answer(self, request: web.Request) -> web.StreamResponse:
+        parts = request.path.split("/")
+        self._fake.asked.append(f"{request.method} {request.path}")
+        if parts[-1] in {"exec", "portforward"} and parts[-2] not in self._fake.objects["Pod"]:
+            return web.json_response({"message": f"pods {parts[-2]} not found"}, status=404)
+        if parts[-1] == "exec":
+            answer = self._fake.execute(parts[-2], request.query.getall("command"))
+            return await tell(request, answer)
+        if parts[-1] == "portforward":
+            return await self._forward(request, parts[-2])
+        # Of JSON patches, which are lists, nothing is known here.
+        assert request.method != "PATCH" or "merge-patch" in request.content_type
+        text = await request.text()
+        try:
+            found = self._fake.handle(
+                request.method, request.path, dict(request.query), json.loads(text or "null")
+            )
+        except RefusedError as refused:
+            return web.json_response({"message": str(refused)}, status=refused.status)
+        return web.json_response(found)
+
+    async def _forward(self, request: web.Request, pod: str) -> web.StreamResponse:
+        socket = web.WebSocketResponse(protocols=["v4.channel.k8s.io"])
+        await socket.prepare(request)
+        port = int(request.query["ports"])
+        for channel in b"\x00\x01":
+            await socket.send_bytes(bytes([channel]) + port.to_bytes(2, "little"))
+        if pod not in self._fake.ports:
+            return await break_off(request, socket)
+        reader, writer = await asyncio.open_connection("127.0.0.1", self._fake.ports[pod])
+
+        async def back() -> None:
+            while data := await reader.read(65536):
+                await socket.send_bytes(b"\x00" + data)
+            await socket.close()
+
+        task = asyncio.create_task(back())
+        async for message in socket:
+            if message.type is WSMsgType.BINARY:
+                writer.write(message.data[1:])
+                await writer.drain()
+        writer.close()
+        await task
+        return socket
+
+
+@contextmanager
+def serving(fake: FakeCluster) -> Iterator[str]:
+    """Serves a fake cluster from a thread; yields where."""
+    loop = asyncio.new_event_loop()
+
+    async def start() -> web.AppRunner:
+        application = web.Application()
+        application.router.add_route("*", "/{path:.*}", _Server(fake).answer)
+        runner = web.AppRunner(application, shutdown_timeout=1.0)
+        await runner.setup()
+        await web.TCPSite(runner, "127.0.0.1", 0).start()
+        return runner
+
+    runner = loop.run_until_complete(start())
+    thread = threading.Thread(target=loop.run_forever, daemon=True)
+    thread.start()
+    try:
+        yield f"http://127.0.0.1:{runner.addresses[0][1]}"
+    finally:
+        asyncio.run_coroutine_threadsafe(runner.cleanup(), loop).result(30)
+        loop.call_soon_threadsafe(loop.stop)
+        thread.join(30)
+        loop.close()
+
+
+@contextmanager
+def cluster_of(fake: FakeCluster) -> Iterator[Cluster]:
+    """A cluster that asks a fake one through the real client."""
+    from kubernetes import client
+
+    with serving(fake) as address:
+        configuration = client.Configuration()
+        configuration.host = address
+        cluster = Cluster(lambda: client.ApiClient(configuration), NAMESPACE)
+        try:
+            yield cluster
+        finally:
+            cluster.close()
+
+
+def write_config(folder: Path, server: str) -> Path:
+    """A kubeconfig of the cluster that is served at an address."""
+    file = folder / "config"
+    names = {"cluster": "fake", "user": "me"}
+    config = {
+        "current-context": "fake",
+        "contexts": [{"name": "fake", "context": names}],
+        "clusters": [{"name": "fake", "cluster": {"server": server}}],
+        "users": [{"name": "me", "user": {"token": "mine"}}],
+    }
+    file.write_text(yaml.safe_dump(config))
+    return file

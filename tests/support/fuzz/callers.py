@@ -1,0 +1,131 @@
+"""In whose name calls are made: nobody's in plaintext, or that of a certificate, right or wrong."""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Final
+
+import grpc.aio
+from google.protobuf.descriptor import MethodDescriptor
+from google.protobuf.message import Message
+from google.protobuf.message_factory import GetMessageClass
+
+from decoupled_diloco.errors import Reason
+from decoupled_diloco.rpc.channel import open_channel
+from decoupled_diloco.security.credentials import Security
+from decoupled_diloco.security.identity import Identity, Proof, Role
+from synchronizer_server.rpc.access import RULES
+from tests.support.fuzz.calls import WENT, Answer, path_of
+from tests.support.fuzz.fleet import STRANGERS, World
+from tests.support.fuzz.mutate import decoded
+from tests.support.tls_files import Authority
+
+PLAINTEXT_SHARE: Final = 0.5
+RIGHT_SHARE: Final = 0.7
+"""Of calls with a certificate, those that show the one which may say what would have been right."""
+
+_OTHERS: Final = {
+    Role.OPERATOR: "operator-0", Role.VIEWER: "viewer-0", Role.SYNCHRONIZER: "standby-0",
+}  # fmt: skip
+IDENTITIES: Final = (
+    *(Identity(Role.LEARNER, x, Proof.CERTIFICATE) for x in STRANGERS),
+    *(Identity(role, name, Proof.CERTIFICATE) for role, name in _OTHERS.items()),
+)
+"""Who has a certificate."""
+
+
+class Certificates:
+    """Files of an authority of their own, for a synchronizer and everybody who calls it.
+
+    Args:
+        folder: takes them.
+    """
+
+    def __init__(self, folder: Path) -> None:
+        authority = Authority(folder)
+        server = authority.server()
+        self.server = server.cert, server.key, authority.ca
+        self.callers: dict[Identity, Security] = {
+            x: authority.security(x.role, x.name) for x in IDENTITIES
+        }
+
+
+@dataclass(frozen=True, slots=True)
+class Caller:
+    """Who makes a call.
+
+    Attributes:
+        channel: by which it is made.
+        identity: what its certificate says; None in plaintext.
+    """
+
+    channel: grpc.aio.Channel
+    identity: Identity | None
+
+    def __str__(self) -> str:
+        return str(self.identity or "in plaintext")
+
+
+class Callers:
+    """Connections of everybody.
+
+    Args:
+        world: whom they call.
+        certificates: of who calls with one.
+    """
+
+    def __init__(self, world: World, certificates: Certificates) -> None:
+        self.plaintext = Caller(open_channel(world.address, "strangers"), None)
+        self._known = {
+            identity: Caller(open_channel(world.secure_address, str(identity), security), identity)
+            for identity, security in certificates.callers.items()
+        }
+
+    def draw(
+        self, rng: random.Random, method: MethodDescriptor, messages: Sequence[Message]
+    ) -> Caller:
+        """Who says some messages, which are right as yet."""
+        if rng.random() < PLAINTEXT_SHARE:
+            return self.plaintext
+        rule = RULES[path_of(method)]
+        speaker = rule.speaker(messages[0])
+        right = [x for x in IDENTITIES if x.role in rule.roles and speaker in {None, x.name}]
+        if right and rng.random() < RIGHT_SHARE:
+            return self._known[rng.choice(right)]
+        return self._known[rng.choice(IDENTITIES)]
+
+    async def close(self) -> None:
+        """Closes the connections."""
+        for caller in (self.plaintext, *self._known.values()):
+            await caller.channel.close()
+
+
+def owed(caller: Caller, method: MethodDescriptor, messages: Sequence[bytes]) -> Reason | None:
+    """With what a call has to be refused because of who makes it; None where it may be answered.
+
+    Args:
+        caller: who makes it.
+        method: its RPC.
+        messages: what was sent.
+    """
+    if caller.identity is None:
+        return None
+    rule = RULES[path_of(method)]
+    if caller.identity.role not in rule.roles:
+        return Reason.PERMISSION_DENIED
+    message = decoded(GetMessageClass(method.input_type), messages[0]) if messages else None
+    speaker = None if message is None else rule.speaker(message)
+    speaks_for_itself = (caller.identity.role, caller.identity.name) == (Role.LEARNER, speaker)
+    return None if speaker is None or speaks_for_itself else Reason.IDENTITY_MISMATCH
+
+
+def is_owed(answer: Answer, reason: Reason | None) -> bool:
+    """Whether a call ended as it had to, or its end was not heard.
+
+    Who goes away hears nothing, and gRPC's client forgets the status of a call that ends while a
+    message is being written.
+    """
+    return reason is None or answer.word in {str(reason), WENT, str(Reason.UNAVAILABLE)}

@@ -1,0 +1,394 @@
+"""What a peer sends that does everything right: one sequence of messages per RPC, as of now."""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Callable
+from typing import Final
+
+import torch
+from google.protobuf.descriptor import MethodDescriptor
+from google.protobuf.message import Message
+
+from decoupled_diloco.codecs import chunk_messages, payload_digest
+from decoupled_diloco.protocol import PROTOCOL_VERSION
+from decoupled_diloco.rpc.claims import claim_from
+from decoupled_diloco.rpc.wire import INNER_STATE_CODEC, version_to
+from decoupled_diloco.storage.buffer_sets import BufferSet
+from decoupled_diloco.telemetry.platforms import this_platform
+from decoupled_diloco.v1 import (
+    admin_pb2,
+    buffers_pb2,
+    owner_pb2,
+    probe_pb2,
+    replication_pb2,
+    types_pb2,
+)
+from decoupled_diloco.v1 import synchronizer_pb2 as pb
+from decoupled_diloco.v1.trace_pb2 import Apply, Trace
+from synchronizer_server.election.authentication import Handshake, new_nonce
+from synchronizer_server.owners.pipe import handshake_of
+from tests.support.fuzz.fleet import STRANGERS, World
+from tests.support.fuzz.mutate import decoded
+from tests.support.rpcs import RPCS
+from tests.support.synchronizer.fake_learner import FakeLearner, chunk_at
+from tests.support.synchronizer.node_kit import KEY
+from tests.support.synchronizer.vectors import vector_for
+
+METHODS: Final[dict[str, MethodDescriptor]] = {x.name: x for x in RPCS}
+"""Every RPC of every service, by name."""
+
+OPERATORS: Final = frozenset(
+    {"SetQuorum", "DrainLearner", "TakeSnapshot", "RollBackFragment", "Promote"}
+)
+"""What an operator asks, if it is right, is done."""
+
+_STATE: Final = bytes(range(256)) * 8
+
+
+class Sequences:
+    """Draws valid sequences.
+
+    Args:
+        world: whose learners speak.
+        rng: chance.
+    """
+
+    def __init__(self, world: World, rng: random.Random) -> None:
+        self._world = world
+        self._look = world.look()
+        self._rng = rng
+        self._serial = 0
+
+    def of(self, rpc: str) -> list[Message]:
+        """A sequence that was right when the batch began."""
+        return BUILDERS[rpc](self)
+
+    def _stranger(self, *, lives_on: bool = True) -> FakeLearner:
+        """One of them; those who may live on are not those who open streams anew, join and leave.
+
+        What ends a life ends what was asked of it, and nothing would get far.
+        """
+        half = len(STRANGERS) // 2
+        return self._rng.choice(
+            self._world.strangers[:half] if lives_on else self._world.strangers[half:]
+        )
+
+    def _request_id(self) -> str:
+        self._serial += 1
+        return f"request-{self._serial}-{self._rng.getrandbits(32)}"
+
+    def _clock(self, learner: FakeLearner) -> types_pb2.Clock:
+        return types_pb2.Clock(
+            sender=learner.learner_id,
+            term=learner.term,
+            own_step=learner.local_step,
+            known_global_steps=[v.global_step for v in self._look.standing.versions],
+        )
+
+    def _held(self) -> list[types_pb2.FragmentVersion]:
+        return [
+            types_pb2.FragmentVersion(fragment=i, version=version_to(v))
+            for i, v in enumerate(self._look.standing.versions)
+        ]
+
+    # -- learners ----------------------------------------------------------------------------------
+
+    def join(self) -> list[Message]:
+        learner = self._stranger(lives_on=False)
+        request = learner.join_request(
+            labels={"pid": "17", "host": "somewhere"}, held=self._held(),
+            clock=types_pb2.Clock(sender=learner.learner_id, own_step=learner.local_step),
+            claim=self._look.claim,
+        )  # fmt: skip
+        # The same process, or another one; a new name now and then.
+        request.request_id = self._rng.choice((learner.request_id, self._request_id()))
+        if self._rng.random() < 0.2:
+            request.learner_id = f"newcomer-{self._rng.randrange(8)}"
+        if self._rng.random() < 0.3:
+            request.previous_incarnation.CopyFrom(learner.incarnation)
+            request.leases.add(lease_id=1, start=0, stop=16)
+        assert request.protocol_version == PROTOCOL_VERSION
+        return [request]
+
+    def report(self) -> list[Message]:
+        learner = self._stranger(lives_on=False)
+        clock = self._clock(learner)
+        clock.own_step += 1
+        hello = pb.ReportHello(
+            learner_id=learner.learner_id, incarnation=learner.incarnation, clock=clock
+        )
+        pull = self._world.pulls.get(learner.learner_id)
+        kinds: list[pb.ReportRequest] = [
+            pb.ReportRequest(
+                inner_step=pb.InnerStep(
+                    clock=clock,
+                    num_tokens=64,
+                    num_steps=1,
+                    loss=2.0,
+                    step_seconds=0.1,
+                    overhead_seconds=0.001,
+                    data_lease_id=1,
+                    data_position=3,
+                    trace=self._trace(),
+                )
+            ),
+            pb.ReportRequest(heartbeat=pb.Heartbeat(clock=clock)),
+            pb.ReportRequest(part_missing=pb.PartMissing(global_step=1, reason="none")),
+        ]
+        if pull is not None:
+            declined = pb.PullDeclined(
+                global_step=pull.global_step, fragment=pull.fragment, reason="NOT_READY"
+            )
+            kinds.append(pb.ReportRequest(pull_declined=declined))
+        chosen = self._rng.choices(kinds, k=self._rng.randrange(1, 5))
+        return [pb.ReportRequest(hello=hello), *chosen]
+
+    def _trace(self) -> Trace:
+        trace = Trace(process=self._rng.randrange(1, 4), first=self._rng.randrange(9), local_step=2)
+        trace.entries.add(local_step=1, apply=Apply(fragment=1, term=1, global_step=1))
+        return trace
+
+    def push(self) -> list[Message]:
+        learner = self._stranger()
+        pull = self._world.pulls.get(learner.learner_id)
+        if pull is None or self._rng.random() < 0.1:
+            return self._push_seed(learner)
+        num_elements = learner.num_elements(pull.fragment)
+        vector = 0.1 * vector_for(pull.fragment, num_elements, self._rng.randrange(100))
+        payload = learner.encode(vector)
+        header = learner.header_for(pull, payload, clock=self._clock(learner), trace=self._trace())
+        if self._rng.random() < 0.05:  # as where the round's owner was lost a moment ago
+            header.payload_at_owner = True
+            return [pb.PushRequest(header=header)]
+        return [pb.PushRequest(header=header), *_chunks(payload)]
+
+    def _push_seed(self, learner: FakeLearner) -> list[Message]:
+        fragment = self._rng.randrange(self._world.layout.num_fragments)
+        payload = vector_for(fragment, learner.num_elements(fragment), 0).numpy().tobytes()
+        header = learner.header(
+            payload, kind=pb.PUSH_KIND_SEED, fragment=fragment,
+            encoding={"codec": "fp32", "num_elements": learner.num_elements(fragment)},
+        )  # fmt: skip
+        return [pb.PushRequest(header=header), *_chunks(payload)]
+
+    def watch(self) -> list[Message]:
+        learner = self._stranger()
+        held = self._held()[: self._rng.randrange(5)]
+        request = pb.WatchRequest(
+            run_id=self._world.settings.run_id, watcher_id=learner.learner_id, held=held,
+            layout_fingerprint=self._world.layout.fingerprint, clock=self._clock(learner),
+        )  # fmt: skip
+        if self._rng.random() < 0.7:
+            request.incarnation.CopyFrom(learner.incarnation)
+        request.fetches = self._rng.random() < 0.5
+        if self._look.updates and self._rng.random() < 0.2:
+            request.fetch.fragment, request.fetch.digest = self._rng.choice(self._look.updates)
+        return [request]
+
+    def recover(self) -> list[Message]:
+        learner = self._stranger()
+        hello = pb.RecoverHello(
+            learner_id=learner.learner_id, incarnation=learner.incarnation,
+            clock=self._clock(learner),
+        )  # fmt: skip
+        asked = self._donation()
+        if asked is None:
+            return [pb.RecoverRequest(hello=hello)]
+        donor, donate = asked
+        hello.learner_id, hello.donor = donor.learner_id, True
+        hello.incarnation.CopyFrom(donor.incarnation)
+        hello.recovery_id = donate.recovery_id
+        hello.encoding.CopyFrom(
+            types_pb2.Encoding(
+                codec=INNER_STATE_CODEC, payload_bytes=len(_STATE), digest=payload_digest(_STATE)
+            )
+        )
+        chunks = [
+            pb.RecoverRequest(chunk=types_pb2.Chunk(offset_bytes=i, data=_STATE[i : i + 512]))
+            for i in range(0, len(_STATE), 512)
+        ]
+        return [pb.RecoverRequest(hello=hello), *chunks]
+
+    def _donation(self) -> tuple[FakeLearner, pb.Donate] | None:
+        """A stranger that is asked for its inner state, if there is one."""
+        for learner in self._world.strangers:
+            while not learner.told.empty():
+                message = learner.told.get_nowait()
+                if isinstance(message, pb.ReportResponse) and message.HasField("donate"):
+                    return learner, message.donate
+        return None
+
+    def lease_data(self) -> list[Message]:
+        learner = self._stranger()
+        return [
+            pb.LeaseDataRequest(
+                learner_id=learner.learner_id, incarnation=learner.incarnation,
+                request_id=self._request_id(), clock=self._clock(learner),
+            )
+        ]  # fmt: skip
+
+    def leave(self) -> list[Message]:
+        learner = self._stranger(lives_on=False)
+        return [
+            pb.LeaveRequest(
+                learner_id=learner.learner_id, incarnation=learner.incarnation, reason="done",
+                clock=self._clock(learner),
+            )
+        ]  # fmt: skip
+
+    def offer_buffers(self) -> list[Message]:
+        learner, say = self._stranger(), buffers_pb2.OfferBuffersRequest
+        tensors = {"norm.running_mean": torch.full((4,), self._rng.random())}
+        buffers = BufferSet.of(tensors, self._look.standing.committed)
+        offer = buffers_pb2.BufferOffer(
+            learner_id=learner.learner_id, incarnation=learner.incarnation,
+            buffers=buffers.header(), is_last=self._rng.random() < 0.5,
+            has_payload=self._rng.random() < 0.8,
+        )  # fmt: skip
+        return [say(header=offer), *chunk_messages(say, buffers.payload)]
+
+    def fetch_buffers(self) -> list[Message]:
+        learner_id = self._rng.choice(("", self._stranger().learner_id))
+        run_id = self._world.settings.run_id
+        return [buffers_pb2.FetchBuffersRequest(run_id=run_id, learner_id=learner_id)]
+
+    # -- who looks, operators, standbys, owners ----------------------------------------------------
+
+    def get_run(self) -> list[Message]:
+        return [admin_pb2.GetRunRequest(protocol_version=PROTOCOL_VERSION)]
+
+    def get_status(self) -> list[Message]:
+        nonce = self._rng.choice((b"", self._rng.randbytes(32)))
+        return [admin_pb2.GetStatusRequest(nonce=nonce)]
+
+    def probe(self) -> list[Message]:
+        say = probe_pb2.ProbeRequest
+        kinds = [say(), say(wanted_bytes=4096), say(chunk=types_pb2.Chunk(data=_STATE))]
+        return self._rng.choices(kinds, k=self._rng.randrange(1, 4))
+
+    def set_quorum(self) -> list[Message]:
+        quorum = self._look.standing.quorum
+        return [admin_pb2.SetQuorumRequest(request_id=self._request_id(), quorum=quorum)]
+
+    def drain_learner(self) -> list[Message]:
+        learner_id = self._stranger(lives_on=False).learner_id
+        return [
+            admin_pb2.DrainLearnerRequest(
+                request_id=self._request_id(), learner_id=learner_id, reason="to see"
+            )
+        ]
+
+    def take_snapshot(self) -> list[Message]:
+        return [admin_pb2.TakeSnapshotRequest(request_id=self._request_id())]
+
+    def roll_back_fragment(self) -> list[Message]:
+        fragment = self._rng.randrange(self._world.layout.num_fragments)
+        return [
+            admin_pb2.RollBackFragmentRequest(
+                request_id=self._request_id(), fragment=fragment, reason="to see"
+            )
+        ]
+
+    def promote(self) -> list[Message]:
+        return [admin_pb2.PromoteRequest(request_id=self._request_id(), lost_hub=True)]
+
+    def replicate(self) -> list[Message]:
+        hello = replication_pb2.ReplicateHello(
+            run_id=self._world.settings.run_id, standby_id=f"standby-{self._rng.randrange(2)}",
+            held=self._held(), claim=self._look.claim, nonce=new_nonce(),
+        )  # fmt: skip
+        state = self._look.standing
+        acks = [
+            replication_pb2.ReplicateRequest(
+                ack=replication_pb2.ReplicateAck(term=state.term, global_step=state.committed)
+            )
+            for _ in range(self._rng.randrange(3))
+        ]
+        return [replication_pb2.ReplicateRequest(hello=hello), *acks]
+
+    def own(self) -> list[Message]:
+        """An owner is taken on, and answers orders that it was not given."""
+        rng, say = self._rng, owner_pb2.OwnRequest
+        hello = owner_pb2.OwnerHello(
+            address=f"owner-{rng.randrange(2)}:50061", nonce=new_nonce(), platform=this_platform()
+        )
+        learner = self._stranger()
+        pull = self._world.pulls[learner.learner_id]
+        payload = bytes(4 * learner.num_elements(pull.fragment))
+        attachment = owner_pb2.Attachment(
+            num_bytes=len(payload), digest=payload_digest(payload, PROTOCOL_VERSION)
+        )
+        link = owner_pb2.LinkMeasured(learner_id=learner.learner_id, num_bytes=64, seconds=0.1)
+        kinds = [
+            [say()],
+            [say(checked=owner_pb2.PushChecked(number=1, norm=1.0))],
+            [say(measured=link)],
+            [say(kept=pull.fragment)],
+            [
+                say(sum_of=pull.global_step, attachment=attachment),
+                say(chunk=types_pb2.Chunk(data=payload)),
+            ],
+        ]
+        chosen = rng.choices(kinds, k=rng.randrange(4))
+        return [say(hello=hello), *(x for kind in chosen for x in kind)]
+
+
+BUILDERS: Final[dict[str, Callable[[Sequences], list[Message]]]] = {
+    "Join": Sequences.join,
+    "Report": Sequences.report,
+    "Push": Sequences.push,
+    "Watch": Sequences.watch,
+    "Recover": Sequences.recover,
+    "LeaseData": Sequences.lease_data,
+    "Leave": Sequences.leave,
+    "OfferBuffers": Sequences.offer_buffers,
+    "FetchBuffers": Sequences.fetch_buffers,
+    "GetRun": Sequences.get_run,
+    "GetStatus": Sequences.get_status,
+    "SetQuorum": Sequences.set_quorum,
+    "DrainLearner": Sequences.drain_learner,
+    "TakeSnapshot": Sequences.take_snapshot,
+    "RollBackFragment": Sequences.roll_back_fragment,
+    "Promote": Sequences.promote,
+    "Replicate": Sequences.replicate,
+    "Own": Sequences.own,
+    "Probe": Sequences.probe,
+}
+"""How each RPC is spoken to; there is none that is missing (test_proof_fuzz.py)."""
+
+
+def _standby_proven(data: bytes, challenge: bytes) -> bytes:
+    """A standby's first message, signed for its stream; as it is where it is no hello."""
+    message = decoded(replication_pb2.ReplicateRequest, data)
+    answer = decoded(replication_pb2.ReplicateResponse, challenge)
+    if not isinstance(message, replication_pb2.ReplicateRequest) or answer is None:
+        return data
+    assert isinstance(answer, replication_pb2.ReplicateResponse)
+    if message.WhichOneof("kind") != "hello":
+        return data
+    handshake = Handshake(
+        claim=claim_from(answer.challenge.claim), standby_id=message.hello.standby_id,
+        leader_nonce=answer.challenge.nonce, standby_nonce=message.hello.nonce,
+    )  # fmt: skip
+    message.hello.proof = handshake.standby_proof(KEY)
+    return message.SerializeToString()
+
+
+def _owner_proven(data: bytes, challenge: bytes) -> bytes:
+    """The same of an owner."""
+    message = decoded(owner_pb2.OwnRequest, data)
+    if not isinstance(message, owner_pb2.OwnRequest) or not message.HasField("hello"):
+        return data
+    asked = owner_pb2.OwnResponse.FromString(challenge).challenge
+    handshake = handshake_of(claim_from(asked.claim), asked.nonce, message.hello)
+    message.hello.proof = handshake.standby_proof(KEY)
+    return message.SerializeToString()
+
+
+SIGNERS: Final = {"Replicate": _standby_proven, "Own": _owner_proven}
+"""For the RPCs that begin with a challenge."""
+
+
+def _chunks(payload: bytes) -> list[pb.PushRequest]:
+    return [chunk_at(payload, i, 16) for i in range(0, len(payload), 16)]

@@ -1,0 +1,307 @@
+"""What the four ranks do in test_island.py. Every function runs on all of them."""
+
+from __future__ import annotations
+
+import functools
+import os
+import signal
+import sys
+import time
+import warnings
+from types import SimpleNamespace
+
+import pytest
+import torch
+import torch.distributed as dist
+from torch import nn
+from torch.distributed.device_mesh import init_device_mesh
+from torch.distributed.fsdp import fully_shard
+from torch.distributed.tensor import DTensor, Partial, Shard
+from torch.nn.parallel import DistributedDataParallel
+
+from decoupled_diloco.layout import layout_in
+from learner_client import DilocoError, Island, OptimizerState, RunSettings, UsageError
+from learner_client.island.inner_state import IslandInnerState
+from learner_client.island.parameters import IslandParameters
+from learner_client.island.ranks import Ranks
+from learner_client.model.tensors import local_tensor
+
+TOKENS = torch.arange(7)
+now = SimpleNamespace()
+"""Model and island of the test under way."""
+
+
+def plain_model(seed: int = 0) -> nn.Module:
+    """Tied weights; four ranks get uneven shards of 7 rows, and of 2 rows two get nothing."""
+    torch.manual_seed(seed)
+    model = nn.Sequential(
+        nn.Embedding(7, 8), nn.Linear(8, 2), nn.Linear(2, 8), nn.Linear(8, 7), nn.Tanh()
+    )
+    model[3].weight = model[0].weight
+    return model
+
+
+@functools.cache
+def mesh(*shape: int):
+    return init_device_mesh("cpu", shape, mesh_dim_names=("replicas", "shards")[-len(shape) :])
+
+
+def spread(kind: str, seed: int = 0) -> nn.Module:
+    model = plain_model(seed)
+    if kind == "ddp":
+        return DistributedDataParallel(model)
+    options = {"mesh": mesh(2, 2) if kind == "hsdp" else mesh(4)}
+    if kind == "columns":
+        options["shard_placement_fn"] = lambda x: Shard(int(x.shape[1:] == (8,)))
+    fully_shard(model[1], **options)
+    return fully_shard(model, **options)
+
+
+def whole(tensor: torch.Tensor) -> list:
+    return (tensor.full_tensor() if isinstance(tensor, DTensor) else tensor).tolist()
+
+
+def train(model: nn.Module, optimizer: torch.optim.Optimizer) -> None:
+    optimizer.zero_grad()
+    model(TOKENS[dist.get_rank() :]).square().sum().backward()
+    optimizer.step()
+
+
+def refusal(call) -> list:
+    with pytest.raises(DilocoError) as caught:
+        call()
+    return [caught.value.reason, isinstance(caught.value, UsageError), caught.value.message]
+
+
+# -- one island, call by call --------------------------------------------------------------
+
+
+def enter(kind: str, options: dict) -> list:
+    now.model = spread(kind)
+    now.optimizer = torch.optim.SGD(now.model.parameters(), lr=0.01)
+    now.island = Island(now.model, learner_id="island", **options).__enter__()
+    return now.island.rank_shard
+
+
+def step() -> None:
+    train(now.model, now.optimizer)
+    now.island.step(num_tokens=dist.get_rank() + 1, loss=dist.get_rank())
+
+
+def parameters() -> list:
+    return [whole(x) for x in now.model.parameters()]
+
+
+def spoil() -> None:
+    train(now.model, now.optimizer)
+
+
+def evaluate() -> list:
+    with torch.no_grad():
+        return now.model(TOKENS).tolist()
+
+
+def adopt(global_step: int) -> int:
+    assert now.island.wait_synced(120, global_step=global_step)
+    return now.island.adopt_published()
+
+
+def loop() -> list:
+    give_up = time.monotonic() + 120
+    for _ in (island := now.island).batches([None]):
+        assert time.monotonic() < give_up
+        step()
+        time.sleep(0.02)
+    seen = (island.status, island.global_version, island.incarnation, island.settings)
+    return [island.finished, island.draining, repr(seen)]
+
+
+def loop_into_error() -> list:
+    return refusal(loop)
+
+
+def leased() -> list:
+    samples = now.island.data.batch(dist.get_rank() + 1)
+    now.island.step(num_tokens=1, num_samples=len(samples))
+    return [index for _, index in samples]
+
+
+def leave() -> None:
+    now.island.close()
+
+
+def lose(rank: int) -> None:
+    if dist.get_rank() == rank:
+        os.kill(os.getpid(), signal.SIGKILL)
+    reason, *_ = refusal(lambda: now.island.step(num_tokens=1))
+    sys.exit(reason)  # as a script does: ranks that wait for this one learn of it only so
+
+
+# -- whole cases ---------------------------------------------------------------------------
+
+
+def mistake(which: str) -> list:
+    is_odd_one = dist.get_rank() == 2
+    model, options = plain_model(), {"mode": "local"}
+    if which == "model" and is_odd_one:
+        model[2] = nn.Linear(3, 8)
+    elif which == "meta" and is_odd_one:
+        model.to("meta")
+    elif which == "placement":
+        model[1].bias = nn.Parameter(DTensor.from_local(torch.ones(2), mesh(4), [Partial()]))
+    elif which == "option":
+        options["recover"] = "somehow"
+
+    def use() -> None:
+        with Island(model, learner_id="island", **options) as island:
+            if which == "call" and is_odd_one:
+                island.adopt_published()
+            island.step(num_tokens=-1 if is_odd_one else 5)
+
+    return refusal(use)
+
+
+def fork_workers() -> list:
+    os.environ.pop("GRPC_ENABLE_FORK_SUPPORT", None)
+    island = Island(plain_model(), address="127.0.0.1:1", learner_id="island")
+    loader = torch.utils.data.DataLoader([0], num_workers=1, multiprocessing_context="fork")
+    return refusal(lambda: next(island.batches(loader)))
+
+
+def hooked_and_resumed() -> None:
+    model, twin = spread("fsdp"), spread("fsdp")
+    optimizer, twins = (torch.optim.AdamW(x.parameters()) for x in (model, twin))
+    scheduler, by_hand = (torch.optim.lr_scheduler.StepLR(x, 1, 0.5) for x in (optimizer, twins))
+    saved = None
+    for total in (2, 5):
+        settings = RunSettings(num_fragments=3, sync_interval=3, total_global_steps=total)
+        options = {"mode": "local", "settings": settings, "scheduler": scheduler}
+        island = Island(model, optimizer, learner_id="island", tokens_per_step=1, **options)
+        if saved is not None:
+            island.load_state_dict(saved)
+        with island:
+            for _ in island.batches([None]):
+                train(model, optimizer)
+            saved = island.state_dict()
+    for _ in range(5):
+        train(twin, twins)
+        by_hand.step()
+    assert [whole(x) for x in model.parameters()] == [whole(x) for x in twin.parameters()]
+
+
+def with_state(kind: str):
+    model, ranks = spread(kind), Ranks(240)
+    optimizer = torch.optim.AdamW(model.parameters())
+    local = OptimizerState(model, optimizer)
+    state = IslandInnerState(ranks, IslandParameters(ranks, model, None), local)
+    return SimpleNamespace(model=model, optimizer=optimizer, ranks=ranks, state=state)
+
+
+def moments(side) -> list:
+    slots = (side.optimizer.state[x] for x in side.model.parameters())
+    return [{key: whole(value) for key, value in x.items()} for x in slots]
+
+
+def hand_over(giving: str, taking: str) -> None:
+    donor, taker, given = with_state(giving), with_state(taking), {}
+    train(donor.model, donor.optimizer)
+    donor.ranks.on_speaker(lambda: given.update(donor.state.capture()))
+
+    def restore(changes: dict) -> None:
+        taker.ranks.on_speaker(lambda: taker.state.restore(given | changes))
+
+    for wrong, reason in (
+        (torch.tensor([0.0] * 6 + [torch.nan]), "NON_FINITE"),  # in the last rank's shard
+        (torch.zeros(8), "LAYOUT_MISMATCH"),
+        (torch.zeros(7).double(), "LAYOUT_MISMATCH"),
+    ):
+        assert refusal(functools.partial(restore, {"optimizer.3.bias.exp_avg": wrong}))[0] == reason
+        assert not taker.optimizer.state
+    restore({})
+    assert moments(taker) == moments(donor)
+    train(taker.model, taker.optimizer)
+
+
+def hand_over_partitions() -> int:
+    """Moves the state of a ZeroRedundancyOptimizer; returns how many parameters this rank has."""
+    with warnings.catch_warnings():
+        warnings.simplefilter("ignore", DeprecationWarning)  # PyTorch's own use of torch.jit
+        from torch.distributed.optim import ZeroRedundancyOptimizer
+
+    def side():
+        model, ranks = spread("ddp"), Ranks(240)
+        optimizer = ZeroRedundancyOptimizer(model.parameters(), torch.optim.AdamW)
+        local = OptimizerState(model, optimizer)
+        state = IslandInnerState(ranks, IslandParameters(ranks, model, None), local)
+        return SimpleNamespace(model=model, optimizer=optimizer, ranks=ranks, state=state)
+
+    donor, taker, given = side(), side(), {}
+    train(donor.model, donor.optimizer)
+    donor.ranks.on_speaker(lambda: given.update(donor.state.capture()))
+    assert len(given) == (18 if dist.get_rank() == 0 else 0)
+    taker.ranks.on_speaker(lambda: taker.state.restore(given))
+    ours, theirs = (x.optimizer.optim.state_dict()["state"] for x in (taker, donor))
+    torch.testing.assert_close(ours, theirs, atol=0, rtol=0)
+    return len(ours)
+
+
+def frozen_digests(kind: str) -> list:
+    model, ranks = spread(kind), Ranks(240)
+    for parameter in list(model.parameters())[:3]:
+        parameter.requires_grad_(False)
+    parameters = IslandParameters(ranks, model, None)
+    return ranks.on_speaker(lambda: [[x.name, x.digest.hex()] for x in parameters.frozen_tensors()])
+
+
+def overwrite_master_weights_and_nan(kind: str) -> None:
+    """Every rank's master weights take an update, and every rank's state is repaired."""
+    model, ranks = spread(kind).bfloat16(), Ranks(240)
+    optimizer = torch.optim.AdamW(model.parameters())
+    for parameter in model.parameters():
+        parameter.grad = torch.full_like(parameter, torch.nan)
+    optimizer.step()
+    masters = {parameter: parameter.detach().float() for parameter in model.parameters()}
+    parameters = IslandParameters(ranks, model, None, weight_copies=masters)
+    state = IslandInnerState(ranks, parameters, OptimizerState(model, optimizer))
+
+    def restore() -> None:
+        for fragment in layout_in(RunSettings(), parameters.tensors).fragments:
+            written, read = torch.full((2, fragment.num_elements), 1 + 2.0**-12)
+            parameters.write_fragment(fragment, written)
+            parameters.read_fragment(fragment, read.zero_())
+            assert torch.equal(read, written)
+        state.repair()
+
+    ranks.on_speaker(restore)
+    for parameter, master in masters.items():
+        assert (local_tensor(parameter) == 1).all()
+        assert (local_tensor(master) == 1 + 2.0**-12).all()
+        assert not local_tensor(optimizer.state[parameter]["exp_avg"]).any()
+
+
+def wait_long() -> int:
+    """The speaker waits until the others were reassured twice; how often this rank was."""
+    ranks, heard = Ranks(240), []
+    ranks._timeout_s = 0.08  # how often it reassures; that of the groups stays generous
+    broadcast = ranks._broadcast
+
+    def listen(message: list) -> list:
+        heard.append(broadcast(message))
+        return heard[-1]
+
+    def wait() -> None:
+        while len(heard) < 2:
+            time.sleep(0.01)
+
+    ranks._broadcast = listen
+    ranks.on_speaker(wait, may_wait=True)
+    return heard.count(["wait"])
+
+
+def join_with_buffers(kind: str, address: str) -> list:
+    """Every rank begins with statistics of its own; returns those that it has after joining."""
+    model = nn.Sequential(nn.Linear(4, 6), nn.BatchNorm1d(6), nn.Linear(6, 2))
+    wrapped = DistributedDataParallel(model) if kind == "ddp" else fully_shard(model, mesh=mesh(4))
+    model[1].running_mean.fill_(dist.get_rank())
+    with Island(wrapped, learner_id="island", address=address):
+        return [model[1].running_mean.tolist(), model[1].num_batches_tracked.item()]

@@ -1,0 +1,120 @@
+"""Stores written without a fleet, and a real synchronizer in a thread of this process."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import dataclasses
+import threading
+from collections.abc import Iterator
+from pathlib import Path
+
+import torch
+from torch import nn
+
+from decoupled_diloco.layout import Strategy, build_layout
+from decoupled_diloco.storage.snapshots import SnapshotName
+from decoupled_diloco.values.versions import Version
+from learner_client import ModuleParameters
+from synchronizer_server.fragments.commits import layout_description
+from synchronizer_server.merge.fragment_state import FragmentState
+from synchronizer_server.store import DiskStore, Manifest
+from tests.support.synchronizer import store_scenario
+from tests.support.synchronizer.fake_learner import Fleet, make_settings
+
+
+def tied_model(seed: int = 0, dtype: torch.dtype = torch.float32) -> nn.Module:
+    """An embedding that is tied to the head, a body, and a scalar."""
+    torch.manual_seed(seed)
+    model = nn.Sequential(
+        nn.Embedding(16, 8), nn.Linear(8, 12), nn.Linear(12, 8), nn.Linear(8, 16, bias=False)
+    )
+    model[3].weight = model[0].weight
+    model.scale = nn.Parameter(torch.randn(()))
+    return model.to(dtype)
+
+
+def bits(tensors) -> dict[str, tuple]:
+    """Dtype, shape and bytes by name: equal only for tensors that are equal bit for bit."""
+    return {
+        name: (x.dtype, tuple(x.shape), x.detach().reshape(-1).view(torch.uint8).tolist())
+        for name, x in dict(tensors).items()
+    }
+
+
+class StoredRun:
+    """Writes the rounds of a run into a store; ``model`` holds what a learner would hold."""
+
+    def __init__(
+        self, path: Path, model: nn.Module, *, strategy="balanced", described=None, **options
+    ) -> None:
+        self.model, self._parameters = model, ModuleParameters(model)
+        self.layout = build_layout(
+            self._parameters.tensors, strategy=Strategy(strategy), num_fragments=9, overlap=1
+        )
+        self.store = DiskStore(path, store_scenario.RUN, **options)
+        self.store.load()
+        self.store.open_run({"layout": layout_description(self.layout), **(described or {})})
+        self.store.begin_term(1)
+        states = {fragment.index: self._draw(fragment, 0) for fragment in self.layout.fragments}
+        self.record = dataclasses.replace(
+            store_scenario.seed()[0],
+            versions=tuple(Version(1, 0, state.digest()) for state in states.values()),
+            layout_fingerprint=self.layout.fingerprint,
+        )
+        self.store.commit(self.record, states)
+
+    def advance(self, num_rounds: int) -> StoredRun:
+        for _ in range(num_rounds):
+            step = self.record.global_step + 1
+            index = step % self.layout.num_fragments
+            state = self._draw(self.layout.fragments[index], step)
+            versions = list(self.record.versions)
+            versions[index] = Version(1, step, state.digest())
+            self.record = dataclasses.replace(
+                self.record, global_step=step, fragment=index, versions=tuple(versions)
+            )
+            self.store.commit(self.record, {index: state})
+        return self
+
+    def snapshot(self) -> SnapshotName:
+        name = SnapshotName(1, self.record.global_step)
+        self.store.pin(name)
+        manifest = Manifest(
+            name=name, run_id=self.record.run_id, group=0, versions=(), participants={}, left_out={}
+        )
+        self.store.keep_snapshot(manifest, 2)
+        return name
+
+    def _draw(self, fragment, step: int) -> FragmentState:
+        generator = torch.Generator().manual_seed(100 * step + fragment.index)
+        vector = torch.randn(fragment.num_elements, generator=generator)
+        self._parameters.write_fragment(fragment, vector)
+        return FragmentState.seeded(vector)
+
+
+@contextlib.contextmanager
+def synchronizer(store=None, **settings) -> Iterator[Fleet]:
+    """The real engine behind a loopback port; ``fleet.wait`` runs a coroutine in its loop."""
+    loop = asyncio.new_event_loop()
+    thread = threading.Thread(target=loop.run_forever, daemon=True)
+    thread.start()
+
+    def wait(work):
+        return asyncio.run_coroutine_threadsafe(work, loop).result(30)
+
+    defaults = {"num_learners": 2, "num_fragments": 3, "overlap": 1, "startup_wait_s": 0.1}
+    fleet = Fleet(make_settings(**(defaults | settings)), **({"store": store} if store else {}))
+    fleet.wait = wait
+    try:
+        wait(fleet.start())
+        try:
+            yield fleet
+        finally:
+            wait(fleet.stop())
+    finally:
+        wait(loop.shutdown_asyncgens())
+        wait(loop.shutdown_default_executor())
+        loop.call_soon_threadsafe(loop.stop)
+        thread.join(30)
+        loop.close()

@@ -1,0 +1,68 @@
+"""Callers whose identity is known, without certificates: a channel's purpose says who it is."""
+
+from __future__ import annotations
+
+import copy
+import re
+from collections.abc import AsyncIterator
+from typing import Any, NamedTuple
+
+import grpc
+
+from decoupled_diloco.security.credentials import Security
+from decoupled_diloco.security.identity import Identity, Proof, parse_principal, unauthenticated
+from decoupled_diloco.v1 import admin_pb2_grpc, synchronizer_pb2_grpc
+from tests.support.synchronizer.fake_learner import FakeLearner, Fleet, until
+
+
+class CallDetails(NamedTuple):
+    """What an interceptor is given of a call."""
+
+    method: str
+    invocation_metadata: tuple[tuple[str, str], ...]
+
+
+def by_agent(context: grpc.aio.ServicerContext) -> Identity:
+    """Who calls, as a test says it: `fleet.channel("learner/a")` is learner a."""
+    agent = dict(context.invocation_metadata()).get("user-agent", "")
+    found = re.match(r"decoupled-diloco-(\S+)", agent)
+    named = parse_principal(found[1]) if found else None
+    if named is None:
+        raise unauthenticated("nobody in particular")
+    return Identity(*named, Proof.CERTIFICATE)
+
+
+def as_(fleet: Fleet, who: str, security: Security | None = None) -> Fleet:
+    """The same fleet, called by somebody."""
+    called = copy.copy(fleet)
+    channel = fleet.channel(who, security)
+    called.stub = synchronizer_pb2_grpc.SynchronizerServiceStub(channel)
+    called.admin = admin_pb2_grpc.AdminServiceStub(channel)
+    return called
+
+
+async def seeded(fleet: Fleet, who: str, learner_id: str) -> FakeLearner:
+    """A learner that has joined, reports, and has seeded the run."""
+    learner = FakeLearner(as_(fleet, who), learner_id)
+    await learner.join()
+    await learner.open()
+    await learner.seed()
+    await until(lambda: fleet.engine.core.state.seeded)
+    return learner
+
+
+async def once(message: object) -> AsyncIterator[Any]:
+    """A stream of one message."""
+    yield message
+
+
+async def read(call: Any) -> None:
+    """Reads a stream to its end."""
+    async for _ in call:
+        pass
+
+
+async def drained(call: Any) -> None:
+    """Reads a stream to its end, message by message."""
+    while await call.read() is not grpc.aio.EOF:
+        pass

@@ -1,0 +1,71 @@
+"""The codec `auto` follows link and processor, and opens no door to other codecs."""
+
+from __future__ import annotations
+
+import pytest
+import torch
+
+from decoupled_diloco.codecs import AUTO_CODECS, get_codec
+from synchronizer_server.core.codec_choice import RECENT_PUSHES, CodecChoice, CodecCost
+from synchronizer_server.fragments.auto_codecs import measure_cost
+from tests.support.synchronizer.fake_learner import ACCEPTED, make_settings, serving
+
+COSTS = (
+    CodecCost(codec="exact", num_bytes=2.0, cpu_s=1e-9),
+    CodecCost(codec="middle", num_bytes=1.0, cpu_s=4e-9),
+    CodecCost(codec="small", num_bytes=0.5, cpu_s=9e-9),
+)
+MILLION = 10**6
+
+
+def links(**bytes_per_s: int) -> CodecChoice:
+    choice = CodecChoice(COSTS)
+    for name, rate in bytes_per_s.items():
+        choice.observe(name, rate, 1.0)
+    return choice
+
+
+@pytest.mark.parametrize(("mb_per_s", "codec"), [(5, "exact"), (3, "middle"), (1, "small")])
+def test_the_most_exact_codec_that_is_in_time_is_chosen(mb_per_s, codec):
+    assert links(a=mb_per_s * MILLION).choose("a", MILLION, 1.0) == codec
+
+
+@pytest.mark.parametrize(("mb_per_s", "codec"), [(1000, "exact"), (200, "middle"), (50, "small")])
+def test_where_none_is_in_time_the_processor_is_weighed_against_the_link(mb_per_s, codec):
+    assert links(a=mb_per_s * MILLION).choose("a", MILLION, 0.0) == codec
+
+
+def test_the_slowest_measured_link_of_those_named_decides():
+    choice = links(a=5 * MILLION, b=3 * MILLION)
+    chosen = [choice.choose(names, MILLION, 1.0) for names in ("a", "ab", "ac", "c")]
+    assert chosen == ["exact", "middle", "exact", "small"]
+
+
+def test_a_push_of_which_nothing_came_counts_and_is_forgotten():
+    choice, chosen = links(a=0), []
+    for _ in range(RECENT_PUSHES + 1):
+        chosen.append(choice.choose("a", MILLION, 1.0))
+        choice.observe("a", MILLION // 10, 0.001)
+    assert chosen == ["small"] * RECENT_PUSHES + ["exact"]
+
+
+def test_the_codecs_to_choose_from_are_ever_smaller():
+    sizes = [measure_cost(name).num_bytes for name in AUTO_CODECS]
+    assert sizes == pytest.approx([2, 1.02, 0.52, 0.45], abs=0.02)
+
+
+@pytest.mark.asyncio
+@pytest.mark.parametrize(("sent", "reason"), [("int8", ""), ("fp32", "CODEC_MISMATCH")])
+async def test_a_pull_names_a_codec_and_its_push_is_measured(sent, reason, monkeypatch):
+    observed = []
+    monkeypatch.setattr(CodecChoice, "observe", lambda _, *what: observed.append(what[:2]))
+    async with serving(settings=make_settings(num_learners=1, codec_up="auto")) as fleet:
+        [learner] = await fleet.seeded("a")
+        await learner.step()
+        pull = await learner.hear("pull")
+        assert pull.codec == AUTO_CODECS[-1]
+        payload = bytes(get_codec(sent).encode(torch.ones(learner.num_elements(pull.fragment))))
+        header = learner.header_for(pull, payload, encoding={"codec": sent})
+        answer = await learner.send(header, payload)
+    assert (answer.outcome == ACCEPTED, answer.reason) == (not reason, reason)
+    assert observed == ([] if reason else [("a", len(payload))])

@@ -1,0 +1,37 @@
+"""How late the event loop is, as it is measured and scraped."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+
+import pytest
+
+from synchronizer_server.http.metrics import Metrics, Source
+from synchronizer_server.stats.loop_delay import INTERVAL_S, LoopDelay
+from tests.support.synchronizer.fake_learner import until
+
+pytestmark = pytest.mark.asyncio
+
+
+def counted(delay: LoopDelay) -> dict[str, float]:
+    [metric] = delay.histogram.collect()
+    return {
+        sample.labels.get("le", sample.name.rpartition("_")[2]): sample.value
+        for sample in metric.samples
+    }
+
+
+async def test_a_loop_that_is_held_up_is_late_by_as_much() -> None:
+    delay = LoopDelay()
+    task = asyncio.ensure_future(delay.run())
+    await until(lambda: counted(delay)["count"] >= 2)
+    before = counted(delay)
+    time.sleep(INTERVAL_S + 0.35)  # noqa: ASYNC251 - what it measures
+    await until(lambda: counted(delay)["count"] > before["count"])
+    task.cancel()
+    after = counted(delay)
+    assert after["sum"] - before["sum"] >= 0.35
+    assert after["0.3"] - before["0.3"] < after["+Inf"] - before["+Inf"]
+    body, _ = Metrics(Source(loop_delay=delay)).exposition()
+    assert f"diloco_event_loop_delay_seconds_count {after['count']}".encode() in body

@@ -1,0 +1,69 @@
+"""What an operator asks is done once, also where nobody waits for it any more."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+from decoupled_diloco.errors import DilocoError, Reason
+from decoupled_diloco.v1 import admin_pb2 as pb
+from synchronizer_server.leader.idempotency import Once
+
+pytestmark = pytest.mark.asyncio
+
+
+async def settle() -> None:
+    """Lets whatever can go on do so."""
+    for _ in range(5):
+        await asyncio.sleep(0)
+
+
+async def test_who_hung_up_before_it_failed_may_ask_again() -> None:
+    once, may_end, tries = Once(), asyncio.Event(), 0
+
+    async def work() -> pb.SetQuorumResponse:
+        nonlocal tries
+        tries += 1
+        await may_end.wait()
+        if tries == 1:
+            raise DilocoError(Reason.UNAVAILABLE, "not now")
+        return pb.SetQuorumResponse(quorum=2)
+
+    asking = asyncio.ensure_future(once.do("quorum", "a", work))
+    await settle()
+    asking.cancel()
+    await asyncio.gather(asking, return_exceptions=True)
+    may_end.set()
+    await settle()
+    assert (await once.do("quorum", "a", work)).quorum == 2
+    assert (await once.do("quorum", "a", work)).quorum == 2
+    assert tries == 2
+
+
+async def test_several_who_wait_hear_of_one_failure_and_end_no_later_attempt() -> None:
+    once, ends = Once(), [asyncio.Event(), asyncio.Event()]
+    tries = 0
+
+    async def work() -> pb.SetQuorumResponse:
+        nonlocal tries
+        tries += 1
+        number = tries
+        await ends[number - 1].wait()
+        if number == 1:
+            raise DilocoError(Reason.UNAVAILABLE, "not now")
+        return pb.SetQuorumResponse(quorum=number)
+
+    async def ask() -> pb.SetQuorumResponse:
+        try:
+            return await once.do("quorum", "a", work)
+        except DilocoError:
+            return await once.do("quorum", "a", work)
+
+    asking = [asyncio.ensure_future(ask()) for _ in range(3)]
+    await settle()
+    ends[0].set()
+    await settle()
+    ends[1].set()
+    assert [(await x).quorum for x in asking] == [2, 2, 2]
+    assert tries == 2, "the second attempt is one of all"

@@ -1,0 +1,127 @@
+"""The three outer optimizers, against their formulas written down in fp64."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+
+import pytest
+import torch
+from hypothesis import assume, example, given, settings
+from hypothesis import strategies as st
+
+from decoupled_diloco.codecs import get_codec
+from decoupled_diloco.codecs.slabs import SLAB
+from decoupled_diloco.errors import DilocoError, UsageError
+from decoupled_diloco.layout import Strategy, TensorSpec, build_layout
+from decoupled_diloco.settings import OUTER_OPTIMIZERS, RunSettings
+from decoupled_diloco.values.versions import Version
+from diloco_fleet.local.settings import resolve
+from synchronizer_server.fragments.tensors import TensorBook
+from synchronizer_server.merge.fragment_state import FragmentState
+from synchronizer_server.merge.heloco import corrected
+from synchronizer_server.replication.messages import run_message
+from tests.support.synchronizer.fake_learner import PATIENCE_S
+from tests.support.synchronizer.owner_kit import spread
+from tests.support.synchronizer.replication_kit import DESCRIPTION, claim_of
+
+SCALES = st.sampled_from([0.0, 1e-12, 1e-4, 0.3, 1.0, 50.0, 1e25])
+MOMENTA = st.floats(0, 0.95)
+
+
+def one_fragment(*sizes):
+    specs = [TensorSpec(name=f"w{i}", shape=(n,), dtype="float32") for i, n in enumerate(sizes)]
+    return build_layout(specs, strategy=Strategy.BALANCED, num_fragments=1, overlap=0)
+
+
+def plainly_corrected(d, m):
+    if d.norm() < 1e-8 or m.norm() < 1e-8:
+        return d
+    u, v = d / d.norm(), m / m.norm()
+    c, confidence = u @ v, d.norm() / (d.norm() + 3 * m.norm() + 1e-8)
+    assume(min(abs(c), abs(c - 0.2)) > 1e-4)  # the rule jumps there, so rounding decides
+    if c >= 0.2:
+        return d
+    if c < 0:
+        return d - min(0.5 * -c * confidence, 0.5) * c * d.norm() * v
+    turn = min((1 - c) * confidence, 1)
+    mixed = (1 - turn) * u + turn * v
+    return d.norm() * mixed / mixed.norm()
+
+
+def plain_rda(vectors, weights):
+    radius = sum(w * v.norm() for v, w in zip(vectors, weights, strict=True)) / sum(weights)
+    direction = sum(w * v / v.norm() for v, w in zip(vectors, weights, strict=True))
+    return radius * direction / direction.norm()
+
+
+@given(st.floats(-1, 1), SCALES, SCALES, MOMENTA)
+@example(-0.6, 1.0, 0.3, 0.4)
+@example(0.19, 1.0, 0.3, 0.4)
+@example(0.21, 1.0, 0.3, 0.4)
+def test_the_correction_is_the_formula_and_neither_lengthens_nor_turns_away(c, size, history, mu):
+    d, b = size * torch.tensor([c, (1 - c * c) ** 0.5]), torch.tensor([history, 0.0])
+    before = torch.cat([d, b])
+    found = corrected(d, b, one_fragment(2).fragments[0].pieces, mu).double()
+    assert (found - plainly_corrected(d.double(), (1 - mu) * b.double())).norm() <= 1e-5 * size
+    assert found.norm() <= size * (1 + 1e-5)
+    assert found[0] >= d[0] - 1e-6 * size
+    assert torch.equal(torch.cat([d, b]), before)
+
+
+@pytest.mark.parametrize("optimizer", OUTER_OPTIMIZERS)
+@settings(max_examples=20)
+@given(rate=st.floats(0.1, 1.5), mu=MOMENTA, seed=st.integers(0, 999), size=st.integers(8, 40))
+@example(rate=0.7, mu=0.9, seed=1, size=SLAB + 5)
+def test_rounds_of_fresh_and_stale_pushes_follow_the_formulas(optimizer, rate, mu, seed, size):
+    layout, rng = one_fragment(size, 9), torch.Generator().manual_seed(seed)
+    sizes = [piece.num_elements for piece in layout.fragments[0].pieces]
+    run = RunSettings(
+        outer_optimizer=optimizer, outer_learning_rate=rate, outer_momentum=mu, codec_down="fp32"
+    )
+    book, first = TensorBook(layout, run, 1), torch.randn(size + 9, generator=rng)
+    book.start([FragmentState.seeded(first)])
+    x, m, weights = first.double(), torch.zeros(size + 9).double(), (1.0, 3.0)
+    for step in range(1, 5):
+        fresh, stale = torch.randn(2, size + 9, generator=rng)
+        for push, weight, base in zip((fresh, stale), weights, (None, first), strict=True):
+            staged, _ = book.decode("fp32", get_codec("fp32").encode(push), 0)
+            book.accumulate(step, 0, staged, weight, base)
+        book.publish(book.merge(step, 0, Version(1, step - 1, book.state(0).digest())))
+
+        whole = (x, m, fresh.double(), stale + x - first)
+        for theta, momentum, *pushes in zip(*(v.split(sizes) for v in whole), strict=True):
+            if optimizer == "heloco":
+                g = plain_rda([plainly_corrected(d, momentum) for d in pushes], weights)
+                momentum.copy_(mu * momentum + (1 - mu) * g)
+            else:
+                g = plain_rda(pushes, weights)
+                momentum.copy_(mu * momentum + g)
+            theta.sub_(rate * (g if optimizer == "sgd" else g + mu * momentum))
+        assert (book.state(0).published - x).norm() < 1e-4 * x.norm()
+
+
+def test_an_unknown_optimizer_is_refused_with_those_that_there_are():
+    with pytest.raises(UsageError, match="one of nesterov, sgd, heloco"):
+        RunSettings(outer_optimizer="adam")
+
+
+def test_a_standby_of_protocol_1_hears_of_an_optimizer_that_it_would_drop():
+    run = RunSettings(outer_optimizer="sgd")
+    told = run_message(claim_of(1), DESCRIPTION, run, proof=b"", protocol=1).run
+    assert json.loads(told.settings_json)["outer_optimizer"] == "sgd"
+
+
+@pytest.mark.asyncio
+async def test_an_owner_of_a_heloco_run_ends_with_the_reason_and_the_run_goes_on():
+    async with spread(outer_optimizer="heloco") as s:
+        with pytest.raises(DilocoError, match=r"CONFIG_CONFLICT.*which owners do not hold"):
+            await asyncio.wait_for(s.tasks.pop(s.start()), PATIENCE_S)
+        await s.rounds(2)
+        assert s.groups() == {}
+
+
+def test_a_local_fleet_with_heloco_and_owners_is_refused_before_it_starts():
+    flags = {"outer_optimizer": "heloco", "owners": 1}
+    with pytest.raises(UsageError, match="run without owners"):
+        resolve(flags=flags, environ={}, file=None, default_run_id="x")

@@ -1,0 +1,235 @@
+"""Synchronizer processes that are given an operator's word: what they lead from, and when not."""
+
+from __future__ import annotations
+
+import asyncio
+import dataclasses
+from collections.abc import AsyncIterator
+from pathlib import Path
+from typing import Any, cast
+
+import pytest
+import pytest_asyncio
+
+from decoupled_diloco.errors import DilocoError, Reason
+from decoupled_diloco.rpc.claims import Claim
+from decoupled_diloco.v1 import admin_pb2 as pb
+from synchronizer_server.core.election import SPREAD, TERM_GAP, Role
+from synchronizer_server.membership import MemoryLease
+from synchronizer_server.node import promotion
+from synchronizer_server.service.switchboard import Switchboard, SwitchedAdmin
+from synchronizer_server.store.memory import MemoryStore
+from tests.support.synchronizer.fake_learner import until
+from tests.support.synchronizer.node_kit import KEY, Keeper, Process, keeping
+from tests.support.synchronizer.replication_kit import SETTINGS, Lineage, store_with
+
+RUN = dataclasses.replace(SETTINGS, lease_timeout_s=0.4, replication="one")
+
+
+class SilentLease(MemoryLease):
+    """A keeper that cannot be reached."""
+
+    async def read(self) -> Any:
+        raise DilocoError(Reason.MEMBERSHIP_UNAVAILABLE, "the keeper does not answer")
+
+    async def renew(self, *_: object, **__: object) -> Any:
+        return await self.read()
+
+
+class FailingLease(MemoryLease):
+    """A keeper that is lost one day."""
+
+    silent = False
+
+    async def read(self) -> Any:
+        self._check()
+        return await super().read()
+
+    async def renew(self, *args: Any, **kwargs: Any) -> Any:
+        self._check()
+        return await super().renew(*args, **kwargs)
+
+    async def set_in_sync(self, *args: Any, **kwargs: Any) -> bool:
+        self._check()
+        return await super().set_in_sync(*args, **kwargs)
+
+    async def release(self, *args: Any, **kwargs: Any) -> None:
+        self._check()
+        await super().release(*args, **kwargs)
+
+    def _check(self) -> None:
+        if self.silent:
+            raise DilocoError(Reason.MEMBERSHIP_UNAVAILABLE, "the keeper does not answer")
+
+
+class Disk(MemoryStore):
+    """A term can be begun where there is room."""
+
+    full = False
+
+    def begin_term(self, term: int, record: object = None) -> None:
+        if self.full:
+            raise DilocoError(Reason.DISK_FULL, "no room for the first record of the term")
+        super().begin_term(term, record)  # type: ignore[arg-type]
+
+
+@pytest_asyncio.fixture
+async def keeper(tmp_path: Path) -> AsyncIterator[Keeper]:
+    async with keeping(tmp_path) as made:
+        yield made
+
+
+pytestmark = pytest.mark.asyncio
+
+
+def standby(keeper: Keeper, store: MemoryStore) -> Process:
+    """One whose store holds rounds of a hub that it cannot reach."""
+    process, _ = keeper.process("far", lease=SilentLease, store=store, run=RUN)
+    keeper.start(process)
+    return process
+
+
+def rounds(store: MemoryStore, number: int = 3) -> Lineage:
+    lineage = Lineage()
+    for _ in range(number):
+        lineage.round()
+    store_with(lineage, store)
+    return lineage
+
+
+async def promote(process: Process, name: str = "a", **changes: Any) -> pb.PromoteResponse:
+    assert process.board.promote is not None
+    request = pb.PromoteRequest(request_id=name, **({"lost_hub": True} | changes))
+    return await process.board.promote(request)
+
+
+async def refused(process: Process, name: str = "b", **changes: Any) -> Reason:
+    with pytest.raises(DilocoError) as caught:
+        await promote(process, name, **changes)
+    return caught.value.reason
+
+
+async def test_it_leads_from_its_last_complete_cut_and_a_repetition_gets_the_same_answer(
+    keeper: Keeper,
+) -> None:
+    store = MemoryStore()
+    lineage = rounds(store)
+    far = standby(keeper, store)
+    await until(lambda: "does not answer" in far.waits[1])
+    assert not far.leads, "never by itself"
+    assert await refused(far, lost_hub=False) is Reason.CONFIG_INVALID
+    plan = await promote(far, preview=True)
+    assert not far.leads, "it was only asked what it would do"
+    answer = await promote(far)
+    assert far.leads
+    cut = (lineage.record.term, lineage.record.global_step)
+    for said in (plan, answer):
+        assert (said.record_term, said.global_step) == cut
+    assert answer.claim.term >= cut[0] + TERM_GAP
+    assert far.identity.word_term == answer.claim.term
+    assert await promote(far) == answer
+    assert await refused(far) is Reason.LEADS_ALREADY
+    status = far.board.status()
+    assert status.replication.by_word
+    assert ("leadership", "by_word") in {(x.subject, x.reason) for x in status.waits}
+
+
+async def test_a_store_without_a_complete_cut_is_never_promoted(keeper: Keeper) -> None:
+    far = standby(keeper, MemoryStore())
+    await until(lambda: "does not answer" in far.waits[1])
+    assert await refused(far) is Reason.STORE_LOST
+    assert far.identity.word_term == 0
+
+
+async def test_a_term_that_cannot_begin_is_no_longer_worth_a_word(keeper: Keeper) -> None:
+    """The operator hears why; nothing leads later on a word whose failure was told.
+
+    Nor has anybody heard of its term: who has follows no lower one, and the hub may be back.
+    """
+    store = Disk()
+    rounds(store)
+    store.full = True
+    far = standby(keeper, store)
+    await until(lambda: "does not answer" in far.waits[1])
+    assert await refused(far) is Reason.DISK_FULL
+    await until(lambda: far.identity.word_term == 0)
+    assert far.leadership.known_claim() is None
+    assert far.node.not_leading().details["term"] == "0"
+    store.full = False
+    await promote(far, "again")
+    assert far.leads
+
+
+async def test_a_term_that_ends_before_it_began_is_not_taken_for_that_of_the_word(
+    keeper: Keeper,
+) -> None:
+    """Redis is lost in the middle of a take-over; what that comes to is not the word's answer."""
+    store = MemoryStore()
+    rounds(store)
+    far, lease = keeper.process("far", lease=FailingLease, store=store, run=RUN)
+    assert isinstance(lease, FailingLease)
+    reads, answers = asyncio.Event(), asyncio.Event()
+
+    async def read_back() -> Any:
+        reads.set()
+        await answers.wait()
+        raise DilocoError(Reason.MEMBERSHIP_UNAVAILABLE, "the keeper does not answer")
+
+    far.node._outside.membership.read_back = read_back  # type: ignore[method-assign]
+    keeper.names(far)
+    keeper.start(far)
+    async with asyncio.timeout(30):
+        await reads.wait()
+    assert far.leadership.core.role is Role.LEADING
+    lease.silent = True
+    await until(lambda: not far.leadership.may_publish())
+    promoting = asyncio.create_task(promote(far))
+    await until(lambda: far.leadership.core.role is Role.FOLLOWING)
+    answers.set()
+    async with asyncio.timeout(30):
+        answer = await promoting
+    assert answer.claim.term - keeper.server.term - TERM_GAP in range(SPREAD)
+    assert far.leads
+    assert far.leadership.core.by_word
+    assert far.identity.word_term == answer.claim.term
+
+
+async def test_a_term_that_is_over_before_anybody_begins_it_is_told(
+    keeper: Keeper, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The operator hears of it, and may say its word again."""
+    monkeypatch.setattr(promotion, "_TOLD_S", 0.1)
+    store = MemoryStore()
+    rounds(store)
+    far, _ = keeper.process("far", lease=SilentLease, store=store, run=RUN)
+    leadership = far.leadership
+    until_role = leadership.until
+
+    async def overlooked(role: Role) -> None:
+        """The process sees that it leads only once it does so in a later term."""
+        await until_role(role)
+        while role is Role.LEADING and leadership.core.term < TERM_GAP * 2:
+            await leadership.changed()
+
+    monkeypatch.setattr(leadership, "until", overlooked)
+    keeper.start(far)
+    await until(lambda: "does not answer" in far.waits[1])
+    promoting = asyncio.create_task(refused(far))
+    await until(lambda: leadership.core.by_word)
+    term = leadership.core.term + TERM_GAP
+    later = Claim(run_id=RUN.run_id, term=term, leader_id="other").signed_with(KEY)
+    leadership.heard(later, "127.0.0.1:1")
+    async with asyncio.timeout(30):
+        assert await promoting is Reason.NOT_LEADING
+        answer = await promote(far, "again")
+    assert answer.claim.term > term
+    assert far.leads
+
+
+async def test_who_is_asked_where_it_stands_hears_of_the_claim_of_who_asks() -> None:
+    claim = Claim(run_id="run", term=TERM_GAP, leader_id="far")
+    heard: list[Claim] = []
+    board = Switchboard(heard=heard.append)
+    request = pb.GetStatusRequest(claim=claim.to_proto())
+    await SwitchedAdmin(board).GetStatus(request, cast("Any", None))
+    assert heard == [claim]

@@ -1,0 +1,141 @@
+"""What a certificate or a token allows, with real ones, over TLS on loopback."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from decoupled_diloco.errors import Reason
+from decoupled_diloco.security.credentials import Security
+from decoupled_diloco.security.identity import Role
+from decoupled_diloco.security.tokens import KnownTokens, new_token, table_line
+from decoupled_diloco.v1 import admin_pb2
+from decoupled_diloco.v1 import synchronizer_pb2 as pb
+from synchronizer_server.rpc.guard import identify_by
+from tests.support.synchronizer.access_kit import as_, once, read
+from tests.support.synchronizer.fake_learner import (
+    ACCEPTED,
+    PATIENCE_S,
+    FakeLearner,
+    Fleet,
+    make_settings,
+    refusal,
+    serving,
+    until,
+)
+from tests.support.tls_files import Authority
+
+pytestmark = pytest.mark.asyncio
+
+
+class Tokens:
+    """The table of the tokens that a synchronizer takes, and those who have one."""
+
+    def __init__(self, root: Path, ca: Path) -> None:
+        self._root = root
+        self._ca = ca
+        self.known = root / "known-tokens"
+        self.known.touch()
+
+    def security(self, role: Role, name: str, *, known: bool = True) -> Security:
+        token = new_token()
+        if known:
+            self.known.write_text(self.known.read_text() + table_line(role, name, token))
+        path = self._root / f"{role}-{name}.token"
+        path.write_text(token)
+        return Security(ca=self._ca, token_file=path)
+
+
+async def seeded(fleet: Fleet, security: Security, learner_id: str) -> FakeLearner:
+    learner = FakeLearner(as_(fleet, "test", security), learner_id)
+    await learner.join()
+    await learner.open()
+    await learner.seed()
+    await until(lambda: fleet.engine.core.state.seeded)
+    return learner
+
+
+def admin_calls(admin: Any) -> dict[str, Any]:
+    """Every method that changes a run."""
+    return {
+        "SetQuorum": admin.SetQuorum(admin_pb2.SetQuorumRequest(request_id="1", quorum=2)),
+        "DrainLearner": admin.DrainLearner(
+            admin_pb2.DrainLearnerRequest(request_id="1", learner_id="a")
+        ),
+        "TakeSnapshot": admin.TakeSnapshot(admin_pb2.TakeSnapshotRequest(request_id="1")),
+        "RollBackFragment": admin.RollBackFragment(
+            admin_pb2.RollBackFragmentRequest(request_id="1", fragment=1, reason="x")
+        ),
+        "Promote": admin.Promote(admin_pb2.PromoteRequest(request_id="1", lost_hub=True)),
+    }
+
+
+async def is_refused_everything_but_its_own(fleet: Fleet, a: FakeLearner, other: Security) -> None:
+    """Learner b changes no run and does not speak for learner a, whatever it calls."""
+    thief = as_(fleet, "test", other)
+    for method, call in admin_calls(thief.admin).items():
+        error = await refusal(call)
+        assert (error.reason, error.entry.status) == (
+            Reason.PERMISSION_DENIED,
+            "PERMISSION_DENIED",
+        ), method
+    who = {"learner_id": "a", "incarnation": a.incarnation}
+    for call in (
+        thief.stub.Join(a.join_request(request_id="stolen")),
+        read(thief.stub.Report(once(pb.ReportRequest(hello=pb.ReportHello(**who))))),
+        thief.stub.Push(once(pb.PushRequest(header=pb.PushHeader(**who)))),
+        thief.stub.Leave(pb.LeaveRequest(**who)),
+    ):
+        error = await refusal(call)
+        assert error.reason is Reason.IDENTITY_MISMATCH
+        assert error.entry.status == "PERMISSION_DENIED"
+    assert fleet.engine.core.state.quorum == 1
+    await a.step()
+    assert (await a.push(await a.hear("pull"))).outcome == ACCEPTED
+
+
+async def test_a_learner_s_certificate_is_for_one_learner_and_for_no_operator(
+    tmp_path: Path,
+) -> None:
+    authority = Authority(tmp_path)
+    async with serving(
+        settings=make_settings(num_learners=1),
+        security=authority.server(),
+    ) as fleet:
+        a = await seeded(fleet, authority.security(Role.LEARNER, "a"), "a")
+        await is_refused_everything_but_its_own(fleet, a, authority.security(Role.LEARNER, "b"))
+        operator = as_(fleet, "test", authority.security(Role.OPERATOR, "ada"))
+        request = admin_pb2.SetQuorumRequest(request_id="2", quorum=1)
+        assert (await operator.admin.SetQuorum(request, timeout=PATIENCE_S)).quorum == 1
+        viewer = as_(fleet, "test", authority.security(Role.VIEWER, "eve"))
+        await fleet.committed_is(1)
+        assert (await viewer.status()).global_step == 1
+        watch = viewer.stub.Watch(pb.WatchRequest(watcher_id="evaluator"))
+        assert (await watch.read()).WhichOneof("kind") == "header"
+        watch.cancel()
+
+
+async def test_a_token_is_its_owner_s_alone(tmp_path: Path) -> None:
+    authority = Authority(tmp_path)
+    tokens = Tokens(tmp_path, authority.ca)
+    async with serving(
+        settings=make_settings(num_learners=1),
+        security=authority.server(),
+        by_token=True,
+        identify=identify_by(KnownTokens(tokens.known)),
+    ) as fleet:
+        a = await seeded(fleet, tokens.security(Role.LEARNER, "a"), "a")
+        stolen = tokens.security(Role.LEARNER, "b")
+        await is_refused_everything_but_its_own(fleet, a, stolen)
+        guessed = tokens.security(Role.OPERATOR, "ada", known=False)
+        for call in admin_calls(as_(fleet, "test", guessed).admin).values():
+            error = await refusal(call)
+            assert (error.reason, error.entry.status) == (
+                Reason.UNAUTHENTICATED,
+                "UNAUTHENTICATED",
+            )
+        tokens.known.write_text("")
+        error = await refusal(a.fleet.stub.Join(a.join_request()))
+        assert error.reason is Reason.UNAUTHENTICATED, "a token that was removed is worth nothing"

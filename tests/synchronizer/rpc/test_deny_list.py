@@ -1,0 +1,112 @@
+"""A stolen certificate is of no use once its name is denied, also to streams that are open."""
+
+from __future__ import annotations
+
+import logging
+from pathlib import Path
+
+import pytest
+
+from decoupled_diloco.errors import DilocoError, Reason, UsageError
+from decoupled_diloco.security.identity import Identity, Proof, Role
+from decoupled_diloco.v1 import synchronizer_pb2 as pb
+from synchronizer_server.rpc.deny_list import DenyList
+from tests.support.synchronizer.access_kit import as_, by_agent, drained, read, seeded
+from tests.support.synchronizer.fake_learner import (
+    ACCEPTED,
+    PATIENCE_S,
+    FakeLearner,
+    make_settings,
+    refusal,
+    serving,
+)
+
+STOLEN = Identity(Role.LEARNER, "a", Proof.CERTIFICATE)
+OTHER = Identity(Role.VIEWER, "a", Proof.CERTIFICATE)
+
+
+def is_denied(listed: DenyList, identity: Identity = STOLEN) -> bool:
+    try:
+        listed.check(identity)
+    except DilocoError as error:
+        return error.reason is Reason.PERMISSION_DENIED and str(identity) in error.message
+    return False
+
+
+def test_a_name_is_denied_in_its_role_alone_from_when_the_file_says_so(tmp_path: Path) -> None:
+    path = tmp_path / "denied"
+    path.write_text("# nobody yet\n\n")
+    listed = DenyList(path)
+    assert not is_denied(listed)
+    path.write_text("learner/a\noperator/mallory\n")
+    assert is_denied(listed)
+    assert not is_denied(listed, OTHER)
+    path.write_text("operator/mallory  # and nobody else\n")
+    assert not is_denied(listed)
+
+
+@pytest.mark.parametrize("damage", ["gone", "nonsense", "bytes", "huge"])
+def test_a_file_that_is_damaged_later_lets_nobody_in_and_is_said_once(
+    tmp_path: Path, damage: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    path = tmp_path / "denied"
+    path.write_text("learner/a\n")
+    listed = DenyList(path)
+    if damage == "gone":
+        path.unlink()
+    elif damage == "nonsense":
+        path.write_text("learner/b\nlearner a\n")
+    elif damage == "bytes":
+        path.write_bytes(b"\xff\xfe")
+    else:
+        path.write_text("learner/b\n" * 200_000)
+    for _ in range(3):
+        assert is_denied(listed)
+    assert [x.levelno for x in caplog.records] == [logging.WARNING]
+    assert str(path) in caplog.text
+    path.unlink(missing_ok=True)
+    path.write_text("viewer/a\n")
+    assert not is_denied(listed)
+    assert is_denied(listed, OTHER)
+
+
+@pytest.mark.parametrize("text", [None, "mallory", "learner/", "root/x"])
+def test_a_synchronizer_does_not_start_on_a_file_that_makes_no_sense(
+    tmp_path: Path, text: str | None
+) -> None:
+    path = tmp_path / "denied"
+    if text is not None:
+        path.write_text(text)
+    with pytest.raises(UsageError, match=str(path)) as caught:
+        DenyList(path)
+    assert caught.value.reason is Reason.CONFIG_INVALID
+
+
+@pytest.mark.asyncio
+async def test_streams_that_are_open_end_and_no_call_is_answered(tmp_path: Path) -> None:
+    path = tmp_path / "denied"
+    path.write_text("")
+    denied = DenyList(path).check
+    settings = make_settings(num_learners=2, startup_wait_s=0.1)
+    async with serving(settings=settings, identify=by_agent, denied=denied) as fleet:
+        a = await seeded(fleet, "learner/a", "a")
+        b = FakeLearner(as_(fleet, "learner/b"), "b")
+        await b.join()
+        await b.open()
+        watch = a.fleet.stub.Watch(pb.WatchRequest(watcher_id="a", incarnation=a.incarnation))
+        while (await watch.read()).WhichOneof("kind") != "caught_up":
+            pass
+        path.write_text("learner/a\n")
+        await a.step()
+        told = await a.end()
+        assert told is not None
+        assert told.reason is Reason.PERMISSION_DENIED
+        for call in (
+            a.fleet.stub.Join(a.join_request(), timeout=PATIENCE_S),
+            read(a.fleet.stub.Watch(pb.WatchRequest(watcher_id="x"))),
+        ):
+            assert (await refusal(call)).reason is Reason.PERMISSION_DENIED
+        await b.step()
+        assert (await b.push(await b.hear("pull"))).outcome == ACCEPTED, "others go on"
+        error = await refusal(drained(watch))
+        assert error.reason is Reason.PERMISSION_DENIED, "it is sent no more"
