@@ -32,10 +32,10 @@ from decoupled_diloco.v1 import (
 from synchronizer_server.election.leadership import Bidder
 from synchronizer_server.http.facts import Sources
 from synchronizer_server.http.history import History
-from synchronizer_server.http.listener import SAY_HTTP, StatusPage
+from synchronizer_server.http.listener import INSECURE_HTTP_HINT, StatusPage
 from synchronizer_server.http.metrics import Metrics, Source, source_of
 from synchronizer_server.membership import (
-    LeaseKeeper,
+    LeaseStore,
     Membership,
     MemoryMembership,
     RedisClient,
@@ -96,10 +96,12 @@ class Server:
         if settings.peers:
             security.channel_credentials()
         if settings.http_address is not None:
-            require_secure(settings.http_address, insecure=self._is_page_open, instead=SAY_HTTP)
+            require_secure(
+                settings.http_address, insecure=self._is_page_open, instead=INSECURE_HTTP_HINT
+            )
         tune_allocator(one_heap=True)
         torch.set_num_threads(settings.threads)
-        membership, keeper = self._keepers()
+        membership, lease_store = self._keepers()
         store = DiskStore(
             settings.store,
             self._run.run_id,
@@ -121,7 +123,7 @@ class Server:
         )
         try:
             check_settings(settings.store, self._run, settings.tape_dir)
-            election = None if keeper is None else self._election(keeper, outside)
+            election = None if lease_store is None else self._election(lease_store, outside)
             return await self._serve(outside, election)
         finally:
             outside.tensors_runner.close()
@@ -130,7 +132,7 @@ class Server:
             store.close()
             await membership.aclose()
 
-    def _keepers(self) -> tuple[Membership, LeaseKeeper | None]:
+    def _keepers(self) -> tuple[Membership, LeaseStore | None]:
         """Membership and lease; nobody else can lead where no peer is configured."""
         settings = self._settings
         if settings.redis is None:
@@ -151,7 +153,7 @@ class Server:
         self._redis = client
         return RedisMembership(client), RedisLease(client) if settings.peers else None
 
-    def _election(self, keeper: LeaseKeeper, outside: Outside) -> Election:
+    def _election(self, lease_store: LeaseStore, outside: Outside) -> Election:
         settings = self._settings
         peers = settings.peer_addresses
         identity = StoreIdentity(settings.store)
@@ -166,7 +168,7 @@ class Server:
         )
         return new_election(
             bidder,
-            keeper=keeper,
+            lease_store=lease_store,
             identity=identity,
             peers=peers,
             outside=outside,

@@ -14,7 +14,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-from synchronizer_server.tape.recording import TapeDesk
+from synchronizer_server.tape.recording import TapeSession
 from synchronizer_server.tape.writer import TapeWriter
 
 
@@ -49,7 +49,7 @@ def install(result: Path) -> None:
 
         return wrapper
 
-    ways = [(TapeDesk, x) for x in ("observe", "reported", "told", "cut", "_gather")]
+    ways = [(TapeSession, x) for x in ("observe", "reported", "told", "cut", "_gather")]
     for owner, name in (*ways, (TapeWriter, "write")):
         setattr(owner, name, timed(name, getattr(owner, name)))
     atexit.register(

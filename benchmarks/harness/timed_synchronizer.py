@@ -15,15 +15,15 @@ import numpy as np
 
 from decoupled_diloco.codecs import Stager
 from synchronizer_server import cli
-from synchronizer_server.fragments.tensors import TensorBook
+from synchronizer_server.fragments.tensors import FragmentStates
 from synchronizer_server.replication import leader
 from synchronizer_server.store.disk import DiskStore
 
 STAGES: Final = {
     "push: stage, checksum": (Stager, "add"),
-    "validate: decode, norm": (TensorBook, "decode"),
-    "merge: accumulate": (TensorBook, "accumulate"),
-    "merge: outer step, encode, SHA-256": (TensorBook, "merge"),
+    "validate: decode, norm": (FragmentStates, "decode"),
+    "merge: accumulate": (FragmentStates, "accumulate"),
+    "merge: outer step, encode, SHA-256": (FragmentStates, "merge"),
     "persist: SHA-256, write": (DiskStore, "commit"),
     "replicate: checksum": (leader, "encode_tensor"),
 }

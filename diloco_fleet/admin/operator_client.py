@@ -24,7 +24,7 @@ from decoupled_diloco.security.handshake import Examiner
 from decoupled_diloco.v1 import admin_pb2, admin_pb2_grpc
 from diloco_fleet.admin.formatting import wait_text
 from diloco_fleet.admin.security_options import security_of, security_options
-from diloco_fleet.admin.status import REFUSALS, StatusClient, who_leads
+from diloco_fleet.admin.status import REFUSALS, StatusClient, find_leader
 from diloco_fleet.run_files import RUNS_FOLDER, RunFiles, find_run, read_fleet
 
 _DEADLINE_S: Final = 5.0
@@ -317,7 +317,7 @@ def _leader_of(address: str, security: Security) -> Address:
     if "," not in address:
         return parse_address(address)
     with closing(StatusClient(address, security)) as client:
-        leading = who_leads(client.look())
+        leading = find_leader(client.look())
     if leading is None:
         raise DilocoError(
             Reason.UNAVAILABLE,

@@ -74,7 +74,7 @@ class Seen:
         return self.status.claim.term if self.status is not None else 0
 
 
-def who_leads(seen: Sequence[Seen]) -> Seen | None:
+def find_leader(seen: Sequence[Seen]) -> Seen | None:
     """Returns who leads, by the highest term where several claim to; None where nobody does."""
     leading = [entry for entry in seen if entry.role == LEADING]
     return max(leading, key=lambda entry: entry.term, default=None)
@@ -82,7 +82,7 @@ def who_leads(seen: Sequence[Seen]) -> Seen | None:
 
 def newest(seen: Sequence[Seen]) -> admin_pb2.GetStatusResponse | None:
     """Returns the answer of who leads, else of who knows the highest term; None without any."""
-    best = who_leads(seen) or max(seen, key=lambda entry: entry.term, default=None)
+    best = find_leader(seen) or max(seen, key=lambda entry: entry.term, default=None)
     return best.status if best is not None else None
 
 
@@ -105,7 +105,7 @@ class Snapshot:
     @property
     def leader(self) -> str | None:
         """Address of who leads now; None where nobody is known to."""
-        leading = who_leads(self.synchronizers)
+        leading = find_leader(self.synchronizers)
         return leading.address if leading is not None else None
 
 
@@ -311,7 +311,7 @@ class StatusPoller:
         leading, layout = None, self._layout
         try:
             seen = self._client.look()
-            leading = who_leads(seen)
+            leading = find_leader(seen)
             if leading is not None:
                 layout = layout or self._client.layout()
         except (DilocoError, ValueError, grpc.FutureCancelledError):

@@ -14,7 +14,7 @@ from diloco_fleet.chaos.scenario import Hypothesis
 from diloco_fleet.chaos.targets import is_learner
 from diloco_fleet.report.figures import Report, compute_report
 from diloco_fleet.report.goodput import clip, length, stepping_intervals, union
-from diloco_fleet.report.lineage import leaderships, standing_rounds
+from diloco_fleet.report.lineage import final_rounds, leaderships
 from diloco_fleet.report.records import RunMetrics
 
 
@@ -99,7 +99,7 @@ def compute_figures(
     window_s = max(end - begin, 1e-9)
     covered_s = length(union([span for spans in stepping for span in spans]))
     inside = _report(_within(metrics, begin, end), num_learners)
-    standing = standing_rounds(metrics.rounds, leaderships(metrics))
+    standing = final_rounds(metrics.rounds, leaderships(metrics))
     return Figures(
         window_s=end - begin,
         goodput=sum(map(length, stepping)) / (num_learners * window_s) if stepping else None,

@@ -17,7 +17,7 @@ import grpc
 from decoupled_diloco.errors import DilocoError
 from decoupled_diloco.security.credentials import PLAINTEXT, Security
 from decoupled_diloco.v1 import admin_pb2
-from diloco_fleet.admin.status import Seen, StatusClient, who_leads
+from diloco_fleet.admin.status import Seen, StatusClient, find_leader
 from diloco_fleet.chaos.record import STALE_S
 from diloco_fleet.chaos.sample import LearnerSeen, Sample
 
@@ -119,7 +119,7 @@ def make_sample(
         ended: see `Sample`.
         nodes: see `Sample`.
     """
-    leading = who_leads(list(answers.values()))
+    leading = find_leader(list(answers.values()))
     name = next((name for name, seen in answers.items() if seen is leading), None)
     nobody = Sample(
         at_s=at_s,

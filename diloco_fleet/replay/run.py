@@ -37,7 +37,7 @@ from diloco_fleet.replay.script import (
 from diloco_fleet.replay.traces import Who
 from learner_client.checkpoint.training_state import Tensors
 from learner_client.sync.feedback import Feedback, lost_by
-from synchronizer_server.fragments.tensors import TensorBook
+from synchronizer_server.fragments.tensors import FragmentStates
 from synchronizer_server.merge.fragment_state import FragmentState
 from synchronizer_server.tape.reader import Tape, settings_in
 
@@ -180,7 +180,7 @@ class _Stage:
             self._settings[term] = settings_in(merge.term)
         settings, before = self._settings[term], self._states[merge.before]
         use_threads(merge.term.platform.threads)
-        book = TensorBook(self._layout, settings, term)
+        book = FragmentStates(self._layout, settings, term)
         book.start([before] * self._layout.num_fragments)  # a round reads its own fragment alone
         for item, (copy, base) in zip(merge.round.contributions, merge.pushes, strict=True):
             vector = self._received(merge, item, copy)

@@ -13,10 +13,10 @@ from diloco_fleet.report.data_ledger import DataLedger, compute_ledger
 from diloco_fleet.report.goodput import Stepping, measure_stepping
 from diloco_fleet.report.lineage import (
     LeaderChange,
+    final_rounds,
     leader_changes,
     leaderships,
     lost_rounds,
-    standing_rounds,
 )
 from diloco_fleet.report.records import Evaluation, Round, RunMetrics, Step
 from diloco_fleet.report.waiting import WaitTime, wait_times
@@ -145,7 +145,7 @@ def compute_report(
     """
     stepping = _stepping(metrics, num_learners)
     terms = leaderships(metrics)
-    rounds = standing_rounds(metrics.rounds, terms)
+    rounds = final_rounds(metrics.rounds, terms)
     num_bytes = count_bytes(metrics.rounds)
     tokens = _tokens(metrics)
     seed, last = _first_and_last_evaluation(metrics.evaluations)

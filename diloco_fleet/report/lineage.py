@@ -73,7 +73,7 @@ def _is_count(value: object) -> bool:
     return isinstance(value, int) and not isinstance(value, bool)
 
 
-def standing_rounds(rounds: Iterable[Round], terms: Sequence[Leadership]) -> list[Round]:
+def final_rounds(rounds: Iterable[Round], terms: Sequence[Leadership]) -> list[Round]:
     """Returns the rounds of the final lineage, by global step.
 
     Args:
@@ -115,7 +115,7 @@ def lost_rounds(
     Returns:
         Pairs of term and global step.
     """
-    standing = {entry.global_step: entry for entry in standing_rounds(rounds, terms)}
+    standing = {entry.global_step: entry for entry in final_rounds(rounds, terms)}
     head = max([*standing, *(entry.global_step for entry in terms)], default=0)
 
     def is_lost(applied: Applied) -> bool:

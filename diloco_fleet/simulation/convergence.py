@@ -54,7 +54,7 @@ def _is_quiet(fleet: Fleet) -> bool:
     leader = fleet.leader()
     if leader is None or (engine := leader.engine) is None:
         return False
-    replicas, versions = engine.parts.replicas, dict(enumerate(engine.updates.versions()))
+    replicas, versions = engine.deps.replicas, dict(enumerate(engine.updates.versions()))
     return (
         (replicas is None or not replicas.core.lag)
         and all(round_.state in _IDLE_ROUND_STATES for round_ in engine.core.state.rounds)

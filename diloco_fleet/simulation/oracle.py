@@ -194,7 +194,7 @@ class Oracle:
 
     def on_event(self, engine: Engine, event: ev.Event) -> None:
         """Checks the state of a leader after its core has handled an event."""
-        state, now = engine.core.state, engine.parts.clock()
+        state, now = engine.core.state, engine.deps.clock()
         if isinstance(event, ev.StepReported):
             key = (state.term, event.learner_id, event.incarnation)
             self._reported_step[key] = max(self._reported_step.get(key, 0), event.local_step)
@@ -261,7 +261,7 @@ class Oracle:
         self, engine: Engine, key: ev.PushKey, base: Version
     ) -> tuple[torch.Tensor, Span | None]:
         """Returns the newest published copy minus the learner's copy, and the steps behind it."""
-        staged = engine.tickets.find(key)
+        staged = engine.pending_pushes.find(key)
         assert staged is not None, f"{key} is accepted and was never opened"
         assert staged.vector is not None, f"{key} is accepted and was never decoded"
         newest = engine.updates.published(key.fragment)
@@ -284,7 +284,7 @@ class Oracle:
             self._seeds.add(key)
             assert len(self._seeds) == 1 or not self.is_strict, f"two seeds: {self._seeds}"
         self.num_rounds_published += global_step > 0
-        now = engine.parts.clock()
+        now = engine.deps.clock()
         if self._published_at is not None:
             self.longest_gap_s = max(self.longest_gap_s, now - self._published_at)
         self._published_at = now

@@ -167,7 +167,7 @@ class _FailOnLoggedException(logging.Handler):
 def _outcome(seed: int, profile: Profile, fleet: Fleet, rounds_lost: int) -> Outcome:
     leader = fleet.leader()
     engine = None if leader is None else leader.engine
-    measured_h = 0.0 if engine is None else engine.ledger.measured_h
+    measured_h = 0.0 if engine is None else engine.totals.measured_h
     return Outcome(
         seed=seed,
         profile=profile,
@@ -175,7 +175,7 @@ def _outcome(seed: int, profile: Profile, fleet: Fleet, rounds_lost: int) -> Out
         num_rounds=fleet.oracle.num_rounds_published,
         rounds_lost=rounds_lost,
         num_terms=fleet.counts["terms"],
-        participation=0.0 if engine is None else engine.ledger.participation,
+        participation=0.0 if engine is None else engine.totals.participation,
         measured_h=measured_h / fleet.settings.sync_interval,
         longest_gap_s=fleet.oracle.longest_gap_s,
         counts=fleet.counts.copy(),

@@ -21,7 +21,7 @@ from synchronizer_server.core import events as ev
 from synchronizer_server.core.records import RoundRecord
 from synchronizer_server.election.leadership import Bidder, Leadership
 from synchronizer_server.leader.engine import Engine
-from synchronizer_server.membership import LeaseKeeper, Membership
+from synchronizer_server.membership import LeaseStore, Membership
 from synchronizer_server.merge.fragment_state import FragmentState
 from synchronizer_server.node.assembly import Outside
 from synchronizer_server.node.election_setup import new_election
@@ -118,7 +118,7 @@ class SimulatedSynchronizer(Process):
                 timeout_s=settings.lease_timeout_s,
                 num_peers=len(peers),
             ),
-            keeper=cast("LeaseKeeper", LeaseStoreClient(lease_store, lease_store.lease, loop)),
+            lease_store=cast("LeaseStore", LeaseStoreClient(lease_store, lease_store.lease, loop)),
             identity=self.identity,
             peers=peers,
             outside=outside,
@@ -159,7 +159,7 @@ class SimulatedSynchronizer(Process):
 
     def _on_term_served(self, _: None, engine: Engine) -> None:
         loop, oracle, store_id = self.loop, self.environment.oracle, self.identity.store_id
-        oracle.on_term_served(store_id, engine.parts.claim)
+        oracle.on_term_served(store_id, engine.deps.claim)
 
         def on_event(effects: list[fx.Effect], event: ev.Event, now: float) -> None:
             if isinstance(event, ev.RoundHeld) and event.reason:
@@ -300,9 +300,9 @@ class _Identity(StoreIdentity):
     """The identity of a store, without its file."""
 
     def __init__(self, process: SimulatedSynchronizer, store_id: str) -> None:
-        self.store_id, self._in_sync, self._word_term = store_id, True, 0
+        self.store_id, self._in_sync, self._forced_term = store_id, True, 0
         self._process = process
 
-    def _write(self, *, in_sync: bool, word_term: int) -> None:
-        name = "write_identity" if word_term == self._word_term else "write_promotion"
+    def _write(self, *, in_sync: bool, forced_term: int) -> None:
+        name = "write_identity" if forced_term == self._forced_term else "write_promotion"
         _access_disk(self._process, name, lambda: None)

@@ -15,7 +15,7 @@ from rich.text import Text
 from decoupled_diloco.protocol import UNNEGOTIATED
 from decoupled_diloco.v1 import admin_pb2
 from diloco_fleet.admin.formatting import duration, wait_text
-from diloco_fleet.admin.status import Seen, who_leads
+from diloco_fleet.admin.status import Seen, find_leader
 from diloco_fleet.report.records import Evaluation
 from diloco_fleet.view.data_view import data_lines
 from diloco_fleet.view.learner_table import LearnerTable, natural, size
@@ -149,7 +149,7 @@ def leadership_lines(synchronizers: Sequence[Seen]) -> list[str]:
         return []
     roles = [f"{x.address} {x.role}" + (f" term {x.term}" if x.term else "") for x in synchronizers]
     lines = ["synchronizers: " + ", ".join(roles)]
-    leader = who_leads(synchronizers)
+    leader = find_leader(synchronizers)
     if leader is not None and leader.status is not None:
         lines.append(_backing(leader.status.replication))
     return lines

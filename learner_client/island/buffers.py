@@ -9,7 +9,7 @@ import torch
 import torch.distributed as dist
 from torch import nn
 
-from learner_client.island.ranks import SPEAKER, Ranks, reaching_ranks
+from learner_client.island.ranks import ROOT_RANK, Ranks, reaching_ranks
 from learner_client.model.module_buffers import ModuleBuffers
 
 
@@ -22,12 +22,14 @@ class IslandBuffers(ModuleBuffers):
         ranks.orders["buffers"] = lambda num_bytes: self._broadcast(bytearray(num_bytes))
 
     def write(self, tensors: Mapping[str, torch.Tensor]) -> None:
-        """Overwrites the buffers on all ranks; within `Ranks.on_speaker`."""
+        """Overwrites the buffers on all ranks; within `Ranks.on_root`."""
         payload = bytearray(safetensors.torch.save(dict(tensors)))
         with self._ranks.order("buffers", len(payload)):
             self._broadcast(payload)
 
     def _broadcast(self, payload: bytearray) -> None:
         with reaching_ranks():
-            dist.broadcast(torch.frombuffer(payload, dtype=torch.uint8), SPEAKER, self._ranks.bulk)
+            dist.broadcast(
+                torch.frombuffer(payload, dtype=torch.uint8), ROOT_RANK, self._ranks.bulk
+            )
         super().write(safetensors.torch.load(bytes(payload)))

@@ -29,7 +29,7 @@ class IslandData:
         sizes = self._ranks.meet("data.batch", int(num_samples))
         if min(sizes) < 0:
             raise UsageError(Reason.CONFIG_INVALID, f"num_samples by rank is {sizes}; at least 0")
-        samples = self._ranks.on_speaker(
+        samples = self._ranks.on_root(
             lambda: self._leased().batch(sum(sizes), shuffle_seed=shuffle_seed), may_wait=True
         )
         if samples is None:

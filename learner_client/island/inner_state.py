@@ -108,7 +108,7 @@ class IslandInnerState:
         """Puts the whole tensor into rank 0's ``state``."""
         gather = Gather(self._ranks, blocks, state.__getitem__, dtype)
         gather.wait()
-        if self._ranks.is_speaker:
+        if self._ranks.is_root:
             state[key] = torch.empty(shape, dtype=dtype, device="cpu")
             gather.assemble(state[key].view(-1))
 

@@ -34,7 +34,7 @@ from learner_client.step.batching import Batching
 from learner_client.step.hooks import GlobalSchedule, StepHooks, optimizer_options
 
 
-def standing_of(learner: Learner) -> dict[str, Any]:
+def state_of(learner: Learner) -> dict[str, Any]:
     """What the speaker tells the other ranks after every call, as JSON values."""
     status = learner.status
     told = {field.name: getattr(status, field.name) for field in fields(status)}
@@ -129,7 +129,7 @@ class Island(Batching):
             )
         self._ranks = ranks = Ranks(rank_timeout_s)
         self.rank, self.world_size = ranks.rank, ranks.world_size
-        self._standing: dict[str, Any] = {}
+        self._state: dict[str, Any] = {}
         self._meter = OverheadMeter()
         self._hooks = StepHooks(model, optimizer, tokens_per_step, weight_copies)
         defaults = read_environment(options.get("environ", os.environ))
@@ -148,7 +148,7 @@ class Island(Batching):
         self._uses_grpc = options.get("mode") != "local"
         self._stepped_at = 0.0
         self._loss: float | torch.Tensor | None = None
-        self.data = IslandData(ranks, lambda: self._speaker.data)
+        self.data = IslandData(ranks, lambda: self._root_learner.data)
 
         def create() -> None:
             self._learner = Learner(
@@ -159,7 +159,7 @@ class Island(Batching):
                 **options,
             )
 
-        ranks.on_speaker(create)
+        ranks.on_root(create)
 
     @property
     def metrics(self) -> LearnerCollector | None:
@@ -195,7 +195,7 @@ class Island(Batching):
         tokens, mean_loss, samples = _summed(self._ranks.meet("step", own))
 
         def step() -> None:
-            self._speaker.step(num_tokens=tokens, loss=mean_loss, num_samples=samples)
+            self._root_learner.step(num_tokens=tokens, loss=mean_loss, num_samples=samples)
 
         self._together(step, may_wait=False)
         now = time.perf_counter()
@@ -205,12 +205,14 @@ class Island(Batching):
     def wait_synced(self, timeout_s: float = 10.0, *, global_step: int = 0) -> bool:
         """As ``Learner.wait_synced``."""
         self._ranks.meet("wait_synced", None)
-        return self._together(lambda: self._speaker.wait_synced(timeout_s, global_step=global_step))
+        return self._together(
+            lambda: self._root_learner.wait_synced(timeout_s, global_step=global_step)
+        )
 
     def adopt_published(self, timeout_s: float = 10.0) -> int:
         """As ``Learner.adopt_published``."""
         self._ranks.meet("adopt_published", None)
-        return self._together(lambda: self._speaker.adopt_published(timeout_s))
+        return self._together(lambda: self._root_learner.adopt_published(timeout_s))
 
     def state_dict(self) -> dict[str, torch.Tensor]:
         """On rank 0 as ``Learner.state_dict``; empty on the others, which need not call it."""
@@ -219,7 +221,7 @@ class Island(Batching):
     def load_state_dict(self, state: Mapping[str, torch.Tensor]) -> None:
         """As ``Learner.load_state_dict``; all ranks call it, and the state of rank 0 counts."""
         self._ranks.meet("load_state_dict", None)
-        self._ranks.on_speaker(lambda: self._speaker.load_state_dict(state))
+        self._ranks.on_root(lambda: self._root_learner.load_state_dict(state))
 
     @property
     def rank_shard(self) -> tuple[int, int]:
@@ -286,20 +288,20 @@ class Island(Batching):
 
     @property
     def _known(self) -> dict[str, Any]:
-        if not self._standing:
+        if not self._state:
             raise UsageError(Reason.CONFIG_CONFLICT, "the island has not joined; enter it first")
-        return self._standing
+        return self._state
 
     def __enter__(self) -> Self:
         """Joins, waits for the published parameters and writes them into every rank's model."""
         entered_at = time.perf_counter()
         self._ranks.meet("enter", None)
         try:
-            settings = self._together(lambda: asdict(self._speaker.__enter__().settings))
+            settings = self._together(lambda: asdict(self._root_learner.__enter__().settings))
         except BaseException:
             self._leave("gave up joining")
             raise
-        self._standing["settings"] = RunSettings(**settings)
+        self._state["settings"] = RunSettings(**settings)
         self._hooks.attach(lambda num_tokens: self._step(num_tokens, None, None))
         self._stepped_at = self._meter.joined(entered_at=entered_at)
         return self
@@ -330,15 +332,15 @@ class Island(Batching):
     def _together(self, work: Callable[[], T], *, may_wait: bool = True) -> T:
         """A call of the speaker's learner, after which all ranks know where it stands."""
         self._parameters.settle()
-        result, standing = self._ranks.on_speaker(
-            lambda: (work(), standing_of(self._speaker)), may_wait=may_wait
+        result, state = self._ranks.on_root(
+            lambda: (work(), state_of(self._root_learner)), may_wait=may_wait
         )
-        self._standing |= standing
+        self._state |= state
         self._schedule.follow(self.global_step)
         return result
 
     @property
-    def _speaker(self) -> Learner:
+    def _root_learner(self) -> Learner:
         assert self._learner is not None, "on rank 0"
         return self._learner
 

@@ -21,7 +21,7 @@ from decoupled_diloco.errors import DilocoError, Reason, UsageError, reason_of
 
 T = TypeVar("T")
 
-SPEAKER: Final = 0
+ROOT_RANK: Final = 0
 _FRAME_BYTES: Final = 256
 """A message up to this size, with its length, takes one collective; a longer one takes two."""
 _LENGTH_BYTES: Final = 8
@@ -58,9 +58,9 @@ class Ranks:
         self._are_listening = False
 
     @property
-    def is_speaker(self) -> bool:
+    def is_root(self) -> bool:
         """Whether this rank speaks to the synchronizer."""
-        return self.rank == SPEAKER
+        return self.rank == ROOT_RANK
 
     def share(self, value: T) -> list[T]:
         """Every rank's JSON value, by rank. A collective."""
@@ -94,14 +94,14 @@ class Ranks:
             raise _heard(next(filter(None, told)))
         return result
 
-    def on_speaker(self, work: Callable[[], T], *, may_wait: bool = False) -> T:
+    def on_root(self, work: Callable[[], T], *, may_wait: bool = False) -> T:
         """The speaker works, the others obey; all get its result or error. A collective.
 
         Args:
             work: returns a JSON value, and may give orders.
             may_wait: it may wait for the synchronizer, which is no silence of a rank.
         """
-        if not self.is_speaker:
+        if not self.is_root:
             return cast(T, self._obey())
         self._are_listening = True
         try:
@@ -117,7 +117,7 @@ class Ranks:
 
     @contextlib.contextmanager
     def order(self, name: str, *arguments: object) -> Iterator[None]:
-        """Within `on_speaker`: the others call ``orders[name]``; the block is the speaker's part.
+        """Within `on_root`: the others call ``orders[name]``; the block is the speaker's part.
 
         A ``DilocoError`` in the block must be one that all ranks raise, as by `on_each`.
         """
@@ -167,10 +167,10 @@ class Ranks:
     def _broadcast(self, message: list[Any]) -> list[Any]:
         frame = _frame(message)
         with reaching_ranks():
-            dist.broadcast(_tensor(frame)[:_FRAME_BYTES], SPEAKER, self._control)
+            dist.broadcast(_tensor(frame)[:_FRAME_BYTES], ROOT_RANK, self._control)
             if _size_of(frame) > _FRAME_BYTES:
                 frame = frame.ljust(_size_of(frame))
-                dist.broadcast(_tensor(frame)[_FRAME_BYTES:], SPEAKER, self._control)
+                dist.broadcast(_tensor(frame)[_FRAME_BYTES:], ROOT_RANK, self._control)
         return list(json.loads(frame[_LENGTH_BYTES:]))
 
     def _all_gather(self, frame: bytearray) -> list[bytearray]:

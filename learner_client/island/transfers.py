@@ -13,7 +13,7 @@ import torch.distributed as dist
 from torch import Tensor
 
 from learner_client.island.blocks import Block
-from learner_client.island.ranks import SPEAKER, Ranks, reaching_ranks
+from learner_client.island.ranks import ROOT_RANK, Ranks, reaching_ranks
 
 Local = Callable[[str], Tensor]
 """This rank's local tensor, by name of the parameter."""
@@ -38,13 +38,13 @@ class Gather:
         flat = _packed(_local_views(self._blocks[ranks.rank], local), dtype)
         self._flats = {ranks.rank: flat}
         with reaching_ranks():
-            if ranks.is_speaker:
+            if ranks.is_root:
                 for rank, own in enumerate(self._blocks):
-                    if own and rank != SPEAKER:
+                    if own and rank != ROOT_RANK:
                         self._flats[rank] = _room_for(own, dtype)
                         self._works.append(dist.irecv(self._flats[rank], rank, ranks.bulk))
             elif flat.numel():
-                self._works.append(dist.isend(flat, SPEAKER, ranks.bulk))
+                self._works.append(dist.isend(flat, ROOT_RANK, ranks.bulk))
         self._failure: RuntimeError | None = None
 
     def wait(self) -> None:
@@ -80,16 +80,16 @@ def scatter(
         flat = _packed([x.within(vector) for x in own], dtype)
     with reaching_ranks():
         if _are_replicated(blocks):
-            dist.broadcast(flat, SPEAKER, ranks.bulk)
+            dist.broadcast(flat, ROOT_RANK, ranks.bulk)
         elif vector is not None:
             works = [
                 dist.isend(_packed([x.within(vector) for x in held], dtype), rank, ranks.bulk)
                 for rank, held in enumerate(blocks)
-                if held and rank != SPEAKER
+                if held and rank != ROOT_RANK
             ]
             _wait_for(works)
         elif own:
-            dist.recv(flat, SPEAKER, ranks.bulk)
+            dist.recv(flat, ROOT_RANK, ranks.bulk)
     _unpack(flat, _local_views(own, local))
 
 

@@ -123,18 +123,18 @@ class LearnerCollector(Collector):
         sheet.build_info("learner")
         _CERTIFICATES.put(sheet, self._security.look())
         exchange, meter = self._exchange, self._meter
-        status, tally = status_of(exchange, ""), exchange.tally
+        status, counts = status_of(exchange, ""), exchange.counts
         for state in State:
             sheet.put("diloco_learner_state", state is status.state, state=str(state))
         sheet.put("diloco_learner_online", status.online)
-        sheet.put("diloco_learner_offline_seconds_total", tally.offline.seconds)
+        sheet.put("diloco_learner_offline_seconds_total", counts.offline.seconds)
         sheet.put("diloco_learner_term", status.term)
         sheet.put("diloco_learner_global_step", status.global_step)
         sheet.put("diloco_learner_step", status.local_step)
         sheet.put("diloco_learner_steps_total", meter.num_steps)
-        sheet.put("diloco_learner_tokens_total", tally.num_tokens)
-        if tally.loss is not None and math.isfinite(tally.loss):
-            sheet.put("diloco_learner_loss", tally.loss)
+        sheet.put("diloco_learner_tokens_total", counts.num_tokens)
+        if counts.loss is not None and math.isfinite(counts.loss):
+            sheet.put("diloco_learner_loss", counts.loss)
         sheet.put("diloco_learner_loop_seconds_total", meter.loop_s)
         sheet.put("diloco_learner_overhead_seconds_total", meter.inside_s)
         for reason, seconds in (("join", meter.join_s), ("data", exchange.data.status.wait_s)):
@@ -142,7 +142,7 @@ class LearnerCollector(Collector):
         sheet.put("diloco_learner_network_calls_total", num_calls())
         sheet.put("diloco_learner_training_thread_calls_total", meter.num_calls)
         sheet.put("diloco_learner_updates_total", status.num_updates)
-        sheet.put("diloco_learner_updates_applied_total", tally.num_applied)
+        sheet.put("diloco_learner_updates_applied_total", counts.num_applied)
         sheet.put("diloco_learner_digest_mismatches_total", status.num_digest_mismatches)
         for reason, number in status.pushes.items():
             sheet.put("diloco_learner_pushes_total", number, reason=reason)

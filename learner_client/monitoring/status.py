@@ -57,7 +57,7 @@ def status_of(exchange: Exchange, address: str) -> LearnerStatus:
         exchange: what its threads share.
         address: address of the synchronizer that is followed.
     """
-    connection, tally, grant = exchange.connection, exchange.tally, exchange.grant
+    connection, counts, grant = exchange.connection, exchange.counts, exchange.grant
     return LearnerStatus(
         state=connection.state,
         online=connection.online,
@@ -67,12 +67,12 @@ def status_of(exchange: Exchange, address: str) -> LearnerStatus:
         term=0 if grant is None else grant.term,
         global_step=0 if grant is None else exchange.core.global_step,
         local_step=0 if grant is None else exchange.core.local_step,
-        num_updates=tally.num_updates,
-        num_digest_mismatches=tally.num_digest_mismatches,
-        pushes=dict(tally.pushes),
-        declined=dict(tally.declined),
-        bytes_up=tally.bytes_up,
-        bytes_down=tally.bytes_down,
+        num_updates=counts.num_updates,
+        num_digest_mismatches=counts.num_digest_mismatches,
+        pushes=dict(counts.pushes),
+        declined=dict(counts.declined),
+        bytes_up=counts.bytes_up,
+        bytes_down=counts.bytes_down,
         versions={} if grant is None else exchange.core.versions,
     )
 

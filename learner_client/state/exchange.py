@@ -28,7 +28,7 @@ from learner_client.data.leases import Progress
 from learner_client.model.buffer_pool import BufferPool
 from learner_client.model.captures import Capture, PushWork
 from learner_client.state.grants import Grant, Update
-from learner_client.state.totals import Tally
+from learner_client.state.totals import Counts
 
 _LOG = logging.getLogger("learner_client")
 
@@ -62,7 +62,7 @@ class Exchange:
         self._failure: DilocoError | None = None
         self.grant: Grant | None = None
         self.layout: Layout | None = None
-        self.tally = Tally()
+        self.counts = Counts()
         self.trace = Tracer()
         self.snapshots = PartExchange()
         self.synced: Future[None] = Future()
@@ -106,7 +106,7 @@ class Exchange:
         """Logs a change of state, at ``fault_level`` where it is a fault, and hands it on."""
         if change is None:
             return
-        self.tally.offline.heed(online=change.online)
+        self.counts.offline.heed(online=change.online)
         is_fault = not change.online and change.state is not State.LEFT
         is_fault = is_fault or change.reason == Reason.QUARANTINED
         level = fault_level if is_fault or change.state in _BAD else logging.INFO
@@ -201,7 +201,7 @@ class Exchange:
     def offer(self, update: Update) -> None:
         """Queues an update for the next boundary, unless the fragment has it already."""
         with self._lock:
-            self.tally.num_updates += 1
+            self.counts.num_updates += 1
             self.core.heard(update.version)
             if self._newest.get(update.fragment) == update.version:
                 return
@@ -225,7 +225,7 @@ class Exchange:
         with self._lock:
             answer = self.core.pull(pull)
             if isinstance(answer, AnswerDecline):
-                self.tally.declined[str(answer.reason)] += 1
+                self.counts.declined[str(answer.reason)] += 1
                 return answer
             capture = self._captures[pull.fragment]
             assert capture.stamp is answer.stamp, "the newest copy is the one that is stamped"
@@ -241,7 +241,7 @@ class Exchange:
     def settled(self, stamp: Stamp, *, accepted: bool, word: str) -> None:
         """A push was answered."""
         with self._lock:
-            self.tally.pushes[word] += 1
+            self.counts.pushes[word] += 1
             if accepted:
                 self.core.accepted(stamp)
             elif word == Reason.NON_FINITE:
@@ -281,7 +281,7 @@ class Exchange:
         self.snapshots.applied(update.version)
         self.trace.applied(update.fragment, update.version)
         with self._lock:
-            self.tally.num_applied += 1
+            self.counts.num_applied += 1
             self._drop_capture(update.fragment)
             self._bases[update.fragment] = update.vector
             self.core.applied(update.fragment, update.version)
@@ -317,7 +317,7 @@ class Exchange:
     ) -> None:
         """Hands over the report of this step."""
         with self._lock:
-            self.tally.trained(num_tokens, loss)
+            self.counts.trained(num_tokens, loss)
             self.core.report(
                 num_tokens=num_tokens,
                 loss=loss,

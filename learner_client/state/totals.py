@@ -41,7 +41,7 @@ class OfflineTime:
 
 
 @dataclass(slots=True, kw_only=True)
-class Tally:
+class Counts:
     """Counts for people who look; since the start of this process.
 
     Attributes:

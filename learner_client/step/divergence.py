@@ -38,7 +38,7 @@ class DivergenceGuard:
         if exchange.non_finite_step <= self._restored_at_step:
             return False
         assert exchange.layout is not None, "joined"
-        accepted = exchange.tally.pushes["ACCEPTED"]
+        accepted = exchange.counts.pushes["ACCEPTED"]
         if accepted - self._accepted_at_restore >= exchange.layout.num_fragments:
             self._num_restores = 0
         if self._num_restores == MAX_RESTORES:

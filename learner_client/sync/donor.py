@@ -46,7 +46,7 @@ class _Request:
     copy: Future[InnerCopy] = field(default_factory=Future)
 
 
-class CopyDesk:
+class StateCopier:
     """Where the background asks for a copy and the training thread makes it; neither waits.
 
     Args:
@@ -108,7 +108,7 @@ class Donor:
         desk: where copies are asked for.
     """
 
-    def __init__(self, link: Link, desk: CopyDesk) -> None:
+    def __init__(self, link: Link, desk: StateCopier) -> None:
         self._link = link
         self._desk = desk
         self._task: asyncio.Task[None] | None = None

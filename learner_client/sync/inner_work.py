@@ -8,7 +8,7 @@ from learner_client.config.settings import RECOVER_MODES
 from learner_client.core.learner_core import LearnerCore
 from learner_client.model.inner_state import InnerState, Repairable
 from learner_client.state.grants import Grant
-from learner_client.sync.donor import CopyDesk, Donor
+from learner_client.sync.donor import Donor, StateCopier
 from learner_client.sync.link import Link
 from learner_client.sync.recovery import Recoverer
 from learner_client.sync.watcher import Watcher
@@ -43,7 +43,7 @@ class InnerWork:
         self.is_restored = False
         self._inner_state = inner_state
         self._asks_peers = recover != "params"
-        self._copies = CopyDesk(inner_state)
+        self._copies = StateCopier(inner_state)
         self._donor: Donor | None = None
         self._recoverer: Recoverer | None = None
 

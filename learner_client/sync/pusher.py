@@ -213,7 +213,7 @@ class Pusher:
             else:
                 self._link.exchange.snapshots.heard(response.clock)
                 if response.outcome != synchronizer_pb2.PUSH_OUTCOME_RESUME:
-                    self._link.exchange.tally.bytes_up += len(payload)
+                    self._link.exchange.counts.bytes_up += len(payload)
                     return response
                 offset = response.staged_bytes
                 if offset > sent_before:

@@ -87,7 +87,7 @@ class Watcher:
         if error.reason in FRAGMENT_BROKEN and fragment.isdecimal():
             self._held.pop(int(fragment), None)
             if error.reason is Reason.DIGEST_MISMATCH:
-                self._link.exchange.tally.num_digest_mismatches += 1
+                self._link.exchange.counts.num_digest_mismatches += 1
                 _LOG.error("%s: %s", who, error)
             else:
                 _LOG.warning("%s: %s", who, error)
@@ -133,7 +133,7 @@ class Watcher:
         held = self._held.get(staged.fragment)
         vector = await self._link.runtime.offload(lambda: apply_update(staged, held))
         self._held[staged.fragment] = (staged.result, vector)
-        exchange.tally.bytes_down += len(staged.payload)
+        exchange.counts.bytes_down += len(staged.payload)
         exchange.offer(Update(fragment=staged.fragment, version=staged.result, vector=vector))
         self._backoff.succeeded()
         self._check_complete(num_fragments)

@@ -243,7 +243,7 @@ class Worker:
         """Whether news may come, and how many did."""
         connection = self._exchange.connection
         may_come = connection.online and connection.state is not State.FINISHED
-        return may_come, self._exchange.tally.num_updates
+        return may_come, self._exchange.counts.num_updates
 
     def _fail_session(self, error: DilocoError) -> None:
         failure = self._session_failure

@@ -18,7 +18,7 @@ import math
 from collections.abc import Collection
 from dataclasses import dataclass
 from enum import StrEnum
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from decoupled_diloco.errors import Reason
 
@@ -45,7 +45,7 @@ class Holder:
     leader_id: str
     address: str = ""
 
-    def says_more_than(self, other: Holder) -> bool:
+    def supersedes(self, other: Holder) -> bool:
         """Whether it is of a higher term, or says who or where the leader is and the other not."""
         if self.term != other.term:
             return self.term > other.term
@@ -106,7 +106,7 @@ class RenewLease:
 
 
 @dataclass(frozen=True, slots=True)
-class Bid:
+class AcquireLease:
     """Try to acquire the lease with this term; answer as `ReadLease`."""
 
     term: int
@@ -139,8 +139,10 @@ class Forget:
 
 
 @dataclass(frozen=True, slots=True)
-class KeepWord:
-    """Keep an operator's word beside the store; answer with `word_kept` or `word_not_kept`.
+class PersistPromotion:
+    """Persists a forced promotion beside the store.
+
+    The driver answers with `on_promotion_persisted` or `on_promotion_not_persisted`.
 
     Follow nobody meanwhile, if there is a word.
 
@@ -151,11 +153,13 @@ class KeepWord:
     term: int
 
 
-Effect = ReadLease | RenewLease | Bid | AskPeers | Lead | StepDown | Forget | KeepWord
+Effect = (
+    ReadLease | RenewLease | AcquireLease | AskPeers | Lead | StepDown | Forget | PersistPromotion
+)
 
 
 @dataclass(slots=True, kw_only=True)
-class Standing:
+class ReplicaState:
     """What the rest of the process knows that a bid depends on; kept up to date by who drives.
 
     Attributes:
@@ -163,7 +167,7 @@ class Standing:
         begun_term: highest term that ever began in our store, also without a record; 0 for none.
         in_sync: whether our store had all published rounds when we last heard; True for the store
             of a leader and for one that never followed.
-        leader_heard_at: when the leader was last heard on the replication stream, seconds; None
+        leader_seen_at: when the leader was last heard on the replication stream, seconds; None
             where no stream is open.
         may_lead: False while the store cannot serve, or on an operator's word.
     """
@@ -171,12 +175,9 @@ class Standing:
     position: tuple[int, int] = (0, 0)
     begun_term: int = 0
     in_sync: bool = True
-    leader_heard_at: float | None = None
+    leader_seen_at: float | None = None
     may_lead: bool = True
 
-
-if TYPE_CHECKING:
-    from synchronizer_server.core.election import LeaseCore
 
 TERM_GAP: Final = 1_000_000
 """How far above every term that is known here a word begins.
@@ -193,7 +194,7 @@ then both step down when they meet."""
 
 
 @dataclass(slots=True)
-class Word:
+class ForcedPromotion:
     """An operator's word, kept beside the store, so that it holds for the next process, too.
 
     Attributes:
@@ -211,7 +212,7 @@ class Word:
     def want(self, term: int) -> list[Effect]:
         """It is to be kept before anybody hears of its term."""
         self.wanted = term
-        return [KeepWord(term)]
+        return [PersistPromotion(term)]
 
     def kept(self, term: int) -> bool:
         """It is kept, or with 0 forgotten; returns whether its term is led now."""
@@ -227,22 +228,22 @@ class Word:
         if not self.term and not self.wanted:
             return []
         self.term = self.wanted = 0
-        return [KeepWord(0)]
+        return [PersistPromotion(0)]
 
     def heard(self, term: int) -> list[Effect]:
         """A claim of another process was heard."""
         known = self.wanted - 1 if self.wanted else self.term
         return self.void() if known and term > known else []
 
-    def is_over(self, keeper_term: int, known_term: int) -> bool:
+    def is_over(self, stored_term: int, known_term: int) -> bool:
         """Whether a word of before leads nowhere any more.
 
         Args:
-            keeper_term: the highest that the keeper of the lease knows: from the word's own term
+            stored_term: the highest that the keeper of the lease knows: from the word's own term
                 on it has confirmed it, and the lease decides.
             known_term: the highest that was heard, or ever began in our store.
         """
-        return keeper_term >= self.term or known_term > self.term
+        return stored_term >= self.term or known_term > self.term
 
 
 def why_not(
@@ -286,8 +287,8 @@ def why_not(
 
 def _who_answers(core: LeaseCore, seen: Seen | None, peers: Collection[Peer], now: float) -> str:
     """What shows that a leader is alive; empty for nothing."""
-    heard_at = core.standing.leader_heard_at
-    if heard_at is not None and now < heard_at + core.timeout_s:
+    last_seen_at = core.replica.leader_seen_at
+    if last_seen_at is not None and now < last_seen_at + core.timeout_s:
         who = core.highest
         return f"{who.text}, and its records come"
     for peer in peers:
@@ -338,11 +339,13 @@ class LeaseCore:
         timeout_s: float,
         num_peers: int,
         now: float,
-        word_term: int = 0,
+        forced_term: int = 0,
     ) -> None:
-        self.standing = Standing()
+        self.replica = ReplicaState()
         self.role = Role.FOLLOWING
-        self.term = self._keeper_term = self._bid_term = self._led_term = self._forget_term = 0
+        self.term = self._stored_term = self._requested_term = self._led_term = (
+            self._forget_term
+        ) = 0
         self.highest = Holder(term=0, leader_id="")
         self.held_until = self._next_at = now
         self.why_waiting = "the keeper of the lease is asked"
@@ -353,7 +356,7 @@ class LeaseCore:
         self._back_until, self._back_reason = now, ""
         self._has_looked = self.is_alone = self._is_asking_peers = False
         self._asking_since: float | None = None
-        self.word = Word(word_term)
+        self.word = ForcedPromotion(forced_term)
 
     # -- queries ---------------------------------------------------------------------------------
 
@@ -374,8 +377,8 @@ class LeaseCore:
         return self.role is Role.LEADING and self.term == self.word.term
 
     @property
-    def may_be_heard(self) -> bool:
-        """Whether we lead a term that others may hear of: see `Word.begun`."""
+    def may_announce(self) -> bool:
+        """Whether we lead a term that others may hear of: see `ForcedPromotion.begun`."""
         return self.role is Role.LEADING and (not self.by_word or self.word.begun == self.term)
 
     def may_publish(self, now: float) -> bool:
@@ -394,7 +397,7 @@ class LeaseCore:
             return []
         if now < self._next_at:
             return []
-        return [self._ask(RenewLease() if self.may_be_heard else ReadLease(), now)]
+        return [self._ask(RenewLease() if self.may_announce else ReadLease(), now)]
 
     def unanswered(self, now: float) -> list[Effect]:
         """The keeper did not answer; whether it did what was asked is not known."""
@@ -410,12 +413,12 @@ class LeaseCore:
     def seen(self, seen: Seen, now: float) -> list[Effect]:
         """The keeper answered."""
         self._rest(now)
-        self._keeper_term = seen.term
+        self._stored_term = seen.term
         if self.role is Role.LEADING:
             return self._renewed(seen)
         if (word := self._resume(seen.term, now)) is not None:
             return word
-        return [*self._remind(seen), *self._follow(seen, now)]
+        return [*self._retry_clear_in_sync(seen), *self._follow(seen, now)]
 
     def _follow(self, seen: Seen, now: float) -> list[Effect]:
         if seen.holder is not None and seen.holder.leader_id == self.leader_id:
@@ -430,7 +433,7 @@ class LeaseCore:
             self.why_waiting = seen.holder.text
             self._next_at = min(self._next_at, now + seen.remaining_s + _JUST_AFTER_S)
             return effects
-        return self._may_bid(seen, now)
+        return self._may_acquire(seen, now)
 
     def peers(self, peers: Collection[Peer], now: float) -> list[Effect]:
         """The other synchronizers that answered said where they stand."""
@@ -453,7 +456,7 @@ class LeaseCore:
         # its term may be granted again, or the leader of an earlier one may be back. That one must
         # hear from us that a later term has begun, or it leads on for ever and we follow ourselves.
         is_ours = self.role is Role.FOLLOWING and self.highest.leader_id == self.leader_id
-        if is_ours or holder.says_more_than(self.highest):
+        if is_ours or holder.supersedes(self.highest):
             self.highest = holder
         if self.role is Role.LEADING and holder.term > self.term:
             return self._overtaken(holder.text)
@@ -482,7 +485,7 @@ class LeaseCore:
         """The keeper has forgotten."""
         self._forget_term = 0
 
-    def _remind(self, seen: Seen) -> list[Effect]:
+    def _retry_clear_in_sync(self, seen: Seen) -> list[Effect]:
         """A keeper that did not hear of it names our store alone, and nobody could ever lead."""
         if seen.term != self._forget_term:
             self._forget_term = 0
@@ -493,7 +496,7 @@ class LeaseCore:
 
     # -- an operator's word ----------------------------------------------------------------------
 
-    def give_word(self, draw: int) -> list[Effect]:
+    def force_promotion(self, draw: int) -> list[Effect]:
         """An operator says that the hub is lost; see `word.why_not` first.
 
         Args:
@@ -501,9 +504,9 @@ class LeaseCore:
         """
         assert self.role is Role.FOLLOWING, "who leads has stepped down first"
         assert 0 <= draw < SPREAD, f"draw {draw}"
-        return self._want_word(max(self._keeper_term, self._used_term()) + TERM_GAP + draw)
+        return self._request_promotion(max(self._stored_term, self._used_term()) + TERM_GAP + draw)
 
-    def word_kept(self, term: int) -> list[Effect]:
+    def on_promotion_persisted(self, term: int) -> list[Effect]:
         """An operator's word is kept; 0: there is none any more."""
         if not self.word.kept(term):
             return []
@@ -512,36 +515,36 @@ class LeaseCore:
         self.why_waiting = f"begins term {term} on an operator's word"
         return [Lead(term)]
 
-    def word_begun(self) -> None:
+    def on_promoted_term_begun(self) -> None:
         """Our store has begun the term that we lead on a word: now others may hear of it."""
         if self.by_word:
             self.word.begun = self._led_term = self.term
             self.highest = Holder(term=self.term, leader_id=self.leader_id)
 
-    def word_not_kept(self, why: str) -> list[Effect]:
+    def on_promotion_not_persisted(self, why: str) -> list[Effect]:
         """It could not be kept; the one of before stands, and is tried again."""
         self.word.wanted = 0
         self.why_waiting = f"an operator's word cannot be kept beside the store: {why}"
         return []
 
-    def _want_word(self, term: int) -> list[Effect]:
+    def _request_promotion(self, term: int) -> list[Effect]:
         self.why_waiting = f"keeps an operator's word before term {term}"
         return self.word.want(term)
 
-    def _resume(self, keeper_term: int, now: float) -> list[Effect] | None:
+    def _resume(self, stored_term: int, now: float) -> list[Effect] | None:
         """Leads again on a word of before; None where there is none."""
         if self.word.wanted or not self.word.term:
             return [] if self.word.wanted else None
-        if self.word.is_over(keeper_term, max(self.highest.term, self.standing.begun_term)):
+        if self.word.is_over(stored_term, max(self.highest.term, self.replica.begun_term)):
             return self.word.void()
-        if not self.standing.may_lead or self.standing.position == (0, 0):
+        if not self.replica.may_lead or self.replica.position == (0, 0):
             self.why_waiting = "an operator's word waits for a store with a complete cut"
             return []
         if now < self._back_until:
             self.why_waiting = f"an operator's word is tried again: {self._back_reason}"
             self._next_at = min(self._next_at, self._back_until)
             return []
-        return self._want_word(1 + max(keeper_term, self._used_term()))
+        return self._request_promotion(1 + max(stored_term, self._used_term()))
 
     def _overtaken(self, reason: str) -> list[Effect]:
         return [*self._step_down(reason), *self.word.void()]
@@ -561,19 +564,19 @@ class LeaseCore:
 
     # -- following -------------------------------------------------------------------------------
 
-    def _may_bid(self, seen: Seen, now: float) -> list[Effect]:
+    def _may_acquire(self, seen: Seen, now: float) -> list[Effect]:
         """Nobody holds the lease."""
-        if not self.standing.may_lead:
+        if not self.replica.may_lead:
             self.why_waiting = "this synchronizer may not lead now"
             return []
-        heard_at = self.standing.leader_heard_at
-        if heard_at is not None and now < heard_at + self.timeout_s:
+        last_seen_at = self.replica.leader_seen_at
+        if last_seen_at is not None and now < last_seen_at + self.timeout_s:
             # It publishes with our acknowledgement: a bid would only fence a healthy leader.
             self.why_waiting = "the leader lost its lease, but its records still come"
-            self._next_at = min(self._next_at, heard_at + self.timeout_s)
+            self._next_at = min(self._next_at, last_seen_at + self.timeout_s)
             return []
         if seen.in_sync is None:
-            return self._bid_on_empty(now)
+            return self._acquire_on_empty(now)
         if self.is_outdated(seen):
             word = f"term {self._used_term()} began on an operator's word, unknown to the keeper"
             self.why_waiting = f"{word}: its leader is to tell it, or another word is needed"
@@ -586,19 +589,19 @@ class LeaseCore:
             self.why_waiting = f"lets another store in sync lead: {self._back_reason}"
             self._next_at = min(self._next_at, self._back_until)
             return []
-        return self._bid(now)
+        return self._acquire(now)
 
-    def _bid_on_empty(self, now: float) -> list[Effect]:
+    def _acquire_on_empty(self, now: float) -> list[Effect]:
         """The keeper knows nothing of the run: new, or emptied while somebody leads."""
         if self._empty_since is None:
             self._empty_since, self._peers = now, None
         if now < self._empty_since + self.timeout_s:
             self.why_waiting = "the keeper knows nothing of the run; a leader may yet tell it"
             return [AskPeers()] if self._peers is None else []
-        peers, standing = self._peers or (), self.standing
-        own_term = max(standing.position[0], standing.begun_term)
-        may_miss = not standing.in_sync or self.highest.term >= own_term + TERM_GAP
-        if any(peer.position > standing.position for peer in peers):
+        peers, replica = self._peers or (), self.replica
+        own_term = max(replica.position[0], replica.begun_term)
+        may_miss = not replica.in_sync or self.highest.term >= own_term + TERM_GAP
+        if any(peer.position > replica.position for peer in peers):
             self.why_waiting = "another synchronizer has more rounds"
         elif may_miss and len(peers) < self._num_peers:
             self.why_waiting = "our store may miss rounds, and not every synchronizer answers"
@@ -606,18 +609,20 @@ class LeaseCore:
             # It may have been cut off from us since it was asked, and have merged more.
             self.why_waiting = "our store may miss rounds, and a peer leads"
         else:
-            return self._bid(now)
+            return self._acquire(now)
         self._peers = None
         return [AskPeers()]
 
-    def _bid(self, now: float) -> list[Effect]:
-        self._bid_term = max(1 + max(self._keeper_term, self._used_term()), self._bid_term)
-        self.why_waiting = f"bids for term {self._bid_term}"
-        return [self._ask(Bid(self._bid_term), now)]
+    def _acquire(self, now: float) -> list[Effect]:
+        self._requested_term = max(
+            1 + max(self._stored_term, self._used_term()), self._requested_term
+        )
+        self.why_waiting = f"bids for term {self._requested_term}"
+        return [self._ask(AcquireLease(self._requested_term), now)]
 
     def _granted(self, seen: Seen) -> list[Effect]:
         assert seen.holder is not None, "granted to us"
-        if seen.holder.term <= self._used_term() or not self.standing.may_lead:
+        if seen.holder.term <= self._used_term() or not self.replica.may_lead:
             # A term that was used already, or overtaken: the bid came too late.
             self.why_waiting = f"term {seen.holder.term} is over; its lease runs out"
             return []
@@ -632,8 +637,8 @@ class LeaseCore:
 
     def _used_term(self) -> int:
         """The highest term that we know to have been led, whatever the keeper forgot."""
-        standing = self.standing
-        stored = max(standing.position[0], standing.begun_term, self.word.term)
+        replica = self.replica
+        stored = max(replica.position[0], replica.begun_term, self.word.term)
         return max(stored, self.highest.term, self._led_term)
 
     # -- leading ---------------------------------------------------------------------------------
@@ -642,7 +647,7 @@ class LeaseCore:
         holder = seen.holder
         if holder is not None and self.leads(holder.term) and holder.leader_id == self.leader_id:
             self.held_until = max(self.held_until, seen.asked_at + self.timeout_s)
-            return [KeepWord(0)] if self.by_word else []
+            return [PersistPromotion(0)] if self.by_word else []
         if holder is not None and holder.term > self.term:
             return self.hear(holder)
         if seen.term > self.term:

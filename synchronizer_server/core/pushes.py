@@ -72,7 +72,7 @@ def _refused(reason: Reason, message: str) -> Verdict:
 
 
 @dataclass(slots=True)
-class PushDesk:
+class PushHandler:
     """Handles every event about a push; remembers the first answer of each key."""
 
     state: CoreState

@@ -65,7 +65,7 @@ class Recovery:
     is_blocked: bool = False
 
 
-class RecoveryDesk:
+class RecoveryTracker:
     """All recoveries under way, in the order in which they were asked for.
 
     Args:

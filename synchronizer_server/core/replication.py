@@ -51,7 +51,7 @@ class WriteInSync:
 
 
 @dataclass(frozen=True, slots=True)
-class TellStandby:
+class NotifyStandby:
     """Tell a standby whether it is in sync."""
 
     standby_id: str
@@ -86,7 +86,7 @@ class Hold:
     detail: str
 
 
-Effect = WriteInSync | TellStandby | Release | Hold
+Effect = WriteInSync | NotifyStandby | Release | Hold
 
 
 @dataclass(slots=True, kw_only=True)
@@ -122,7 +122,7 @@ class ReplicationCore:
     begun: bool = False
     by_word: bool = False
     _begins_since: float | None = None
-    _keeper_has: frozenset[str] | None = None
+    _stored_in_sync: frozenset[str] | None = None
     _writing: frozenset[str] | None = None
     _revision: int = 0
     _retry_at: float = 0.0
@@ -186,22 +186,22 @@ class ReplicationCore:
         """The keeper answered a `WriteInSync`: True done, False refused, None not known."""
         self._writing = None
         if answer:
-            self._keeper_has = frozenset(standby_ids)
-            self.may_be_in_sync = set(self._keeper_has - {self.store_id})
+            self._stored_in_sync = frozenset(standby_ids)
+            self.may_be_in_sync = set(self._stored_in_sync - {self.store_id})
         else:
-            self._keeper_has = None
+            self._stored_in_sync = None
             self._retry_at = now + self.ack_timeout_s / 4
         return self.advance(lease_held=lease_held, now=now)
 
-    def keeper_said(self, in_sync: Collection[str] | None) -> None:
+    def on_stored_in_sync(self, in_sync: Collection[str] | None) -> None:
         """What the keeper had when it was last read, under our lease; None: it was emptied.
 
         It may be older than what was written since, so it never shrinks `may_be_in_sync`; where
         it differs from what was confirmed, the keeper is told again.
         """
-        if self._writing is not None or in_sync == self._keeper_has:
+        if self._writing is not None or in_sync == self._stored_in_sync:
             return
-        self._keeper_has = None
+        self._stored_in_sync = None
         self.may_be_in_sync |= frozenset(in_sync or ()) - {self.store_id}
 
     def advance(self, *, lease_held: bool, now: float) -> list[Effect]:
@@ -294,8 +294,8 @@ class ReplicationCore:
     def _should_write(self, wanted: frozenset[str], now: float) -> bool:
         if self.by_word or self._writing is not None or now < self._retry_at:
             return False
-        if self._keeper_has is not None:
-            return wanted != self._keeper_has
+        if self._stored_in_sync is not None:
+            return wanted != self._stored_in_sync
         return True
 
     def _tell(self) -> list[Effect]:
@@ -303,17 +303,17 @@ class ReplicationCore:
         effects: list[Effect] = []
         for standby in self.standbys.values():
             is_in = (
-                self._keeper_has is not None
-                and standby.standby_id in self._keeper_has
+                self._stored_in_sync is not None
+                and standby.standby_id in self._stored_in_sync
                 and standby.standby_id in self.may_be_in_sync
             )
             if standby.connected and self.told.get(standby.standby_id) != is_in:
                 self.told[standby.standby_id] = is_in
-                effects.append(TellStandby(standby.standby_id, is_in))
+                effects.append(NotifyStandby(standby.standby_id, is_in))
         return effects
 
     def _may_begin(self, since: float, now: float) -> bool:
-        is_told = self._keeper_has is not None or self.by_word
+        is_told = self._stored_in_sync is not None or self.by_word
         if is_told or self.mode == "off" or not self.expects_standby:
             return True
         return self.mode == "one-or-degrade" and now >= since + self.ack_timeout_s

@@ -63,7 +63,7 @@ class Learner:
         incarnation: newest life.
         shard: its data shard.
         state: where it stands.
-        heard_at: when it was last heard, seconds.
+        last_seen_at: when it was last heard, seconds.
         local_step: last reported local step.
         asked_step: local step at which it was last asked; it is fresh above it.
         reported_at: when the last report of this stream came, seconds.
@@ -94,7 +94,7 @@ class Learner:
     learner_id: str
     incarnation: Incarnation
     shard: int
-    heard_at: float
+    last_seen_at: float
     state: LearnerState = LearnerState.JOINED
     local_step: int = 0
     asked_step: int = 0
@@ -250,7 +250,7 @@ class Roster:
         self._taking_part = None
 
     def restore(self, learner_id: str, *, incarnation: Incarnation, shard: int, local_step: int,
-                num_tokens: int, num_tokens_merged: int, heard_at: float,
+                num_tokens: int, num_tokens_merged: int, last_seen_at: float,
                 expected: bool, drain: DrainRecord | None) -> None:  # fmt: skip
         """Puts a learner back that a record knows.
 
@@ -267,7 +267,7 @@ class Roster:
             learner_id=learner_id,
             incarnation=incarnation,
             shard=shard,
-            heard_at=heard_at,
+            last_seen_at=last_seen_at,
             state=state,
             local_step=known_step,
             asked_step=known_step,
@@ -287,7 +287,7 @@ class Roster:
             learner_id=event.learner_id,
             incarnation=event.incarnation,
             shard=event.shard,
-            heard_at=now,
+            last_seen_at=now,
             records_parts=event.records_parts,
             protocol=event.protocol,
         )
@@ -314,7 +314,7 @@ class Roster:
     def opened(self, learner: Learner, now: float) -> None:
         """Its report stream is open."""
         self.move(learner, LearnerState.LIVE)
-        learner.heard_at = now
+        learner.last_seen_at = now
         learner.reported_at = None
 
     def reported(self, learner: Learner, event: StepReported, now: float) -> StepReported | None:
@@ -323,7 +323,7 @@ class Roster:
         A local step that is too far ahead is not believed: the next Join hands it back, and who
         goes on from there could say no later one. The steps since the report before count instead.
         """
-        learner.heard_at = now
+        learner.last_seen_at = now
         if event.local_step <= 0 or event.num_steps <= 0:
             return None
         if event.local_step > learner.local_step + MOST_STEPS_AHEAD:
@@ -374,12 +374,12 @@ class Roster:
 
     def silent(self, now: float, timeout_s: float) -> list[Learner]:
         """Live and expected learners that were not heard for ``timeout_s`` or longer."""
-        return [x for x in self._here() if now >= x.heard_at + timeout_s]
+        return [x for x in self._here() if now >= x.last_seen_at + timeout_s]
 
     def silent_at(self, timeout_s: float) -> float | None:
         """When the next one counts as silent, seconds; None where nobody is there."""
         here = self._here()
-        return min([x.heard_at for x in here]) + timeout_s if here else None
+        return min([x.last_seen_at for x in here]) + timeout_s if here else None
 
     def least_tokens_per_step(self) -> float:
         """The lowest `Learner.most_tokens_per_step` of those that take part."""

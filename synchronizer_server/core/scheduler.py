@@ -18,7 +18,7 @@ from synchronizer_server.core.effects import (
     SendStop,
 )
 from synchronizer_server.core.events import PersistFailed, RoundMerged, RoundPersisted
-from synchronizer_server.core.pushes import PushDesk, dropped
+from synchronizer_server.core.pushes import PushHandler, dropped
 from synchronizer_server.core.roster import Learner
 from synchronizer_server.core.rounds import Pending, Round, RoundInput, RoundState
 from synchronizer_server.core.state import CoreState
@@ -29,7 +29,7 @@ class Scheduler:
     """Decides what every round does next."""
 
     state: CoreState
-    desk: PushDesk
+    desk: PushHandler
     _absent_at: int = 0
 
     def advance(self, now: float) -> None:
@@ -167,7 +167,7 @@ class Scheduler:
             at += 1
         return False
 
-    def has_heard_enough(self) -> bool:
+    def has_enough_reports(self) -> bool:
         """Whether the round that collects has its quorum or, in its grace window, everybody."""
         for round_ in self.state.rounds:
             if not round_.collecting:

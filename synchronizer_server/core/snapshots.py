@@ -135,7 +135,9 @@ class Snapshots:
         if pending is None or pending.keeping:
             return []
         learners = (self._state.roster.current(k, v) for k, v in pending.awaited.items())
-        silent = [x.heard_at + self._silence_s for x in learners if x is not None and not x.live]
+        silent = [
+            x.last_seen_at + self._silence_s for x in learners if x is not None and not x.live
+        ]
         return [pending.deadline, *silent]
 
     # -- what follows ------------------------------------------------------------------------------
@@ -181,7 +183,7 @@ class Snapshots:
             return "a later incarnation joined"
         if learner.state.has_left or learner.state is LearnerState.GONE:
             return str(learner.state)
-        if not learner.live and now >= learner.heard_at + self._silence_s:
+        if not learner.live and now >= learner.last_seen_at + self._silence_s:
             return str(learner.state)
         assert self.pending is not None, "asked while one is pending"
         if now >= self.pending.deadline:

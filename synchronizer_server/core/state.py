@@ -224,7 +224,7 @@ def new_state(
                 local_step=restored.local_steps.get(learner_id, 0),
                 num_tokens=restored.tokens_processed.get(learner_id, 0),
                 num_tokens_merged=restored.tokens_merged.get(learner_id, 0),
-                heard_at=now - ages_s.get(learner_id, 0.0),
+                last_seen_at=now - ages_s.get(learner_id, 0.0),
                 expected=ages_s.get(learner_id, math.inf) < settings.heartbeat_timeout_s,
                 drain=drains.get(learner_id),
             )

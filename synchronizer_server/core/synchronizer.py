@@ -12,11 +12,11 @@ from decoupled_diloco.errors import Reason
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.values.versions import Incarnation
 from synchronizer_server.core import events as ev
-from synchronizer_server.core.data.dispatch import DataDesk
+from synchronizer_server.core.data.dispatch import DataDispatcher
 from synchronizer_server.core.data.records import DataLease
 from synchronizer_server.core.effects import CloseStream, Effect, Fence, LearnerChanged, SendDrain
-from synchronizer_server.core.pushes import PushDesk
-from synchronizer_server.core.recovery import RecoveryDesk
+from synchronizer_server.core.pushes import PushHandler
+from synchronizer_server.core.recovery import RecoveryTracker
 from synchronizer_server.core.roster import Learner, LearnerState
 from synchronizer_server.core.scheduler import Scheduler
 from synchronizer_server.core.seeding import Seeding
@@ -51,12 +51,12 @@ class SynchronizerCore:
         self.state: CoreState = new_state(
             settings, term=term, num_fragments=num_fragments, restored=restored, now=now
         )
-        self._desk = PushDesk(self.state)
+        self._desk = PushHandler(self.state)
         self._scheduler = Scheduler(self.state, self._desk)
         self._seeding = Seeding(self.state)
         self.snapshots = Snapshots(self.state)
-        self._data = DataDesk(self.state)
-        self._recoveries = RecoveryDesk(self.state)
+        self._data = DataDispatcher(self.state)
+        self._recoveries = RecoveryTracker(self.state)
         self._wait_log = WaitLog(Waits(self.state, self._scheduler, self.snapshots))
         self.calm_until = now
         self._is_plain = False
@@ -78,7 +78,7 @@ class SynchronizerCore:
         state.now = now
         if type(event) is ev.StepReported:
             self._reported(event, now)
-            is_calm = self._is_plain and not self._scheduler.has_heard_enough()
+            is_calm = self._is_plain and not self._scheduler.has_enough_reports()
         elif type(event) is ev.PushOpened:
             self._heard(event.key, now)
             is_calm = self._desk.opened(event) and self._is_plain
@@ -311,7 +311,7 @@ class SynchronizerCore:
     def _heard(self, who: ev.PushKey | ev.Heard, now: float) -> Learner | None:
         learner = self.state.roster.current(who.learner_id, who.incarnation)
         if learner is not None:
-            learner.heard_at = now
+            learner.last_seen_at = now
         return learner
 
     def _out(

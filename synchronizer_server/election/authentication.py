@@ -41,11 +41,11 @@ class Handshake:
     leader_nonce: bytes
     standby_nonce: bytes
 
-    def standby_proof(self, key: bytes) -> bytes:
+    def standby_signature(self, key: bytes) -> bytes:
         """What the standby sends in its hello."""
         return sign(key, _STANDBY, *self._fields())
 
-    def leader_proof(self, key: bytes) -> bytes:
+    def leader_signature(self, key: bytes) -> bytes:
         """What the leader sends with the run."""
         return sign(key, _LEADER, *self._fields())
 

@@ -15,7 +15,7 @@ from decoupled_diloco.rpc.claims import Claim
 from decoupled_diloco.telemetry.logs import ChangeLogger
 from synchronizer_server.core import election as lease
 from synchronizer_server.core.election import SPREAD, Holder, LeaseCore, Role, Seen, why_not
-from synchronizer_server.membership.lease_base import LeaseKeeper, LeaseView
+from synchronizer_server.membership.lease_base import LeaseStore, LeaseView
 
 logger = logging.getLogger(__name__)
 
@@ -64,14 +64,14 @@ class Leadership:
         ask_peers: asks the other synchronizers where they stand.
         clock: monotonic seconds.
         word_term: term of an operator's word that was kept; 0 for none.
-        keep_word: keeps one, so that the next process on our store leads by it.
+        persist_promotion: keeps one, so that the next process on our store leads by it.
         rng: draws the term of a forced promotion; the system's generator by default.
 
     Attributes:
         in_sync: stores that a keeper that was emptied is told about; set by who replicates,
             for one term.
         revision: number of the newest word about them in this term; set likewise.
-        before_bid: called before every bid; afterwards nothing may be acknowledged to a leader.
+        before_acquire: called before every bid; afterwards nothing may be acknowledged to a leader.
         on_lease: called with every answer while leading; None where the keeper gave none.
         num_bad_claims: claims that were not signed by a holder of the key.
     """
@@ -80,16 +80,16 @@ class Leadership:
         self,
         bidder: Bidder,
         *,
-        keeper: LeaseKeeper,
+        lease_store: LeaseStore,
         ask_peers: AskPeers,
         clock: Callable[[], float],
-        word_term: int = 0,
-        keep_word: Callable[[int], Awaitable[None]] | None = None,
+        forced_term: int = 0,
+        persist_promotion: Callable[[int], Awaitable[None]] | None = None,
         rng: random.Random | None = None,
     ) -> None:
         self._rng = rng or random.SystemRandom()
         self._bidder = bidder
-        self._keeper = keeper
+        self._lease_store = lease_store
         self._ask_peers = ask_peers
         self._clock = clock
         self.core = LeaseCore(
@@ -98,16 +98,16 @@ class Leadership:
             timeout_s=bidder.timeout_s,
             num_peers=bidder.num_peers,
             now=clock(),
-            word_term=word_term,
+            forced_term=forced_term,
         )
-        self._keep_word = keep_word or _nothing
+        self._persist_promotion = persist_promotion or _nothing
         self._words = asyncio.Lock()
         self._word_failure: DilocoError | None = None
         self.in_sync: Callable[[], Collection[str]]
         self.revision: Callable[[], int]
         self.on_lease: Callable[[LeaseView | None], None]
         self._forget_standbys()
-        self.before_bid: Callable[[], Awaitable[None]] = _nothing
+        self.before_acquire: Callable[[], Awaitable[None]] = _nothing
         self.num_bad_claims = 0
         self.highest_claim: Claim | None = None
         self._addresses: dict[str, str] = {}
@@ -142,7 +142,7 @@ class Leadership:
         return max(self.core.held_until - self._clock(), 0.0) if self.holds() else 0.0
 
     @property
-    def keeper_answers(self) -> bool:
+    def lease_store_answers(self) -> bool:
         """False while the keeper of the lease does not answer."""
         return self._says.reason("keeper") in {None, _REACHABLE}
 
@@ -173,12 +173,12 @@ class Leadership:
 
     def known_claim(self) -> Claim | None:
         """The claim of who leads as far as we know; None for nobody."""
-        return self.claim() if self.core.may_be_heard else self.highest_claim
+        return self.claim() if self.core.may_announce else self.highest_claim
 
     def begun(self) -> None:
         """The term that is led has begun in our store, and is served from now on."""
-        self.core.word_begun()
-        if self.core.may_be_heard:
+        self.core.on_promoted_term_begun()
+        if self.core.may_announce:
             self.heard(self.claim())
 
     async def why_not_promoted(self, *, has_cut: bool) -> tuple[Reason, str] | None:
@@ -188,7 +188,7 @@ class Leadership:
 
     async def _look(self) -> Seen | None:
         try:
-            return self._seen(await self._keeper.read(), self._clock())
+            return self._seen(await self._lease_store.read(), self._clock())
         except DilocoError:
             return None
 
@@ -200,7 +200,7 @@ class Leadership:
                 be kept.
         """
         self._word_failure = None
-        self._do(self.core.give_word(self._rng.randrange(SPREAD)))
+        self._do(self.core.force_promotion(self._rng.randrange(SPREAD)))
         while self.core.word.wanted:
             await self._changed.wait()
         if self._word_failure is not None:
@@ -213,7 +213,7 @@ class Leadership:
                 term=term,
             )
 
-    def withdraw_word(self) -> None:
+    def withdraw_promotion(self) -> None:
         """A word that cannot be kept to is void."""
         self._do(self.core.word.void())
 
@@ -238,7 +238,7 @@ class Leadership:
 
     async def _release(self, claim: Claim, *, forget: bool = False) -> None:
         try:
-            await self._keeper.release(claim, forget=forget)
+            await self._lease_store.release(claim, forget=forget)
         except DilocoError as error:
             logger.warning("the lease runs out by itself: %s", error.message)
             return
@@ -258,7 +258,7 @@ class Leadership:
                 "claim", "BAD_CLAIM", f"{self.num_bad_claims} claims of leadership are not signed"
             )
             return False
-        if claim.says_more_than(self.highest_claim):
+        if claim.supersedes(self.highest_claim):
             self.highest_claim = claim
         if address:
             self._addresses[claim.leader_id] = address
@@ -280,21 +280,21 @@ class Leadership:
         for effect in effects:
             match effect:
                 case lease.ReadLease():
-                    self._spawn(self._ask(self._keeper.read()))
+                    self._spawn(self._ask(self._lease_store.read()))
                 case lease.RenewLease():
                     self._spawn(self._ask(self._renew()))
-                case lease.Bid():
+                case lease.AcquireLease():
                     self._spawn(self._ask(self._acquire(effect.term)))
                 case lease.AskPeers():
                     self._spawn(self._peers())
                 case lease.Forget():
                     self._spawn(self._release(self._bidder.claim(effect.term), forget=True))
-                case lease.KeepWord():
+                case lease.PersistPromotion():
                     self._spawn(self._keep(effect.term))
                 case lease.Lead():
                     word = " on an operator's word that the hub is lost" * self.core.by_word
                     logger.info("leads in term %d%s", effect.term, word)
-                    if self.core.may_be_heard:
+                    if self.core.may_announce:
                         self.heard(self.claim())
                     self._wake()
                 case lease.StepDown():
@@ -325,20 +325,20 @@ class Leadership:
         async with self._words:
             try:
                 if term:
-                    await self.before_bid()
-                await self._keep_word(term)
+                    await self.before_acquire()
+                await self._persist_promotion(term)
             except DilocoError as error:
                 self._says.log("word", str(error.reason), error.message, level=logging.ERROR)
                 self._word_failure = error
-                self._do(self.core.word_not_kept(error.message))
+                self._do(self.core.on_promotion_not_persisted(error.message))
             else:
                 if not term and self.core.by_word:
                     logger.info("the keeper of the lease confirms term %d", self.core.term)
-                self._do(self.core.word_kept(term))
+                self._do(self.core.on_promotion_persisted(term))
         self._wake()
 
     def _renew(self) -> Awaitable[LeaseView]:
-        return self._keeper.renew(
+        return self._lease_store.renew(
             self.claim(),
             address=self._bidder.address,
             timeout_s=self._bidder.timeout_s,
@@ -348,8 +348,8 @@ class Leadership:
         )
 
     async def _acquire(self, term: int) -> LeaseView:
-        await self.before_bid()
-        return await self._keeper.acquire(
+        await self.before_acquire()
+        return await self._lease_store.acquire(
             self._bidder.claim(term),
             address=self._bidder.address,
             timeout_s=self._bidder.timeout_s,

@@ -13,7 +13,7 @@ import torch
 from decoupled_diloco.codecs import AUTO, AUTO_CODECS, get_codec
 from synchronizer_server.core.codec_choice import CodecChoice, CodecCost
 from synchronizer_server.core.state import CoreState
-from synchronizer_server.fragments.updates import UpdateBook
+from synchronizer_server.fragments.updates import UpdateHistory
 
 _PROBE_ELEMENTS: Final = 1 << 17
 
@@ -41,7 +41,7 @@ class AutoCodecs:
         updates: knows the sizes of the fragments.
     """
 
-    def __init__(self, state: CoreState, updates: UpdateBook) -> None:
+    def __init__(self, state: CoreState, updates: UpdateHistory) -> None:
         self._state, self._updates = state, updates
         is_used = AUTO in (state.settings.codec_up, state.settings.codec_down)
         self._choice = CodecChoice([measure_cost(x) for x in AUTO_CODECS]) if is_used else None

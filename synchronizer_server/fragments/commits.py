@@ -14,8 +14,8 @@ from decoupled_diloco.layout import Layout
 from decoupled_diloco.values.versions import Version
 from synchronizer_server.core.effects import RoundSummary
 from synchronizer_server.core.records import RoundRecord
-from synchronizer_server.fragments.tensors import Merged, TensorBook
-from synchronizer_server.fragments.updates import Update, UpdateBook
+from synchronizer_server.fragments.tensors import FragmentStates, Merged
+from synchronizer_server.fragments.updates import Update, UpdateHistory
 from synchronizer_server.merge.fragment_state import FragmentState
 from synchronizer_server.runner import Runner
 from synchronizer_server.store.base import RoundStore
@@ -56,17 +56,17 @@ class Committer:
     store: RoundStore
     tensors_runner: Runner
     store_runner: Runner
-    updates: UpdateBook
+    updates: UpdateHistory
     term: int
     make_record: RecordMaker
     published: asyncio.Event = field(default_factory=asyncio.Event)
-    _tensors: TensorBook | None = None
+    _tensors: FragmentStates | None = None
     _merged: dict[int, Merged] = field(default_factory=dict)
     _oldest: dict[int, torch.Tensor] = field(default_factory=dict)
     _seed: dict[int, torch.Tensor] = field(default_factory=dict)
 
     @property
-    def tensors(self) -> TensorBook:
+    def tensors(self) -> FragmentStates:
         """The tensors of the run.
 
         Raises:
@@ -76,7 +76,7 @@ class Committer:
             raise DilocoError(Reason.STARTING, "no learner has brought a model yet; try again")
         return self._tensors
 
-    def begin(self, tensors: TensorBook) -> None:
+    def begin(self, tensors: FragmentStates) -> None:
         """The layout is known."""
         self._tensors = tensors
 
@@ -88,7 +88,7 @@ class Committer:
     async def merge(
         self, global_step: int, fragment: int, chosen: str, gradient: torch.Tensor | None
     ) -> Update:
-        """Computes a round's outer step (`TensorBook.merge`); returns the update that it makes."""
+        """Computes a round's outer step (`FragmentStates.merge`) and returns its update."""
         base = self.updates.version(fragment)
         oldest = self.updates.next_oldest(fragment)
         merged, self._oldest[global_step] = await self.tensors_runner.submit(

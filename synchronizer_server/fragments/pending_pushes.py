@@ -16,7 +16,7 @@ from synchronizer_server.fragments.tensors import Staged
 
 
 @dataclass(slots=True, eq=False)
-class Ticket:
+class PendingPush:
     """One push, over all the streams that carry it.
 
     Attributes:
@@ -48,7 +48,7 @@ class Ticket:
         self.stager = self.vector = None
 
 
-class TicketDesk:
+class PendingPushes:
     """Tickets by key. What is staged is bounded, in total and of each learner: admission by bytes.
 
     Args:
@@ -59,35 +59,35 @@ class TicketDesk:
     def __init__(self, max_staged_bytes: int, max_peer_bytes: int) -> None:
         self._max_staged_bytes = max_staged_bytes
         self._max_peer_bytes = max_peer_bytes
-        self._tickets: dict[PushKey, Ticket] = {}
+        self._pending_pushes: dict[PushKey, PendingPush] = {}
         self._own_bytes: Counter[str] = Counter()
         self._staged_bytes = 0
 
-    def __iter__(self) -> Iterator[Ticket]:
-        return iter(list(self._tickets.values()))
+    def __iter__(self) -> Iterator[PendingPush]:
+        return iter(list(self._pending_pushes.values()))
 
-    def find(self, key: PushKey) -> Ticket | None:
+    def find(self, key: PushKey) -> PendingPush | None:
         """The ticket of a key, if it is under way."""
-        return self._tickets.get(key)
+        return self._pending_pushes.get(key)
 
-    def take(self, key: PushKey, encoding: types_pb2.Encoding) -> Ticket:
+    def take(self, key: PushKey, encoding: types_pb2.Encoding) -> PendingPush:
         """The ticket of a key; a new one where none is under way."""
-        if key not in self._tickets:
-            self._tickets[key] = Ticket(key, encoding)
-        return self._tickets[key]
+        if key not in self._pending_pushes:
+            self._pending_pushes[key] = PendingPush(key, encoding)
+        return self._pending_pushes[key]
 
-    def stage(self, ticket: Ticket, stager: Stager) -> None:
+    def stage(self, transfer: PendingPush, stager: Stager) -> None:
         """Gives a ticket its buffer, whose bytes count until it is dropped."""
-        assert self.find(ticket.key) is ticket, "under way"
-        ticket.stager = stager
-        self._count(ticket.key.learner_id, ticket.encoding.payload_bytes)
+        assert self.find(transfer.key) is transfer, "under way"
+        transfer.stager = stager
+        self._count(transfer.key.learner_id, transfer.encoding.payload_bytes)
 
-    def drop(self, key: PushKey) -> Ticket | None:
+    def drop(self, key: PushKey) -> PendingPush | None:
         """Removes a ticket; it is settled after that."""
-        ticket = self._tickets.pop(key, None)
-        if ticket is not None and ticket.stager is not None:
-            self._count(key.learner_id, -ticket.encoding.payload_bytes)
-        return ticket
+        transfer = self._pending_pushes.pop(key, None)
+        if transfer is not None and transfer.stager is not None:
+            self._count(key.learner_id, -transfer.encoding.payload_bytes)
+        return transfer
 
     @contextmanager
     def set_aside(self, learner_id: str, num_bytes: int) -> Iterator[None]:

@@ -14,7 +14,7 @@ from decoupled_diloco.rpc.wire import incarnation_from, malformed
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from decoupled_diloco.v1 import types_pb2
 from synchronizer_server.core.events import PushKey
-from synchronizer_server.fragments.pending_pushes import Ticket, TicketDesk
+from synchronizer_server.fragments.pending_pushes import PendingPush, PendingPushes
 from synchronizer_server.rpc.convert import check_id
 from synchronizer_server.rpc.limits import MAX_PER_PEER, StreamLimits
 
@@ -47,18 +47,22 @@ async def read_header(
     return key, header
 
 
-def resumption(ticket: Ticket, clock: types_pb2.Clock | None = None) -> pb.PushResponse:
+def resumption(transfer: PendingPush, clock: types_pb2.Clock | None = None) -> pb.PushResponse:
     """Asks for the rest; what is staged stays until the core drops the push."""
     return pb.PushResponse(
         outcome=pb.PUSH_OUTCOME_RESUME,
         reason=str(Reason.OFFSET_MISMATCH),
-        staged_bytes=ticket.stager.num_bytes if ticket.stager else 0,
+        staged_bytes=transfer.stager.num_bytes if transfer.stager else 0,
         clock=clock,
     )
 
 
 def new_stager(
-    tickets: TicketDesk, layout: Layout, key: PushKey, encoding: types_pb2.Encoding, codec_name: str
+    pending_pushes: PendingPushes,
+    layout: Layout,
+    key: PushKey,
+    encoding: types_pb2.Encoding,
+    codec_name: str,
 ) -> Stager:
     """Sets aside room for a payload that can be what its header claims.
 
@@ -82,7 +86,7 @@ def new_stager(
             f"{encoding.payload_bytes} bytes claimed; {encoding.codec} takes at least {low}",
         )
     num_bytes = encoding.payload_bytes
-    if num_bytes <= high and not tickets.has_room(key.learner_id, num_bytes):
+    if num_bytes <= high and not pending_pushes.has_room(key.learner_id, num_bytes):
         raise DilocoError(
             Reason.OUT_OF_MEMORY_BUDGET, "too many bytes are in flight; push again later"
         )
@@ -90,7 +94,9 @@ def new_stager(
 
 
 async def receive(
-    ticket: Ticket, requests: AsyncIterator[pb.PushRequest], progressed: Callable[[int], object]
+    transfer: PendingPush,
+    requests: AsyncIterator[pb.PushRequest],
+    progressed: Callable[[int], object],
 ) -> bool:
     """Stages chunks until the stream ends or the push is answered; tells the bytes so far.
 
@@ -100,30 +106,32 @@ async def receive(
     Raises:
         DilocoError: what is wrong with the bytes.
     """
-    ticket.streams += 1
-    stream = ticket.streams
+    transfer.streams += 1
+    stream = transfer.streams
     iterator = aiter(requests)
-    while (request := await _next(ticket, iterator)) is not None and ticket.streams == stream:
-        assert ticket.stager is not None, "there until it is answered"
+    while (request := await _next(transfer, iterator)) is not None and transfer.streams == stream:
+        assert transfer.stager is not None, "there until it is answered"
         chunk = chunk_of(request)
         data = chunk.data  # every access copies
-        total = ticket.encoding.payload_bytes
-        if crosses_half(ticket.stager.num_bytes, len(data), total):
+        total = transfer.encoding.payload_bytes
+        if crosses_half(transfer.stager.num_bytes, len(data), total):
             reach(FaultPoint.MID_PUSH)
-        ticket.stager.add(chunk.offset_bytes, data)
-        progressed(ticket.stager.num_bytes)
-    return ticket.streams == stream
+        transfer.stager.add(chunk.offset_bytes, data)
+        progressed(transfer.stager.num_bytes)
+    return transfer.streams == stream
 
 
-async def _next(ticket: Ticket, iterator: AsyncIterator[pb.PushRequest]) -> pb.PushRequest | None:
+async def _next(
+    transfer: PendingPush, iterator: AsyncIterator[pb.PushRequest]
+) -> pb.PushRequest | None:
     """The next message; None at the end, or once the push is answered: stalled senders too."""
-    if ticket.answer.done():
+    if transfer.answer.done():
         return None
     reading = asyncio.ensure_future(_read(iterator))
-    waiting: list[asyncio.Future[Any]] = [reading, ticket.answer]
+    waiting: list[asyncio.Future[Any]] = [reading, transfer.answer]
     try:
         await asyncio.wait(waiting, return_when=asyncio.FIRST_COMPLETED)
-        return None if ticket.answer.done() else await reading
+        return None if transfer.answer.done() else await reading
     finally:
         reading.cancel()
 

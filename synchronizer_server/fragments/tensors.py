@@ -61,7 +61,7 @@ class Merged:
     update: Update
 
 
-class TensorBook:
+class FragmentStates:
     """Holds and merges the fragments of one layout.
 
     Args:

@@ -95,7 +95,7 @@ class _Shelf:
     full: Update | None = None
 
 
-class UpdateBook:
+class UpdateHistory:
     """Published copies and retained updates of every fragment.
 
     Of the retained versions only the oldest is kept as a copy. The others are seldom asked for, and

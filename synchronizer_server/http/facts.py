@@ -86,11 +86,11 @@ def look(sources: Sources) -> Seen:
         address = "" if leadership is None else leadership.leader_address()
     store_state, store_failure, published_s = "unknown", "", None
     if engine is not None:
-        vitals = engine.vitals
-        store_failure = str(vitals.store_failure or "")
+        timings = engine.timings
+        store_failure = str(timings.store_failure or "")
         store_state = "failing" if store_failure else "working"
-        if vitals.published_at is not None:
-            published_s = engine.parts.clock() - vitals.published_at
+        if timings.published_at is not None:
+            published_s = engine.deps.clock() - timings.published_at
     return Seen(
         time=wall(),
         status=status,
@@ -138,8 +138,8 @@ def _leader(seen: Seen) -> dict[str, Any] | None:
 
 def _redis(redis: RedisClient, source: Source, engine: Engine | None) -> dict[str, str]:
     """Fails where one of the metrics says so that are about it."""
-    failure = None if engine is None else engine.vitals.membership_failure
-    fails = failure is not None or source.keeper_answers() is False
+    failure = None if engine is None else engine.timings.membership_failure
+    fails = failure is not None or source.lease_store_answers() is False
     detail = redis.trouble or str(failure or "its answers are not ours") if fails else ""
     state = "failing" if fails else "unknown" if redis.trouble is None else "working"
     return {"address": redis.where, "state": state, "detail": detail}

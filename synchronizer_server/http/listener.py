@@ -23,7 +23,7 @@ _SEND_BUFFER_BYTES: Final = 256 * 1024
 _BACKLOG: Final = 64
 _STOP_S: Final = 1.0
 
-SAY_HTTP: Final = "say --insecure or --http-insecure"
+INSECURE_HTTP_HINT: Final = "say --insecure or --http-insecure"
 """What it takes to show the page to other machines."""
 
 # What others send wrong is no news of ours: aiohttp would log a traceback for each.
@@ -55,7 +55,7 @@ class StatusPage:
         insecure: bool = False,
         limits: Limits = DEFAULT_LIMITS,
     ) -> None:
-        require_secure(address, insecure=insecure, instead=SAY_HTTP)
+        require_secure(address, insecure=insecure, instead=INSECURE_HTTP_HINT)
         self._limits = limits
         self._socket = _listen(parse_address(address))
         self.address = Address(*self._socket.getsockname()[:2])

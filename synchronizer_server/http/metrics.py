@@ -63,7 +63,7 @@ class Source:
         status: what this process sees, whatever it is.
         engine: the engine of a process that leads, or has led until it was told to end; None where
             nothing is served.
-        keeper_answers: whether the keeper of the lease answers; None where there is none.
+        lease_store_answers: whether the keeper of the lease answers; None where there is none.
         why_not_ready: why this process neither leads nor may take over; empty where it does.
         refusals: what was refused.
         loop_delay: how late the event loop is; None where nobody measures it.
@@ -73,7 +73,7 @@ class Source:
     run_id: str = ""
     status: Callable[[], pb.GetStatusResponse] = pb.GetStatusResponse
     engine: Callable[[], Engine | None] = lambda: None
-    keeper_answers: Callable[[], bool | None] = lambda: None
+    lease_store_answers: Callable[[], bool | None] = lambda: None
     why_not_ready: Callable[[], str] = lambda: ""
     refusals: Refusals = field(default_factory=Refusals)
     loop_delay: LoopDelay | None = None
@@ -111,7 +111,9 @@ def source_of(
         run_id=run_id,
         status=board.status,
         engine=engine,
-        keeper_answers=lambda: None if election is None else election.leadership.keeper_answers,
+        lease_store_answers=lambda: (
+            None if election is None else election.leadership.lease_store_answers
+        ),
         why_not_ready=node.why_not_ready,
         refusals=node.refusals,
         loop_delay=loop_delay,
@@ -141,7 +143,7 @@ class Metrics:
         sheet.build_info("synchronizer")
         if source.run_id:
             sheet.put("diloco_run_info", 1, run_id=source.run_id)
-        answers = source.keeper_answers()
+        answers = source.lease_store_answers()
         if answers is not None:
             sheet.put("diloco_lease_keeper_up", answers)
         for (method, reason), number in {**_NEVER_REFUSED, **source.refusals.calls}.items():
@@ -153,7 +155,7 @@ class Metrics:
         status, engine = source.status(), source.engine()
         before = Before()
         if engine is not None:
-            before = engine.vitals.before
+            before = engine.timings.before
             _put_engine(sheet, engine)
         sheet.put("diloco_leader", engine is not None and not engine.closed)
 
@@ -312,32 +314,32 @@ def _put_data(sheet: Sheet, data: pb.DataStatus, before: Before) -> None:
 
 def _put_engine(sheet: Sheet, engine: Engine) -> None:
     """What a window, a shape or a health needs, and no status says."""
-    ledger, vitals, state = engine.ledger, engine.vitals, engine.core.state
-    now = engine.parts.clock()
-    for (outcome, reason), number in ledger.answers.items():
+    totals, timings, state = engine.totals, engine.timings, engine.core.state
+    now = engine.deps.clock()
+    for (outcome, reason), number in totals.answers.items():
         sheet.put("diloco_pushes_total", number, outcome=str(outcome), reason=reason)
-    for (leg, codec), num_bytes in ledger.bytes_by_codec.items():
+    for (leg, codec), num_bytes in totals.bytes_by_codec.items():
         sheet.put("diloco_transfer_bytes_total", num_bytes, leg=leg, codec=codec)
     sheet.summary(
-        "diloco_inner_steps_per_merge", count=ledger.measured_h_rounds, total=ledger.measured_h_sum
+        "diloco_inner_steps_per_merge", count=totals.measured_h_rounds, total=totals.measured_h_sum
     )
-    sheet.put("diloco_sync_interval", engine.parts.settings.sync_interval)
+    sheet.put("diloco_sync_interval", engine.deps.settings.sync_interval)
     sheet.put("diloco_owners", len(engine.owners.status()))
     sheet.put("diloco_sums_lost_total", engine.owners.num_sums_lost)
-    sheet.put("diloco_inflight_bytes", engine.tickets.staged_bytes)
-    sheet.put("diloco_inflight_limit_bytes", engine.parts.max_staged_bytes)
-    sheet.put("diloco_store_up", vitals.store_failure is None)
-    sheet.put("diloco_membership_up", vitals.membership_failure is None)
+    sheet.put("diloco_inflight_bytes", engine.pending_pushes.staged_bytes)
+    sheet.put("diloco_inflight_limit_bytes", engine.deps.max_staged_bytes)
+    sheet.put("diloco_store_up", timings.store_failure is None)
+    sheet.put("diloco_membership_up", timings.membership_failure is None)
     if state.num_fragments:
         sheet.put("diloco_pace_seconds", state.pace.opening_interval_s(), part="opening")
-    last = engine.started_at if vitals.published_at is None else vitals.published_at
+    last = engine.started_at if timings.published_at is None else timings.published_at
     sheet.put("diloco_round_age_seconds", now - last)
-    if vitals.newest is not None:
-        contributions = vitals.newest.contributions
+    if timings.newest is not None:
+        contributions = timings.newest.contributions
         sheet.put("diloco_round_contributors", len(contributions))
-        sheet.put("diloco_round_live_learners", max(len(vitals.newest.live), len(contributions)))
+        sheet.put("diloco_round_live_learners", max(len(timings.newest.live), len(contributions)))
         sheet.put("diloco_round_tokens", sum(x.num_tokens for x in contributions))
-    for name, histogram in vitals.histograms().items():
+    for name, histogram in timings.histograms().items():
         sheet.histogram(name, histogram)
     _put_snapshots(sheet, engine, now)
 

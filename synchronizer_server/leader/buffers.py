@@ -11,7 +11,7 @@ from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.storage.buffer_sets import BufferSet, newly_non_finite
 from decoupled_diloco.telemetry.logs import ChangeLogger
 from decoupled_diloco.values.versions import Incarnation
-from synchronizer_server.leader.dependencies import Parts
+from synchronizer_server.leader.dependencies import Dependencies
 
 logger = logging.getLogger(__name__)
 
@@ -38,8 +38,8 @@ class PublishedBuffers:
         uploads: the offers whose payload is arriving, with its size in bytes.
     """
 
-    def __init__(self, parts: Parts, is_closed: Callable[[], bool]) -> None:
-        self._parts = parts
+    def __init__(self, deps: Dependencies, is_closed: Callable[[], bool]) -> None:
+        self._deps = deps
         self._is_closed = is_closed
         self._lock = asyncio.Lock()
         self._log = ChangeLogger(logger)
@@ -48,8 +48,8 @@ class PublishedBuffers:
 
     async def load(self) -> None:
         """Reads the stored set. Damage does not stop the run, since learners offer a new one."""
-        committer = self._parts.committer
-        if not self._parts.core.state.seeded:
+        committer = self._deps.committer
+        if not self._deps.core.state.seeded:
             return  # the next seeder brings its own
         try:
             stored = await committer.store_runner.submit(committer.store.read_buffers)
@@ -61,7 +61,7 @@ class PublishedBuffers:
 
     def wants(self, offer: Offer) -> bool:
         """Whether an offer would replace the current set. The first offer for a step wins."""
-        state, current = self._parts.core.state, self.current
+        state, current = self._deps.core.state, self.current
         if not state.seeded:
             return state.seeder == (offer.learner_id, offer.incarnation)
         if offer.global_step > state.committed:
@@ -95,13 +95,13 @@ class PublishedBuffers:
         await asyncio.shield(work)
 
     async def _accept(self, offer: Offer, offered: BufferSet | None) -> None:
-        committer = self._parts.committer
+        committer = self._deps.committer
         async with self._lock:
             chosen = offered or self.current
             if chosen is None or not self.wants(offer):
                 return
             if offered is not None:
-                await self._parts.tensors_runner.submit(lambda: self._check(offered))
+                await self._deps.tensors_runner.submit(lambda: self._check(offered))
             if self._is_closed():
                 raise DilocoError(Reason.DRAINING, "the synchronizer is stopping; try again")
             kept = dataclasses.replace(chosen, global_step=offer.global_step)
@@ -116,7 +116,7 @@ class PublishedBuffers:
 
     def _check(self, offered: BufferSet) -> None:
         tensors, _ = offered.decode()
-        if not self._parts.core.state.seeded:
+        if not self._deps.core.state.seeded:
             return  # the initial values are the model's own, whatever they are
         before = {} if self.current is None else self.current.decode()[0]
         if names := newly_non_finite(tensors, before):
@@ -127,8 +127,8 @@ class PublishedBuffers:
 
     def _publish(self, buffers: BufferSet) -> None:
         self.current = buffers
-        if self._parts.replicas is not None:
-            self._parts.replicas.leader.send_buffers(buffers)
+        if self._deps.replicas is not None:
+            self._deps.replicas.leader.send_buffers(buffers)
 
     def _full_syncs(self, global_step: int) -> int:
-        return global_step // max(self._parts.committer.updates.num_fragments, 1)
+        return global_step // max(self._deps.committer.updates.num_fragments, 1)

@@ -14,11 +14,11 @@ from synchronizer_server.membership.base import Membership
 from synchronizer_server.replication.replicas import Replicas
 from synchronizer_server.rpc.refusals import Refusals
 from synchronizer_server.runner import Runner
-from synchronizer_server.tape.recording import TapeDesk
+from synchronizer_server.tape.recording import TapeSession
 
 
 @dataclass(slots=True, kw_only=True)
-class Parts:
+class Dependencies:
     """What an engine is made of; each part is a seam with more than one implementation.
 
     Attributes:
@@ -53,4 +53,4 @@ class Parts:
     replicas: Replicas | None = None
     heard: Callable[[Claim], bool] | None = None
     addresses: tuple[str, ...] = ()
-    tape: TapeDesk | None = None
+    tape: TapeSession | None = None

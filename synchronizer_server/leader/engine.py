@@ -21,21 +21,21 @@ from decoupled_diloco.values.versions import Incarnation
 from synchronizer_server.core import effects as fx
 from synchronizer_server.core import events as ev
 from synchronizer_server.core.pushes import SUM_LOST
-from synchronizer_server.fragments.pending_pushes import TicketDesk
-from synchronizer_server.fragments.tensors import TensorBook
-from synchronizer_server.fragments.updates import UpdateBook
+from synchronizer_server.fragments.pending_pushes import PendingPushes
+from synchronizer_server.fragments.tensors import FragmentStates
+from synchronizer_server.fragments.updates import UpdateHistory
 from synchronizer_server.leader.buffers import PublishedBuffers
-from synchronizer_server.leader.dependencies import Parts
-from synchronizer_server.leader.owners import OwnerDesk
-from synchronizer_server.leader.recovery import RelayDesk
+from synchronizer_server.leader.dependencies import Dependencies
+from synchronizer_server.leader.owners import OwnerPool
+from synchronizer_server.leader.recovery import RecoveryRelay
 from synchronizer_server.leader.roll_backs import RollBacks
 from synchronizer_server.leader.round_work import RoundWork
-from synchronizer_server.leader.snapshotting import SnapshotDesk
+from synchronizer_server.leader.snapshotting import SnapshotCoordinator
 from synchronizer_server.leader.streams import ReportStream
 from synchronizer_server.rpc.convert import OUTCOMES
 from synchronizer_server.rpc.limits import Outflow, StreamLimits
-from synchronizer_server.stats.timings import Before, Vitals
-from synchronizer_server.stats.totals import Ledger
+from synchronizer_server.stats.timings import Before, Timings
+from synchronizer_server.stats.totals import Totals
 
 logger = logging.getLogger(__name__)
 
@@ -51,29 +51,29 @@ class Engine:
         layout: layout of the run, where it is known already.
     """
 
-    def __init__(self, parts: Parts, layout: Layout | None) -> None:
-        self.parts = parts
-        self.core = parts.core
+    def __init__(self, deps: Dependencies, layout: Layout | None) -> None:
+        self.deps = deps
+        self.core = deps.core
         self.layout = layout
-        self.tickets = TicketDesk(parts.max_staged_bytes, parts.max_peer_bytes)
+        self.pending_pushes = PendingPushes(deps.max_staged_bytes, deps.max_peer_bytes)
         self.streams: dict[str, ReportStream] = {}
-        self.limits = StreamLimits(parts.refusals)
-        self.limits.num_learners = parts.core.state.roster.num_around
+        self.limits = StreamLimits(deps.refusals)
+        self.limits.num_learners = deps.core.state.roster.num_around
         self.outflow = Outflow()
         self.roll_backs = RollBacks()
-        self.ledger = Ledger()
-        self.vitals = Vitals(Before.of(parts.core.state))
-        self.owners = OwnerDesk(parts, self.handle)
-        self.rounds = RoundWork(parts, self.ledger, self.vitals, self.owners, self.handle)
-        self.relays = RelayDesk(self.tell, parts.journal)
-        self.snapshots = SnapshotDesk(
-            parts, handle=self.handle, send_all=self._send_all, spawn=self.spawn
+        self.totals = Totals()
+        self.timings = Timings(Before.of(deps.core.state))
+        self.owners = OwnerPool(deps, self.handle)
+        self.rounds = RoundWork(deps, self.totals, self.timings, self.owners, self.handle)
+        self.relays = RecoveryRelay(self.tell, deps.journal)
+        self.snapshots = SnapshotCoordinator(
+            deps, handle=self.handle, send_all=self._send_all, spawn=self.spawn
         )
-        self.buffers = PublishedBuffers(parts, lambda: self.closed)
+        self.buffers = PublishedBuffers(deps, lambda: self.closed)
         self.quorum_owed = False
         """Whether the membership may hold an older quorum, since it could not be told."""
         self.complete = asyncio.Event()
-        self.started_at = parts.clock()
+        self.started_at = deps.clock()
         self._tasks: set[asyncio.Task[None]] = set()
         self._timer: asyncio.Event = asyncio.Event()
         self._timer_at = math.inf
@@ -86,23 +86,23 @@ class Engine:
     # -- queries ---------------------------------------------------------------------------------
 
     @property
-    def tensors(self) -> TensorBook:
+    def tensors(self) -> FragmentStates:
         """The tensors of the run; there once the layout is known."""
-        return self.parts.committer.tensors
+        return self.deps.committer.tensors
 
     @property
-    def updates(self) -> UpdateBook:
+    def updates(self) -> UpdateHistory:
         """What watchers get."""
-        return self.parts.committer.updates
+        return self.deps.committer.updates
 
     def claim(self) -> types_pb2.LeadershipClaim:
         """This process's claim of leadership."""
-        return self.parts.claim.to_proto()
+        return self.deps.claim.to_proto()
 
     def clock_message(self) -> types_pb2.Clock:
         """The synchronizer's clock: t, and the version vector."""
         return types_pb2.Clock(
-            sender=self.parts.claim.leader_id,
+            sender=self.deps.claim.leader_id,
             term=self.core.state.term,
             own_step=self.core.state.committed,
             known_global_steps=[v.global_step for v in self.updates.versions()],
@@ -122,8 +122,8 @@ class Engine:
         A failure of ours leaves the core half-way: it ends the engine loudly, whoever called.
         """
         try:
-            effects = self.core.handle(event, self.parts.clock())
-            if (tape := self.parts.tape) is not None and (effects or tape.is_full):
+            effects = self.core.handle(event, self.deps.clock())
+            if (tape := self.deps.tape) is not None and (effects or tape.is_full):
                 tape.observe(event, effects)
             for effect in effects:
                 self._carry_out(effect)
@@ -139,7 +139,7 @@ class Engine:
         while True:
             at = self._timer_at = self.core.calm_until
             self._timer.clear()
-            delay = None if at == math.inf else max(at - self.parts.clock(), 0.0)
+            delay = None if at == math.inf else max(at - self.deps.clock(), 0.0)
             try:
                 # Not wait_for, which in Python 3.11 may swallow a cancellation.
                 async with asyncio.timeout(delay):
@@ -165,7 +165,7 @@ class Engine:
         self.farewell = farewell or self.farewell
         self.snapshots.close()
         self.roll_backs.ended()
-        self.parts.committer.wake_watchers()
+        self.deps.committer.wake_watchers()
         for stream in list(self.streams.values()):
             stream.close(self.farewell)
         self.relays.close_all(self.farewell)
@@ -288,7 +288,7 @@ class Engine:
             )
         else:
             logger.info("%s is asked again", effect.learner_id)
-        self.parts.journal.write(
+        self.deps.journal.write(
             "quarantine",
             learner_id=effect.learner_id,
             incarnation=str(effect.incarnation),
@@ -316,11 +316,11 @@ class Engine:
 
     def _answer(self, effect: fx.AnswerPush) -> None:
         if effect.outcome is not fx.Outcome.ACCEPTED:
-            self.ledger.turned_down(effect.outcome, str(effect.reason))
-        ticket = self.tickets.drop(effect.key)
-        if ticket is not None:
-            self.owners.left_out(ticket, is_dropped=effect.outcome is fx.Outcome.DROPPED)
-            ticket.settle(
+            self.totals.turned_down(effect.outcome, str(effect.reason))
+        transfer = self.pending_pushes.drop(effect.key)
+        if transfer is not None:
+            self.owners.left_out(transfer, is_dropped=effect.outcome is fx.Outcome.DROPPED)
+            transfer.settle(
                 pb.PushResponse(
                     outcome=OUTCOMES[effect.outcome],
                     reason=str(effect.reason),
@@ -331,31 +331,31 @@ class Engine:
 
     def _accept(self, effect: fx.AcceptPush) -> None:
         key = effect.key
-        ticket = self.tickets.drop(key)
-        assert ticket is not None, "accepted what was staged"
+        transfer = self.pending_pushes.drop(key)
+        assert transfer is not None, "accepted what was staged"
         older = None
         if effect.rebase:
             header = self.core.state.round(key.global_step)
             assert header is not None, "accepted into a round in flight"
             base = header.accepted[key.learner_id].base
             older = self.updates.copy_at(key.fragment, base)
-        encoding = ticket.encoding
+        encoding = transfer.encoding
         count = partial(
-            self.ledger.accepted, key.learner_id, encoding.payload_bytes, encoding.codec
+            self.totals.accepted, key.learner_id, encoding.payload_bytes, encoding.codec
         )
-        if self.parts.tape is not None and encoding.codec != self.parts.settings.codec_up:
-            self.parts.tape.encoded(key.global_step, key.learner_id, encoding.codec)
+        if self.deps.tape is not None and encoding.codec != self.deps.settings.codec_up:
+            self.deps.tape.encoded(key.global_step, key.learner_id, encoding.codec)
         answer = pb.PushResponse(outcome=pb.PUSH_OUTCOME_ACCEPTED, clock=self.clock_message())
         if (remote := self.owners.sum_of(key.global_step)) is not None:
-            remote.owner.add(ticket, effect.weight, self.updates.published(key.fragment), older)
-            lost = partial(self.ledger.turned_down, SUM_LOST.outcome, str(SUM_LOST.reason))
+            remote.owner.add(transfer, effect.weight, self.updates.published(key.fragment), older)
+            lost = partial(self.totals.turned_down, SUM_LOST.outcome, str(SUM_LOST.reason))
             remote.result.add_done_callback(lambda x: lost() if x.result() is None else count())
-            ticket.settle(answer)
+            transfer.settle(answer)
             return
         count()
-        vector = ticket.vector
+        vector = transfer.vector
         assert vector is not None, "staged means decoded"
-        done = self.parts.tensors_runner.submit(
+        done = self.deps.tensors_runner.submit(
             lambda: self.tensors.accumulate(
                 key.global_step, key.fragment, vector, effect.weight, older() if older else None
             )
@@ -363,7 +363,7 @@ class Engine:
 
         async def finish() -> None:
             await done
-            ticket.settle(answer)
+            transfer.settle(answer)
 
         self.spawn(finish())
 
@@ -372,7 +372,7 @@ class Engine:
     def _completed(self, effect: fx.Completed) -> None:
         word = "complete" if self.core.state.finished else "drained"
         logger.info("%s at global step %d", word, effect.global_step)
-        self.parts.journal.write(word, global_step=effect.global_step)
+        self.deps.journal.write(word, global_step=effect.global_step)
         self.snapshots.close()
         self.roll_backs.ended()
         self.complete.set()
@@ -381,12 +381,12 @@ class Engine:
         if isinstance(effect, fx.WaitChanged):
             text = f"{effect.reason}: {effect.detail}" if effect.reason else effect.detail
             logger.info("%s: %s", effect.subject, text)
-            self.parts.journal.write(
+            self.deps.journal.write(
                 "wait", subject=effect.subject, reason=effect.reason, detail=effect.detail
             )
             return
         logger.info("%s is %s: %s", effect.learner_id, effect.state, effect.reason)
-        self.parts.journal.write(
+        self.deps.journal.write(
             "learner",
             learner_id=effect.learner_id,
             incarnation=str(effect.incarnation),

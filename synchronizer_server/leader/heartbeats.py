@@ -18,17 +18,17 @@ async def run_heartbeats(engine: Engine, membership: Membership) -> None:
 
     A membership that fails is said once, and again when it is back.
     """
-    settings = engine.parts.settings
+    settings = engine.deps.settings
     changes = ChangeLogger(logger)
     while True:
         await asyncio.sleep(settings.heartbeat_interval_s)
         try:
             await beat(engine, membership)
         except DilocoError as error:
-            engine.vitals.membership_failure = error.reason
+            engine.timings.membership_failure = error.reason
             changes.log("membership", str(error.reason), error.message, level=logging.WARNING)
         else:
-            engine.vitals.membership_failure = None
+            engine.timings.membership_failure = None
             if changes.reason("membership") is not None:
                 changes.log("membership", "reachable")
 
@@ -44,10 +44,10 @@ async def beat(engine: Engine, membership: Membership) -> None:
     if state.seeded:
         await membership.mark_seeded(state.term)
     quorum = state.quorum
-    if quorum != engine.parts.settings.quorum or engine.quorum_owed:
+    if quorum != engine.deps.settings.quorum or engine.quorum_owed:
         await membership.set_quorum(quorum, state.term)
         engine.quorum_owed = engine.quorum_owed and quorum != state.quorum
-    limit_s = engine.parts.settings.heartbeat_timeout_s
+    limit_s = engine.deps.settings.heartbeat_timeout_s
     for member in await membership.expire(limit_s, state.term):
         logger.info(
             "%s (%s) is no member any more: unheard for %.1f s",

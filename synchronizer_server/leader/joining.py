@@ -19,7 +19,7 @@ from decoupled_diloco.values.versions import Incarnation
 from synchronizer_server.core import events as ev
 from synchronizer_server.core.data.records import DataLease
 from synchronizer_server.fragments.commits import layout_description
-from synchronizer_server.fragments.tensors import TensorBook
+from synchronizer_server.fragments.tensors import FragmentStates
 from synchronizer_server.leader.engine import Engine
 from synchronizer_server.leader.frozen import FrozenWeights, describe_frozen, shared_specs
 from synchronizer_server.leader.incarnations import require_current
@@ -41,7 +41,7 @@ MAX_LEARNERS: Final = 10_000
 """Learner ids of a run. Each is in every round record, for ever: about 200 bytes."""
 
 
-class JoinDesk:
+class JoinHandler:
     """Grants incarnations.
 
     Args:
@@ -113,7 +113,7 @@ class JoinDesk:
         return agree(theirs, us="the synchronizer", them="the learner")
 
     def _check_run(self, request: pb.JoinRequest) -> None:
-        run_id = self._engine.parts.settings.run_id
+        run_id = self._engine.deps.settings.run_id
         if request.run_id and request.run_id != run_id:
             raise DilocoError(
                 Reason.RUN_MISMATCH,
@@ -125,17 +125,17 @@ class JoinDesk:
 
     def _check_claim(self, claim: Claim) -> None:
         """Obeys a higher claim that a learner relays, if a synchronizer of this run signed it."""
-        parts = self._engine.parts
-        if parts.heard is None or claim.term <= parts.claim.term:
+        deps = self._engine.deps
+        if deps.heard is None or claim.term <= deps.claim.term:
             return
-        if parts.heard(claim):
+        if deps.heard(claim):
             raise DilocoError(
                 Reason.NOT_LEADING,
                 f"{claim.text}; ask the other addresses",
                 run_id=claim.run_id,
                 term=claim.term,
                 leader_id=claim.leader_id,
-                addresses=",".join(parts.addresses[1:]),
+                addresses=",".join(deps.addresses[1:]),
             )
 
     def _check_not_lost(self, request: pb.JoinRequest) -> None:
@@ -157,7 +157,7 @@ class JoinDesk:
                 merged,
                 request.run_id,
             )
-            self._engine.parts.journal.write("store_lost", learner_id=request.learner_id)
+            self._engine.deps.journal.write("store_lost", learner_id=request.learner_id)
             self._engine.store_lost.set()
         if state.seed_forbidden:
             raise DilocoError(
@@ -170,10 +170,10 @@ class JoinDesk:
     async def _check_layout(self, request: pb.JoinRequest) -> list[TensorSpec]:
         """Fixes the layout, or checks the learner's; returns its frozen tensors that are in it."""
         engine = self._engine
-        settings = engine.parts.settings
+        settings = engine.deps.settings
         check_tensors([*request.tensors, *(tensor.spec for tensor in request.frozen)])
         # Off the loop: a model of many tensors takes a while, and nothing may be behind a Join.
-        runner = engine.parts.committer.store_runner
+        runner = engine.deps.committer.store_runner
         trainable, frozen = await runner.submit(
             lambda: (tensors_from(request.tensors), frozen_from(request.frozen))
         )
@@ -215,13 +215,13 @@ class JoinDesk:
             **describe_frozen(frozen),
             "layout": layout_description(layout),
         }
-        store_runner = engine.parts.committer.store_runner
+        store_runner = engine.deps.committer.store_runner
         await store_runner.submit(lambda: self._store.open_run(description))
-        if engine.parts.replicas is not None:
-            engine.parts.replicas.leader.describe(description)
+        if engine.deps.replicas is not None:
+            engine.deps.replicas.leader.describe(description)
         engine.layout = layout
-        tensors = TensorBook(layout, engine.parts.settings, engine.core.state.term)
-        engine.parts.committer.begin(tensors)
+        tensors = FragmentStates(layout, engine.deps.settings, engine.core.state.term)
+        engine.deps.committer.begin(tensors)
         engine.core.fix_layout(layout.num_fragments)
         logger.info(
             "layout: %d parameters in %d fragments", layout.num_parameters, layout.num_fragments
@@ -257,7 +257,7 @@ class JoinDesk:
     ) -> None:
         engine, learner_id = self._engine, request.learner_id
         why = engine.core.lease_refusal(
-            learner_id, previous, claims, engine.parts.clock(), snapshot=snapshot_from(request)
+            learner_id, previous, claims, engine.deps.clock(), snapshot=snapshot_from(request)
         )
         if why is not None:
             raise DilocoError(
@@ -300,10 +300,10 @@ class JoinDesk:
             seed=state.seeder == (learner_id, incarnation),
             shard=learner.shard,
             local_step=learner.local_step,
-            addresses=engine.parts.addresses,
+            addresses=engine.deps.addresses,
             clock=engine.clock_message(),
             protocol_version=protocol,
-            wants_trace=engine.parts.tape is not None,
+            wants_trace=engine.deps.tape is not None,
         )
 
     async def _grant_incarnation(self, learner_id: str) -> Incarnation:
@@ -317,7 +317,7 @@ class JoinDesk:
         while True:
             proposed = state.roster.next_incarnation(learner_id, state.term)
             try:
-                known = await self._engine.parts.membership.grant_incarnation(learner_id, proposed)
+                known = await self._engine.deps.membership.grant_incarnation(learner_id, proposed)
             except DilocoError as error:
                 if error.reason not in {Reason.MEMBERSHIP_UNAVAILABLE, Reason.MALFORMED}:
                     raise

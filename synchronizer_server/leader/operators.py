@@ -21,7 +21,7 @@ logger = logging.getLogger(__name__)
 MAX_QUORUM: Final = 100_000
 
 
-class OperatorDesk:
+class OperatorHandler:
     """Carries out operators' requests, each of them once.
 
     Args:
@@ -64,20 +64,20 @@ class OperatorDesk:
             raise UsageError(
                 Reason.CONFIG_INVALID, f"quorum is {quorum}; between 1 and {MAX_QUORUM}"
             )
-        settings = engine.parts.settings
+        settings = engine.deps.settings
         if settings.data_mode == "shards" and quorum > settings.num_learners:
             # Each planned learner has a shard; nobody else can ever join.
             raise quorum_above_learners(quorum, settings.num_learners)
         try:
-            await engine.parts.membership.set_quorum(quorum, engine.core.state.term)
+            await engine.deps.membership.set_quorum(quorum, engine.core.state.term)
         except DilocoError as error:
             if error.reason not in {Reason.MEMBERSHIP_UNAVAILABLE, Reason.MALFORMED}:
                 raise
             logger.warning("the membership keeps another quorum for now: %s", error.message)
             engine.quorum_owed = True
         before = engine.core.state.quorum
-        if engine.parts.tape is not None and quorum != before:
-            engine.parts.tape.note("quorum", "", quorum=quorum)
+        if engine.deps.tape is not None and quorum != before:
+            engine.deps.tape.note("quorum", "", quorum=quorum)
         engine.handle(ev.QuorumSet(quorum=quorum))
         num_live = len(engine.core.state.roster.taking_part())
         above = f"; only {num_live} learners are live: merging waits for more"
@@ -88,7 +88,7 @@ class OperatorDesk:
             before,
             above if quorum > num_live else "",
         )
-        engine.parts.journal.write("quorum", quorum=quorum, before=before)
+        engine.deps.journal.write("quorum", quorum=quorum, before=before)
         return pb.SetQuorumResponse(quorum=quorum)
 
     async def _drain(self, request: pb.DrainLearnerRequest) -> pb.DrainLearnerResponse:
@@ -112,7 +112,7 @@ class OperatorDesk:
         reason = one_line(request.reason) or "an operator asked for it"
         engine.handle(ev.LearnerDrained(learner_id=learner_id, reason=reason))
         logger.info("%s is asked to leave: %s", learner_id, reason)
-        engine.parts.journal.write("drain", learner_id=learner_id, reason=reason)
+        engine.deps.journal.write("drain", learner_id=learner_id, reason=reason)
         return pb.DrainLearnerResponse()
 
     async def _roll_back(self, request: pb.RollBackFragmentRequest) -> pb.RollBackFragmentResponse:

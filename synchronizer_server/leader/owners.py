@@ -21,9 +21,9 @@ from decoupled_diloco.rpc.wire import incarnation_to
 from decoupled_diloco.v1 import admin_pb2, types_pb2
 from decoupled_diloco.v1 import owner_pb2 as pb
 from synchronizer_server.core import events as ev
-from synchronizer_server.fragments.pending_pushes import Ticket
+from synchronizer_server.fragments.pending_pushes import PendingPush
 from synchronizer_server.fragments.updates import FULL_CODEC, MakeCopy, Update, saves_bytes
-from synchronizer_server.leader.dependencies import Parts
+from synchronizer_server.leader.dependencies import Dependencies
 from synchronizer_server.owners.pipe import Outbox
 
 logger = logging.getLogger(__name__)
@@ -49,45 +49,49 @@ class Owner:
     def __init__(self, address: str) -> None:
         self.address = address
         self.outbox = Outbox(pb.OwnResponse)
-        self.pushes: dict[int, Ticket] = {}
+        self.pushes: dict[int, PendingPush] = {}
         self.keeping: dict[int, asyncio.Future[None]] = {}
         self.kept: dict[int, bytes] = {}
         self.num_rounds = self.num_relayed = 0
         self._numbers = itertools.count(1)
 
-    def expect(self, ticket: Ticket) -> None:
+    def expect(self, transfer: PendingPush) -> None:
         """Lets it stage a push, once."""
-        if ticket.number:
+        if transfer.number:
             return
-        key, ticket.number = ticket.key, next(self._numbers)
-        self.pushes[ticket.number] = ticket
+        key, transfer.number = transfer.key, next(self._numbers)
+        self.pushes[transfer.number] = transfer
         expect = pb.ExpectPush(
-            number=ticket.number,
+            number=transfer.number,
             learner_id=key.learner_id,
             incarnation=incarnation_to(key.incarnation),
             global_step=key.global_step,
             fragment=key.fragment,
-            encoding=ticket.encoding,
+            encoding=transfer.encoding,
         )
         self.outbox.send(pb.OwnResponse(expect=expect))
 
-    def relay(self, ticket: Ticket, payload: Payload) -> None:
+    def relay(self, transfer: PendingPush, payload: Payload) -> None:
         """Passes on, once, the payload of a learner that does not reach the owner."""
-        if not ticket.is_whole:
-            ticket.is_whole = True
+        if not transfer.is_whole:
+            transfer.is_whole = True
             self.num_relayed += 1
-            self.outbox.send(pb.OwnResponse(relay=ticket.number), lambda: payload)
+            self.outbox.send(pb.OwnResponse(relay=transfer.number), lambda: payload)
 
-    def add(self, ticket: Ticket, weight: float, now: torch.Tensor, older: MakeCopy | None) -> None:
+    def add(
+        self, transfer: PendingPush, weight: float, now: torch.Tensor, older: MakeCopy | None
+    ) -> None:
         """Has an accepted push summed; from an ``older`` base it is carried over to ``now``."""
-        del self.pushes[ticket.number]
+        del self.pushes[transfer.number]
         shift = None if older is None else lambda: get_codec(FULL_CODEC).encode(now - older())
-        self.outbox.send(pb.OwnResponse(add=pb.AddPush(number=ticket.number, weight=weight)), shift)
+        self.outbox.send(
+            pb.OwnResponse(add=pb.AddPush(number=transfer.number, weight=weight)), shift
+        )
 
-    def forget(self, ticket: Ticket) -> bool:
+    def forget(self, transfer: PendingPush) -> bool:
         """Frees what is staged of a push that is left out; returns whether it was expected."""
-        if was_expected := self.pushes.pop(ticket.number, None) is not None:
-            self.outbox.send(pb.OwnResponse(forget=ticket.number))
+        if was_expected := self.pushes.pop(transfer.number, None) is not None:
+            self.outbox.send(pb.OwnResponse(forget=transfer.number))
         return was_expected
 
 
@@ -110,7 +114,7 @@ class RemoteSum:
     result: asyncio.Future[torch.Tensor | None] = field(default_factory=asyncio.Future)
 
 
-class OwnerDesk:
+class OwnerPool:
     """The owners of one term. Of n processes, the leader first, number p mod n owns fragment p.
 
     Neighbours in the schedule, which are in flight together, so lie in different processes.
@@ -123,8 +127,8 @@ class OwnerDesk:
         num_sums_lost: rounds that had to collect again.
     """
 
-    def __init__(self, parts: Parts, handle: Callable[[ev.Event], object]) -> None:
-        self._parts = parts
+    def __init__(self, deps: Dependencies, handle: Callable[[ev.Event], object]) -> None:
+        self._deps = deps
         self._handle = handle
         self._owners: list[Owner] = []
         self._rounds: dict[int, RemoteSum | None] = {}
@@ -173,7 +177,7 @@ class OwnerDesk:
 
     def status(self) -> list[admin_pb2.OwnerStatus]:
         """Every owner, with its fragments."""
-        fragments = range(self._parts.core.state.num_fragments)
+        fragments = range(self._deps.core.state.num_fragments)
         return [
             admin_pb2.OwnerStatus(
                 address=x.address,
@@ -198,9 +202,9 @@ class OwnerDesk:
     def _tell(self, owner: Owner, what: str, level: int) -> None:
         groups = 1 + len(self._owners)
         logger.log(level, "owner %s %s; groups of fragments: %d", owner.address, what, groups)
-        self._parts.journal.write("owner", address=owner.address, what=what, groups=groups)
-        if self._parts.tape is not None:
-            self._parts.tape.note("owner", f"{owner.address} {what}", groups=groups)
+        self._deps.journal.write("owner", address=owner.address, what=what, groups=groups)
+        if self._deps.tape is not None:
+            self._deps.tape.note("owner", f"{owner.address} {what}", groups=groups)
 
     # -- a round ---------------------------------------------------------------------------------
 
@@ -224,14 +228,14 @@ class OwnerDesk:
         return "" if remote is None else remote.owner.address
 
     def _is_empty(self, global_step: int, remote: RemoteSum) -> bool:
-        round_ = self._parts.core.state.round(global_step)
+        round_ = self._deps.core.state.round(global_step)
         expected = (x.key.global_step for x in remote.owner.pushes.values())
         return round_ is not None and not round_.accepted and global_step not in expected
 
-    def left_out(self, ticket: Ticket, *, is_dropped: bool) -> None:
+    def left_out(self, transfer: PendingPush, *, is_dropped: bool) -> None:
         """A push will not be summed: refused for what it is, or dropped for not arriving."""
-        remote = self._rounds.get(ticket.key.global_step)
-        if remote is not None and remote.owner.forget(ticket) and is_dropped:
+        remote = self._rounds.get(transfer.key.global_step)
+        if remote is not None and remote.owner.forget(transfer) and is_dropped:
             remote.has_missed = True
 
     def sum_of(self, global_step: int) -> RemoteSum | None:
@@ -267,7 +271,7 @@ class OwnerDesk:
 
     async def answer_of(self, owner: Owner, answer: asyncio.Future[T]) -> T:
         """Waits as long as a push may take; then the owner is lost, which settles the future."""
-        limit_s = self._parts.settings.push_timeout_s
+        limit_s = self._deps.settings.push_timeout_s
         if not (await asyncio.wait([answer], timeout=limit_s))[0]:
             late = f"no answer within push_timeout_s, {limit_s:g} s"
             self.lose(owner, DilocoError(Reason.NO_PROGRESS, late))

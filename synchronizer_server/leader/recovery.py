@@ -154,7 +154,7 @@ class Relay:
         self._waiting.clear()
 
 
-class RelayDesk:
+class RecoveryRelay:
     """All recoveries of one synchronizer, by id.
 
     Args:

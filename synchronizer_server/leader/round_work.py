@@ -15,10 +15,10 @@ from synchronizer_server.core import effects as fx
 from synchronizer_server.core import events as ev
 from synchronizer_server.fragments.auto_codecs import AutoCodecs
 from synchronizer_server.fragments.commits import Persisted
-from synchronizer_server.leader.dependencies import Parts
-from synchronizer_server.leader.owners import OwnerDesk, RemoteSum
-from synchronizer_server.stats.timings import Vitals
-from synchronizer_server.stats.totals import Ledger
+from synchronizer_server.leader.dependencies import Dependencies
+from synchronizer_server.leader.owners import OwnerPool, RemoteSum
+from synchronizer_server.stats.timings import Timings
+from synchronizer_server.stats.totals import Totals
 
 logger = logging.getLogger(__name__)
 
@@ -42,24 +42,24 @@ class RoundWork:
 
     def __init__(
         self,
-        parts: Parts,
-        ledger: Ledger,
-        vitals: Vitals,
-        owners: OwnerDesk,
+        deps: Dependencies,
+        totals: Totals,
+        timings: Timings,
+        owners: OwnerPool,
         handle: Callable[[ev.Event], object],
     ) -> None:
-        self._parts = parts
-        self._ledger = ledger
-        self._vitals = vitals
+        self._deps = deps
+        self._totals = totals
+        self._timings = timings
         self._owners = owners
         self._handle = handle
-        self.codecs = AutoCodecs(parts.core.state, parts.committer.updates)
+        self.codecs = AutoCodecs(deps.core.state, deps.committer.updates)
 
     async def merge(self, effect: fx.MergeRound, remote: RemoteSum | None) -> None:
         """Computes the outer step of a full round; ``remote`` where an owner has its sum."""
-        committer, step, target = self._parts.committer, effect.global_step, effect.roll_back_to
-        self._vitals.full(self._parts.core.state.round(step))
-        began = self._parts.clock()
+        committer, step, target = self._deps.committer, effect.global_step, effect.roll_back_to
+        self._timings.full(self._deps.core.state.round(step))
+        began = self._deps.clock()
         gradient = None
         if remote is not None:
             gradient = await self._owners.answer_of(remote.owner, remote.result)
@@ -67,15 +67,15 @@ class RoundWork:
                 return  # the core knows, and collects again
         if target is None:
             chosen = self.codecs.down(effect.fragment)
-            if chosen and self._parts.tape is not None:
-                self._parts.tape.encoded(step, None, chosen)
+            if chosen and self._deps.tape is not None:
+                self._deps.tape.encoded(step, None, chosen)
             update = await committer.merge(step, effect.fragment, chosen, gradient)
             version = update.result
             if remote is not None:
                 await self._owners.hand_over(remote.owner, update)
         else:
             version = await committer.roll_back(step, effect.fragment, target)
-        self._vitals.merge.observe(self._parts.clock() - began)
+        self._timings.merge.observe(self._deps.clock() - began)
         self._handle(ev.RoundMerged(global_step=effect.global_step, version=version))
 
     async def persist(self, effect: fx.PersistRound) -> None:
@@ -84,45 +84,45 @@ class RoundWork:
         Raises:
             DilocoError: STORE_REMOVED where a standby has all that was published.
         """
-        step, clock = effect.summary.global_step, self._parts.clock
+        step, clock = effect.summary.global_step, self._deps.clock
         reach(FaultPoint.BEFORE_PERSIST)
         began = clock()
-        write_tape = None if self._parts.tape is None else self._parts.tape.cut()
+        write_tape = None if self._deps.tape is None else self._deps.tape.cut()
         try:
-            persisted = await self._parts.committer.persist(effect.summary, write_tape)
+            persisted = await self._deps.committer.persist(effect.summary, write_tape)
         except DilocoError as error:
             if self._is_better_led_elsewhere(error):
                 raise
             self._handle(self._persist_failed(step, error))
             return
-        self._vitals.store_failure = None
-        self._vitals.persist.observe(clock() - began)
+        self._timings.store_failure = None
+        self._timings.persist.observe(clock() - began)
         reach(FaultPoint.AFTER_PERSIST)
         began = clock()
         await self._replicate(persisted)
-        self._vitals.replicate.observe(clock() - began)
+        self._timings.replicate.observe(clock() - began)
         reach(FaultPoint.BEFORE_PUBLISH)
         self._handle(ev.RoundPersisted(global_step=step))
 
     async def _replicate(self, persisted: Persisted) -> None:
         """Waits until what is persisted may be published."""
-        if self._parts.replicas is None:
+        if self._deps.replicas is None:
             return
-        acked = await self._parts.replicas.publishable(persisted.record, persisted.fragments)
+        acked = await self._deps.replicas.publishable(persisted.record, persisted.fragments)
         if not acked:
-            await self._parts.committer.flush()
+            await self._deps.committer.flush()
 
     def _is_better_led_elsewhere(self, error: DilocoError) -> bool:
         """What was taken away does not come back by waiting; alone, we keep what we hold."""
-        replicas = self._parts.replicas
+        replicas = self._deps.replicas
         removed = error.reason is Reason.STORE_REMOVED
         return removed and replicas is not None and replicas.core.has_successor
 
     def _persist_failed(self, global_step: int, error: DilocoError) -> ev.PersistFailed:
-        self._vitals.store_failure = error.reason
+        self._timings.store_failure = error.reason
         subject = f"round {global_step}" if global_step else "the seed"
         logger.error("%s is not persisted, merging waits: %s", subject, error)
-        self._parts.journal.write(
+        self._deps.journal.write(
             "persist_failed", global_step=global_step, reason=str(error.reason)
         )
         return ev.PersistFailed(
@@ -135,16 +135,16 @@ class RoundWork:
     def publish(self, effect: fx.PublishRound) -> None:
         """Puts a persisted round before every watcher."""
         summary = effect.summary
-        self._parts.committer.publish(summary)
+        self._deps.committer.publish(summary)
         reach(FaultPoint.AFTER_PUBLISH)
-        self._ledger.published(summary)
-        self._vitals.published(summary, effect.sync_s, self._parts.clock())
-        self._parts.journal.write(
+        self._totals.published(summary)
+        self._timings.published(summary, effect.sync_s, self._deps.clock())
+        self._deps.journal.write(
             "round",
             global_step=summary.global_step,
-            term=self._parts.core.state.term,
+            term=self._deps.core.state.term,
             fragment=summary.fragment,
-            digest=self._parts.committer.updates.version(summary.fragment).digest.hex(),
+            digest=self._deps.committer.updates.version(summary.fragment).digest.hex(),
             contributors=[c.learner_id for c in summary.contributions],
             live=list(summary.live),
             dropped={d.learner_id: d.reason for d in summary.dropped},
@@ -156,8 +156,8 @@ class RoundWork:
             step_s=summary.step_s,
             measured_h=summary.measured_h,
             loss=self._loss(summary),
-            bytes_up=self._ledger.bytes_up.total(),
-            bytes_down=self._ledger.bytes_down.total(),
+            bytes_up=self._totals.bytes_up.total(),
+            bytes_down=self._totals.bytes_down.total(),
             **_data(summary),
             **({"rolled_back": summary.rolled_back} if summary.rolled_back else {}),
         )
@@ -167,7 +167,7 @@ class RoundWork:
 
         Not the mean, which one learner with an absurd loss would decide.
         """
-        roster = self._parts.core.state.roster
+        roster = self._deps.core.state.roster
         learners = [roster.find(c.learner_id) for c in summary.contributions]
         losses = [x.loss for x in learners if x is not None and x.loss is not None]
         median = statistics.median(losses) if losses else math.nan
@@ -176,11 +176,11 @@ class RoundWork:
     async def persist_seed(self) -> None:
         """Persists the seed; a failure is tried again."""
         try:
-            persisted = await self._parts.committer.persist_seed()
+            persisted = await self._deps.committer.persist_seed()
         except DilocoError as error:
             self._handle(self._persist_failed(0, error))
             return
-        self._vitals.store_failure = None
+        self._timings.store_failure = None
         await self._replicate(persisted)
         # Not before: a standby in sync that lacks the seed still must be free to lead a new run.
         await self.mark_seeded()
@@ -189,14 +189,14 @@ class RoundWork:
     async def mark_seeded(self) -> None:
         """Tells the membership that this run must never be seeded again."""
         try:
-            await self._parts.membership.mark_seeded(self._parts.core.state.term)
+            await self._deps.membership.mark_seeded(self._deps.core.state.term)
         except DilocoError as error:
             logger.warning("the membership does not know that the run is seeded: %s", error)
 
     def publish_seed(self) -> None:
         """Puts the seed before every watcher."""
-        self._parts.committer.publish_seed()
-        self._parts.journal.write("seeded")
+        self._deps.committer.publish_seed()
+        self._deps.journal.write("seeded")
         logger.info("the run is seeded")
 
 

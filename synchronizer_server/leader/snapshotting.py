@@ -15,7 +15,7 @@ from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from decoupled_diloco.values.versions import Incarnation
 from synchronizer_server.core import effects as fx
 from synchronizer_server.core import events as ev
-from synchronizer_server.leader.dependencies import Parts
+from synchronizer_server.leader.dependencies import Dependencies
 from synchronizer_server.store.manifest import Manifest
 
 logger = logging.getLogger(__name__)
@@ -23,7 +23,7 @@ logger = logging.getLogger(__name__)
 _MAX_REQUESTS: Final = 1024
 
 
-class SnapshotDesk:
+class SnapshotCoordinator:
     """The snapshots' work beside the event loop, and who asks for them.
 
     Args:
@@ -41,13 +41,13 @@ class SnapshotDesk:
 
     def __init__(
         self,
-        parts: Parts,
+        deps: Dependencies,
         *,
         handle: Callable[[ev.Event], object],
         send_all: Callable[[pb.ReportResponse], None],
         spawn: Callable[[Coroutine[object, object, None]], object],
     ) -> None:
-        self._parts = parts
+        self._deps = deps
         self._handle = handle
         self._send_all = send_all
         self._spawn = spawn
@@ -56,7 +56,7 @@ class SnapshotDesk:
         self._versions: tuple[str, ...] = ()
         self.num_complete = self.num_failed = 0
         self.complete: SnapshotName | None = None
-        self.complete_since = parts.clock()
+        self.complete_since = deps.clock()
         self._last: fx.EndSnapshot | None = None
 
     def start(self, complete: Sequence[Manifest]) -> None:
@@ -75,7 +75,7 @@ class SnapshotDesk:
         """
         future = self._requests.get(request_id)
         if future is None:
-            state = self._parts.core.state
+            state = self._deps.core.state
             if state.finished or state.draining:
                 raise _no_more()
             future = asyncio.get_running_loop().create_future()
@@ -91,7 +91,7 @@ class SnapshotDesk:
 
     def heard(self, learner_id: str, incarnation: Incarnation, clock: types_pb2.Clock) -> None:
         """Reads a learner's clock: it may be the return marker."""
-        core = self._parts.core
+        core = self._deps.core
         pending = core.snapshots.pending
         if pending is None or clock.term != core.state.term:
             return
@@ -110,7 +110,7 @@ class SnapshotDesk:
 
     def status(self) -> admin_pb2.SnapshotStatus:
         """The newest snapshots as a message."""
-        pending, last = self._parts.core.snapshots.pending, self._last
+        pending, last = self._deps.core.snapshots.pending, self._last
         return admin_pb2.SnapshotStatus(
             complete=str(self.complete or ""),
             pending=str(self._name(pending.global_step)) if pending is not None else "",
@@ -134,11 +134,11 @@ class SnapshotDesk:
                 self._end(effect)
 
     def _name(self, global_step: int) -> SnapshotName:
-        return SnapshotName(self._parts.core.state.term, global_step)
+        return SnapshotName(self._deps.core.state.term, global_step)
 
     def _begin(self, effect: fx.BeginSnapshot) -> None:
         name = self._name(effect.global_step)
-        committer = self._parts.committer
+        committer = self._deps.committer
         self._versions = tuple(str(version) for version in committer.updates.versions())
         # Queued at once: it must be ahead of the commit of the next round.
         self._pinned = committer.store_runner.submit(lambda: committer.store.pin(name))
@@ -148,9 +148,7 @@ class SnapshotDesk:
             if not future.done():
                 future.set_result(name)
         logger.info("snapshot %s begins, for %s", name, ", ".join(effect.awaited) or "nobody")
-        self._parts.journal.write(
-            "snapshot_begun", snapshot=str(name), awaited=list(effect.awaited)
-        )
+        self._deps.journal.write("snapshot_begun", snapshot=str(name), awaited=list(effect.awaited))
 
     async def _watch_pin(self, global_step: int, pinned: asyncio.Future[None]) -> None:
         try:
@@ -159,7 +157,7 @@ class SnapshotDesk:
             self._handle(ev.SnapshotFailed(global_step=global_step, message=error.message))
 
     async def _keep(self, effect: fx.KeepSnapshot) -> None:
-        settings, committer = self._parts.settings, self._parts.committer
+        settings, committer = self._deps.settings, self._deps.committer
         manifest = Manifest(
             name=self._name(effect.global_step),
             run_id=settings.run_id,
@@ -187,7 +185,7 @@ class SnapshotDesk:
             logger.warning("snapshot %s failed: %s", name, effect.failure)
             self._spawn(self._drop(name))
         else:
-            self.complete, self.complete_since = name, self._parts.clock()
+            self.complete, self.complete_since = name, self._deps.clock()
             self.num_complete += 1
             out = "; ".join(f"{k}: {v}" for k, v in effect.left_out.items())
             logger.info(
@@ -197,7 +195,7 @@ class SnapshotDesk:
                 f"; left out {out}" if out else "",
             )
         self._notify(effect.global_step, over=True)
-        self._parts.journal.write(
+        self._deps.journal.write(
             "snapshot_failed" if effect.failure else "snapshot",
             snapshot=str(name),
             participants=list(effect.participants),
@@ -206,7 +204,7 @@ class SnapshotDesk:
         )
 
     async def _drop(self, name: SnapshotName) -> None:
-        committer = self._parts.committer
+        committer = self._deps.committer
         try:
             await committer.store_runner.submit(lambda: committer.store.drop_snapshot(name))
         except DilocoError as error:

@@ -23,7 +23,7 @@ def status_message(engine: Engine, labels: Mapping[str, Mapping[str, str]]) -> p
         labels: what each learner said of itself at Join.
     """
     state = engine.core.state
-    now = engine.parts.clock()
+    now = engine.deps.clock()
     learners = sorted(state.roster, key=lambda x: x.learner_id)
     pace = state.pace
     positions = state.data.positions() if state.data is not None else {}
@@ -40,7 +40,7 @@ def status_message(engine: Engine, labels: Mapping[str, Mapping[str, str]]) -> p
             pb.Wait(subject=w.subject, reason=w.reason, detail=w.detail, seconds=seconds)
             for w, seconds in engine.core.waits(now)
         ]
-        + _word(engine.parts.replicas, now - engine.started_at),
+        + _word(engine.deps.replicas, now - engine.started_at),
         rounds=[_round(r) for r in state.rounds],
         learners=[
             _learner(
@@ -60,12 +60,12 @@ def status_message(engine: Engine, labels: Mapping[str, Mapping[str, str]]) -> p
             sync_seconds=pace.sync_s or 0.0,
             grace_seconds=pace.grace_s(),
         ),
-        totals=engine.ledger.totals(min(sum(x.num_tokens_merged for x in learners), MAX_COUNT)),
+        totals=engine.totals.to_message(min(sum(x.num_tokens_merged for x in learners), MAX_COUNT)),
         uptime_seconds=now - engine.started_at,
         snapshot=engine.snapshots.status(),
         role="leading",
-        record_term=engine.parts.claim.term,
-        replication=None if engine.parts.replicas is None else _replication(engine.parts.replicas),
+        record_term=engine.deps.claim.term,
+        replication=None if engine.deps.replicas is None else _replication(engine.deps.replicas),
         data=data_status(state),
         owners=engine.owners.status(),
         newest_protocol_version=ours().newest_on_wire,
@@ -150,7 +150,7 @@ def _learner(
     labels: Mapping[str, str],
     position: tuple[int, int],
 ) -> pb.LearnerStatus:
-    ledger = engine.ledger
+    totals = engine.totals
     return pb.LearnerStatus(
         learner_id=learner.learner_id,
         incarnation=incarnation_to(learner.incarnation),
@@ -160,9 +160,9 @@ def _learner(
         loss=learner.loss,
         tokens_per_second=learner.tokens_per_second if learner.live else 0.0,
         versions_behind=_versions_behind(published, learner),
-        heard_seconds_ago=max(now - learner.heard_at, 0.0),
-        bytes_up=ledger.bytes_up[learner.learner_id],
-        bytes_down=ledger.bytes_down[learner.learner_id],
+        heard_seconds_ago=max(now - learner.last_seen_at, 0.0),
+        bytes_up=totals.bytes_up[learner.learner_id],
+        bytes_down=totals.bytes_down[learner.learner_id],
         accepted=learner.num_accepted,
         dropped=learner.num_dropped,
         refused=learner.num_refused,

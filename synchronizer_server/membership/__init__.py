@@ -1,7 +1,7 @@
 """Who is alive and who leads: heartbeats, incarnations, quorum and the lease (design section 6)."""
 
 from synchronizer_server.membership.base import Member, Membership, Roll
-from synchronizer_server.membership.lease_base import LeaseKeeper, LeaseView
+from synchronizer_server.membership.lease_base import LeaseStore, LeaseView
 from synchronizer_server.membership.memory import MemoryMembership
 from synchronizer_server.membership.memory_lease import MemoryLease
 from synchronizer_server.membership.memory_server import Link, MemoryLeaseServer
@@ -10,7 +10,7 @@ from synchronizer_server.membership.redis_client import RedisClient, RedisFiles
 from synchronizer_server.membership.redis_lease import RedisLease
 
 __all__ = [
-    "LeaseKeeper",
+    "LeaseStore",
     "LeaseView",
     "Link",
     "Member",

@@ -29,7 +29,7 @@ class LeaseView:
     in_sync: frozenset[str] | None
 
 
-class LeaseKeeper(Protocol):
+class LeaseStore(Protocol):
     """Lease, term and standbys in sync of one group of one run; every call is one round trip.
 
     Every call may raise ``DilocoError``: ``MEMBERSHIP_UNAVAILABLE`` when the keeper does not

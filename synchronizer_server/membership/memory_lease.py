@@ -10,17 +10,17 @@ from synchronizer_server.membership.memory_server import HeldLease, MemoryLeaseS
 
 
 class MemoryLease(MemoryUser):
-    """A ``LeaseKeeper`` in memory; one per contender, all on one server."""
+    """A ``LeaseStore`` in memory; one per contender, all on one server."""
 
     async def read(self) -> LeaseView:
-        """See ``LeaseKeeper.read``."""
+        """See ``LeaseStore.read``."""
         with self._asking() as server:
             return _view(server)
 
     async def acquire(
         self, claim: Claim, *, address: str, timeout_s: float, standby_id: str
     ) -> LeaseView:
-        """See ``LeaseKeeper.acquire``."""
+        """See ``LeaseStore.acquire``."""
         with self._asking() as server:
             held = server.held()
             if held is not None and held.claim == claim and server.term <= claim.term:
@@ -35,7 +35,7 @@ class MemoryLease(MemoryUser):
         self, claim: Claim, *, address: str, timeout_s: float, in_sync: Collection[str],
         revision: int, deposes: bool = False,
     ) -> LeaseView:  # fmt: skip
-        """See ``LeaseKeeper.renew``."""
+        """See ``LeaseStore.renew``."""
         with self._asking() as server:
             if _is_free_for(server, claim, deposes=deposes) and server.term <= claim.term:
                 _take(server, claim, address, timeout_s)
@@ -46,7 +46,7 @@ class MemoryLease(MemoryUser):
     async def set_in_sync(
         self, claim: Claim, standby_ids: Collection[str], *, revision: int
     ) -> bool:
-        """See ``LeaseKeeper.set_in_sync``."""
+        """See ``LeaseStore.set_in_sync``."""
         with self._asking() as server:
             is_new = server.in_sync is None and server.term < claim.term
             if not _is_free_for(server, claim) or (not is_new and server.term != claim.term):
@@ -57,7 +57,7 @@ class MemoryLease(MemoryUser):
             return True
 
     async def release(self, claim: Claim, *, forget: bool = False) -> None:
-        """See ``LeaseKeeper.release``."""
+        """See ``LeaseStore.release``."""
         with self._asking() as server:
             held = server.held()
             is_ours = held is not None and held.claim == claim
@@ -68,7 +68,7 @@ class MemoryLease(MemoryUser):
                 server.term, server.in_sync, server.in_sync_revision = claim.term + 1, None, 0
 
     async def aclose(self) -> None:
-        """See ``LeaseKeeper.aclose``."""
+        """See ``LeaseStore.aclose``."""
 
 
 def _take(server: MemoryLeaseServer, claim: Claim, address: str, timeout_s: float) -> None:

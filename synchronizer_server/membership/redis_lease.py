@@ -19,7 +19,7 @@ _MAX_TEXT: Final = 1000
 
 
 class RedisLease:
-    """A ``LeaseKeeper`` in Redis; leases run out by Redis' own clock.
+    """A ``LeaseStore`` in Redis; leases run out by Redis' own clock.
 
     Args:
         client: connections to Redis, shared with whatever else of this process uses them; closed
@@ -36,13 +36,13 @@ class RedisLease:
         self._release = client.script(lease_scripts.RELEASE)
 
     async def read(self) -> LeaseView:
-        """See ``LeaseKeeper.read``."""
+        """See ``LeaseStore.read``."""
         return self._view(await self._read(self._keys, []))
 
     async def acquire(
         self, claim: Claim, *, address: str, timeout_s: float, standby_id: str
     ) -> LeaseView:
-        """See ``LeaseKeeper.acquire``."""
+        """See ``LeaseStore.acquire``."""
         args = [*self._claimed(claim), address, _milliseconds(timeout_s), standby_id]
         return self._view(await self._acquire(self._keys, args))
 
@@ -50,7 +50,7 @@ class RedisLease:
         self, claim: Claim, *, address: str, timeout_s: float, in_sync: Collection[str],
         revision: int, deposes: bool = False,
     ) -> LeaseView:  # fmt: skip
-        """See ``LeaseKeeper.renew``."""
+        """See ``LeaseStore.renew``."""
         assert 0 <= revision <= MAX_EXACT, f"revision {revision}"
         args = [*self._claimed(claim), address, _milliseconds(timeout_s)]
         args += [_listed(in_sync), revision, "depose" if deposes else ""]
@@ -59,16 +59,16 @@ class RedisLease:
     async def set_in_sync(
         self, claim: Claim, standby_ids: Collection[str], *, revision: int
     ) -> bool:
-        """See ``LeaseKeeper.set_in_sync``."""
+        """See ``LeaseStore.set_in_sync``."""
         assert 1 <= revision <= MAX_EXACT, f"revision {revision}"
         return await self._told(self._set_in_sync, claim, _listed(standby_ids), revision) == 1
 
     async def release(self, claim: Claim, *, forget: bool = False) -> None:
-        """See ``LeaseKeeper.release``."""
+        """See ``LeaseStore.release``."""
         await self._told(self._release, claim, "forget" if forget else "", 0)
 
     async def aclose(self) -> None:
-        """See ``LeaseKeeper.aclose``."""
+        """See ``LeaseStore.aclose``."""
         await self._client.aclose()
 
     async def _told(self, script: Script, claim: Claim, ids: str, revision: int) -> object:

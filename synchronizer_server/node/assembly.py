@@ -24,11 +24,11 @@ from synchronizer_server.core.records import RoundRecord
 from synchronizer_server.core.state import Restored
 from synchronizer_server.core.synchronizer import SynchronizerCore
 from synchronizer_server.fragments.commits import Committer
-from synchronizer_server.fragments.tensors import TensorBook
-from synchronizer_server.fragments.updates import UpdateBook
-from synchronizer_server.leader.dependencies import Parts
+from synchronizer_server.fragments.tensors import FragmentStates
+from synchronizer_server.fragments.updates import UpdateHistory
+from synchronizer_server.leader.dependencies import Dependencies
 from synchronizer_server.leader.engine import Engine
-from synchronizer_server.leader.joining import JoinDesk
+from synchronizer_server.leader.joining import JoinHandler
 from synchronizer_server.membership.base import Membership, Roll
 from synchronizer_server.merge.fragment_state import FragmentState
 from synchronizer_server.replication.replicas import Replicas
@@ -37,7 +37,7 @@ from synchronizer_server.runner import Runner
 from synchronizer_server.stats.totals import make_record, restored_from
 from synchronizer_server.store.base import RoundStore
 from synchronizer_server.store.run_layout import layout_from
-from synchronizer_server.tape.recording import TapeDesk, TapeOptions
+from synchronizer_server.tape.recording import TapeOptions, TapeSession
 
 logger = logging.getLogger(__name__)
 
@@ -83,7 +83,7 @@ class Assembled:
     """An engine, and who grants its incarnations."""
 
     engine: Engine
-    joins: JoinDesk
+    joins: JoinHandler
 
 
 async def assemble(
@@ -116,7 +116,7 @@ async def assemble(
     layout = layout_from(store.read_run(), settings) if loaded is not None else None
     claim = claim or _lone_claim(settings, store)
     restored = await _restored(loaded[0], membership, settings) if loaded is not None else None
-    parts = Parts(
+    deps = Dependencies(
         settings=settings,
         core=_new_core(settings, layout, claim.term, restored, outside.clock()),
         membership=membership,
@@ -131,9 +131,9 @@ async def assemble(
         replicas=replicas,
     )
     if outside.tape is not None:
-        parts.tape = TapeDesk(outside.tape, parts.core.state, restored, runner)
-    engine = Engine(parts, layout)
-    parts.committer.make_record = _record_maker(engine)
+        deps.tape = TapeSession(outside.tape, deps.core.state, restored, runner)
+    engine = Engine(deps, layout)
+    deps.committer.make_record = _record_maker(engine)
     await runner.submit(lambda: _begin_term(engine, store, loaded, restored))
     _start(engine, store, loaded)
     engine.snapshots.start(await runner.submit(store.snapshots))
@@ -142,7 +142,7 @@ async def assemble(
         await before_serving()
     if loaded is not None:
         await engine.rounds.mark_seeded()  # it may have been away when the run was seeded
-    return Assembled(engine=engine, joins=JoinDesk(engine, store))
+    return Assembled(engine=engine, joins=JoinHandler(engine, store))
 
 
 async def _load(
@@ -170,7 +170,7 @@ def _new_committer(settings: RunSettings, outside: Outside, term: int) -> Commit
         store=outside.store,
         tensors_runner=outside.tensors_runner,
         store_runner=outside.store_runner,
-        updates=UpdateBook(settings.retained_updates),
+        updates=UpdateHistory(settings.retained_updates),
         term=term,
         make_record=lambda *_: _never(),
     )
@@ -205,7 +205,7 @@ def _begin_term(
     restored: Restored | None,
 ) -> None:
     term = engine.core.state.term
-    journal = engine.parts.journal
+    journal = engine.deps.journal
     if loaded is None or restored is None:
         store.begin_term(term)
         journal.write("start", term=term, global_step=0, restored=False)
@@ -228,16 +228,16 @@ def _start(
     loaded: tuple[RoundRecord, dict[int, FragmentState]] | None,
 ) -> None:
     """Fills tensors, updates and standbys with what was loaded."""
-    parts = engine.parts
+    deps = engine.deps
     if loaded is None or engine.layout is None:
         return
     record, tensors = loaded
     states = [tensors[i] for i in sorted(tensors)]
-    parts.committer.begin(TensorBook(engine.layout, parts.settings, parts.claim.term))
-    parts.committer.start(record.versions, states)
-    if parts.replicas is not None:
-        taken_over = _taken_over(record, parts.claim.term)
-        parts.replicas.start(store.read_run(), taken_over, states)
+    deps.committer.begin(FragmentStates(engine.layout, deps.settings, deps.claim.term))
+    deps.committer.start(record.versions, states)
+    if deps.replicas is not None:
+        taken_over = _taken_over(record, deps.claim.term)
+        deps.replicas.start(store.read_run(), taken_over, states)
 
 
 def _taken_over(record: RoundRecord, term: int) -> RoundRecord:

@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from decoupled_diloco.rpc.claims import Claim
 from synchronizer_server.election.leadership import Bidder, Leadership
 from synchronizer_server.election.peers import PeerAsker
-from synchronizer_server.membership.lease_base import LeaseKeeper
+from synchronizer_server.membership.lease_base import LeaseStore
 from synchronizer_server.node.assembly import Outside
 from synchronizer_server.runner import Runner
 from synchronizer_server.store.identity import StoreIdentity
@@ -29,7 +29,7 @@ class Election:
     """
 
     leadership: Leadership
-    keeper: LeaseKeeper
+    lease_store: LeaseStore
     identity: StoreIdentity
     address: str
     peers: Sequence[str]
@@ -40,7 +40,7 @@ class Election:
 def new_election(
     bidder: Bidder,
     *,
-    keeper: LeaseKeeper,
+    lease_store: LeaseStore,
     identity: StoreIdentity,
     peers: Sequence[str],
     outside: Outside,
@@ -65,16 +65,18 @@ def new_election(
     )
     leadership = Leadership(
         bidder,
-        keeper=keeper,
+        lease_store=lease_store,
         ask_peers=asker.ask,
         clock=outside.clock,
-        word_term=identity.word_term,
-        keep_word=lambda term: outside.store_runner.submit(lambda: identity.set_word(term)),
+        forced_term=identity.forced_term,
+        persist_promotion=lambda term: outside.store_runner.submit(
+            lambda: identity.set_forced_term(term)
+        ),
         rng=outside.rng,
     )
     return Election(
         leadership=leadership,
-        keeper=keeper,
+        lease_store=lease_store,
         identity=identity,
         key=bidder.key,
         address=bidder.address,

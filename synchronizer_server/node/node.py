@@ -20,7 +20,7 @@ from synchronizer_server.leader.engine import Engine
 from synchronizer_server.leader.heartbeats import run_heartbeats
 from synchronizer_server.node.assembly import Assembled, Outside, assemble
 from synchronizer_server.node.election_setup import Election
-from synchronizer_server.node.promotion import PromotionDesk
+from synchronizer_server.node.promotion import PromotionHandler
 from synchronizer_server.node.standby import StandbyCopy
 from synchronizer_server.replication.replicas import Replicas
 from synchronizer_server.rpc.refusals import Refusals
@@ -59,10 +59,10 @@ class Node:
         self._board = board
         self._election = election
         self._copy: StandbyCopy | None = None
-        self._promotion: PromotionDesk | None = None
+        self._promotion: PromotionHandler | None = None
         if election is not None:
             self._copy = StandbyCopy(run, settings, outside, election)
-            self._promotion = PromotionDesk(election.leadership, self._copy)
+            self._promotion = PromotionHandler(election.leadership, self._copy)
             board.not_leading, board.follower_status = self.not_leading, self._copy.status
             board.promote, board.heard = self._promotion.promote, election.leadership.heard
             board.key = election.key
@@ -163,7 +163,7 @@ class Node:
         self._board.lead(
             SynchronizerService(engine, assembled.joins),
             AdminService(engine, assembled.joins),
-            None if engine.parts.replicas is None else engine.parts.replicas.leader,
+            None if engine.deps.replicas is None else engine.deps.replicas.leader,
         )
         if self._promotion is not None:
             self._promotion.leads(engine)
@@ -181,7 +181,7 @@ class Node:
             raise engine.failure
         if election is not None and engine.store_lost.is_set():
             # Another synchronizer may have what this store lost; it fills this one then.
-            election.leadership.core.standing.may_lead = False
+            election.leadership.core.replica.may_lead = False
             why = "the store of this synchronizer lost the run"
             await election.leadership.give_up(why, forget=True)
 
@@ -195,8 +195,8 @@ class Node:
                 identity = election.identity
                 await self._outside.store_runner.submit(lambda: identity.set_in_sync(True))
                 # The keeper may be away for as long as it likes.
-                await _first_of(replicas.gate.begin(), stopping.wait())
-                if not replicas.gate.core.begun:
+                await _first_of(replicas.barrier.begin(), stopping.wait())
+                if not replicas.barrier.core.begun:
                     why = "this process was told to stop before the term was served"
                     raise DilocoError(Reason.NOT_LEADING, why)
 
@@ -210,18 +210,18 @@ class Node:
             before_serving=before_serving,
         )
         engine = assembled.engine
-        parts = engine.parts
-        if election is not None and parts.replicas is not None:
-            parts.heard = election.leadership.heard
-            parts.addresses = (election.address, *election.peers)
-            parts.replicas.gate.on_hold = lambda reason, detail: _ignore(
+        deps = engine.deps
+        if election is not None and deps.replicas is not None:
+            deps.heard = election.leadership.heard
+            deps.addresses = (election.address, *election.peers)
+            deps.replicas.barrier.on_hold = lambda reason, detail: _ignore(
                 engine.handle(ev.RoundHeld(reason=reason, detail=detail))
             )
             state = engine.core.state
-            parts.replicas.gate.is_ending = lambda: state.finished or state.draining
-            engine.spawn(parts.replicas.run())
-        if parts.tape is not None:
-            engine.spawn(parts.tape.run(engine.tell))
+            deps.replicas.barrier.is_ending = lambda: state.finished or state.draining
+            engine.spawn(deps.replicas.run())
+        if deps.tape is not None:
+            engine.spawn(deps.tape.run(engine.tell))
         engine.spawn(engine.run_timer())
         engine.spawn(run_heartbeats(engine, self._outside.membership))
         return assembled
@@ -230,7 +230,7 @@ class Node:
         return Replicas(
             self._run,
             leadership=election.leadership,
-            keeper=election.keeper,
+            lease_store=election.lease_store,
             key=election.key,
             store_id=election.identity.store_id,
             runner=election.runner,
@@ -248,14 +248,14 @@ class Node:
             with contextlib.suppress(TimeoutError):
                 await asyncio.wait_for(engine.complete.wait(), self._settings.drain_s)
         self.ended_at = engine.core.state.committed
-        engine.parts.journal.write("stop", global_step=self.ended_at, leads=leads)
+        engine.deps.journal.write("stop", global_step=self.ended_at, leads=leads)
         farewell = engine.farewell if leads else self.not_leading()
-        if engine.parts.replicas is not None:
-            engine.parts.replicas.close(farewell)
+        if engine.deps.replicas is not None:
+            engine.deps.replicas.close(farewell)
         await engine.close(farewell)
-        if engine.parts.tape is not None:
-            engine.parts.tape.close()
-        engine.parts.journal.close()
+        if engine.deps.tape is not None:
+            engine.deps.tape.close()
+        engine.deps.journal.close()
         logger.info("stopped at global step %d", self.ended_at)
         self.assembled = None
 
@@ -281,7 +281,7 @@ class Node:
 async def _cannot_begin(leadership: Leadership, term: int, error: DilocoError) -> None:
     """Gives a term back that could not be begun: another synchronizer may have all the rounds."""
     is_lost = error.reason is Reason.STORE_LOST
-    leadership.core.standing.may_lead = not is_lost  # until a leader has filled the store
+    leadership.core.replica.may_lead = not is_lost  # until a leader has filled the store
     if not leadership.core.leads(term):
         return  # it is over already, and a later one may have been won
     leadership.cannot_begin(f"{error.reason}: {error.message}")

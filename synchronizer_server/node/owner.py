@@ -33,7 +33,7 @@ from decoupled_diloco.telemetry.platforms import this_platform
 from decoupled_diloco.v1 import owner_pb2 as pb
 from decoupled_diloco.v1 import owner_pb2_grpc, synchronizer_pb2_grpc
 from synchronizer_server.election.authentication import new_nonce
-from synchronizer_server.fragments.pending_pushes import TicketDesk
+from synchronizer_server.fragments.pending_pushes import PendingPushes
 from synchronizer_server.node.ports import Ports
 from synchronizer_server.owners.group import Group
 from synchronizer_server.owners.pipe import handshake_of, read, read_whole
@@ -135,9 +135,11 @@ class OwnerProcess:
         logger.info("owns fragments of run %s for %s, at %s", run.run_id, peer, self.address)
         self._said.clear()
         self._start_up.end()
-        tickets = TicketDesk(self._settings.max_staged_mb << 20, self._settings.max_peer_mb << 20)
+        pending_pushes = PendingPushes(
+            self._settings.max_staged_mb << 20, self._settings.max_peer_mb << 20
+        )
         async with asyncio.TaskGroup() as tasks:
-            group = Group(layout, run, tickets, self._runner, tasks.create_task)
+            group = Group(layout, run, pending_pushes, self._runner, tasks.create_task)
             tasks.create_task(_write(call, group.outbox.messages(run.lease_timeout_s)))
             tasks.create_task(self._watch_runner(run))
             self.service.group = group
@@ -154,7 +156,7 @@ class OwnerProcess:
         challenge = (await read(orders, HELLO_S)).challenge
         hello = pb.OwnerHello(address=self.address, nonce=new_nonce(), platform=this_platform())
         handshake = handshake_of(claim_from(challenge.claim), challenge.nonce, hello)
-        hello.proof = handshake.standby_proof(self._key)
+        hello.proof = handshake.standby_signature(self._key)
         with suppress(*_CALL_IS_OVER):
             await call.write(pb.OwnRequest(hello=hello))
         run = (await read(orders, HELLO_S)).run

@@ -33,7 +33,7 @@ _TOLD_S: Final = 5.0
 """How long it may take until it is told why a term is over, seconds."""
 
 
-class PromotionDesk:
+class PromotionHandler:
     """Takes an operator's word, and says what it costs.
 
     Args:
@@ -111,7 +111,7 @@ class PromotionDesk:
             finally:
                 self._begins = None
             if error is not None:
-                leadership.withdraw_word()
+                leadership.withdraw_promotion()
                 raise error
             # What we followed with: the term that has begun takes it over.
             answer = self._cut(None)

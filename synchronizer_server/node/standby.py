@@ -45,8 +45,8 @@ class StandbyCopy:
         self._follower = self._new_follower()
         self._following: asyncio.Future[None] | None = None
         self._bidding = False
-        self._heard_at: float | None = None
-        election.leadership.before_bid = self._before_bid
+        self._last_seen_at: float | None = None
+        election.leadership.before_acquire = self._before_acquire
 
     async def run(self) -> None:
         """Follows until cancelled; afterwards nothing is written or acknowledged any more.
@@ -64,7 +64,7 @@ class StandbyCopy:
                 await self._follow_leader()
         finally:
             await self._stop()
-            self._election.leadership.core.standing.leader_heard_at = None
+            self._election.leadership.core.replica.leader_seen_at = None
 
     async def _follow_leader(self) -> None:
         leadership = self._election.leadership
@@ -83,7 +83,7 @@ class StandbyCopy:
             self._says.log("replication", str(error.reason), error.message)
         await asyncio.sleep(self._run.lease_timeout_s / _RETRIES_PER_TIMEOUT)
 
-    async def _before_bid(self) -> None:
+    async def _before_acquire(self) -> None:
         """A bid ends our part in the leader's term: what we acknowledged is ours, and no more."""
         self._bidding = True
         await self._stop()
@@ -115,21 +115,21 @@ class StandbyCopy:
 
     def _changed(self) -> None:
         follower, identity = self._follower, self._election.identity
-        standing = self._election.leadership.core.standing
-        standing.begun_term = max(standing.begun_term, follower.highest_term)
+        replica = self._election.leadership.core.replica
+        replica.begun_term = max(replica.begun_term, follower.highest_term)
         if follower.persisted is not None:
-            standing.may_lead = True
-            standing.position = follower.persisted
+            replica.may_lead = True
+            replica.position = follower.persisted
         if follower.streaming:
-            standing.leader_heard_at = self._heard_at = self._outside.clock()
+            replica.leader_seen_at = self._last_seen_at = self._outside.clock()
             if follower.in_sync != identity.in_sync:
                 in_sync = follower.in_sync
                 self._outside.store_runner.submit(lambda: self._keep(in_sync))
-            standing.in_sync = follower.in_sync
+            replica.in_sync = follower.in_sync
             self._says.log("replication", "in sync" if follower.in_sync else "catching up")
         else:
-            standing.leader_heard_at = None
-            standing.in_sync = identity.in_sync
+            replica.leader_seen_at = None
+            replica.in_sync = identity.in_sync
 
     def _keep(self, in_sync: bool) -> None:
         """In the runner; what fails is tried again with the leader's next word."""
@@ -152,7 +152,7 @@ class StandbyCopy:
 
     def silent_s(self) -> float | None:
         """Seconds since the leader was last heard; None where it was not in this process."""
-        return None if self._heard_at is None else self._outside.clock() - self._heard_at
+        return None if self._last_seen_at is None else self._outside.clock() - self._last_seen_at
 
     def tokens_merged(self) -> Mapping[str, int]:
         """Tokens of each learner that are merged in the newest complete cut."""

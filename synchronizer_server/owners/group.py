@@ -22,9 +22,9 @@ from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.v1 import owner_pb2, types_pb2
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from synchronizer_server.core.events import PushKey
-from synchronizer_server.fragments.pending_pushes import Ticket, TicketDesk
+from synchronizer_server.fragments.pending_pushes import PendingPush, PendingPushes
 from synchronizer_server.fragments.staging import new_stager, receive, resumption
-from synchronizer_server.fragments.tensors import TensorBook
+from synchronizer_server.fragments.tensors import FragmentStates
 from synchronizer_server.fragments.updates import FULL_CODEC
 from synchronizer_server.owners.pipe import Outbox
 from synchronizer_server.rpc.limits import HELLO_S
@@ -49,15 +49,15 @@ class Group:
         self,
         layout: Layout,
         settings: RunSettings,
-        tickets: TicketDesk,
+        pending_pushes: PendingPushes,
         runner: Runner,
         spawn: Callable[[Coroutine[object, object, None]], object],
     ) -> None:
         self.layout, self.settings = layout, settings
         self.outbox = Outbox(owner_pb2.OwnRequest)
-        self._tickets, self._runner, self._spawn = tickets, runner, spawn
-        self._tensors = TensorBook(layout, settings, term=0)
-        self._pushes: dict[int, Ticket] = {}
+        self._pending_pushes, self._runner, self._spawn = pending_pushes, runner, spawn
+        self._tensors = FragmentStates(layout, settings, term=0)
+        self._pushes: dict[int, PendingPush] = {}
         self._expected = asyncio.Event()
         self._updates: dict[int, tuple[bytes, list[pb.WatchResponse]]] = {}
 
@@ -94,14 +94,14 @@ class Group:
 
     def _expect(self, x: owner_pb2.ExpectPush) -> None:
         key = PushKey(x.learner_id, incarnation_from(x.incarnation), x.global_step, x.fragment)
-        ticket = self._pushes[x.number] = self._tickets.take(key, x.encoding)
-        ticket.number = x.number
+        transfer = self._pushes[x.number] = self._pending_pushes.take(key, x.encoding)
+        transfer.number = x.number
         self._expected.set()
         self._expected = asyncio.Event()
 
     def _add(self, add: owner_pb2.AddPush, difference: Payload) -> None:
-        ticket = self._pushes[add.number]
-        key, staged = ticket.key, ticket.vector
+        transfer = self._pushes[add.number]
+        key, staged = transfer.key, transfer.vector
         if staged is None:
             raise malformed("the leader accepts a push that was not found valid")
 
@@ -114,9 +114,9 @@ class Group:
         self._settle(add.number, pb.PUSH_OUTCOME_ACCEPTED)
 
     def _settle(self, number: int, outcome: pb.PushOutcome.ValueType) -> None:
-        ticket = self._pushes.pop(number)
-        self._tickets.drop(ticket.key)
-        ticket.settle(pb.PushResponse(outcome=outcome))
+        transfer = self._pushes.pop(number)
+        self._pending_pushes.drop(transfer.key)
+        transfer.settle(pb.PushResponse(outcome=outcome))
 
     async def _finish(self, global_step: int) -> None:
         gradient = await self._runner.submit(lambda: self._tensors.take_sum(global_step))
@@ -147,41 +147,45 @@ class Group:
         Raises:
             DilocoError: NOT_ASKED where the leader announces no such push; OUT_OF_MEMORY_BUDGET.
         """
-        ticket = await self._announced(key, header.encoding)
+        transfer = await self._announced(key, header.encoding)
         try:
-            if not ticket.is_whole:
-                await self._stage(ticket, header.offset_bytes, requests)
+            if not transfer.is_whole:
+                await self._stage(transfer, header.offset_bytes, requests)
         except DilocoError as error:
             if error.reason is Reason.OUT_OF_MEMORY_BUDGET:
                 raise
             if error.reason is not Reason.OFFSET_MISMATCH:
-                self._refuse(ticket, error)
-        if ticket.is_whole or ticket.answer.done():
-            return await asyncio.shield(ticket.answer)
-        return resumption(ticket)
+                self._refuse(transfer, error)
+        if transfer.is_whole or transfer.answer.done():
+            return await asyncio.shield(transfer.answer)
+        return resumption(transfer)
 
-    async def _announced(self, key: PushKey, encoding: types_pb2.Encoding) -> Ticket:
+    async def _announced(self, key: PushKey, encoding: types_pb2.Encoding) -> PendingPush:
         """Header and payload set out together, and the header's way is longer."""
         try:
             async with asyncio.timeout(HELLO_S):
-                while (ticket := self._tickets.find(key)) is None or ticket.encoding != encoding:
+                while (
+                    transfer := self._pending_pushes.find(key)
+                ) is None or transfer.encoding != encoding:
                     await self._expected.wait()
         except TimeoutError:
             raise DilocoError(Reason.NOT_ASKED, "the leader has announced no such push") from None
-        return ticket
+        return transfer
 
     async def _stage(
-        self, ticket: Ticket, offset: int, requests: AsyncIterator[pb.PushRequest]
+        self, transfer: PendingPush, offset: int, requests: AsyncIterator[pb.PushRequest]
     ) -> None:
-        key, settings, stager = ticket.key, self.settings, ticket.stager
+        key, settings, stager = transfer.key, self.settings, transfer.stager
         if stager is None:
-            stager = new_stager(self._tickets, self.layout, key, ticket.encoding, settings.codec_up)
-            self._tickets.stage(ticket, stager)
+            stager = new_stager(
+                self._pending_pushes, self.layout, key, transfer.encoding, settings.codec_up
+            )
+            self._pending_pushes.stage(transfer, stager)
         if offset != stager.num_bytes:
             return
         began = time.monotonic()
         try:
-            await receive(ticket, requests, progressed=lambda _: None)
+            await receive(transfer, requests, progressed=lambda _: None)
         finally:
             if AUTO in (settings.codec_up, settings.codec_down):
                 measured = owner_pb2.LinkMeasured(
@@ -190,29 +194,31 @@ class Group:
                     seconds=time.monotonic() - began,
                 )
                 self.outbox.send(owner_pb2.OwnRequest(measured=measured))
-        if stager.num_bytes == ticket.encoding.payload_bytes:
-            self._whole(ticket, stager.finish())
+        if stager.num_bytes == transfer.encoding.payload_bytes:
+            self._whole(transfer, stager.finish())
 
-    def _whole(self, ticket: Ticket, payload: Payload) -> None:
+    def _whole(self, transfer: PendingPush, payload: Payload) -> None:
         """Of a payload that comes both directly and through the leader, the first one counts."""
-        if not ticket.is_whole and not ticket.answer.done():
-            ticket.is_whole = True
-            self._spawn(self._check(ticket, payload))
+        if not transfer.is_whole and not transfer.answer.done():
+            transfer.is_whole = True
+            self._spawn(self._check(transfer, payload))
 
-    async def _check(self, ticket: Ticket, payload: Payload) -> None:
+    async def _check(self, transfer: PendingPush, payload: Payload) -> None:
         try:
-            ticket.vector, norm = await self._runner.submit(
-                lambda: self._tensors.decode(ticket.encoding.codec, payload, ticket.key.fragment)
+            transfer.vector, norm = await self._runner.submit(
+                lambda: self._tensors.decode(
+                    transfer.encoding.codec, payload, transfer.key.fragment
+                )
             )
         except DilocoError as error:
-            self._refuse(ticket, error)
+            self._refuse(transfer, error)
         else:
-            checked = owner_pb2.PushChecked(number=ticket.number, norm=norm)
+            checked = owner_pb2.PushChecked(number=transfer.number, norm=norm)
             self.outbox.send(owner_pb2.OwnRequest(checked=checked))
 
-    def _refuse(self, ticket: Ticket, error: DilocoError) -> None:
-        ticket.is_whole = True
+    def _refuse(self, transfer: PendingPush, error: DilocoError) -> None:
+        transfer.is_whole = True
         checked = owner_pb2.PushChecked(
-            number=ticket.number, reason=error.reason, message=error.message
+            number=transfer.number, reason=error.reason, message=error.message
         )
         self.outbox.send(owner_pb2.OwnRequest(checked=checked))

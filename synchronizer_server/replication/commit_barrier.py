@@ -11,12 +11,12 @@ from decoupled_diloco.errors import DilocoError, Reason
 from synchronizer_server.core import replication
 from synchronizer_server.core.replication import ReplicationCore
 from synchronizer_server.election.leadership import Leadership
-from synchronizer_server.membership.lease_base import LeaseKeeper, LeaseView
+from synchronizer_server.membership.lease_base import LeaseStore, LeaseView
 
 logger = logging.getLogger(__name__)
 
 
-class PublishGate:
+class CommitBarrier:
     """Drives a `ReplicationCore` for one term.
 
     Args:
@@ -36,14 +36,14 @@ class PublishGate:
         core: ReplicationCore,
         *,
         leadership: Leadership,
-        keeper: LeaseKeeper,
+        lease_store: LeaseStore,
         clock: Callable[[], float],
         tell: Callable[[str, bool], None],
     ) -> None:
         self.core = core
         self._leadership = leadership
         self._claim = leadership.claim()
-        self._keeper = keeper
+        self._lease_store = lease_store
         self._clock = clock
         self._tell = tell
         self.on_hold: Callable[[str, str], None] = lambda *_: None
@@ -150,7 +150,7 @@ class PublishGate:
 
     def _on_lease(self, view: LeaseView | None) -> None:
         if view is not None:
-            self.core.keeper_said(view.in_sync)
+            self.core.on_stored_in_sync(view.in_sync)
         self._advance()
 
     def _held(self) -> bool:
@@ -169,7 +169,7 @@ class PublishGate:
                     task = asyncio.get_running_loop().create_task(self._write(effect))
                     self._writes.add(task)
                     task.add_done_callback(self._writes.discard)
-                case replication.TellStandby():
+                case replication.NotifyStandby():
                     self._tell(effect.standby_id, effect.in_sync)
                     word = "in sync" if effect.in_sync else "not in sync"
                     logger.info("standby %s is %s", effect.standby_id, word)
@@ -184,7 +184,7 @@ class PublishGate:
     async def _write(self, effect: replication.WriteInSync) -> None:
         answer: bool | None
         try:
-            answer = await self._keeper.set_in_sync(
+            answer = await self._lease_store.set_in_sync(
                 self._claim, effect.standby_ids, revision=effect.revision
             )
         except DilocoError as error:

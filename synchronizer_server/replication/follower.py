@@ -256,7 +256,7 @@ class Follower:
             held=held_to(dict(enumerate(self.record.versions)) if self.record else {}),
             claim=highest.to_proto() if highest is not None else None,
             nonce=handshake.standby_nonce,
-            proof=handshake.standby_proof(self._key),
+            proof=handshake.standby_signature(self._key),
             protocol_version=spoken.oldest,
             newest_protocol_version=spoken.newest_on_wire,
             keeps_buffers=True,

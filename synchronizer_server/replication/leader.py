@@ -131,7 +131,7 @@ class ReplicationLeader:
         for outbox in self._outboxes.values():
             outbox.wake()
 
-    def tell_state(self, standby_id: str, in_sync: bool) -> None:
+    def notify_state(self, standby_id: str, in_sync: bool) -> None:
         """Tells a standby where it stands."""
         if standby_id in self._outboxes:
             self._outboxes[standby_id].tell(in_sync=in_sync)
@@ -279,7 +279,7 @@ class ReplicationLeader:
             run_message,
             self._claim,
             settings=self._settings,
-            proof=handshake.leader_proof(self._key),
+            proof=handshake.leader_signature(self._key),
             protocol=protocol,
         )
         yield say(description=described)

@@ -10,9 +10,9 @@ from decoupled_diloco.settings import RunSettings
 from synchronizer_server.core.records import RoundRecord
 from synchronizer_server.core.replication import ReplicationCore
 from synchronizer_server.election.leadership import Leadership
-from synchronizer_server.membership.lease_base import LeaseKeeper
+from synchronizer_server.membership.lease_base import LeaseStore
 from synchronizer_server.merge.fragment_state import FragmentState
-from synchronizer_server.replication.commit_barrier import PublishGate
+from synchronizer_server.replication.commit_barrier import CommitBarrier
 from synchronizer_server.replication.leader import ReplicationLeader
 from synchronizer_server.rpc.refusals import Refusals
 from synchronizer_server.runner import Runner
@@ -40,7 +40,7 @@ class Replicas:
         settings: RunSettings,
         *,
         leadership: Leadership,
-        keeper: LeaseKeeper,
+        lease_store: LeaseStore,
         key: bytes,
         store_id: str,
         runner: Runner,
@@ -57,17 +57,17 @@ class Replicas:
             position=-1,
             published=-1,
         )
-        self.gate = PublishGate(
+        self.barrier = CommitBarrier(
             self.core,
             leadership=leadership,
-            keeper=keeper,
+            lease_store=lease_store,
             clock=clock,
             tell=self._tell,
         )
         self.leader = ReplicationLeader(
             leadership.claim(),
             settings,
-            events=self.gate,
+            events=self.barrier,
             heard=leadership.heard,
             key=key,
             runner=runner,
@@ -96,20 +96,20 @@ class Replicas:
             Whether another process has persisted it.
         """
         self.leader.send(record, fragments)
-        release = await self.gate.released(record.global_step)
+        release = await self.barrier.released(record.global_step)
         return release.acked
 
     async def run(self) -> None:
         """Lets time pass; runs until cancelled."""
-        gate = asyncio.ensure_future(self.gate.run())
+        barrier = asyncio.ensure_future(self.barrier.run())
         try:
             while True:
                 # A standby that hears nothing takes the leader for dead once its lease is over.
                 for standby_id, is_in in self.core.told.items():
-                    self.leader.tell_state(standby_id, is_in)
+                    self.leader.notify_state(standby_id, is_in)
                 await asyncio.sleep(self._settings.lease_timeout_s / _WORDS_PER_TIMEOUT)
         finally:
-            gate.cancel()
+            barrier.cancel()
 
     def close(self, error: DilocoError) -> None:
         """Ends every stream."""
@@ -125,9 +125,9 @@ class Replicas:
         """That we lead on an operator's word, and why still; empty where we lead by the lease."""
         if not self._leadership.core.by_word:
             return ""
-        answers = self._leadership.keeper_answers
+        answers = self._leadership.lease_store_answers
         waits = "has not confirmed it yet" if answers else "does not answer"
         return f"leads on an operator's word that the hub is lost; Redis {waits}"
 
     def _tell(self, standby_id: str, is_in: bool) -> None:
-        self.leader.tell_state(standby_id, is_in)
+        self.leader.notify_state(standby_id, is_in)

@@ -22,7 +22,7 @@ MAX_BYTES: Final = 512 * 1024
 """Largest message that is decoded, chunks of bulk aside: it names every fragment of a run at most.
 In memory a message may be 30 times as large as on the wire."""
 
-Speaker = Callable[[Any], str | None]
+LearnerIdOf = Callable[[Any], str | None]
 """Gives the learner for whom a message speaks; None where it speaks for nobody."""
 
 
@@ -41,7 +41,7 @@ class Rule:
     """
 
     roles: frozenset[Role]
-    speaker: Speaker = lambda _: None
+    learner_id_of: LearnerIdOf = lambda _: None
     weight: float = 1.0
     max_bytes: int = MAX_BYTES
     is_bulk: bool = False
@@ -78,21 +78,21 @@ OPERATORS: Final = frozenset({Role.OPERATOR})
 RULES: Final[dict[str, Rule]] = {
     # It names every tensor of the model.
     _SYNCHRONIZER + "Join": Rule(
-        roles=_LEARNERS, speaker=_field, weight=DEAR, max_bytes=MAX_MESSAGE_BYTES, begins=True
+        roles=_LEARNERS, learner_id_of=_field, weight=DEAR, max_bytes=MAX_MESSAGE_BYTES, begins=True
     ),
-    _SYNCHRONIZER + "Report": Rule(roles=_LEARNERS, speaker=_hello),
-    _SYNCHRONIZER + "Push": Rule(roles=_LEARNERS, speaker=_header, is_bulk=True),
+    _SYNCHRONIZER + "Report": Rule(roles=_LEARNERS, learner_id_of=_hello),
+    _SYNCHRONIZER + "Push": Rule(roles=_LEARNERS, learner_id_of=_header, is_bulk=True),
     _SYNCHRONIZER + "Watch": Rule(
         roles=_READERS,
-        speaker=_watcher,
+        learner_id_of=_watcher,
         weight=DEAR,
         max_bytes=4 * MAX_BYTES,  # with a digest for every fragment
     ),
-    _SYNCHRONIZER + "Recover": Rule(roles=_LEARNERS, speaker=_hello, is_bulk=True),
-    _SYNCHRONIZER + "LeaseData": Rule(roles=_LEARNERS, speaker=_field),
-    _SYNCHRONIZER + "Leave": Rule(roles=_LEARNERS, speaker=_field),
-    _SYNCHRONIZER + "OfferBuffers": Rule(roles=_LEARNERS, speaker=_header, is_bulk=True),
-    _SYNCHRONIZER + "FetchBuffers": Rule(roles=_READERS, speaker=_fetcher, weight=DEAR),
+    _SYNCHRONIZER + "Recover": Rule(roles=_LEARNERS, learner_id_of=_hello, is_bulk=True),
+    _SYNCHRONIZER + "LeaseData": Rule(roles=_LEARNERS, learner_id_of=_field),
+    _SYNCHRONIZER + "Leave": Rule(roles=_LEARNERS, learner_id_of=_field),
+    _SYNCHRONIZER + "OfferBuffers": Rule(roles=_LEARNERS, learner_id_of=_header, is_bulk=True),
+    _SYNCHRONIZER + "FetchBuffers": Rule(roles=_READERS, learner_id_of=_fetcher, weight=DEAR),
     # Everybody asks who leads.
     _ADMIN + "GetRun": Rule(roles=frozenset(Role), weight=DEAR),
     _ADMIN + "GetStatus": Rule(
@@ -121,5 +121,5 @@ PUBLIC: Final = "/grpc.health.v1.Health/"
 """Methods that are served to everybody who can connect: they say whether a synchronizer serves, and
 nothing else. Probes of container engines have no certificate."""
 
-NOBODY: Final = Rule(roles=frozenset())
+DENY_ALL: Final = Rule(roles=frozenset())
 """Of a method that the table does not have."""

@@ -19,12 +19,12 @@ from google.protobuf.message import DecodeError
 from decoupled_diloco.codecs import CHUNK_BYTES
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.rpc.wire import malformed
-from decoupled_diloco.security.identity import Identity, TokenBook, identify, require_learner
+from decoupled_diloco.security.identity import Identity, TokenRegistry, identify, require_learner
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from decoupled_diloco.v1.buffers_pb2 import OfferBuffersRequest
 from decoupled_diloco.v1.owner_pb2 import OwnRequest
 from decoupled_diloco.v1.probe_pb2 import ProbeRequest
-from synchronizer_server.rpc.access import NOBODY, OPERATORS, PUBLIC, RULES, Rule
+from synchronizer_server.rpc.access import DENY_ALL, OPERATORS, PUBLIC, RULES, Rule
 from synchronizer_server.rpc.answers import Context, refuse
 from synchronizer_server.rpc.limits import HELLO_S, PeerLimits, Throttle
 from synchronizer_server.rpc.refusals import Refusals
@@ -109,7 +109,7 @@ class _Call:
             DilocoError: IDENTITY_MISMATCH.
         """
         if self.peer is not None and not isinstance(message, DecodeError):
-            learner_id = self.rule.speaker(message)
+            learner_id = self.rule.learner_id_of(message)
             if learner_id is not None:
                 require_learner(self.peer, learner_id)
 
@@ -153,7 +153,7 @@ class Guard(grpc.aio.ServerInterceptor):
         method = handler_call_details.method
         if handler is None or method.startswith(PUBLIC):
             return handler
-        rule, name = RULES.get(method, NOBODY), method.rpartition("/")[2]
+        rule, name = RULES.get(method, DENY_ALL), method.rpartition("/")[2]
         encode = handler.response_serializer
         # All are served as streams of bytes: of who may not call, nothing is read, and nothing is
         # decoded that is too large.
@@ -362,7 +362,7 @@ class Guard(grpc.aio.ServerInterceptor):
         return None
 
 
-def identify_by(tokens: TokenBook | None) -> Identify:
+def identify_by(tokens: TokenRegistry | None) -> Identify:
     """Says who makes a call by its certificate, or by a bearer token where tokens are taken."""
 
     def who(context: Context) -> Identity | None:

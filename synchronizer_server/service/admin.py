@@ -12,8 +12,8 @@ from decoupled_diloco.storage.store_format import unshared_parameters
 from decoupled_diloco.v1 import admin_pb2 as pb
 from decoupled_diloco.v1 import admin_pb2_grpc as rpc
 from synchronizer_server.leader.engine import Engine
-from synchronizer_server.leader.joining import JoinDesk
-from synchronizer_server.leader.operators import OperatorDesk
+from synchronizer_server.leader.joining import JoinHandler
+from synchronizer_server.leader.operators import OperatorHandler
 from synchronizer_server.leader.status import status_message
 from synchronizer_server.rpc.answers import Context, answer
 from synchronizer_server.rpc.convert import check_id
@@ -27,10 +27,10 @@ class AdminService(rpc.AdminServiceServicer):
         joins: knows the learners' labels.
     """
 
-    def __init__(self, engine: Engine, joins: JoinDesk) -> None:
+    def __init__(self, engine: Engine, joins: JoinHandler) -> None:
         self._engine = engine
         self._joins = joins
-        self._operators = OperatorDesk(engine)
+        self._operators = OperatorHandler(engine)
 
     async def GetRun(self, request: pb.GetRunRequest, context: Context) -> pb.GetRunResponse:
         """Settings and layout of the run."""
@@ -85,12 +85,12 @@ class AdminService(rpc.AdminServiceServicer):
         theirs = spoken_from(request.protocol_version, request.newest_protocol_version)
         protocol = agree(theirs, us="the synchronizer", them="the caller")
         engine = self._engine
-        committer, description = engine.parts.committer, None
+        committer, description = engine.deps.committer, None
         if request.lists_unshared:
             description = await committer.store_runner.submit(committer.store.read_run)
         layout = engine.layout
         return pb.GetRunResponse(
-            settings=settings_to_proto(engine.parts.settings),
+            settings=settings_to_proto(engine.deps.settings),
             tensors=tensors_to(layout.tensors) if layout is not None else [],
             layout_fingerprint=layout.fingerprint if layout is not None else "",
             seeded=engine.core.state.seeded,

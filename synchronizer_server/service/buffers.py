@@ -59,7 +59,7 @@ async def offer_buffers(
             )
         buffers.uploads.append(upload)
         try:
-            offered = await _receive(receiver, requests, engine.parts.settings.push_timeout_s)
+            offered = await _receive(receiver, requests, engine.deps.settings.push_timeout_s)
             require_current(engine, offer.learner_id, offer.incarnation)
             await buffers.accept(offer, offered)
         finally:
@@ -92,7 +92,7 @@ async def fetch_buffers(
     Raises:
         DilocoError: RUN_MISMATCH, TOO_MANY_STREAMS.
     """
-    run_id = engine.parts.settings.run_id
+    run_id = engine.deps.settings.run_id
     if request.run_id and request.run_id != run_id:
         raise DilocoError(
             Reason.RUN_MISMATCH, f"this synchronizer serves run {run_id!r}; check the address"

@@ -32,7 +32,7 @@ def lease_data(engine: Engine, request: pb.LeaseDataRequest) -> pb.LeaseDataResp
     check_id(request.request_id, "request_id")
     incarnation = incarnation_from(request.incarnation)
     require_current(engine, request.learner_id, incarnation)
-    wait_s = state.claims_until - engine.parts.clock()
+    wait_s = state.claims_until - engine.deps.clock()
     if wait_s > 0:
         raise DilocoError(
             Reason.STARTING,

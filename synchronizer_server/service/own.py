@@ -66,12 +66,12 @@ async def _serve(
     nonce = new_nonce()
     yield pb.OwnResponse(challenge=pb.OwnerChallenge(claim=engine.claim(), nonce=nonce))
     hello = (await engine.limits.first("own", requests) or pb.OwnRequest()).hello
-    handshake = handshake_of(engine.parts.claim, nonce, hello)
+    handshake = handshake_of(engine.deps.claim, nonce, hello)
     if not handshake.proves_standby(hello.proof, key):
         error = DilocoError(Reason.BAD_CLAIM, "this owner has another key; check its --key-file")
-        engine.parts.refusals.refused("Own", error, "an owner")
+        engine.deps.refusals.refused("Own", error, "an owner")
         raise error
-    engine.parts.settings.check_owners()
+    engine.deps.settings.check_owners()
     if engine.closed:
         raise engine.farewell
     if (layout := engine.layout) is None:
@@ -82,10 +82,10 @@ async def _serve(
             "owner %s has another PyTorch, processor or --threads: a replay may diverge",
             owner.address,
         )
-    owner.outbox.send(pb.OwnResponse(run=_run(engine, layout, handshake.leader_proof(key))))
+    owner.outbox.send(pb.OwnResponse(run=_run(engine, layout, handshake.leader_signature(key))))
     listening = engine.spawn(_listen(engine, layout, owner, requests))
     try:
-        async for message in owner.outbox.messages(engine.parts.settings.lease_timeout_s):
+        async for message in owner.outbox.messages(engine.deps.settings.lease_timeout_s):
             yield message
     finally:
         listening.cancel()
@@ -93,7 +93,7 @@ async def _serve(
 
 
 def _run(engine: Engine, layout: Layout, proof: bytes) -> pb.OwnerRun:
-    settings = engine.parts.settings
+    settings = engine.deps.settings
     return pb.OwnerRun(
         proof=proof,
         settings=settings_to_proto(settings),
@@ -107,7 +107,7 @@ def _run(engine: Engine, layout: Layout, proof: bytes) -> pb.OwnerRun:
 
 async def _listen(engine: Engine, layout: Layout, owner: Owner, requests: Requests) -> None:
     """Takes what an owner says, until it is silent or says what cannot be."""
-    timeout_s = engine.parts.settings.lease_timeout_s
+    timeout_s = engine.deps.settings.lease_timeout_s
     try:
         while True:
             await _take(engine, owner, *await read_whole(requests, timeout_s, layout))
@@ -136,14 +136,14 @@ async def _take(engine: Engine, owner: Owner, message: pb.OwnRequest, payload: P
 
 
 def _checked(engine: Engine, owner: Owner, checked: pb.PushChecked) -> None:
-    ticket = owner.pushes.get(checked.number)
-    if ticket is None:
+    transfer = owner.pushes.get(checked.number)
+    if transfer is None:
         return  # left out meanwhile
     if checked.reason:
         reason, text = reason_of(checked.reason), one_line(checked.message)
-        engine.handle(ev.PushFailed(key=ticket.key, reason=reason, message=text, refused=True))
+        engine.handle(ev.PushFailed(key=transfer.key, reason=reason, message=text, refused=True))
     elif 0 <= checked.norm < math.inf:
-        engine.handle(ev.PushStaged(key=ticket.key, norm=checked.norm))
+        engine.handle(ev.PushStaged(key=transfer.key, norm=checked.norm))
     else:
         raise malformed(f"a norm of {checked.norm}")
 

@@ -15,7 +15,7 @@ from decoupled_diloco.v1 import types_pb2
 from synchronizer_server.core import events as ev
 from synchronizer_server.core.events import PushKey
 from synchronizer_server.core.pushes import SUM_LOST
-from synchronizer_server.fragments.pending_pushes import Ticket
+from synchronizer_server.fragments.pending_pushes import PendingPush
 from synchronizer_server.fragments.staging import (
     chunk_of,
     most_pushes,
@@ -39,7 +39,7 @@ async def push(engine: Engine, requests: AsyncIterator[pb.PushRequest]) -> pb.Pu
             sent again while its round waits.
     """
     key, header = await read_header(engine.limits, requests)
-    with engine.limits.hold("push", key.learner_id, most_pushes(engine.parts.settings.overlap)):
+    with engine.limits.hold("push", key.learner_id, most_pushes(engine.deps.settings.overlap)):
         if header.kind == pb.PUSH_KIND_SEED:
             return await _push_seed(engine, key, header, requests)
         remote = engine.owners.sum_of(key.global_step)
@@ -69,29 +69,29 @@ async def _push_outer_gradient(
         if engine.core.state.roster.current(key.learner_id, key.incarnation) is not None:
             engine.handle(_failed(key, error))  # its round does not wait for it
         raise
-    ticket = engine.tickets.take(key, header.encoding)
-    if engine.parts.tape is not None:
-        engine.parts.tape.told(key.learner_id, key.incarnation, header.trace)
+    transfer = engine.pending_pushes.take(key, header.encoding)
+    if engine.deps.tape is not None:
+        engine.deps.tape.told(key.learner_id, key.incarnation, header.trace)
     engine.handle(opened)
     engine.snapshots.heard(key.learner_id, key.incarnation, header.clock)
-    if ticket.answer.done():
-        return await _answer_of(ticket)
+    if transfer.answer.done():
+        return await _answer_of(transfer)
     try:
-        if not await _staged(engine, ticket, header, requests):
-            return resumption(ticket, engine.clock_message())
+        if not await _staged(engine, transfer, header, requests):
+            return resumption(transfer, engine.clock_message())
     except DilocoError as error:
         if error.reason is Reason.OUT_OF_MEMORY_BUDGET:
             raise
         if error.reason is Reason.OFFSET_MISMATCH:
-            return resumption(ticket, engine.clock_message())
-        if not ticket.answer.done():
+            return resumption(transfer, engine.clock_message())
+        if not transfer.answer.done():
             engine.handle(_failed(key, error))
-    return await _answer_of(ticket)
+    return await _answer_of(transfer)
 
 
-async def _answer_of(ticket: Ticket) -> pb.PushResponse:
+async def _answer_of(transfer: PendingPush) -> pb.PushResponse:
     # Shielded: a caller that is cancelled must not cancel the answer of other streams.
-    return await asyncio.shield(ticket.answer)
+    return await asyncio.shield(transfer.answer)
 
 
 def _opened(key: PushKey, header: pb.PushHeader) -> ev.PushOpened:
@@ -111,7 +111,10 @@ def _failed(key: PushKey, error: DilocoError) -> ev.PushFailed:
 
 
 async def _staged(
-    engine: Engine, ticket: Ticket, header: pb.PushHeader, requests: AsyncIterator[pb.PushRequest]
+    engine: Engine,
+    transfer: PendingPush,
+    header: pb.PushHeader,
+    requests: AsyncIterator[pb.PushRequest],
 ) -> bool:
     """Receives, decodes and hands over; False where the rest is to be sent again.
 
@@ -120,54 +123,58 @@ async def _staged(
     Raises:
         DilocoError: what is wrong with the push.
     """
-    if header.encoding != ticket.encoding:
+    if header.encoding != transfer.encoding:
         raise malformed("a push goes on with other bytes than it began with")
 
     def progressed(num_bytes: int) -> None:
-        engine.handle(ev.PushProgressed(key=ticket.key, staged_bytes=num_bytes))
+        engine.handle(ev.PushProgressed(key=transfer.key, staged_bytes=num_bytes))
 
-    if (remote := engine.owners.sum_of(ticket.key.global_step)) is not None:
-        remote.owner.expect(ticket)
+    if (remote := engine.owners.sum_of(transfer.key.global_step)) is not None:
+        remote.owner.expect(transfer)
         if header.payload_at_owner:
             progressed(1)  # an owner that stands still must not get its learners quarantined
             return True
-    if ticket.stager is None:
-        stager = _stager(engine, ticket.key, header.encoding, engine.parts.settings.codec_up)
-        engine.tickets.stage(ticket, stager)
-    assert ticket.stager is not None, "there until it is answered"
-    if header.offset_bytes != ticket.stager.num_bytes:
+    if transfer.stager is None:
+        stager = _stager(engine, transfer.key, header.encoding, engine.deps.settings.codec_up)
+        engine.pending_pushes.stage(transfer, stager)
+    assert transfer.stager is not None, "there until it is answered"
+    if header.offset_bytes != transfer.stager.num_bytes:
         return False
-    stager, began = ticket.stager, engine.parts.clock()
+    stager, began = transfer.stager, engine.deps.clock()
     try:
-        is_newest = await receive(ticket, requests, progressed)
+        is_newest = await receive(transfer, requests, progressed)
     finally:  # of a push that is given up, too: that is how a link shows that it has become slow
-        num_bytes, seconds = stager.num_bytes - header.offset_bytes, engine.parts.clock() - began
-        engine.rounds.codecs.observe(ticket.key.learner_id, num_bytes, seconds)
-    if ticket.answer.done():
+        num_bytes, seconds = stager.num_bytes - header.offset_bytes, engine.deps.clock() - began
+        engine.rounds.codecs.observe(transfer.key.learner_id, num_bytes, seconds)
+    if transfer.answer.done():
         return True
-    if not is_newest or ticket.stager.num_bytes < ticket.encoding.payload_bytes:
+    if not is_newest or transfer.stager.num_bytes < transfer.encoding.payload_bytes:
         return False
-    payload, codec, fragment = ticket.stager.finish(), ticket.encoding.codec, ticket.key.fragment
+    payload, codec, fragment = (
+        transfer.stager.finish(),
+        transfer.encoding.codec,
+        transfer.key.fragment,
+    )
     if remote is not None:
-        remote.owner.relay(ticket, payload)
+        remote.owner.relay(transfer, payload)
         return True
-    decoded: tuple[Staged, float] = await engine.parts.tensors_runner.submit(
+    decoded: tuple[Staged, float] = await engine.deps.tensors_runner.submit(
         lambda: engine.tensors.decode(codec, payload, fragment)
     )
     # Answered meanwhile: the key may name a later push by now, which is not ours to speak for.
-    if not ticket.answer.done():
-        ticket.vector, norm = decoded
-        engine.handle(ev.PushStaged(key=ticket.key, norm=norm))
+    if not transfer.answer.done():
+        transfer.vector, norm = decoded
+        engine.handle(ev.PushStaged(key=transfer.key, norm=norm))
     return True
 
 
 def _stager(engine: Engine, key: PushKey, encoding: types_pb2.Encoding, codec_name: str) -> Stager:
     assert engine.layout is not None, "the core checked the fragment"
     try:
-        return new_stager(engine.tickets, engine.layout, key, encoding, codec_name)
+        return new_stager(engine.pending_pushes, engine.layout, key, encoding, codec_name)
     except DilocoError as error:
         if error.reason is Reason.OUT_OF_MEMORY_BUDGET:
-            engine.parts.refusals.refused("Push", error, key.learner_id)
+            engine.deps.refusals.refused("Push", error, key.learner_id)
         raise
 
 
@@ -179,7 +186,7 @@ async def _push_seed(
         return _seed_answer(engine, refusal, "the seed is not asked of this learner")
     try:
         stager = _stager(engine, key, header.encoding, FULL_CODEC)
-        with engine.tickets.set_aside(key.learner_id, header.encoding.payload_bytes):
+        with engine.pending_pushes.set_aside(key.learner_id, header.encoding.payload_bytes):
             vector = await _seed_vector(engine, key, stager, requests)
     except DilocoError as error:
         if error.reason is Reason.OUT_OF_MEMORY_BUDGET:
@@ -188,7 +195,7 @@ async def _push_seed(
     refusal = engine.core.seed_refusal(key.learner_id, key.incarnation, key.fragment)
     if refusal is not None:
         return _seed_answer(engine, refusal, "another learner seeds now")
-    engine.parts.committer.stage_seed(key.fragment, vector)
+    engine.deps.committer.stage_seed(key.fragment, vector)
     engine.handle(
         ev.SeedStaged(learner_id=key.learner_id, incarnation=key.incarnation, fragment=key.fragment)
     )
@@ -203,13 +210,13 @@ async def _seed_vector(
     Raises:
         DilocoError: what is wrong with it.
     """
-    iterator, limit_s = aiter(requests), engine.parts.settings.push_timeout_s
+    iterator, limit_s = aiter(requests), engine.deps.settings.push_timeout_s
     while (request := await read_within(iterator, limit_s)) is not None:
         chunk = chunk_of(request)
         stager.add(chunk.offset_bytes, chunk.data)
         engine.handle(ev.Heard(learner_id=key.learner_id, incarnation=key.incarnation))
     payload = stager.finish()
-    vector: torch.Tensor = await engine.parts.tensors_runner.submit(
+    vector: torch.Tensor = await engine.deps.tensors_runner.submit(
         lambda: engine.tensors.decode_seed(FULL_CODEC, payload, key.fragment)
     )
     return vector

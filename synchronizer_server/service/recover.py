@@ -39,9 +39,9 @@ async def recover(
     if len(hello.clock.known_global_steps) > MAX_FRAGMENTS:
         raise malformed(f"versions of {len(hello.clock.known_global_steps)} fragments")
     if hello.donor:
-        if engine.parts.tape is not None:
+        if engine.deps.tape is not None:
             incarnation = incarnation_from(hello.incarnation)
-            engine.parts.tape.told(hello.learner_id, incarnation, hello.trace)
+            engine.deps.tape.told(hello.learner_id, incarnation, hello.trace)
         await _take(engine, hello, requests)
         return
     async for message in _give(engine, hello):

@@ -61,7 +61,7 @@ def _open(engine: Engine, learner_id: str, incarnation: Incarnation) -> ReportSt
     if until is not None:
         learner = state.roster.find(learner_id)
         assert learner is not None, "current"
-        seconds = max(until - engine.parts.clock(), 0.0)
+        seconds = max(until - engine.deps.clock(), 0.0)
         told = pb.Quarantine(reason=learner.quarantine, seconds=seconds)
         stream.send(pb.ReportResponse(quarantine=told))
     if state.finished:
@@ -79,10 +79,8 @@ async def _read(
                 return
             event = _event(stream, request)
             engine.handle(event)
-            if engine.parts.tape is not None and isinstance(event, ev.StepReported):
-                engine.parts.tape.reported(
-                    stream.learner_id, stream.incarnation, request.inner_step
-                )
+            if engine.deps.tape is not None and isinstance(event, ev.StepReported):
+                engine.deps.tape.reported(stream.learner_id, stream.incarnation, request.inner_step)
             for message in (request.inner_step, request.heartbeat):
                 engine.snapshots.heard(stream.learner_id, stream.incarnation, message.clock)
     except Exception as error:

@@ -13,7 +13,7 @@ from decoupled_diloco.v1 import synchronizer_pb2_grpc as rpc
 from synchronizer_server.core import events as ev
 from synchronizer_server.leader.engine import Engine
 from synchronizer_server.leader.incarnations import require_current
-from synchronizer_server.leader.joining import JoinDesk
+from synchronizer_server.leader.joining import JoinHandler
 from synchronizer_server.rpc.answers import Context, answer, answers
 from synchronizer_server.rpc.convert import one_line
 from synchronizer_server.service.buffers import fetch_buffers, offer_buffers
@@ -34,7 +34,7 @@ class SynchronizerService(rpc.SynchronizerServiceServicer):
         joins: grants incarnations.
     """
 
-    def __init__(self, engine: Engine, joins: JoinDesk) -> None:
+    def __init__(self, engine: Engine, joins: JoinHandler) -> None:
         self._engine = engine
         self._joins = joins
 
@@ -106,7 +106,7 @@ class SynchronizerService(rpc.SynchronizerServiceServicer):
             )
         )
         try:
-            await self._engine.parts.membership.remove(
+            await self._engine.deps.membership.remove(
                 request.learner_id, incarnation, self._engine.core.state.term
             )
         except DilocoError as error:

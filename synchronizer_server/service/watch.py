@@ -50,7 +50,7 @@ async def _serve(
 ) -> AsyncIterator[pb.WatchResponse]:
     held: dict[int, Version] | None = None
     while True:
-        published = engine.parts.committer.published
+        published = engine.deps.committer.published
         if held is None and engine.core.state.seeded:
             held = held_from(request.held, engine.updates.num_fragments)
         sent = False
@@ -91,11 +91,11 @@ async def _update(
                     reach(FaultPoint.MID_WATCH)
                 yield message
             held[fragment] = update.result
-            engine.ledger.sent(learner_id, update.payload_bytes, update.codec)
+            engine.totals.sent(learner_id, update.payload_bytes, update.codec)
 
 
 def _most_bytes(engine: Engine, learner_id: str | None) -> int:
-    return engine.parts.max_peer_bytes if learner_id else engine.parts.max_staged_bytes
+    return engine.deps.max_peer_bytes if learner_id else engine.deps.max_staged_bytes
 
 
 def _stale_first(engine: Engine, held: dict[int, Version]) -> list[int]:
@@ -122,7 +122,7 @@ def _learner(engine: Engine, request: pb.WatchRequest) -> str | None:
 
 
 def _check(engine: Engine, request: pb.WatchRequest) -> None:
-    run_id = engine.parts.settings.run_id
+    run_id = engine.deps.settings.run_id
     if request.run_id and request.run_id != run_id:
         raise DilocoError(
             Reason.RUN_MISMATCH, f"this synchronizer serves run {run_id!r}; check the address"

@@ -52,7 +52,7 @@ class Before:
 
 
 @dataclass(slots=True)
-class Vitals:
+class Timings:
     """Of one term.
 
     Attributes:

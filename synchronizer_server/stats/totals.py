@@ -16,7 +16,7 @@ from synchronizer_server.membership.base import Roll
 
 
 @dataclass(slots=True)
-class Ledger:
+class Totals:
     """Counts what no figure may be shown without: participation and measured H.
 
     Attributes:
@@ -94,7 +94,7 @@ class Ledger:
         """Inner steps between two merges of one fragment, mean over rounds; 0 before any."""
         return self.measured_h_sum / self.measured_h_rounds if self.measured_h_rounds else 0.0
 
-    def totals(self, tokens_merged: int) -> admin_pb2.Totals:
+    def to_message(self, tokens_merged: int) -> admin_pb2.Totals:
         """The totals as a message."""
         most = max(self.contributors, default=0)
         return admin_pb2.Totals(

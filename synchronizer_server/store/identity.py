@@ -31,10 +31,10 @@ class StoreIdentity:
         make_directory(root)
         data = read_if_exists(self._path)
         if data is None:
-            self.store_id, self._in_sync, self._word_term = secrets.token_hex(8), True, 0
-            self._write(in_sync=True, word_term=0)
+            self.store_id, self._in_sync, self._forced_term = secrets.token_hex(8), True, 0
+            self._write(in_sync=True, forced_term=0)
         else:
-            self.store_id, self._in_sync, self._word_term = self._read(data)
+            self.store_id, self._in_sync, self._forced_term = self._read(data)
 
     @property
     def in_sync(self) -> bool:
@@ -48,28 +48,28 @@ class StoreIdentity:
             DilocoError: ``STORAGE_FAILED``, ``DISK_FULL``.
         """
         if in_sync != self._in_sync:
-            self._write(in_sync=in_sync, word_term=self._word_term)
+            self._write(in_sync=in_sync, forced_term=self._forced_term)
             self._in_sync = in_sync  # not before: what failed is tried again
 
     @property
-    def word_term(self) -> int:
+    def forced_term(self) -> int:
         """Term that is led on an operator's word that the hub is lost; 0 for none."""
-        return self._word_term
+        return self._forced_term
 
-    def set_word(self, term: int) -> None:
+    def set_forced_term(self, term: int) -> None:
         """Keeps an operator's word, or with 0 that there is none any more.
 
         Raises:
             DilocoError: ``STORAGE_FAILED``, ``DISK_FULL``.
         """
-        if term != self._word_term:
-            self._write(in_sync=self._in_sync, word_term=term)
-            self._word_term = term
+        if term != self._forced_term:
+            self._write(in_sync=self._in_sync, forced_term=term)
+            self._forced_term = term
 
-    def _write(self, *, in_sync: bool, word_term: int) -> None:
+    def _write(self, *, in_sync: bool, forced_term: int) -> None:
         fields: dict[str, object] = {"store_id": self.store_id, "in_sync": in_sync}
-        if word_term:  # what never heard of it reads the file otherwise
-            fields["word_term"] = word_term
+        if forced_term:  # what never heard of it reads the file otherwise
+            fields["word_term"] = forced_term
         text = json.dumps(fields)
         write_atomic(self._path, text.encode(), sync=True)
         sync_path(self._path.parent)
@@ -78,8 +78,8 @@ class StoreIdentity:
         try:
             value = json.loads(data)
             store_id, in_sync = value["store_id"], value["in_sync"]
-            word_term = value.get("word_term", 0)
-            is_term = type(word_term) is int and 0 <= word_term <= MAX_COUNT
+            forced_term = value.get("word_term", 0)
+            is_term = type(forced_term) is int and 0 <= forced_term <= MAX_COUNT
             if not (isinstance(in_sync, bool) and is_term and _ID.fullmatch(store_id)):
                 raise ValueError("not the fields of an identity")
         except (ValueError, KeyError, TypeError, AttributeError) as error:
@@ -89,4 +89,4 @@ class StoreIdentity:
                 "sync, or begin with an empty store, which is filled by the leader",
                 path=self._path,
             ) from error
-        return store_id, in_sync, word_term
+        return store_id, in_sync, forced_term

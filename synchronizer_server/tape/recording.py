@@ -80,7 +80,7 @@ class _Allowance:
         return True
 
 
-class TapeDesk:
+class TapeSession:
     """The tape of one term; belongs to the event loop.
 
     Args:

@@ -30,7 +30,7 @@ import torch
 
 from decoupled_diloco.errors import EXIT_DRAINED
 from diloco_fleet.report.figures import percentile
-from diloco_fleet.report.lineage import leaderships, lost_rounds, standing_rounds
+from diloco_fleet.report.lineage import final_rounds, leaderships, lost_rounds
 from diloco_fleet.report.records import RunMetrics
 from tests.support.fleet.harness import Fleet, small
 
@@ -90,7 +90,7 @@ def look_at(metrics: RunMetrics, kills: Sequence[tuple[float, str]]) -> Evidence
         for applied in (entry for step in steps for entry in step.applied):
             key = (applied.fragment, applied.global_step)
             versions[key].add((applied.term, applied.digest))
-    standing = set(standing_rounds(metrics.rounds, terms))
+    standing = set(final_rounds(metrics.rounds, terms))
     stops = [mark.values for name in metrics.steps for mark in metrics.marks_of(name, "stop")]
     return Evidence(
         kills=tuple(followed(metrics, when, process) for when, process in kills),

@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from decoupled_diloco.fault_points import Fault, FaultPoint
-from diloco_fleet.report.lineage import leaderships, lost_rounds, standing_rounds
+from diloco_fleet.report.lineage import final_rounds, leaderships, lost_rounds
 from diloco_fleet.run_files import is_synchronizer
 from tests.support.fleet.fault_script import FaultScript
 from tests.support.fleet.harness import Fleet, between, small
@@ -76,7 +76,7 @@ def assert_one_lineage(fleet: Fleet) -> None:
     metrics = fleet.metrics()
     terms = leaderships(metrics)
     assert not lost_rounds(metrics.rounds, terms, metrics.steps)
-    assert standing_rounds(metrics.rounds, terms) == list(metrics.rounds), "nothing is redone"
+    assert final_rounds(metrics.rounds, terms) == list(metrics.rounds), "nothing is redone"
     steps = [entry.global_step for entry in metrics.rounds]
     assert steps == sorted(set(steps)), "no global step is merged twice"
     # A line can be missing where its writer died: what a later term rests on was persisted.

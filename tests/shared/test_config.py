@@ -46,7 +46,7 @@ class Wheels:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Ticket:
+class PendingPush:
     train: str = field(metadata={"help": "which train"})
 
 
@@ -238,11 +238,11 @@ def test_a_file_that_is_not_there_or_is_a_folder_is_refused(tmp_path, name):
 
 
 def test_a_required_setting_that_is_missing_is_refused_with_every_way_to_give_it():
-    error = refusal(cls=Ticket, section="ticket")
+    error = refusal(cls=PendingPush, section="ticket")
     assert error.reason is Reason.CONFIG_INVALID
     for way in ("--train", "DILOCO_TRAIN", "[ticket] train"):
         assert way in error.message
-    assert load(cls=Ticket, section="ticket", flags={"train": "late"}).value.train == "late"
+    assert load(cls=PendingPush, section="ticket", flags={"train": "late"}).value.train == "late"
 
 
 def test_a_refusal_by_the_dataclass_says_where_the_value_came_from():

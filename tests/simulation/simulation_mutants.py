@@ -99,10 +99,11 @@ MUTANTS = (
                   "        await _check_not_lost(membership, settings.run_id)\n",
                   "        pass\n"),)),
     Mutant("the_seed_is_marked_before_it_is_released", f"{SERVER}.leader.round_work",
-           "            persisted = await self._parts.committer.persist_seed()\n",
-           "            persisted = await self._parts.committer.persist_seed()\n"
+           "            persisted = await self._deps.committer.persist_seed()\n",
+           "            persisted = await self._deps.committer.persist_seed()\n"
            "            await self.mark_seeded()\n",
-           also=((f"{SERVER}.node.node", "forget=is_lost and leadership.core.is_alone", "forget=False"),
+           also=((f"{SERVER}.node.node", "forget=is_lost and leadership.core.is_alone",
+                  "forget=False"),
                  (f"{SERVER}.leader.joining", "            self._engine.store_lost.set()\n", ""),
                  (f"{MEMBERSHIP}.memory_lease",
                   "(standby_id,) if server.in_sync is None else server.in_sync",

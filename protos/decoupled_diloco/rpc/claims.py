@@ -62,7 +62,7 @@ class Claim:
     def _fields(self) -> tuple[str, int, str]:
         return self.run_id, self.term, self.leader_id
 
-    def says_more_than(self, other: Claim | None) -> bool:
+    def supersedes(self, other: Claim | None) -> bool:
         """Whether it is of a higher term, or names who leads where the other does not."""
         if other is None or self.term != other.term:
             return other is None or self.term > other.term

@@ -85,7 +85,7 @@ class Identity:
         )
 
 
-class TokenBook(Protocol):
+class TokenRegistry(Protocol):
     """Knows whose a bearer token is."""
 
     def owner(self, token: str) -> tuple[Role, str] | None:
@@ -164,7 +164,7 @@ def bearer(token: str) -> tuple[str, str]:
 def identify(
     auth_context: Mapping[str, Iterable[bytes]],
     metadata: Iterable[tuple[str, str | bytes]],
-    tokens: TokenBook | None = None,
+    tokens: TokenRegistry | None = None,
 ) -> Identity | None:
     """Returns who calls, by certificate, else by token.
 
@@ -250,7 +250,7 @@ def _read(pem: bytes) -> tuple[tuple[str, ...], datetime]:
 
 
 def _of_token(
-    metadata: Iterable[tuple[str, str | bytes]], tokens: TokenBook
+    metadata: Iterable[tuple[str, str | bytes]], tokens: TokenRegistry
 ) -> tuple[Role, str] | None:
     token = bearer_token(metadata)
     if token is None:

@@ -71,7 +71,7 @@ class KnownTokens:
         self._files = WatchedFiles([path], lambda contents: _read_table(contents[0], path))
 
     def owner(self, token: str) -> tuple[Role, str] | None:
-        """See ``TokenBook``. Takes as long for a wrong token as for a right one."""
+        """See ``TokenRegistry``. Takes as long for a wrong token as for a right one."""
         digest = hashlib.sha256(token.encode(errors="replace")).digest()
         found = None
         for known, owner in self._files.current().items():

@@ -17,7 +17,7 @@ _HERE = frozenset({LearnerState.LIVE, LearnerState.LEFT})
 
 
 @dataclass(slots=True)
-class DataDesk:
+class DataDispatcher:
     """Keeps the book of data leases in step with the roster; idle where shards are fixed."""
 
     state: CoreState
@@ -29,7 +29,7 @@ class DataDesk:
         book = self.state.data
         if book is None or learner is None:
             return
-        learner.heard_at = now
+        learner.last_seen_at = now
         lease = book.grant(event.learner_id, event.incarnation, event.request_id)
         if lease is None and book.is_full(event.learner_id, event.incarnation):
             self._full[event.learner_id] = event.incarnation
@@ -102,7 +102,7 @@ class DataDesk:
 
     def _until(self, learner: Learner) -> float:
         # Before the first re-joins nobody could be heard: that is nobody's silence.
-        silent_at = learner.heard_at + self.state.settings.heartbeat_timeout_s
+        silent_at = learner.last_seen_at + self.state.settings.heartbeat_timeout_s
         return max(silent_at, self.state.claims_until)
 
     def why_lost(

@@ -19,7 +19,7 @@ from decoupled_diloco.rpc.settings_proto import settings_to_proto
 from decoupled_diloco.rpc.wire import tensors_to
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.v1 import admin_pb2, admin_pb2_grpc, types_pb2
-from diloco_fleet.admin.status import Layout, Seen, StatusClient, StatusPoller, newest, who_leads
+from diloco_fleet.admin.status import Layout, Seen, StatusClient, StatusPoller, find_leader, newest
 from diloco_fleet.view.live import plain_line, render
 from tests.fleet.commands.test_cli import diloco
 from tests.fleet.report.test_view import scene, status
@@ -85,7 +85,7 @@ def test_the_status_is_that_of_the_leader_wherever_it_stands(synchronizers: Sync
 def test_of_two_that_claim_to_lead_the_higher_term_counts(synchronizers: Synchronizers) -> None:
     old, new = synchronizers.start("leading", 3), synchronizers.start("leading", 4)
     client = client_of(old, new)
-    leading = who_leads(client.look())
+    leading = find_leader(client.look())
     assert leading is not None
     assert leading.address == new
     client.close()
@@ -96,7 +96,7 @@ def test_without_a_leader_who_follows_is_shown_and_nobody_leads(
 ) -> None:
     client = client_of(synchronizers.start("following", 2), synchronizers.start("waiting", 3))
     seen = client.look()
-    assert who_leads(seen) is None
+    assert find_leader(seen) is None
     answer = newest(seen)
     assert answer is not None
     assert answer.claim.term == 3
@@ -113,7 +113,7 @@ def test_where_nobody_answers_every_address_is_named() -> None:
 
 def test_an_old_synchronizer_that_names_no_role_leads() -> None:
     seen = (Seen(address="a:1", status=admin_pb2.GetStatusResponse()),)
-    assert who_leads(seen) == seen[0]
+    assert find_leader(seen) == seen[0]
 
 
 def test_the_poller_knows_who_leads(synchronizers: Synchronizers) -> None:

@@ -35,7 +35,7 @@ from learner_client.transport import InMemoryTransport
 from synchronizer_server.core import events as ev
 from synchronizer_server.core.codec_choice import CodecChoice
 from synchronizer_server.core.pacing import Pace
-from synchronizer_server.leader.operators import OperatorDesk
+from synchronizer_server.leader.operators import OperatorHandler
 from synchronizer_server.membership.memory import MemoryMembership
 from synchronizer_server.node.assembly import Outside, assemble
 from synchronizer_server.runner import InlineRunner
@@ -295,7 +295,7 @@ async def test_a_change_of_quorum_is_recorded_though_nothing_follows_from_it(tmp
     async with bench_in(tmp_path) as bench:
         for number, quorum in enumerate((2, 2, 3)):
             request = SetQuorumRequest(request_id=str(number), quorum=quorum)
-            await OperatorDesk(bench.engine).set_quorum(request)
+            await OperatorHandler(bench.engine).set_quorum(request)
     assert [x.note.numbers["quorum"] for x in Tape(tmp_path) if x.note.kind == "quorum"] == [2, 3]
 
 

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from diloco_fleet.report.lineage import leaderships, lost_rounds, standing_rounds
+from diloco_fleet.report.lineage import final_rounds, leaderships, lost_rounds
 from diloco_fleet.report.records import parse_metrics
 from diloco_fleet.report.text import markdown
 from tests.fleet.report.test_run_report import committed, mark, report_of, step, text, undisturbed
@@ -70,7 +70,7 @@ def test_the_lineage_goes_by_terms_and_not_by_time() -> None:
         "synchronizer-1": text(term(5, 2, 2), one(6, 2, 3), one(7, 2, 4)),
     }
     metrics = parse_metrics(rounds)
-    standing = standing_rounds(metrics.rounds, leaderships(metrics))
+    standing = final_rounds(metrics.rounds, leaderships(metrics))
     assert [(x.term, x.global_step, x.synchronizer) for x in standing] == [
         (1, 1, "synchronizer-0"),
         (1, 2, "synchronizer-0"),

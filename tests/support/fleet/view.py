@@ -16,7 +16,7 @@ from redis.exceptions import ConnectionError as RedisGone
 
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.rpc.plain import to_plain
-from diloco_fleet.admin.status import LEADING, StatusClient, who_leads
+from diloco_fleet.admin.status import LEADING, StatusClient, find_leader
 from diloco_fleet.report.records import RunMetrics, read_metrics
 from diloco_fleet.run_files import FleetFile, RunFiles, read_fleet
 
@@ -147,7 +147,7 @@ class FleetView(ABC):
             return dict.fromkeys(self.synchronizers, "away")
         finally:
             client.close()
-        leading = who_leads(seen)
+        leading = find_leader(seen)
         return {
             name: "deposed" if entry.role == LEADING and entry is not leading else entry.role
             for name, entry in zip(self.synchronizers, seen, strict=True)

@@ -181,16 +181,16 @@ class Leader:
 
     async def start(self, folder: Path, settings: RunSettings, files: TlsFiles) -> tuple[str, str]:
         """Serves a new run; returns its address in plaintext, and the one with TLS."""
-        self.keeper = MemoryLeaseServer()
-        lease = MemoryLease(self.keeper)
+        self.lease_store = MemoryLeaseServer()
+        lease = MemoryLease(self.lease_store)
         tape = TapeOptions(
             folder=folder / "tape", max_bytes=1 << 24, is_full=False, platform=this_platform()
         )
         self.process = Process(
-            folder / "store", self.keeper, lease, MemoryStore(), settings, tape=tape
+            folder / "store", self.lease_store, lease, MemoryStore(), settings, tape=tape
         )
-        self.keeper.term, self.keeper.in_sync_revision = _TERM, 1
-        self.keeper.in_sync = frozenset({self.process.identity.store_id})
+        self.lease_store.term, self.lease_store.in_sync_revision = _TERM, 1
+        self.lease_store.in_sync = frozenset({self.process.identity.store_id})
         bounds = ServerSettings().peer_bounds(settings.overlap)
         self._peer_limits = PeerLimits(bounds, time.monotonic)
         guard = Guard(identify_by(None), self._peer_limits, self.process.node.refusals)
@@ -240,7 +240,7 @@ class Leader:
             steps={x.learner_id: x.local_step for x in state.roster},
             is_committing=bool(state.rounds) and state.rounds[0].state in _COMMITTING,
             pulling={x.global_step: set(x.pending) for x in pulling},
-            pushes=[x.key.global_step for x in engine.tickets],
+            pushes=[x.key.global_step for x in engine.pending_pushes],
             updates=[(x.fragment, x.digest) for x in newest],
             held={
                 "owners": len(engine.owners.status()),
@@ -268,7 +268,7 @@ class Leader:
 
     def _standing(self) -> Standing:
         state = self.engine.core.state
-        held = self.keeper.held()
+        held = self.lease_store.held()
         return Standing(
             term=state.term,
             leader="" if held is None else f"{held.claim.term} {held.claim.leader_id}",

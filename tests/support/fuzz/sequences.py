@@ -371,7 +371,7 @@ def _standby_proven(data: bytes, challenge: bytes) -> bytes:
         claim=claim_from(answer.challenge.claim), standby_id=message.hello.standby_id,
         leader_nonce=answer.challenge.nonce, standby_nonce=message.hello.nonce,
     )  # fmt: skip
-    message.hello.proof = handshake.standby_proof(KEY)
+    message.hello.proof = handshake.standby_signature(KEY)
     return message.SerializeToString()
 
 
@@ -382,7 +382,7 @@ def _owner_proven(data: bytes, challenge: bytes) -> bytes:
         return data
     asked = owner_pb2.OwnResponse.FromString(challenge).challenge
     handshake = handshake_of(claim_from(asked.claim), asked.nonce, message.hello)
-    message.hello.proof = handshake.standby_proof(KEY)
+    message.hello.proof = handshake.standby_signature(KEY)
     return message.SerializeToString()
 
 

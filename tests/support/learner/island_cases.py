@@ -205,10 +205,10 @@ def moments(side) -> list:
 def hand_over(giving: str, taking: str) -> None:
     donor, taker, given = with_state(giving), with_state(taking), {}
     train(donor.model, donor.optimizer)
-    donor.ranks.on_speaker(lambda: given.update(donor.state.capture()))
+    donor.ranks.on_root(lambda: given.update(donor.state.capture()))
 
     def restore(changes: dict) -> None:
-        taker.ranks.on_speaker(lambda: taker.state.restore(given | changes))
+        taker.ranks.on_root(lambda: taker.state.restore(given | changes))
 
     for wrong, reason in (
         (torch.tensor([0.0] * 6 + [torch.nan]), "NON_FINITE"),  # in the last rank's shard
@@ -237,9 +237,9 @@ def hand_over_partitions() -> int:
 
     donor, taker, given = side(), side(), {}
     train(donor.model, donor.optimizer)
-    donor.ranks.on_speaker(lambda: given.update(donor.state.capture()))
+    donor.ranks.on_root(lambda: given.update(donor.state.capture()))
     assert len(given) == (18 if dist.get_rank() == 0 else 0)
-    taker.ranks.on_speaker(lambda: taker.state.restore(given))
+    taker.ranks.on_root(lambda: taker.state.restore(given))
     ours, theirs = (x.optimizer.optim.state_dict()["state"] for x in (taker, donor))
     torch.testing.assert_close(ours, theirs, atol=0, rtol=0)
     return len(ours)
@@ -250,7 +250,7 @@ def frozen_digests(kind: str) -> list:
     for parameter in list(model.parameters())[:3]:
         parameter.requires_grad_(False)
     parameters = IslandParameters(ranks, model, None)
-    return ranks.on_speaker(lambda: [[x.name, x.digest.hex()] for x in parameters.frozen_tensors()])
+    return ranks.on_root(lambda: [[x.name, x.digest.hex()] for x in parameters.frozen_tensors()])
 
 
 def overwrite_master_weights_and_nan(kind: str) -> None:
@@ -272,7 +272,7 @@ def overwrite_master_weights_and_nan(kind: str) -> None:
             assert torch.equal(read, written)
         state.repair()
 
-    ranks.on_speaker(restore)
+    ranks.on_root(restore)
     for parameter, master in masters.items():
         assert (local_tensor(parameter) == 1).all()
         assert (local_tensor(master) == 1 + 2.0**-12).all()
@@ -294,7 +294,7 @@ def wait_long() -> int:
             time.sleep(0.01)
 
     ranks._broadcast = listen
-    ranks.on_speaker(wait, may_wait=True)
+    ranks.on_root(wait, may_wait=True)
     return heard.count(["wait"])
 
 

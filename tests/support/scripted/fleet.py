@@ -131,7 +131,7 @@ class ScriptedFleet:
         return collect(
             self.store.records,
             [*self._past, *lives],
-            [x.engine.ledger for x in self._lives],
+            [x.engine.totals for x in self._lives],
             life.engine,
         )
 

@@ -202,7 +202,7 @@ class Fleet:
         await self._channel.close()
         await self._server.stop(0)
         self._close_runners()
-        self.engine.parts.journal.close()
+        self.engine.deps.journal.close()
         self.store.close()
 
     def _close_runners(self) -> None:

@@ -13,7 +13,7 @@ import redis as redis_client
 from decoupled_diloco.rpc.claims import Claim
 from decoupled_diloco.values.versions import Incarnation
 from synchronizer_server.membership import (
-    LeaseKeeper,
+    LeaseStore,
     LeaseView,
     Membership,
     MemoryLease,
@@ -39,7 +39,7 @@ class MemoryKeeper:
     def membership(self) -> Membership:
         return MemoryMembership(server=self.server)
 
-    def lease(self) -> LeaseKeeper:
+    def lease(self) -> LeaseStore:
         return MemoryLease(self.server)
 
     def empty(self) -> None:
@@ -96,25 +96,25 @@ class RedisKeeper:
             await client.aclose()
 
 
-Keeper = MemoryKeeper | RedisKeeper
+LeaseStoreFixture = MemoryKeeper | RedisKeeper
 
 
 @contextlib.asynccontextmanager
-async def keeper_in(server: RedisServer | None) -> AsyncIterator[Keeper]:
+async def keeper_in(server: RedisServer | None) -> AsyncIterator[LeaseStoreFixture]:
     """A keeper in that server; in memory without one."""
-    made: Keeper = MemoryKeeper() if server is None else RedisKeeper(server.address)
+    made: LeaseStoreFixture = MemoryKeeper() if server is None else RedisKeeper(server.address)
     try:
         yield made
     finally:
         await made.aclose()
 
 
-def claim_of(keeper: Keeper, term: int, leader_id: str = "a") -> Claim:
-    return Claim(run_id=keeper.run_id, term=term, leader_id=leader_id).signed_with(b"key")
+def claim_of(lease_store: LeaseStoreFixture, term: int, leader_id: str = "a") -> Claim:
+    return Claim(run_id=lease_store.run_id, term=term, leader_id=leader_id).signed_with(b"key")
 
 
 async def take(
-    lease: LeaseKeeper, claim: Claim, *, timeout_s: float = LONG_S, standby_id: str = ""
+    lease: LeaseStore, claim: Claim, *, timeout_s: float = LONG_S, standby_id: str = ""
 ) -> LeaseView:
     """Bids under the leader's own id as a standby."""
     return await lease.acquire(
@@ -126,7 +126,7 @@ async def take(
 
 
 async def prolong(
-    lease: LeaseKeeper, claim: Claim, *, timeout_s: float = LONG_S, in_sync: tuple[str, ...] = (),
+    lease: LeaseStore, claim: Claim, *, timeout_s: float = LONG_S, in_sync: tuple[str, ...] = (),
     revision: int = 0,
 ) -> LeaseView:  # fmt: skip
     return await lease.renew(

@@ -43,11 +43,11 @@ class Process:
             address=NOBODY, key=KEY, timeout_s=run.lease_timeout_s, num_peers=1,
         )  # fmt: skip
         self.leadership = Leadership(
-            bidder, keeper=lease, ask_peers=self.ask_peers, clock=time.monotonic,
-            word_term=self.identity.word_term, keep_word=self.keep_word,
+            bidder, lease_store=lease, ask_peers=self.ask_peers, clock=time.monotonic,
+            forced_term=self.identity.forced_term, persist_promotion=self.persist_promotion,
         )  # fmt: skip
         self.election = Election(
-            leadership=self.leadership, keeper=lease, identity=self.identity, address=NOBODY,
+            leadership=self.leadership, lease_store=lease, identity=self.identity, address=NOBODY,
             peers=(NOBODY,), runner=runner, key=KEY,
         )  # fmt: skip
         outside = Outside(
@@ -63,8 +63,8 @@ class Process:
     async def ask_peers(self) -> tuple[()]:
         return ()
 
-    async def keep_word(self, term: int) -> None:
-        self.identity.set_word(term)
+    async def persist_promotion(self, term: int) -> None:
+        self.identity.set_forced_term(term)
 
     async def run(self) -> None:
         async def serve() -> None:
@@ -82,7 +82,7 @@ class Process:
         return wait.reason, wait.detail
 
 
-class Keeper:
+class LeaseStoreFixture:
     """A keeper that knows the run and names two stores, and who runs beside it."""
 
     def __init__(self, path: Path) -> None:
@@ -94,10 +94,10 @@ class Keeper:
     def process(self, name: str, *, lease: type[MemoryLease] = MemoryLease,
                 store: MemoryStore | None = None,
                 run: RunSettings | None = None) -> tuple[Process, MemoryLease]:  # fmt: skip
-        keeper = lease(self.server)
-        made = Process(self.path / name, self.server, keeper, store or MemoryStore(), run)
+        lease_store = lease(self.server)
+        made = Process(self.path / name, self.server, lease_store, store or MemoryStore(), run)
         self.processes.append(made)
-        return made, keeper
+        return made, lease_store
 
     def start(self, process: Process) -> None:
         self.tasks.append(asyncio.ensure_future(process.run()))
@@ -108,9 +108,9 @@ class Keeper:
 
 
 @contextlib.asynccontextmanager
-async def keeping(path: Path) -> AsyncIterator[Keeper]:
+async def keeping(path: Path) -> AsyncIterator[LeaseStoreFixture]:
     """A keeper, and at the end nobody who is still at work."""
-    made = Keeper(path)
+    made = LeaseStoreFixture(path)
     try:
         yield made
     finally:

@@ -150,11 +150,11 @@ async def shown_process(process: Process, store: Path) -> AsyncIterator[Viewer]:
 @contextlib.asynccontextmanager
 async def shown_follower(folder: Path) -> AsyncIterator[Viewer]:
     """The page of a process that follows; the one that leads is called first."""
-    async with keeping(folder) as keeper:
-        first, second = (keeper.process(name)[0] for name in ("first", "second"))
-        keeper.names(first)
-        keeper.start(first)
+    async with keeping(folder) as lease_store:
+        first, second = (lease_store.process(name)[0] for name in ("first", "second"))
+        lease_store.names(first)
+        lease_store.start(first)
         await until(lambda: first.leads)
-        keeper.start(second)
+        lease_store.start(second)
         async with shown_process(second, folder) as viewer:
             yield viewer

@@ -294,7 +294,7 @@ class Scripted(rpc.ReplicationServiceServicer):
         )  # fmt: skip
         for message in next(self._streams):
             if message.WhichOneof("kind") == "run":
-                message.run.proof = handshake.leader_proof(self._key)
+                message.run.proof = handshake.leader_signature(self._key)
             yield message
         while self._waits:
             request = await anext(request_iterator, None)
@@ -387,7 +387,7 @@ def signed(
         standby_nonce=new_nonce(),
     )
     return pb.ReplicateHello(
-        nonce=handshake.standby_nonce, proof=handshake.standby_proof(key) if key else b""
+        nonce=handshake.standby_nonce, proof=handshake.standby_signature(key) if key else b""
     )
 
 

@@ -19,7 +19,7 @@ FRAGMENT = 2
 
 def learner(name: str, *, local_step: int = 100, rate: float = 64.0, **more: object) -> Learner:
     return Learner(
-        learner_id=name, incarnation=LIFE, shard=0, heard_at=0.0, local_step=local_step,
+        learner_id=name, incarnation=LIFE, shard=0, last_seen_at=0.0, local_step=local_step,
         most_tokens_per_step=rate, step_s=0.1, reported_at=10.0, **more,  # type: ignore[arg-type]
     )  # fmt: skip
 

@@ -7,8 +7,8 @@ from itertools import product
 import pytest
 
 from synchronizer_server.core.election import (
+    AcquireLease,
     AskPeers,
-    Bid,
     Forget,
     Holder,
     Lead,
@@ -49,18 +49,18 @@ def leading(term: int = 3, at: float = 0.0) -> LeaseCore:
 def test_a_store_in_sync_bids_at_once_above_every_term_it_knows():
     core = make()
     assert core.tick(0.0) == [ReadLease()]
-    core.standing.position = (7, 120)
+    core.replica.position = (7, 120)
     core.hear(Holder(term=9, leader_id=OTHER))
     core.seen(seen(Holder(term=4, leader_id=OTHER), term=4, in_sync={"mine", "x"}), 0.0)
-    assert core.seen(seen(term=4, in_sync={"mine", "x"}), TIMEOUT_S) == [Bid(10)]
+    assert core.seen(seen(term=4, in_sync={"mine", "x"}), TIMEOUT_S) == [AcquireLease(10)]
 
 
 def test_a_term_that_began_in_our_empty_store_is_never_bid_for_again():
     core = make(num_peers=0)
-    core.standing.begun_term = 3
+    core.replica.begun_term = 3
     core.seen(seen(), 0.0)
     core.peers([], 0.0)
-    assert core.seen(seen(), TIMEOUT_S) == [Bid(4)]
+    assert core.seen(seen(), TIMEOUT_S) == [AcquireLease(4)]
     assert core.seen(seen(Holder(term=3, leader_id=ME), term=3), TIMEOUT_S) == []
 
 
@@ -84,7 +84,7 @@ def test_a_keeper_that_knows_nothing_is_given_one_whole_time_out():
     assert core.seen(seen(), 10.0) == [AskPeers()]
     core.peers([], 10.0)
     assert core.seen(seen(), 10.0 + TIMEOUT_S - 0.01) == []
-    assert core.seen(seen(), 10.0 + TIMEOUT_S) == [Bid(1)]
+    assert core.seen(seen(), 10.0 + TIMEOUT_S) == [AcquireLease(1)]
 
 
 def test_a_leader_that_tells_an_emptied_keeper_in_time_stays():
@@ -98,35 +98,35 @@ def test_a_leader_that_tells_an_emptied_keeper_in_time_stays():
 
 def test_on_an_emptied_keeper_the_one_with_more_rounds_goes_first():
     core = make()
-    core.standing.position = (2, 10)
+    core.replica.position = (2, 10)
     core.seen(seen(), 0.0)
     core.peers([Peer(position=(2, 11))], 0.0)
     assert core.seen(seen(), TIMEOUT_S) == [AskPeers()]
     core.peers([Peer(position=(2, 10))], TIMEOUT_S)
-    assert core.seen(seen(), TIMEOUT_S) == [Bid(3)]
+    assert core.seen(seen(), TIMEOUT_S) == [AcquireLease(3)]
 
 
 @pytest.mark.parametrize("answers", [False, True])
 def test_on_an_emptied_keeper_a_store_known_to_lack_rounds_waits_for_every_peer(answers: bool):
     core = make()
-    core.standing.in_sync = False
-    core.standing.position = (2, 10)
+    core.replica.in_sync = False
+    core.replica.position = (2, 10)
     core.seen(seen(), 0.0)
     core.peers([Peer(position=(2, 9))] if answers else [], 0.0)
-    expected = [Bid(3)] if answers else [AskPeers()]
+    expected = [AcquireLease(3)] if answers else [AskPeers()]
     assert core.seen(seen(), TIMEOUT_S) == expected
 
 
 def test_no_bid_while_the_leaders_records_still_come():
     core = make()
-    core.standing.leader_heard_at = 9.0
+    core.replica.leader_seen_at = 9.0
     assert core.seen(seen(term=1, in_sync={"mine"}), 10.0) == []
-    assert core.seen(seen(term=1, in_sync={"mine"}), 9.0 + TIMEOUT_S) == [Bid(2)]
+    assert core.seen(seen(term=1, in_sync={"mine"}), 9.0 + TIMEOUT_S) == [AcquireLease(2)]
 
 
 def test_a_bid_whose_answer_was_lost_is_found_granted_at_the_next_look():
     core = make()
-    assert core.seen(seen(term=1, in_sync={"mine"}), 0.0) == [Bid(2)]
+    assert core.seen(seen(term=1, in_sync={"mine"}), 0.0) == [AcquireLease(2)]
     core.unanswered(1.0)
     ours = Holder(term=2, leader_id=ME)
     assert core.seen(seen(ours, term=2, in_sync={"mine"}, at=1.5), 2.0) == [Lead(2)]
@@ -137,7 +137,7 @@ def test_a_bid_whose_answer_was_lost_is_found_granted_at_the_next_look():
 def test_a_bid_that_was_overtaken_is_not_led():
     core = make()
     core.seen(seen(term=1, in_sync={"mine"}), 0.0)
-    core.standing.position = (2, 50)
+    core.replica.position = (2, 50)
     ours = Holder(term=2, leader_id=ME)
     assert core.seen(seen(ours, term=2, in_sync={"mine"}), 1.0) == []
     assert core.role is Role.FOLLOWING
@@ -148,7 +148,7 @@ def test_a_term_that_was_given_up_is_not_led_again():
     assert core.step_down("the store failed") == [StepDown("the store failed")]
     ours = Holder(term=3, leader_id=ME)
     assert core.seen(seen(ours, term=3, in_sync={"mine"}), 1.0) == []
-    assert core.seen(seen(None, term=3, in_sync={"mine"}), 1.0 + TIMEOUT_S) == [Bid(4)]
+    assert core.seen(seen(None, term=3, in_sync={"mine"}), 1.0 + TIMEOUT_S) == [AcquireLease(4)]
 
 
 def test_a_renewal_prolongs_and_silence_of_the_keeper_ends_the_hold_but_not_the_lead():
@@ -197,10 +197,10 @@ def test_one_question_at_a_time_and_a_lost_one_is_asked_again():
 
 def test_a_process_that_may_not_lead_waits():
     core = make()
-    core.standing.may_lead = False
+    core.replica.may_lead = False
     assert core.seen(seen(term=1, in_sync={"mine"}), 0.0) == []
-    core.standing.may_lead = True
-    assert core.seen(seen(term=1, in_sync={"mine"}), 1.0) == [Bid(2)]
+    core.replica.may_lead = True
+    assert core.seen(seen(term=1, in_sync={"mine"}), 1.0) == [AcquireLease(2)]
 
 
 def test_a_standby_looks_again_when_the_lease_runs_out():
@@ -218,7 +218,7 @@ def test_two_leaders_of_one_term_end_in_a_higher_one():
     core = leading(term=3)
     effects = core.hear(Holder(term=3, leader_id=OTHER))
     assert [type(effect) for effect in effects] == [StepDown]
-    assert core.seen(seen(term=3, in_sync={"mine"}, at=1.0), 1.0) == [Bid(4)]
+    assert core.seen(seen(term=3, in_sync={"mine"}, at=1.0), 1.0) == [AcquireLease(4)]
 
 
 def test_who_was_granted_a_term_that_it_gave_up_follows_whoever_leads_it_now():
@@ -252,7 +252,9 @@ def test_a_leader_of_an_earlier_term_that_an_emptied_keeper_believes_is_told_not
     assert isinstance(effect, StepDown)
     core.seen(seen(earlier, term=2, in_sync={"other-store"}), 6.0)
     assert core.leader == earlier
-    assert core.seen(seen(None, term=2, in_sync={"mine"}), 9.0) == [Bid(4)], "no term is led twice"
+    assert core.seen(seen(None, term=2, in_sync={"mine"}), 9.0) == [AcquireLease(4)], (
+        "no term is led twice"
+    )
 
 
 def test_who_cannot_begin_lets_others_in_sync_go_first_for_one_time_out():
@@ -264,7 +266,7 @@ def test_who_cannot_begin_lets_others_in_sync_go_first_for_one_time_out():
     assert core.seen(view, 10.0 + TIMEOUT_S - 0.01) == []
     assert "lets another store in sync lead: DISK_FULL" in core.why_waiting
     assert core.wake_at() == 10.0 + TIMEOUT_S
-    assert core.seen(view, 10.0 + TIMEOUT_S) == [Bid(4)], "the others do not lead"
+    assert core.seen(view, 10.0 + TIMEOUT_S) == [AcquireLease(4)], "the others do not lead"
 
 
 def test_a_leader_that_is_started_again_lets_who_followed_it_go_first():
@@ -273,14 +275,14 @@ def test_a_leader_that_is_started_again_lets_who_followed_it_go_first():
     dead = Holder(term=3, leader_id=OTHER)
     view = seen(dead, term=3, in_sync={"mine", "other-store"})
     follower.seen(view, 0.0)
-    follower.standing.leader_heard_at = 10.0
+    follower.replica.leader_seen_at = 10.0
     restarted.seen(view, 11.0)
     free = seen(term=3, in_sync={"mine", "other-store"})
     at_end = 10.0 + TIMEOUT_S
     assert restarted.seen(free, at_end) == []
     assert "this process has just started" in restarted.why_waiting
-    assert follower.seen(free, at_end) == [Bid(4)]
-    assert restarted.seen(free, 11.0 + TIMEOUT_S) == [Bid(4)], "nobody followed"
+    assert follower.seen(free, at_end) == [AcquireLease(4)]
+    assert restarted.seen(free, 11.0 + TIMEOUT_S) == [AcquireLease(4)], "nobody followed"
 
 
 def first_bid_at(core: LeaseCore, lease_ends_at: float) -> float:
@@ -293,7 +295,7 @@ def first_bid_at(core: LeaseCore, lease_ends_at: float) -> float:
             holder=Holder(term=3, leader_id=OTHER) if left_s else None, term=3, asked_at=now,
             in_sync=frozenset({"mine", "other-store"}), remaining_s=left_s,
         )  # fmt: skip
-        if core.seen(view, now) == [Bid(4)]:
+        if core.seen(view, now) == [AcquireLease(4)]:
             return now
 
 
@@ -303,7 +305,7 @@ def test_who_followed_bids_first_whenever_the_leader_is_back(stream_stays_open: 
     died_at = 10.0
     for renewed_at, follows_from, tenths in product((9.0, 9.5, 9.9), (0.0, 9.9), range(1, 60)):
         follower, restarted = make(now=follows_from), make(now=died_at + tenths / 10)
-        follower.standing.leader_heard_at = died_at if stream_stays_open else None
+        follower.replica.leader_seen_at = died_at if stream_stays_open else None
         assert first_bid_at(follower, renewed_at + TIMEOUT_S) <= died_at + TIMEOUT_S
         assert first_bid_at(restarted, renewed_at + TIMEOUT_S) == died_at + tenths / 10 + TIMEOUT_S
 
@@ -312,7 +314,7 @@ def test_who_followed_bids_first_whenever_the_leader_is_back(stream_stays_open: 
 def test_who_cannot_begin_bids_again_where_nobody_else_could(num_peers: int, others: set[str]):
     core = make(num_peers=num_peers)
     core.stand_back("no room", 10.0)
-    assert core.seen(seen(term=3, in_sync={"mine", *others}), 10.0) == [Bid(4)]
+    assert core.seen(seen(term=3, in_sync={"mine", *others}), 10.0) == [AcquireLease(4)]
 
 
 def test_the_keeper_said_at_the_grant_whether_nobody_else_was_in_sync():
@@ -326,7 +328,7 @@ def test_the_keeper_said_at_the_grant_whether_nobody_else_was_in_sync():
 def test_a_keeper_that_names_a_store_without_the_run_alone_is_told_again_until_it_forgets():
     """Where the first word was lost nobody could ever lead: the others are not in sync."""
     core = leading(term=3)
-    core.standing.may_lead = False
+    core.replica.may_lead = False
     assert core.step_down("the store lost the run", forget=True) == [
         StepDown("the store lost the run")
     ]
@@ -343,12 +345,12 @@ def test_what_a_later_leader_told_the_keeper_is_not_forgotten():
     core = leading(term=3)
     core.step_down("the store lost the run", forget=True)
     assert core.seen(seen(Holder(term=4, leader_id=OTHER), term=4, in_sync={"x"}), 1.0) == []
-    core.standing.may_lead = False
+    core.replica.may_lead = False
     assert core.seen(seen(term=3, in_sync={"mine"}), 2.0) == [], "it is over"
 
 
 def test_a_lease_that_is_given_back_forgets_nothing():
     core = leading(term=3)
     core.step_down("the process stops")
-    core.standing.may_lead = False
+    core.replica.may_lead = False
     assert core.seen(seen(term=3, in_sync={"mine"}), 1.0) == []

@@ -8,13 +8,13 @@ from decoupled_diloco.errors import Reason
 from synchronizer_server.core.election import (
     SPREAD,
     TERM_GAP,
+    AcquireLease,
     AskPeers,
-    Bid,
     Holder,
-    KeepWord,
     Lead,
     LeaseCore,
     Peer,
+    PersistPromotion,
     ReadLease,
     RenewLease,
     Role,
@@ -29,12 +29,12 @@ WORD = 2 + TERM_GAP
 HUB_LEADS = Holder(term=2, leader_id=HUB, address="hub:1")
 
 
-def make(*, word_term: int = 0) -> LeaseCore:
+def make(*, forced_term: int = 0) -> LeaseCore:
     core = LeaseCore(
         store_id="mine", leader_id=ME, timeout_s=TIMEOUT_S, num_peers=1, now=0.0,
-        word_term=word_term,
+        forced_term=forced_term,
     )  # fmt: skip
-    core.standing.position = (2, 10)
+    core.replica.position = (2, 10)
     return core
 
 
@@ -46,21 +46,21 @@ def seen(holder: Holder | None = None, *, term: int, in_sync: set[str] | None = 
 def promoted(draw: int = 7) -> LeaseCore:
     core = make()
     core.hear(HUB_LEADS)
-    (keep,) = core.give_word(draw)
-    assert isinstance(keep, KeepWord)
-    assert core.word_kept(keep.term) == [Lead(keep.term)]
-    core.word_begun()
+    (keep,) = core.force_promotion(draw)
+    assert isinstance(keep, PersistPromotion)
+    assert core.on_promotion_persisted(keep.term) == [Lead(keep.term)]
+    core.on_promoted_term_begun()
     return core
 
 
 def test_a_word_begins_a_gap_above_every_term_known_and_leads_only_once_it_is_kept():
     core = make()
     core.hear(Holder(term=5, leader_id=HUB))
-    assert core.give_word(SPREAD - 1) == [KeepWord(5 + TERM_GAP + SPREAD - 1)]
+    assert core.force_promotion(SPREAD - 1) == [PersistPromotion(5 + TERM_GAP + SPREAD - 1)]
     assert core.role is Role.FOLLOWING
     assert not core.may_publish(1.0)
     assert core.seen(seen(term=5, in_sync={"mine"}), 1.0) == [], "no bid in between"
-    core.word_kept(5 + TERM_GAP + SPREAD - 1)
+    core.on_promotion_persisted(5 + TERM_GAP + SPREAD - 1)
     assert core.by_word
     assert core.may_publish(1000.0)
     assert not core.holds(1.0), "it is no lease"
@@ -83,9 +83,9 @@ def test_it_leads_on_while_the_keeper_is_silent_or_names_the_hub_and_tells_peers
 def test_the_word_is_over_once_the_keeper_grants_the_lease_and_that_is_kept():
     core = promoted()
     ours = Holder(term=core.term, leader_id=ME)
-    assert core.seen(seen(ours, term=core.term, in_sync={"mine"}), 9.0) == [KeepWord(0)]
+    assert core.seen(seen(ours, term=core.term, in_sync={"mine"}), 9.0) == [PersistPromotion(0)]
     assert core.by_word, "until it is kept, nobody else may get in sync"
-    assert core.word_kept(0) == []
+    assert core.on_promotion_persisted(0) == []
     assert not core.by_word
     assert core.holds(9.0)
     assert core.role is Role.LEADING
@@ -97,7 +97,7 @@ def test_a_claim_of_the_same_term_or_a_higher_one_ends_it(more: int):
     other = Holder(term=core.term + more, leader_id="elsewhere")
     down, keep = core.hear(other)
     assert isinstance(down, StepDown)
-    assert keep == KeepWord(0)
+    assert keep == PersistPromotion(0)
     assert core.role is Role.FOLLOWING
 
 
@@ -105,98 +105,98 @@ def test_a_keeper_that_knows_a_higher_term_ends_it():
     core = promoted()
     down, keep = core.seen(seen(term=core.term + 1, in_sync={"hub"}), 9.0)
     assert isinstance(down, StepDown)
-    assert keep == KeepWord(0)
+    assert keep == PersistPromotion(0)
 
 
 def test_a_claim_that_comes_while_it_is_being_kept_makes_it_void():
     core = make()
-    (keep,) = core.give_word(0)
-    assert isinstance(keep, KeepWord)
-    assert core.hear(Holder(term=keep.term, leader_id="elsewhere")) == [KeepWord(0)]
-    assert core.word_kept(keep.term) == []
+    (keep,) = core.force_promotion(0)
+    assert isinstance(keep, PersistPromotion)
+    assert core.hear(Holder(term=keep.term, leader_id="elsewhere")) == [PersistPromotion(0)]
+    assert core.on_promotion_persisted(keep.term) == []
     assert core.role is Role.FOLLOWING
 
 
 def test_the_next_process_on_the_store_leads_again_in_a_later_term_while_the_hub_is_away():
-    core = make(word_term=WORD)
-    core.standing.begun_term = WORD
-    assert core.unanswered(1.0) == [KeepWord(WORD + 1)]
-    assert core.word_kept(WORD + 1) == [Lead(WORD + 1)]
-    core = make(word_term=WORD)
-    assert core.seen(seen(HUB_LEADS, term=2, in_sync={"hub"}), 1.0) == [KeepWord(WORD + 1)]
+    core = make(forced_term=WORD)
+    core.replica.begun_term = WORD
+    assert core.unanswered(1.0) == [PersistPromotion(WORD + 1)]
+    assert core.on_promotion_persisted(WORD + 1) == [Lead(WORD + 1)]
+    core = make(forced_term=WORD)
+    assert core.seen(seen(HUB_LEADS, term=2, in_sync={"hub"}), 1.0) == [PersistPromotion(WORD + 1)]
 
 
 @pytest.mark.parametrize(
     "what", ["confirmed", "a later term in the keeper", "a later claim", "a later term followed"]
 )
 def test_the_next_process_is_led_by_no_word_that_is_over(what: str):
-    core = make(word_term=WORD)
+    core = make(forced_term=WORD)
     view = seen(term=2, in_sync={"hub"})
-    expected = [KeepWord(0)]
+    expected = [PersistPromotion(0)]
     if what == "confirmed":
         view = seen(term=WORD, in_sync={"mine"})
     elif what == "a later term in the keeper":
         view = seen(term=WORD + 1, in_sync={"hub"})
     elif what == "a later claim":
-        assert core.hear(Holder(term=WORD + 1, leader_id=HUB)) == [KeepWord(0)]
+        assert core.hear(Holder(term=WORD + 1, leader_id=HUB)) == [PersistPromotion(0)]
         expected = [AskPeers()]
     else:
-        core.standing.begun_term = WORD + 1
+        core.replica.begun_term = WORD + 1
     assert core.seen(view, 1.0) == expected
     assert core.role is Role.FOLLOWING
 
 
 def test_no_word_leads_over_a_store_without_a_cut_or_one_that_could_not_begin():
-    core = make(word_term=TERM_GAP)
-    core.standing.position = (0, 0)
+    core = make(forced_term=TERM_GAP)
+    core.replica.position = (0, 0)
     assert core.unanswered(1.0) == []
     assert "complete cut" in core.why_waiting
-    core.standing.position = (2, 10)
+    core.replica.position = (2, 10)
     core.stand_back("DISK_FULL", 1.0)
     assert core.unanswered(2.0) == []
     assert "DISK_FULL" in core.why_waiting
-    assert core.unanswered(1.0 + TIMEOUT_S) == [KeepWord(TERM_GAP + 1)]
+    assert core.unanswered(1.0 + TIMEOUT_S) == [PersistPromotion(TERM_GAP + 1)]
 
 
 def test_nobody_hears_of_a_term_before_our_store_has_begun_it():
     core = make()
-    (keep,) = core.give_word(0)
-    assert isinstance(keep, KeepWord)
-    core.word_kept(keep.term)
+    (keep,) = core.force_promotion(0)
+    assert isinstance(keep, PersistPromotion)
+    core.on_promotion_persisted(keep.term)
     assert core.by_word
-    assert not core.may_be_heard
+    assert not core.may_announce
     assert core.tick(0.0) == [ReadLease()], "a renewal would tell the keeper"
     core.seen(seen(HUB_LEADS, term=2, in_sync={"hub"}), 0.5)
-    core.word_begun()
-    assert core.may_be_heard
+    core.on_promoted_term_begun()
+    assert core.may_announce
     assert core.tick(core.wake_at()) == [RenewLease()]
 
 
 def test_a_term_that_could_not_begin_leaves_nothing():
     core = make()
     core.hear(HUB_LEADS)
-    (keep,) = core.give_word(0)
-    assert isinstance(keep, KeepWord)
-    core.word_kept(keep.term)
+    (keep,) = core.force_promotion(0)
+    assert isinstance(keep, PersistPromotion)
+    core.on_promotion_persisted(keep.term)
     core.step_down("DISK_FULL")
-    assert core.word.void() == [KeepWord(0)]
+    assert core.word.void() == [PersistPromotion(0)]
     core.seen(seen(HUB_LEADS, term=2, in_sync={"hub", "mine"}), 1.0)
     assert core.leader == HUB_LEADS
-    assert core.seen(seen(term=2, in_sync={"hub", "mine"}), 9.0) == [Bid(3)]
+    assert core.seen(seen(term=2, in_sync={"hub", "mine"}), 9.0) == [AcquireLease(3)]
 
 
 def test_a_word_that_cannot_be_kept_leaves_the_one_of_before():
-    core = make(word_term=WORD)
-    assert core.unanswered(1.0) == [KeepWord(WORD + 1)]
-    core.word_not_kept("no room")
-    assert core.unanswered(2.0) == [KeepWord(WORD + 1)], "tried again"
-    assert core.word_kept(WORD + 1) == [Lead(WORD + 1)]
+    core = make(forced_term=WORD)
+    assert core.unanswered(1.0) == [PersistPromotion(WORD + 1)]
+    core.on_promotion_not_persisted("no room")
+    assert core.unanswered(2.0) == [PersistPromotion(WORD + 1)], "tried again"
+    assert core.on_promotion_persisted(WORD + 1) == [Lead(WORD + 1)]
 
 
 def test_a_word_that_cannot_be_kept_is_not_led_by():
     core = make()
-    core.give_word(0)
-    assert core.word_not_kept("no room") == []
+    core.force_promotion(0)
+    assert core.on_promotion_not_persisted("no room") == []
     assert core.role is Role.FOLLOWING
     assert core.unanswered(1.0) == []
     assert not core.by_word
@@ -212,7 +212,7 @@ def test_who_was_in_sync_before_a_word_bids_no_more_but_asks_who_leads():
     core.peers([Peer(position=(WORD, 12), leads=leads)], 2.0)
     assert core.leader == leads
     told = seen(term=WORD, in_sync={"mine"})
-    assert core.seen(told, 9.0) == [Bid(WORD + 1)], "the keeper knows it, and us in sync"
+    assert core.seen(told, 9.0) == [AcquireLease(WORD + 1)], "the keeper knows it, and us in sync"
 
 
 def test_an_emptied_keeper_is_not_bid_for_where_a_word_was_heard_of_and_not_everybody_answers():
@@ -226,8 +226,8 @@ def test_an_emptied_keeper_is_not_bid_for_where_a_word_was_heard_of_and_not_ever
 def test_on_an_emptied_keeper_a_store_known_to_lack_rounds_asks_a_peer_that_leads_again():
     """It may have been cut off since its answer, and have merged more."""
     core = make()
-    core.standing.in_sync = False
-    core.standing.position = (WORD, 10)
+    core.replica.in_sync = False
+    core.replica.position = (WORD, 10)
     core.seen(seen(term=0), 0.0)
     leads = Holder(term=WORD, leader_id="promoted", address="far:1")
     core.peers([Peer(position=(WORD, 10), leads=leads)], 0.0)
@@ -236,7 +236,7 @@ def test_on_an_emptied_keeper_a_store_known_to_lack_rounds_asks_a_peer_that_lead
     core.peers([], TIMEOUT_S)
     assert core.seen(seen(term=0), TIMEOUT_S + 1.0) == [AskPeers()], "it cannot be asked"
     core.peers([Peer(position=(WORD, 10))], TIMEOUT_S + 1.0)
-    assert core.seen(seen(term=0), TIMEOUT_S + 2.0) == [Bid(WORD + 1)], (
+    assert core.seen(seen(term=0), TIMEOUT_S + 2.0) == [AcquireLease(WORD + 1)], (
         "it leads no more, and has no more"
     )
 
@@ -269,7 +269,7 @@ def test_a_word_is_refused_where_it_is_wrong_or_pointless(
 
 def test_a_word_is_refused_while_the_leader_is_heard_and_where_we_lead():
     core = make()
-    core.standing.leader_heard_at = 1.0
+    core.replica.leader_seen_at = 1.0
     for at, reason in ((4.9, Reason.HUB_ANSWERS), (5.0, None)):
         why = why_not(core, None, [], at, has_cut=True)
         assert (None if why is None else why[0]) == reason

@@ -35,7 +35,7 @@ def test_whatever_an_earlier_life_still_sends_changes_nothing():
     old = s.lives["a"]
     s.up("a")
     learner = s.core.state.roster.find("a")
-    before = (learner.local_step, learner.heard_at, learner.state)
+    before = (learner.local_step, learner.last_seen_at, learner.state)
     s.advance(0.05)
     for event in (
         ev.StepReported(learner_id="a", incarnation=old, local_step=99, num_steps=1, num_tokens=1),
@@ -47,7 +47,7 @@ def test_whatever_an_earlier_life_still_sends_changes_nothing():
         ev.LearnerJoined(learner_id="a", incarnation=s.lives["a"], shard=0),
     ):
         assert s.feed(event) == []
-        assert (learner.local_step, learner.heard_at, learner.state) == before
+        assert (learner.local_step, learner.last_seen_at, learner.state) == before
         assert s.core.state.roster.find("a") is learner
 
 

@@ -132,4 +132,4 @@ def test_a_report_that_cannot_be_or_is_old_is_a_sign_of_life_and_no_more(local_s
         num_tokens=10,
     )  # fmt: skip
     assert not roster.reported(learner, event, 9.0)
-    assert (learner.local_step, learner.heard_at) == (5, 9.0)
+    assert (learner.local_step, learner.last_seen_at) == (5, 9.0)

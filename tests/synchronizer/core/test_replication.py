@@ -5,9 +5,9 @@ from __future__ import annotations
 from synchronizer_server.core.replication import (
     Effect,
     Hold,
+    NotifyStandby,
     Release,
     ReplicationCore,
-    TellStandby,
     WriteInSync,
 )
 
@@ -44,7 +44,7 @@ def backed(mode: str = "one") -> ReplicationCore:
     core.connected(S, lease_held=True, now=0.0)
     assert writes(core.acked(S, 10, lease_held=True, now=0.0)) == [{ME, S}]
     effects = core.written({ME, S}, True, lease_held=True, now=0.0)
-    assert TellStandby(S, True) in effects
+    assert NotifyStandby(S, True) in effects
     return core
 
 
@@ -144,21 +144,21 @@ def test_off_publishes_at_once_and_counts_what_a_take_over_would_lose():
 
 def test_what_was_read_before_it_was_written_never_makes_a_store_forgotten():
     core = backed()
-    core.keeper_said({ME})
+    core.on_stored_in_sync({ME})
     assert core.may_be_in_sync == {S}
     assert writes(core.advance(lease_held=True, now=1.0)) == [{ME, S}]
 
 
 def test_an_emptied_keeper_is_told_again():
     core = backed()
-    core.keeper_said(None)
+    core.on_stored_in_sync(None)
     assert writes(core.advance(lease_held=True, now=1.0)) == [{ME, S}]
 
 
 def test_numbers_of_writes_go_up():
     core = backed()
     first = core._revision
-    core.keeper_said(None)
+    core.on_stored_in_sync(None)
     (write,) = [e for e in core.advance(lease_held=True, now=1.0) if isinstance(e, WriteInSync)]
     assert write.revision > first
 
@@ -177,7 +177,7 @@ def test_a_standby_that_comes_back_must_catch_up_first():
     core.persisted(11, lease_held=True, now=1.0)
     effects = core.connected(S, lease_held=True, now=2.0)
     assert writes(effects) == []
-    assert TellStandby(S, False) in effects
+    assert NotifyStandby(S, False) in effects
     assert writes(core.acked(S, 11, lease_held=True, now=2.5)) == [{ME, S}]
 
 
@@ -196,7 +196,7 @@ def test_standbys_that_come_and_never_return_are_forgotten():
 def test_the_keeper_is_told_nothing_before_the_store_has_begun_the_term():
     """Whoever was in sync before may lead where our store cannot begin."""
     core = make()
-    core.keeper_said({ME, S})
+    core.on_stored_in_sync({ME, S})
     assert core.advance(lease_held=True, now=0.0) == []
     assert core.may_be_in_sync == {S}, "the keeper names it still"
     assert not core.begun
@@ -204,7 +204,7 @@ def test_the_keeper_is_told_nothing_before_the_store_has_begun_the_term():
 
 def test_a_term_is_served_once_the_keeper_has_confirmed_a_list_of_it():
     core = make()
-    core.keeper_said({ME, S})
+    core.on_stored_in_sync({ME, S})
     (write,) = core.begin(lease_held=True, now=0.0)
     assert write == WriteInSync(frozenset({ME}), 1)
     assert core.is_writing
@@ -217,7 +217,7 @@ def test_a_term_is_served_once_the_keeper_has_confirmed_a_list_of_it():
     core.written({ME}, True, lease_held=False, now=100.0)
     assert core.begun, "with the lease or without: nobody else may take over"
     assert core.may_be_in_sync == set()
-    core.keeper_said(None)
+    core.on_stored_in_sync(None)
     core.advance(lease_held=True, now=101.0)
     assert core.begun, "what is seen already stays so"
 

@@ -9,7 +9,7 @@ import torch
 
 from decoupled_diloco.codecs import get_codec
 from decoupled_diloco.values.versions import Version
-from synchronizer_server.fragments.updates import UpdateBook, make_update
+from synchronizer_server.fragments.updates import UpdateHistory, make_update
 from synchronizer_server.merge.fragment_state import vector_digest
 
 NUM_ELEMENTS = 64
@@ -21,7 +21,7 @@ class Book:
     def __init__(self, num_retained: int = 4) -> None:
         self.copy = torch.arange(NUM_ELEMENTS, dtype=torch.float32)
         self.versions = [Version(1, 0, vector_digest(self.copy))]
-        self.book = UpdateBook(num_retained)
+        self.book = UpdateHistory(num_retained)
         self.book.start(self.versions, [self.copy])
 
     def publish(self, delta: float) -> Version:

@@ -120,7 +120,7 @@ def test_a_process_that_follows_tells_term_step_and_why_it_waits():
         record_term=7,
         waits=[admin_pb2.Wait(subject="leadership", reason="following", detail="x leads")],
     )
-    values = scraped(Metrics(Source(status=lambda: status, keeper_answers=lambda: False)))
+    values = scraped(Metrics(Source(status=lambda: status, lease_store_answers=lambda: False)))
     wait = frozenset({("subject", "leadership"), ("reason", "following")})
     assert values["diloco_leader", frozenset()] == 0
     assert values["diloco_term", frozenset()] == 7
@@ -259,7 +259,7 @@ async def test_a_learner_that_left_or_was_silent_for_long_is_exported_no_more():
             learner_id="b", incarnation=roster.find("b").incarnation, reason="done"
         )
         fleet.engine.handle(goodbye)
-        roster.find("c").heard_at -= metric_table.FORGOTTEN_S + 1
+        roster.find("c").last_seen_at -= metric_table.FORGOTTEN_S + 1
         roster.move(roster.find("c"), LearnerState.GONE)
         scrape = Scrape(fleet)
         assert set().union(*(scrape.labels(x, "learner") for x in per_learner)) == {"a"}

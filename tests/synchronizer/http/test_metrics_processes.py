@@ -8,9 +8,9 @@ from decoupled_diloco.v1 import admin_pb2 as pb
 from synchronizer_server.http.metrics import Metrics, source_of
 from tests.support.synchronizer.fake_learner import serving, until
 from tests.synchronizer.http.test_metrics import Scrape, Values, scraped
-from tests.synchronizer.node.test_new_term import DeafLease, Keeper, keeper
+from tests.synchronizer.node.test_new_term import DeafLease, LeaseStoreFixture, lease_store
 
-__all__ = ["keeper"]
+__all__ = ["lease_store"]
 
 pytestmark = pytest.mark.asyncio
 
@@ -22,14 +22,14 @@ def shown(process) -> Values:
 
 
 async def test_who_leads_and_who_follows_say_so_and_a_take_over_turns_it_round(
-    keeper: Keeper,
+    lease_store: LeaseStoreFixture,
 ) -> None:
-    first, _ = keeper.process("first")
-    second, _ = keeper.process("second")
-    keeper.names(first)
-    keeper.start(first)
+    first, _ = lease_store.process("first")
+    second, _ = lease_store.process("second")
+    lease_store.names(first)
+    lease_store.start(first)
     await until(lambda: first.leads)
-    keeper.start(second)
+    lease_store.start(second)
     await until(lambda: shown(second)["diloco_term", ALONE] == 5)
     leading, following = shown(first), shown(second)
     assert leading["diloco_leader", ALONE] == 1
@@ -47,10 +47,12 @@ async def test_who_leads_and_who_follows_say_so_and_a_take_over_turns_it_round(
     assert shown(first)["diloco_run_state", frozenset({("state", "starting")})] == 0
 
 
-async def test_a_keeper_that_does_not_answer_is_shown_by_who_follows_too(keeper: Keeper) -> None:
-    process, lease = keeper.process("deaf", lease=DeafLease)
-    keeper.names()
-    keeper.start(process)
+async def test_a_keeper_that_does_not_answer_is_shown_by_who_follows_too(
+    lease_store: LeaseStoreFixture,
+) -> None:
+    process, lease = lease_store.process("deaf", lease=DeafLease)
+    lease_store.names()
+    lease_store.start(process)
     await until(lambda: shown(process)["diloco_lease_keeper_up", ALONE] == 1)
 
     async def silent() -> object:

@@ -35,7 +35,7 @@ async def test_redis_is_shown_without_its_password(
 ) -> None:
     redis = RedisClient("redis://:secret@localhost:7001", "run")
     redis.trouble = trouble
-    source = Source(keeper_answers=lambda: answers)
+    source = Source(lease_store_answers=lambda: answers)
     async with looking_at(sources_of(source, History(), tmp_path, redis=redis)) as viewer:
         facts = await viewer.facts()
     assert facts["redis"] == {"address": "localhost:7001", "state": state, "detail": detail}
@@ -58,8 +58,8 @@ async def test_page_and_metrics_say_the_same_of_what_fails(
     redis = RedisClient("localhost:7001", "run")
     redis.trouble = ""
     async with shown(tmp_path, more={"redis": redis}) as (fleet, viewer):
-        vitals = fleet.engine.vitals
-        vitals.store_failure, vitals.membership_failure = store, membership
+        timings = fleet.engine.timings
+        timings.store_failure, timings.membership_failure = store, membership
         facts = await viewer.facts()
         _, text = await viewer.get("metrics")
     await redis.aclose()
@@ -75,7 +75,7 @@ async def test_page_and_metrics_say_the_same_of_the_last_round(tmp_path: Path) -
         (a,) = await fleet.seeded("a")
         await a.turn()
         await fleet.committed_is(1)
-        fleet.engine.vitals.published_at -= 500.0
+        fleet.engine.timings.published_at -= 500.0
         facts = await viewer.facts_when(lambda x: x["published_s"] is not None)
         _, text = await viewer.get("metrics")
     assert 500.0 <= facts["published_s"] <= value(text, "diloco_round_age_seconds")
@@ -91,14 +91,14 @@ async def test_who_follows_claims_nothing_of_a_store_that_it_led_with(tmp_path: 
 
 
 async def test_a_standby_is_ready_while_it_may_take_over(tmp_path: Path) -> None:
-    async with keeping(tmp_path) as keeper:
-        first, second = (keeper.process(name)[0] for name in ("first", "second"))
-        keeper.names(first)
+    async with keeping(tmp_path) as lease_store:
+        first, second = (lease_store.process(name)[0] for name in ("first", "second"))
+        lease_store.names(first)
         assert first.node.why_not_ready(), "before it has begun"
-        keeper.start(first)
+        lease_store.start(first)
         await until(lambda: first.leads)
         assert first.node.why_not_ready() == ""
-        keeper.start(second)
+        lease_store.start(second)
         await until(lambda: "first leads" in second.node.why_not_ready())
         copy = second.node._copy
         assert copy is not None
@@ -110,15 +110,15 @@ async def test_a_standby_is_ready_while_it_may_take_over(tmp_path: Path) -> None
 
 
 async def test_a_process_that_ends_says_what_it_did_up_to_the_end(tmp_path: Path) -> None:
-    async with keeping(tmp_path) as keeper:
-        process, _ = keeper.process("alone")
-        keeper.names(process)
-        keeper.start(process)
+    async with keeping(tmp_path) as lease_store:
+        process, _ = lease_store.process("alone")
+        lease_store.names(process)
+        lease_store.start(process)
         await until(lambda: process.leads)
         async with shown_process(process, tmp_path) as viewer:
             assert (await viewer.facts())["store"]["state"] == "working"
             process.stopping.set()
-            await asyncio.wait(keeper.tasks)
+            await asyncio.wait(lease_store.tasks)
             facts = await viewer.facts_when(lambda x: x["status"]["state"] == "draining")
             assert facts["store"]["state"] == "working"
             async with asyncio.timeout(PATIENCE_S):

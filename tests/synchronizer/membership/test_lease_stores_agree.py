@@ -14,13 +14,13 @@ from hypothesis import strategies as st
 from decoupled_diloco.errors import DilocoError
 from decoupled_diloco.values.versions import Incarnation
 from synchronizer_server.membership import (
-    LeaseKeeper,
+    LeaseStore,
     LeaseView,
     Member,
     Membership,
 )
 from tests.support.synchronizer.lease_stores import (
-    Keeper,
+    LeaseStoreFixture,
     MemoryKeeper,
     RedisKeeper,
     claim_of,
@@ -56,22 +56,24 @@ def redis_server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RedisServ
         yield server
 
 
-async def do(keeper: Keeper, lease: LeaseKeeper, members: Membership, step: tuple[Any, ...]) -> Any:
+async def do(
+    lease_store: LeaseStoreFixture, lease: LeaseStore, members: Membership, step: tuple[Any, ...]
+) -> Any:
     match step:
         case ("acquire", term, name, standby_id):
-            return await take(lease, claim_of(keeper, term, name), standby_id=standby_id)
+            return await take(lease, claim_of(lease_store, term, name), standby_id=standby_id)
         case ("renew", term, name, in_sync, revision):
-            claim = claim_of(keeper, term, name)
+            claim = claim_of(lease_store, term, name)
             return await prolong(lease, claim, in_sync=in_sync, revision=revision)
         case ("set_in_sync", term, name, ids, revision):
-            claim = claim_of(keeper, term, name)
+            claim = claim_of(lease_store, term, name)
             return await lease.set_in_sync(claim, ids, revision=revision)
         case ("release", term, name):
-            return await lease.release(claim_of(keeper, term, name))
+            return await lease.release(claim_of(lease_store, term, name))
         case ("run_out",):
-            return keeper.run_out()
+            return lease_store.run_out()
         case ("empty",):
-            return keeper.empty()
+            return lease_store.empty()
         case ("grant", name, proposed):
             return await members.grant_incarnation(name, proposed)
         case ("heartbeat", term, batch):
@@ -97,12 +99,12 @@ def timeless(answer: Any) -> Any:
     return answer
 
 
-async def answers(keeper: Keeper, script: list[tuple[Any, ...]]) -> list[Any]:
-    lease, members = keeper.lease(), keeper.membership()
+async def answers(lease_store: LeaseStoreFixture, script: list[tuple[Any, ...]]) -> list[Any]:
+    lease, members = lease_store.lease(), lease_store.membership()
     result = []
     for step in script:
         try:
-            answer = timeless(await do(keeper, lease, members, step))
+            answer = timeless(await do(lease_store, lease, members, step))
         except DilocoError as error:
             answer = (error.reason, error.message)
         roll = await members.read_back()
@@ -134,14 +136,14 @@ def test_a_term_is_taken_once_and_never_goes_back(script: list[Any]) -> None:
     """Without emptying: the keeper's term only rises, and no term ever has two holders."""
 
     async def run() -> None:
-        keeper = MemoryKeeper()
-        lease, members = keeper.lease(), keeper.membership()
+        lease_store = MemoryKeeper()
+        lease, members = lease_store.lease(), lease_store.membership()
         highest, holders = 0, dict[int, str]()
         for step in script:
             if step[0] in ("empty", "renew"):
                 continue
             try:
-                await do(keeper, lease, members, step)
+                await do(lease_store, lease, members, step)
             except DilocoError:
                 continue
             view = await lease.read()

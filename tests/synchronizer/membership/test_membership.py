@@ -13,7 +13,7 @@ from decoupled_diloco.values.versions import Incarnation
 from synchronizer_server.membership import Membership, MemoryMembership, Roll
 from synchronizer_server.membership.redis_client import MAX_TERM
 from tests.support.synchronizer.lease_stores import (
-    Keeper,
+    LeaseStoreFixture,
     claim_of,
     keeper_in,
     prolong,
@@ -32,7 +32,7 @@ def redis_server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RedisServ
 
 
 @pytest_asyncio.fixture(params=["memory", pytest.param("redis", marks=pytest.mark.redis)])
-async def keeper(request: pytest.FixtureRequest) -> AsyncIterator[Keeper]:
+async def lease_store(request: pytest.FixtureRequest) -> AsyncIterator[LeaseStoreFixture]:
     is_memory = request.param == "memory"
     server = None if is_memory else request.getfixturevalue("redis_server")
     async with keeper_in(server) as made:
@@ -40,8 +40,8 @@ async def keeper(request: pytest.FixtureRequest) -> AsyncIterator[Keeper]:
 
 
 @pytest.fixture
-def membership(keeper: Keeper) -> Membership:
-    return keeper.membership()
+def membership(lease_store: LeaseStoreFixture) -> Membership:
+    return lease_store.membership()
 
 
 async def alive(membership: Membership) -> dict[str, Incarnation]:
@@ -118,10 +118,10 @@ async def test_a_grant_carried_out_before_the_heartbeat_of_it_is_the_same_life(
 
 @pytest.mark.asyncio
 async def test_a_grant_carried_out_after_a_take_over_is_refused(
-    keeper: Keeper, membership: Membership
+    lease_store: LeaseStoreFixture, membership: Membership
 ) -> None:
     await membership.heartbeat({"a": ONE}, 1)
-    await take(keeper.lease(), claim_of(keeper, 2))
+    await take(lease_store.lease(), claim_of(lease_store, 2))
     with pytest.raises(DilocoError) as caught:
         await membership.grant_incarnation("a", Incarnation(1, 2))
     assert caught.value.reason is Reason.STALE_TERM
@@ -130,11 +130,11 @@ async def test_a_grant_carried_out_after_a_take_over_is_refused(
 
 @pytest.mark.asyncio
 async def test_a_late_grant_in_an_emptied_keeper_is_overtaken_by_the_next_heartbeat(
-    keeper: Keeper, membership: Membership
+    lease_store: LeaseStoreFixture, membership: Membership
 ) -> None:
     granted = Incarnation(2, 3)
     await enter(membership, granted)
-    keeper.empty()
+    lease_store.empty()
     await enter(membership, Incarnation(1, 2))  # of the leader before, late
     await membership.heartbeat({"a": granted}, 2)
     assert await alive(membership) == {"a": granted}
@@ -279,7 +279,7 @@ async def test_a_large_batch_with_odd_names_comes_back_whole(membership: Members
 
 @pytest.mark.asyncio
 async def test_a_take_over_reads_members_quorum_and_seed_back_in_one_piece(
-    membership: Membership, keeper: Keeper
+    membership: Membership, lease_store: LeaseStoreFixture
 ) -> None:
     await membership.heartbeat({"z": Incarnation(2, 7)}, 2)
     await until(lambda: are_silent(membership, "z"))
@@ -287,7 +287,7 @@ async def test_a_take_over_reads_members_quorum_and_seed_back_in_one_piece(
     await enter(membership, granted)
     await enter(membership, granted, learner_id="left")
     assert await membership.remove("left", Incarnation(2, 1), 2)
-    roll = await keeper.membership().read_back()
+    roll = await lease_store.membership().read_back()
     assert [(x.learner_id, x.incarnation) for x in roll.members] == [
         ("z", Incarnation(2, 7)),
         ("a", granted),
@@ -295,9 +295,9 @@ async def test_a_take_over_reads_members_quorum_and_seed_back_in_one_piece(
     assert roll.members[0].age_s > 0.02
     assert (roll.quorum, roll.seeded) == (None, False)
     await membership.set_quorum(5, 2)
-    assert not (await keeper.membership().read_back()).seeded
+    assert not (await lease_store.membership().read_back()).seeded
     await membership.mark_seeded(2)
-    roll = await keeper.membership().read_back()
+    roll = await lease_store.membership().read_back()
     assert (roll.quorum, roll.seeded) == (5, True)
 
 
@@ -320,18 +320,18 @@ async def state_of(membership: Membership) -> tuple[dict[str, Incarnation], int 
 @every_write
 @pytest.mark.asyncio
 async def test_a_writer_whose_term_is_over_writes_nothing_and_hears_why(
-    keeper: Keeper,
+    lease_store: LeaseStoreFixture,
     membership: Membership,
     write: Callable[[Membership, int], Awaitable[object]],
 ) -> None:
     await membership.heartbeat({"a": ONE}, 1)
-    await take(keeper.lease(), claim_of(keeper, 5))
+    await take(lease_store.lease(), claim_of(lease_store, 5))
     before = await state_of(membership)
     with pytest.raises(DilocoError, match=r"term 4.*knows term 5.*term 4 is over") as caught:
         await write(membership, 4)
     assert caught.value.reason is Reason.STALE_TERM
     assert await state_of(membership) == before
-    keeper.run_out()
+    lease_store.run_out()
     with pytest.raises(DilocoError):  # the lease ran out, the term did not
         await write(membership, 4)
 
@@ -340,15 +340,15 @@ async def test_a_writer_whose_term_is_over_writes_nothing_and_hears_why(
 @pytest.mark.parametrize("how", ["same term", "higher term", "no lease", "emptied"])
 @pytest.mark.asyncio
 async def test_a_writer_of_the_term_and_everybody_where_no_term_is_known_may_write(
-    keeper: Keeper,
+    lease_store: LeaseStoreFixture,
     membership: Membership,
     write: Callable[[Membership, int], Awaitable[object]],
     how: str,
 ) -> None:
     if how != "no lease":
-        await take(keeper.lease(), claim_of(keeper, 5))
+        await take(lease_store.lease(), claim_of(lease_store, 5))
     if how == "emptied":
-        keeper.empty()
+        lease_store.empty()
     term = {"same term": 5, "higher term": 6}.get(how, 4)
     await membership.heartbeat({"a": ONE}, term)
     before = await state_of(membership)
@@ -358,9 +358,9 @@ async def test_a_writer_of_the_term_and_everybody_where_no_term_is_known_may_wri
 
 @pytest.mark.asyncio
 async def test_terms_up_to_the_largest_exact_number_are_compared_exactly(
-    keeper: Keeper, membership: Membership
+    lease_store: LeaseStoreFixture, membership: Membership
 ) -> None:
-    await take(keeper.lease(), claim_of(keeper, MAX_TERM))
+    await take(lease_store.lease(), claim_of(lease_store, MAX_TERM))
     await membership.heartbeat({"a": ONE}, MAX_TERM)
     with pytest.raises(DilocoError) as caught:
         await membership.heartbeat({"a": ONE}, MAX_TERM - 1)
@@ -369,15 +369,15 @@ async def test_terms_up_to_the_largest_exact_number_are_compared_exactly(
 
 @pytest.mark.asyncio
 async def test_an_emptied_keeper_is_filled_by_the_next_heartbeat(
-    keeper: Keeper, membership: Membership
+    lease_store: LeaseStoreFixture, membership: Membership
 ) -> None:
-    claim = claim_of(keeper, 3)
-    await take(keeper.lease(), claim)
+    claim = claim_of(lease_store, 3)
+    await take(lease_store.lease(), claim)
     batch = {"a": Incarnation(2, 5), "b": Incarnation(3, 1)}
     await membership.heartbeat(batch, 3)
-    keeper.empty()
+    lease_store.empty()
     assert await alive(membership) == {}
-    await prolong(keeper.lease(), claim)
+    await prolong(lease_store.lease(), claim)
     with pytest.raises(DilocoError):
         await membership.heartbeat({"a": Incarnation(2, 4)}, 2)
     await membership.heartbeat(batch, 3)

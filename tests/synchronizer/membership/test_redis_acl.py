@@ -53,8 +53,8 @@ async def test_it_may_do_all_that_membership_and_lease_ask_for(
         f"redis://synchronizer@{redis.address}", "run", files=files(tmp_path), timeout_s=30.0
     )
     membership, lease = RedisMembership(client), RedisLease(client)
-    keeper = RedisKeeper(redis.address, run_id="run")
-    claim = claim_of(keeper, 1)
+    lease_store = RedisKeeper(redis.address, run_id="run")
+    claim = claim_of(lease_store, 1)
     assert (await take(lease, claim)).holder == claim
     assert (await prolong(lease, claim)).holder == claim
     assert await lease.set_in_sync(claim, {"a"}, revision=1)

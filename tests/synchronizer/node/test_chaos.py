@@ -157,7 +157,7 @@ async def test_chaos_harms_nobody_and_leaves_nothing_behind(seed: int) -> None:
                 learner.hang_up()
         assert all(t.cancelled() for t in tasks), [t for t in tasks if not t.cancelled()]
         assert num_accepted > 0
-        await until(lambda: not list(fleet.engine.tickets))
+        await until(lambda: not list(fleet.engine.pending_pushes))
         await until(lambda: set(fleet.engine.streams) == {"good"})
         await until(watcher.follows)
         assert watcher.error is None

@@ -25,7 +25,7 @@ def contender(server: MemoryLeaseServer) -> Leadership:
         run_id="run", leader_id="a", store_id="store-a", address="a:1", key=KEY,
         timeout_s=TIMEOUT_S, num_peers=0,
     )  # fmt: skip
-    return Leadership(bidder, keeper=MemoryLease(server), ask_peers=nobody, clock=server.clock)
+    return Leadership(bidder, lease_store=MemoryLease(server), ask_peers=nobody, clock=server.clock)
 
 
 @pytest.mark.asyncio

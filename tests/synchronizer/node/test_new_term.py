@@ -12,7 +12,7 @@ from decoupled_diloco.errors import DilocoError, Reason
 from synchronizer_server.membership import MemoryLease
 from synchronizer_server.store.memory import MemoryStore
 from tests.support.synchronizer.fake_learner import until
-from tests.support.synchronizer.node_kit import Keeper, keeping
+from tests.support.synchronizer.node_kit import LeaseStoreFixture, keeping
 
 
 class FullDisk(MemoryStore):
@@ -43,7 +43,7 @@ class DeafLease(MemoryLease):
 
 
 @pytest_asyncio.fixture
-async def keeper(tmp_path: Path) -> AsyncIterator[Keeper]:
+async def lease_store(tmp_path: Path) -> AsyncIterator[LeaseStoreFixture]:
     async with keeping(tmp_path) as made:
         yield made
 
@@ -52,72 +52,76 @@ pytestmark = pytest.mark.asyncio
 
 
 async def test_who_has_no_room_to_begin_gives_the_lease_back_and_another_one_leads(
-    keeper: Keeper,
+    lease_store: LeaseStoreFixture,
 ) -> None:
     store = FullDisk()
-    full, _ = keeper.process("full", store=store)
-    other, _ = keeper.process("other")
-    keeper.names(full, other)
-    keeper.start(full)
+    full, _ = lease_store.process("full", store=store)
+    other, _ = lease_store.process("other")
+    lease_store.names(full, other)
+    lease_store.start(full)
     await until(lambda: "lets another store in sync lead: DISK_FULL" in full.waits[1])
-    assert keeper.server.in_sync == {full.identity.store_id, other.identity.store_id}
-    assert keeper.server.lease is None
-    keeper.start(other)
+    assert lease_store.server.in_sync == {full.identity.store_id, other.identity.store_id}
+    assert lease_store.server.lease is None
+    lease_store.start(other)
     await until(lambda: other.leads)
-    assert keeper.server.in_sync == {other.identity.store_id}
+    assert lease_store.server.in_sync == {other.identity.store_id}
     assert not full.leads
 
 
-async def test_who_alone_is_in_sync_begins_as_soon_as_there_is_room(keeper: Keeper) -> None:
+async def test_who_alone_is_in_sync_begins_as_soon_as_there_is_room(
+    lease_store: LeaseStoreFixture,
+) -> None:
     store = FullDisk()
-    alone, _ = keeper.process("alone", store=store)
-    keeper.names(alone)
-    keeper.start(alone)
-    await until(lambda: keeper.server.term > 4)
+    alone, _ = lease_store.process("alone", store=store)
+    lease_store.names(alone)
+    lease_store.start(alone)
+    await until(lambda: lease_store.server.term > 4)
     store.full = False
     await until(lambda: alone.leads)
-    assert keeper.server.in_sync == {alone.identity.store_id}
+    assert lease_store.server.in_sync == {alone.identity.store_id}
 
 
 async def test_a_term_is_served_once_the_keeper_was_told_and_the_wait_says_so(
-    keeper: Keeper,
+    lease_store: LeaseStoreFixture,
 ) -> None:
-    waiting, lease = keeper.process("waiting", lease=DeafLease)
-    other, _ = keeper.process("other")
-    keeper.names(waiting, other)
-    keeper.start(waiting)
+    waiting, lease = lease_store.process("waiting", lease=DeafLease)
+    other, _ = lease_store.process("other")
+    lease_store.names(waiting, other)
+    lease_store.start(waiting)
     await until(
         lambda: waiting.waits[0] == "beginning" and "confirms who is in sync" in waiting.waits[1]
     )
     assert not waiting.leads
-    assert keeper.server.in_sync == {waiting.identity.store_id, other.identity.store_id}
+    assert lease_store.server.in_sync == {waiting.identity.store_id, other.identity.store_id}
     lease.deaf = False  # type: ignore[attr-defined]
     await until(lambda: waiting.leads)
-    assert keeper.server.in_sync == {waiting.identity.store_id}
+    assert lease_store.server.in_sync == {waiting.identity.store_id}
 
 
 async def test_a_process_that_loses_the_keeper_before_it_has_begun_makes_way(
-    keeper: Keeper,
+    lease_store: LeaseStoreFixture,
 ) -> None:
-    cut_off, lease = keeper.process("cut-off", lease=DeafLease)
+    cut_off, lease = lease_store.process("cut-off", lease=DeafLease)
     lease.deaf = "altogether"  # type: ignore[attr-defined]
-    other, _ = keeper.process("other")
-    keeper.names(cut_off, other)
-    keeper.start(cut_off)
-    await until(lambda: keeper.server.term > 4)
-    keeper.start(other)
+    other, _ = lease_store.process("other")
+    lease_store.names(cut_off, other)
+    lease_store.start(cut_off)
+    await until(lambda: lease_store.server.term > 4)
+    lease_store.start(other)
     await until(lambda: other.leads)
     assert not cut_off.leads
-    assert keeper.server.in_sync == {other.identity.store_id}
+    assert lease_store.server.in_sync == {other.identity.store_id}
 
 
-async def test_who_is_told_to_stop_while_the_keeper_is_deaf_ends_at_once(keeper: Keeper) -> None:
-    waiting, lease = keeper.process("waiting", lease=DeafLease)
-    keeper.names(waiting)
-    keeper.start(waiting)
+async def test_who_is_told_to_stop_while_the_keeper_is_deaf_ends_at_once(
+    lease_store: LeaseStoreFixture,
+) -> None:
+    waiting, lease = lease_store.process("waiting", lease=DeafLease)
+    lease_store.names(waiting)
+    lease_store.start(waiting)
     await until(lambda: waiting.waits[0] == "beginning")
     waiting.stopping.set()
-    await until(keeper.tasks[0].done)
+    await until(lease_store.tasks[0].done)
     assert lease.deaf  # type: ignore[attr-defined]
     assert not waiting.leads
-    assert keeper.server.lease is None, "another one need not wait until it has run out"
+    assert lease_store.server.lease is None, "another one need not wait until it has run out"

@@ -20,7 +20,7 @@ from synchronizer_server.node import promotion
 from synchronizer_server.service.switchboard import Switchboard, SwitchedAdmin
 from synchronizer_server.store.memory import MemoryStore
 from tests.support.synchronizer.fake_learner import until
-from tests.support.synchronizer.node_kit import KEY, Keeper, Process, keeping
+from tests.support.synchronizer.node_kit import KEY, LeaseStoreFixture, Process, keeping
 from tests.support.synchronizer.replication_kit import SETTINGS, Lineage, store_with
 
 RUN = dataclasses.replace(SETTINGS, lease_timeout_s=0.4, replication="one")
@@ -74,7 +74,7 @@ class Disk(MemoryStore):
 
 
 @pytest_asyncio.fixture
-async def keeper(tmp_path: Path) -> AsyncIterator[Keeper]:
+async def lease_store(tmp_path: Path) -> AsyncIterator[LeaseStoreFixture]:
     async with keeping(tmp_path) as made:
         yield made
 
@@ -82,10 +82,10 @@ async def keeper(tmp_path: Path) -> AsyncIterator[Keeper]:
 pytestmark = pytest.mark.asyncio
 
 
-def standby(keeper: Keeper, store: MemoryStore) -> Process:
+def standby(lease_store: LeaseStoreFixture, store: MemoryStore) -> Process:
     """One whose store holds rounds of a hub that it cannot reach."""
-    process, _ = keeper.process("far", lease=SilentLease, store=store, run=RUN)
-    keeper.start(process)
+    process, _ = lease_store.process("far", lease=SilentLease, store=store, run=RUN)
+    lease_store.start(process)
     return process
 
 
@@ -110,11 +110,11 @@ async def refused(process: Process, name: str = "b", **changes: Any) -> Reason:
 
 
 async def test_it_leads_from_its_last_complete_cut_and_a_repetition_gets_the_same_answer(
-    keeper: Keeper,
+    lease_store: LeaseStoreFixture,
 ) -> None:
     store = MemoryStore()
     lineage = rounds(store)
-    far = standby(keeper, store)
+    far = standby(lease_store, store)
     await until(lambda: "does not answer" in far.waits[1])
     assert not far.leads, "never by itself"
     assert await refused(far, lost_hub=False) is Reason.CONFIG_INVALID
@@ -126,7 +126,7 @@ async def test_it_leads_from_its_last_complete_cut_and_a_repetition_gets_the_sam
     for said in (plan, answer):
         assert (said.record_term, said.global_step) == cut
     assert answer.claim.term >= cut[0] + TERM_GAP
-    assert far.identity.word_term == answer.claim.term
+    assert far.identity.forced_term == answer.claim.term
     assert await promote(far) == answer
     assert await refused(far) is Reason.LEADS_ALREADY
     status = far.board.status()
@@ -134,14 +134,18 @@ async def test_it_leads_from_its_last_complete_cut_and_a_repetition_gets_the_sam
     assert ("leadership", "by_word") in {(x.subject, x.reason) for x in status.waits}
 
 
-async def test_a_store_without_a_complete_cut_is_never_promoted(keeper: Keeper) -> None:
-    far = standby(keeper, MemoryStore())
+async def test_a_store_without_a_complete_cut_is_never_promoted(
+    lease_store: LeaseStoreFixture,
+) -> None:
+    far = standby(lease_store, MemoryStore())
     await until(lambda: "does not answer" in far.waits[1])
     assert await refused(far) is Reason.STORE_LOST
-    assert far.identity.word_term == 0
+    assert far.identity.forced_term == 0
 
 
-async def test_a_term_that_cannot_begin_is_no_longer_worth_a_word(keeper: Keeper) -> None:
+async def test_a_term_that_cannot_begin_is_no_longer_worth_a_word(
+    lease_store: LeaseStoreFixture,
+) -> None:
     """The operator hears why; nothing leads later on a word whose failure was told.
 
     Nor has anybody heard of its term: who has follows no lower one, and the hub may be back.
@@ -149,10 +153,10 @@ async def test_a_term_that_cannot_begin_is_no_longer_worth_a_word(keeper: Keeper
     store = Disk()
     rounds(store)
     store.full = True
-    far = standby(keeper, store)
+    far = standby(lease_store, store)
     await until(lambda: "does not answer" in far.waits[1])
     assert await refused(far) is Reason.DISK_FULL
-    await until(lambda: far.identity.word_term == 0)
+    await until(lambda: far.identity.forced_term == 0)
     assert far.leadership.known_claim() is None
     assert far.node.not_leading().details["term"] == "0"
     store.full = False
@@ -161,12 +165,12 @@ async def test_a_term_that_cannot_begin_is_no_longer_worth_a_word(keeper: Keeper
 
 
 async def test_a_term_that_ends_before_it_began_is_not_taken_for_that_of_the_word(
-    keeper: Keeper,
+    lease_store: LeaseStoreFixture,
 ) -> None:
     """Redis is lost in the middle of a take-over; what that comes to is not the word's answer."""
     store = MemoryStore()
     rounds(store)
-    far, lease = keeper.process("far", lease=FailingLease, store=store, run=RUN)
+    far, lease = lease_store.process("far", lease=FailingLease, store=store, run=RUN)
     assert isinstance(lease, FailingLease)
     reads, answers = asyncio.Event(), asyncio.Event()
 
@@ -176,8 +180,8 @@ async def test_a_term_that_ends_before_it_began_is_not_taken_for_that_of_the_wor
         raise DilocoError(Reason.MEMBERSHIP_UNAVAILABLE, "the keeper does not answer")
 
     far.node._outside.membership.read_back = read_back  # type: ignore[method-assign]
-    keeper.names(far)
-    keeper.start(far)
+    lease_store.names(far)
+    lease_store.start(far)
     async with asyncio.timeout(30):
         await reads.wait()
     assert far.leadership.core.role is Role.LEADING
@@ -188,20 +192,20 @@ async def test_a_term_that_ends_before_it_began_is_not_taken_for_that_of_the_wor
     answers.set()
     async with asyncio.timeout(30):
         answer = await promoting
-    assert answer.claim.term - keeper.server.term - TERM_GAP in range(SPREAD)
+    assert answer.claim.term - lease_store.server.term - TERM_GAP in range(SPREAD)
     assert far.leads
     assert far.leadership.core.by_word
-    assert far.identity.word_term == answer.claim.term
+    assert far.identity.forced_term == answer.claim.term
 
 
 async def test_a_term_that_is_over_before_anybody_begins_it_is_told(
-    keeper: Keeper, monkeypatch: pytest.MonkeyPatch
+    lease_store: LeaseStoreFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The operator hears of it, and may say its word again."""
     monkeypatch.setattr(promotion, "_TOLD_S", 0.1)
     store = MemoryStore()
     rounds(store)
-    far, _ = keeper.process("far", lease=SilentLease, store=store, run=RUN)
+    far, _ = lease_store.process("far", lease=SilentLease, store=store, run=RUN)
     leadership = far.leadership
     until_role = leadership.until
 
@@ -212,7 +216,7 @@ async def test_a_term_that_is_over_before_anybody_begins_it_is_told(
             await leadership.changed()
 
     monkeypatch.setattr(leadership, "until", overlooked)
-    keeper.start(far)
+    lease_store.start(far)
     await until(lambda: "does not answer" in far.waits[1])
     promoting = asyncio.create_task(refused(far))
     await until(lambda: leadership.core.by_word)

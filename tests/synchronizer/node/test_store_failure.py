@@ -89,15 +89,15 @@ class GatedRunner(ThreadRunner):
 
     def __init__(self) -> None:
         super().__init__("gated")
-        self.gate = threading.Event()
-        self.gate.set()
+        self.barrier = threading.Event()
+        self.barrier.set()
 
     def block(self) -> None:
-        self.gate.clear()
-        self.submit(self.gate.wait)
+        self.barrier.clear()
+        self.submit(self.barrier.wait)
 
     def close(self) -> None:
-        self.gate.set()
+        self.barrier.set()
         super().close()
 
 
@@ -115,15 +115,15 @@ async def test_reports_status_joins_and_watchers_are_never_behind_a_merge() -> N
         for _ in range(50):
             await a.say(heartbeat=pb.Heartbeat())
             assert (await fleet.status()).learners[0].state == "live"
-        before = fleet.engine.core.state.roster.find("a").heard_at
+        before = fleet.engine.core.state.roster.find("a").last_seen_at
         await a.say(heartbeat=pb.Heartbeat())
-        await until(lambda: fleet.engine.core.state.roster.find("a").heard_at > before)
+        await until(lambda: fleet.engine.core.state.roster.find("a").last_seen_at > before)
         watcher = FakeWatcher(fleet).start()
         await until(watcher.follows)
         b = await fleet.learner("b")
         assert b.joined.shard == 1
         assert not pushing.done()
-        runner.gate.set()
+        runner.barrier.set()
         await pushing
         await fleet.committed_is(1)
         await until(watcher.follows)

@@ -93,7 +93,7 @@ async def test_fetches_of_one_watcher_wait_for_one_another_beyond_its_bytes():
     async with spread() as s:
         engine, base = s.fleet.engine, s.learners[0].versions()[1]
         await s.rounds(1)
-        object.__setattr__(engine.parts, "max_staged_bytes", 1)
+        object.__setattr__(engine.deps, "max_staged_bytes", 1)
         name = types_pb2.UpdateName(fragment=1, digest=engine.updates.plan(1, base)[0].digest)
         request = pb.WatchRequest(watcher_id="w", fetch=name)
         first, second = watch(engine, request), watch(engine, request)
@@ -118,7 +118,7 @@ async def test_a_push_that_broke_off_resumes_at_its_owner():
         other = await s.push(1, pull)
         answers = await asyncio.gather(s.routes.push(pull.owner, header, payload, 8), other)
         assert [x.outcome for x in answers] == [ACCEPTED, ACCEPTED]
-        await until(lambda: not owner.service.group._tickets.staged_bytes)
+        await until(lambda: not owner.service.group._pending_pushes.staged_bytes)
 
 
 async def test_payloads_of_several_chunks_give_the_result_of_one_process(monkeypatch):
@@ -140,9 +140,9 @@ async def test_a_round_of_which_its_owner_confirms_no_push_is_summed_by_the_lead
         pushing = [asyncio.create_task(s.push(index, pull)) for index in range(2)]
         expected = engine.owners.sum_of(1).owner.pushes
         await until(lambda: len(expected) == 2)
-        for ticket in list(expected.values()):
+        for transfer in list(expected.values()):
             late = {"reason": Reason.TOO_LATE, "message": "", "refused": False}
-            engine.handle(PushFailed(key=ticket.key, **late))
+            engine.handle(PushFailed(key=transfer.key, **late))
         await asyncio.gather(*await asyncio.gather(*pushing))
         await s.rounds(1)
         assert owner.address in s.groups()

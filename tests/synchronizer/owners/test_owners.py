@@ -98,7 +98,7 @@ async def test_nobody_hears_accepted_of_a_sum_that_is_lost_and_the_same_work_cou
         assert s.fleet.published() == await alone(2)
         assert [x.num_tokens_merged for x in state.roster] == [2 * 64, 2 * 55]
         assert s.fleet.engine.owners.num_sums_lost == 1
-        assert s.fleet.engine.ledger.answers["accepted", ""] == 4
+        assert s.fleet.engine.totals.answers["accepted", ""] == 4
 
 
 async def test_what_an_owner_finds_wrong_is_refused_by_the_leader_and_leaves_no_trace():

@@ -177,13 +177,13 @@ class HeldStore(MemoryStore):
 
     def __init__(self) -> None:
         super().__init__()
-        self.gate = threading.Event()
+        self.barrier = threading.Event()
         self.error: DilocoError | None = None
         self.num_asked = 0
 
     def install(self, record: RoundRecord, fragments: Mapping[int, FragmentState]) -> None:
         self.num_asked += 1
-        self.gate.wait(60)
+        self.barrier.wait(60)
         if self.error is not None:
             raise self.error
         super().install(record, fragments)
@@ -197,7 +197,7 @@ async def test_nothing_is_acknowledged_before_it_is_persisted() -> None:
         await until(lambda: store.num_asked == 1)
         assert led.heard.log == [("connected", "standby-1")]
         assert standby.follower.persisted is None
-        store.gate.set()
+        store.barrier.set()
         await until(lambda: led.heard.has_acked("standby-1", lineage.record))
         assert_equal(store, lineage)
 
@@ -213,10 +213,10 @@ async def test_a_standby_whose_disk_is_slow_hears_where_it_stands() -> None:
         for _ in range(MAX_RECORDS):
             led.send(lineage.round())
         for in_sync in (True, False):
-            led.leader.tell_state("standby-1", in_sync)
+            led.leader.notify_state("standby-1", in_sync)
             await until(lambda: standby.follower.in_sync == in_sync)  # noqa: B023 - awaited at once
         assert standby.follower.persisted is None
-        store.gate.set()
+        store.barrier.set()
         await standby.has(lineage)
 
 
@@ -224,11 +224,11 @@ async def test_a_record_that_is_being_written_when_the_stream_ends_counts_in_the
     """The next leader does not have it: what differs from it is asked for."""
     lineage = lineage_of(1)
     store = HeldStore()
-    store.gate.set()
+    store.barrier.set()
     standby = Standby(store)
     async with leading(lineage) as led, standby.following(led.address):
         await standby.has(lineage)
-        store.gate.clear()
+        store.barrier.clear()
         led.send(lineage.fork().round())
         await until(lambda: store.num_asked == 2)
         old, new = led.leader, led.next_leader(term=2)
@@ -237,7 +237,7 @@ async def test_a_record_that_is_being_written_when_the_stream_ends_counts_in_the
         led.send(lineage.take_over(2))
         old.close(DilocoError(Reason.NOT_LEADING, "another leads"))
         await until(lambda: standby.errors)
-        store.gate.set()
+        store.barrier.set()
         await standby.has(lineage)
     assert [error.reason for error in standby.errors] == [Reason.NOT_LEADING]
 
@@ -245,7 +245,7 @@ async def test_a_record_that_is_being_written_when_the_stream_ends_counts_in_the
 async def test_what_could_not_be_persisted_is_not_acknowledged_and_comes_again() -> None:
     lineage = lineage_of(1)
     store = HeldStore()
-    store.gate.set()
+    store.barrier.set()
     store.error = DilocoError(Reason.DISK_FULL, "no space left on the disk")
     standby = Standby(store)
     async with leading(lineage) as led, standby.following(led.address):
@@ -271,7 +271,7 @@ async def test_a_slow_standby_gets_a_cut_and_holds_up_neither_leader_nor_others(
         for _ in range(num_rounds):
             led.send(lineage.round())
             await quick.has(lineage)
-        store.gate.set()
+        store.barrier.set()
         await slow.has(lineage)
         await until(lambda: led.heard.has_acked("standby-1", lineage.record))
         acks = [e[3] for e in led.heard.log if e[:2] == ("acked", "standby-1")]
@@ -288,9 +288,9 @@ async def test_a_standby_hears_where_it_stands_and_remembers_it() -> None:
         async with standby.following(led.address):
             await standby.has(lineage)
             assert led.leader is not None
-            led.leader.tell_state("nobody", True)
+            led.leader.notify_state("nobody", True)
             for in_sync in (True, False, True):
-                led.leader.tell_state("standby-1", in_sync)
+                led.leader.notify_state("standby-1", in_sync)
                 await until(lambda: follower.in_sync == in_sync)  # noqa: B023 - awaited at once
         assert follower.in_sync  # a leader that dies leaves its last word behind
         assert not follower.streaming
@@ -302,7 +302,7 @@ async def test_a_standby_counts_as_behind_again_with_every_new_stream() -> None:
     async with leading(lineage) as led, standby.following(led.address):
         await until(lambda: led.heard.has_acked("standby-1", lineage.record))
         assert led.leader is not None
-        led.leader.tell_state("standby-1", True)
+        led.leader.notify_state("standby-1", True)
         await until(lambda: standby.follower.in_sync)
         old = led.leader
         led.next_leader(term=1).describe(DESCRIPTION)

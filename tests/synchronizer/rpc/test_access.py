@@ -105,7 +105,7 @@ def naming(method: MethodDescriptor, learner_id: str) -> list[Message]:
 def test_every_message_that_names_its_learner_is_held_against_who_sends_it(name):
     messages = naming(METHODS[name], "somebody")
     assert messages or name.endswith(("/GetRun", "/Probe"))
-    assert all(RULES[name].speaker(message) == "somebody" for message in messages)
+    assert all(RULES[name].learner_id_of(message) == "somebody" for message in messages)
 
 
 def guard_of(identify: Identify) -> Guard:

@@ -148,7 +148,7 @@ async def test_a_push_that_began_in_time_is_taken(tmp_path: Path) -> None:
         payload = learner.encode(vector)
         call = learner.fleet.stub.Push()
         await call.write(pb.PushRequest(header=learner.header_for(pull, payload)))
-        await until(lambda: fleet.engine.tickets.staged_bytes)
+        await until(lambda: fleet.engine.pending_pushes.staged_bytes)
         fleet.guard._now = lambda: datetime.now(UTC) + AHEAD
         await call.write(chunk_at(payload, 0, len(payload)))
         await call.done_writing()

@@ -91,7 +91,7 @@ async def test_who_connects_is_refused_what_it_may_not(tmp_path: Path) -> None:
     async with serving(security=authority.server()) as fleet:
         for case, security, method, expected in (
             ("fits", authority.learner("a"), "GetRun", "OK"),
-            ("wrong SAN: no role", authority.learner("x", is_nameless=True), "GetRun", NOBODY),
+            ("wrong SAN: no role", authority.learner("x", is_nameless=True), "GetRun", DENY_ALL),
             ("wrong SAN: another learner", authority.learner("b"), "Join", DENIED),
             ("learner calls an admin method", authority.learner("a"), "SetQuorum", DENIED),
         ):
@@ -118,17 +118,17 @@ async def test_a_stolen_token_opens_nothing_that_is_another_s(tmp_path: Path) ->
         assert await called(fleet, stolen, "GetRun") == "OK"
         assert await called(fleet, stolen, "Join") == DENIED, "learner a's place"
         assert await called(fleet, stolen, "SetQuorum") == DENIED
-        assert await called(fleet, with_token("c", is_known=False), "GetRun") == NOBODY
+        assert await called(fleet, with_token("c", is_known=False), "GetRun") == DENY_ALL
         channel = without_certificate(fleet, authority)
         admin = admin_pb2_grpc.AdminServiceStub(channel)
-        assert (await status_of(admin.GetRun(RUN))).name == NOBODY, "neither one nor the other"
+        assert (await status_of(admin.GetRun(RUN))).name == DENY_ALL, "neither one nor the other"
         await channel.close()
         table.write_text("")
-        assert await called(fleet, stolen, "GetRun") == NOBODY, "taken back"
+        assert await called(fleet, stolen, "GetRun") == DENY_ALL, "taken back"
         assert fleet.engine.core.state.roster.find("a") is None
 
 
-NOBODY, DENIED = "UNAUTHENTICATED", "PERMISSION_DENIED"
+DENY_ALL, DENIED = "UNAUTHENTICATED", "PERMISSION_DENIED"
 
 
 async def called(fleet: Fleet, security: Security, method: str) -> str:

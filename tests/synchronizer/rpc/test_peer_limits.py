@@ -19,7 +19,7 @@ from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from decoupled_diloco.values.versions import Incarnation
 from learner_client.core.retry import is_fatal
 from synchronizer_server.core.events import PushKey
-from synchronizer_server.fragments.pending_pushes import Ticket, TicketDesk
+from synchronizer_server.fragments.pending_pushes import PendingPush, PendingPushes
 from synchronizer_server.rpc import refusals as refusals_module
 from synchronizer_server.rpc.access import DEAR
 from synchronizer_server.rpc.guard import FULL_BYTES, Guard
@@ -257,7 +257,7 @@ async def test_a_slow_reader_is_served_for_as_long_as_it_reads() -> None:
 # -- bytes -----------------------------------------------------------------------------------------
 
 
-def ticket(desk: TicketDesk, learner_id: str, global_step: int, num_bytes: int) -> Ticket:
+def transfer(desk: PendingPushes, learner_id: str, global_step: int, num_bytes: int) -> PendingPush:
     key = PushKey(learner_id, Incarnation(term=1, number=1), global_step, 0)
     taken = desk.take(key, types_pb2.Encoding(payload_bytes=num_bytes))
     desk.stage(taken, object())  # type: ignore[arg-type]
@@ -265,19 +265,19 @@ def ticket(desk: TicketDesk, learner_id: str, global_step: int, num_bytes: int) 
 
 
 async def test_one_learner_has_its_share_of_the_bytes_in_flight_and_no_more() -> None:
-    desk = TicketDesk(max_staged_bytes=100, max_peer_bytes=50)
+    desk = PendingPushes(max_staged_bytes=100, max_peer_bytes=50)
     assert desk.has_room("a", 60), "one that is larger goes alone"
-    ticket(desk, "a", 1, 40)
+    transfer(desk, "a", 1, 40)
     assert desk.has_room("a", 10)
     assert not desk.has_room("a", 11)
     assert desk.has_room("b", 50)
-    ticket(desk, "b", 1, 50)
+    transfer(desk, "b", 1, 50)
     assert not desk.has_room("c", 11), "the whole is bounded too"
     with desk.set_aside("c", 10):
         assert desk.staged_bytes == 100
         assert not desk.has_room("c", 1)
     assert desk.staged_bytes == 90
-    key = ticket(desk, "a", 2, 10).key
+    key = transfer(desk, "a", 2, 10).key
     for _ in range(2):
         desk.drop(key)
         assert desk.staged_bytes == 90
@@ -300,13 +300,13 @@ async def test_a_seed_is_counted_and_a_second_copy_of_it_waits() -> None:
             yield chunk_at(payload, 0, len(payload))
 
         push = fleet.stub.Push(slowly(), timeout=PATIENCE_S)
-        await until(lambda: fleet.engine.tickets.staged_bytes == len(payload))
+        await until(lambda: fleet.engine.pending_pushes.staged_bytes == len(payload))
         error = await refusal(a.send(header, payload))
         assert error.reason is Reason.OUT_OF_MEMORY_BUDGET
         assert fleet.refusals.calls["Push", "OUT_OF_MEMORY_BUDGET"] == 1
         rest.set()
         assert (await push).outcome == ACCEPTED
-        assert fleet.engine.tickets.staged_bytes == 0
+        assert fleet.engine.pending_pushes.staged_bytes == 0
 
 
 async def test_updates_of_one_watcher_wait_for_one_another_and_for_nobody_else() -> None:

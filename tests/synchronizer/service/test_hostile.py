@@ -228,8 +228,8 @@ async def test_a_push_that_stalls_in_mid_stream_ends_in_time_and_frees_its_memor
 
         answer = await fleet.stub.Push(stalls(), timeout=20.0)
         assert (answer.outcome, answer.reason) == (DROPPED, "TOO_LATE")
-        assert fleet.engine.tickets.staged_bytes == 0
-        assert not list(fleet.engine.tickets)
+        assert fleet.engine.pending_pushes.staged_bytes == 0
+        assert not list(fleet.engine.pending_pushes)
         await rounds_go_on(fleet, honest)
 
 
@@ -300,5 +300,5 @@ async def test_messages_that_are_no_protobuf_end_the_stream_and_nothing_else() -
                 Reason.MALFORMED, Reason.INTERNAL, Reason.UNIMPLEMENTED,
             }  # fmt: skip
         await rounds_go_on(fleet, honest)
-        assert not list(fleet.engine.tickets)
+        assert not list(fleet.engine.pending_pushes)
         await channel.close()

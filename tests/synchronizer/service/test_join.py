@@ -179,7 +179,7 @@ async def test_a_second_process_of_the_same_id_fences_the_first() -> None:
             pb.LeaveRequest(learner_id="a", incarnation=first.incarnation)
         ))  # fmt: skip
         assert error.reason is Reason.FENCED
-        assert not list(fleet.engine.tickets)
+        assert not list(fleet.engine.pending_pushes)
         error = await refusal(first.join())
         assert error.reason is Reason.FENCED, "it may not take the id back"
 

@@ -185,7 +185,7 @@ async def first_round(bad: BadPush | None) -> tuple[bytes, Answer | None]:
         declined = pb.PullDeclined(global_step=1, fragment=pull.fragment, reason="NOT_READY")
         await c.say(pull_declined=declined)
         await fleet.committed_is(1)
-        await until(lambda: not list(fleet.engine.tickets))
+        await until(lambda: not list(fleet.engine.pending_pushes))
         return fleet.published()[pull.fragment][1], answer
 
 

@@ -49,7 +49,7 @@ class BrokenPush:
 
 
 def staged_bytes(fleet: Fleet) -> int:
-    return sum(t.stager.num_bytes for t in fleet.engine.tickets if t.stager is not None)
+    return sum(t.stager.num_bytes for t in fleet.engine.pending_pushes if t.stager is not None)
 
 
 async def test_a_push_that_broke_in_the_middle_is_resumed_where_it_stopped() -> None:
@@ -68,7 +68,7 @@ async def test_a_push_that_broke_in_the_middle_is_resumed_where_it_stopped() -> 
         header.offset_bytes = 24
         assert (await a.send(header, payload)).outcome == ACCEPTED
         await fleet.committed_is(1)
-        assert not list(fleet.engine.tickets)
+        assert not list(fleet.engine.pending_pushes)
 
 
 async def test_the_newest_stream_of_a_push_wins_and_the_older_one_is_told_to_resume() -> None:
@@ -122,12 +122,12 @@ async def test_a_stalled_push_is_answered_and_holds_nobody(num_chunks: int, reas
         chunks = [chunk_at(payload, 0, 8)] * num_chunks
         header = b.header_for(pulls["b"], payload)
         stalled = BrokenPush(b, [pb.PushRequest(header=header), *chunks])
-        await until(lambda: list(fleet.engine.tickets))
+        await until(lambda: list(fleet.engine.pending_pushes))
         assert (await a.push(pulls["a"])).outcome == ACCEPTED
         answer = await asyncio.wait_for(stalled.call, 10)
         assert (answer.outcome, answer.reason) == (DROPPED, reason)
         await fleet.committed_is(1)
-        assert not list(fleet.engine.tickets)
+        assert not list(fleet.engine.pending_pushes)
         late = await b.send(header, payload)
         assert (late.outcome, late.reason) == (DROPPED, reason), "the first answer stands"
         await stalled.break_off()
@@ -164,7 +164,7 @@ async def test_bytes_in_flight_are_bounded_and_a_push_that_found_no_room_comes_l
         payload = a.encode(vector_for(1, a.num_elements(1), 1))
         begun = [pb.PushRequest(header=a.header_for(pulls["a"], payload)), chunk_at(payload, 0, 8)]
         assert (await a.send_all(begun)).outcome == RESUME
-        assert fleet.engine.tickets.staged_bytes == len(payload)
+        assert fleet.engine.pending_pushes.staged_bytes == len(payload)
         error = await refusal(b.push(pulls["b"]))
         assert error.reason is Reason.OUT_OF_MEMORY_BUDGET
         header = a.header_for(pulls["a"], payload, offset_bytes=8)
@@ -224,7 +224,7 @@ async def test_an_answer_to_the_first_push_does_not_speak_for_the_second(
         await a.step()
         pull = await a.hear("pull")
         gate: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        submit = fleet.engine.parts.tensors_runner.submit
+        submit = fleet.engine.deps.tensors_runner.submit
 
         def held(job: Callable[[], object]) -> Awaitable[object]:
             async def late() -> object:
@@ -233,14 +233,16 @@ async def test_an_answer_to_the_first_push_does_not_speak_for_the_second(
 
             return asyncio.ensure_future(late())
 
-        monkeypatch.setattr(fleet.engine.parts.tensors_runner, "submit", held)
+        monkeypatch.setattr(fleet.engine.deps.tensors_runner, "submit", held)
         first = asyncio.ensure_future(a.push(pull))
         await until(
-            lambda: [t for t in fleet.engine.tickets if t.stager and t.stager.num_bytes == 48]
+            lambda: [
+                t for t in fleet.engine.pending_pushes if t.stager and t.stager.num_bytes == 48
+            ]
         )
         declined = pb.PullDeclined(global_step=1, fragment=1, reason="NOT_READY")
         await a.say(pull_declined=declined)
-        await until(lambda: not list(fleet.engine.tickets))
+        await until(lambda: not list(fleet.engine.pending_pushes))
         await a.step()
         again = await a.hear("pull")
         payload = a.encode(vector_for(1, a.num_elements(1), 2))

@@ -167,7 +167,7 @@ async def test_an_observer_needs_no_incarnation_and_counts_for_nobody() -> None:
         await until(observer.follows)
         (learner,) = (await fleet.status()).learners
         assert learner.bytes_down == 0
-        assert fleet.engine.ledger.bytes_observed > 0
+        assert fleet.engine.totals.bytes_observed > 0
         await observer.stop()
 
 

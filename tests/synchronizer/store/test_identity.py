@@ -30,19 +30,19 @@ def test_an_operators_word_outlives_the_process_and_one_that_was_not_kept_does_n
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     identity = StoreIdentity(tmp_path)
-    assert identity.word_term == 0
+    assert identity.forced_term == 0
     with (
         failing(monkeypatch, "replace", 1, OSError(28, "full"), after=False),
         pytest.raises(DilocoError),
     ):
-        identity.set_word(1_000_002)
-    assert identity.word_term == StoreIdentity(tmp_path).word_term == 0
-    identity.set_word(1_000_002)
+        identity.set_forced_term(1_000_002)
+    assert identity.forced_term == StoreIdentity(tmp_path).forced_term == 0
+    identity.set_forced_term(1_000_002)
     identity.set_in_sync(False)
     again = StoreIdentity(tmp_path)
-    assert (again.word_term, again.in_sync) == (1_000_002, False)
-    again.set_word(0)
-    assert StoreIdentity(tmp_path).word_term == 0
+    assert (again.forced_term, again.in_sync) == (1_000_002, False)
+    again.set_forced_term(0)
+    assert StoreIdentity(tmp_path).forced_term == 0
 
 
 @pytest.mark.parametrize("word", ["-1", "true", '"7"', "null", str(2**64)])

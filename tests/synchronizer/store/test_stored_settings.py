@@ -26,7 +26,7 @@ from synchronizer_server.store.stored_settings import (
     record_settings,
     stored_settings,
 )
-from synchronizer_server.tape.recording import TapeDesk, TapeOptions
+from synchronizer_server.tape.recording import TapeOptions, TapeSession
 from tests.support.synchronizer.fake_learner import layout_of
 from tests.support.synchronizer.store_scenario import RUN, following, seed
 
@@ -67,7 +67,7 @@ def make_store(root, settings: RunSettings, *, evidence: str = "file") -> None:
         options = TapeOptions(
             folder=root / "tape", max_bytes=1 << 20, is_full=True, platform=this_platform()
         )
-        desk = TapeDesk(options, SynchronizerCore(settings, term=1).state, None, InlineRunner())
+        desk = TapeSession(options, SynchronizerCore(settings, term=1).state, None, InlineRunner())
 
         async def close():
             desk.close()
