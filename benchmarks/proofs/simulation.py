@@ -7,7 +7,7 @@ the rounds. If any seed fails, prints it and exits with code 1.
 Progress is written to simulation.json beside this file. A second call with the same code, Python
 and torch continues from there; any other starts again.
 
-    make proof-simulation                                # about 45 minutes on two cores
+    make proof-simulation                                # 20,000 seeds, about 0.3 s each
     make proof-simulation ARGS="--seeds 2000 --first 7"
 """
 
