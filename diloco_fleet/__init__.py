@@ -1,1 +1,1 @@
-"""The whole fleet: run it, watch it, report on it."""
+"""The ``diloco`` command: runs, monitors, tests and reports on a fleet."""

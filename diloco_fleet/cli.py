@@ -1,4 +1,4 @@
-"""The ``diloco`` command; each of its commands lives in a module of its own."""
+"""The ``diloco`` command. Each subcommand is a module in `diloco_fleet.commands`."""
 
 from __future__ import annotations
 
@@ -13,7 +13,32 @@ import click
 from decoupled_diloco.config.loading import cli_errors
 from diloco_fleet.run_files import RUNS_FOLDER, RunFiles, refuse_running
 
-_WHERE: Final = click.Command(
+COMMANDS: Final[Mapping[str, str]] = MappingProxyType(
+    {
+        "run": "Train a model with a whole fleet on this machine.",
+        "prepare": "Prepare a run directory for a fleet that `diloco run` does not start.",
+        "status": "Show the current state of a running fleet.",
+        "doctor": "Check whether this machine can take part in a fleet, without joining it.",
+        "snapshot": "Take a consistent snapshot of a running fleet, or list a run's snapshots.",
+        "quorum": "Show or set the minimum quorum of a running fleet.",
+        "drain": "Ask a learner to finish its step and leave.",
+        "rollback": "Undo the last update of one fragment.",
+        "promote": "Force a failover when the leader and Redis are both down.",
+        "simulate": "Simulate a fleet of any size in virtual time.",
+        "plan": "Compare ways to divide chips into learners, and recommend one.",
+        "certs": "Create certificates and tokens for the processes of a fleet.",
+        "chaos": "Inject faults into a fleet and check that it recovers.",
+        "tape": "Show, verify or summarize the tape (event log) of a run.",
+        "replay": "Reproduce a run bit for bit from its tape.",
+        "export": "Write the published model of a run as safetensors.",
+        "generate": "Sample text from the model of a run.",
+        "report": "Recompute the report of a run from its metrics.",
+        "version": "Print the versions of diloco and its main dependencies.",
+    }
+)
+"""Summary of each command, by name. ``commands/NAME.py`` defines the command as ``command``."""
+
+_RUN_LOCATION: Final = click.Command(
     "run",
     params=[
         click.Option(["--resume"], is_flag=True),
@@ -23,52 +48,25 @@ _WHERE: Final = click.Command(
     context_settings={"ignore_unknown_options": True, "allow_extra_args": True},
     add_help_option=False,
 )
-"""The part of ``diloco run`` that says which run it is about."""
+"""Parses only the options of ``diloco run`` that locate the run."""
 
 
-def refuse_resume_of_running(arguments: Sequence[str]) -> None:
-    """Refuses ``diloco run --resume`` of a run that is running; what else is wrong is not said.
+def _refuse_resume_of_running(arguments: Sequence[str]) -> None:
+    """Rejects ``diloco run --resume`` of a running fleet, before the command is imported.
 
-    Args:
-        arguments: those of ``diloco run``.
+    Other mistakes in ``arguments`` are left to the command.
 
     Raises:
         UsageError: CONFIG_CONFLICT.
     """
-    given = _WHERE.make_context("run", list(arguments), resilient_parsing=True).params
+    given = _RUN_LOCATION.make_context("run", list(arguments), resilient_parsing=True).params
     name, run_dir = given["name"], given["run_dir"]
     if given["resume"] and (run_dir or name):
         refuse_running(RunFiles((run_dir or RUNS_FOLDER / name).resolve()))
 
 
-COMMANDS: Final[Mapping[str, str]] = MappingProxyType(
-    {
-        "run": "Train a model with a whole fleet on this machine.",
-        "prepare": "Prepare a run whose processes are started by other means than `diloco run`.",
-        "status": "Show what a running fleet does now.",
-        "doctor": "Check whether this machine can take part in a fleet, without joining it.",
-        "snapshot": "Take a consistent snapshot of a running fleet, or list those of a run.",
-        "quorum": "Show the minimum quorum of a running fleet, or set it.",
-        "drain": "Ask a learner to finish its step and leave.",
-        "rollback": "Put one fragment back to what it was before its last update.",
-        "promote": "Make a standby the leader, on your word that the hub is lost.",
-        "simulate": "Simulate a fleet of any size in virtual time.",
-        "plan": "Compare ways to cut chips into learners, and recommend one.",
-        "certs": "Make certificates and tokens for the processes of a fleet.",
-        "chaos": "Do things to a fleet on purpose, and see what holds.",
-        "tape": "Show, verify or sum up the tape of a run.",
-        "replay": "Train a fleet again as its tape says, bit for bit.",
-        "export": "Write the published model of a run as safetensors.",
-        "generate": "Sample text from the model of a run.",
-        "report": "Compute the report of the run directory RUN again from its metrics.",
-        "version": "Print the versions of diloco and of what it builds on.",
-    }
-)
-"""What each command does, by name; ``commands/NAME.py`` holds it as ``command``."""
-
-
 class _Commands(click.Group):
-    """Imports a command when it is asked for: some of them take seconds to import."""
+    """Imports each command only when it is used, which keeps startup fast."""
 
     def list_commands(self, ctx: click.Context) -> list[str]:
         return list(COMMANDS)
@@ -84,18 +82,18 @@ class _Commands(click.Group):
         self, ctx: click.Context, args: list[str]
     ) -> tuple[str | None, click.Command | None, list[str]]:
         if args[:1] == ["run"]:
-            refuse_resume_of_running(args[1:])
+            _refuse_resume_of_running(args[1:])
         return super().resolve_command(ctx, args)
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
-        # Click's own asks every command, and so imports them all.
+        # Click's implementation would import every command to read its summary.
         with formatter.section("Commands"):
             formatter.write_dl(list(COMMANDS.items()))
 
 
 @click.group(cls=_Commands, context_settings={"help_option_names": ["-h", "--help"]})
 def diloco() -> None:
-    """Pre-training that never stops: independent learners, one synchronizer, no waiting."""
+    """Run, monitor and operate fault-tolerant Decoupled DiLoCo training."""
 
 
 @cli_errors

@@ -1,4 +1,4 @@
-"""The run directory: where everything of one run lies, and how others find a running fleet."""
+"""The layout of a run directory, its lock, and the search for running fleets."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from decoupled_diloco.storage.snapshots import part_name
 from learner_client.checkpoint.files import storage_errors, write_atomically
 
 RUNS_FOLDER: Final = Path("runs")
-"""Where runs go when nothing else is said, below the current folder."""
+"""Default folder for run directories, relative to the working directory."""
 
 _LOCK_WAIT_S = 2.0
 _WORDS = (
@@ -59,14 +59,14 @@ _WORDS = (
 )
 
 SYNCHRONIZER: Final = "synchronizer"
-"""The only synchronizer of a fleet; with a standby, a dash and a number follow."""
+"""Process name of the only synchronizer. With a standby, ``-0`` or ``-1`` is appended."""
 
 EVALUATOR: Final = "evaluator"
 FLEET: Final = "fleet"
 
 
 def is_synchronizer(process: str) -> bool:
-    """Says whether a process of this name is a synchronizer."""
+    """Returns whether a process of this name is a synchronizer."""
     return process == SYNCHRONIZER or process.startswith(SYNCHRONIZER + "-")
 
 
@@ -126,7 +126,7 @@ class RunFiles:
         return self.root / "snapshots"
 
     def resume_part(self, learner_id: str) -> Path:
-        """Part of a snapshot that a learner is to go on from at the start of the fleet."""
+        """Returns the path of the checkpoint that a learner loads after a snapshot restore."""
         return self.root / "resume" / part_name(learner_id)
 
     @property
@@ -146,7 +146,7 @@ class RunFiles:
 
     @property
     def report(self) -> Path:
-        """The figures of the run, Markdown."""
+        """The report of the run, Markdown."""
         return self.root / "report.md"
 
     @property
@@ -156,7 +156,7 @@ class RunFiles:
 
     @property
     def lock(self) -> Path:
-        """Held for as long as ``diloco run`` is at work in this directory."""
+        """File that ``diloco run`` keeps locked while it runs in this directory."""
         return self.root / ".lock"
 
     def store_of(self, index: int) -> Path:
@@ -181,8 +181,8 @@ class ProcessEntry:
         pid: process id, or None while none is running.
         state: ``running``, ``waiting`` (for its restart), ``done``, ``drained``, ``left`` (a
             user's command that ended before the run), ``stopped`` or ``failed``.
-        restarts: how often it was started again.
-        exit_code: of its last life; minus the signal's number where a signal ended it.
+        restarts: number of restarts.
+        exit_code: its last exit code, or the negated signal number.
         log: path of its log, relative to the run directory.
     """
 
@@ -196,16 +196,16 @@ class ProcessEntry:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class FleetFile:
-    """What ``fleet.json`` holds.
+    """The content of ``fleet.json``.
 
     Attributes:
         run_id: id of the run.
-        address: host:port of the synchronizer; of several, separated by commas.
-        pid: of ``diloco run``.
+        address: comma-separated host:port of the synchronizers.
+        pid: process id of ``diloco run``.
         state: ``running``, ``finishing``, ``draining`` or ``ended``.
         started: unix time.
         processes: every process of the fleet.
-        pages: where a browser finds the status page of each synchronizer.
+        pages: URL of each synchronizer's status page.
     """
 
     run_id: str
@@ -217,7 +217,7 @@ class FleetFile:
     pages: tuple[str, ...] = ()
 
     def write(self, path: Path) -> None:
-        """Writes the file, whole or not at all.
+        """Writes the file atomically.
 
         Raises:
             DilocoError: DISK_FULL or STORAGE_FAILED.
@@ -256,22 +256,22 @@ def read_fleet(path: Path) -> FleetFile:
 
 
 def new_run_id(now: datetime, randomness: random.Random) -> str:
-    """Returns an id that sorts by date and can be spoken, as in ``20260131-0930-amber``."""
+    """Returns an id that sorts by date and is easy to pronounce, as in ``20260131-0930-amber``."""
     return f"{now:%Y%m%d-%H%M}-{randomness.choice(_WORDS)}"
 
 
 @contextmanager
 def hold_run(files: RunFiles) -> Iterator[None]:
-    """Keeps the run directory for this process; the kernel lets go of it when the process dies.
+    """Locks the run directory. The kernel releases the lock if this process dies.
 
     Raises:
-        UsageError: CONFIG_CONFLICT when another fleet is at work there.
+        UsageError: CONFIG_CONFLICT when another fleet is running there.
         DilocoError: DISK_FULL or STORAGE_FAILED.
     """
     with storage_errors(files.lock, "opening"):
         descriptor = os.open(files.lock, os.O_CREAT | os.O_RDWR | os.O_CLOEXEC, 0o644)
     try:
-        # A look by `diloco status` takes the lock for an instant.
+        # `diloco status` holds the lock briefly to test it.
         give_up = time.monotonic() + _LOCK_WAIT_S
         while not _try_lock(descriptor, fcntl.LOCK_EX):
             if time.monotonic() > give_up:
@@ -283,7 +283,7 @@ def hold_run(files: RunFiles) -> Iterator[None]:
 
 
 def is_running(files: RunFiles) -> bool:
-    """Says whether ``diloco run`` is at work in this run directory."""
+    """Returns whether ``diloco run`` is running in this run directory."""
     try:
         descriptor = os.open(files.lock, os.O_RDONLY | os.O_CLOEXEC)
     except OSError:
@@ -295,7 +295,7 @@ def is_running(files: RunFiles) -> bool:
 
 
 def refuse_running(files: RunFiles) -> None:
-    """Refuses a run directory in which a fleet is at work.
+    """Refuses a run directory in which a fleet is running.
 
     Raises:
         UsageError: CONFIG_CONFLICT.
@@ -325,7 +325,7 @@ def find_run(runs_folder: Path, *, running: bool) -> RunFiles:
 
     Args:
         runs_folder: the folder that holds run directories.
-        running: only look among runs whose fleet is at work.
+        running: consider only runs whose fleet is running.
 
     Raises:
         UsageError: RUN_NOT_FOUND.

@@ -1,11 +1,11 @@
-"""Certificates and tokens of a fleet as files of one folder, for ``diloco certs``.
+"""Stores the certificates and tokens of a fleet in one folder, for ``diloco certs``.
 
-authority/ca.crt, ca.key        who signs; its key belongs on no machine of the fleet
-ROLE/NAME/tls.crt, tls.key      of one process, with ca.crt beside them
-ROLE/NAME/token                 its bearer token
-redis/tls.crt, tls.key          of Redis, with ca.crt and password.sha256 beside them
-synchronizer/redis-password     what synchronizers show to it
-synchronizer/denied             peers that they refuse (denied_file): nobody at first
+authority/ca.crt, ca.key        the CA; keep its key off the fleet's machines
+ROLE/NAME/tls.crt, tls.key      certificate and key of one process, next to a copy of ca.crt
+ROLE/NAME/token                 bearer token of that process
+redis/tls.crt, tls.key          certificate and key of Redis, with ca.crt and password.sha256
+synchronizer/redis-password     password that the synchronizers send to Redis
+synchronizer/denied             the synchronizers' deny list (denied_file), initially empty
 """
 
 from __future__ import annotations
@@ -35,17 +35,17 @@ from decoupled_diloco.security.tokens import new_token, table_line
 from learner_client.checkpoint.files import storage_errors
 
 LOCAL_HOSTS: Final = ("localhost", "127.0.0.1", "::1")
-"""Hosts of every synchronizer, for who looks from the same machine."""
+"""Hosts in every synchronizer's certificate, for clients on the same machine."""
 
 _OWNER: Final = 0o600
 _GROUP: Final = 0o640
 _DIGEST: Final = "password.sha256"
 _RENEW_AT: Final = 2 / 3
-"""Share of its time after which a certificate is to be replaced."""
+"""Fraction of its validity period after which a certificate is renewed."""
 
 
 class Existing(Enum):
-    """What becomes of a file that is there already."""
+    """How to treat a file that already exists."""
 
     REFUSE = "refuse"
     KEEP = "keep"
@@ -81,12 +81,12 @@ class Principal:
 
 
 class CertificateFolder:
-    """The folder. Private files are readable by their owner alone, and written whole or not at all.
+    """A folder of credentials. Writes are atomic, and only the owner can read private files.
 
     Args:
-        root: the folder; it is made where it is needed.
-        existing: what becomes of files that are there.
-        now: time, UTC.
+        root: the folder; created when needed.
+        existing: how to treat existing files.
+        now: the current time, UTC.
     """
 
     def __init__(self, root: Path, existing: Existing, now: datetime.datetime) -> None:
@@ -97,13 +97,13 @@ class CertificateFolder:
         self._ca_key = root / "authority" / "ca.key"
 
     def make_authority(self, name: str, *, days: float) -> bool:
-        """Makes an authority; returns False where one is kept.
+        """Creates the CA; returns False if an existing one is kept.
 
         Raises:
-            UsageError: CONFIG_CONFLICT where there is one already.
+            UsageError: CONFIG_CONFLICT if one exists and may not be kept or replaced.
             DilocoError: DISK_FULL or STORAGE_FAILED.
         """
-        with self._alone():
+        with self._locked():
             if self._is_kept(self._ca_cert, self._ca_key):
                 return False
             self._check_key_is_not_elsewhere()
@@ -113,7 +113,7 @@ class CertificateFolder:
             return True
 
     def _check_key_is_not_elsewhere(self) -> None:
-        """A key that was put away safely is no missing one: another authority would trust nobody.
+        """Refuses to replace a CA whose key is stored elsewhere: its certificates would fail.
 
         Raises:
             UsageError: CONFIG_CONFLICT.
@@ -122,35 +122,38 @@ class CertificateFolder:
         if is_away and self._existing is not Existing.OVERWRITE:
             raise UsageError(
                 Reason.CONFIG_CONFLICT,
-                f"{self._ca_cert} is there and {self._ca_key} is not: bring the key of that "
-                "authority back, or make another authority with --overwrite",
+                f"{self._ca_cert} exists but {self._ca_key} does not; bring the key of that "
+                "authority back, or create a new authority with --overwrite",
                 path=self._ca_key,
             )
 
-    def issue(self, who: Principal, hosts: tuple[str, ...], *, days: float) -> bool:
-        """Issues a certificate; returns False where one is kept.
+    def issue(self, principal: Principal, hosts: tuple[str, ...], *, days: float) -> bool:
+        """Issues a certificate; returns False if an existing one is kept.
 
-        Kept is what its authority has signed for these hosts, with a third of its time left.
+        A certificate is kept only if this CA signed it for these hosts and at least a third of its
+        validity is left.
 
         Raises:
-            UsageError: CONFIG_CONFLICT where there is one already; RUN_NOT_FOUND without authority;
-                CONFIG_INVALID as ``certificates.issue``.
+            UsageError: CONFIG_CONFLICT if one exists and may not be kept or replaced, RUN_NOT_FOUND
+                without a CA, CONFIG_INVALID as in ``certificates.issue``.
             DilocoError: DISK_FULL or STORAGE_FAILED.
         """
-        if who.role is Role.SYNCHRONIZER:
-            hosts = tuple(dict.fromkeys((who.name, *hosts, *LOCAL_HOSTS)))
+        if principal.role is Role.SYNCHRONIZER:
+            hosts = tuple(dict.fromkeys((principal.name, *hosts, *LOCAL_HOSTS)))
 
         def new(authority: KeyPair) -> KeyPair:
-            return issue(authority, who.role, who.name, hosts=hosts, now=self._now, days=days)
+            return issue(
+                authority, principal.role, principal.name, hosts=hosts, now=self._now, days=days
+            )
 
-        self._authority()  # before anything is made
-        with self._alone():
-            return self._issue(self._root / who.role / who.name, hosts, new)
+        self._authority()  # raises before any file is created
+        with self._locked():
+            return self._issue(self._root / principal.role / principal.name, hosts, new)
 
     def issue_redis(self, *, days: float) -> bool:
-        """Issues a certificate for Redis and makes its password; returns False where both are kept.
+        """Creates the Redis certificate and password; returns False if both are kept.
 
-        Its files are readable by their group, too: Redis runs as a user of its own.
+        The Redis files are group-readable, because Redis runs as a separate user.
 
         Raises:
             UsageError: as ``issue``.
@@ -163,8 +166,8 @@ class CertificateFolder:
 
         folder = self._root / "redis"
         password, digest = self._root / "synchronizer" / "redis-password", folder / _DIGEST
-        self._authority()  # before anything is made
-        with self._alone():
+        self._authority()  # raises before any file is created
+        with self._locked():
             is_new = self._issue(folder, hosts, new, mode=_GROUP)
             if self._is_kept(password, digest) and _is_digest_of(digest, password):
                 return is_new
@@ -174,13 +177,13 @@ class CertificateFolder:
             return True
 
     def make_denied_file(self) -> None:
-        """Makes the table of denied peers, empty; one that is there stays, whatever is renewed.
+        """Creates an empty deny list. An existing one is never replaced.
 
         Raises:
             DilocoError: DISK_FULL or STORAGE_FAILED.
         """
         path = self._root / Role.SYNCHRONIZER / "denied"
-        with self._alone():
+        with self._locked():
             if not path.exists():
                 self._write(path, b"# One ROLE/NAME per line.\n")
 
@@ -197,44 +200,43 @@ class CertificateFolder:
         if self._is_kept(cert, key) and self._is_good(cert, key, ca, authority, hosts):
             return False
         pair = new(authority)
-        # Whoever reads in between finds a pair that does not fit, and reads again.
+        # A reader between these writes sees a mismatched pair and retries.
         self._write(key, pair.key, mode=mode)
         self._write(cert, pair.cert)
         self._write(ca, authority.cert)
         return True
 
-    def make_token(self, who: Principal) -> str | None:
-        """Makes a bearer token; returns the line of the table that lets it in, None where one is
-        kept.
+    def make_token(self, principal: Principal) -> str | None:
+        """Creates a bearer token; returns its known-tokens line, or None if one is kept.
 
         Raises:
-            UsageError: CONFIG_CONFLICT where there is one already.
+            UsageError: CONFIG_CONFLICT if one exists and may not be kept or replaced.
             DilocoError: DISK_FULL or STORAGE_FAILED.
         """
-        path = self._root / who.role / who.name / "token"
-        with self._alone():
+        path = self._root / principal.role / principal.name / "token"
+        with self._locked():
             if self._is_kept(path):
                 return None
             token = new_token()
             self._write(path, f"{token}\n".encode(), mode=_OWNER)
-        return table_line(who.role, who.name, token)
+        return table_line(principal.role, principal.name, token)
 
-    def not_after(self, who: Principal) -> datetime.datetime:
-        """Until when the certificate of somebody is valid, UTC."""
-        path = self._root / who.role / who.name / "tls.crt"
+    def not_after(self, principal: Principal) -> datetime.datetime:
+        """Returns the expiry time of a principal's certificate, UTC."""
+        path = self._root / principal.role / principal.name / "tls.crt"
         return load_certificate(path.read_bytes(), str(path)).not_after
 
     def _is_kept(self, *paths: Path) -> bool:
-        """Whether what is there stays there.
+        """Returns whether all of the files exist and should be kept.
 
         Raises:
-            UsageError: CONFIG_CONFLICT where nobody said what becomes of it.
+            UsageError: CONFIG_CONFLICT if one exists and the policy is ``REFUSE``.
         """
         there = [path for path in paths if path.exists()]
         if there and self._existing is Existing.REFUSE:
             raise UsageError(
                 Reason.CONFIG_CONFLICT,
-                f"{there[0]} is there already; --keep leaves it, --overwrite replaces it",
+                f"{there[0]} already exists; --keep keeps it, --overwrite replaces it",
                 path=there[0],
             )
         return len(there) == len(paths) and self._existing is Existing.KEEP
@@ -246,7 +248,7 @@ class CertificateFolder:
             pair = KeyPair(cert.read_bytes(), key.read_bytes())
             try:
                 found = check_pair(pair, str(cert), str(key))
-            except UsageError:  # whoever wrote them was killed in between
+            except UsageError:  # the writer was killed between key and certificate
                 return False
             is_ours = ca.exists() and ca.read_bytes() == authority.cert
         lifetime = found.not_after - found.not_before
@@ -266,8 +268,8 @@ class CertificateFolder:
         return pair
 
     @contextlib.contextmanager
-    def _alone(self) -> Iterator[None]:
-        """Waits for others who write here: a key of one and a certificate of another fit nobody."""
+    def _locked(self) -> Iterator[None]:
+        """Locks the folder, so that concurrent writers cannot mix up keys and certificates."""
         with storage_errors(self._root, "locking"):
             self._make_folder(self._root)
             descriptor = os.open(self._root, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
@@ -279,7 +281,7 @@ class CertificateFolder:
             os.close(descriptor)
 
     def _make_folder(self, folder: Path) -> None:
-        """Makes a folder; nobody else may put other files into it, whatever the umask is."""
+        """Creates a folder that only its owner can write to, regardless of the umask."""
         for missing in reversed([x for x in (folder, *folder.parents) if not x.exists()]):
             missing.mkdir(exist_ok=True)
             missing.chmod(missing.stat().st_mode & ~0o022)
@@ -300,7 +302,7 @@ class CertificateFolder:
 
 
 def _is_digest_of(digest: Path, password: Path) -> bool:
-    """False where whoever renewed them was killed in between."""
+    """Returns False if a renewal was killed between writing the digest and the password."""
     with storage_errors(password, "reading"):
         made = hashlib.sha256(password.read_bytes().strip()).hexdigest()
         return digest.read_bytes().strip() == made.encode()

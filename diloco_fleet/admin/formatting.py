@@ -1,4 +1,4 @@
-"""Formats the values of a status for people."""
+"""Formats status values for display."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from decoupled_diloco.v1 import admin_pb2
 
 
 def duration(seconds: float) -> str:
-    """Returns a time for people, as in ``45 s`` or ``1:02:03``."""
+    """Formats a duration, as in ``45 s`` or ``1:02:03``."""
     if seconds < 60.0:
         return f"{seconds:.0f} s"
     minutes, rest = divmod(round(seconds), 60)
@@ -15,6 +15,6 @@ def duration(seconds: float) -> str:
 
 
 def wait_text(wait: admin_pb2.Wait) -> str:
-    """Returns what waits, for how long and for what, in words."""
+    """Describes a wait: its subject, duration and reason."""
     detail = f": {wait.detail}" if wait.detail else ""
     return f"{wait.subject} has waited {duration(wait.seconds)}, {wait.reason}{detail}"

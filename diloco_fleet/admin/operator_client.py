@@ -1,4 +1,4 @@
-"""Asks a running fleet for something on an operator's word."""
+"""Sends operator requests to a running fleet."""
 
 from __future__ import annotations
 
@@ -29,8 +29,8 @@ from diloco_fleet.run_files import RUNS_FOLDER, RunFiles, find_run, read_fleet
 
 _DEADLINE_S: Final = 5.0
 _SHORTEST_DEADLINE_S: Final = 1.0
-_NEWS_S: Final = 1.0
-"""What waits for less is the ordinary course of a round."""
+_REPORTED_WAIT_S: Final = 1.0
+"""Shorter waits are a normal part of a round and are not reported."""
 _NO_SUCH: Final = frozenset({Reason.UNKNOWN_LEARNER, Reason.UNKNOWN_FRAGMENT})
 
 M = TypeVar("M")
@@ -38,16 +38,16 @@ F = TypeVar("F", bound=Callable[..., Any])
 
 
 def fleet_options(command: F) -> F:
-    """Adds the options that say which fleet is meant, as ``diloco status`` has them."""
+    """Adds the options that select a fleet and secure the connection to it."""
     options = (
         click.option(
             "--run-dir",
             type=click.Path(path_type=Path),
-            help="run directory [default: the newest running fleet below runs/]",
+            help="run directory [default: the newest running fleet in runs/]",
         ),
         click.option(
             "--address",
-            help="host:port of a synchronizer, instead of a run directory; several: with commas",
+            help="comma-separated host:port of the synchronizers, instead of --run-dir",
         ),
     )
     command = security_options(command)
@@ -69,7 +69,7 @@ def open_operator(flags: Mapping[str, Any]) -> OperatorClient:
 
 
 def fleet_address(run_dir: Path | None, address: str | None) -> str:
-    """Returns the address of the synchronizer that is meant; of several, separated by commas.
+    """Returns the comma-separated synchronizer addresses that the options select.
 
     Raises:
         UsageError: CONFIG_CONFLICT where both are given, RUN_NOT_FOUND where no fleet is found.
@@ -83,17 +83,18 @@ def fleet_address(run_dir: Path | None, address: str | None) -> str:
 
 
 class OperatorClient:
-    """The admin service of who leads, for operators. Use as a context manager.
+    """Client of the leader's admin service. Use as a context manager.
 
-    It stays with that one: another leader would not know what was asked for already.
+    It does not follow a failover, because a new leader would not know the earlier requests.
 
     Args:
-        address: host:port; of several synchronizers, separated by commas.
+        address: comma-separated host:port of the synchronizers.
         security: how connections are protected.
 
     Raises:
-        UsageError: CONFIG_INVALID for no address, CONFIG_CONFLICT for plaintext to elsewhere.
-        DilocoError: UNAVAILABLE where none of several leads.
+        UsageError: CONFIG_INVALID for an invalid address, CONFIG_CONFLICT for plaintext beyond
+            loopback.
+        DilocoError: UNAVAILABLE if several addresses are given and none is the leader.
     """
 
     def __init__(self, address: str, security: Security = PLAINTEXT) -> None:
@@ -120,16 +121,16 @@ class OperatorClient:
         """Sets the minimum quorum; returns the one in force.
 
         Raises:
-            DilocoError: what the synchronizer says.
+            DilocoError: the synchronizer's error.
         """
         request = admin_pb2.SetQuorumRequest(request_id=uuid.uuid4().hex, quorum=quorum)
         return int(self._ask(self._stub.SetQuorum, request).quorum)
 
     def drain(self, learner_id: str, reason: str) -> bool:
-        """Asks a learner to finish its step and leave; returns False where it is drained already.
+        """Asks a learner to finish its step and leave; returns False if it is already drained.
 
         Raises:
-            DilocoError: what the synchronizer says.
+            DilocoError: the synchronizer's error.
         """
         request = admin_pb2.DrainLearnerRequest(
             request_id=uuid.uuid4().hex, learner_id=learner_id, reason=reason
@@ -137,104 +138,106 @@ class OperatorClient:
         return not self._ask(self._stub.DrainLearner, request).already_drained
 
     def roll_back(
-        self, fragment: int, reason: str, *, timeout_s: float, say: Callable[[str], None]
+        self, fragment: int, reason: str, *, timeout_s: float, show: Callable[[str], None]
     ) -> admin_pb2.RollBackFragmentResponse:
-        """Puts a fragment back; returns once that is published.
+        """Rolls a fragment back; returns once the result is published.
 
         Args:
-            fragment: the fragment.
-            reason: why, for the record.
-            timeout_s: longest wait for the round that does it.
-            say: takes a line about what is waited for.
+            fragment: index of the fragment.
+            reason: stored in the round record.
+            timeout_s: how long to wait for the fragment's next round.
+            show: shows progress messages.
 
         Raises:
-            DilocoError: what the synchronizer says; UNAVAILABLE where the wait was too long: the
-                fragment is put back all the same once its round comes.
+            DilocoError: the synchronizer's error, or UNAVAILABLE on a timeout. After a timeout the
+                rollback still happens in the fragment's next round.
         """
         request = admin_pb2.RollBackFragmentRequest(
             request_id=uuid.uuid4().hex, fragment=fragment, reason=reason
         )
-        waiting = Patience(
-            self, timeout_s, say, f"waiting for the next round of fragment {fragment}"
+        waiting = CommandWait(
+            self, timeout_s, show, f"waiting for the next round of fragment {fragment}"
         )
         while True:
             try:
                 return self._ask(self._stub.RollBackFragment, request, waiting.deadline_s())
             except _NotYetError:
-                waiting.go_on(
+                waiting.report_progress(
                     f"no round of fragment {fragment} was published within {timeout_s:g} s; "
-                    "it is put back with its next round all the same: see `diloco status`"
+                    "its next round will still roll it back, see `diloco status`"
                 )
 
     def preview_promotion(self) -> admin_pb2.PromoteResponse:
-        """What a word that the hub is lost would do.
+        """Returns what a forced promotion would do, without doing it.
 
         Raises:
-            DilocoError: what the synchronizer says.
+            DilocoError: the synchronizer's error.
         """
         request = admin_pb2.PromoteRequest(lost_hub=True, preview=True)
         return self._ask(self._stub.Promote, request)
 
-    def promote(self, *, timeout_s: float, say: Callable[[str], None]) -> admin_pb2.PromoteResponse:
+    def promote(
+        self, *, timeout_s: float, show: Callable[[str], None]
+    ) -> admin_pb2.PromoteResponse:
         """Makes this standby the leader; returns once it leads.
 
         Args:
-            timeout_s: longest wait until it does.
-            say: takes a line about what is waited for.
+            timeout_s: how long to wait for that.
+            show: shows progress messages.
 
         Raises:
-            DilocoError: what the synchronizer says; UNAVAILABLE where the wait was too long: it
-                goes on all the same.
+            DilocoError: the synchronizer's error, or UNAVAILABLE on a timeout. The promotion
+                continues after a timeout.
         """
         request = admin_pb2.PromoteRequest(request_id=uuid.uuid4().hex, lost_hub=True)
-        waiting = Patience(self, timeout_s, say, "waiting until it leads")
+        waiting = CommandWait(self, timeout_s, show, "waiting for the standby to become the leader")
         while True:
             try:
                 return self._ask(self._stub.Promote, request, waiting.deadline_s())
             except _NotYetError:
-                waiting.go_on(
-                    f"it does not lead within {timeout_s:g} s; it goes on all the same: see "
-                    "`diloco status`"
+                waiting.report_progress(
+                    f"the standby did not become the leader within {timeout_s:g} s; the promotion "
+                    "continues, see `diloco status`"
                 )
 
-    def take_snapshot(self, *, timeout_s: float, say: Callable[[str], None]) -> str:
+    def take_snapshot(self, *, timeout_s: float, show: Callable[[str], None]) -> str:
         """Takes a snapshot of the whole fleet; returns its name once it has begun.
 
         Args:
-            timeout_s: longest wait for the round that becomes the cut.
-            say: takes a line about what is waited for.
+            timeout_s: how long to wait for the round at which the snapshot is taken.
+            show: shows progress messages.
 
         Raises:
-            DilocoError: what the synchronizer says; UNAVAILABLE where the wait was too long: the
-                snapshot is taken all the same once its round comes.
+            DilocoError: the synchronizer's error, or UNAVAILABLE on a timeout. After a timeout the
+                snapshot is still taken at the next round.
         """
         request = admin_pb2.TakeSnapshotRequest(request_id=uuid.uuid4().hex)
-        waiting = Patience(
-            self, timeout_s, say, "waiting for the next round, which becomes the cut"
+        waiting = CommandWait(
+            self, timeout_s, show, "waiting for the next round to start the snapshot"
         )
         while True:
             try:
                 answer = self._ask(self._stub.TakeSnapshot, request, waiting.deadline_s())
                 return str(answer.snapshot_id)
             except _NotYetError:
-                waiting.go_on(
-                    f"no round was committed within {timeout_s:g} s; the next one becomes the cut "
-                    "all the same: see `diloco status`"
+                waiting.report_progress(
+                    f"no round was committed within {timeout_s:g} s; the next round will still "
+                    "start the snapshot, see `diloco status`"
                 )
 
     def _ask(self, call: Callable[..., M], request: object, deadline_s: float = _DEADLINE_S) -> M:
         try:
             return call(request, timeout=deadline_s)
         except grpc.RpcError as error:
-            # The errors of a channel are calls, too, which the types cannot say.
+            # A channel's errors are also grpc.Call objects, which the type stubs omit.
             code = error.code() if hasattr(error, "code") else grpc.StatusCode.UNKNOWN
             if code is grpc.StatusCode.DEADLINE_EXCEEDED:
                 raise _NotYetError(self._address, deadline_s) from error
-            told = self._examiner.explain_now(error_from_rpc(error))  # type: ignore[arg-type]
-            if told.reason in _NO_SUCH:
-                raise _NoSuchError(told.reason, told.message) from error
-            if "status" not in told.details or told.reason in REFUSALS:
-                raise told from error
+            failure = self._examiner.explain_now(error_from_rpc(error))  # type: ignore[arg-type]
+            if failure.reason in _NO_SUCH:
+                raise _NoSuchError(failure.reason, failure.message) from error
+            if "status" not in failure.details or failure.reason in REFUSALS:
+                raise failure from error
             raise DilocoError(
                 Reason.UNAVAILABLE,
                 f"no synchronizer answers at {self._address} ({code.name}); check the address, and "
@@ -243,75 +246,78 @@ class OperatorClient:
             ) from error
 
 
-class Patience:
-    """The wait of one command: what the fleet waits for meanwhile, and when it is too long.
+class CommandWait:
+    """Tracks the timeout of one command and reports what the fleet is waiting for.
 
     Args:
-        client: asks what waits.
-        timeout_s: when to give up, from now, seconds.
-        say: takes a line about what is waited for.
-        first: the line that is said first.
-        subject: how the waits that matter begin; empty for all of them.
+        client: fetches the status.
+        timeout_s: seconds from now until the command gives up.
+        show: shows progress messages.
+        first: the first message to show.
+        subject: only waits whose subject has this prefix are reported.
     """
 
     def __init__(
         self,
         client: OperatorClient,
         timeout_s: float,
-        say: Callable[[str], None],
+        show: Callable[[str], None],
         first: str,
         *,
         subject: str = "",
     ) -> None:
         self._client = client
         self._give_up_at = time.monotonic() + timeout_s
-        self._say = say
+        self._show = show
         self._first = first
         self._subject = subject
-        self._said: frozenset[tuple[str, str, str]] = frozenset()
+        self._reported: frozenset[tuple[str, str, str]] = frozenset()
         self._reasons = ""
 
     def deadline_s(self) -> float:
-        """How long one answer may take: no longer than what is left."""
+        """Returns the deadline for one RPC: the remaining time, clamped to 1 to 5 seconds."""
         left_s = self._give_up_at - time.monotonic()
         return min(max(left_s, _SHORTEST_DEADLINE_S), _DEADLINE_S)
 
-    def go_on(self, too_late: str, status: admin_pb2.GetStatusResponse | None = None) -> None:
-        """Says what is waited for, where that has changed.
+    def report_progress(
+        self, too_late: str, status: admin_pb2.GetStatusResponse | None = None
+    ) -> None:
+        """Reports new waits of the fleet and checks the timeout.
 
         Args:
-            too_late: what it means that the time is over.
-            status: of just now; asked for where it is not given.
+            too_late: error message for the timeout.
+            status: the current status; fetched if not given.
 
         Raises:
-            DilocoError: UNAVAILABLE where the time is over, or nobody answers any more.
+            DilocoError: UNAVAILABLE on a timeout, or if the synchronizer is unreachable.
         """
         if self._first:
-            self._say(self._first)
+            self._show(self._first)
             self._first = ""
         with suppress(_NotYetError):
-            self._look(status or self._client.status())
+            self._report_waits(status or self._client.status())
         if time.monotonic() >= self._give_up_at:
             why = f" ({self._reasons})" if self._reasons else ""
             raise DilocoError(Reason.UNAVAILABLE, too_late + why)
 
-    def _look(self, status: admin_pb2.GetStatusResponse) -> None:
+    def _report_waits(self, status: admin_pb2.GetStatusResponse) -> None:
         waits = [
             x for x in status.waits
-            if x.seconds >= _NEWS_S and x.subject.startswith(self._subject)
+            if x.seconds >= _REPORTED_WAIT_S and x.subject.startswith(self._subject)
         ]  # fmt: skip
         self._reasons = "; ".join(map(wait_text, waits))
         keys = frozenset((x.subject, x.reason, x.detail) for x in waits)
-        if keys - self._said:
-            self._say(self._reasons)
-        self._said = keys
+        if keys - self._reported:
+            self._show(self._reasons)
+        self._reported = keys
 
 
 def _leader_of(address: str, security: Security) -> Address:
-    """Returns the one that is named, or who leads of several.
+    """Returns the only address given, or the leader's if there are several.
 
     Raises:
-        UsageError: CONFIG_INVALID for no address, CONFIG_CONFLICT for plaintext to elsewhere.
+        UsageError: CONFIG_INVALID for an invalid address, CONFIG_CONFLICT for plaintext beyond
+            loopback.
         DilocoError: UNAVAILABLE.
     """
     if "," not in address:
@@ -328,7 +334,7 @@ def _leader_of(address: str, security: Security) -> Address:
 
 
 class _NoSuchError(UsageError):
-    """An operator named what is not there: trying again cannot help."""
+    """The operator named an unknown learner or fragment, so a retry cannot help."""
 
     @property
     def exit_code(self) -> int:
@@ -336,7 +342,7 @@ class _NoSuchError(UsageError):
 
 
 class _NotYetError(DilocoError):
-    """The synchronizer is there and has not answered in time."""
+    """An RPC to the synchronizer exceeded its deadline."""
 
     def __init__(self, address: object, deadline_s: float) -> None:
         super().__init__(

@@ -1,4 +1,4 @@
-"""How commands protect their connections to a running fleet: flags, else the environment."""
+"""Reads a command's connection security from its flags, or else from the environment."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from decoupled_diloco.security.credentials import PLAINTEXT, Security
 from decoupled_diloco.security.settings import SecuritySettings
 
 security_options = click_options(SecuritySettings)
-"""Adds ``--tls-cert`` and its like to a command, as `SecuritySettings` has them."""
+"""Adds ``--tls-cert`` and the other `SecuritySettings` options to a command."""
 
 _NAMES: Final = tuple(setting.name for setting in settings_of(SecuritySettings))
 
@@ -23,8 +23,8 @@ def security_of(flags: Mapping[str, Any], *, is_run_dir: bool) -> Security:
 
     Args:
         flags: parameters of the command line by name.
-        is_run_dir: True where the fleet is that of a run directory of this machine: it speaks
-            plaintext on loopback, whatever the environment says of others.
+        is_run_dir: whether the fleet was found through a local run directory. Such a fleet uses
+            plaintext on loopback, so the environment is ignored.
 
     Raises:
         UsageError: CONFIG_CONFLICT, CONFIG_INVALID.
@@ -34,7 +34,7 @@ def security_of(flags: Mapping[str, Any], *, is_run_dir: bool) -> Security:
         if given:
             raise UsageError(
                 Reason.CONFIG_CONFLICT,
-                f"{given[0]} is given without an address: fleets of `diloco run` speak plaintext "
+                f"{given[0]} is given without an address: fleets of `diloco run` use plaintext "
                 "within this machine; give --address",
             )
         return PLAINTEXT

@@ -1,4 +1,4 @@
-"""Asks the synchronizers what they see: once, or about every second in the background."""
+"""Fetches the synchronizers' status, once or every second in the background."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ REFUSALS: Final = frozenset(
         Reason.IDENTITY_MISMATCH,
     }
 )
-"""Of who is there and does not take us for somebody who may ask."""
+"""Errors from a synchronizer that is reachable but rejects the connection or the caller."""
 
 LEADING: Final = "leading"
 """Role of a synchronizer that leads."""
@@ -53,11 +53,11 @@ class Layout:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Seen:
-    """A synchronizer as it answered.
+    """The answer of one synchronizer to a status request.
 
     Attributes:
         address: where it listens, host:port.
-        status: its answer; None where it gave none.
+        status: its answer; None if it did not answer.
     """
 
     address: str
@@ -75,26 +75,26 @@ class Seen:
 
 
 def find_leader(seen: Sequence[Seen]) -> Seen | None:
-    """Returns who leads, by the highest term where several claim to; None where nobody does."""
+    """Returns the leader with the highest term, or None if there is no leader."""
     leading = [entry for entry in seen if entry.role == LEADING]
     return max(leading, key=lambda entry: entry.term, default=None)
 
 
 def newest(seen: Sequence[Seen]) -> admin_pb2.GetStatusResponse | None:
-    """Returns the answer of who leads, else of who knows the highest term; None without any."""
+    """Returns the leader's status, else the one with the highest term, else None."""
     best = find_leader(seen) or max(seen, key=lambda entry: entry.term, default=None)
     return best.status if best is not None else None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Snapshot:
-    """What the poller knows.
+    """The poller's latest results.
 
     Attributes:
-        status: the newest answer of who leads; None before the first.
-        away_s: how long nobody who leads has answered; 0 while one does.
+        status: the leader's latest answer; None before the first.
+        away_s: seconds since a leader last answered; 0 while one does.
         layout: known once the first learner has joined.
-        synchronizers: every synchronizer as it last answered; empty before the first look.
+        synchronizers: the latest answer of each synchronizer; empty before the first poll.
     """
 
     status: admin_pb2.GetStatusResponse | None
@@ -104,7 +104,7 @@ class Snapshot:
 
     @property
     def leader(self) -> str | None:
-        """Address of who leads now; None where nobody is known to."""
+        """Address of the current leader, or None if none is known."""
         leading = find_leader(self.synchronizers)
         return leading.address if leading is not None else None
 
@@ -124,21 +124,22 @@ class _Link:
         self.stub = admin_pb2_grpc.AdminServiceStub(self.channel)
 
     def renew(self) -> None:
-        """Takes up new certificates; to be called while nothing is under way."""
+        """Reopens the channel if the certificates changed. No RPC may be in flight."""
         if self._security.channel_credentials() is not self._credentials:
             self.channel.close()
             self._open()
 
 
 class StatusClient:
-    """The admin services of a run's synchronizers, for people who look.
+    """Read-only client of the admin services of a run's synchronizers.
 
     Args:
-        address: host:port; of several synchronizers, separated by commas.
+        address: comma-separated host:port of the synchronizers.
         security: how connections are protected.
 
     Raises:
-        UsageError: CONFIG_INVALID for no address, CONFIG_CONFLICT for plaintext to elsewhere.
+        UsageError: CONFIG_INVALID for an invalid address, CONFIG_CONFLICT for plaintext beyond
+            loopback.
     """
 
     def __init__(self, address: str, security: Security = PLAINTEXT) -> None:
@@ -150,10 +151,10 @@ class StatusClient:
             link.channel.close()
 
     def look(self) -> tuple[Seen, ...]:
-        """Asks every synchronizer, all at once.
+        """Requests the status of all synchronizers concurrently.
 
         Raises:
-            DilocoError: UNAVAILABLE where nobody answers; why nobody does, where that is known.
+            DilocoError: if none answers, one of ``REFUSALS`` or else UNAVAILABLE.
         """
         for link in self._links:
             link.renew()
@@ -173,17 +174,17 @@ class StatusClient:
         return tuple(seen)
 
     def status(self) -> admin_pb2.GetStatusResponse:
-        """Returns the status of who leads; where nobody does, of who knows the highest term.
+        """Returns the leader's status or, without a leader, the one with the highest term.
 
         Raises:
-            DilocoError: UNAVAILABLE where nobody answers.
+            DilocoError: UNAVAILABLE if no synchronizer answers.
         """
         best = newest(self.look())
-        assert best is not None, "somebody answered"
+        assert best is not None, "look() raises unless a synchronizer answered"
         return best
 
     def layout(self) -> Layout | None:
-        """Returns the layout as the first synchronizer that answers has it; None before it is.
+        """Returns the layout from the first synchronizer that has one, or None if none has.
 
         Raises:
             DilocoError: UNAVAILABLE.
@@ -216,7 +217,7 @@ class StatusClient:
     def _run(
         self, will_do: Callable[[admin_pb2.GetRunResponse], bool]
     ) -> admin_pb2.GetRunResponse | None:
-        """The first answer that will do; None where the last one to answer had none."""
+        """Returns the first answer that ``will_do`` accepts, or None."""
         spoken = ours()
         request = admin_pb2.GetRunRequest(
             protocol_version=spoken.oldest, newest_protocol_version=spoken.newest_on_wire
@@ -239,7 +240,7 @@ class StatusClient:
         addresses = ", ".join(str(link.address) for link in self._links)
         remedy = "check the address, and that the fleet is running"
         if why == grpc.StatusCode.UNIMPLEMENTED.name:
-            remedy = "something else does, such as an owner: give the leader's address"
+            remedy = "another service listens there, perhaps an owner: give the leader's address"
         return DilocoError(
             Reason.UNAVAILABLE,
             f"no synchronizer answers at {addresses} ({why}); {remedy}",
@@ -248,25 +249,25 @@ class StatusClient:
 
 
 def _refusal(link: _Link, error: grpc.RpcError) -> DilocoError | None:
-    """Why a synchronizer that is there does not answer us; None where it seems not to be there."""
-    told = link.examiner.explain_now(
+    """Returns the error if the synchronizer rejected us, or None if it seems unreachable."""
+    failure = link.examiner.explain_now(
         error_from_rpc(error)  # type: ignore[arg-type] # it is a call, too
     )
-    return told if told.reason in REFUSALS else None
+    return failure if failure.reason in REFUSALS else None
 
 
 def _code(error: grpc.RpcError) -> str:
-    # The errors of a channel are calls, too, which the types cannot say.
+    # A channel's errors are also grpc.Call objects, which the type stubs omit.
     return str(error.code().name) if hasattr(error, "code") else "UNKNOWN"
 
 
 class StatusPoller:
-    """Polls synchronizers from a thread of its own; that they are away is a fact, not an error.
+    """Polls the synchronizers in a background thread. Unreachable ones are not an error.
 
     Use as a context manager.
 
     Args:
-        address: host:port; of several synchronizers, separated by commas.
+        address: comma-separated host:port of the synchronizers.
         security: how connections are protected.
     """
 
@@ -291,7 +292,7 @@ class StatusPoller:
         self._thread.join(timeout=2 * _DEADLINE_S)
 
     def snapshot(self) -> Snapshot:
-        """Returns what is known now; never waits."""
+        """Returns the latest results without blocking."""
         with self._lock:
             away_s = 0.0 if self._answering else time.monotonic() - self._answered
             return Snapshot(

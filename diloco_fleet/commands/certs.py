@@ -25,10 +25,10 @@ def _folder_options(function: F) -> F:
     options = (
         click.option(
             "--dir", "root", type=click.Path(path_type=Path), default=Path("certs"),
-            show_default=True, help="folder of the authority and of all that it issues",
+            show_default=True, help="folder for the CA and everything it issues",
         ),
-        click.option("--keep", is_flag=True, help="leave what is there and still good"),
-        click.option("--overwrite", is_flag=True, help="replace what is there"),
+        click.option("--keep", is_flag=True, help="keep existing files that are still valid"),
+        click.option("--overwrite", is_flag=True, help="replace existing files"),
     )  # fmt: skip
     for option in reversed(options):
         function = option(function)
@@ -36,64 +36,65 @@ def _folder_options(function: F) -> F:
 
 
 class _Days(click.FloatRange):
-    """A number of days; a NaN, which is neither small nor large, is none."""
+    """A number of days. Rejects NaN, which passes click's range check."""
 
     def convert(
         self,
-        value: Any,  # noqa: ANN401 # as click has it
+        value: Any,  # noqa: ANN401 # click's signature
         param: click.Parameter | None,
         ctx: click.Context | None,
     ) -> float:
         days: float = super().convert(value, param, ctx)
         if math.isnan(days):
-            self.fail(f"{value!r} is no number of days", param, ctx)
+            self.fail(f"{value!r} is not a number of days", param, ctx)
         return days
 
 
 def _days_option(default: float) -> Callable[[F], F]:
     return click.option(
         "--days", type=_Days(min=0.0, min_open=True, max=36500.0), default=default,
-        show_default=True, help="how long it is valid",
+        show_default=True, help="validity period in days",
     )  # fmt: skip
 
 
 @click.group()
 def command() -> None:
-    """Make certificates and tokens for the processes of a fleet.
+    """Create certificates and tokens for the processes of a fleet.
 
-    For docker compose and machines of your own; on Kubernetes cert-manager does it. The key of the
-    authority (authority/ca.key) belongs on no machine of the fleet: whoever has it can be anybody.
+    Use this with Docker Compose or your own machines; on Kubernetes, use cert-manager. Keep the key
+    of the certificate authority (authority/ca.key) off the fleet's machines, because it can issue a
+    certificate for any identity.
     """
 
 
 @command.command("init")
-@click.option("--name", default=_NAME, show_default=True, help="the authority's name")
+@click.option("--name", default=_NAME, show_default=True, help="name of the CA")
 @_days_option(_AUTHORITY_DAYS)
 @_folder_options
 def init_command(name: str, days: float, root: Path, keep: bool, overwrite: bool) -> None:
-    """Make the authority that signs all certificates."""
+    """Create the certificate authority (CA)."""
     if not 0 < len(name) <= 64:
-        raise UsageError(Reason.CONFIG_INVALID, f"--name has {len(name)} characters; 1 to 64")
+        raise UsageError(Reason.CONFIG_INVALID, f"--name has {len(name)} characters; use 1 to 64")
     folder = _open(root, keep=keep, overwrite=overwrite)
     is_new = folder.make_authority(name, days=days)
-    done = "is made" if is_new else "is kept"
+    done = "created" if is_new else "kept"
     click.echo(
-        f"the authority {done} in {root / 'authority'}; keep ca.key off the fleet's machines"
+        f"{done} the authority in {root / 'authority'}; keep ca.key off the fleet's machines"
     )
 
 
 @command.command("issue")
-@click.argument("who", nargs=-1, required=True, metavar="ROLE/NAME...")
+@click.argument("identities", nargs=-1, required=True, metavar="ROLE/NAME...")
 @click.option(
     "--host", "hosts", multiple=True,
-    help="DNS name or address by which a synchronizer is dialled, beside its name and localhost; "
-    "again for each",
+    help="DNS name or address at which a synchronizer is reached, besides its name and "
+    "localhost; repeatable",
 )  # fmt: skip
-@click.option("--init", "makes_authority", is_flag=True, help="make the authority if there is none")
+@click.option("--init", "makes_authority", is_flag=True, help="create the CA if there is none")
 @_days_option(90.0)
 @_folder_options
 def issue_command(
-    who: tuple[str, ...],
+    identities: tuple[str, ...],
     hosts: tuple[str, ...],
     makes_authority: bool,
     days: float,
@@ -102,12 +103,12 @@ def issue_command(
 ) -> None:
     """Issue a certificate for each ROLE/NAME.
 
-    Roles: learner (NAME is its learner id), synchronizer, operator (who may drain, roll back, set
-    the quorum), viewer (who only looks, such as the evaluator). Processes read their files again
-    when they change: issuing anew needs no restart. --keep issues what is missing or has less than
-    a third of its time left.
+    The roles are learner (NAME is the learner id), synchronizer, operator (may drain, roll back and
+    set the quorum) and viewer (read-only, such as the evaluator). Processes reload changed files,
+    so a new certificate needs no restart. --keep issues only certificates that are missing or have
+    less than a third of their validity left.
     """
-    principals = [Principal.parse(text) for text in who]
+    principals = [Principal.parse(text) for text in identities]
     if makes_authority:
         _open(root, keep=True, overwrite=False).make_authority(_NAME, days=_AUTHORITY_DAYS)
     folder = _open(root, **existing)
@@ -126,7 +127,7 @@ def issue_command(
     metavar="NAME",
     default=("synchronizer", "standby"),
     show_default=True,
-    help="again for each",
+    help="name of a synchronizer; repeatable",
 )
 @click.option(
     "--learners",
@@ -134,13 +135,13 @@ def issue_command(
     metavar="PREFIX=N",
     default=("learner=3",),
     show_default=True,
-    help="N learners PREFIX-0, PREFIX-1, ...; again for each prefix",
+    help="N learners PREFIX-0, PREFIX-1, ...; repeatable",
 )
-@click.option("--host", "hosts", multiple=True, help="as of `issue`, of every synchronizer")
+@click.option("--host", "hosts", multiple=True, help="extra host of every synchronizer; repeatable")
 @click.option(
     "--renew", is_flag=True,
-    help="issue anew what is still good, too, with another password for Redis, which reads it when "
-    "it starts; not the authority",
+    help="also reissue valid certificates, except the CA, and change the Redis password, which "
+    "Redis reads only at startup",
 )  # fmt: skip
 @_days_option(90.0)
 @click.option(
@@ -149,7 +150,7 @@ def issue_command(
     type=click.Path(path_type=Path),
     default=Path("certs"),
     show_default=True,
-    help="folder of the authority and of all that it issues",
+    help="folder for the CA and everything it issues",
 )
 def fleet_command(
     synchronizers: tuple[str, ...],
@@ -159,26 +160,26 @@ def fleet_command(
     root: Path,
     **existing: bool,
 ) -> None:
-    """Issue all that a fleet on one machine needs, and leave what is still good.
+    """Issue all credentials for a fleet on one machine, keeping the valid ones.
 
-    Authority, synchronizers, learners, Redis with its password, viewer/evaluator and
-    operator/operator; and synchronizer/denied, the synchronizers' --denied-file, which names nobody
-    yet. Run it again to renew, or with more learners.
+    Creates the CA, the Redis password, and certificates for the synchronizers, the learners, Redis,
+    viewer/evaluator and operator/operator. Also creates synchronizer/denied, an empty deny list for
+    --denied-file. Run it again to renew certificates or to add learners.
     """
-    who = [Principal(Role.SYNCHRONIZER, name) for name in synchronizers]
-    who += [principal for text in learners for principal in _learners(text)]
-    who += [Principal(Role.VIEWER, "evaluator"), Principal(Role.OPERATOR, "operator")]
-    who = list(dict.fromkeys(who))
+    principals = [Principal(Role.SYNCHRONIZER, name) for name in synchronizers]
+    principals += [principal for text in learners for principal in _learners(text)]
+    principals += [Principal(Role.VIEWER, "evaluator"), Principal(Role.OPERATOR, "operator")]
+    principals = list(dict.fromkeys(principals))
     _open(root, keep=True, overwrite=False).make_authority(_NAME, days=_AUTHORITY_DAYS)
     renew = existing["renew"]
     folder = _open(root, keep=not renew, overwrite=renew)
     made = [
-        str(x) for x in who
+        str(x) for x in principals
         if folder.issue(x, hosts if x.role is Role.SYNCHRONIZER else (), days=days)
     ]  # fmt: skip
     made += ["redis"] if folder.issue_redis(days=days) else []
     folder.make_denied_file()
-    click.echo(f"issued {', '.join(made) or 'nothing'}; {len(who) + 1 - len(made)} kept")
+    click.echo(f"issued {', '.join(made) or 'nothing'}; {len(principals) + 1 - len(made)} kept")
 
 
 def _learners(text: str) -> list[Principal]:
@@ -194,16 +195,16 @@ def _learners(text: str) -> list[Principal]:
 
 
 @command.command("token")
-@click.argument("who", nargs=-1, required=True, metavar="ROLE/NAME...")
+@click.argument("identities", nargs=-1, required=True, metavar="ROLE/NAME...")
 @_folder_options
-def token_command(who: tuple[str, ...], root: Path, keep: bool, overwrite: bool) -> None:
-    """Make a bearer token for each ROLE/NAME, and print its line for --known-tokens.
+def token_command(identities: tuple[str, ...], root: Path, keep: bool, overwrite: bool) -> None:
+    """Create a bearer token for each ROLE/NAME and print its line for --known-tokens.
 
-    Tokens are the simple alternative where only synchronizers have certificates. What is printed
-    are digests: append them to the table of the synchronizers.
+    With tokens, only the synchronizers need certificates. The printed lines contain digests, not
+    the tokens. Append them to the synchronizers' --known-tokens file.
     """
     folder = _open(root, keep=keep, overwrite=overwrite)
-    for principal in [Principal.parse(text) for text in who]:
+    for principal in [Principal.parse(text) for text in identities]:
         line = folder.make_token(principal)
         if line is not None:
             click.echo(line, nl=False)

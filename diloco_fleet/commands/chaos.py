@@ -1,4 +1,4 @@
-"""``diloco chaos``: experiments on a fleet: faults, what must hold meanwhile, and a verdict."""
+"""``diloco chaos``: injects faults into a fleet, checks invariants and gives a verdict."""
 
 from __future__ import annotations
 
@@ -37,12 +37,12 @@ _ALL: Final = "all"
 
 @click.group()
 def command() -> None:
-    """Do things to a fleet on purpose, and see what holds."""
+    """Inject faults into a fleet and check that it recovers."""
 
 
 @command.command("list")
 def list_command() -> None:
-    """List the shipped scenarios with what they show."""
+    """List the shipped scenarios and what each one tests."""
     width = max(map(len, SHIPPED))
     for name in SHIPPED:
         click.echo(f"{name:<{width}}  {load_scenario(name).about}")
@@ -50,40 +50,40 @@ def list_command() -> None:
 
 @command.command("run", cls=TakesCommand)
 @click.argument("scenarios", nargs=-1, required=True, metavar="SCENARIO...")
-@click.option("--short", is_flag=True, help="the short form: less than a minute of faults")
+@click.option("--short", is_flag=True, help="inject faults for less than a minute")
 @click.option(
     "--injector",
     type=click.Choice(["process", "docker", "kubernetes"]),
     default="process",
     show_default=True,
-    help="who does the faults: to processes of this machine, to containers, or to pods",
+    help="where to inject faults: local processes, containers or pods",
 )
-@click.option("--seed", type=int, default=0, show_default=True, help="decides every choice")
+@click.option("--seed", type=int, default=0, show_default=True, help="seed of the fault schedule")
 @click.option(
     "--attach",
     type=click.Path(path_type=Path),
     metavar="RUN",
-    help="run directory, or id below runs/, of a running fleet; else one is started",
+    help="directory or id of a running fleet to use [default: start a new fleet]",
 )
 @click.option(
     "--project",
     default="decoupled-diloco",
     show_default=True,
-    help="docker: project of the composed fleet",
+    help="docker: Compose project of the fleet",
 )
 @click.option(
     "--namespace", default="diloco", show_default=True, help="kubernetes: namespace of the fleet"
 )
-@click.option("--context", help="kubernetes: context of the kubeconfig [default: its current one]")
+@click.option("--context", help="kubernetes: kubeconfig context [default: the current one]")
 @click.option(
     "--address",
-    help="kubernetes: host:port of each synchronizer, in their order, separated by commas; "
-    "else they are reached through the cluster",
+    help="kubernetes: comma-separated host:port of each synchronizer, in pod order [default: "
+    "connect through the cluster]",
 )
 @click.option(
     "--out",
     type=click.Path(path_type=Path),
-    help="folder of the result [default: runs/chaos-SCENARIO-DATE]",
+    help="folder for the result [default: runs/chaos-SCENARIO-DATE]",
 )
 @security_options
 def run_command(
@@ -101,33 +101,33 @@ def run_command(
     command: tuple[str, ...],
     **flags: object,
 ) -> int:
-    """Run scenarios, one after the other: names of shipped ones, paths of TOML files, or all.
+    """Run scenarios in order. SCENARIO is a shipped name, a TOML file or `all`.
 
-    A scenario starts a fleet of its own (process), or works on one that is there: that of --attach,
-    the composed one (docker), that of a namespace (kubernetes). It waits for a steady state, does
-    its faults, heals everything, whatever happens, and judges: chaos.json, chaos.md and chaos.png
-    in its folder. Exit code 0 where every verdict is passed, 1 where one is not, 64 where one is
-    refused, before any begins, 143 where it was interrupted.
+    With --injector process, each scenario starts its own fleet unless --attach is given. The docker
+    and kubernetes injectors use a running fleet. A scenario waits for a steady state, injects its
+    faults, always undoes them, and writes its verdict to chaos.json, chaos.md and chaos.png.
+
+    The exit code is 0 if all scenarios pass, 1 if any does not, 64 if one is rejected before the
+    first begins, and 143 if interrupted.
 
     With a COMMAND, such as `python train.py`, the learners of the new fleet are copies of it.
     """
     if _ALL in scenarios and len(scenarios) > 1:
-        raise UsageError(Reason.CONFIG_CONFLICT, "all is every shipped scenario; give it alone")
+        raise UsageError(Reason.CONFIG_CONFLICT, "`all` runs every scenario; give it alone")
     names = list(SHIPPED) if scenarios == (_ALL,) else list(scenarios)
     if attach is not None and injector != "process":
-        raise UsageError(Reason.CONFIG_CONFLICT, "--attach goes with --injector process")
+        raise UsageError(Reason.CONFIG_CONFLICT, "--attach requires --injector process")
     if command and (attach is not None or injector != "process"):
         other = "--attach" if attach is not None else f"--injector {injector}"
         raise UsageError(
             Reason.CONFIG_CONFLICT,
-            f"a command starts a new fleet, but {other} works on one that runs already; leave "
-            "out one of them",
+            f"a command starts a new fleet, but {other} uses a running one; leave out one of them",
         )
     if out is not None and len(names) > 1:
         raise UsageError(Reason.CONFIG_CONFLICT, "--out takes the result of one scenario")
     loaded = [load_scenario(name, short=short) for name in names]
     if address is not None and injector != "kubernetes":
-        raise UsageError(Reason.CONFIG_CONFLICT, "--address goes with --injector kubernetes")
+        raise UsageError(Reason.CONFIG_CONFLICT, "--address requires --injector kubernetes")
     if attach is not None and not _exists(attach):
         attach = RUNS_FOLDER / attach
     fleet = _Fleet(
@@ -145,7 +145,7 @@ def run_command(
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class _Fleet:
-    """Which fleet is struck, and how; see the options."""
+    """The target fleet and how to reach it, from the command's options."""
 
     injector: str
     attach: Path | None
@@ -158,7 +158,7 @@ class _Fleet:
 
     @property
     def is_new(self) -> bool:
-        """Whether it is started for the scenario."""
+        """Whether the scenario starts its own fleet."""
         return self.injector == "process" and self.attach is None
 
 
@@ -172,10 +172,10 @@ def _run_all(loaded: list[Scenario], fleet: _Fleet, seed: int, out: Path | None)
             name = scenario.name if number == 0 else f"{scenario.name}-{number}"
             folder = out or RUNS_FOLDER / f"chaos-{name}-{datetime.now():%Y%m%d-%H%M%S}"
             schedule = draw_schedule(scenario, seed)
-            hands = _make_injector(fleet, cluster, scenario, schedule, folder, world)
-            return _Experiment(scenario, seed, schedule, hands, folder)
+            injector = _make_injector(fleet, cluster, scenario, schedule, folder, world)
+            return _Experiment(scenario, seed, schedule, injector, folder)
 
-        # Whatever can be refused is, before the first one begins.
+        # Validate every scenario before the first one begins.
         for scenario in loaded:
             _refuse(begin(scenario, 0))
         verdicts = [
@@ -192,10 +192,10 @@ def _run_all(loaded: list[Scenario], fleet: _Fleet, seed: int, out: Path | None)
 
 @contextmanager
 def _alone(fleet: _Fleet, interruption: Interruption) -> Iterator[Cluster | None]:
-    """Keeps others away from a fleet that is there already; nobody knows of one yet to start.
+    """Locks an existing fleet against other chaos runs. A new fleet needs no lock.
 
     Yields:
-        The cluster in which it is; None where it is in none.
+        The fleet's Kubernetes cluster, or None for the other injectors.
     """
     if fleet.injector == "kubernetes":
         with _alone_in_cluster(fleet, interruption) as cluster:
@@ -228,24 +228,24 @@ class _Experiment:
     scenario: Scenario
     seed: int
     schedule: tuple[Strike, ...]
-    hands: Injector
+    injector: Injector
     folder: Path
 
 
 def _refuse(experiment: _Experiment) -> None:
-    """Refuses what cannot be done, and lets go of the injector: nothing was started."""
+    """Raises if the experiment cannot run. Closes the injector, which has started nothing."""
     from diloco_fleet.chaos.injector import refuse_impossible
 
     scenario, seed = experiment.scenario, experiment.seed
     try:
-        refuse_impossible(experiment.hands, scenario)
-        experiment.hands.check_machine()
+        refuse_impossible(experiment.injector, scenario)
+        experiment.injector.check_machine()
     finally:
-        experiment.hands.__exit__()
+        experiment.injector.__exit__()
     if not experiment.schedule:
         raise UsageError(
             Reason.CONFIG_INVALID,
-            f"scenario {scenario.name}: seed {seed} draws no strike within "
+            f"scenario {scenario.name}: seed {seed} schedules no fault within "
             f"{scenario.duration_s:g} s; choose another --seed, or a shorter mtbf_s",
         )
 
@@ -253,7 +253,7 @@ def _refuse(experiment: _Experiment) -> None:
 def _run_one(experiment: _Experiment, world: World, *, of: int) -> str:
     """Runs one scenario and writes its result; returns its verdict.
 
-    One of several that cannot be done after all does not stop the others.
+    If there are several scenarios, an error in one does not stop the others.
     """
     try:
         return str(_run(experiment, world).verdict)
@@ -265,20 +265,20 @@ def _run_one(experiment: _Experiment, world: World, *, of: int) -> str:
 
 
 def _run(experiment: _Experiment, world: World) -> Result:
-    # Not at the top: it imports torch, for which `diloco chaos list` does not wait.
+    # Imported late, so that `diloco chaos list` does not import torch.
     from diloco_fleet.chaos.result import summary_lines, write_result
     from diloco_fleet.chaos.runner import run_scenario
     from diloco_fleet.chaos.timeline import write_timeline
     from learner_client.checkpoint.files import storage_errors
 
     scenario, folder = experiment.scenario, experiment.folder
-    with experiment.hands as hands:
+    with experiment.injector as injector:
         with storage_errors(folder, "creating"):
             folder.mkdir(parents=True, exist_ok=True)
         result, metrics = run_scenario(
-            scenario, experiment.schedule, hands, world, seed=experiment.seed
+            scenario, experiment.schedule, injector, world, seed=experiment.seed
         )
-        # Before leaving: what fails then takes no result with it.
+        # Write the result before closing the injector, which may fail.
         for line in summary_lines(result):
             world.say(line)
         write_result(folder, result)
@@ -287,7 +287,7 @@ def _run(experiment: _Experiment, world: World) -> Result:
     return result
 
 
-def _make_injector(  # noqa: PLR0917 - each is one thing that some injector needs
+def _make_injector(  # noqa: PLR0917 - each injector needs different arguments
     fleet: _Fleet,
     cluster: Cluster | None,
     scenario: Scenario,
@@ -321,13 +321,13 @@ def _make_injector(  # noqa: PLR0917 - each is one thing that some injector need
 
 
 def _check_folder(folder: Path, *, is_new: bool) -> None:
-    """Refuses a folder that a result cannot go to, or would take from another one."""
+    """Rejects an output path that is not a folder or would overwrite another result."""
     from diloco_fleet.chaos.result import RESULT_NAME
 
     if not _exists(folder):
         return
     if not folder.is_dir():
-        why = "is no folder"
+        why = "is not a folder"
     elif is_new:
         why = "already exists"
     elif _exists(folder / f"{RESULT_NAME}.json"):
@@ -338,16 +338,16 @@ def _check_folder(folder: Path, *, is_new: bool) -> None:
 
 
 def _exists(path: Path) -> bool:
-    """Whether something is there.
+    """Returns whether a path exists.
 
     Raises:
-        UsageError: CONFIG_INVALID where nobody can tell: the name is too long, its folder closed.
+        UsageError: CONFIG_INVALID if the name is too long or its folder is not accessible.
     """
     try:
         return path.exists()
     except OSError as error:
         raise UsageError(
-            Reason.CONFIG_INVALID, f"{path} cannot be looked at: {error.strerror}", path=path
+            Reason.CONFIG_INVALID, f"{path} cannot be accessed: {error.strerror}", path=path
         ) from error
 
 
@@ -364,21 +364,21 @@ def _make_world(interruption: Interruption) -> World:
 
 
 def _say(line: str) -> None:
-    # A terminal that is closed, or a pipe, ends no scenario half-way.
+    # A closed terminal or pipe must not abort a scenario.
     with suppress(OSError):
         click.echo(line)
 
 
 @contextmanager
 def _interruptible(interruption: Interruption) -> Iterator[None]:
-    """Ctrl-C, SIGTERM and a closed terminal ask for the end; nothing is left half healed."""
+    """Turns SIGINT, SIGTERM and SIGHUP into a stop request, so that faults are still undone."""
 
     def stop(number: int, _: object) -> None:
         interruption.why = signal.Signals(number).name
         interruption.times += 1
 
     numbers = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
-    # What is ignored stays so: that is what nohup is for.
+    # Ignored signals stay ignored, as nohup expects.
     heeded = [number for number in numbers if signal.getsignal(number) is not signal.SIG_IGN]
     before = {number: signal.signal(number, stop) for number in heeded}
     try:

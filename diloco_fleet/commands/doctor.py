@@ -1,4 +1,4 @@
-"""``diloco doctor``: whether this machine can take part in a fleet."""
+"""``diloco doctor``: checks whether this machine can join a fleet."""
 
 from __future__ import annotations
 
@@ -9,22 +9,23 @@ import pkgutil
 import sys
 from functools import partial
 from pathlib import Path
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 import click
-import torch
-from torch import nn
 
 from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.security.identity import Role
 from diloco_fleet.admin.operator_client import fleet_address
 from diloco_fleet.admin.security_options import security_of, security_options
 from diloco_fleet.doctor import machine
-from diloco_fleet.doctor.examination import Candidate, examine
 from diloco_fleet.doctor.findings import Finding, Status, exit_code_of
 from diloco_fleet.run_files import RUNS_FOLDER, find_run
 from learner_client.config.addresses import read_addresses
-from learner_client.train.device import resolve_device
+
+if TYPE_CHECKING:
+    from torch import nn
+
+    from diloco_fleet.doctor.examination import Candidate
 
 _COLOURS: Final = {Status.OK: "green", Status.WARN: "yellow", Status.FAIL: "red"}
 
@@ -33,41 +34,46 @@ _COLOURS: Final = {Status.OK: "green", Status.WARN: "yellow", Status.FAIL: "red"
 @click.option(
     "--address",
     envvar="DILOCO_ADDRESS",
-    help="host:port of the synchronizers, with commas [default: those of the run directory]",
+    help="comma-separated host:port of the synchronizers [default: from the run directory]",
 )
 @click.option(
     "--run-dir",
     envvar="DILOCO_RUN_DIR",
     type=click.Path(path_type=Path),
-    help="holds data/, and takes what is written [default: . with an address, else the newest "
-    "running fleet below runs/]",
+    help="directory that holds data/ and receives the process's output [default: . with "
+    "--address, else the newest running fleet in runs/]",
 )
 @click.option(
     "--role",
     type=click.Choice([Role.LEARNER.value, Role.SYNCHRONIZER.value]),
     default=Role.LEARNER.value,
     show_default=True,
-    help="what is to run on this machine",
+    help="role of the process that will run on this machine",
 )
 @click.option("--device", envvar="DILOCO_DEVICE", default="auto", help="auto, cpu, cuda or cuda:0")
-@click.option("--model", metavar="MODULE:FUNCTION", help="builds your model, without arguments")
-@click.option("--embedding", multiple=True, help="one of the embedding_names of your Learner")
+@click.option("--model", metavar="MODULE:FUNCTION", help="function that builds your model")
+@click.option(
+    "--embedding", multiple=True, help="one of your Learner's embedding_names; repeatable"
+)
 @click.option(
     "--step-seconds",
     type=click.FloatRange(0, min_open=True),
-    help="time of an inner step [default: the fleet's, where its status may be seen]",
+    help="duration of an inner step [default: the fleet's, if its status is readable]",
 )
 @click.option(
     "--probe-seconds",
     type=click.FloatRange(0, 60),
     default=2.0,
     show_default=True,
-    help="for how long the link is loaded each way; 0 measures no bandwidth",
+    help="duration of the bandwidth test in each direction; 0 skips it",
 )
-@click.option("--json", "as_json", is_flag=True, help="everything, as one JSON object")
+@click.option("--json", "as_json", is_flag=True, help="print one JSON object")
 @security_options
 def command(probe_seconds: float, as_json: bool, **flags: object) -> int:
     """Check whether this machine can take part in a fleet, without joining it."""
+    # Imported late here and below, so that --help does not import torch.
+    from diloco_fleet.doctor.examination import examine
+
     findings = examine(_candidate(flags), probe_seconds)
     code = exit_code_of(findings)
     if as_json:
@@ -79,6 +85,9 @@ def command(probe_seconds: float, as_json: bool, **flags: object) -> int:
 
 
 def _candidate(flags: dict[str, Any]) -> Candidate:
+    from diloco_fleet.doctor.examination import Candidate
+    from learner_client.train.device import resolve_device
+
     address, role = flags["address"], Role(flags["role"])
     run_dir = flags["run_dir"] or (Path() if address else _running_fleet())
     footprint = machine.SYNCHRONIZER
@@ -104,12 +113,12 @@ def _running_fleet() -> Path:
         raise UsageError(
             Reason.RUN_NOT_FOUND,
             f"no running fleet under {RUNS_FOLDER.resolve()}; give the --address HOST:PORT that "
-            "your learner dials",
+            "your learner connects to",
         ) from error
 
 
 def _build(name: str) -> nn.Module:
-    """Finds modules as ``python -m`` does. What they print must not spoil the JSON."""
+    """Builds the model, importing as ``python -m`` does. Its output goes to stderr."""
     sys.path.insert(0, "")
     try:
         with contextlib.redirect_stdout(sys.stderr):
@@ -120,11 +129,13 @@ def _build(name: str) -> nn.Module:
 
 
 def _imported(name: str) -> Any:  # noqa: ANN401 - whatever the user names
+    import torch
+
     try:
-        with torch.device("cpu"):  # tensors that imports make are not the model's
+        with torch.device("cpu"):  # not the meta device, which is only for the model
             return pkgutil.resolve_name(name)
     except (Exception, SystemExit) as error:  # a script that parses the doctor's arguments exits
-        # A failure's remedy is what follows the first semicolon.
+        # The text after the first semicolon is shown as the remedy.
         what = f"importing {name} raises {error!r}".replace(";", ",")
         raise UsageError(
             Reason.CONFIG_INVALID,

@@ -50,7 +50,7 @@ def _parse_size(text: str) -> int:
     type=click.FloatRange(min=0),
     default=10.0,
     show_default=True,
-    help="seconds for which an address that fails is tried again",
+    help="how long to retry an address that fails, in seconds",
 )
 @security_options
 def command(
@@ -64,7 +64,7 @@ def command(
     included. Earlier weights in the directory are replaced; other files, such as config.json, stay.
     """
     max_shard_bytes = _parse_size(max_shard_size)
-    # Not at the top: they import torch, for which --help does not wait.
+    # Imported late, so that --help does not import torch.
     from learner_client.published.export import write_export
     from learner_client.published.sources import is_address, open_published
 

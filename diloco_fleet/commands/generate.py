@@ -1,4 +1,4 @@
-"""``diloco generate``: text from a run's model."""
+"""``diloco generate``: samples text from a run's model."""
 
 from __future__ import annotations
 
@@ -13,21 +13,27 @@ from diloco_fleet.run_files import RUNS_FOLDER, RunFiles, find_run
 
 
 @click.command()
-@click.option("--run-dir", type=click.Path(path_type=Path), help="run [default: the newest]")
+@click.option(
+    "--run-dir", type=click.Path(path_type=Path), help="run directory [default: the newest]"
+)
 @click.option("--model", type=click.Path(path_type=Path), help="folder of an exported model")
 @click.option("--prompt", default="The ", show_default=True, help="beginning of the text")
-@click.option("--tokens", type=int, default=200, show_default=True, help="tokens to add")
+@click.option("--tokens", type=int, default=200, show_default=True, help="tokens to generate")
 @click.option(
     "--temperature",
     type=float,
     default=0.8,
     show_default=True,
-    help="0 takes the likeliest token, 1 the model's own distribution",
+    help="0 picks the most likely token; 1 samples from the model's distribution",
 )
 @click.option(
-    "--top-k", type=int, default=0, show_default=True, help="among the k likeliest; 0 for all"
+    "--top-k",
+    type=int,
+    default=0,
+    show_default=True,
+    help="sample from the k most likely tokens; 0 for all",
 )
-@click.option("--seed", type=int, default=0, show_default=True, help="of the sampling")
+@click.option("--seed", type=int, default=0, show_default=True, help="random seed")
 def command(
     *,
     run_dir: Path | None,

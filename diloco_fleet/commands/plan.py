@@ -1,4 +1,4 @@
-"""``diloco plan``: what a number of chips yields, by learners, quorum, H and codec."""
+"""``diloco plan``: compares learner counts, quorums, sync intervals and codecs."""
 
 from __future__ import annotations
 
@@ -32,21 +32,27 @@ _COLUMNS: Final = (
 @click.command()
 @click.option("-M", "learners", type=_POSITIVE, multiple=True, help="learners [default: 1 to 64]")
 @click.option("-K", "quorums", type=_POSITIVE, multiple=True, help="quorum [default: 1, M/2, M]")
-@click.option("-H", "intervals", type=_POSITIVE, multiple=True, help="[default: 24, and by link]")
+@click.option(
+    "-H",
+    "intervals",
+    type=_POSITIVE,
+    multiple=True,
+    help="sync interval [default: 24, and values that suit the link]",
+)
 @click.option(
     "--codec", "codecs", type=click.Choice(list(CODEC_BITS)), multiple=True,
-    help="[default: bf16, int8, int4]",
+    help="codec [default: bf16, int8, int4]",
 )  # fmt: skip
-@click.option("--all", "show_all", is_flag=True, help="every combination, not the best of each M")
+@click.option("--all", "show_all", is_flag=True, help="show all combinations, not the best per M")
 @click.option("--json", "as_json", is_flag=True, help="print every combination as JSON")
-@click.option("--png", type=click.Path(path_type=Path, dir_okay=False), help="draw into this file")
+@click.option("--png", type=click.Path(path_type=Path, dir_okay=False), help="save a plot here")
 @fleet_options()
 def command(
     *, learners: Sequence[int], quorums: Sequence[int], intervals: Sequence[int],
     codecs: Sequence[str], show_all: bool, as_json: bool, png: Path | None, config: Path | None,
     **flags: object,
 ) -> None:  # fmt: skip
-    """Compare ways to cut chips into learners, and recommend one.
+    """Compare ways to divide chips into learners, and recommend one.
 
     For example: diloco plan --chips 600000 --mtbi 1y --params 5e9 --link 1Gbit. Repeat -M, -K, -H
     or --codec to choose what is compared.
@@ -70,7 +76,7 @@ def command(
         document = {"recommended": best and asdict(best), "options": [asdict(x) for x in options]}
         click.echo(json.dumps(document, indent=2))
     else:
-        # Wide enough whatever the terminal: figures are never cut.
+        # A fixed width keeps a narrow terminal from truncating numbers.
         Console(width=160).print(_table(options if show_all else _best_of_each(options), best))
         click.echo(f"\n{_advice(model, best)}")
     if png is not None:
@@ -105,7 +111,8 @@ def _table(options: Sequence[Option], best: Option | None) -> Table:
 def _advice(model: FleetModel, best: Option | None) -> str:
     if best is None:
         return (
-            f"Nothing is recommended at --link {model.link:g} bit/s; the last column says why.\n"
+            f"Nothing is recommended at --link {model.link:g} bit/s; the last column gives the "
+            "reason.\n"
             "Try a faster link, a higher -H, or more --num-fragments."
         )
     hub = with_unit(best.link_bits_per_s * best.num_learners, RATE)
@@ -113,7 +120,7 @@ def _advice(model: FleetModel, best: Option | None) -> str:
         f"Recommended: num_learners = {best.num_learners}, quorum = {best.quorum}, sync_interval = "
         f"{best.sync_interval}, codec {best.codec}:\nthe fewest learners within "
         f"{100 * GOODPUT_GIVEN_UP:g} points of the best goodput, merging as often as links allow.\n"
-        f"The synchronizer must carry {hub}/s each way; that it can is assumed, not simulated."
+        f"The synchronizer must carry {hub}/s each way; its capacity is not simulated."
     )
 
 

@@ -1,4 +1,4 @@
-"""``diloco prepare``: settings, corpus and key of a run that `diloco run` does not start."""
+"""``diloco prepare``: writes the settings, corpus and key for a fleet that you start yourself."""
 
 from __future__ import annotations
 
@@ -20,28 +20,28 @@ from learner_client.train.stopping import stop_on_signals
     "--run-dir",
     type=click.Path(path_type=Path),
     required=True,
-    help="directory of the run; one that is prepared already keeps its corpus",
+    help="run directory; an existing corpus in it is kept",
 )
 @click.option(
     "--key-file",
     type=click.Path(path_type=Path),
-    help="file for the secret of synchronizers with peers; one that is there is kept",
+    help="file for the secret that synchronizers share; an existing file is kept",
 )
 @click.option(
     "--config",
     type=click.Path(path_type=Path),
-    help="TOML file with sections [run], [trainer], [fleet] [default: that of the run, if any]",
+    help="TOML file with sections [run], [trainer] and [fleet] [default: the run's config.toml]",
 )
 def command(run_dir: Path, key_file: Path | None, config: Path | None) -> None:
-    """Prepare a run whose processes are started by other means than `diloco run`.
+    """Prepare a run directory for a fleet that `diloco run` does not start.
 
-    Writes corpus and settings into the directory of the run: config.toml (all of them),
-    synchronizer.toml and trainer.json (for `diloco-synchronizer serve --config ...
-    --trainer-json-file ...`). Learners and evaluator get the directory as --run-dir.
+    Writes the corpus, config.toml (all settings), and synchronizer.toml and trainer.json for
+    `diloco-synchronizer serve --config ... --trainer-json-file ...`. Pass the directory to the
+    learners and the evaluator as --run-dir.
 
-    A setting comes from the variable DILOCO_..., else from the file, else it has its default.
+    DILOCO_* environment variables override the file.
     """
-    # What is half written is removed when the process is told to stop.
+    # A stop signal then removes partly written files.
     stop_on_signals()
     files = RunFiles(run_dir.resolve())
     kept = files.config if files.config.is_file() else None

@@ -1,4 +1,4 @@
-"""``diloco promote``: makes a standby the leader on an operator's word that the hub is lost."""
+"""``diloco promote``: forces a failover when the leader and Redis are both down."""
 
 from __future__ import annotations
 
@@ -18,32 +18,35 @@ from diloco_fleet.admin.status import LEADING, StatusClient
 
 
 @click.command()
-@click.option("--lost-hub", is_flag=True, help="your word that Redis and the leader are lost")
-@click.option("--yes", is_flag=True, help="do not ask")
+@click.option("--lost-hub", is_flag=True, help="confirm that the leader and Redis are down")
+@click.option("--yes", is_flag=True, help="do not ask for confirmation")
 @click.option(
     "--timeout", "timeout_s", type=click.FloatRange(min=0.0), default=60.0, show_default=True,
-    help="longest wait until it leads, seconds",
+    help="seconds to wait for the standby to become the leader",
 )  # fmt: skip
 @fleet_options
 def command(lost_hub: bool, yes: bool, timeout_s: float, **fleet: object) -> None:
-    """Make a standby the leader, on your word that the hub is lost.
+    """Force a failover when the leader and Redis are both down.
 
-    The hub is the datacenter of Redis, and of the leader. While a standby reaches one of them it
-    takes over by itself, or need not; where it reaches neither it cannot know whether they are gone
-    or only cut off. Name the standby with --address. It leads from its last complete round, in a
-    term above whatever the hub may reach meanwhile, also after it is started again, until Redis
-    answers and confirms that. If the hub is only cut off and goes on, what it merges after that
-    round is given up once the two meet: this is said first, and asked.
+    The hub is the site that hosts the leader and Redis. A standby that reaches either of them needs
+    no help. A standby that reaches neither cannot distinguish an outage from a network partition,
+    so it waits for this command.
 
-    Refused: HUB_ANSWERS while a leader answers the standby or holds the lease in a Redis that does
-    (stop that leader instead: a standby in sync then takes over, and nothing is lost);
-    LEADS_ALREADY; STORE_LOST where the standby holds no complete round.
+    Name the standby with --address. It resumes from its last complete round, in a term higher than
+    any the hub can reach. The forced promotion survives restarts and lasts until Redis answers and
+    confirms it. If the hub is only partitioned, the rounds that it merges meanwhile are discarded
+    when the partition heals. The command shows this risk and asks for confirmation.
+
+    The command fails with HUB_ANSWERS if the standby reaches a leader, or a Redis in which a leader
+    holds the lease. In that case stop the leader instead, and an in-sync standby takes over without
+    loss. It fails with LEADS_ALREADY if the target is the leader, and with STORE_LOST if the
+    standby has no complete round.
     """
     if not lost_hub:
         raise UsageError(
             Reason.CONFIG_INVALID,
-            "a standby in sync takes over by itself once the leader is gone; where Redis and the "
-            "leader are lost, or cut off for good, say so: diloco promote --lost-hub",
+            "an in-sync standby takes over by itself when the leader fails; if the leader and "
+            "Redis are both down or permanently unreachable, run `diloco promote --lost-hub`",
         )
     security = security_of(fleet, is_run_dir=fleet["address"] is None)
     address = _standby_of(fleet, security)
@@ -51,58 +54,58 @@ def command(lost_hub: bool, yes: bool, timeout_s: float, **fleet: object) -> Non
         for line in describe(address, client.preview_promotion()):
             click.echo(line)
         _confirm(yes=yes)
-        answer = client.promote(timeout_s=timeout_s, say=_say)
+        answer = client.promote(timeout_s=timeout_s, show=_show)
     click.echo(
-        f"{address} leads in term {answer.claim.term}, from global step {answer.global_step} on; "
-        "learners that reach it move there by themselves. See `diloco status`"
+        f"{address} leads in term {answer.claim.term} from global step {answer.global_step}. "
+        "Learners that can reach it switch automatically; see `diloco status`"
     )
 
 
 def describe(address: str, cut: admin_pb2.PromoteResponse) -> list[str]:
-    """What a promotion would go on from, and what it gives up."""
+    """Describes where a forced promotion would resume and what it could discard."""
     if cut.in_sync:
-        missing = "all that was published when it last heard the leader"
+        missing = "it was in sync at its last leader contact"
     else:
-        missing = "NOT all that was published: the leader went on without it"
+        missing = "it lacks published rounds and was NOT in sync at its last leader contact"
     silent = f", {cut.silent_seconds:.0f} s ago" if cut.HasField("silent_seconds") else ""
     tokens = ", ".join(f"{k} {v:,}" for k, v in sorted(cut.tokens_merged.items())) or "none"
     return [
-        f"{address} would go on from global step {cut.global_step} of term {cut.record_term}: "
+        f"{address} would resume from global step {cut.global_step} of term {cut.record_term}: "
         f"{missing}{silent}",
-        f"tokens merged in it: {tokens}",
-        f"given up if the hub is only cut off and goes on: every round that it merges after global "
-        f"step {cut.global_step}. When the two meet, the hub follows, its learners take over what "
-        "is published here, and what they have trained on fragments merged since is replaced",
-        "until Redis answers again this store alone has what is merged from now on",
+        f"tokens merged up to that step: {tokens}",
+        "if the hub is only partitioned, every round that it merges after global step "
+        f"{cut.global_step} will be discarded. When the partition heals, the old leader becomes a "
+        "standby, and its learners lose their training on the fragments merged here meanwhile",
+        "until Redis answers again, new rounds are stored only on this synchronizer",
     ]
 
 
 def _confirm(*, yes: bool) -> None:
-    """Asks a person.
+    """Asks the operator for confirmation.
 
     Raises:
-        UsageError: CONFIG_CONFLICT where there is none, CONFIG_INVALID where the answer is no.
+        UsageError: CONFIG_CONFLICT without a terminal, CONFIG_INVALID if the answer is no.
     """
     if yes:
         return
     if not sys.stdin.isatty():
         raise UsageError(
-            Reason.CONFIG_CONFLICT, "nobody can be asked here: give --yes, or run it in a terminal"
+            Reason.CONFIG_CONFLICT, "cannot ask for confirmation without a terminal; give --yes"
         )
-    if not click.confirm("Is the hub lost, and is this one to lead?"):
-        raise UsageError(Reason.CONFIG_INVALID, "nothing was done")
+    if not click.confirm("Are the leader and Redis down, and should this standby lead?"):
+        raise UsageError(Reason.CONFIG_INVALID, "promotion cancelled; nothing was changed")
 
 
-def _say(line: str) -> None:
+def _show(line: str) -> None:
     click.echo(line, err=True)
 
 
 def _standby_of(fleet: Mapping[str, Any], security: Security) -> str:
-    """The one synchronizer that is named, or the only one that answers and does not lead.
+    """Returns the only address given, or else the only standby that answers.
 
     Raises:
-        UsageError: CONFIG_CONFLICT where several may be meant.
-        DilocoError: UNAVAILABLE where none answers, HUB_ANSWERS where one leads.
+        UsageError: CONFIG_CONFLICT if several standbys answer.
+        DilocoError: UNAVAILABLE if none answers, HUB_ANSWERS if a leader answers.
     """
     address = fleet_address(fleet["run_dir"], fleet["address"])
     if "," not in address:
@@ -113,13 +116,13 @@ def _standby_of(fleet: Mapping[str, Any], security: Security) -> str:
     if leading:
         raise DilocoError(
             Reason.HUB_ANSWERS,
-            f"{leading[0]} answers and leads. Give the one that is to lead with --address, if it "
-            "cannot reach that one",
+            f"{leading[0]} answers and is the leader; to promote a standby that cannot reach it, "
+            "name that standby with --address",
         )
     if len(answering) > 1:
         names = ", ".join(f"{x.address} (global step {_step(x.status)})" for x in answering)
         raise UsageError(
-            Reason.CONFIG_CONFLICT, f"several answer: {names}. Give one of them with --address"
+            Reason.CONFIG_CONFLICT, f"several standbys answer: {names}; choose one with --address"
         )
     return answering[0].address
 

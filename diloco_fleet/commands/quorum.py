@@ -10,7 +10,7 @@ from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.v1 import admin_pb2
 from diloco_fleet.admin.operator_client import fleet_options, open_operator
 
-_SET_WORDS: Final = 2
+_NUM_SET_ARGUMENTS: Final = 2
 _MAX_DIGITS: Final = 18
 _TOO_MANY: Final = 2**32
 
@@ -19,11 +19,11 @@ _TOO_MANY: Final = 2**32
 @click.argument("what", nargs=-1, metavar="[set K]")
 @fleet_options
 def command(what: tuple[str, ...], **fleet: object) -> None:
-    """Show the minimum quorum of a running fleet, or set it.
+    """Show or set the minimum quorum of a running fleet.
 
-    `diloco quorum` shows K, the learners that a round needs, and how many are live;
-    `diloco quorum set 3` sets it. With more than are live merging waits for more, and the learners
-    train on. It holds until it is set again, whatever is restarted.
+    `diloco quorum` shows K, the number of learners that a round needs, and how many are live.
+    `diloco quorum set 3` sets K. While fewer than K learners are live, merging pauses and the
+    learners keep training. The value survives restarts.
     """
     quorum = _wanted(what)
     with open_operator(fleet) as client:
@@ -33,18 +33,18 @@ def command(what: tuple[str, ...], **fleet: object) -> None:
 
 
 def describe(status: admin_pb2.GetStatusResponse) -> str:
-    """The quorum in words, with what it means for the learners that are there."""
+    """Describes the quorum and whether enough learners are live."""
     num_live = sum(x.state == "live" and not x.quarantine for x in status.learners)
     text = f"quorum {status.quorum}, {num_live} learners live"
     if num_live < status.quorum:
-        text += ": merging waits for more, the learners train on"
+        text += ": merging waits for more learners; training continues"
     return text
 
 
 def _wanted(what: tuple[str, ...]) -> int | None:
     if not what:
         return None
-    if what[0] != "set" or len(what) != _SET_WORDS or not what[1].isdecimal():
+    if what[0] != "set" or len(what) != _NUM_SET_ARGUMENTS or not what[1].isdecimal():
         raise UsageError(
             Reason.CONFIG_INVALID,
             f"{' '.join(what)!r} is not understood; `diloco quorum` shows the quorum, `diloco "
@@ -53,6 +53,7 @@ def _wanted(what: tuple[str, ...]) -> int | None:
     quorum = int(what[1]) if len(what[1]) <= _MAX_DIGITS else _TOO_MANY
     if not 1 <= quorum < _TOO_MANY:
         raise UsageError(
-            Reason.CONFIG_INVALID, f"quorum is {what[1][:20]}; at least 1, below {_TOO_MANY}"
+            Reason.CONFIG_INVALID,
+            f"quorum is {what[1][:20]}; it must be at least 1 and below {_TOO_MANY}",
         )
     return quorum

@@ -1,11 +1,11 @@
-"""``diloco replay``: trains a fleet again as its tape says."""
+"""``diloco replay``: reproduces a run from its tape."""
 
 from __future__ import annotations
 
 import tempfile
 from contextlib import ExitStack
 from pathlib import Path
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 import click
 
@@ -13,13 +13,12 @@ from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.v1.tape_pb2 import TapeRound
 from diloco_fleet.commands.tape import open_tape, tape_argument, warn_of_open_end
 from diloco_fleet.replay.decisions import replay_decisions
-from diloco_fleet.replay.preparing import differences, setup_for
-from diloco_fleet.replay.processes import ProcessHost
-from diloco_fleet.replay.run import Replayed, replay
 from diloco_fleet.replay.script import Follow, Script, script_of
-from diloco_fleet.replay.trainer import ShippedTrainer
-from learner_client.train.device import resolve_device
 from synchronizer_server.tape.reader import Tape
+
+if TYPE_CHECKING:
+    from diloco_fleet.replay.run import Replayed
+    from diloco_fleet.replay.trainer import ShippedTrainer
 
 _EVALUATED_TOKENS: Final = 1 << 15
 _MOST_AHEAD: Final = 8
@@ -27,16 +26,16 @@ _MOST_AHEAD: Final = 8
 
 @click.command()
 @tape_argument
-@click.option("--processes", is_flag=True, help="a real process for every learner")
-@click.option("--decisions", is_flag=True, help="train nothing; compare the core's decisions")
+@click.option("--processes", is_flag=True, help="run each learner in its own process")
+@click.option("--decisions", is_flag=True, help="compare only the leader's decisions")
 @click.option("--until", type=click.IntRange(min=1), help="stop after this global step")
 @click.option("--data", multiple=True, help="run directory, corpus or text [default: the run's]")
-@click.option("--device", default="cpu", show_default=True, help="where the learners compute")
+@click.option("--device", default="cpu", show_default=True, help="device to train on")
 @click.option("--preset", help="size of the model, for a synthetic tape")
 @click.option("--batch-size", type=int, help="sequences per inner step, for a synthetic tape")
 @click.option("--sequence-length", type=int, help="tokens per sequence, for a synthetic tape")
 @click.option("--learning-rate", type=float, help="peak inner learning rate, for a synthetic tape")
-@click.option("--seed", type=int, help="of model and data order, for a synthetic tape")
+@click.option("--seed", type=int, help="seed of model and data, for a synthetic tape")
 def command(
     *,
     paths: tuple[Path, ...],
@@ -47,12 +46,18 @@ def command(
     device: str,
     **flags: object,
 ) -> None:
-    """Train a fleet again as its tape says, bit for bit.
+    """Reproduce a run bit for bit from its tape.
 
-    TAPE is a run directory, the id of a run in the folder runs, or the stores or tape files of all
-    synchronizers. Every round is compared with the tape, and the first that differs is named. A
-    synthetic tape has nothing to compare with: it trains the shipped trainer's model.
+    TAPE is a run directory, the id of a run in runs/, or the stores or tape files of all
+    synchronizers. Every round is compared with the tape, and the first difference is reported. A
+    synthetic tape has no results to compare; replaying it trains the shipped model.
     """
+    # Imported late here and below, so that --help does not import torch.
+    from diloco_fleet.replay.preparing import setup_for
+    from diloco_fleet.replay.processes import ProcessHost
+    from diloco_fleet.replay.run import replay
+    from diloco_fleet.replay.trainer import ShippedTrainer
+
     tape = open_tape(paths)
     chosen = {name: value for name, value in flags.items() if value is not None}
     if decisions:
@@ -77,10 +82,13 @@ def command(
             needed = len({x.who for x in script.actions if isinstance(x, Follow)})
             host = ProcessHost(setup.run, setup.corpus.folder, device, min(needed, _MOST_AHEAD))
             stack.callback(host.close)
-        _say(replay(tape, trainer, until=until, on_round=progress, host=host), trainer)
+        _print_result(replay(tape, trainer, until=until, on_round=progress, host=host), trainer)
 
 
 def _check(tape: Tape, script: Script, until: int | None, device: str) -> None:
+    from diloco_fleet.replay.preparing import differences
+    from learner_client.train.device import resolve_device
+
     if until != script.global_step:
         warn_of_open_end(script)
         if until:
@@ -97,7 +105,7 @@ def _decide(tape: Tape) -> None:
     )
 
 
-def _say(result: Replayed, trainer: ShippedTrainer) -> None:
+def _print_result(result: Replayed, trainer: ShippedTrainer) -> None:
     click.echo(
         f"replayed {result.num_rounds} rounds to global step {result.global_step}: "
         f"{result.num_steps} inner steps, {result.num_tokens} tokens"

@@ -1,4 +1,4 @@
-"""``diloco report``: computes the report of a run again from its metrics."""
+"""``diloco report``: recomputes the report of a run from its metrics."""
 
 from __future__ import annotations
 
@@ -15,10 +15,10 @@ from diloco_fleet.run_files import RUNS_FOLDER
 @click.command()
 @click.argument("run", type=click.Path(path_type=Path))
 def command(run: Path) -> None:
-    """Compute the report of the run directory RUN again from its metrics.
+    """Recompute the report of a run from its metrics.
 
-    The id of a run in the folder runs is enough. Writes report.json, report.md and loss.png into
-    the run directory; works while the fleet is running, too.
+    RUN is a run directory or the id of a run in runs/. Writes report.json, report.md and loss.png
+    there. The fleet may still be running.
     """
     files = existing_run(run, RUNS_FOLDER / run)
     for line in summary_lines(make_report(files)):

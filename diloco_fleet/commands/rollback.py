@@ -1,4 +1,4 @@
-"""``diloco rollback``: puts one fragment of a running fleet back to its version before."""
+"""``diloco rollback``: restores the previous version of one fragment in a running fleet."""
 
 from __future__ import annotations
 
@@ -10,24 +10,24 @@ from diloco_fleet.admin.operator_client import fleet_options, open_operator
 
 @click.command()
 @click.argument("fragment", type=click.IntRange(min=0, max=2**32 - 1))
-@click.option("--reason", required=True, help="why; the round record keeps it")
+@click.option("--reason", required=True, help="reason to store in the round record")
 @click.option(
     "--timeout", "timeout_s", type=click.FloatRange(min=0.0), default=600.0, show_default=True,
-    help="longest wait for the round that does it, seconds",
+    help="seconds to wait for the fragment's next round",
 )  # fmt: skip
 @fleet_options
 def command(fragment: int, reason: str, timeout_s: float, **fleet: object) -> None:
-    """Put one fragment back to what it was before its last update.
+    """Undo the last update of one fragment.
 
-    The next round of FRAGMENT merges nothing: it publishes the older content as a new version,
-    without momentum, to every learner. What learners have trained on that fragment since is lost.
+    Instead of merging, the next round of FRAGMENT publishes the previous content as a new version
+    and resets the outer momentum. Learners lose their training on that fragment since then.
     """
     if not reason.strip():
-        raise UsageError(Reason.CONFIG_INVALID, "--reason is empty; say why, the record keeps it")
+        raise UsageError(Reason.CONFIG_INVALID, "--reason is empty; give one for the round record")
     with open_operator(fleet) as client:
-        answer = client.roll_back(fragment, reason, timeout_s=timeout_s, say=click.echo)
+        answer = client.roll_back(fragment, reason, timeout_s=timeout_s, show=click.echo)
     version = answer.version
     click.echo(
-        f"fragment {fragment} is put back: version {version.term}.{version.global_step}, "
+        f"fragment {fragment} was rolled back: version {version.term}.{version.global_step}, "
         f"digest {version.digest.hex()[:12]}"
     )

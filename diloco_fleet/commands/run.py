@@ -1,4 +1,4 @@
-"""``diloco run``: a whole fleet on this machine, from the settings to the report."""
+"""``diloco run``: starts and supervises a fleet on this machine, then writes its report."""
 
 from __future__ import annotations
 
@@ -14,6 +14,7 @@ from typing import cast
 import click
 from rich.console import Console
 
+from decoupled_diloco.config.help import GroupedCommand
 from decoupled_diloco.config.loading import click_options
 from decoupled_diloco.errors import EXIT_OK, DilocoError, Reason, UsageError
 from decoupled_diloco.settings import RunSettings
@@ -71,24 +72,49 @@ _FLEET_FLAGS = (
     "gpus_per_learner",
 )
 
+_HELP_GROUPS = {
+    "Main options": (
+        *("num_learners", "total_global_steps", "run_id", "run_dir", "resume", "config"),
+        *("device", "gpus_per_learner"),
+    ),
+    "Shipped trainer (without a COMMAND)": (
+        *("preset", "data", "batch_size", "sequence_length", "learning_rate"),
+        *("inner_optimizer", "precision", "seed", "evaluate_every", "tracker"),
+    ),
+    "Synchronization": (
+        *("sync_interval", "num_fragments", "quorum", "grace", "merge", "outer_optimizer"),
+        "data_mode",
+    ),
+    "Bandwidth": ("codec_up", "codec_down", "error_feedback", "owners"),
+    "Fault tolerance": (
+        *("restart", "max_restarts", "recover", "snapshot"),
+        *("standby", "redis", "replication"),
+    ),
+    "Experiments": ("pace", "slow_learner", "tape"),
+}
+
 _TRAINER = TrainSettings()
 
 
-@click.command(cls=TakesCommand)
+class _RunCommand(GroupedCommand, TakesCommand):
+    """Groups the options in ``--help`` and accepts a trailing ``-- COMMAND``."""
+
+
+@click.command(cls=_RunCommand, groups=_HELP_GROUPS)
 @click.option(
     "--config",
     type=click.Path(path_type=Path),
-    help="TOML file with sections [run], [trainer], [fleet].",
+    help="TOML file with sections [run], [trainer] and [fleet]",
 )
-@click.option("--learners", "num_learners", type=int, help="planned learners, M [default: 4]")
+@click.option("--learners", "num_learners", type=int, help="number of learners, M [default: 4]")
 @click.option(
     "--global-steps",
     "total_global_steps",
     type=int,
-    help="length of the run, T; 0 is without end [default: 800]",
+    help="length of the run, T; 0 runs until stopped [default: 800]",
 )
 @click_options(RunSettings, include=_RUN_FLAGS)
-@click.option("--preset", help=f"the model: {', '.join(PRESETS)} [default: {_TRAINER.preset}]")
+@click.option("--preset", help=f"model: {', '.join(PRESETS)} [default: {_TRAINER.preset}]")
 @click.option(
     "--batch-size", type=int, help=f"sequences per inner step [default: {_TRAINER.batch_size}]"
 )
@@ -100,29 +126,31 @@ _TRAINER = TrainSettings()
 @click.option(
     "--learning-rate",
     type=float,
-    help=f"peak of the inner learning rate [default: {_TRAINER.learning_rate}]",
+    help=f"peak inner learning rate [default: {_TRAINER.learning_rate}]",
 )
 @click.option("--inner-optimizer", help=f"adamw or muon [default: {_TRAINER.inner_optimizer}]")
 @click.option("--precision", help=f"fp32 or bf16 [default: {_TRAINER.precision}]")
-@click.option("--seed", type=int, help=f"of model and data order [default: {_TRAINER.seed}]")
+@click.option(
+    "--seed", type=int, help=f"seed of the weights and the data order [default: {_TRAINER.seed}]"
+)
 @click_options(FleetSettings, include=_FLEET_FLAGS)
-@click.option("--name", "run_id", help="id of the run [default: date and a word]")
+@click.option("--name", "run_id", help="id of the run [default: the date and a random word]")
 @click.option(
     "--run-dir",
     type=click.Path(path_type=Path),
-    help="directory of the run [default: runs/NAME]",
+    help="run directory [default: runs/NAME]",
 )
-@click.option("--resume", is_flag=True, help="go on with the run of --name or --run-dir")
+@click.option("--resume", is_flag=True, help="resume the run given by --name or --run-dir")
 @click.option(
     "--snapshot",
-    help="with --resume: go back to this snapshot of the whole fleet: latest, TERM.STEP or STEP",
+    help="with --resume, restore this snapshot of the fleet: latest, TERM.STEP or STEP",
 )
 @click.option(
     "--log-format",
     type=click.Choice(LOG_FORMATS),
     default="text",
     show_default=True,
-    help="format of the logs of all processes",
+    help="log format of all processes",
 )
 def command(
     config: Path | None,
@@ -135,19 +163,18 @@ def command(
     """Train a model with a whole fleet on this machine.
 
     Each learner is a copy of COMMAND, such as `python train.py` or `torchrun --nproc-per-node 2
-    train.py`, with the variables DILOCO_ADDRESS, DILOCO_LEARNER_ID and so on set for it. Without a
-    command, the learners are the shipped trainer, and an evaluator measures and exports the model.
+    train.py`, with DILOCO_ADDRESS, DILOCO_LEARNER_ID and related variables set. Without a command,
+    the learners run the shipped trainer, and an evaluator measures and exports the model.
 
-    Starts a synchronizer (with --standby two, and a Redis for them to meet on) and the learners,
-    restarts what dies, shows what happens, and leaves logs, figures and a picture in the run
-    directory. Ctrl-C drains, a second one kills.
+    Starts a synchronizer and the learners, restarts processes that die, shows progress, and writes
+    logs and a report to the run directory. Press Ctrl-C once to stop cleanly, twice to kill.
 
-    A setting comes from its flag, else from the variable DILOCO_..., else from the file, else
-    it has its default. Settings without a flag go into the file.
+    Flags override DILOCO_* environment variables, which override the --config file. Put settings
+    that have no flag in the file.
     """
     if snapshot is not None and not resume:
         raise UsageError(
-            Reason.CONFIG_CONFLICT, "--snapshot goes with --resume: a new run has no snapshot"
+            Reason.CONFIG_CONFLICT, "--snapshot requires --resume; a new run has no snapshot"
         )
     prepare = _resume if resume else _begin
     with prepare(config, run_dir, flags) as (files, given):
@@ -185,10 +212,12 @@ def _begin(
 def _resume(
     config: Path | None, run_dir: Path | None, flags: dict[str, object]
 ) -> Iterator[tuple[RunFiles, Resolved]]:
-    """Finds the run directory and takes the settings from it, except for those given."""
+    """Finds the run directory and loads its settings; flags and variables override them."""
     name = flags.pop("run_id")
     if run_dir is None and name is None:
-        raise UsageError(Reason.CONFIG_INVALID, "--resume needs --name or --run-dir: which run?")
+        raise UsageError(
+            Reason.CONFIG_INVALID, "--resume needs --name or --run-dir to find the run"
+        )
     if flags["data"]:
         raise UsageError(
             Reason.CONFIG_CONFLICT,
@@ -214,7 +243,7 @@ def _run(files: RunFiles, resolved: Resolved, plan: Plan) -> int:
     """Supervises the fleet and writes the report; returns the exit code."""
     console = Console()
     screen = open_screen(console, click.echo)
-    journal = FleetJournal(files.metrics_of(FLEET), screen.say)
+    journal = FleetJournal(files.metrics_of(FLEET), screen.show)
     fleet = resolved.fleet.value
     poller = StatusPoller(plan.address)
     supervisor = Supervisor(
@@ -252,7 +281,7 @@ def _run(files: RunFiles, resolved: Resolved, plan: Plan) -> int:
         if outcome.word != "killed" and has_figures:
             finish(files, screen, outcome.word)
     for line in describe_log_tail(outcome):
-        screen.say(line)
+        screen.show(line)
     if outcome.error is not None:
         raise outcome.error
     if outcome.word == ENDED_EARLY:
@@ -261,10 +290,10 @@ def _run(files: RunFiles, resolved: Resolved, plan: Plan) -> int:
 
 
 def _explain_early_end(run: RunSettings, newest: Round | None, screen: Screen) -> None:
-    """Says where a run stands whose commands ended by themselves.
+    """Reports how far a run got whose commands all exited early.
 
     Raises:
-        DilocoError: COMMAND_FAILED if none of their training is in the fleet's model.
+        DilocoError: COMMAND_FAILED if no round was merged.
     """
     advice = "iterate over learner.batches(loader), or loop until learner.finished"
     if newest is None:
@@ -274,7 +303,7 @@ def _explain_early_end(run: RunSettings, newest: Round | None, screen: Screen) -
             f"untrained; {advice}",
         )
     if run.total_global_steps:
-        screen.say(
+        screen.show(
             f"the commands ended at global step {newest.global_step} of {run.total_global_steps}; "
             f"to train to the end, {advice}"
         )
@@ -290,11 +319,11 @@ def _supervise(
     screen: Screen,
     journal: FleetJournal,
 ) -> Outcome:
-    said = [f"run directory {files.root}", pages_line(plan.pages), *resolved.describe()]
+    lines = [f"run directory {files.root}", pages_line(plan.pages), *resolved.describe()]
     if resolved.command:
-        said += describe_command(files, os.environ)
-    for line in said:
-        screen.say(line)
+        lines += describe_command(files, os.environ)
+    for line in lines:
+        screen.show(line)
     journal.record("start", address=plan.address, pid=os.getpid())
     with ExitStack() as stack:
         stack.enter_context(_stop_signals(supervisor.request_stop))
@@ -334,7 +363,7 @@ def _nothing_to_resume(files: RunFiles) -> int:
     assert newest is not None
     click.echo(
         f"already complete at global step {newest.global_step}: {files.root}; a higher "
-        "--global-steps goes on, --snapshot goes back"
+        "--global-steps continues it, and --snapshot restores an earlier state"
     )
     if not files.report.is_file():
         finish(files, open_screen(Console(), click.echo), "complete")
@@ -343,7 +372,7 @@ def _nothing_to_resume(files: RunFiles) -> int:
 
 @contextmanager
 def _stop_signals(stop: Callable[[], None]) -> Iterator[None]:
-    """Ctrl-C, SIGTERM and a closed terminal call ``stop``."""
+    """Calls ``stop`` on SIGINT, SIGTERM and SIGHUP."""
     numbers = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
     before = {number: signal.getsignal(number) for number in numbers}
     for number in numbers:
@@ -355,31 +384,31 @@ def _stop_signals(stop: Callable[[], None]) -> Iterator[None]:
             signal.signal(number, handler)
 
 
-def finish(files: RunFiles, screen: Screen, word: str) -> None:
-    """Writes the report and shows its figures; a failure here is said and stops nothing.
+def finish(files: RunFiles, screen: Screen, outcome: str) -> None:
+    """Writes the report and shows its summary. A failure is shown, not raised.
 
     Args:
         files: the run directory.
-        screen: takes lines for people.
-        word: how the run ended; who does not wait for the report changes nothing in it.
+        screen: shows the messages.
+        outcome: how the run ended. Interrupting the report does not change it.
     """
-    screen.say("writing the report")
+    screen.show("writing the report")
     try:
         with _stop_signals(_interrupt):
             report = make_report(files)
     except DilocoError as error:
-        screen.say(f"no report: {error.message}")
+        screen.show(f"no report: {error.message}")
         return
     except KeyboardInterrupt:
-        screen.say(
-            f"no report: interrupted; the run is {word} all the same, and `diloco report "
-            f"{files.root}` makes the report"
+        screen.show(
+            f"no report: interrupted; the run is {outcome} anyway, and `diloco report "
+            f"{files.root}` writes the report"
         )
         return
     for line in summary_lines(report):
-        screen.say(line)
-    results = "report and picture" if report.export_command else "report, picture and model"
-    screen.say(f"{results}: {files.root}")
+        screen.show(line)
+    results = "report and plot" if report.export_command else "report, plot and model"
+    screen.show(f"{results}: {files.root}")
 
 
 def _interrupt() -> None:

@@ -36,15 +36,16 @@ _OF_RUN: Final = (
     type=click.Choice(get_args(Mode)),
     default="auto",
     show_default=True,
-    help="exact plays every event; skip none, where no round is disturbed; the result is the same",
+    help="exact simulates every event; skip fast-forwards if no round is disturbed, with the "
+    "same result",
 )
-@click.option("--baselines", is_flag=True, help="also data-parallel and blocking DiLoCo")
+@click.option("--baselines", is_flag=True, help="also simulate data-parallel and blocking DiLoCo")
 @click.option(
     "--tape",
     type=click.Path(path_type=Path, dir_okay=False),
-    help="write a synthetic tape, which `diloco replay` trains",
+    help="write a synthetic tape for `diloco replay`",
 )
-@click.option("--json", "as_json", is_flag=True, help="print JSON, with whole distributions")
+@click.option("--json", "as_json", is_flag=True, help="print JSON, with full distributions")
 @fleet_options(of_run=_OF_RUN)
 def command(
     *, mode: Mode, baselines: bool, tape: Path | None, as_json: bool, config: Path | None,
@@ -52,18 +53,19 @@ def command(
 ) -> None:  # fmt: skip
     """Simulate a fleet of any size in virtual time.
 
-    The cores of synchronizer and learner are those that ship; chips, links and faults are models.
+    The simulation runs the real state machines of synchronizer and learner against models of chips,
+    links and faults.
     Quantities take units: --chips 2.4m --duration 2h --link 5Gbit --latency 40ms.
     """
     model, run = load_fleet(flags, config)
     if tape is not None:
         _check_target(tape)
     recorded = None if tape is None else SyntheticTape()
-    with Console(stderr=True).status("simulating; days take minutes where no round is skipped"):
+    with Console(stderr=True).status("simulating; in exact mode, simulated days take minutes"):
         outcome = simulate(model, run, mode=mode, tape=recorded)
     if not outcome.merging.num_rounds:
         click.echo(
-            "warning: no round was merged, whatever the goodput; check --duration "
+            "warning: no round was merged, so the goodput is meaningless; check --duration "
             f"({with_unit(model.duration, TIME)}), --link ({model.link:g} bit/s) and "
             f"--push-timeout-s ({run.push_timeout_s:g})",
             err=True,
@@ -82,14 +84,14 @@ def command(
 
 
 def _check_target(path: Path) -> None:
-    """Refuses before the simulation what cannot be written after it, or must not."""
+    """Rejects a tape path that is unwritable or holds a real tape, before simulating."""
     if str(path) in TAPE_LEVELS:
-        why = "here it names the file to write, such as fleet.tape"
+        why = "this option names the file to write, such as fleet.tape"
     elif not os.access(f"{path.parent}/", os.W_OK | os.X_OK):
         raise DilocoError(
             Reason.STORAGE_FAILED,
-            f"{path} cannot be written: {path.parent} is no folder that you may write to; make "
-            "it, or give another",
+            f"{path} cannot be written: {path.parent} is not a writable folder; create it, or "
+            "give another path",
         )
     elif path.is_file() and _is_recorded(path):
         why = "that would overwrite the tape of a real run; give another file"
@@ -123,7 +125,7 @@ def _lines(model: FleetModel, run: RunSettings, outcome: Outcome) -> Iterator[tu
     up, down = (with_unit(x, RATE) for x in (outcome.up_bits_per_s, outcome.down_bits_per_s))
     yield "bandwidth of the hub", f"{up}/s in, {down}/s out"
     if outcome.num_failovers:
-        yield "fail-overs", str(outcome.num_failovers)
+        yield "failovers", str(outcome.num_failovers)
     if outcome.recoveries:
         seconds, from_peer = zip(*outcome.recoveries, strict=True)
         counts = f"{len(seconds)}, {sum(from_peer)} with a peer's inner state"

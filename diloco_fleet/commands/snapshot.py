@@ -12,8 +12,8 @@ from decoupled_diloco.errors import DilocoError, Reason, UsageError
 from decoupled_diloco.storage.snapshots import SnapshotName
 from decoupled_diloco.v1 import admin_pb2
 from diloco_fleet.admin.operator_client import (
+    CommandWait,
     OperatorClient,
-    Patience,
     fleet_options,
     open_operator,
 )
@@ -25,18 +25,18 @@ _POLL_S: Final = 0.2
 
 @click.command()
 @click.argument("what", nargs=-1, metavar="[list]")
-@click.option("--wait/--no-wait", default=True, show_default=True, help="until it is complete")
+@click.option("--wait/--no-wait", default=True, show_default=True, help="wait for completion")
 @click.option(
     "--timeout", "timeout_s", type=click.FloatRange(min=0.0), default=600.0, show_default=True,
-    help="longest wait for the cut, and again for the learners' parts, seconds",
+    help="seconds to wait for the next round, and again for the learner checkpoints",
 )  # fmt: skip
 @fleet_options
 def command(what: tuple[str, ...], wait: bool, timeout_s: float, **fleet: object) -> None:
-    """Take a consistent snapshot of a running fleet, or list those of a run.
+    """Take a consistent snapshot of a running fleet, or list a run's snapshots.
 
-    The next round that is committed becomes its cut; every learner records its part without
-    stopping. `diloco run --resume --snapshot NAME` goes on from it. `diloco snapshot list` shows
-    the complete ones of a run directory.
+    The snapshot is taken at the next committed round. Every learner saves a checkpoint without
+    stopping. `diloco run --resume --snapshot NAME` restores it. `diloco snapshot list` shows the
+    complete snapshots in a run directory.
     """
     if what == ("list",):
         run_dir = fleet["run_dir"]
@@ -54,21 +54,21 @@ def command(what: tuple[str, ...], wait: bool, timeout_s: float, **fleet: object
             "list` shows them",
         )
     with open_operator(fleet) as client:
-        name = client.take_snapshot(timeout_s=timeout_s, say=_say)
+        name = client.take_snapshot(timeout_s=timeout_s, show=_show)
         if not wait:
             click.echo(f"snapshot {name} has begun")
             return
         click.echo(_outcome(name, _wait(client, name, timeout_s)))
 
 
-def _say(line: str) -> None:
+def _show(line: str) -> None:
     click.echo(line, err=True)
 
 
 def _wait(client: OperatorClient, name: str, timeout_s: float) -> admin_pb2.SnapshotStatus:
-    """Waits until a snapshot is over; returns what is known of the last one."""
+    """Waits until a snapshot completes or fails; returns the latest snapshot's status."""
     first = f"snapshot {name} has begun; waiting until it is complete"
-    waiting = Patience(client, timeout_s, _say, first, subject="snapshot ")
+    waiting = CommandWait(client, timeout_s, _show, first, subject="snapshot ")
     while True:
         status = client.status()
         snapshot = status.snapshot
@@ -79,16 +79,16 @@ def _wait(client: OperatorClient, name: str, timeout_s: float) -> admin_pb2.Snap
                 Reason.SNAPSHOT_FAILED,
                 f"snapshot {name} was abandoned: the synchronizer has changed; take another one",
             )
-        waiting.go_on(
-            f"snapshot {name} is not complete within {timeout_s:g} s; it goes on all the same: see "
-            "`diloco status`",
+        waiting.report_progress(
+            f"snapshot {name} did not complete within {timeout_s:g} s; it continues in the "
+            "background, see `diloco status`",
             status,
         )
         time.sleep(_POLL_S)
 
 
 def _outcome(name: str, snapshot: admin_pb2.SnapshotStatus) -> str:
-    """What became of it, in words.
+    """Describes the result of a snapshot.
 
     Raises:
         DilocoError: SNAPSHOT_FAILED.
@@ -97,6 +97,6 @@ def _outcome(name: str, snapshot: admin_pb2.SnapshotStatus) -> str:
         return f"snapshot {name} is over; the newest complete one is {snapshot.complete}"
     if snapshot.failure:
         raise DilocoError(Reason.SNAPSHOT_FAILED, f"snapshot {name} failed: {snapshot.failure}")
-    lines = [f"snapshot {name} is complete, of {', '.join(snapshot.participants)}"]
+    lines = [f"snapshot {name} is complete and includes {', '.join(snapshot.participants)}"]
     lines += [f"left out: {k}: {v}" for k, v in sorted(snapshot.left_out.items())]
     return "\n".join(lines)

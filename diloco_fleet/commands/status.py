@@ -1,4 +1,4 @@
-"""``diloco status``: what a running fleet does now."""
+"""``diloco status``: shows the current state of a running fleet."""
 
 from __future__ import annotations
 
@@ -30,18 +30,18 @@ from diloco_fleet.view.live import Eta, Scene, process_table, render
 from diloco_fleet.view.screen import open_screen
 
 _SILENCE = {
-    "running": "the fleet runs and its synchronizer does not answer right now: it is starting or "
-    "being restarted, and the learners train on",
-    "finishing": "the run is complete; its synchronizer does not answer any more",
-    "draining": "the fleet drains; its synchronizer does not answer right now",
+    "running": "the synchronizer does not answer right now: it is starting or being restarted, "
+    "and the learners keep training",
+    "finishing": "the run is complete; its synchronizer no longer answers",
+    "draining": "the fleet is draining; its synchronizer does not answer right now",
     "ended": "the processes of the fleet have ended; its report is being written",
 }
-"""What it means that the synchronizer of a fleet is silent, by the state in ``fleet.json``."""
+"""Explanation for a synchronizer that does not answer, by the state in ``fleet.json``."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class _Target:
-    """A fleet to look at; without a run directory only its synchronizer is known."""
+    """The fleet to show. Without a run directory, only its address is known."""
 
     address: str
     files: RunFiles | None
@@ -50,7 +50,7 @@ class _Target:
         return read_fleet(self.files.fleet) if self.files else None
 
     def is_running(self) -> bool:
-        """Whether a fleet is known to be at work, whatever its synchronizer does."""
+        """Whether ``diloco run`` holds the run directory, even if no synchronizer answers."""
         return self.files is not None and is_running(self.files)
 
 
@@ -58,19 +58,19 @@ class _Target:
 @click.option(
     "--run-dir",
     type=click.Path(path_type=Path),
-    help="run directory [default: the newest running fleet below runs/]",
+    help="run directory [default: the newest running fleet in runs/]",
 )
 @click.option(
     "--address",
-    help="host:port of a synchronizer (several: separated by commas), not a run directory",
+    help="comma-separated host:port of the synchronizers, instead of --run-dir",
 )
-@click.option("--json", "as_json", is_flag=True, help="everything, as one JSON object")
-@click.option("--watch", is_flag=True, help="until the run is complete, or Ctrl-C")
+@click.option("--json", "as_json", is_flag=True, help="print the full status as one JSON object")
+@click.option("--watch", is_flag=True, help="refresh until the run is complete or Ctrl-C")
 @security_options
 def command(
     run_dir: Path | None, address: str | None, as_json: bool, watch: bool, **flags: object
 ) -> int:
-    """Show what a running fleet does now."""
+    """Show the current state of a running fleet."""
     if run_dir is not None and address is not None:
         raise UsageError(Reason.CONFIG_CONFLICT, "give --run-dir or --address, not both")
     if watch and as_json:
@@ -100,10 +100,10 @@ def command(
 
 
 def _ask(target: _Target, security: Security) -> tuple[Seen, ...]:
-    """Asks the synchronizers; nobody may answer where their fleet is at work all the same.
+    """Returns the synchronizers' answers; empty if none answers but the fleet is running.
 
     Raises:
-        DilocoError: UNAVAILABLE where no fleet is known to be at work.
+        DilocoError: UNAVAILABLE if none answers and no fleet is known to be running.
     """
     client = StatusClient(target.address, security)
     try:

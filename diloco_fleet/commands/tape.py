@@ -1,4 +1,4 @@
-"""``diloco tape``: shows, verifies and sums up the tape of a run."""
+"""``diloco tape``: shows, verifies and summarizes the tape of a run."""
 
 from __future__ import annotations
 
@@ -32,21 +32,21 @@ def open_tape(paths: tuple[Path, ...]) -> Tape:
 
 
 def warn_of_open_end(script: Script) -> None:
-    """Says so where a tape may be only the beginning of its run: no checksum can tell."""
+    """Warns if the tape lacks the end of its run, which checksums cannot detect."""
     if not (script.is_closed or script.synthetic):
         click.echo(
             f"warning: the tape ends at global step {script.global_step} without the end of the "
-            "run: that is still going or was killed, a file is cut off, or the tape of a later "
-            "leader is missing",
+            "run; the run is still active or was killed, a file is truncated, or the tape of a "
+            "later leader is missing",
             err=True,
         )
 
 
 @click.group()
 def command() -> None:
-    """Show, verify or sum up the tape of a run.
+    """Show, verify or summarize the tape (event log) of a run.
 
-    TAPE is a run directory, the id of a run in the folder runs, or the stores or tape files of all
+    TAPE is a run directory, the id of a run in runs/, or the stores or tape files of all
     synchronizers. The fleet may be running.
     """
 
@@ -61,9 +61,9 @@ def command() -> None:
     help="only these records [default: all but input]",
 )
 @click.option("--learner", help="only records that name this learner")
-@click.option("--since", type=click.IntRange(min=0), default=0, help="from this global step on")
-@click.option("--until", type=click.IntRange(min=0), help="up to this global step")
-@click.option("--json", "as_json", is_flag=True, help="every field, one JSON object per line")
+@click.option("--since", type=click.IntRange(min=0), default=0, help="first global step")
+@click.option("--until", type=click.IntRange(min=0), help="last global step")
+@click.option("--json", "as_json", is_flag=True, help="print all fields, one JSON object per line")
 def show(
     *,
     paths: tuple[Path, ...],
@@ -73,7 +73,7 @@ def show(
     until: int | None,
     as_json: bool,
 ) -> None:
-    """Print the records, each with its term and the seconds since that began."""
+    """Print the records, each with its term and the seconds since the term began."""
     term, began, step, is_empty = 0, 0.0, 0, True
     for record in open_tape(paths):
         kind = record.WhichOneof("kind")
@@ -107,7 +107,7 @@ def _names(record: TapeRecord, learner: str | None) -> bool:
 @command.command()
 @tape_argument
 def verify(paths: tuple[Path, ...]) -> None:
-    """Check every checksum, and that nothing is missing which a replay needs."""
+    """Verify all checksums, and that the tape has everything a replay needs."""
     tape = open_tape(paths)
     click.echo(f"intact: {sum(1 for _ in tape)} records in {len(tape.files)} files")
     for path, offset in tape.torn.items():
@@ -119,7 +119,7 @@ def verify(paths: tuple[Path, ...]) -> None:
 
 @command.command()
 @tape_argument
-@click.option("--json", "as_json", is_flag=True, help="as one JSON object")
+@click.option("--json", "as_json", is_flag=True, help="print one JSON object")
 def stats(paths: tuple[Path, ...], *, as_json: bool) -> None:
     """Print rounds, participation, measured H, drops, recoveries and platforms."""
     found = stats_of(open_tape(paths))

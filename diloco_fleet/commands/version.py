@@ -1,4 +1,4 @@
-"""``diloco version``: versions of the project and of what its numbers depend on."""
+"""``diloco version``: prints the versions of the project and its main dependencies."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ _PACKAGES = ("decoupled-diloco", "torch", "grpcio", "protobuf", "safetensors", "
 
 @click.command()
 def command() -> None:
-    """Print the versions of diloco and of what it builds on."""
+    """Print the versions of diloco and its main dependencies."""
     for package in _PACKAGES:
         try:
             version = importlib.metadata.version(package)

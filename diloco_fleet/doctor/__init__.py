@@ -1,1 +1,1 @@
-"""`diloco doctor`: whether this machine can take part in a fleet, found out without joining it."""
+"""Checks whether this machine can join a fleet, without joining it (``diloco doctor``)."""

@@ -1,4 +1,4 @@
-"""The calls that the doctor makes; none of them changes anything at a synchronizer."""
+"""The doctor's RPCs. None of them changes a synchronizer's state."""
 
 from __future__ import annotations
 
@@ -33,18 +33,18 @@ from decoupled_diloco.v1.types_pb2 import Chunk
 NUM_PINGS: Final = 7
 MESSAGE_BYTES: Final = 256 << 10
 MOST_BYTES: Final = 64 << 20
-"""Of one measurement of bandwidth."""
+"""Maximum bytes sent in one bandwidth measurement."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Pings:
-    """What pings showed.
+    """The result of a series of pings.
 
     Attributes:
-        round_trip_s: their median.
+        round_trip_s: median round-trip time.
         offset_s: how far the other clock is ahead, by the fastest ping (Cristian's algorithm).
-        uncertainty_s: half of that ping: the true offset is no further off.
-        answer: what the other side says of itself and of us.
+        uncertainty_s: half of that ping's round trip, which bounds the offset's error.
+        answer: the last response, with the server's versions and the caller's identity.
     """
 
     round_trip_s: float
@@ -55,16 +55,16 @@ class Pings:
 
 @dataclass(frozen=True, slots=True)
 class Client:
-    """Asks one process. Every method raises `DilocoError` where it gets no answer.
+    """Client of one process. Every method raises `DilocoError` if the RPC fails.
 
-    Each has a connection of its own, so that no measurement queues behind the one before.
+    Each call opens its own connection, so that no measurement queues behind an earlier one.
     """
 
     address: Address
     security: Security
 
     def run(self) -> admin_pb2.GetRunResponse:
-        """Settings and layout, from a leader."""
+        """Returns the run's settings and layout. Only a leader answers."""
         request = admin_pb2.GetRunRequest(
             protocol_version=ours().oldest, newest_protocol_version=ours().newest_on_wire
         )
@@ -72,13 +72,13 @@ class Client:
             return AdminServiceStub(channel).GetRun(request, timeout=ADMIN_DEADLINE_S)
 
     def status(self) -> admin_pb2.GetStatusResponse:
-        """The status, which learners may not see."""
+        """Returns the status. The learner role is not allowed to read it."""
         request = admin_pb2.GetStatusRequest()
         with self._channel() as channel:
             return AdminServiceStub(channel).GetStatus(request, timeout=ADMIN_DEADLINE_S)
 
     def pings(self) -> Pings:
-        """Pings, one after the other."""
+        """Measures round-trip time and clock offset with sequential pings."""
         samples = []
         with self._probe(ADMIN_DEADLINE_S) as (requests, answers):
             for _ in range(NUM_PINGS):
@@ -119,11 +119,11 @@ class Client:
     def _probe(
         self, seconds: float
     ) -> Iterator[tuple[queue.SimpleQueue[ProbeRequest | None], Iterator[ProbeResponse]]]:
-        """A stream that has answered once, so that no handshake is measured."""
+        """Opens a probe stream and awaits one answer, so that the handshake is not measured."""
         requests: queue.SimpleQueue[ProbeRequest | None] = queue.SimpleQueue()
-        said = itertools.chain([ProbeRequest()], iter(requests.get, None))
+        outgoing = itertools.chain([ProbeRequest()], iter(requests.get, None))
         with self._channel() as channel:
-            answers = ProbeServiceStub(channel).Probe(said, timeout=seconds + ADMIN_DEADLINE_S)
+            answers = ProbeServiceStub(channel).Probe(outgoing, timeout=seconds + ADMIN_DEADLINE_S)
             try:
                 _next(answers)
                 yield requests, answers
@@ -137,8 +137,8 @@ class Client:
             with open_blocking_channel(self.address, "doctor", self.security) as channel:
                 yield channel
         except grpc.RpcError as error:
-            told = error_from_rpc(error)  # type: ignore[arg-type] # a failed call, too
-            raise Examiner(self.address, self.security).explain_now(told) from error
+            failure = error_from_rpc(error)  # type: ignore[arg-type] # a failed call, too
+            raise Examiner(self.address, self.security).explain_now(failure) from error
 
 
 def _next(answers: Iterator[ProbeResponse]) -> ProbeResponse:

@@ -1,4 +1,4 @@
-"""Address, TLS and versions: who answers, whether we are let in, and whether we understand it."""
+"""Checks addresses, TLS credentials and versions."""
 
 from __future__ import annotations
 
@@ -25,12 +25,12 @@ from diloco_fleet.doctor.client import Client
 from diloco_fleet.doctor.findings import Check, Finding, failed
 
 _NOT_LEADING: Final = frozenset({Reason.NOT_LEADING, Reason.STARTING, Reason.DRAINING})
-_ISSUE: Final = "get a certificate or token that the fleet takes: see `diloco certs --help`"
+_ISSUE: Final = "get a certificate or token that the fleet accepts: see `diloco certs --help`"
 
 
 @dataclass(frozen=True, slots=True)
 class Leader:
-    """Who leads, and what it says of the run."""
+    """The leader's client and its description of the run."""
 
     client: Client
     run: GetRunResponse
@@ -39,7 +39,7 @@ class Leader:
 def find_leader(
     addresses: Sequence[str], security: Security
 ) -> tuple[Leader | None, list[Finding]]:
-    """Asks all addresses at once. While one leads, the faults of the others are warnings."""
+    """Queries all addresses concurrently. If one leads, the other failures become warnings."""
     clients = [Client(parse_address(x), security) for x in addresses]
     with ThreadPoolExecutor(len(clients)) as pool:
         asked = list(pool.map(_ask, clients))
@@ -48,8 +48,8 @@ def find_leader(
     if leader is not None:
         return leader, [x.warn(x.remedy) if x.reason else x for x in findings]
     if not any(x.reason for x in findings):
-        remedy = "give the addresses of all synchronizers; during a take-over, try again"
-        findings.append(Finding(Check.ADDRESS, "nobody leads").fail(Reason.NOT_LEADING, remedy))
+        remedy = "give the addresses of all synchronizers; during a failover, try again"
+        findings.append(Finding(Check.ADDRESS, "no leader found").fail(Reason.NOT_LEADING, remedy))
     return None, findings
 
 
@@ -64,12 +64,12 @@ def _ask(client: Client) -> tuple[Leader | None, Finding]:
 
 def _explain(address: Address, error: DilocoError) -> Finding:
     if error.reason in _NOT_LEADING:
-        return Finding(Check.ADDRESS, f"{address} answers, and does not lead")
+        return Finding(Check.ADDRESS, f"{address} answers but is not the leader")
     if error.reason is Reason.PROTOCOL_MISMATCH:
         return failed(Check.VERSIONS, error, "install the fleet's release")
     if error.reason in {*REFUSALS, Reason.CONFIG_CONFLICT}:
         return failed(Check.TLS, error, _ISSUE)
-    # To gRPC all of these are UNAVAILABLE.
+    # gRPC reports all of the following as UNAVAILABLE.
     try:
         socket.create_connection(address, TIMEOUT_S).close()
     except (socket.gaierror, UnicodeError):
@@ -80,7 +80,7 @@ def _explain(address: Address, error: DilocoError) -> Finding:
     except OSError as cause:
         what, remedy = f"no connection ({cause})", "check routes, firewalls and network policies"
     else:
-        what = f"takes connections, but does not answer as a synchronizer ({error.message})"
+        what = f"accepts connections but does not answer as a synchronizer ({error.message})"
         remedy = "give the gRPC port, not that of the status page; a proxy must pass HTTP/2"
     return Finding(Check.ADDRESS, f"{address}: {what}").fail(Reason.UNAVAILABLE, remedy)
 
@@ -90,7 +90,7 @@ def check_owner(client: Client) -> Finding:
     try:
         client.pings()
     except DilocoError as error:
-        if error.reason is not Reason.UNIMPLEMENTED:  # which is an answer, of an earlier release
+        if error.reason is not Reason.UNIMPLEMENTED:  # an older owner answers with this
             found = _explain(client.address, error)
             remedy = f"{found.remedy}; until then pushes go through the leader"
             return Finding(found.check, f"owner: {found.detail}").warn(remedy)
@@ -100,7 +100,7 @@ def check_owner(client: Client) -> Finding:
 def check_certificates(security: Security, now: datetime) -> Iterator[Finding]:
     """Certificates of this machine that are not valid at ``now`` (UTC), or not for long.
 
-    Warnings only: whether they are taken is for the handshake to show.
+    These are only warnings, because the handshake shows whether a certificate is accepted.
     """
     material = security.material
     for subject, valid in material.validities.items() if material else ():
@@ -113,13 +113,13 @@ def check_certificates(security: Security, now: datetime) -> Iterator[Finding]:
 
 
 def check_protection(client: Client, caller: str, role: Role) -> Finding:
-    """How a connection that works is protected; ``caller`` is whom it takes us for, if known."""
+    """Checks the security of a working connection. ``caller`` is our identity, if known."""
     if not client.security.is_tls:
         if is_loopback(client.address):
             return Finding(Check.TLS, "plaintext within this machine")
-        found = Finding(Check.TLS, "plaintext between machines: anybody there may do anything")
+        found = Finding(Check.TLS, "plaintext between machines: no encryption or authentication")
         return found.warn("make certificates with `diloco certs fleet`, and drop --insecure")
-    found = Finding(Check.TLS, f"encrypted; let in as {caller or 'a known peer'}")
+    found = Finding(Check.TLS, f"encrypted; authenticated as {caller or 'a known peer'}")
     if caller and not caller.startswith(f"{role}/"):
         return found.warn(f"a {role} needs a certificate or token of that role: check with it")
     return found
@@ -141,5 +141,5 @@ def check_versions(run: GetRunResponse, theirs: ProbeResponse | None) -> Finding
 
 
 def _software(release: str, torch_version: str) -> str:
-    """Without the build: a synchronizer has one for CPUs, its learners one for GPUs."""
+    """Omits the build suffix, which differs between a CPU synchronizer and GPU learners."""
     return f"diloco {release}, torch {torch_version.partition('+')[0]}"

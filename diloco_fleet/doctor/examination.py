@@ -1,4 +1,4 @@
-"""Makes all checks, each with what those before it have found out."""
+"""Runs all checks in order, passing earlier results to later checks."""
 
 from __future__ import annotations
 
@@ -24,17 +24,17 @@ from diloco_fleet.doctor.findings import Check, Finding, failed, skipped
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Candidate:
-    """The process that is to run on this machine.
+    """The process that will run on this machine.
 
     Attributes:
-        addresses: of the synchronizers.
-        security: reads its certificates; what that raises is a finding.
-        run_dir: holds ``data/``, and takes what it writes.
+        addresses: addresses of the synchronizers.
+        security: loads its credentials. An error becomes a finding.
+        run_dir: holds ``data/`` and receives the process's output.
         role: LEARNER or SYNCHRONIZER.
-        footprint: what it needs of the machine.
-        factory: builds its model; None for that of the shipped trainer.
-        embedding_names: as it gives them to `Learner`; empty for the default.
-        step_s: time of an inner step; None for the fleet's.
+        footprint: its memory and disk needs.
+        factory: builds its model; None for the shipped trainer's model.
+        embedding_names: as passed to `Learner`; empty for the default.
+        step_s: duration of an inner step; None uses the fleet's.
     """
 
     addresses: tuple[str, ...]
@@ -51,8 +51,8 @@ def examine(candidate: Candidate, probe_s: float) -> list[Finding]:
     """Returns at least one finding of every check, in their order.
 
     Args:
-        candidate: what is examined.
-        probe_s: for how long the link is loaded each way, seconds; 0 for not at all.
+        candidate: the process to check for.
+        probe_s: duration of the bandwidth test in each direction, seconds; 0 skips it.
     """
     found = list(_Examination(candidate, probe_s).findings())
     ordered = []
@@ -63,7 +63,7 @@ def examine(candidate: Candidate, probe_s: float) -> list[Finding]:
 
 @dataclass(slots=True)
 class _Examination:
-    """``layout`` is the fleet's, else the candidate's, once one of them is known."""
+    """One run of the checks. ``layout`` is the fleet's if known, else the candidate's."""
 
     candidate: Candidate
     probe_s: float
@@ -96,7 +96,7 @@ class _Examination:
             yield found.fail(Reason.PROTOCOL_MISMATCH, "install the fleet's release")
             return
         status = GetStatusResponse()
-        with suppress(DilocoError):  # not for the role of learners
+        with suppress(DilocoError):  # the learner role may not read the status
             status = leader.client.status()
         for owner in status.owners:
             yield contact.check_owner(Client(parse_address(owner.address), security))
@@ -145,16 +145,18 @@ class _Examination:
             bytes_per_s = client.bytes_per_s(self.probe_s, up=way is Check.UPLOAD)
         except DilocoError as error:
             return _unmeasured(way, error)
-        # The link of a synchronizer carries other things than that of a learner.
+        # The bandwidth requirement applies only to a learner's link.
         layout = self.layout if self.candidate.role is Role.LEARNER else None
         return link.check_bandwidth(way, bytes_per_s, run, layout, step_s)
 
 
 def _unmeasured(check: Check, error: DilocoError) -> Finding:
     if error.reason is Reason.UNIMPLEMENTED:
-        return skipped(check, "the synchronizer takes no probes", "upgrade it")
+        return skipped(check, "the synchronizer does not support probes", "upgrade it")
     if error.reason in {Reason.OUT_OF_MEMORY_BUDGET, Reason.TOO_MANY_STREAMS}:
-        return skipped(check, "the synchronizer has had enough probes", "try again in a minute")
-    return Finding(check, f"the probe broke off: {error.message}").fail(
+        return skipped(
+            check, "the synchronizer has reached its probe limit", "try again in a minute"
+        )
+    return Finding(check, f"the probe failed: {error.message}").fail(
         Reason.UNAVAILABLE, "check the MTU of the path, and proxies that buffer or cut streams"
     )

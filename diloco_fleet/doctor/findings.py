@@ -1,4 +1,4 @@
-"""What a check finds."""
+"""The results of the doctor's checks."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ class Check(StrEnum):
 
 
 class Status(StrEnum):
-    """With FAIL a process cannot take part; with WARN it can, but worse or not for long."""
+    """FAIL means that a process cannot join. WARN means that it can, but may be impaired."""
 
     OK = "ok"
     WARN = "warn"
@@ -39,11 +39,11 @@ class Finding:
     """One line of the report.
 
     Attributes:
-        check: what was looked at.
-        detail: what was seen, or why nothing was.
-        values: what was measured; names end in their unit.
+        check: the check that produced it.
+        detail: the observation, or why the check was skipped.
+        values: the measurements; each name ends in its unit.
         status: the verdict.
-        remedy: what to do; of every warning and failure.
+        remedy: advice for the user; set for every warning and failure.
         reason: code of a failure, which decides the exit code.
     """
 
@@ -55,11 +55,11 @@ class Finding:
     reason: Reason | None = None
 
     def warn(self, remedy: str) -> Finding:
-        """The same as a warning."""
+        """Returns this finding as a warning."""
         return replace(self, status=Status.WARN, remedy=remedy, reason=None)
 
     def fail(self, reason: Reason, remedy: str) -> Finding:
-        """The same as a failure."""
+        """Returns this finding as a failure."""
         return replace(self, status=Status.FAIL, remedy=remedy, reason=reason)
 
 
@@ -69,13 +69,13 @@ def skipped(check: Check, why: str, remedy: str = "") -> Finding:
 
 
 def failed(check: Check, error: DilocoError, remedy: str) -> Finding:
-    """An error as a failure; ``remedy`` is for one that gives none after a semicolon."""
+    """Turns an error into a failure. ``remedy`` applies if the message has none after ``;``."""
     what, _, advice = error.message.partition("; ")
-    if "status" in error.details:  # in gRPC's words
+    if "status" in error.details:  # a raw gRPC message has no remedy
         what, advice = error.message, ""
     return Finding(check, what).fail(error.reason, advice or remedy)
 
 
 def exit_code_of(findings: Iterable[Finding]) -> int:
-    """That of the first failure's reason; 0 without one."""
+    """Returns the exit code of the first failure, or 0 if there is none."""
     return next((CATALOGUE[x.reason].exit_code for x in findings if x.reason), EXIT_OK)

@@ -1,4 +1,4 @@
-"""Clock, round trip and bandwidth, held against what the run asks of a link."""
+"""Checks clock skew, round-trip time and bandwidth against the run's requirements."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def check_clock(pings: Pings) -> Finding:
 
 
 def check_round_trip(took_s: float, run: RunSettings, step_s: float | None) -> Finding:
-    """Holds a round trip against the time of a round; ``step_s`` is an inner step, if known."""
+    """Checks the round trip against the run's timing. ``step_s`` is an inner step, if known."""
     found = Finding(Check.ROUND_TRIP, f"{took_s * 1e3:.1f} ms", {"round_trip_s": took_s})
     if took_s > run.heartbeat_timeout_s - run.heartbeat_interval_s:
         return found.warn("one lost packet makes a learner look dead: raise heartbeat_timeout_s")
@@ -56,7 +56,7 @@ def check_bandwidth(
     if layout is None:
         return Finding(way, detail, values)
     setting = "codec_up" if way is Check.UPLOAD else "codec_down"
-    # `auto` goes down to its smallest codec; what zstd saves depends on the data.
+    # `auto` can fall back to its smallest codec. Savings from zstd depend on the data.
     name = codec_in_force(getattr(run, setting), AUTO_CODECS[-1]).removesuffix("+zstd")
     sizes = [get_codec(name).payload_bounds(x.num_elements)[1] for x in layout.fragments]
     shortest_s = max(sum(sizes) / run.sync_interval, max(sizes) / run.overlap) / bytes_per_s

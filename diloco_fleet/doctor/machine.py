@@ -1,4 +1,4 @@
-"""Memory and disk of this machine, against the sizing of docs/deploy-kubernetes.md."""
+"""Checks this machine's memory and disk against the sizing in docs/deploy-kubernetes.md."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ _CGROUP_FILES: Final = {
     "": ("memory.max", "memory.current", "inactive_file"),
     "memory": ("memory.limit_in_bytes", "memory.usage_in_bytes", "total_inactive_file"),
 }
-"""Limit, usage, and the cache that is given back first; by controller, which v2 leaves empty."""
+"""Names of the limit, usage and reclaimable cache, by controller (empty in cgroup v2)."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -29,9 +29,9 @@ class Footprint:
     """Bytes per parameter of one process.
 
     Attributes:
-        memory: on the host, without activations and buffers under way.
-        disk: without which it cannot work.
-        disk_with_snapshots: with the two that are kept by default.
+        memory: host memory, excluding activations and in-flight buffers.
+        disk: minimum disk space.
+        disk_with_snapshots: disk space with the two snapshots that are kept by default.
     """
 
     memory: int
@@ -46,7 +46,7 @@ GPU_LEARNER: Final = Footprint(memory=8, disk=0, disk_with_snapshots=32)
 
 
 def free_memory(root: Path = Path("/")) -> int | None:
-    """Bytes that a new process may take, within its cgroups; None where Linux does not say."""
+    """Returns the bytes available to a new process within its cgroups, or None if unknown."""
     found = []
     with suppress(OSError, KeyError):
         found.append(_numbers(root / "proc/meminfo")["MemAvailable:"] * 1024)
@@ -75,7 +75,7 @@ def _numbers(path: Path) -> dict[str, int]:
 def check_memory(free: int | None, footprint: Footprint, num_parameters: int) -> Finding:
     """Whether ``free`` bytes hold one more process; ``num_parameters`` is 0 where not known."""
     if free is None:
-        return skipped(Check.MEMORY, "/proc/meminfo does not say what is available")
+        return skipped(Check.MEMORY, "/proc/meminfo does not report the available memory")
     needed = _PROCESS_BYTES + footprint.memory * num_parameters
     found = _room(Check.MEMORY, "", free, needed, num_parameters)
     remedy = "end other processes, raise the container's limit, or take a larger machine"
@@ -87,13 +87,13 @@ def check_memory(free: int | None, footprint: Footprint, num_parameters: int) ->
 
 
 def check_disk(folder: Path, footprint: Footprint, num_parameters: int) -> Finding:
-    """Whether a folder, or the one in which it would be made, takes files and has room."""
+    """Checks that a folder, or its nearest existing parent, is writable and has enough space."""
     try:
         folder = next(x for x in (folder, *folder.absolute().parents) if x.exists())
         tempfile.TemporaryFile(dir=folder).close()
         free = shutil.disk_usage(folder).free
     except OSError as error:
-        found = Finding(Check.DISK, f"{folder} takes no file: {error.strerror}")
+        found = Finding(Check.DISK, f"{folder} is not writable: {error.strerror}")
         return found.fail(Reason.STORAGE_FAILED, "give a --run-dir that this user can write to")
     needed = _LOG_BYTES + footprint.disk * num_parameters
     wanted = _LOG_BYTES + footprint.disk_with_snapshots * num_parameters

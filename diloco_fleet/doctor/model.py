@@ -1,4 +1,4 @@
-"""Data and layout: whether this machine would train what the fleet trains."""
+"""Checks that this machine has the fleet's data and model layout."""
 
 from __future__ import annotations
 
@@ -23,13 +23,13 @@ Factory = Callable[[], nn.Module]
 def check_data(run: RunSettings, folder: Path) -> tuple[Finding, Factory | None]:
     """Opens and hashes the corpus as the shipped trainer does; also gives that trainer's model."""
     if not run.trainer_json:
-        return skipped(Check.DATA, "the run is for your own loop, whose data it cannot know"), None
+        return skipped(Check.DATA, "the data of your own training loop cannot be checked"), None
     try:
         setup = setup_of(run, folder)
     except DilocoError as error:
         return failed(Check.DATA, error, "copy the run's data folder to --run-dir"), None
     if not setup.trainer.corpus_hash:
-        found = Finding(Check.DATA, f"{folder} is whole, but the run names no hash to compare")
+        found = Finding(Check.DATA, f"{folder} is intact, but the run names no hash to compare")
         return found.warn("set corpus_hash, as `diloco prepare` does"), setup.build_model
     detail = f"{folder} has the run's hash, {setup.trainer.corpus_hash[:12]}"
     return Finding(Check.DATA, detail), setup.build_model
@@ -40,15 +40,17 @@ def check_layout(
 ) -> tuple[Finding, Layout | None]:
     """Compares a model with the fleet's as Join would; also gives its layout, where it has one."""
     try:
-        parameters = ModuleParameters(_hollow(factory), embedding_names=embedding_names or None)
+        parameters = ModuleParameters(
+            _shapes_only(factory), embedding_names=embedding_names or None
+        )
         difference = first_difference(parameters.tensors, tensors_from(fleet.tensors))
         if fleet.tensors and difference:
-            found = Finding(Check.LAYOUT, f"{difference} (there is the fleet)")
+            found = Finding(Check.LAYOUT, f"{difference} ('there' is the fleet)")
             return found.fail(Reason.LAYOUT_MISMATCH, "train the same model everywhere"), None
         layout = layout_in(run, parameters.tensors)
     except DilocoError as error:
         return failed(Check.LAYOUT, error, "change the model or the run's settings"), None
-    except Exception as error:  # of the user's code
+    except Exception as error:  # raised by the user's code
         found = Finding(Check.LAYOUT, f"building the model raises {error!r}")
         remedy = "--model must return an nn.Module, take no arguments and work on the meta device"
         return found.fail(Reason.CONFIG_INVALID, remedy), None
@@ -60,8 +62,8 @@ def check_layout(
     return Finding(Check.LAYOUT, detail, {"fingerprint": layout.fingerprint}), layout
 
 
-def _hollow(factory: Factory) -> nn.Module:
-    """The model with one element behind each parameter: a learner here may need the memory."""
+def _shapes_only(factory: Factory) -> nn.Module:
+    """Builds the model with one element per parameter, to spare a running learner's memory."""
     with torch.device("meta"):
         model = factory()
     # One for each parameter, so that tied ones stay one object.

@@ -1,4 +1,4 @@
-"""What one start of a process did, read from the log and the journal that it appended to."""
+"""Reads the log and the journal of one run of a process."""
 
 from __future__ import annotations
 
@@ -37,10 +37,10 @@ class Progress:
 
 
 class Attempt:
-    """One start of a process. Create it before the process, since earlier lines are skipped.
+    """One run of a process. Create it before starting the process: earlier output is skipped.
 
     Args:
-        log: file that takes the output of the process.
+        log: file that receives the output of the process.
         journal: JSONL file that the library writes in that process; None if it is not read.
     """
 
@@ -51,7 +51,7 @@ class Attempt:
         self._journal_start = _size(journal) if journal is not None else 0
 
     def progress(self) -> Progress:
-        """Reads the beginning and the end of what this start wrote into the journal."""
+        """Returns the progress according to the first and last journal lines of this run."""
         if self._journal is None:
             return Progress()
         head = _records(_read(self._journal, self._journal_start, from_end=False))
@@ -67,7 +67,7 @@ class Attempt:
         )
 
     def log_tail(self) -> list[str]:
-        """Returns the last lines of output, without the summary in which torchrun buries them."""
+        """Returns the last lines of output before torchrun's failure summary."""
         lines = _read(self._log, self._log_start, from_end=True).strip().splitlines()
         end = next((n for n, line in enumerate(lines) if _TORCHRUN_SUMMARY.search(line)), None)
         return (lines[:end] or lines)[-_TAIL_LINES:]
@@ -101,6 +101,6 @@ def _read(path: Path, start: int, *, from_end: bool) -> str:
 def _records(text: str) -> list[dict[str, Any]]:
     records = []
     for line in text.splitlines():
-        with suppress(ValueError):  # the piece begins and ends within a line
+        with suppress(ValueError):  # the first and last lines may be partial
             records.append(json.loads(line))
     return [record for record in records if isinstance(record, dict)]

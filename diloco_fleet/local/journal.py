@@ -1,4 +1,4 @@
-"""What the supervisor records: lines in ``metrics/fleet.jsonl``, and sentences for people."""
+"""The supervisor's journal, ``metrics/fleet.jsonl``, and its messages to the user."""
 
 from __future__ import annotations
 
@@ -10,36 +10,36 @@ from decoupled_diloco.telemetry.journal import Journal
 
 
 class FleetJournal:
-    """Writes what happens to the fleet, and says it.
+    """Records fleet events and shows them to the user.
 
     Args:
         path: the JSONL file; appended to.
-        say: takes a sentence for people.
+        show: shows one message.
         clock: unix time.
     """
 
     def __init__(
-        self, path: Path, say: Callable[[str], None], clock: Callable[[], float] = time.time
+        self, path: Path, show: Callable[[str], None], clock: Callable[[], float] = time.time
     ) -> None:
         self._journal = Journal(path, clock)
-        self._say = say
+        self._show = show
 
-    def record(self, kind: str, sentence: str = "", **values: object) -> None:
-        """Records one event; a full disk stops nothing else.
+    def record(self, kind: str, message: str = "", **values: object) -> None:
+        """Records one event. A full disk does not raise.
 
         Args:
-            kind: stable word for what happened.
-            sentence: the same for people; empty for what need not be said.
-            **values: facts, as JSON values.
+            kind: stable name of the event.
+            message: text to show; empty shows nothing.
+            **values: fields of the event, as JSON values.
         """
-        if sentence:
-            self._say(sentence)
+        if message:
+            self._show(message)
         self._journal.write(kind, **values)
 
     def close(self) -> None:
         """Closes the file."""
         self._journal.close()
 
-    def warn(self, sentence: str) -> None:
-        """Says something that is not recorded."""
-        self._say(sentence)
+    def warn(self, message: str) -> None:
+        """Shows a message without recording it."""
+        self._show(message)

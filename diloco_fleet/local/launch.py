@@ -1,9 +1,9 @@
-"""Becomes another program that dies with the process that started it.
+"""Executes a program that is killed when its parent dies.
 
 ``python -m diloco_fleet.local.launch PARENT_PID PROGRAM ARGUMENT...`` asks the kernel for SIGKILL
-at the death of the parent and then executes the program, so that no learner outlives its fleet,
-whatever killed that. A step of its own, as nothing but an exec is safe between fork and exec where
-the parent has threads. Where the system is not Linux, the program just runs.
+on the parent's death and then executes the program, so no learner outlives its supervisor. This is
+a separate program because a parent with threads cannot safely run code between fork and exec. On
+systems other than Linux, it only executes the program.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ _PR_SET_PDEATHSIG: Final = 1
 
 
 def launch_command(command: list[str]) -> list[str]:
-    """Returns the command that runs ``command`` bound to the life of this process."""
+    """Wraps ``command`` so that it is killed when this process dies."""
     return [sys.executable, "-m", "diloco_fleet.local.launch", str(os.getpid()), *command]
 
 
@@ -35,7 +35,7 @@ def die_with_parent(parent: int, number: signal.Signals) -> None:
 
 
 def main(arguments: list[str]) -> None:
-    """Binds this process to its parent and becomes the program; returns only on failure."""
+    """Requests SIGKILL on the parent's death, then executes the program."""
     parent, command = int(arguments[0]), arguments[1:]
     if sys.platform == "linux":
         die_with_parent(parent, signal.SIGKILL)

@@ -1,4 +1,4 @@
-"""What ``diloco run`` starts: commands, environment, port and devices of every process."""
+"""Plans the command, environment, ports and devices of every process of ``diloco run``."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ from diloco_fleet.run_files import EVALUATOR, SYNCHRONIZER, RunFiles
 from learner_client.integrations.trackers import check_trackers
 
 MAX_LOCAL_LEARNERS: Final = 256
-"""Learners that `diloco run` starts at most: each is a process with its own PyTorch."""
+"""Maximum number of local learners. Each is a process that loads its own PyTorch."""
 
 _HOST: Final = "127.0.0.1"
 _SERVER: Final = "synchronizer_server.cli"
@@ -45,12 +45,12 @@ class Plan:
 
     Attributes:
         addresses: host:port of each synchronizer.
-        synchronizers: their processes.
-        evaluator: its process; None where the learners are a user's command.
-        learners: their processes, by index.
-        owners: processes that take a share of the fragments off the leader.
-        redis: what the synchronizers meet on; None without a standby.
-        pages: where a browser finds the status page of each synchronizer.
+        synchronizers: the synchronizer processes.
+        evaluator: the evaluator process; None if the learners run a user's command.
+        learners: the learner processes, by index.
+        owners: the fragment servers, which take fragments off the leader.
+        redis: the Redis that holds the leader lease; None without a standby.
+        pages: URL of each synchronizer's status page.
     """
 
     addresses: tuple[str, ...]
@@ -67,20 +67,20 @@ class Plan:
         return ",".join(self.addresses)
 
     def synchronizer_at(self, address: str | None) -> str | None:
-        """Returns the name of the synchronizer that listens at an address; None for no such."""
+        """Returns the name of the synchronizer at an address, or None if there is none."""
         names = {a: spec.name for a, spec in zip(self.addresses, self.synchronizers, strict=True)}
         return names.get(address or "")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class _Planner:
-    """What the commands of all processes are made from.
+    """Builds the command and environment of each process.
 
     Attributes:
         resolved: all settings.
         files: the run directory.
         environment: environment of every process.
-        faults: script of faults of a test; empty without one.
+        faults: fault-point script for tests; empty if there is none.
         log_format: format of the logs.
     """
 
@@ -122,7 +122,7 @@ class _Planner:
         )
 
     def owners(self, peers: str) -> tuple[ProcessSpec, ...]:
-        # Any port, in every life: the leader tells learners where an owner is.
+        # Any free port will do, because the leader sends owner addresses to the learners.
         arguments = ("--address", f"{_HOST}:0", "--peers", peers, "--key-file", str(self.files.key))
         return tuple(
             self.spec(f"owner-{index}", _SERVER, "own", *arguments)
@@ -145,7 +145,7 @@ class _Planner:
         specs = []
         for index, device in enumerate(_devices(self.resolved)):
             name = _learner_name(index)
-            # Address and id repeat the variables, so that `ps` tells the learners apart.
+            # Address and id repeat the variables, so that `ps` distinguishes the learners.
             arguments = ["train", "--address", address, "--learner-id", name]
             arguments += ["--run-dir", str(self.files.root), "--device", device]
             if fleet.recover == "checkpoint":
@@ -195,11 +195,11 @@ def _learner_name(index: int) -> str:
 
 
 def check_machine(resolved: Resolved, environ: Mapping[str, str]) -> None:
-    """Refuses at once what this machine cannot give: writing a corpus takes seconds.
+    """Checks this machine's resources before the corpus is written, which takes seconds.
 
     Raises:
-        UsageError: PORT_IN_USE, DEVICE_UNAVAILABLE, CONFIG_INVALID for no device, tracker or
-            command.
+        UsageError: PORT_IN_USE, DEVICE_UNAVAILABLE, or CONFIG_INVALID for an invalid device,
+            tracker or command.
     """
     fleet = resolved.fleet.value
     _check_size(resolved.run.value.num_learners)
@@ -221,11 +221,11 @@ def _devices(resolved: Resolved) -> list[str]:
 def make_plan(
     resolved: Resolved, files: RunFiles, environ: Mapping[str, str], *, log_format: str = "text"
 ) -> Plan:
-    """Decides everything that is needed to start the fleet.
+    """Plans all processes of the fleet.
 
     Raises:
-        UsageError: PORT_IN_USE, DEVICE_UNAVAILABLE, CONFIG_INVALID for no device or no Redis,
-            CONFIG_CONFLICT for a run that had a standby and shall have none.
+        UsageError: PORT_IN_USE, DEVICE_UNAVAILABLE, CONFIG_INVALID for an invalid device or a
+            missing Redis, CONFIG_CONFLICT for resuming without the run's standby.
     """
     run, fleet = resolved.run.value, resolved.fleet.value
     _check_size(run.num_learners)
@@ -269,9 +269,9 @@ def _synchronizers(
     pages: tuple[str, ...],
     redis: RedisPlan | None,
 ) -> tuple[ProcessSpec, ...]:
-    """One synchronizer; or several that know of one another and meet on a Redis."""
+    """Plans one synchronizer, or several peers that share a Redis."""
     url = planner.resolved.fleet.value.redis if redis is None else redis.url
-    # Not as a flag: everybody on the machine could read the password in it.
+    # A flag would expose the Redis password to every user of the machine.
     secrets = {f"{ENV_PREFIX}REDIS": url} if url else {}
     specs = []
     for index, address in enumerate(addresses):
@@ -327,8 +327,8 @@ def _flag(setting: Setting, value: object) -> list[str]:
 def child_environment(environ: Mapping[str, str], *, num_learners: int) -> dict[str, str]:
     """Returns the environment of the fleet's processes.
 
-    Settings are resolved already, so their variables are left out; threads are shared out so
-    that learners do not fight over the cores, unless OMP_NUM_THREADS is set.
+    ``DILOCO_`` variables are removed, because the settings are already resolved. The cores are
+    divided among the learners unless OMP_NUM_THREADS is set.
 
     Args:
         environ: this process's environment.
@@ -340,14 +340,13 @@ def child_environment(environ: Mapping[str, str], *, num_learners: int) -> dict[
 
 
 _OWN_PORTS: Final = range(20_000, 30_000)
-"""Systems give no port of these to an outgoing connection, which might come between the look for a
-free port and its use."""
+"""Below the ephemeral range, so no outgoing connection takes a port between probe and use."""
 
 _TRIES: Final = 100
 
 
 def free_ports(*ports: int) -> list[int]:
-    """Returns ports of the loopback interface that nobody listens on, no two the same.
+    """Returns distinct free ports on the loopback interface.
 
     Args:
         *ports: the ports wanted; 0 for any.
@@ -360,7 +359,7 @@ def free_ports(*ports: int) -> list[int]:
 
 
 def _free_port(probes: ExitStack, port: int) -> int:
-    # At random: others look for free ports at the same time.
+    # Random order, because other processes may be probing at the same time.
     for candidate in () if port else random.sample(_OWN_PORTS, _TRIES):
         with suppress(UsageError):
             return _probe(probes, candidate)
@@ -386,7 +385,7 @@ def learner_device(name: str, index: int) -> str:
     """Returns the device of a learner; learner i of a GPU machine uses ``cuda:(i mod n)``.
 
     Raises:
-        UsageError: CONFIG_INVALID for no device, DEVICE_UNAVAILABLE for one that is not there.
+        UsageError: CONFIG_INVALID for an invalid name, DEVICE_UNAVAILABLE for a missing device.
     """
     if name == "cpu":
         return name

@@ -19,7 +19,7 @@ from learner_client.train.model_config import config_for
 
 @contextmanager
 def new_run(root: Path) -> Iterator[RunFiles]:
-    """Creates a run directory; what was created goes again if the preparation fails.
+    """Creates a run directory, and removes it if the ``with`` body fails.
 
     Raises:
         UsageError: CONFIG_CONFLICT when the directory exists and is not empty.
@@ -42,10 +42,10 @@ def new_run(root: Path) -> Iterator[RunFiles]:
 
 
 def existing_run(*roots: Path) -> RunFiles:
-    """Returns the run directory of an earlier run: the first of some that holds one.
+    """Returns the first of ``roots`` that is a run directory.
 
     Raises:
-        UsageError: RUN_NOT_FOUND when none does.
+        UsageError: RUN_NOT_FOUND if none is.
     """
     for root in roots:
         files = RunFiles(root.resolve())
@@ -60,7 +60,7 @@ def existing_run(*roots: Path) -> RunFiles:
 
 
 def with_corpus(files: RunFiles, resolved: Resolved) -> Resolved:
-    """Writes the corpus, where there is none yet; returns the settings with what follows from it.
+    """Writes the corpus if it is missing; returns the settings with its hash and length.
 
     A user's command brings its own data and has no corpus.
 
@@ -75,7 +75,7 @@ def with_corpus(files: RunFiles, resolved: Resolved) -> Resolved:
         info = open_corpus(files.data, trainer.corpus_hash).info
     else:
         info = write_corpus_for(trainer, resolved.fleet.value.data, files.data)
-    config_for(trainer, info)  # a model that does not fit its data is refused before any start
+    config_for(trainer, info)  # rejects a model that does not fit its data
     return resolved.with_corpus(info.hash, info.num_samples(trainer.sequence_length))
 
 
@@ -86,7 +86,7 @@ def check_stores(files: RunFiles, resolved: Resolved) -> None:
         UsageError: CONFIG_CONFLICT, naming the setting. A damaged store is left to its
             synchronizer, since a standby may replace it.
     """
-    # Not at the top: it imports torch, which takes seconds.
+    # Imported late, because it imports torch.
     from synchronizer_server.store.stored_settings import check_settings
 
     trainer_json = "" if resolved.command else resolved.trainer.value.to_json()

@@ -1,4 +1,4 @@
-"""One process of the fleet: how it is started, what its end means, when it starts again."""
+"""One supervised process: starting it, interpreting its exit and restarting it."""
 
 from __future__ import annotations
 
@@ -29,10 +29,10 @@ from diloco_fleet.run_files import ProcessEntry
 from learner_client.checkpoint.files import storage_errors
 
 HOPELESS: Final = frozenset({EXIT_USAGE, EXIT_INCOMPATIBLE, EXIT_STORAGE})
-"""Exit codes that another start of the same process would only repeat."""
+"""Exit codes that a restart would only repeat."""
 
 STABLE_S: Final = 30.0
-"""A process that lived for this long starts again as if it had never failed."""
+"""A process that ran this long has its restart backoff reset."""
 
 _BACKOFF_FIRST_S = 0.5
 _TRIES_WITHOUT_A_STEP: Final = 2
@@ -40,7 +40,7 @@ _TRIES_AT_THE_SAME_STEP: Final = 3
 
 
 class Restart(StrEnum):
-    """Which ends of a process are followed by another start."""
+    """Which exits are followed by a restart."""
 
     ALWAYS = "always"
     ON_FAILURE = "on-failure"
@@ -62,7 +62,7 @@ class State(StrEnum):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ProcessSpec:
-    """What to start.
+    """Specification of a process to start.
 
     Attributes:
         name: ``synchronizer``, ``evaluator``, ``learner-0`` and so on; with a standby
@@ -70,7 +70,7 @@ class ProcessSpec:
         command: program and arguments.
         log: file to which its output is appended.
         environment: its whole environment.
-        finishes: True where exit code 0 means that its work is done.
+        finishes: whether exit code 0 means that its work is done.
         directory: its working directory; None for the supervisor's.
         journal: for a user's command, the file in which the library records its progress. Such a
             command does not follow our exit codes and may start processes of its own.
@@ -87,13 +87,13 @@ class ProcessSpec:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RestartPolicy:
-    """When a process that ended by itself is started again.
+    """Decides whether and when a process that exited is restarted.
 
     Attributes:
-        restart: which ends are followed by another start; the exit codes of ``HOPELESS`` never
-            are, and that of a learner that an operator drained.
-        max_restarts: give up after so many starts in a row of which none lived for ``STABLE_S``.
-        max_wait_s: longest wait before a start; waits double from start to start up to this.
+        restart: which exits are followed by a restart. The ``HOPELESS`` exit codes and that of a
+            drained learner never are.
+        max_restarts: limit on consecutive runs that are shorter than ``STABLE_S``.
+        max_wait_s: upper bound of the backoff, which doubles with each restart.
         restart_left: also restart a user's command that exits with 0 before the run is complete.
     """
 
@@ -102,27 +102,27 @@ class RestartPolicy:
     max_wait_s: float = 15.0
     restart_left: bool = False
 
-    def delay_s(self, exit_code: int, num_short_lives: int) -> float | None:
-        """Returns how long to wait before the next start; None for no further start.
+    def delay_s(self, exit_code: int, num_short_runs: int) -> float | None:
+        """Returns the delay before the restart, or None for no restart.
 
         Args:
-            exit_code: of the life that ended; minus the signal's number for a signal.
-            num_short_lives: lives in a row that were shorter than ``STABLE_S``, this one too.
+            exit_code: exit code of the process, or the negated signal number.
+            num_short_runs: consecutive runs shorter than ``STABLE_S``, including this one.
         """
         if exit_code in HOPELESS | {EXIT_TOLD_TO_LEAVE} or self.restart is Restart.NEVER:
             return None
         on_purpose = exit_code in (EXIT_OK, EXIT_DRAINED, -signal.SIGTERM)
         if on_purpose and self.restart is Restart.ON_FAILURE:
             return None
-        if num_short_lives > self.max_restarts:
+        if num_short_runs > self.max_restarts:
             return None
         return float(
-            min(_BACKOFF_FIRST_S * 2 ** min(max(num_short_lives - 1, 0), 30), self.max_wait_s)
+            min(_BACKOFF_FIRST_S * 2 ** min(max(num_short_runs - 1, 0), 30), self.max_wait_s)
         )
 
 
 class Process:
-    """A process and its lives. Time is a monotonic clock's, as an argument."""
+    """A process and its restarts. ``now`` arguments are monotonic times in seconds."""
 
     def __init__(self, spec: ProcessSpec, policy: RestartPolicy, root: Path) -> None:
         self.spec = spec
@@ -131,7 +131,7 @@ class Process:
         self.exit_code: int | None = None
         self.attempt = Attempt(spec.log, spec.journal)
         self.failure = ""
-        """Why a user's command is not started again, where its exit code does not say."""
+        """Why a user's command is not restarted, if its exit code does not explain that."""
         self._policy = policy
         self._pid: int | None = None
         self._has_reaper = spec.journal is not None and sys.platform == "linux"
@@ -141,8 +141,8 @@ class Process:
         self._popen: subprocess.Popen[bytes] | None = None
         self._started = 0.0
         self._due = 0.0
-        self._num_short_lives = 0
-        self._told_to_stop = False
+        self._num_short_runs = 0
+        self._stop_requested = False
 
     @property
     def name(self) -> str:
@@ -160,7 +160,7 @@ class Process:
         return self.state not in (State.RUNNING, State.WAITING)
 
     def start(self, now: float) -> None:
-        """Starts a life.
+        """Starts the process.
 
         Raises:
             UsageError: CONFIG_INVALID when the program is missing.
@@ -184,7 +184,7 @@ class Process:
         self.state = State.RUNNING
 
     def _spawn(self, command: list[str], log: int, *pass_fds: int) -> int:
-        # A session of its own: Ctrl-C at the terminal reaches the supervisor alone.
+        # A new session keeps Ctrl-C at the terminal from reaching the child.
         self._popen = subprocess.Popen(
             command,
             stdin=subprocess.DEVNULL,
@@ -207,7 +207,7 @@ class Process:
             return int(pipe.read() or reaper)
 
     def poll(self, now: float) -> bool:
-        """Notices an end; returns True once for each life that has ended."""
+        """Checks whether the process has exited; returns True once per exit."""
         if self._popen is None:
             return False
         exit_code = self._popen.poll()
@@ -216,12 +216,12 @@ class Process:
         self._popen = self._pid = None
         self.exit_code = exit_code
         short = now - self._started < STABLE_S
-        self._num_short_lives = self._num_short_lives + 1 if short else 0
+        self._num_short_runs = self._num_short_runs + 1 if short else 0
         if self.spec.journal is None:
             final = self._final_state(exit_code)
         else:
             final = self._final_state_of_command(exit_code, self.attempt.progress())
-        delay_s = self._policy.delay_s(exit_code, self._num_short_lives)
+        delay_s = self._policy.delay_s(exit_code, self._num_short_runs)
         if final is not None:
             self.state = final
         elif delay_s is None:
@@ -235,7 +235,7 @@ class Process:
         """The state after an exit of one of our programs; None if the restart policy decides."""
         if exit_code == EXIT_OK and self.spec.finishes:
             return State.DONE
-        if self._told_to_stop:
+        if self._stop_requested:
             return State.STOPPED
         return State.DRAINED if exit_code == EXIT_TOLD_TO_LEAVE else None
 
@@ -244,7 +244,7 @@ class Process:
         self._has_stepped |= progress.num_steps > 0
         if exit_code == EXIT_OK and progress.finished:
             return State.DONE
-        if self._told_to_stop:
+        if self._stop_requested:
             return State.STOPPED
         if exit_code == EXIT_TOLD_TO_LEAVE or (progress.drained and not progress.finished):
             return State.DRAINED
@@ -254,7 +254,7 @@ class Process:
         return State.FAILED if self.failure else None
 
     def _why_hopeless(self, exit_code: int, progress: Progress) -> str:
-        """Says why another start would end in the same way; empty if it may not."""
+        """Returns why a restart would fail in the same way; empty if it might succeed."""
         if exit_code < 0:
             self._failures.clear()
             return ""
@@ -271,7 +271,7 @@ class Process:
         return ""
 
     def restart_if_due(self, now: float) -> bool:
-        """Starts the next life when its time has come; returns True if it did."""
+        """Restarts the process if its backoff has elapsed; returns whether it did."""
         if self.state is not State.WAITING or now < self._due:
             return False
         self.num_restarts += 1
@@ -279,8 +279,8 @@ class Process:
         return True
 
     def stop(self, number: signal.Signals) -> None:
-        """Sends a signal, or drops a restart that waits; there will be no further life."""
-        self._told_to_stop = True
+        """Sends a signal or cancels a pending restart. The process is never restarted again."""
+        self._stop_requested = True
         if self._popen is not None:
             kills_tree = self._has_reaper and number is signal.SIGKILL
             self._popen.send_signal(KILL_TREE if kills_tree else number)
@@ -305,7 +305,7 @@ class Process:
 
 
 def describe_exit(exit_code: int) -> str:
-    """Returns an exit code in words."""
+    """Describes an exit code or signal."""
     if exit_code >= 0:
         return f"exit code {exit_code}"
     try:

@@ -1,4 +1,4 @@
-"""Going back to a snapshot on this machine: the store, and every learner's part."""
+"""Restores a snapshot of a local fleet: the stores and the learner checkpoints."""
 
 from __future__ import annotations
 
@@ -11,32 +11,32 @@ from diloco_fleet.run_files import RunFiles
 
 
 def forget_resume(files: RunFiles) -> None:
-    """Removes parts that an earlier start of the fleet was to go on from."""
+    """Removes the learner checkpoints that an earlier restore put in place."""
     shutil.rmtree(files.resume_part("").parent, ignore_errors=True)
 
 
-def resume_from(files: RunFiles, run_id: str, choice: str, say: Callable[[str], None]) -> None:
-    """Makes a snapshot what the fleet goes on from; no process of the fleet runs.
+def resume_from(files: RunFiles, run_id: str, choice: str, show: Callable[[str], None]) -> None:
+    """Restores a snapshot. No process of the fleet may be running.
 
-    A learner whose part is missing starts like a new one.
+    A learner whose checkpoint is missing starts as a new learner.
 
     Args:
         files: the run directory.
-        run_id: the run.
+        run_id: id of the run.
         choice: ``latest``, a name or a global step.
-        say: takes lines for people.
+        show: shows one message.
 
     Raises:
-        DilocoError: SNAPSHOT_NOT_FOUND, or as the store says it; nothing has changed then.
+        DilocoError: SNAPSHOT_NOT_FOUND or an error of the store. Nothing has changed then.
     """
-    # Not at the top: they import torch, for which other commands do not wait.
+    # Imported late, because they import torch.
     from learner_client.checkpoint.files import storage_errors
     from learner_client.checkpoint.snapshots import SnapshotDirectory
     from synchronizer_server.node.restore import go_back
     from synchronizer_server.store.disk import DiskStore
 
     with ExitStack() as stack:
-        # A standby's store goes back, too: both must agree before either leads.
+        # Restore the standby's store too: both must agree before either leads.
         stores = [
             stack.enter_context(closing(DiskStore(path, run_id, snapshots=files.snapshots)))
             for path in (files.store_of(0), files.store_of(1))
@@ -53,16 +53,16 @@ def resume_from(files: RunFiles, run_id: str, choice: str, say: Callable[[str], 
         term = 1 + max(store.highest_term() for store in stores)
         backs = [go_back(store, choice, term=term) for store in stores]
     back = max(backs, key=lambda back: back.num_given_up or 0)
-    say(back.describe())
+    show(back.describe())
     parts = SnapshotDirectory(files.snapshots)
     for learner_id in sorted(back.manifest.participants):
         part, target = parts.part(back.manifest.name, learner_id), files.resume_part(learner_id)
         if not part.is_file():
-            say(f"{learner_id}: its part {part} is missing; it starts like a new learner")
+            show(f"{learner_id}: its checkpoint {part} is missing; it starts as a new learner")
             continue
         with storage_errors(target, "writing"):
             target.parent.mkdir(exist_ok=True)
-            # A link is enough: parts are replaced, never changed.
+            # A hard link is safe, because checkpoints are never modified in place.
             try:
                 target.hardlink_to(part)
             except OSError:
@@ -70,7 +70,7 @@ def resume_from(files: RunFiles, run_id: str, choice: str, say: Callable[[str], 
 
 
 def list_snapshots(files: RunFiles) -> list[str]:
-    """The complete snapshots of a run directory, in words, oldest first."""
+    """Returns one line per complete snapshot of a run, oldest first."""
     from synchronizer_server.store.paths import StorePaths
     from synchronizer_server.store.snapshots import DiskSnapshots
 

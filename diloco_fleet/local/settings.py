@@ -1,7 +1,7 @@
 """Settings of a local fleet: sections ``[run]``, ``[trainer]``, ``[fleet]`` of one TOML file.
 
-``[run]`` is the synchronizer's, ``[trainer]`` what it serves to the trainers, ``[fleet]`` what is
-true of this machine alone.
+``[run]`` configures the synchronizer. ``[trainer]`` is served to the shipped trainers. ``[fleet]``
+applies only to the processes on this machine.
 """
 
 from __future__ import annotations
@@ -39,89 +39,89 @@ def _setting(default: Any, help_text: str, *, secret: bool = False) -> Any:  # n
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class FleetSettings:
-    """What is true of this machine's fleet alone.
+    """Settings that apply only to the processes on this machine.
 
     Raises:
         UsageError: CONFIG_INVALID, naming the setting.
     """
 
     command: tuple[str, ...] = _setting(
-        (), "program and arguments of every learner, as given after --; the shipped trainer if none"
+        (), "program and arguments of every learner, as given after --; unset: shipped trainer"
     )
     directory: Path | None = _setting(
-        None, "working directory of the command; if none, the current one when the run begins"
+        None, "working directory of the command; unset uses the directory in which the run began"
     )
     gpus_per_learner: int = _setting(
-        0, "GPUs that each copy of the command sees; 0 takes torchrun's --nproc-per-node, else 1"
+        0, "GPUs for each copy of the command; 0 uses torchrun's --nproc-per-node, or else 1"
     )
     data: tuple[str, ...] = _setting(
         (),
-        "text files, folders, glob patterns or .jsonl to train on; Python's documentation if none; "
-        "for vit presets .npz files, or scikit-learn's digits",
+        "text files, folders, glob patterns or .jsonl files to train on, or .npz files for vit "
+        "presets; unset uses Python's documentation, or scikit-learn's digits for vit presets",
     )
     pace: float = _setting(
-        0.0, "shortest time of an inner step in seconds, so that few cores do not distort figures"
+        0.0, "minimum seconds per inner step, so that a shortage of cores does not distort timings"
     )
     slow_learner: tuple[str, ...] = _setting(
-        (), "I:FACTOR lets learner I run at that share of its speed, as in 2:0.5"
+        (), "I:FACTOR runs learner I at that fraction of its speed, as in 2:0.5"
     )
     restart: str = _setting(
-        Restart.ALWAYS.value, "always, on-failure or never: which ends of a process start it again"
+        Restart.ALWAYS.value, "when to restart a process that exits: always, on-failure or never"
     )
     max_restarts: int = _setting(
-        10, "give up on a process after so many short lives in a row; too low loses it to bad luck"
+        10, "give up on a process after this many restarts in a row that each last under 30 s"
     )
     restart_wait_s: float = _setting(
-        15.0, "longest wait before a process that keeps dying is started again; waits double to it"
+        15.0, "maximum delay before a restart, in seconds; the delay doubles up to this"
     )
     recover: str = _setting(
         "peer",
-        "what a learner that is started again has beside the parameters: params (nothing), peer "
-        "(another one's optimizer state) or checkpoint (its own)",
+        "state that a restarted learner recovers: params (only the parameters), peer (also "
+        "another learner's optimizer state) or checkpoint (its own checkpoint)",
     )
     checkpoint_every_s: float = _setting(
         60.0, "seconds between two checkpoints of a learner, with recover = checkpoint"
     )
     tracker: tuple[str, ...] = _setting(
-        (), "tensorboard or wandb (offline): curves of every learner, in the run directory"
+        (), "tensorboard or wandb (offline); logs every learner's curves to the run directory"
     )
     redis: str | None = _setting(
         None,
-        "redis://HOST:PORT for membership and lease; if none, in memory, or with a standby a Redis "
-        "of the fleet's own",
+        "redis://HOST:PORT for membership and the leader lease; unset keeps them in memory, or "
+        "starts a Redis if there is a standby",
         secret=True,
     )
     standby: bool = _setting(
-        False, "run a second synchronizer that takes over; needs --redis, or redis-server on PATH"
+        False, "run a second synchronizer for failover; needs --redis, or redis-server on PATH"
     )
     owners: int = _setting(
-        0, "processes that take a share of the fragments off the leader: docs/scale-out.md"
+        0, "number of fragment servers that take load off the leader; see docs/scale-out.md"
     )
     device: str = _setting("auto", "auto, cpu, cuda (learner i uses cuda:(i mod n)) or cuda:0")
     evaluate_every: int = _setting(
-        50, "global steps between two evaluations; often costs a core, seldom draws a coarse curve"
+        50, "global steps between evaluations; frequent evaluations occupy a core"
     )
     tape: str = _setting("on", TAPE_HELP)
-    port: int = _setting(0, "port of the (first) synchronizer on 127.0.0.1; 0 takes a free one")
-    drain_s: float = _setting(30.0, "seconds from asking a process to stop to killing it")
+    port: int = _setting(0, "port of the (first) synchronizer on 127.0.0.1; 0 picks a free one")
+    drain_s: float = _setting(30.0, "seconds between SIGTERM and SIGKILL when stopping a process")
     finish_s: float = _setting(
-        300.0, "seconds that the last learners and the evaluator get after the first has finished"
+        300.0, "seconds that the other learners and the evaluator get after one learner finishes"
     )
 
     def __post_init__(self) -> None:
         if self.restart not in tuple(Restart):
             raise UsageError(
                 Reason.CONFIG_INVALID,
-                f"restart is {self.restart!r}; one of {', '.join(Restart)}",
+                f"restart is {self.restart!r}; use one of {', '.join(Restart)}",
             )
         if self.recover not in RECOVER_MODES:
             raise UsageError(
                 Reason.CONFIG_INVALID,
-                f"recover is {self.recover!r}; one of {', '.join(RECOVER_MODES)}",
+                f"recover is {self.recover!r}; use one of {', '.join(RECOVER_MODES)}",
             )
         if self.tape not in TAPE_LEVELS:
             raise UsageError(
-                Reason.CONFIG_INVALID, f"tape is {self.tape!r}; one of {', '.join(TAPE_LEVELS)}"
+                Reason.CONFIG_INVALID, f"tape is {self.tape!r}; use one of {', '.join(TAPE_LEVELS)}"
             )
         for name, low, high in (
             ("pace", 0.0, 3600.0),
@@ -138,7 +138,7 @@ class FleetSettings:
             value = getattr(self, name)
             if not low <= value <= high:
                 raise UsageError(
-                    Reason.CONFIG_INVALID, f"{name} is {value}; between {low} and {high}"
+                    Reason.CONFIG_INVALID, f"{name} is {value}; it must be between {low} and {high}"
                 )
         self.slow_factors()
 
@@ -174,7 +174,7 @@ class FleetSettings:
 
 
 _NEVER_CHOSEN: Final = frozenset({"trainer.num_shards", "trainer.corpus_hash", "run.data_length"})
-"""Settings that the file of a run holds and that follow from other ones."""
+"""Settings in a run's file that are derived from other settings."""
 
 TRAINER_ONLY: Final = ("data", "evaluate_every", "tracker", "checkpoint_every_s")
 """Settings of ``[fleet]`` that only the shipped trainer and its evaluator read."""
@@ -189,10 +189,10 @@ class Resolved:
     """All settings of a fleet and where each came from.
 
     Attributes:
-        run: the synchronizer's.
-        trainer: the shipped trainer's; unused defaults where the learners are a user's command.
-        fleet: this machine's.
-        notes: sentences on what follows from a setting that was given now.
+        run: the synchronizer's settings.
+        trainer: the shipped trainer's settings; unused if the learners run a user's command.
+        fleet: the settings of the local processes.
+        notes: messages about settings that changed as a consequence of others.
     """
 
     run: Loaded[RunSettings]
@@ -221,7 +221,7 @@ class Resolved:
         return "\n".join(part.to_toml() for part in self.sections)
 
     def with_corpus(self, corpus_hash: str, num_windows: int) -> Resolved:
-        """Returns the settings with the hash of the run's corpus and, leased, its length."""
+        """Returns the settings with the corpus hash and, for leased data, the corpus length."""
         trainer = dataclasses.replace(self.trainer.value, corpus_hash=corpus_hash)
         run = self.run.value
         if run.data_mode == "leases":
@@ -240,11 +240,11 @@ def resolve(
     *,
     default_run_id: str,
 ) -> Resolved:
-    """Resolves all three sections; what one section implies for another is filled in.
+    """Resolves all three sections and fills in the values that one implies for another.
 
-    The trainer's shards are the planned learners, its schedule is as long as the run, and its
-    warm-up is at most a tenth of that, unless these are given. A file that gives run and schedule
-    the same length does not give the schedule a length of its own: it follows a flag, too.
+    By default the trainer has one shard per learner, a schedule as long as the run, and a warm-up
+    of at most a tenth of the run. If the file gives the run and the schedule the same length, a
+    flag that changes the length of the run also changes the schedule.
 
     Args:
         flags: parameters of the command line by name.
@@ -284,7 +284,7 @@ def resolve(
     if fleet.value.owners:
         run.value.check_owners()
 
-    # Neither at the top nor before the rest: it imports torch, which takes seconds.
+    # Imported last, so that other errors are reported without waiting for torch.
     from decoupled_diloco.codecs import check_codecs
 
     check_codecs(run.value)
@@ -302,7 +302,7 @@ def stored_fleet(file: Path) -> FleetSettings:
 
 
 def foreign_variables(environ: Mapping[str, str]) -> list[str]:
-    """Returns the names of the ``DILOCO_`` variables that are no setting of a local fleet."""
+    """Returns the names of the ``DILOCO_`` variables that are not settings of a local fleet."""
     known = {ENV_PREFIX + x.name.upper() for cls in SECTIONS.values() for x in settings_of(cls)}
     return sorted(x for x in environ.keys() - known - {FAULTS} if x.startswith(ENV_PREFIX))
 
@@ -367,7 +367,7 @@ def _source(name: str, origin: Origin, section: str) -> str:
 def _load_trainer(
     run: RunSettings, flags: Mapping[str, object], environ: Mapping[str, str], file: Path | None
 ) -> tuple[Loaded[TrainSettings], tuple[str, ...]]:
-    """Loads the trainer's section for a run; the second value are its notes for people."""
+    """Loads the trainer's section; also returns notes for the user."""
     num_steps = run.total_global_steps or TrainSettings().total_global_steps
     followed = _followed(file, run)
     trainer = _load(
@@ -381,7 +381,7 @@ def _load_trainer(
         },
         followed=followed,
     )
-    note = f"the schedule of the learning rate follows: {num_steps} global steps"
+    note = f"the learning rate schedule now also has {num_steps} global steps"
     return trainer, (note,) if followed else ()
 
 
@@ -391,10 +391,10 @@ def _warmup(num_steps: int) -> int:
 
 
 def _followed(file: Path | None, run: RunSettings) -> frozenset[str]:
-    """The trainer's settings in the file that follow the length of the run, which is another now.
+    """Returns the trainer settings in the file that must follow a changed run length.
 
-    The schedule does where the file gives it the length of the run; the warm-up does where it is
-    what follows from that length and the new schedule has no room for it.
+    The schedule follows if the file gives it the length of the run. The warm-up follows if it was
+    derived from that length and does not fit into the new schedule.
     """
     if file is None or not run.total_global_steps:
         return frozenset()
@@ -422,7 +422,7 @@ def _load(
     implied: Mapping[str, object],
     followed: frozenset[str] = frozenset(),
 ) -> Loaded[Any]:
-    """Loads one section; implied values stand in for defaults, and for some of the file's."""
+    """Loads one section. ``implied`` overrides defaults and the file's ``followed`` values."""
     flags, environ, file = sources
     others = {name: other for name, other in SECTIONS.items() if name != section}
     in_file = read_section(file, section, cls, others) if file else {}
@@ -446,7 +446,7 @@ def _load(
 
 
 def _chosen(part: Loaded[Any]) -> list[str]:
-    """The lines of ``describe`` without what nobody chose: defaults that a file merely repeats.
+    """Returns the lines of ``describe`` without defaults that the file merely repeats.
 
     The file of a resumed run holds every setting.
     """
@@ -465,6 +465,6 @@ def _without(values: Mapping[str, object], name: str) -> dict[str, object]:
 
 
 def _without_variable(environ: Mapping[str, str]) -> dict[str, str]:
-    """The length of the run is not by itself the length of the schedule."""
+    """Drops the variable for the run's length, which must not set the schedule's length."""
     variable = ENV_PREFIX + "TOTAL_GLOBAL_STEPS"
     return {key: value for key, value in environ.items() if key != variable}

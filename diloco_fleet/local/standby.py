@@ -1,7 +1,7 @@
-"""What a fleet with a standby has beside its synchronizers: a key, and a Redis of its own.
+"""The shared key and the Redis server of a local fleet with a standby.
 
-The Redis keeps nothing on disk. What it held is in the round records, and an emptied Redis claims
-nothing, while one that came back from an old file could name a standby as in sync that is not.
+This Redis does not persist its data. The round records hold the same information, and an empty
+Redis is safe. A Redis restored from an old file could list a stale standby as in sync.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ class RedisPlan:
 
     Attributes:
         url: its address for the synchronizers; may hold a password.
-        process: the fleet's own redis-server; None where Redis is somebody else's.
+        process: the fleet's own redis-server; None for an external Redis.
         config: content of that server's configuration file; empty without a server.
     """
 
@@ -57,7 +57,7 @@ def find_redis_server(environ: Mapping[str, str], *, otherwise: str) -> str:
         otherwise: what the user can do instead of installing it, for the error.
 
     Raises:
-        UsageError: CONFIG_INVALID, saying how to get it.
+        UsageError: CONFIG_INVALID, with installation instructions.
     """
     program = shutil.which("redis-server", path=environ.get("PATH", os.defpath))
     if program is None:
@@ -73,13 +73,13 @@ def find_redis_server(environ: Mapping[str, str], *, otherwise: str) -> str:
 def plan_redis(
     url: str | None, files: RunFiles, port: int, environ: Mapping[str, str]
 ) -> RedisPlan:
-    """Decides on which Redis synchronizers with a standby meet.
+    """Plans the Redis for a fleet with a standby.
 
     Args:
-        url: the user's own, if any.
+        url: URL of the user's own Redis, if any.
         files: the run directory.
-        port: free port of the loopback interface for a server of the fleet's own.
-        environ: its environment; ``PATH`` finds the program.
+        port: free loopback port for the fleet's own server.
+        environ: environment of that server; its ``PATH`` is searched for the program.
 
     Raises:
         UsageError: CONFIG_INVALID where there is neither a Redis nor a redis-server.
@@ -103,7 +103,7 @@ def plan_redis(
 
 
 def write_standby(files: RunFiles, redis: RedisPlan) -> None:
-    """Writes the key, which a run keeps, and the configuration of Redis; nobody else reads them.
+    """Writes the key, unless it exists, and the Redis configuration. Both have mode 0600.
 
     Raises:
         DilocoError: DISK_FULL or STORAGE_FAILED.
@@ -129,7 +129,7 @@ def write_key(path: Path) -> None:
 
 
 def _write_secret(path: os.PathLike[str], text: str) -> None:
-    """Writes a file that only this user can read, whatever was there before."""
+    """Writes a file with mode 0600, even if it existed with another mode."""
     descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o600)
     with os.fdopen(descriptor, "w", encoding="utf-8") as file:
         os.fchmod(file.fileno(), 0o600)

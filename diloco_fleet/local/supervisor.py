@@ -1,9 +1,8 @@
-"""The supervisor of a fleet on one machine: starts it, restarts what dies, ends it in order.
+"""Starts a local fleet, restarts processes that die, and shuts the fleet down in order.
 
-A run goes through ``running`` and then either ``finishing`` (every learner has seen the last
-global step) or ``draining`` (somebody asked for it, or the run cannot go on). Both are a list of
-stages; a stage is over when all its processes have ended, and every step of its escalation has a
-bound: nothing waits for ever.
+A run is ``running`` and then either ``finishing`` (the last global step is committed) or
+``draining`` (a stop was requested, or the run cannot continue). Both endings are a list of stages.
+A stage is over when all its processes have ended, and each of its steps has a timeout.
 """
 
 from __future__ import annotations
@@ -28,17 +27,17 @@ from decoupled_diloco.errors import (
 )
 from diloco_fleet.local.journal import FleetJournal
 from diloco_fleet.local.process import Process, ProcessSpec, RestartPolicy, State, describe_exit
-from diloco_fleet.local.stages import KILL_WAIT_S, Stage, Step, told
+from diloco_fleet.local.stages import KILL_WAIT_S, Stage, Step, terminate_then_kill
 from diloco_fleet.run_files import FleetFile, RunFiles
 
-_AS_TOLD: Final = (EXIT_OK, EXIT_TOLD_TO_LEAVE, EXIT_DRAINED, -signal.SIGTERM)
-"""Exit codes of a process that did what SIGTERM asks for."""
+_CLEAN_STOP_CODES: Final = (EXIT_OK, EXIT_TOLD_TO_LEAVE, EXIT_DRAINED, -signal.SIGTERM)
+"""Exit codes of a process that stopped cleanly on SIGTERM."""
 
 ENDED_EARLY: Final = "ended early"
 """Outcome of a run whose commands all exited with 0 before the last global step."""
 
 _REASON: Final = re.compile(r"(?:error|[\w.]+Error): ([A-Z_]+): (.*)")
-"""One of our errors, as a command of ours prints it or as it ends a traceback."""
+"""Matches a ``DilocoError`` as our commands print it, or at the end of a traceback."""
 
 _SURVEY_S: Final = 1.0
 
@@ -54,13 +53,13 @@ class Phase(StrEnum):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Bounds:
-    """How long the end of a fleet may take.
+    """Timeouts of the supervisor, in seconds.
 
     Attributes:
         drain_s: from SIGTERM to SIGKILL, per stage.
         finish_s: for the last learners after the first has finished, and for the evaluator.
-        interval_s: between two looks at the processes.
-        join_s: after which a user's command that has not joined is pointed out.
+        interval_s: between two polls of the processes.
+        join_s: until a warning about a user's command that has not joined.
     """
 
     drain_s: float = 30.0
@@ -74,9 +73,9 @@ class Outcome:
     """How a run ended.
 
     Attributes:
-        word: ``complete``, ``ended early``, ``drained``, ``killed`` or ``failed``.
+        name: ``complete``, ``ended early``, ``drained``, ``killed`` or ``failed``.
         exit_code: for the supervisor to return.
-        error: why, where the run failed.
+        error: the cause, if the run failed.
         log_tail: the last output of the user's command that made it fail.
     """
 
@@ -93,19 +92,19 @@ class Supervisor:
         files: the run directory.
         run_id: id of the run.
         address: where the synchronizers listen, separated by commas.
-        synchronizers: their processes; a run cannot go on without any.
-        evaluator: its process, which ends by itself after the last global step; None where the
-            learners are a user's command.
-        learners: their processes; they end by themselves after the last global step.
-        policy: when to start a process again.
-        bounds: of the end.
-        journal: takes what happens.
-        is_complete: says whether the last global step has been committed.
-        owners: their processes; the leader does the work of those that are dead.
-        redis: what synchronizers with a standby meet on; its death stops nothing.
-        leader: name of the synchronizer that leads, where that is known.
+        synchronizers: the synchronizer processes. The run fails once all have ended.
+        evaluator: the evaluator process, which exits after the last global step; None if the
+            learners run a user's command.
+        learners: the learner processes, which exit after the last global step.
+        policy: when to restart a process.
+        bounds: the timeouts.
+        journal: records the events.
+        is_complete: returns whether the last global step has been committed.
+        owners: the owner processes. The leader does the work of dead owners.
+        redis: the fleet's own Redis. The run continues if it dies.
+        leader: returns the name of the leading synchronizer, if known.
         clock: monotonic, seconds.
-        pages: where a browser finds the status page of each synchronizer.
+        pages: URL of each synchronizer's status page.
     """
 
     def __init__(
@@ -161,14 +160,14 @@ class Supervisor:
         return [*serving, *self._evaluators, *self._learners]
 
     def request_stop(self) -> None:
-        """Asks for a drain; asked again, kills. Safe in a signal handler."""
+        """Requests a drain; a second call kills the fleet. Safe in a signal handler."""
         self._num_requests += 1
 
     def run(self, tick: Callable[[], None]) -> Outcome:
         """Runs the fleet to its end.
 
         Args:
-            tick: called between two looks at the processes, about ten times a second.
+            tick: called between polls, about ten times a second.
 
         Raises:
             DilocoError: when a process cannot be started at all.
@@ -179,7 +178,7 @@ class Supervisor:
                 self._journal.record("spawn", process=process.name, pid=process.pid)
             self._publish()
             while self.phase is not Phase.ENDED:
-                self._look()
+                self._poll()
                 tick()
                 time.sleep(self._bounds.interval_s)
         finally:
@@ -187,8 +186,8 @@ class Supervisor:
         self._publish()
         return self._outcome()
 
-    def _look(self) -> None:
-        """One look at everything: ends, restarts, requests, stages."""
+    def _poll(self) -> None:
+        """Handles exits, restarts, stop requests and shutdown stages once."""
         now = self._clock()
         changed = False
         for process in self.processes:
@@ -220,21 +219,21 @@ class Supervisor:
         assert process.exit_code is not None
         how = describe_exit(process.exit_code)
         raised = process.spec.journal is not None and process.exit_code > 0
-        words = process.attempt.last_error() if raised or process.state is State.FAILED else ""
-        words = f": {words}" if words else ""
-        sentence = {
+        detail = process.attempt.last_error() if raised or process.state is State.FAILED else ""
+        detail = f": {detail}" if detail else ""
+        message = {
             State.DONE: f"{process.name} has finished",
             State.DRAINED: f"{process.name} is drained: it has left and is not started again",
             State.LEFT: f"{process.name} has ended by itself and is not started again",
             State.STOPPED: f"{process.name} has stopped"
-            + ("" if process.exit_code in _AS_TOLD else f" ({how})"),
-            State.WAITING: f"{process.name} died ({how}){words}; it starts again",
+            + ("" if process.exit_code in _CLEAN_STOP_CODES else f" ({how})"),
+            State.WAITING: f"{process.name} died ({how}){detail}; it starts again",
             State.FAILED: f"{process.name} {process.describe_end()} and is not started again"
-            f"{words}; see {process.spec.log}",
+            f"{detail}; see {process.spec.log}",
         }[process.state]
         self._journal.record(
             "exit",
-            sentence,
+            message,
             process=process.name,
             exit_code=process.exit_code,
             state=process.state.value,
@@ -243,7 +242,7 @@ class Supervisor:
     def _obey_requests(self) -> None:
         if self._num_requests > 1 and not self._killed:
             self._killed = True
-            self._journal.record("kill", "asked again: killing every process")
+            self._journal.record("kill", "second stop request: killing every process")
             self._kill_rest()
             self.phase = Phase.ENDED
         elif self._num_requests == 1 and not self._asked and self.phase is not Phase.DRAINING:
@@ -251,20 +250,20 @@ class Supervisor:
             if self.phase is Phase.FINISHING or self._reached_end():
                 self._hurry()
             else:
-                self._drain("draining: learners finish their step and leave; once more kills")
+                self._drain("draining: learners finish their step and leave; Ctrl-C again kills")
 
     def _reached_end(self) -> bool:
         """Whether the last global step has been committed.
 
         Without an evaluator to confirm it, that must have happened since this start: after a
-        snapshot was restored, the journals still end with the rounds that were given up.
+        snapshot was restored, the journals still end with the rounds that were discarded.
         """
         is_complete = self._is_complete()
         self._was_incomplete |= not is_complete
         return is_complete and (self._was_incomplete or bool(self._evaluators))
 
     def _survey_commands(self, now: float) -> None:
-        """Notices user's commands that ignore the end of the run, or never join it."""
+        """Detects user commands that ignore the end of the run or never join it."""
         if self._reached_end():
             self._finish()
         elif self._join_due is not None and now >= self._join_due:
@@ -277,7 +276,7 @@ class Supervisor:
                     )
 
     def _check_progress(self) -> None:
-        """Notices that the run is complete or cannot go on."""
+        """Detects that the run is complete or cannot continue."""
         if all(process.ended for process in self._synchronizers):
             self._fail(self._synchronizers[0])
         elif any(learner.state is State.DONE for learner in self._learners):
@@ -297,7 +296,7 @@ class Supervisor:
 
     def _fail(self, process: Process) -> None:
         self._culprit = process
-        self._drain(f"the run cannot go on without {process.name}: draining")
+        self._drain(f"the run cannot continue without {process.name}: draining")
 
     def _finish(self) -> None:
         self.phase = Phase.FINISHING
@@ -306,27 +305,27 @@ class Supervisor:
             self._journal.warn("the run is complete; waiting for the commands to end")
         by_itself: Step = (None, self._bounds.finish_s)
         self._end_with(
-            learners=[by_itself, *self._told()],
-            evaluator=[by_itself, *self._told()],
+            learners=[by_itself, *self._stop_steps()],
+            evaluator=[by_itself, *self._stop_steps()],
             # A script that has left the complete run may evaluate and save for as long as it needs.
             exempt=lambda learner: learner.attempt.progress().finished,
         )
 
     def _hurry(self) -> None:
-        """Ends a complete run as soon as the model is there."""
+        """Ends a complete run as soon as the model is exported."""
         self.phase = Phase.FINISHING
         self._completed = True
         export = ", the evaluator exports the model" if self._evaluators else ""
         self._journal.record(
-            "drain", f"the run is complete: learners leave{export}; once more kills"
+            "drain", f"the run is complete: learners leave{export}; Ctrl-C again kills"
         )
         wait: Step = (None, self._bounds.drain_s)
-        self._end_with(learners=self._told(), evaluator=[wait, *self._told()])
+        self._end_with(learners=self._stop_steps(), evaluator=[wait, *self._stop_steps()])
 
-    def _drain(self, sentence: str) -> None:
+    def _drain(self, message: str) -> None:
         self.phase = Phase.DRAINING
-        self._journal.record("drain", sentence)
-        self._end_with(learners=self._told(), evaluator=self._told())
+        self._journal.record("drain", message)
+        self._end_with(learners=self._stop_steps(), evaluator=self._stop_steps())
 
     def _end_with(
         self,
@@ -335,27 +334,27 @@ class Supervisor:
         evaluator: list[Step],
         exempt: Callable[[Process], bool] = lambda _: False,
     ) -> None:
-        """Learners, evaluator, synchronizers (who leads goes last), then what has served these."""
+        """Orders the shutdown: learners, evaluator, standbys, leader, then owners and Redis."""
         self._stages = [
             Stage(lambda: self._learners, learners, exempt),
             Stage(lambda: self._evaluators, evaluator),
-            Stage(self._followers, self._told()),
-            Stage(lambda: self._synchronizers, self._told()),
+            Stage(self._followers, self._stop_steps()),
+            Stage(lambda: self._synchronizers, self._stop_steps()),
             # Owners outlive the leader: its rounds in flight may need their sums.
-            Stage(lambda: [*self._owners, *self._redis], self._told()),
+            Stage(lambda: [*self._owners, *self._redis], self._stop_steps()),
         ]
 
     def _followers(self) -> list[Process]:
-        """Synchronizers that may go first: all but who leads, where it is known who does."""
+        """Returns the synchronizers other than the leader; none if the leader is unknown."""
         leader = self._leader()
         others = [process for process in self._synchronizers if process.name != leader]
         return others if len(others) < len(self._synchronizers) else []
 
-    def _told(self) -> list[Step]:
-        return told(self._bounds.drain_s)
+    def _stop_steps(self) -> list[Step]:
+        return terminate_then_kill(self._bounds.drain_s)
 
     def _advance(self, now: float) -> None:
-        """Goes on with the current stage, and to the next ones as far as they are over."""
+        """Advances the current stage, and moves past every stage that is over."""
         while self._stages:
             if not self._stages[0].advance(now, lambda what: self._journal.record("late", what)):
                 return
@@ -414,7 +413,7 @@ class Supervisor:
         try:
             content.write(self._files.fleet)
         except DilocoError as error:
-            self._journal.warn(f"{error.message}; the fleet goes on")
+            self._journal.warn(f"{error.message}; the fleet keeps running")
 
 
 def describe_log_tail(outcome: Outcome) -> list[str]:
@@ -424,7 +423,7 @@ def describe_log_tail(outcome: Outcome) -> list[str]:
 
 
 def error_of(process: Process) -> DilocoError:
-    """Returns why a process ended for good, as it said itself where it did."""
+    """Returns why a process failed, using its own error message if it printed one."""
     last_error = process.attempt.last_error()
     ours = _REASON.fullmatch(last_error)
     if ours is not None and ours[1] in Reason.__members__:

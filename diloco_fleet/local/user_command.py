@@ -28,13 +28,13 @@ _NOT_INHERITED: Final = frozenset(
         *("TLS_CERT", "TLS_KEY", "TLS_CA", "TOKEN_FILE", "INSECURE"),
     )
 )
-"""Variables that the fleet sets itself, and those of TLS: a local fleet speaks plaintext."""
+"""Variables that the fleet sets itself, and TLS variables: a local fleet uses plaintext."""
 
 TORCHRUN_VARIABLES: Final[Mapping[str, str]] = {
     "PET_STANDALONE": "1",
     "PET_LOCAL_ADDR": "127.0.0.1",
 }
-"""Give every torchrun job a rendezvous of its own on a free port, whatever its flags say."""
+"""Give every torchrun job a rendezvous of its own on a free port, regardless of its flags."""
 
 
 def check_command(fleet: FleetSettings, environ: Mapping[str, str]) -> None:
@@ -81,7 +81,7 @@ def gpu_variables(
     Learners take the visible GPUs in turn, and share them if there are too few.
 
     Raises:
-        UsageError: CONFIG_INVALID for no device, DEVICE_UNAVAILABLE for too few GPUs.
+        UsageError: CONFIG_INVALID for an invalid device, DEVICE_UNAVAILABLE for too few GPUs.
     """
     if fleet.device == "cpu":
         return [{_VISIBLE_GPUS: ""}] * num_learners
@@ -116,7 +116,7 @@ def inherited_variables(environ: Mapping[str, str], index: int) -> dict[str, str
     The port of ``DILOCO_METRICS_ADDRESS`` is the first learner's; the others count up from it.
 
     Raises:
-        UsageError: CONFIG_INVALID for a metrics address that is none.
+        UsageError: CONFIG_INVALID for an invalid metrics address.
     """
     kept = {x: environ[x] for x in foreign_variables(environ) if x not in _NOT_INHERITED}
     if address := kept.get(_METRICS_ADDRESS):
@@ -126,11 +126,11 @@ def inherited_variables(environ: Mapping[str, str], index: int) -> dict[str, str
 
 
 def describe_command(files: RunFiles, environ: Mapping[str, str]) -> list[str]:
-    """Says what becomes of unknown ``DILOCO_`` variables, which may be typos, and of the output."""
+    """Returns notes on unknown ``DILOCO_`` variables, which may be typos, and on the log files."""
     variables = [
         f"{name} is ignored: the fleet connects its learners itself"
         if name in _NOT_INHERITED
-        else f"{name} is no setting of the fleet; it is passed on to the command"
+        else f"{name} is not a setting of the fleet; it is passed on to the command"
         for name in foreign_variables(environ)
     ]
     logs = shlex.quote(str(files.logs))

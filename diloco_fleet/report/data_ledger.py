@@ -1,4 +1,4 @@
-"""The ledger of leased data, from the lines of the committed rounds alone."""
+"""Accounts for leased data, using only the journal lines of committed rounds."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from typing import Any
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RoundData:
-    """What the line of a round says of leased data.
+    """The data-lease counters in a round's journal line.
 
     Attributes:
         length: samples of one pass; 0 for data without an end.
@@ -19,7 +19,7 @@ class RoundData:
         leased: of these, samples on lease and not merged.
         free: of these, samples that wait for a new holder.
         returned: samples that were ever given back.
-        ranges: (epoch, start, stop) of what is merged from this round on.
+        ranges: (epoch, start, stop) of the samples that this round finished merging.
     """
 
     length: int
@@ -33,7 +33,7 @@ class RoundData:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class DataLedger:
-    """What became of leased data.
+    """Totals of the leased data of a run.
 
     Attributes:
         passes: passes over the data that were leased, with the fraction of the last; None for
@@ -62,7 +62,7 @@ def read_round_data(values: Mapping[str, Any]) -> RoundData:
     """Reads the part of a round's line that is about leased data.
 
     Raises:
-        KeyError, TypeError, ValueError: where it is no such part.
+        KeyError, TypeError, ValueError: if the values are malformed.
     """
     return RoundData(
         **{
@@ -74,7 +74,7 @@ def read_round_data(values: Mapping[str, Any]) -> RoundData:
 
 
 def compute_ledger(rounds: Iterable[RoundData | None]) -> DataLedger | None:
-    """Balances the rounds of the final lineage, in order; None where no data was leased."""
+    """Sums the rounds of the final lineage, given in order; None if no data was leased."""
     lines = [line for line in rounds if line is not None]
     if not lines:
         return None
@@ -93,7 +93,7 @@ def compute_ledger(rounds: Iterable[RoundData | None]) -> DataLedger | None:
 
 
 def _count_twice(ranges: Sequence[tuple[int, int, int]]) -> int:
-    """How many samples stand in more than one range, counted once per further range."""
+    """Counts the samples in more than one range, once per extra range."""
     by_epoch: dict[int, list[tuple[int, int]]] = defaultdict(list)
     for epoch, start, stop in ranges:
         by_epoch[epoch].append((start, stop))

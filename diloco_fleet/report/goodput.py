@@ -43,14 +43,13 @@ def measure_stepping(
 ) -> Stepping | None:
     """Computes goodput and uptime.
 
-    The window reaches from the beginning of the fleet's first inner step to the last committed
-    round. A run that was resumed has one such window per session, and their lengths add up: the
-    time between two sessions is nobody's.
+    The window runs from the start of the fleet's first inner step to the last committed round. A
+    resumed run has one window per session, and the time between sessions does not count.
 
-    An inner step occupies the time from the end of the learner's step before it to its own end
-    (the pause of ``--pace`` is part of a step). Where that is more than ``GAP_FACTOR`` times the
-    learner's median step, and for the first step of a life, it occupies its own ``step_s``
-    before its end instead, and at most one median step: what was waited for was no step.
+    An inner step lasts from the end of the learner's previous step to its own end, including the
+    pause of ``--pace``. Two kinds of step count only their own ``step_s``, capped at the learner's
+    median step: the first after a process start, and one that follows a gap of more than
+    ``GAP_FACTOR`` median steps. Waiting thus does not count as stepping.
 
     Args:
         steps: step records of every learner.

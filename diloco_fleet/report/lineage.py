@@ -1,8 +1,8 @@
-"""Which committed rounds stand at the end, which did a learner apply in vain, and who led when.
+"""Finds the rounds that survive to the end of a run, the lost rounds and the leader changes.
 
-A term of leadership begins with the ``start`` that its synchronizer writes down: the global step
-that it names is where the term goes on. Whatever an earlier term committed beyond that is not on
-the final lineage, in whichever order of time it was written.
+A term begins with a ``start`` record in its synchronizer's journal, which names the global step
+from which the term resumes. Rounds that an earlier term committed beyond that step are not on the
+final lineage, whenever they were written.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ class Leadership:
         term: the term, from 1.
         time: unix time.
         synchronizer: name of the process that leads.
-        global_step: the last global step on which the term rests.
+        global_step: the global step from which the term resumes.
     """
 
     term: int
@@ -34,13 +34,13 @@ class Leadership:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LeaderChange:
-    """A term that followed another one: a take-over, or the restart of the only synchronizer.
+    """A new term after a failover or a restart of the only synchronizer.
 
     Attributes:
         term: the new term.
         time: unix time at which it began.
         synchronizer: name of the process that leads.
-        global_step: the last global step on which the term rests.
+        global_step: the global step from which the term resumes.
         without_merging_s: from the last round before to the first round of this term, or from the
             start of the fleet where that lies between; None where this term merged nothing.
     """
@@ -101,11 +101,11 @@ def _cut(rounds: list[Round], limit: int) -> None:
 def lost_rounds(
     rounds: Sequence[Round], terms: Sequence[Leadership], steps: Mapping[str, Sequence[Step]]
 ) -> set[tuple[int, int]]:
-    """Rounds that a learner applied and that are not on the final lineage (design section 4).
+    """Returns the rounds that a learner applied and that are not on the final lineage.
 
-    A version that was applied and has no record (its line was lost with the process that was about
-    to write it) stands when a later round or term rests on it: rounds are persisted in order, and
-    before a learner can hear of them.
+    A leader may die between persisting a round and writing its journal line. Such a round is not
+    lost if a later round or term builds on it, because rounds are persisted in order and before any
+    learner receives them.
 
     Args:
         rounds: committed rounds.
@@ -115,14 +115,14 @@ def lost_rounds(
     Returns:
         Pairs of term and global step.
     """
-    standing = {entry.global_step: entry for entry in final_rounds(rounds, terms)}
-    head = max([*standing, *(entry.global_step for entry in terms)], default=0)
+    final = {entry.global_step: entry for entry in final_rounds(rounds, terms)}
+    head = max([*final, *(entry.global_step for entry in terms)], default=0)
 
     def is_lost(applied: Applied) -> bool:
         later = [entry.global_step for entry in terms if entry.term > applied.term]
         if applied.global_step > min([head, *later]):
             return True
-        record = standing.get(applied.global_step)
+        record = final.get(applied.global_step)
         return record is not None and (
             record.term != applied.term or (bool(record.digest) and record.digest != applied.digest)
         )
@@ -139,7 +139,7 @@ def lost_rounds(
 def leader_changes(metrics: RunMetrics) -> tuple[LeaderChange, ...]:
     """Returns the terms after the first, and for how long each left the fleet without merges.
 
-    The first term after a start of the fleet is none: nothing failed and nothing was taken over.
+    The first term after a start of the fleet does not count, because no failover happened.
     """
     sessions = [mark.time for mark in metrics.marks_of(FLEET, "start")]
     changes = []

@@ -1,4 +1,4 @@
-"""The picture of a run: training losses, evaluations and restarts over the global step."""
+"""Plots a run's training losses, evaluations and restarts against the global step."""
 
 from __future__ import annotations
 
@@ -28,9 +28,9 @@ def plot_losses(metrics: RunMetrics, path: Path, *, title: str) -> None:
     """Draws ``loss.png``: one smoothed line per learner, evaluations as points, restarts as marks.
 
     Args:
-        metrics: what the processes wrote.
-        path: the PNG to write, whole or not at all.
-        title: over the picture.
+        metrics: the parsed journals of the run.
+        path: the PNG file, which is written atomically.
+        title: title of the plot.
 
     Raises:
         DilocoError: DISK_FULL or STORAGE_FAILED.
@@ -39,7 +39,7 @@ def plot_losses(metrics: RunMetrics, path: Path, *, title: str) -> None:
 
 
 def new_figure(width: float, height: float) -> Figure:
-    """An empty picture of that many inches, without pyplot: no display, no global state."""
+    """Returns an empty figure, sized in inches. Avoids pyplot's display and global state."""
     from matplotlib.backends.backend_agg import FigureCanvasAgg
     from matplotlib.figure import Figure
 
@@ -49,7 +49,7 @@ def new_figure(width: float, height: float) -> Figure:
 
 
 def save_figure(figure: Figure, path: Path) -> None:
-    """Writes a PNG, whole or not at all.
+    """Writes a PNG atomically.
 
     Raises:
         DilocoError: DISK_FULL or STORAGE_FAILED.
@@ -58,7 +58,7 @@ def save_figure(figure: Figure, path: Path) -> None:
 
 
 def draw_losses(metrics: RunMetrics, title: str) -> Figure:
-    """Returns the picture: the losses, and below them a row per process that was restarted."""
+    """Returns the figure: the losses, and below them a row per process that was restarted."""
     restarts = [
         (global_step_at(metrics, mark.time), str(mark.values.get("process", "")))
         for mark in metrics.marks_of(FLEET, "restart")
@@ -102,7 +102,7 @@ def _step_curve(steps: Sequence[Step]) -> list[tuple[float, float]]:
 
 
 def _draw_restarts(axes: Axes, rows: Axes, restarts: Sequence[tuple[int, str]]) -> None:
-    """Names stand in rows of their own, where they hide no curve."""
+    """Marks the restarts in separate rows, so that the process names hide no curve."""
     names = sorted({name for _, name in restarts}, reverse=True)
     positions = [position for position, _ in restarts]
     for index, position in enumerate(sorted(set(positions))):
@@ -118,9 +118,8 @@ def _draw_restarts(axes: Axes, rows: Axes, restarts: Sequence[tuple[int, str]]) 
 def loss_curve(steps: Sequence[Step]) -> list[tuple[float, float]]:
     """Returns (global step, loss) points of a trailing mean, at most about 2000 of them.
 
-    A point that is no number breaks the line where the learner was not stepping: between two of
-    its lives, where the mean begins anew, and where it stood still for long. Steps without a
-    finite loss break nothing: they are left out.
+    A NaN point breaks the line at a long pause and at a process restart, where the mean also
+    resets. Steps without a finite loss are skipped and do not break the line.
     """
     known = [step for step in steps if math.isfinite(step.loss)]
     if not known:
@@ -129,13 +128,13 @@ def loss_curve(steps: Sequence[Step]) -> list[tuple[float, float]]:
     stride = max(1, len(known) // _MAX_POINTS)
     longest_s = GAP_FACTOR * statistics.median(step.step_s for step in known)
     points: list[tuple[float, float]] = []
-    for _, life in groupby(known, key=lambda step: step.life):
+    for _, group in groupby(known, key=lambda step: step.life):
         points += [_BREAK] if points else []
-        points += _life_curve(list(life), width, stride, longest_s)
+        points += _process_run_curve(list(group), width, stride, longest_s)
     return points
 
 
-def _life_curve(
+def _process_run_curve(
     steps: Sequence[Step], width: int, stride: int, longest_s: float
 ) -> list[tuple[float, float]]:
     points = []

@@ -1,7 +1,7 @@
-"""Reads the metrics of a run: one JSONL file per process, as they were written.
+"""Reads the metrics of a run: one JSONL journal per process.
 
-A process that is killed leaves a torn last line, and the life after it appends behind that; a
-torn piece is therefore tolerated where it ends the file and reported anywhere else.
+A killed process may leave a torn last line, and the restarted process appends after it. A torn line
+is tolerated at the end of a file and reported anywhere else.
 """
 
 from __future__ import annotations
@@ -49,7 +49,7 @@ class Step:
         num_tokens: tokens of the step.
         step_s: the whole iteration of the loop, seconds.
         overhead_s: of it, time inside ``learner.step``.
-        life: counts the lives of the learner's process, from 0.
+        process_run: number of ``start`` records before this step, so it changes at a restart.
         applied: versions that were new in the model at its end.
     """
 
@@ -77,8 +77,8 @@ class Round:
         measured_h: inner steps since the last merge of the fragment, mean over contributors.
         bytes_up: bytes of outer gradients, all since the term began.
         bytes_down: bytes of updates, all since the term began.
-        term: term in which it was committed; 0 where that was not written down.
-        digest: digest of the published copy that it made, hex; empty where not written down.
+        term: term in which it was committed; 0 if not recorded.
+        digest: hex digest of the resulting published copy; empty if not recorded.
         synchronizer: name of the process that committed it.
         data: leased data; None where shards are fixed.
     """
@@ -104,9 +104,9 @@ class Evaluation:
 
     Attributes:
         time: unix time.
-        global_step: of the copy.
+        global_step: global step of the evaluated copy.
         loss: nats per token.
-        accuracy: share of the images classified rightly; None for text.
+        accuracy: share of the images classified correctly; None for text.
     """
 
     time: float
@@ -117,10 +117,10 @@ class Evaluation:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Mark:
-    """Something that happened once.
+    """A journal event other than a step, a round or an evaluation.
 
     Attributes:
-        kind: what, such as ``start``, ``restart``, ``gone``.
+        kind: name of the event, such as ``start``, ``restart`` or ``gone``.
         time: unix time.
         values: the rest of the line.
     """
@@ -139,7 +139,7 @@ class RunMetrics:
         rounds: committed rounds by term, those of one term in the order of the file.
         evaluations: in the order of the file.
         marks: of every process (and of the supervisor, ``fleet``), in the order of its file.
-        problems: what could not be read, for people.
+        problems: messages about unreadable lines.
     """
 
     steps: Mapping[str, tuple[Step, ...]] = field(default_factory=dict)
@@ -156,7 +156,7 @@ class RunMetrics:
 def read_metrics(folder: Path) -> RunMetrics:
     """Reads every metrics file of a run, also while it is written.
 
-    Synchronizers are read last: a round that a learner has applied by then is in a journal.
+    Synchronizers are read last, so every round that a learner has applied is in their journals.
 
     Raises:
         DilocoError: STORAGE_FAILED when a file cannot be read.
@@ -192,7 +192,7 @@ def last_round(folder: Path) -> Round | None:
 
 
 def last_outcome(folder: Path) -> str | None:
-    """Returns how the newest session of a fleet ended; None where it runs, or was killed."""
+    """Returns the outcome of the latest session; None if it is running or was killed."""
     marks = parse_metrics({FLEET: _tail(folder / f"{FLEET}.jsonl")}).marks[FLEET]
     sessions = [mark for mark in marks if mark.kind in {"start", "end"}]
     if not sessions or sessions[-1].kind == "start":
@@ -259,7 +259,7 @@ class _FileParser:
         self.evaluations: list[Evaluation] = []
         self.marks: list[Mark] = []
         self._problems: list[str] = []
-        self._life = 0
+        self._process_run = 0
 
     def add(self, number: int, line: str, may_be_torn: bool) -> None:
         try:
@@ -271,7 +271,7 @@ class _FileParser:
     def _record(self, values: dict[str, Any]) -> None:
         kind = values["kind"]
         if kind == "step":
-            self.steps.append(_step(values, self._life))
+            self.steps.append(_step(values, self._process_run))
         elif kind == "round":
             self.rounds.append(_round(values, self.process))
         elif kind == "evaluation":
@@ -286,7 +286,7 @@ class _FileParser:
         else:
             rest = {key: value for key, value in values.items() if key not in {"kind", "time"}}
             self.marks.append(Mark(kind=str(kind), time=_finite(values["time"]), values=rest))
-            self._life += kind == "start"
+            self._process_run += kind == "start"
 
     def summary(self) -> list[str]:
         """The first problems of the file, and how many more there were."""

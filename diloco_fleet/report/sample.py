@@ -1,4 +1,4 @@
-"""Text from a run's model."""
+"""Samples text from a run's model."""
 
 from __future__ import annotations
 
@@ -19,24 +19,24 @@ def sample_text(
     """Loads an exported model and returns the prompt with its continuation.
 
     Args:
-        model_folder: what the evaluator exported.
+        model_folder: folder of the exported model.
         prompt: the beginning of the text.
         num_tokens: tokens to add.
         temperature: 0 takes the likeliest token.
         top_k: sample among the k likeliest tokens only; 0 for all.
-        seed: of the sampling.
+        seed: random seed.
 
     Raises:
         UsageError: RUN_NOT_FOUND without a model, CONFIG_INVALID for arguments out of range,
             STORE_CORRUPT for a damaged one, CONFIG_CONFLICT for a vision model.
     """
-    # torch takes seconds to import; only who samples waits for it.
+    # Imported late, because torch takes seconds to import.
     import torch
 
     from learner_client.train.export import load_model
     from learner_client.train.generate import generate
 
-    # One token at a time keeps one thread busy; more of them only fight over shared cores.
+    # Generating one token at a time uses one thread; more would only compete for cores.
     torch.set_num_threads(1)
     loaded = load_model(model_folder)
     if loaded.tokenizer is None:

@@ -1,4 +1,4 @@
-"""The report of a run as Markdown, and what is written into the run directory at its end."""
+"""Formats and writes the report of a run as Markdown and JSON."""
 
 from __future__ import annotations
 
@@ -22,21 +22,21 @@ _DEFINITIONS: Final = f"""\
   and in the last twentieth of its inner steps.
 - **window**: from the beginning of the fleet's first inner step to the last committed round; for
   a run that was resumed, the sum over its sessions.
-- **goodput**: time that the learners spent in inner steps, over planned learners times window. An
-  inner step occupies the time since the learner's step before it ended; after a gap of more than
-  {GAP_FACTOR:g} of its median steps, and at the first step of a life, only its own duration, and
-  at most one median step. The pause of `--pace` is part of a step.
+- **goodput**: time that the learners spent in inner steps, divided by planned learners times
+  window. A step lasts from the end of the previous one, including the pause of `--pace`. After a
+  process start, or a gap of more than {GAP_FACTOR:g} median steps, it counts only its own duration,
+  capped at one median step.
 - **uptime**: share of the window in which at least one learner was in an inner step.
 - **participation**: contributors over live learners, both summed over all rounds.
 - **measured H**: inner steps between two merges of one fragment, mean over all contributions.
 - **rounds lost**: rounds that a learner applied and that are not on the final lineage: a version
   named in a learner's metrics is lost when a later term of leadership began at an earlier global
   step, or when what was committed there has another digest.
-- **leader changes**: terms of leadership after the first, without those that begin with a start of
-  the fleet; each leaves the fleet without merging from the last round before it to its own first.
-- **merging waited**: for how long a round, or the seed, waited for each reason, from when log and
-  status told of it until it went on; shorter waits are part of any round and not told.
-- **starts of the fleet** (where it was resumed): how often `diloco run` began or went on.
+- **leader changes**: terms after the first, except those that begin with a start of the fleet. The
+  time without merging runs from the last round before the term to its first round.
+- **merging waited**: how long rounds, or the initial weights, waited for each reason. A wait counts
+  from when the synchronizer logs it. Short waits are normal and are not logged.
+- **starts of the fleet** (for a resumed run): how often `diloco run` started or resumed it.
 - **bytes per parameter per sync**: bytes up and down, over parameters per fragment times live
   learners summed over all rounds: what one learner moves per parameter in a full cycle of
   fragments. Bytes down count every watcher, the evaluator too.
@@ -151,7 +151,9 @@ def _losses(report: Report) -> list[tuple[str, str]]:
 
 def _ledger(data: DataLedger) -> str:
     passes = "" if data.passes is None else f" ({data.passes:.2f} passes)"
-    lost = f", {data.unlisted:,} of them in rounds without a line" if data.unlisted else ""
+    lost = (
+        f", {data.unlisted:,} of them in rounds missing from the journal" if data.unlisted else ""
+    )
     return (
         f"{data.leased:,} samples leased{passes}: {data.merged:,} merged{lost}, {data.open:,} "
         f"open; {data.twice:,} merged twice, {data.skipped:,} skipped; {data.returned:,} given back"
@@ -175,7 +177,7 @@ def _by_process(restarts: Mapping[str, int]) -> str:
 
 
 def markdown_table(names: Sequence[str], rows: Iterable[Sequence[object]]) -> str:
-    """A table; nothing in a cell ends the cell or the row."""
+    """Returns a Markdown table, escaping pipes and collapsing newlines in cells."""
     cells = [names, ["---"] * len(names), *rows]
     lines = [
         " | ".join(" ".join(str(cell).split()).replace("|", r"\|") for cell in row) for row in cells
@@ -206,7 +208,7 @@ def _waited(report: Report) -> str:
 def _waits(report: Report) -> str:
     if not report.waits:
         return ""
-    names = ("waited for", "times", "in all", "longest", "the longest waited")
+    names = ("waited for", "times", "total", "longest", "detail of the longest")
     rows = [
         (f"`{x.reason}`", x.times, _number(x.total_s, "s"), _number(x.longest_s, "s"),
          x.longest_detail)
@@ -224,7 +226,7 @@ def _changes(report: Report) -> str:
 def _leadership(report: Report) -> str:
     if not report.leader_changes:
         return ""
-    names = ("term", "synchronizer", "began (UTC)", "goes on at", "without merging")
+    names = ("term", "synchronizer", "began (UTC)", "resumed from", "without merging")
     rows = [
         (x.term, x.synchronizer, _clock(x.time), f"global step {x.global_step}",
          _number(x.without_merging_s, "s"))

@@ -1,4 +1,4 @@
-"""For how long merging waited, and for what: the waits that the synchronizers told of."""
+"""Sums how long merging waited, by reason, from the synchronizers' journals."""
 
 from __future__ import annotations
 
@@ -12,9 +12,9 @@ from diloco_fleet.run_files import is_synchronizer
 
 _MERGING: Final = re.compile(r"seed|round \d+")
 _FOLLOWS: Final = "earlier_round"
-"""The wait of a round that only waits for one before it: that one says why."""
+"""Reason of a round that waits for an earlier round, whose own wait gives the cause."""
 
-_LIVES: Final = frozenset({"start", "stop"})
+_PROCESS_EVENTS: Final = frozenset({"start", "stop"})
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -22,11 +22,11 @@ class WaitTime:
     """Time in which the seed or a round waited for one reason.
 
     Attributes:
-        reason: stable word for what was waited for.
-        times: how often.
-        total_s: in all, seconds; where several rounds waited at once, the time counts once.
-        longest_s: the longest one, seconds.
-        longest_detail: what the longest one waited for when it ended.
+        reason: the wait reason code.
+        times: number of waits.
+        total_s: total seconds; overlapping waits count once.
+        longest_s: duration of the longest wait, seconds.
+        longest_detail: the last detail text of the longest wait.
     """
 
     reason: str
@@ -51,8 +51,8 @@ class _Wait:
 def wait_times(metrics: RunMetrics) -> tuple[WaitTime, ...]:
     """Sums up the waits of a run by reason, the longest sum first.
 
-    A wait begins when it is told, which is a moment after it began (short ones are never told). It
-    ends when the synchronizer says so, or with that life of the synchronizer.
+    A wait counts from when the synchronizer logs it, shortly after it began; short waits are never
+    logged. It ends when the synchronizer logs its end or exits.
     """
     by_reason: dict[str, list[_Wait]] = {}
     for process, marks in metrics.marks.items():
@@ -69,8 +69,8 @@ def _waits(marks: Sequence[Mark], last_round: float) -> Iterable[_Wait]:
     waiting: dict[str, _Wait] = {}
     now = 0.0
     for mark in marks:
-        if mark.kind in _LIVES:
-            # One that was killed says no more: what it last said is as far as is known.
+        if mark.kind in _PROCESS_EVENTS:
+            # The waits of a killed process end at its last record.
             yield from _ended(waiting, mark.time if mark.kind == "stop" else now)
         now = max(now, mark.time)
         subject = str(mark.values.get("subject", ""))

@@ -1,4 +1,4 @@
-"""Makes the report of a run directory from what lies in it."""
+"""Builds the report of a run from the files in its run directory."""
 
 from __future__ import annotations
 
@@ -55,7 +55,7 @@ def make_report(files: RunFiles) -> Report:
 
 
 def settings_of_run(resolved: Resolved) -> dict[str, dict[str, object]]:
-    """Returns all settings by section, without what is secret, unused or repeated."""
+    """Returns the settings by section, without secret, unused or duplicate ones."""
     settings = {str(x.section): dataclasses.asdict(x.value) for x in resolved.sections}
     fleet = settings["fleet"]
     del fleet["redis"], settings["run"]["trainer_json"]

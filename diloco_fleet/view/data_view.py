@@ -1,4 +1,4 @@
-"""What ``diloco status`` says of the training data."""
+"""The lines about training data in ``diloco status``."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ _MAX_SHOWN: Final = 8
 
 
 def data_lines(status: admin_pb2.GetStatusResponse) -> list[str]:
-    """Returns where leased data stands, and the tokens of every learner; nothing before any."""
+    """Returns the state of leased data and each learner's token counts, if there are any."""
     lines = []
     data = status.data
     if data.mode == "leases":

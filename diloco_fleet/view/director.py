@@ -1,4 +1,4 @@
-"""Brings together what supervisor, synchronizer and evaluator know, for the live view."""
+"""Combines the state of supervisor, synchronizer and evaluator for the live view."""
 
 from __future__ import annotations
 
@@ -14,16 +14,16 @@ from diloco_fleet.view.screen import Screen
 
 
 class Director:
-    """Feeds the screen while the supervisor works.
+    """Updates the screen while the supervisor runs.
 
     Args:
         files: the run directory.
         run_id: id of the run.
-        address: of the synchronizer; of several, separated by commas.
-        supervisor: tells the state of the processes.
-        poller: tells what the synchronizer sees.
-        screen: is fed.
-        journal: takes the layout when it becomes known.
+        address: comma-separated host:port of the synchronizers.
+        supervisor: provides the state of the processes.
+        poller: provides the synchronizers' status.
+        screen: shows the view.
+        journal: records the layout once it is known.
     """
 
     def __init__(
@@ -48,13 +48,13 @@ class Director:
         self._layout_known = False
 
     def tick(self) -> None:
-        """Shows what there is to show; never waits."""
+        """Updates the screen without blocking."""
         if not self._layout_known:
             self._note_layout()
         self._screen.tick(self.scene)
 
     def scene(self) -> Scene:
-        """Returns what can be seen now."""
+        """Returns the current scene."""
         snapshot = self._poller.snapshot()
         status = snapshot.status
         phase = self._supervisor.phase.value

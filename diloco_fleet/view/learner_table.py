@@ -20,14 +20,14 @@ _STATE_STYLES: Final = {
 _HAS_LEFT: Final = ("left", "drained")
 _NUMBERS: Final = ("step", "loss", "tokens/s", "behind", "up", "down", "merged", "restarts")
 _LEAST_FIRST: Final = ("down", "up", "tokens/s", "merged", "behind", "restarts", "loss", "step")
-"""The order in which columns go where the terminal is too narrow for all of them."""
+"""The order in which columns are dropped on a narrow terminal."""
 _UNITS: Final = ("B", "kB", "MB", "GB", "TB")
 _UNBOUNDED: Final = 100_000
 
 
 @dataclass(frozen=True, slots=True)
 class LearnerTable:
-    """Every learner with what it does; on a narrow terminal with fewer columns, none of them cut.
+    """One row per learner. On a narrow terminal it drops columns rather than truncate values.
 
     Attributes:
         status: the synchronizer's answer.
@@ -40,7 +40,7 @@ class LearnerTable:
     def __rich_console__(self, console: Console, options: ConsoleOptions) -> RenderResult:
         shown, leave = list(_NUMBERS), list(_LEAST_FIRST)
         if not any(restarts for _, restarts in self.processes.values()):
-            leave.sort(key=lambda name: name != "restarts")  # nothing stands in it
+            leave.sort(key=lambda name: name != "restarts")  # the column is empty
         table = self._table(shown)
         wide = options.update(max_width=_UNBOUNDED)
         while leave and Measurement.get(console, wide, table).maximum > options.max_width:
@@ -71,13 +71,13 @@ class LearnerTable:
 
 
 def _numbers(learner: admin_pb2.LearnerStatus, restarts: int) -> dict[str, str]:
-    """What stands in the columns, by their names."""
+    """Returns the cells of a learner's row by column name."""
     rest = learner.dropped + learner.refused
     return {
         "step": f"{learner.local_step:,}",
         "loss": f"{learner.loss:.3f}" if learner.HasField("loss") else "-",
         "tokens/s": f"{learner.tokens_per_second:,.0f}",
-        # Who has left follows nothing any more.
+        # A learner that has left no longer applies updates.
         "behind": "-" if learner.state in _HAS_LEFT else str(learner.versions_behind),
         "up": size(learner.bytes_up),
         "down": size(learner.bytes_down),
@@ -87,7 +87,7 @@ def _numbers(learner: admin_pb2.LearnerStatus, restarts: int) -> dict[str, str]:
 
 
 def size(num_bytes: int) -> str:
-    """Returns a number of bytes for people, as in ``1.5 MB``."""
+    """Formats a byte count, as in ``1.5 MB``."""
     value = float(num_bytes)
     for unit in _UNITS:
         if value < 1000.0 or unit == _UNITS[-1]:

@@ -1,4 +1,4 @@
-"""The live view of a fleet: a table where the terminal can show one, a line elsewhere."""
+"""Renders the live view of a fleet as a table, or as one line for plain output."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from diloco_fleet.view.learner_table import LearnerTable, natural, size
 
 _ETA_WINDOW_S: Final = 60.0
 _ASKING: Final = ("collecting", "suspended", "grace")
-"""States of a round in which its learners are not all asked yet: it wants as many as the quorum."""
+"""Round states in which more learners may be pulled, so the target is at least the quorum."""
 _RUNNING: Final = ("", "running")
 
 
@@ -32,15 +32,15 @@ class Scene:
 
     Attributes:
         run_id: id of the run.
-        address: of the synchronizer; of several, separated by commas.
-        phase: of the supervisor; empty where it is not known.
+        address: comma-separated host:port of the synchronizers.
+        phase: the supervisor's phase; empty if unknown.
         status: the synchronizer's last answer; None before the first.
         away_s: how long the synchronizer has not answered; 0 while it does.
         eta_s: estimated seconds to the last global step; None while unknown.
-        evaluation: the last one; None before the first.
+        evaluation: the latest evaluation; None before the first.
         processes: state of every process as the supervisor sees it, with its restarts.
         synchronizers: every synchronizer as it last answered.
-        pages: where a browser finds the status page of each.
+        pages: URL of each synchronizer's status page.
     """
 
     run_id: str
@@ -56,12 +56,12 @@ class Scene:
 
     @property
     def missed(self) -> bool:
-        """Whether the synchronizer has answered before, should now, and does not."""
+        """Whether a synchronizer that answered before has unexpectedly stopped answering."""
         return self.status is not None and self.away_s > 0.0 and self.phase in _RUNNING
 
 
 class Eta:
-    """Estimates when the last global step will be there, from the pace of the last minute."""
+    """Estimates the time to the last global step from the pace of the last minute."""
 
     def __init__(self) -> None:
         self._seen: deque[tuple[float, int]] = deque()
@@ -74,12 +74,12 @@ class Eta:
         phase: str = "",
         away_s: float = 0.0,
     ) -> float | None:
-        """Returns the seconds that remain; None, and a new beginning, while nothing moves on.
+        """Returns the remaining seconds. While the run is not advancing, resets and returns None.
 
         Args:
             now: monotonic, seconds.
             status: the synchronizer's last answer.
-            phase: of the supervisor; empty where it is not known.
+            phase: the supervisor's phase; empty if unknown.
             away_s: how long the synchronizer has not answered.
         """
         moving = phase in _RUNNING and away_s == 0.0
@@ -89,7 +89,7 @@ class Eta:
         return self.estimate(now, status.global_step, status.total_global_steps)
 
     def estimate(self, now: float, global_step: int, total: int) -> float | None:
-        """Returns the seconds that remain; None without end or before there is a pace."""
+        """Returns the remaining seconds; None for an endless run or before any progress."""
         if self._seen and global_step < self._seen[-1][1]:
             self._seen.clear()
         self._seen.append((now, global_step))
@@ -102,7 +102,7 @@ class Eta:
 
 
 def render(scene: Scene) -> RenderableType:
-    """Returns the scene as a table with what stands around it."""
+    """Renders the scene as a headline, the learner table and status lines."""
     status = scene.status
     if status is None:
         waiting = Text("waiting for the synchronizer to answer", style="dim")
@@ -133,30 +133,31 @@ def _headline(scene: Scene) -> Text:
     text.append("  " + ", ".join(dict.fromkeys(state for state in states if state)))
     if scene.missed:
         text.append(
-            f"  synchronizer away for {duration(scene.away_s)}, learners train on", style="yellow"
+            f"  synchronizer unreachable for {duration(scene.away_s)}, learners keep training",
+            style="yellow",
         )
     return text
 
 
 def pages_line(pages: Sequence[str]) -> str:
-    """Returns where a browser finds the status page of each synchronizer."""
+    """Returns the line with the URLs of the status pages."""
     return f"status page{'s' if len(pages) > 1 else ''}: {', '.join(pages)}"
 
 
 def leadership_lines(synchronizers: Sequence[Seen]) -> list[str]:
-    """Returns who leads and who follows, then how the leader is backed; nothing for one alone."""
+    """Describes the roles and the replication state; empty for a single synchronizer."""
     if len(synchronizers) < 2:
         return []
     roles = [f"{x.address} {x.role}" + (f" term {x.term}" if x.term else "") for x in synchronizers]
     lines = ["synchronizers: " + ", ".join(roles)]
     leader = find_leader(synchronizers)
     if leader is not None and leader.status is not None:
-        lines.append(_backing(leader.status.replication))
+        lines.append(_replication_line(leader.status.replication))
     return lines
 
 
-def _backing(replication: admin_pb2.ReplicationStatus) -> str:
-    """How the leader is backed, in words."""
+def _replication_line(replication: admin_pb2.ReplicationStatus) -> str:
+    """Describes the leader's standbys and its leader lease."""
     standbys = [
         f"standby {x.standby_id} {'in sync' if x.in_sync else 'not in sync'} at "
         f"global step {x.acked_global_step}" + ("" if x.connected else ", not connected")
@@ -164,19 +165,19 @@ def _backing(replication: admin_pb2.ReplicationStatus) -> str:
     ]
     parts = [f"replication {replication.mode or 'unknown'}", *(standbys or ["no standby in sync"])]
     if replication.by_word:
-        parts.append("leads on an operator's word")
+        parts.append("leads by forced promotion")
     else:
         parts.append("lease held" if replication.lease_held else "lease not held")
     if replication.unsafe_rounds:
-        parts.append(f"a take-over now would lose {replication.unsafe_rounds} rounds")
+        parts.append(f"a failover now would lose {replication.unsafe_rounds} rounds")
     return ", ".join(parts)
 
 
 def version_lines(status: admin_pb2.GetStatusResponse, synchronizers: Sequence[Seen]) -> list[str]:
-    """Returns who speaks an earlier version of the protocol than the others; nothing for none.
+    """Lists the processes that use an older protocol version; empty if there are none.
 
     Args:
-        status: of who leads.
+        status: the leader's status.
         synchronizers: all of them, as they last answered.
     """
     newest = {x.address: x.status.newest_protocol_version for x in synchronizers if x.status}
@@ -184,11 +185,11 @@ def version_lines(status: admin_pb2.GetStatusResponse, synchronizers: Sequence[S
     latest = max([*spoken.values(), status.newest_protocol_version, UNNEGOTIATED])
     spoken |= {x.learner_id: x.protocol_version for x in status.learners if x.state == "live"}
     older = [f"{name} {v}" for name, v in spoken.items() if 0 < v < latest]
-    return [f"protocol {latest}; an earlier one is spoken with {', '.join(older)}"] if older else []
+    return [f"protocol {latest}; older versions in use: {', '.join(older)}"] if older else []
 
 
 def _phase(scene: Scene) -> str:
-    """Phase of the supervisor, which calls running what has not begun yet, too."""
+    """Returns the supervisor's phase, or ``starting`` until the synchronizer first answers."""
     return "starting" if scene.status is None and scene.phase in _RUNNING else scene.phase
 
 
@@ -223,8 +224,8 @@ def _round_lines(status: admin_pb2.GetStatusResponse) -> list[str]:
     lines = [
         f"since the term began {duration(status.uptime_seconds)} ago: "
         f"{', '.join(_totals(status.totals))}",
-        "up, down, merged: since then   merged: contributions, (-N) pushes not merged   "
-        "behind: fragments whose published version is not applied yet",
+        "up, down, merged: in this term   merged: contributions (-N pushes not merged)   behind: "
+        "fragments with an update not yet applied",
         f"quorum {status.quorum}   grace {pace.grace_seconds:.3f} s   inner step "
         f"{pace.step_seconds:.3f} s",
     ]
@@ -250,7 +251,7 @@ def _round_lines(status: admin_pb2.GetStatusResponse) -> list[str]:
 
 
 def _snapshot_lines(snapshot: admin_pb2.SnapshotStatus) -> list[str]:
-    """What became of the last snapshot, and who is not in it; nothing before the first."""
+    """Describes the last snapshot and the learners it omits; empty before the first."""
     if not snapshot.last:
         return []
     if snapshot.failure:
@@ -261,7 +262,7 @@ def _snapshot_lines(snapshot: admin_pb2.SnapshotStatus) -> list[str]:
 
 
 def _totals(totals: admin_pb2.Totals) -> list[str]:
-    """What the synchronizer has counted since its start; a dash for what has no value yet."""
+    """Formats the totals of this term, with a dash for a value that is not known yet."""
     return [
         f"up {size(totals.bytes_up)}",
         f"down {size(totals.bytes_down)}",
@@ -307,6 +308,6 @@ def plain_line(scene: Scene) -> str:
     ]
     parts += leadership_lines(scene.synchronizers)[:1]
     if scene.missed:
-        parts.append(f"synchronizer away {duration(scene.away_s)}")
+        parts.append(f"synchronizer unreachable for {duration(scene.away_s)}")
     parts += [wait_text(wait) for wait in status.waits if wait.seconds >= 1.0]
     return " | ".join(parts)

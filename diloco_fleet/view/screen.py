@@ -1,4 +1,4 @@
-"""Where the live view goes: a table that is drawn over, or a line now and then."""
+"""Output for the live view: a table that is redrawn, or periodic plain lines."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ LINE_INTERVAL_S: Final = 10.0
 
 
 class Screen(Protocol):
-    """Shows scenes and sentences."""
+    """Shows scenes and messages."""
 
     def __enter__(self) -> Screen: ...
 
@@ -28,15 +28,15 @@ class Screen(Protocol):
         traceback: TracebackType | None,
     ) -> None: ...
 
-    def say(self, sentence: str) -> None:
-        """Shows a sentence that stays."""
+    def show(self, message: str) -> None:
+        """Shows a message that stays on the screen."""
 
     def tick(self, scene: Callable[[], Scene]) -> None:
         """Shows the scene if it is time to; never waits."""
 
 
 class TableScreen:
-    """A table at the bottom of a terminal; sentences scroll above it."""
+    """A table at the bottom of a terminal; messages scroll above it."""
 
     def __init__(self, console: Console) -> None:
         self._console = console
@@ -55,9 +55,9 @@ class TableScreen:
     ) -> None:
         self._live.stop()
 
-    def say(self, sentence: str) -> None:
-        """Shows a sentence above the table."""
-        self._console.print(sentence, markup=False, highlight=False)
+    def show(self, message: str) -> None:
+        """Shows a message above the table."""
+        self._console.print(message, markup=False, highlight=False)
 
     def tick(self, scene: Callable[[], Scene]) -> None:
         """Redraws the table about twice a second."""
@@ -67,7 +67,7 @@ class TableScreen:
 
 
 class LineScreen:
-    """Plain lines with the time in front; when nobody reads them any more, the fleet goes on."""
+    """Writes timestamped plain lines. A closed pipe does not stop the fleet."""
 
     def __init__(self, write: Callable[[str], None], interval_s: float = LINE_INTERVAL_S) -> None:
         self._write = write
@@ -85,10 +85,10 @@ class LineScreen:
     ) -> None:
         return
 
-    def say(self, sentence: str) -> None:
-        """Writes a sentence."""
+    def show(self, message: str) -> None:
+        """Writes a message."""
         try:
-            self._write(f"{time.strftime('%H:%M:%S')} {sentence}")
+            self._write(f"{time.strftime('%H:%M:%S')} {message}")
         except BrokenPipeError:
             self._write = lambda _: None
 
@@ -96,7 +96,7 @@ class LineScreen:
         """Writes a line when the interval is over."""
         if time.monotonic() >= self._due:
             self._due = time.monotonic() + self._interval_s
-            self.say(plain_line(scene()))
+            self.show(plain_line(scene()))
 
 
 def open_screen(console: Console, write: Callable[[str], None], *, plain: bool = False) -> Screen:

@@ -42,6 +42,7 @@ SURFACE = {
     "tape stats": "--json",
     "replay": """--processes --decisions --until --data --device --preset --batch-size
         --sequence-length --learning-rate --seed""",
+    "export": "--out --dtype --max-shard-size --timeout " + SECURITY,
     "generate": "--run-dir --model --prompt --tokens --temperature --top-k --seed",
     "report": "",
     "version": "",

@@ -1,4 +1,4 @@
-"""`diloco certs`: what it issues, what it leaves alone, and who may read it."""
+"""`diloco certs`: issuing, keeping and file permissions."""
 
 from __future__ import annotations
 
@@ -107,9 +107,7 @@ def test_keep_leaves_what_is_good_and_replaces_the_rest(issued: Path) -> None:
     assert folder_at(issued, Existing.KEEP).issue(LEARNER, (), days=30.0), "another authority's"
 
 
-def test_what_was_killed_between_key_and_certificate_is_issued_again(
-    issued: Path, tmp_path: Path
-) -> None:
+def test_half_written_key_pair_is_reissued(issued: Path, tmp_path: Path) -> None:
     folder = issued / "learner/learner-0"
     other = folder_at(tmp_path / "other")
     other.make_authority("other", days=365.0)
@@ -134,7 +132,7 @@ def test_an_authority_whose_key_was_put_away_is_not_replaced(issued: Path) -> No
     assert folder_at(issued, Existing.OVERWRITE).make_authority("other", days=365.0)
 
 
-def test_several_at_once_leave_pairs_that_fit(issued: Path) -> None:
+def test_concurrent_issuers_leave_matching_key_pairs(issued: Path) -> None:
     def issue() -> None:
         folder_at(issued, Existing.OVERWRITE).issue(LEARNER, (), days=30.0)
 
@@ -147,7 +145,7 @@ def test_several_at_once_leave_pairs_that_fit(issued: Path) -> None:
     assert not list(folder.glob(".*"))
 
 
-def test_nobody_else_may_put_files_into_the_folders_whatever_the_umask(tmp_path: Path) -> None:
+def test_only_the_owner_can_write_to_folders_whatever_the_umask(tmp_path: Path) -> None:
     before = os.umask(0)
     try:
         folder = folder_at(tmp_path / "deep/certs")
@@ -168,14 +166,14 @@ def test_no_certificate_outlives_its_authority(issued: Path) -> None:
     assert folder.not_after(LEARNER) <= authority.not_after
 
 
-def test_an_authority_that_has_ended_signs_nothing(issued: Path) -> None:
+def test_expired_authority_signs_nothing(issued: Path) -> None:
     folder = folder_at(issued, Existing.OVERWRITE, days=366.0)
     with pytest.raises(UsageError, match=r"ended on 2027-01-01 00:00 UTC.*--overwrite") as caught:
         folder.issue(LEARNER, (), days=30.0)
     assert caught.value.reason is Reason.CONFIG_INVALID
 
 
-def test_what_a_server_would_refuse_is_told_apart(issued: Path, tmp_path: Path) -> None:
+def test_invalid_certificates_get_distinct_errors(issued: Path, tmp_path: Path) -> None:
     authority = (issued / "authority/ca.crt").read_bytes()
     cert = (issued / "learner/learner-0/tls.crt").read_bytes()
 
@@ -207,7 +205,7 @@ def test_what_a_server_would_refuse_is_told_apart(issued: Path, tmp_path: Path) 
         (("init", "--days", "inf"), None),
     ],
 )
-def test_what_cannot_be_is_refused(tmp_path, arguments, reason) -> None:
+def test_invalid_input_is_refused(tmp_path, arguments, reason) -> None:
     result = certs(*arguments, "--dir", str(tmp_path / "certs"))
     if reason is None:
         assert result.exit_code == 2
@@ -219,13 +217,13 @@ def test_what_cannot_be_is_refused(tmp_path, arguments, reason) -> None:
 
 
 @pytest.mark.parametrize("host", ["a b", "host:50051", "https://host", "", "a..b", "ä"])
-def test_a_host_that_is_none_is_refused(issued: Path, host: str) -> None:
+def test_invalid_host_is_refused(issued: Path, host: str) -> None:
     with pytest.raises(UsageError) as caught:
         folder_at(issued, Existing.OVERWRITE).issue(LEADER, (host,), days=1.0)
     assert caught.value.reason is Reason.CONFIG_INVALID
 
 
-def test_who_is_not_dialled_has_no_hosts(issued: Path) -> None:
+def test_client_roles_cannot_have_hosts(issued: Path) -> None:
     with pytest.raises(UsageError, match="nobody dials a learner"):
         folder_at(issued, Existing.OVERWRITE).issue(LEARNER, ("host",), days=1.0)
 
@@ -261,7 +259,7 @@ def test_a_printed_line_lets_its_token_in_and_no_other(tmp_path: Path) -> None:
     ["learner/a", "learner/a sha256:00", "learner/a md5:" + "0" * 64, "x/a sha256:" + "0" * 64,
      "learner/a sha256:" + "0" * 64 + "\nviewer/b sha256:" + "0" * 64],
 )  # fmt: skip
-def test_a_table_that_makes_no_sense_is_refused_with_its_line(tmp_path: Path, line: str) -> None:
+def test_malformed_token_table_is_refused_with_its_line(tmp_path: Path, line: str) -> None:
     table = tmp_path / "tokens"
     table.write_text("# tokens\n" + line)
     with pytest.raises(UsageError, match=r"line [23]") as caught:
@@ -270,7 +268,7 @@ def test_a_table_that_makes_no_sense_is_refused_with_its_line(tmp_path: Path, li
 
 
 @pytest.mark.parametrize("content", [b"", b"short", b"x" * 600, b"a b" * 20, b"\xff" * 40])
-def test_a_token_file_that_holds_none_is_refused(content: bytes) -> None:
+def test_token_file_without_a_token_is_refused(content: bytes) -> None:
     with pytest.raises(UsageError, match="certs token"):
         read_token(content, Path("token"))
 
@@ -316,7 +314,7 @@ SECRETS = {
 
 
 @pytest.mark.parametrize("learners", ["a", "=2", "a=-1", "a=x", "a=10001", "a/b=1"])
-def test_learners_of_a_fleet_that_cannot_be_are_refused(learners: str, tmp_path: Path) -> None:
+def test_invalid_learners_option_is_refused(learners: str, tmp_path: Path) -> None:
     done = certs("fleet", "--dir", str(tmp_path), "--learners", learners)
     assert isinstance(done.exception, UsageError)
     assert done.exception.reason is Reason.CONFIG_INVALID

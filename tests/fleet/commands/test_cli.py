@@ -1,4 +1,4 @@
-"""The ``diloco`` command: its surface, its settings, and what it says to bad input."""
+"""The ``diloco`` command: its surface, its settings, and its errors for bad input."""
 
 from __future__ import annotations
 
@@ -80,7 +80,7 @@ def test_the_surface_is_pinned() -> None:
     assert found == {name: set(flags.split()) for name, flags in SURFACE.items()}
 
 
-def test_every_option_says_what_it_does() -> None:
+def test_every_option_has_help() -> None:
     context = click.Context(cli.diloco)
     for name in cli.COMMANDS:
         command = cli.diloco.get_command(context, name)
@@ -149,10 +149,10 @@ def test_run_refuses_data_that_is_no_text_and_leaves_nothing(
     ("device", "reason"),
     [("cuda:99", "DEVICE_UNAVAILABLE"), ("abacus", "CONFIG_INVALID"), ("cpu", "PORT_IN_USE")],
 )
-def test_what_the_machine_cannot_give_is_told_before_a_corpus_is_written(
+def test_missing_device_or_port_is_reported_before_the_corpus_is_written(
     device: str, reason: str, somewhere: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Writing one takes seconds."""
+    """Writing a corpus takes seconds."""
     monkeypatch.setattr(prepare, "write_corpus_for", None)
     with socket.create_server(("127.0.0.1", 0)) as server:
         port = str(server.getsockname()[1])
@@ -191,7 +191,7 @@ def test_status_without_a_fleet(somewhere: Path) -> None:
     ("state", "words"),
     [
         ("running", "does not answer right now: it is starting or being restarted, and the learn"),
-        ("draining", "the fleet drains"),
+        ("draining", "the fleet is draining"),
         ("finishing", "the run is complete"),
         ("ended", "its report is being written"),
     ],
@@ -199,7 +199,7 @@ def test_status_without_a_fleet(somewhere: Path) -> None:
 def test_status_of_a_fleet_whose_synchronizer_is_down(
     somewhere: Path, state: str, words: str
 ) -> None:
-    """The fleet is at work all the same, which is more than no answer."""
+    """The supervisor still runs, so its process table is shown instead of an error."""
     silent = dataclasses.replace(fleet_file("127.0.0.1:1"), state=state)
     silent.write(somewhere / "fleet.json")
     refused(diloco("status", "--run-dir", "."), "UNAVAILABLE", "127.0.0.1:1", code=75)
@@ -218,18 +218,14 @@ def test_status_of_a_fleet_whose_synchronizer_is_down(
 @pytest.mark.parametrize(
     ("arguments", "code"),
     [
-        (["--help"], 0),
         (["version"], 0),
-        (["status", "--help"], 0),
         (["status"], 75),
-        (["run", "--help"], 0),
-        (["report", "--help"], 0),
         (["chaos", "list"], 0),
         (["run", "--quorum", "2", "--resume", "--name", "amber"], 64),
         (["run", "--resume", "--run-dir=runs/amber"], 64),
     ],
 )
-def test_who_does_not_train_does_not_wait_for_torch(
+def test_commands_that_do_not_train_run_without_torch(
     somewhere: Path, arguments: list[str], code: int
 ) -> None:
     """torch takes seconds to import; here it cannot be imported at all."""
@@ -245,7 +241,33 @@ def test_who_does_not_train_does_not_wait_for_torch(
     assert done.stdout or "a fleet is running" in done.stderr
 
 
-def test_the_list_of_commands_says_what_their_own_help_says() -> None:
+_HELP_OF_EACH = """
+import sys
+sys.modules["torch"] = None
+from diloco_fleet.cli import diloco
+for name in sys.argv[1:]:
+    diloco.main([*name.split(), "--help"], prog_name="diloco", standalone_mode=False)
+"""
+
+
+def test_help_of_every_command_works_without_torch() -> None:
+    names = sorted({"", *cli.COMMANDS, *dict(commands_of(cli.diloco))})
+    done = subprocess.run(
+        [sys.executable, "-c", _HELP_OF_EACH, *names], capture_output=True, text=True, check=False
+    )
+    assert done.returncode == 0, done.stderr
+    assert re.findall(r"^Usage: diloco ?(.*?) \[OPTIONS\]", done.stdout, re.MULTILINE) == names
+
+
+def test_run_help_shows_the_main_options_first() -> None:
+    sections = diloco("run", "--help").output.partition("\nMain options:\n")[2].split("\n\n")
+    flags = [re.findall(r"^  (--[\w-]+)", section, re.MULTILINE) for section in sections]
+    assert flags[0][:2] == ["--learners", "--global-steps"]
+    assert flags[-1] == ["--port", "--log-format"], "every other option belongs to a named group"
+    assert sorted(x for group in flags for x in group) == sorted(SURFACE["run"].split())
+
+
+def test_command_list_matches_each_commands_help() -> None:
     context = click.Context(cli.diloco)
     for name, summary in cli.COMMANDS.items():
         command = cli.diloco.get_command(context, name)
@@ -361,7 +383,7 @@ def test_the_layout_counts_tied_tensors_once_and_the_fragments_that_there_are(ad
     client.close()
 
 
-def test_the_poller_says_that_the_synchronizer_is_away() -> None:
+def test_poller_reports_an_unreachable_synchronizer() -> None:
     with StatusPoller("127.0.0.1:1") as poller:
         give_up = time.monotonic() + 60
         while not poller.snapshot().away_s and time.monotonic() < give_up:

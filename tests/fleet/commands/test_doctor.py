@@ -70,7 +70,7 @@ async def invoke(*arguments):
 
 
 async def doctor(address, *more, code=0):
-    """The worst finding of each check; holds every report against what is true of all."""
+    """The worst finding of each check; also checks the invariants of every report."""
     result = await invoke("--json", "--address", address, *more)
     report = json.loads(result.stdout)
     findings = report["findings"]
@@ -85,7 +85,7 @@ def having(status, found):
     return {check for check, finding in found.items() if finding["status"] == status}
 
 
-async def test_a_healthy_fleet_passes_and_goes_on_as_if_nobody_had_looked():
+async def test_healthy_fleet_passes_and_is_not_disturbed():
     async with spread() as s:
         await s.add()
         model = ("--model", f"{__name__}:fitting", "--step-seconds", 60)
@@ -112,7 +112,7 @@ async def test_a_model_of_terabytes_is_sized_without_being_built_or_fixing_the_l
 
 
 @pytest.mark.parametrize("script", ["raise SystemExit(2)", "raise ValueError('a; b')"])
-async def test_a_script_that_runs_when_it_is_imported_is_told_so(tmp_path, monkeypatch, script):
+async def test_script_that_runs_on_import_gets_a_remedy(tmp_path, monkeypatch, script):
     (tmp_path / "unguarded.py").write_text(script)
     monkeypatch.syspath_prepend(tmp_path)
     async with serving() as fleet:
@@ -170,7 +170,7 @@ async def test_a_budget_that_is_spent_is_not_taken_for_a_bad_link(monkeypatch):
     assert having("skip", found) == {"upload", "download", "data", "layout"}
 
 
-async def test_protocols_too_far_apart_fail_with_whom_to_upgrade(monkeypatch):
+async def test_incompatible_protocols_fail_and_name_the_side_to_upgrade(monkeypatch):
     monkeypatch.setattr(client, "ours", lambda: Spoken(8, 9))
     async with serving() as fleet:
         found = await doctor(fleet.address, code=65)
@@ -196,7 +196,7 @@ async def test_names_and_routes_have_remedies_of_their_own(monkeypatch, error, w
     assert word in (await doctor(NOWHERE, code=75))["address"]["remedy"]
 
 
-async def test_a_port_of_somebody_else_is_told_from_a_closed_one(monkeypatch):
+async def test_foreign_service_is_distinguished_from_a_closed_port(monkeypatch):
     monkeypatch.setattr(client, "ADMIN_DEADLINE_S", 0.1)
     with socket.create_server(("127.0.0.1", 0)) as silent:
         found = await doctor(f"127.0.0.1:{silent.getsockname()[1]}", code=75)

@@ -1,4 +1,4 @@
-"""Where the doctor draws its lines."""
+"""The thresholds of the doctor's warnings and failures."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ from tests.support.tls_files import Authority
         (Check.UPLOAD, {"push_timeout_s": 1.9}, 2.0, "fail"),
     ],
 )
-def test_bandwidth_is_held_against_what_the_run_sends(way, changes, shortest_s, status):
+def test_bandwidth_is_compared_with_the_runs_traffic(way, changes, shortest_s, status):
     run = RunSettings(**changes)
     tensors = [TensorSpec(name=f"w{i}", shape=(10**6,), dtype="float32") for i in range(24)]
     found = check_bandwidth(way, 1e6, run, layout_in(run, tensors), 1.5)
@@ -59,14 +59,14 @@ def test_free_memory_is_the_least_of_machine_and_cgroups(tmp_path, line, folder,
 
 
 @pytest.mark.parametrize(("gb", "status"), [(23, "fail"), (30, "warn"), (50, "ok")])
-def test_room_is_held_against_the_size_of_the_model(tmp_path, monkeypatch, gb, status):
+def test_free_space_is_compared_with_the_model_size(tmp_path, monkeypatch, gb, status):
     monkeypatch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(free=gb * 10**9))
     assert machine.check_memory(gb * 10**9, machine.SYNCHRONIZER, 10**9).status == status
     assert machine.check_disk(tmp_path / "new", machine.SYNCHRONIZER, 10**9).status == status
     assert list(tmp_path.iterdir()) == []
 
 
-def test_a_place_that_takes_no_file_fails():
+def test_unwritable_folder_fails():
     assert machine.check_disk(Path(__file__), machine.CPU_LEARNER, 0).reason == "STORAGE_FAILED"
 
 

@@ -1,4 +1,4 @@
-"""``diloco quorum``, ``drain``, ``rollback``: what they ask, and what they say."""
+"""``diloco quorum``, ``drain``, ``rollback``: their requests and their output."""
 
 from __future__ import annotations
 
@@ -99,7 +99,7 @@ class Admin(admin_pb2_grpc.AdminServiceServicer):
 
 
 def waits_for(*missing: str) -> list[pb.Wait]:
-    """What a fleet says that waits for its quorum, and what it says of a healthy round."""
+    """Returns the waits of a fleet below its quorum, and the short wait of a healthy round."""
     detail = f"not live: {', '.join(missing)}"
     return [
         pb.Wait(subject="round 17", reason="quorum", detail=detail, seconds=12.0),
@@ -109,7 +109,7 @@ def waits_for(*missing: str) -> list[pb.Wait]:
 
 @contextmanager
 def served(servicer: Admin) -> Iterator[str]:
-    """Serves it; yields the address."""
+    """Serves the admin service; yields the address."""
     pool = futures.ThreadPoolExecutor(max_workers=2)
     server = grpc.server(pool, options=server_options())
     admin_pb2_grpc.add_AdminServiceServicer_to_server(servicer, server)
@@ -138,7 +138,7 @@ def test_the_quorum_is_shown_and_set(admin: tuple[Admin, str]) -> None:
     assert servicer.asked[0].request_id
 
 
-def test_a_fleet_of_as_many_learners_as_may_be_is_shown() -> None:
+def test_fleet_of_the_maximum_size_is_shown() -> None:
     """Its status is larger than any other message."""
     learners = [
         pb.LearnerStatus(
@@ -159,9 +159,7 @@ def test_a_fleet_of_as_many_learners_as_may_be_is_shown() -> None:
 
 
 @pytest.mark.parametrize("words", [["3"], ["set"], ["set", "x"], ["set", "0"], ["set", "1", "2"]])
-def test_a_quorum_that_is_not_understood_asks_nothing(
-    admin: tuple[Admin, str], words: list[str]
-) -> None:
+def test_malformed_quorum_sends_no_request(admin: tuple[Admin, str], words: list[str]) -> None:
     result = diloco("quorum", *words, "--address", admin[1])
     assert result.exit_code == 64
     assert result.stderr.startswith("error: CONFIG_INVALID: ")
@@ -197,20 +195,20 @@ def test_a_learner_is_asked_to_leave(admin: tuple[Admin, str]) -> None:
     assert gone.exit_code == 64, "a name that nobody has stays wrong, however often it is tried"
 
 
-def test_a_fragment_is_put_back_and_waited_for(admin: tuple[Admin, str]) -> None:
+def test_rollback_waits_for_its_round(admin: tuple[Admin, str]) -> None:
     servicer, address = admin
     servicer.slow = 2
     done = diloco("rollback", "3", "--reason", "it went bad", "--address", address)
     assert done.exit_code == 0, done.output
     assert done.output.splitlines() == [
         "waiting for the next round of fragment 3",
-        "fragment 3 is put back: version 2.17, digest abababababab",
+        "fragment 3 was rolled back: version 2.17, digest abababababab",
     ]
     assert {x.request_id for x in servicer.asked} == {servicer.asked[0].request_id}
     assert len(servicer.asked) == 3, "one order, asked for three times"
 
 
-def test_what_the_fleet_waits_for_is_said_when_it_changes(admin: tuple[Admin, str]) -> None:
+def test_waits_are_shown_when_they_change(admin: tuple[Admin, str]) -> None:
     servicer, address = admin
     servicer.slow = 3
     servicer.waits = [waits_for("c", "d"), waits_for("c", "d"), waits_for("d")]
@@ -225,7 +223,7 @@ def test_what_the_fleet_waits_for_is_said_when_it_changes(admin: tuple[Admin, st
     done = diloco("snapshot", "--no-wait", "--address", address)
     assert (done.exit_code, done.stdout) == (0, "snapshot 2.17 has begun\n")
     assert done.stderr.splitlines() == [
-        "waiting for the next round, which becomes the cut",
+        "waiting for the next round to start the snapshot",
         "round 17 has waited 12 s, quorum: not live: d",
     ]
 
@@ -237,11 +235,11 @@ def test_a_snapshot_without_a_round_is_given_up_with_the_reason(admin: tuple[Adm
     late = diloco("snapshot", "--timeout", "0", "--address", address)
     assert late.exit_code == 75
     told = late.stderr.splitlines()[-1]
-    assert told.startswith("error: UNAVAILABLE: no round was committed within 0 s; the next one")
+    assert told.startswith("error: UNAVAILABLE: no round was committed within 0 s; the next round")
     assert told.endswith("(round 17 has waited 12 s, quorum: not live: d)")
 
 
-def test_whose_part_of_a_snapshot_is_awaited_is_said_and_not_for_ever(
+def test_snapshot_names_missing_checkpoints_and_times_out(
     admin: tuple[Admin, str],
 ) -> None:
     servicer, address = admin
@@ -250,16 +248,18 @@ def test_whose_part_of_a_snapshot_is_awaited_is_said_and_not_for_ever(
     servicer.snapshots = [pb.SnapshotStatus(pending="2.17"), over]
     servicer.waits = [[*waits_for("d"), part]]
     done = diloco("snapshot", "--address", address)
-    assert done.stdout == "snapshot 2.17 is complete, of a, b\n"
+    assert done.stdout == "snapshot 2.17 is complete and includes a, b\n"
     assert done.stderr.splitlines()[-1] == "snapshot 17 has waited 3 s, snapshot: for b"
     servicer.snapshots = [pb.SnapshotStatus(pending="2.17")]
     servicer.waits = [[part]]
     late = diloco("snapshot", "--timeout", "0", "--address", address)
     assert late.exit_code == 75
-    assert "snapshot 2.17 is not complete within 0 s; it goes on all the same" in late.stderr
+    assert (
+        "snapshot 2.17 did not complete within 0 s; it continues in the background" in late.stderr
+    )
 
 
-def test_what_cannot_be_put_back_says_why(admin: tuple[Admin, str]) -> None:
+def test_failed_rollback_gives_the_reason(admin: tuple[Admin, str]) -> None:
     servicer, address = admin
     refused = diloco("rollback", "9", "--reason", "x", "--address", address)
     assert refused.stderr == "error: STALE_BASE: nothing older is retained\n"
@@ -272,10 +272,10 @@ def test_what_cannot_be_put_back_says_why(admin: tuple[Admin, str]) -> None:
     servicer.slow = 9
     late = diloco("rollback", "3", "--reason", "x", "--timeout", "0", "--address", address)
     assert late.exit_code == 75
-    assert "put back with its next round all the same" in late.stderr
+    assert "its next round will still roll it back" in late.stderr
 
 
-def test_a_synchronizer_that_is_away_is_named() -> None:
+def test_unreachable_synchronizer_is_named() -> None:
     for command in (["quorum"], ["drain", "a"], ["rollback", "1", "--reason", "x"]):
         result = diloco(*command, "--address", "127.0.0.1:1")
         assert result.exit_code == 75
@@ -298,7 +298,7 @@ def test_of_several_synchronizers_the_leader_is_asked() -> None:
 
 
 @pytest.mark.parametrize("text", ["0", "x", "1.5", str(2**32), "9" * 5000])
-def test_a_quorum_that_cannot_be_is_told_without_asking_anybody(text: str) -> None:
+def test_quorum_out_of_range_is_refused_locally(text: str) -> None:
     done = diloco("quorum", "set", text, "--address", "127.0.0.1:1")
     assert done.exit_code != 0
     assert "CONFIG_INVALID" in done.output

@@ -1,4 +1,4 @@
-"""``diloco promote``: whom it asks, what it says first, and what it refuses."""
+"""``diloco promote``: choice of the standby, preview and refusals."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from tests.fleet.commands.test_operator_cli import Admin, diloco, refuse, served
 
 
 class Standby(Admin):
-    """A synchronizer that takes a word, or refuses it."""
+    """A synchronizer that accepts or refuses a forced promotion."""
 
     def __init__(self, role: str = "following", refusal: DilocoError | None = None) -> None:
         super().__init__(role)
@@ -35,27 +35,30 @@ class Standby(Admin):
         )  # fmt: skip
 
 
-def test_it_says_what_is_given_up_before_it_asks_for_anything() -> None:
+def test_promote_previews_the_loss_before_promoting() -> None:
     standby = Standby()
     with served(standby) as address:
         shown = diloco("promote", "--lost-hub", "--address", address)
-        assert shown.exit_code == EXIT_USAGE, "nobody can be asked here"
+        assert shown.exit_code == EXIT_USAGE, "there is no terminal to confirm in"
         assert [x.preview for x in standby.asked] == [True]
-        assert "from global step 17 of term 2: NOT all that was published" in shown.output
+        assert (
+            "from global step 17 of term 2: it lacks published rounds and was NOT in sync"
+            in shown.output
+        )
         assert "42 s ago" in shown.output
         assert "dc-a-0 7, dc-b-0 12,345" in shown.output
         assert "every round that it merges after global step 17" in shown.output
         standby.slow = 1
         done = diloco("promote", "--lost-hub", "--yes", "--address", address)
     assert done.exit_code == 0, done.output
-    assert "leads in term 1000123, from global step 17 on" in done.output
+    assert "leads in term 1000123 from global step 17." in done.output
     asked = [x for x in standby.asked if not x.preview]
     assert all(x.lost_hub for x in asked)
     assert len({x.request_id for x in asked}) == 1, "asked again, it is the same request"
     assert len(asked) == 2
 
 
-def test_without_the_word_nobody_is_asked() -> None:
+def test_promote_without_lost_hub_sends_no_request() -> None:
     standby = Standby()
     with served(standby) as address:
         shown = diloco("promote", "--yes", "--address", address)
@@ -75,13 +78,11 @@ def test_a_refusal_is_passed_on() -> None:
     ("roles", "why"),
     [
         (("leading", "following"), "HUB_ANSWERS"),
-        (("following", "following"), "several answer"),
+        (("following", "following"), "several standbys answer"),
         (("following",), ""),
     ],
 )
-def test_of_several_the_only_standby_that_answers_is_meant(
-    roles: tuple[str, ...], why: str
-) -> None:
+def test_promote_picks_the_only_standby_that_answers(roles: tuple[str, ...], why: str) -> None:
     standbys = [Standby(role) for role in roles]
     with ExitStack() as stack:
         addresses = [stack.enter_context(served(x)) for x in standbys]

@@ -46,7 +46,7 @@ def serve(settings: ServerSettings) -> None:
 
 
 class Synchronizer:
-    """A process on a store of its own, killed and started as one likes."""
+    """A synchronizer process with its own store, which the test kills and restarts."""
 
     def __init__(self, settings: ServerSettings) -> None:
         self._settings = settings
@@ -197,10 +197,10 @@ def test_learners_merge_on_under_a_promoted_standby_and_the_hub_follows_when_it_
     world.cut()
     wait_for(lambda: "HUB_ANSWERS" not in str(world.promote("--lost-hub").exception), "silence")
     assert "--yes" in refusal(world.promote("--lost-hub"))
-    told = world.promote("--lost-hub", "--yes")
-    assert told.exit_code == 0, (told.output, told.exception)
-    assert "given up if the hub is only cut off" in told.output
-    assert "learner-1" in told.output
+    promoted = world.promote("--lost-hub", "--yes")
+    assert promoted.exit_code == 0, (promoted.output, promoted.exception)
+    assert "if the hub is only partitioned, every round that it merges" in promoted.output
+    assert "learner-1" in promoted.output
     cut = far.status()
     assert cut.claim.term >= TERM_GAP
     assert cut.replication.by_word
@@ -213,14 +213,14 @@ def test_learners_merge_on_under_a_promoted_standby_and_the_hub_follows_when_it_
 
     far.kill()
     far.start()
-    wait_for(far.leads, "the word to lead the next process, too")
+    wait_for(far.leads, "the forced promotion to survive the restart")
     assert far.status().replication.by_word
     assert far.status().claim.term > cut.claim.term
     far.merges(2)
 
     world.heal()
     wait_for(lambda: not hub.leads(), "the hub to follow")
-    # The word is over once the disk says so, which is after the lease is held.
+    # The forced promotion ends once that is persisted, after the lease is acquired.
     wait_for(lambda: (x := far.status().replication).lease_held and not x.by_word, "the word's end")
     wait_for(lambda: any(x.in_sync for x in far.status().replication.replicas), "the hub in sync")
     learners = [x.learner for x in (world.at_hub, *world.away)]

@@ -42,7 +42,7 @@ def test_goodput_stands_beside_participation_measured_h_and_baselines(diloco) ->
         assert words in text
 
 
-def test_the_tape_tells_what_the_simulation_has_counted(diloco, tmp_path) -> None:
+def test_tape_matches_the_simulations_counts(diloco, tmp_path) -> None:
     line = "simulate --duration 5min --crash-every 3min --failover-every 2min --tape t --json"
     merging = json.loads(diloco(line))["merging"]
     stats = stats_of(Tape(tmp_path / "t"))
@@ -62,7 +62,7 @@ def test_the_tape_tells_what_the_simulation_has_counted(diloco, tmp_path) -> Non
         ("plan -M 2 -K 3", "give a larger -M"),
     ],
 )
-def test_what_cannot_be_is_refused_in_one_line(diloco, line: str, words: str) -> None:
+def test_invalid_input_is_refused_in_one_line(diloco, line: str, words: str) -> None:
     [error] = diloco(line, 74 if "--tape" in line else 64).splitlines()
     assert words in error
 
@@ -76,7 +76,7 @@ def test_the_plan_recommends_what_fits_the_link(diloco) -> None:
     assert best["link_bits_per_s"] == pytest.approx(5e9 * 8.125 / 48)
 
 
-def test_chips_that_hardly_fail_are_not_cut_up(diloco, tmp_path) -> None:
+def test_reliable_chips_are_not_split_into_learners(diloco, tmp_path) -> None:
     text = diloco("plan --chips 8 --params 1B --duration 1h --png plan.png")
     assert "num_learners = 1, quorum = 1, sync_interval = 24" in text
     assert "26.0 GiB" in text, "the row of the sizing table for 8 learners"

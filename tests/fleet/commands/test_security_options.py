@@ -40,7 +40,7 @@ def test_flags_come_before_the_environment(
     assert caught.value.reason is Reason.CONFIG_CONFLICT
 
 
-def test_a_fleet_of_this_machine_speaks_plaintext_whatever_the_environment_says(
+def test_local_fleet_uses_plaintext_regardless_of_the_environment(
     files: dict[str, str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for name, value in files.items():

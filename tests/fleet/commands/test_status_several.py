@@ -1,4 +1,4 @@
-"""Several synchronizers as a status client sees them: who leads, who follows, who is away."""
+"""The status client with several synchronizers: leader, standbys and unreachable ones."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ class _Admin(admin_pb2_grpc.AdminServiceServicer):
 
 
 class Synchronizers:
-    """Starts synchronizers that answer as they are told."""
+    """Starts synchronizers that give scripted answers."""
 
     def __init__(self, stack: ExitStack) -> None:
         self._stack = stack
@@ -73,7 +73,7 @@ def client_of(*addresses: str) -> StatusClient:
     return StatusClient(",".join(addresses))
 
 
-def test_the_status_is_that_of_the_leader_wherever_it_stands(synchronizers: Synchronizers) -> None:
+def test_status_comes_from_the_leader_at_any_position(synchronizers: Synchronizers) -> None:
     leader = synchronizers.start("leading", 3)
     client = client_of(AWAY, synchronizers.start("following", 3), leader)
     assert client.status().role == "leading"
@@ -91,7 +91,7 @@ def test_of_two_that_claim_to_lead_the_higher_term_counts(synchronizers: Synchro
     client.close()
 
 
-def test_without_a_leader_who_follows_is_shown_and_nobody_leads(
+def test_without_a_leader_a_standbys_status_is_shown(
     synchronizers: Synchronizers,
 ) -> None:
     client = client_of(synchronizers.start("following", 2), synchronizers.start("waiting", 3))
@@ -103,7 +103,7 @@ def test_without_a_leader_who_follows_is_shown_and_nobody_leads(
     client.close()
 
 
-def test_where_nobody_answers_every_address_is_named() -> None:
+def test_error_names_every_address_if_none_answers() -> None:
     client = client_of(AWAY, "127.0.0.1:2")
     with pytest.raises(DilocoError, match=r"127\.0\.0\.1:1, 127\.0\.0\.1:2") as caught:
         client.look()
@@ -116,7 +116,7 @@ def test_an_old_synchronizer_that_names_no_role_leads() -> None:
     assert find_leader(seen) == seen[0]
 
 
-def test_the_poller_knows_who_leads(synchronizers: Synchronizers) -> None:
+def test_poller_finds_the_leader(synchronizers: Synchronizers) -> None:
     follower, leader = synchronizers.start("following", 2), synchronizers.start("leading", 2)
     with StatusPoller(f"{follower},{leader}") as poller:
         for _ in range(600):
@@ -165,11 +165,11 @@ def seen_by(replication: admin_pb2.ReplicationStatus) -> tuple[Seen, ...]:
         ),
         (
             admin_pb2.ReplicationStatus(mode="off", unsafe_rounds=5),
-            "replication off, no standby in sync, lease not held, a take-over now would lose 5",
+            "replication off, no standby in sync, lease not held, a failover now would lose 5",
         ),
     ],
 )
-def test_the_view_says_how_the_leader_is_backed(
+def test_view_shows_the_replication_state(
     replication: admin_pb2.ReplicationStatus, shown: str
 ) -> None:
     console = Console(width=160, file=io.StringIO(), record=True)

@@ -114,18 +114,18 @@ def test_a_store_of_another_user_is_named(monkeypatch):
     assert "you may not read store/tape" in text
 
 
-def test_show_is_neither_silent_nor_endless():
+def test_show_reports_no_match_and_summarizes_long_records():
     assert "no record matches" in said("tape show fleet.tape --learner 1")
     assert "at 0 applies 24 updates" in said("tape show fleet.tape --kind trace")
 
 
-def test_where_a_tape_cannot_go_is_said_before_the_simulation(records, monkeypatch):
+def test_invalid_tape_path_is_refused_before_the_simulation(records, monkeypatch):
     monkeypatch.setattr("diloco_fleet.commands.simulate.simulate", None)
     records[0].term.synthetic = False
     write("real.tape", records)
     assert "a real run" in refused("simulate --tape real.tape")
     assert "names the file" in refused("simulate --tape full")
-    assert "nowhere is no folder" in refused("simulate --tape nowhere/x.tape")
+    assert "nowhere is not a writable folder" in refused("simulate --tape nowhere/x.tape")
 
 
 def test_a_link_without_its_unit_is_pointed_out():

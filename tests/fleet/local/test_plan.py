@@ -1,4 +1,4 @@
-"""What ``diloco run`` starts fits the command lines of what it starts, and settings resolve."""
+"""The command lines that ``diloco run`` plans, and the resolution of its settings."""
 
 from __future__ import annotations
 
@@ -139,7 +139,7 @@ def test_the_schedule_of_a_resumed_run_follows_unless_it_had_a_length_of_its_own
     trainer = resolved.trainer.value
     assert (trainer.total_global_steps, trainer.warmup_steps) == expected
     said = [line for line in resolved.describe() if "schedule" in line]
-    followed = [f"the schedule of the learning rate follows: {expected[0]} global steps"]
+    followed = [f"the learning rate schedule now also has {expected[0]} global steps"]
     assert said == (followed if expected[0] != schedule else [])
 
 
@@ -159,7 +159,7 @@ def test_flag_before_environment_before_file(tmp_path: Path) -> None:
     assert "fleet.pace = 0.25  (env)" in resolved.describe()
 
 
-def test_what_is_written_loads_again(tmp_path: Path) -> None:
+def test_written_settings_load_again(tmp_path: Path) -> None:
     """config.toml of a run is enough to resume it."""
     text = tmp_path / "text.txt"
     text.write_text("It was a bright cold day in April. " * 400)

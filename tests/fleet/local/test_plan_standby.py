@@ -1,4 +1,4 @@
-"""What ``diloco run --standby`` starts, and the secrets that it writes."""
+"""The processes and secrets of ``diloco run --standby``."""
 
 from __future__ import annotations
 

@@ -76,7 +76,7 @@ def test_prepared_again_it_keeps_corpus_and_key_and_takes_what_is_given_now(
     assert before[1:] == (key.read_bytes(), (files.data / "corpus.json").stat().st_mtime_ns)
 
 
-def test_what_was_interrupted_is_taken_up(tmp_path: Path, text: Path) -> None:
+def test_interrupted_preparation_is_completed(tmp_path: Path, text: Path) -> None:
     files = RunFiles(tmp_path / "run")
     prepare(files.root, data=text)
     files.config.unlink()

@@ -1,4 +1,4 @@
-"""Going back to a snapshot on one machine: every store of the run, and every learner's part."""
+"""Restoring a snapshot of a local fleet: all stores and all learner checkpoints."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ def files(tmp_path: Path) -> RunFiles:
 
 
 def taken(files: RunFiles) -> RoundRecord:
-    """A snapshot of round 5 of which learner b's part is missing; then six more rounds."""
+    """A snapshot of round 5 that lacks learner b's checkpoint; then six more rounds."""
     store = open_store(files, 0)
     cut = rounds(store, begin(store), 5)
     store.pin(name_of(cut))
@@ -68,7 +68,7 @@ def taken(files: RunFiles) -> RoundRecord:
 
 
 @pytest.mark.parametrize("standby", [False, True], ids=["alone", "with a standby"])
-def test_all_stores_go_back_under_one_term_and_the_parts_are_laid_out(
+def test_restore_gives_all_stores_one_term_and_places_the_checkpoints(
     files: RunFiles, standby: bool
 ) -> None:
     cut = taken(files)
@@ -80,7 +80,7 @@ def test_all_stores_go_back_under_one_term_and_the_parts_are_laid_out(
     said: list[str] = []
     resume_from(files, RUN, "latest", said.append)
     assert "6 newer rounds are given up" in said[0]
-    assert said[1].startswith("b: its part ")
+    assert said[1].startswith("b: its checkpoint ")
     assert files.resume_part("a").read_bytes() == b"the part of a"
     assert not files.resume_part("b").exists()
     for index in (0, 1) if standby else (0,):
@@ -108,11 +108,11 @@ def test_a_snapshot_that_is_not_there_changes_nothing(files: RunFiles) -> None:
     store.close()
 
 
-def test_without_any_the_list_says_so(files: RunFiles) -> None:
+def test_list_reports_that_there_are_no_snapshots(files: RunFiles) -> None:
     assert list_snapshots(files) == [f"there is no complete snapshot in {files.snapshots}"]
 
 
-def test_a_run_that_nobody_ever_joined_has_no_snapshot(files: RunFiles) -> None:
+def test_run_without_any_join_has_no_snapshot(files: RunFiles) -> None:
     for make in (lambda: None, lambda: open_store(files, 0).close()):
         make()
         with pytest.raises(DilocoError) as caught:

@@ -21,7 +21,7 @@ def somewhere(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return tmp_path
 
 
-def test_the_silent_time_of_the_report_is_announced(somewhere: Path) -> None:
+def test_writing_the_report_is_announced(somewhere: Path) -> None:
     said: list[str] = []
     run_module.finish(RunFiles(somewhere), LineScreen(said.append), "complete")
     assert said[0].endswith(" writing the report")
@@ -29,7 +29,7 @@ def test_the_silent_time_of_the_report_is_announced(somewhere: Path) -> None:
 
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM, signal.SIGHUP])
-def test_who_interrupts_the_report_hears_that_the_run_is_complete(
+def test_interrupted_report_still_shows_the_run_as_complete(
     somewhere: Path, monkeypatch: pytest.MonkeyPatch, number: signal.Signals
 ) -> None:
     said: list[str] = []
@@ -97,7 +97,7 @@ def test_resume_of_a_complete_run_starts_nothing_and_makes_a_missing_report(
     assert not files.store.exists()
 
 
-def test_a_run_that_was_complete_and_is_not_any_more_goes_on(somewhere: Path) -> None:
+def test_run_that_is_no_longer_complete_resumes(somewhere: Path) -> None:
     """More global steps, a session after it that was killed, or no model."""
     files = complete_run(somewhere)
     assert run_module.has_ended(files, 8)

@@ -1,4 +1,4 @@
-"""What ``diloco run --owners`` starts, what the end of an owner means, and slips with addresses."""
+"""``diloco run --owners``: its processes, the exit of an owner, and address mistakes."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def fleet(tmp_path: Path) -> Iterator[Fleet]:
 
 
 @pytest.mark.parametrize("standby", [False, True])
-def test_owners_know_all_who_may_lead_and_share_their_key(tmp_path: Path, standby: bool) -> None:
+def test_owners_get_all_synchronizer_addresses_and_the_key(tmp_path: Path, standby: bool) -> None:
     files = RunFiles(tmp_path)
     plan = make_plan(settled(owners=2, standby=standby), files, with_program(tmp_path))
     assert [(x.name, x.finishes) for x in plan.owners] == [("owner-0", False), ("owner-1", False)]
@@ -41,7 +41,7 @@ def test_owners_know_all_who_may_lead_and_share_their_key(tmp_path: Path, standb
     assert {x.key_file for x in (*owners, *servers(plan))} == {files.key}
 
 
-def test_there_are_none_by_default_and_no_more_than_a_leader_takes() -> None:
+def test_owner_count_defaults_to_zero_and_is_bounded() -> None:
     assert FleetSettings().owners == 0
     with pytest.raises(UsageError, match=f"between 0 and {MAX_OWNERS}"):
         FleetSettings(owners=MAX_OWNERS + 1)
@@ -64,7 +64,7 @@ def test_an_owner_without_an_address_does_not_take_the_port_of_its_leader() -> N
         cli.main(["own", "--peers", ServerSettings().address], standalone_mode=False)
 
 
-def test_who_asks_a_port_without_the_admin_service_is_sent_to_the_leader() -> None:
+def test_port_without_the_admin_service_gives_advice_to_use_the_leader() -> None:
     server = grpc.server(ThreadPoolExecutor(1))
     client = StatusClient(f"127.0.0.1:{server.add_insecure_port('127.0.0.1:0')}")
     server.start()

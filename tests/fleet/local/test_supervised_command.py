@@ -71,7 +71,7 @@ def states(fleet):
         (TRAINS + record("stop", finished=False, draining=True), "drained", 143, "drained"),
     ],
 )
-def test_the_journal_says_what_exit_code_0_means(fleet, script, word, exit_code, state):
+def test_journal_decides_the_meaning_of_exit_code_0(fleet, script, word, exit_code, state):
     outcome = supervise(fleet, script + "exit 0")
     assert (outcome.word, outcome.exit_code, states(fleet)) == (word, exit_code, [state])
     assert fleet.restarts() == {}

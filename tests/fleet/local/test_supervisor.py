@@ -25,7 +25,7 @@ FINISHES = "echo {name} >> order; exit 0"
 
 
 class Fleet:
-    """Builds a supervisor over scripts and remembers what it said."""
+    """Builds a supervisor over scripts and records its messages."""
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
@@ -209,9 +209,7 @@ def test_a_fleet_that_lost_its_last_learner_fails_though_others_were_drained(fle
 
 
 @pytest.mark.parametrize("code", [64, 65])
-def test_a_learner_that_cannot_belong_is_left_out_and_the_run_says_why(
-    fleet: Fleet, code: int
-) -> None:
+def test_incompatible_learner_is_left_out_with_the_reason(fleet: Fleet, code: int) -> None:
     wrong = f"echo 'error: NO_SHARD_LEFT: all 1 shards are taken' >&2; exit {code}"
     good = "while [ ! -e go ]; do sleep 0.02; done; " + FINISHES
     supervisor = fleet.supervisor([wrong, good])

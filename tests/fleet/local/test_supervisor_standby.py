@@ -34,7 +34,7 @@ def drained(fleet: Fleet, leader: str | None) -> Outcome:
 
 
 @pytest.mark.parametrize(("leader", "follower"), [(0, 1), (1, 0)])
-def test_who_leads_is_the_last_synchronizer_and_redis_the_last_of_all(
+def test_shutdown_stops_standby_then_leader_then_redis(
     fleet: Fleet, leader: int, follower: int
 ) -> None:
     assert drained(fleet, f"synchronizer-{leader}").word == "drained"
@@ -49,7 +49,7 @@ def test_who_leads_is_the_last_synchronizer_and_redis_the_last_of_all(
     assert tuple(names) == EVERYBODY, "what others meet on is started first"
 
 
-def test_where_nobody_leads_both_are_told_at_once(fleet: Fleet) -> None:
+def test_without_a_leader_both_synchronizers_stop_at_once(fleet: Fleet) -> None:
     assert drained(fleet, None).word == "drained"
     order = fleet.order()
     assert order[:2] == ["learner-0", "evaluator"]
@@ -57,7 +57,7 @@ def test_where_nobody_leads_both_are_told_at_once(fleet: Fleet) -> None:
     assert order[4] == "redis"
 
 
-def test_a_dead_leader_and_a_dead_redis_are_started_again_and_the_run_goes_on(
+def test_dead_leader_and_redis_are_restarted_and_the_run_continues(
     fleet: Fleet,
 ) -> None:
     dies = "if [ ! -e {name}.died ]; then touch {name}.died; kill -KILL $$; fi; " + SERVES
@@ -69,7 +69,7 @@ def test_a_dead_leader_and_a_dead_redis_are_started_again_and_the_run_goes_on(
     assert fleet.restarts() == {"synchronizer-0": 1, "redis": 1}
 
 
-def test_the_run_goes_on_with_one_synchronizer_and_without_redis(fleet: Fleet) -> None:
+def test_run_continues_with_one_synchronizer_and_without_redis(fleet: Fleet) -> None:
     """Neither is started again, for good reasons; the other synchronizer is there."""
     supervisor = fleet.supervisor(
         ["while [ ! -e go ]; do sleep 0.02; done; " + FINISHES],
@@ -90,7 +90,7 @@ def test_the_run_goes_on_with_one_synchronizer_and_without_redis(fleet: Fleet) -
     )
 
 
-def test_the_run_fails_when_no_synchronizer_can_go_on(fleet: Fleet) -> None:
+def test_run_fails_when_all_synchronizers_have_failed(fleet: Fleet) -> None:
     both = dict.fromkeys(BOTH, WRONG)
     outcome = fleet.run(
         fleet.supervisor([SERVES], synchronizers=both, redis=SERVES, evaluator=SERVES)

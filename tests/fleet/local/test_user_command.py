@@ -71,7 +71,7 @@ def test_every_copy_gets_the_command_unparsed_and_its_own_variables(plans, tmp_p
     assert len({spec.environment["MASTER_PORT"] for spec in plan.learners}) == 2
     said = "\n".join(describe_command(files, os.environ))
     assert "DILOCO_ADDRESS is ignored" in said
-    assert "DILOCO_MY_RATE is no setting" in said
+    assert "DILOCO_MY_RATE is not a setting" in said
     run("--resume", "--name", "a")
     assert plans[1].learners[0].command == command
 

@@ -25,7 +25,7 @@ def ledger(*lines: RoundData | None) -> DataLedger:
     return found
 
 
-def test_what_adds_up():
+def test_consistent_rounds_balance():
     found = ledger(line(4, (0, 0, 4)), None, line(12, (0, 4, 10), (1, 0, 2), returned=3))
     assert found == DataLedger(
         passes=1.5, leased=15, merged=12, open=3, returned=3, twice=0, skipped=0, unlisted=0
@@ -47,11 +47,11 @@ def test_samples_that_are_merged_twice_are_counted(ranges, twice):
     assert ledger(line(0, *ranges)).twice == twice
 
 
-def test_samples_that_are_nowhere_are_skipped_though_later_lines_add_up():
+def test_unaccounted_samples_count_as_skipped_even_if_later_lines_balance():
     assert ledger(line(4, (0, 0, 4), leased=9), line(4)).skipped == 2
 
 
-def test_rounds_whose_line_was_lost_are_said():
+def test_rounds_missing_from_the_journal_are_reported():
     assert ledger(line(4, (0, 0, 4)), line(10, (0, 8, 10))).unlisted == 4
 
 

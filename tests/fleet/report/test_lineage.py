@@ -1,4 +1,4 @@
-"""Which rounds stand and which are lost, from metrics written by hand."""
+"""The final lineage and the lost rounds, from metrics written by hand."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def alone(*lines: dict[str, Any]) -> dict[str, str]:
     return {"synchronizer": text(*lines)}
 
 
-def test_no_round_is_lost_when_the_synchronizer_goes_on_where_it_was() -> None:
+def test_no_round_is_lost_when_a_term_resumes_from_the_last_round() -> None:
     rounds = alone(term(0, 1, 0), one(1, 1, 1), one(2, 1, 2), term(3, 2, 2), one(4, 2, 3))
     assert lost(rounds, (1, 0, "aa"), (1, 1, "aa"), (1, 2, "aa"), (2, 3, "aa")) == set()
 
@@ -44,7 +44,7 @@ def test_a_round_that_was_applied_and_committed_again_is_lost() -> None:
     assert lost(rounds, *applied) == {(1, 2), (1, 3)}
 
 
-def test_a_lost_round_that_nobody_applied_is_not_counted() -> None:
+def test_discarded_round_that_no_learner_applied_is_not_counted() -> None:
     rounds = alone(term(0, 1, 0), one(1, 1, 1), one(2, 1, 2), term(4, 2, 1), one(5, 2, 2, "bb"))
     assert lost(rounds, (1, 1, "aa"), (2, 2, "bb")) == set()
 

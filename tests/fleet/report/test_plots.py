@@ -1,4 +1,4 @@
-"""The picture of a run, from metrics written by hand."""
+"""The plot of a run, from metrics written by hand."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def test_the_loss_curve_is_a_trailing_mean_of_bounded_size() -> None:
 
 
 def test_the_loss_curve_breaks_where_the_learner_was_not_stepping() -> None:
-    """A new life begins its mean anew; a long pause within a life only breaks the line."""
+    """A restart resets the mean; a long pause only breaks the line."""
     records = parse_metrics(
         {
             "l": text(
@@ -54,11 +54,11 @@ def test_the_loss_curve_breaks_where_the_learner_was_not_stepping() -> None:
     breaks = [index for index, (_, loss) in enumerate(points) if math.isnan(loss)]
     assert breaks == [10, 21]
     assert points[9] == (9.0, 6.0)
-    assert points[11] == (10.0, 2.0), "nothing of the earlier life is in it"
+    assert points[11] == (10.0, 2.0), "steps before the restart do not count"
     assert points[22] == (20.0, pytest.approx((4 * 2.0 + 1.0) / 5))
 
 
-def test_names_of_what_was_restarted_stand_apart_from_the_curves() -> None:
+def test_restart_labels_are_separate_from_the_curves() -> None:
     learner = text(*(step(i, i, 2.0) for i in range(10)))
     restarts = [("learner-1", 3), ("learner-0", 5), ("learner-1", 7)]
     fleet = text(*(mark("restart", time, process=process) for process, time in restarts))

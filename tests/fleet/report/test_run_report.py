@@ -124,7 +124,7 @@ def test_a_dead_learner_costs_its_share_of_goodput_and_no_uptime() -> None:
     assert report.uptime == pytest.approx(1.0)
 
 
-def test_uptime_counts_only_the_time_in_which_nobody_stepped_as_lost() -> None:
+def test_uptime_drops_only_while_no_learner_steps() -> None:
     """Both learners stand still from 102 to 108; the second one begins a second later again."""
     files = undisturbed()
     files["learner-0"] = text(*steps(101.0, 2), mark("start", 107.5), *steps(109.0, 2))
@@ -151,7 +151,7 @@ def test_steps_after_the_last_committed_round_are_outside_of_the_window() -> Non
     assert report.goodput == pytest.approx(1.0)
 
 
-def test_the_pause_between_two_sessions_is_nobodys() -> None:
+def test_pause_between_sessions_is_outside_the_window() -> None:
     rounds = (committed(4.0, 1, "0", "0"), committed(104.0, 2, "0", "0"))
     metrics = parse_metrics(
         {
@@ -210,15 +210,15 @@ def test_restarts_come_from_the_supervisor_where_it_recorded() -> None:
     assert report.restarts_by_process == {"learner-0": 2, "synchronizer": 1}
 
 
-def test_restarts_are_counted_by_lives_where_nobody_recorded_them() -> None:
+def test_restarts_are_counted_from_starts_without_a_supervisor_journal() -> None:
     files = undisturbed()
     del files["fleet"]
     files["learner-0"] += text(mark("start", 105.0), mark("start", 107.0))
     assert report_of(files).restarts_by_process == {"learner-0": 2}
 
 
-def test_bytes_add_up_over_the_lives_of_the_synchronizer() -> None:
-    """Each life counts from zero, and may pass the total of the one before by its first round."""
+def test_bytes_add_up_across_synchronizer_restarts() -> None:
+    """Each term counts from zero, and may exceed the previous total by its first round."""
     files = undisturbed()
     files["synchronizer"] += text(
         mark("start", 120.0, term=2, global_step=4),
@@ -338,7 +338,7 @@ def test_the_newest_record_is_read_from_the_end_of_a_file(tmp_path: Path) -> Non
     assert last_evaluation(tmp_path / "synchronizer-0.jsonl") is None
 
 
-def test_what_a_learner_has_applied_is_in_the_journals_that_are_read_after_its_metrics(
+def test_synchronizer_journals_are_read_after_learner_journals(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     read: list[str] = []

@@ -25,10 +25,10 @@ def times_of(*lines: dict[str, object], process: str = "synchronizer") -> dict[s
     return {x.reason: x for x in wait_times(parse_metrics({process: text}))}
 
 
-def test_a_wait_lasts_from_when_it_is_told_until_it_goes_on() -> None:
+def test_wait_lasts_from_its_first_record_to_its_end() -> None:
     found = times_of(
         wait(10.0, "round 5", "quorum", "1 of 2"),
-        wait(13.0, "round 5", "quorum", "1 of 3"),  # the same wait, put into other words
+        wait(13.0, "round 5", "quorum", "1 of 3"),  # the same wait with a new detail
         wait(14.0, "round 5", "persist", "the store failed"),
         wait(14.5, "round 5", ""),
         wait(20.0, "round 9", "quorum", "0 of 2"),
@@ -44,7 +44,7 @@ def test_a_wait_lasts_from_when_it_is_told_until_it_goes_on() -> None:
     }
 
 
-def test_rounds_that_wait_at_once_count_once_and_what_follows_another_not_at_all() -> None:
+def test_overlapping_waits_count_once_and_dependent_waits_not_at_all() -> None:
     found = times_of(
         wait(10.0, "round 5", "replica"),
         wait(11.0, "round 6", "replica"),
@@ -64,8 +64,8 @@ def test_only_merging_counts() -> None:
     assert not times_of(wait(1.0, "seed", "learners"), other("stop", 9.0), process="learner-0")
 
 
-def test_a_wait_ends_with_the_life_that_told_of_it() -> None:
-    """What was killed is not known to have waited until it was started again."""
+def test_wait_ends_when_its_process_exits() -> None:
+    """The time between a kill and the restart does not count as waiting."""
     told = wait(10.0, "seed", "learners")
     assert times_of(told, other("stop", 12.0), other("start", 90.0))["learners"].total_s == 2.0
     killed = times_of(told, other("learner", 13.0), other("start", 90.0), other("learner", 99.0))
@@ -73,7 +73,7 @@ def test_a_wait_ends_with_the_life_that_told_of_it() -> None:
     assert times_of(told, other("learner", 17.0))["learners"].total_s == 7.0, "it waits still"
 
 
-def test_the_report_names_them() -> None:
+def test_report_lists_the_waits() -> None:
     lines = [wait(10.0, "round 5", "quorum", "a|b\nc"), wait(70.0, "round 5", "")]
     metrics = parse_metrics({"synchronizer-1": "".join(json.dumps(x) + "\n" for x in lines)})
     report = compute_report(metrics, run_id="r", num_learners=1, settings={})

@@ -1,4 +1,4 @@
-"""What the live view shows of a status."""
+"""The rendering of a status in the live view."""
 
 from __future__ import annotations
 
@@ -89,8 +89,8 @@ def drawn(what: Scene) -> str:
         "grace 0.125 s",
         "since the term began 12 s ago: up 1.5 MB, down 0 B, participation 98%, ",
         "measured H 24.5",
-        "up, down, merged: since then",
-        "merged: contributions, (-N) pushes not merged",
+        "up, down, merged: in this term",
+        "merged: contributions (-N pushes not merged)",
         "round 201 of fragment 9: collecting, 1 of 2 contributions",
         "round 201 has waited 12 s, quorum: 1 of 2: learner-2",
         "held-out loss 2.7183 nats per token at global step 150",
@@ -108,7 +108,7 @@ def test_the_table_counts_the_restarts_of_a_process() -> None:
     assert (header.split()[-1], row.split()[-1]) == ("restarts", "2")
 
 
-def test_who_speaks_an_earlier_version_is_named_in_the_middle_of_an_upgrade() -> None:
+def test_processes_with_an_older_protocol_are_named() -> None:
     seen = status()
     seen.newest_protocol_version = 2
     assert "protocol" not in drawn(scene(status=seen)), "nobody has joined this leader yet"
@@ -118,10 +118,10 @@ def test_who_speaks_an_earlier_version_is_named_in_the_middle_of_an_upgrade() ->
     older = admin_pb2.GetStatusResponse(role="following")
     both = [Seen(address="127.0.0.1:5", status=seen), Seen(address="127.0.0.1:6", status=older)]
     text = drawn(scene(status=seen, synchronizers=both))
-    words = "protocol 2; an earlier one is spoken with synchronizer 127.0.0.1:6 1, learner-0 1"
+    words = "protocol 2; older versions in use: synchronizer 127.0.0.1:6 1, learner-0 1"
     assert words in " ".join(text.split())
     seen.learners[0].protocol_version = older.newest_protocol_version = 2
-    assert "earlier one" not in drawn(scene(status=seen, synchronizers=both))
+    assert "older versions" not in drawn(scene(status=seen, synchronizers=both))
 
 
 def test_a_learner_that_is_drained_is_shown_so_once() -> None:
@@ -132,7 +132,7 @@ def test_a_learner_that_is_drained_is_shown_so_once() -> None:
     assert row.split()[1:3] == ["drained", "7"]
 
 
-def test_who_is_not_in_the_last_snapshot_is_named_with_the_reason() -> None:
+def test_learners_missing_from_the_snapshot_are_named_with_the_reason() -> None:
     seen = status()
     assert "snapshot" not in drawn(scene(status=seen))
     seen.snapshot.last = "1.200"
@@ -178,7 +178,7 @@ def test_a_narrow_terminal_drops_columns_and_cuts_no_value(width: int) -> None:
         assert "disconnected, restarting" in narrow[3]
 
 
-def test_who_has_left_is_behind_nothing() -> None:
+def test_learner_that_left_is_not_shown_as_behind() -> None:
     seen = status()
     for state, shown in (("drained", "-"), ("left", "-"), ("gone", "24")):
         seen.learners[1].state, seen.learners[1].versions_behind = state, 24
@@ -194,7 +194,7 @@ def test_who_has_left_is_behind_nothing() -> None:
         ("pulling", ["a"], ["b", "c", "d"], "1 of 4"), ("merging", ["a", "b"], [], "2 of 2"),
     ],
 )  # fmt: skip
-def test_a_round_wants_its_quorum_before_anybody_is_asked(
+def test_round_shows_the_quorum_as_its_target_before_any_pull(
     state: str, accepted: list[str], pending: list[str], shown: str
 ) -> None:
     seen = status()
@@ -211,17 +211,17 @@ def test_learners_stand_in_the_order_of_their_numbers_also_before_they_have_join
     assert "waiting" in text[positions[2] :].splitlines()[0]
 
 
-def test_a_synchronizer_that_is_away_is_shown_and_is_no_error() -> None:
+def test_unreachable_synchronizer_is_shown_without_an_error() -> None:
     away = scene(away_s=75.0)
-    assert "synchronizer away for 1:15, learners train on" in drawn(away)
-    assert "synchronizer away 1:15" in plain_line(away)
+    assert "synchronizer unreachable for 1:15, learners keep training" in drawn(away)
+    assert "synchronizer unreachable for 1:15" in plain_line(away)
 
 
 @pytest.mark.parametrize("phase", ["finishing", "draining", "ended"])
-def test_a_synchronizer_that_is_to_end_is_not_missed(phase: str) -> None:
+def test_stopping_synchronizer_is_not_shown_as_unreachable(phase: str) -> None:
     ending = scene(phase=phase, away_s=2.0)
     assert "away" not in drawn(ending)
-    assert "train on" not in drawn(ending)
+    assert "keep training" not in drawn(ending)
     assert "away" not in plain_line(ending)
 
 
@@ -310,7 +310,7 @@ def test_lines_where_the_console_is_no_terminal() -> None:
     screen = open_screen(Console(file=io.StringIO()), lines.append)
     assert isinstance(screen, LineScreen)
     with screen:
-        screen.say("hello")
+        screen.show("hello")
         screen.tick(scene)
         screen.tick(scene)
     assert len(lines) == 2, "within one interval the second tick is silent"
@@ -322,8 +322,8 @@ def test_a_reader_that_went_away_stops_nothing() -> None:
         raise BrokenPipeError
 
     screen = LineScreen(write)
-    screen.say("one")
-    screen.say("two")
+    screen.show("one")
+    screen.show("two")
 
 
 def test_a_table_where_the_console_is_a_terminal() -> None:
@@ -333,7 +333,7 @@ def test_a_table_where_the_console_is_a_terminal() -> None:
     assert isinstance(screen, TableScreen)
     with screen:
         screen.tick(scene)
-        screen.say("learner-0 died [again]")
+        screen.show("learner-0 died [again]")
     assert "learner-2" in out.getvalue()
     assert "learner-0 died [again]" in out.getvalue()
 
@@ -348,7 +348,7 @@ def test_sizes_and_durations() -> None:
 def test_a_message_as_plain_values() -> None:
     """Numbers stay numbers (JSON of protobuf makes texts of 64-bit ones).
 
-    None is what is unset, and what JSON has no word for.
+    Unset fields and values that JSON cannot represent become None.
     """
     seen = status()
     seen.uptime_seconds = float("nan")
