@@ -1,4 +1,7 @@
-"""``diloco-synchronizer``: the entry point of a synchronizer process."""
+"""``diloco-synchronizer``: the entry point of a synchronizer process.
+
+The commands import the server only when they run, so that ``--help`` does not wait for torch.
+"""
 
 from __future__ import annotations
 
@@ -13,15 +16,12 @@ from typing import Any, Final, TypeVar
 import click
 
 from decoupled_diloco import fault_points
+from decoupled_diloco.config.help import GroupedCommand
 from decoupled_diloco.config.loading import cli_errors, click_options, load_settings
 from decoupled_diloco.errors import EXIT_OK, Reason, UsageError
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.telemetry.logs import configure_logging
-from synchronizer_server.node.restore import LATEST, go_back
-from synchronizer_server.server import Server, serve_owner
 from synchronizer_server.settings import ServerSettings
-from synchronizer_server.store.disk import DiskStore
-from synchronizer_server.store.stored_settings import stored_settings
 
 T = TypeVar("T")
 
@@ -33,6 +33,42 @@ _NOT_OF_OWNERS: Final = (
     "drain_s",
 )  # fmt: skip
 
+_SERVE_GROUPS: Final = {
+    "Main options": (
+        "config_file", "address", "store", "run_id", "num_learners", "quorum", "total_global_steps",
+        "http_address",
+    ),
+    "Rounds": (
+        "num_fragments", "sync_interval", "overlap", "strategy", "grace", "grace_gamma",
+        "grace_min", "startup_wait_s", "smoothing",
+    ),
+    "Merging and outer optimizer": (
+        "merge", "granularity", "outer_optimizer", "outer_learning_rate", "outer_momentum",
+        "max_outer_gradient_norm", "norm_bound_factor", "quarantine_after", "threads",
+    ),
+    "Compression": ("codec_up", "codec_down", "error_feedback", "retained_updates"),
+    "Trainer and data": ("trainer_json_file", "data_mode", "data_length", "data_lease_length"),
+    "Durability and snapshots": (
+        "durability", "snapshots", "snapshot_every", "keep_snapshots", "snapshot_timeout_s",
+    ),
+    "Standbys and Redis": (
+        "peers", "advertise", "key_file", "replication", "lease_timeout_s", "redis",
+        "redis_password_file", "redis_ca", "redis_cert", "redis_key",
+    ),
+    "Security": (
+        "tls_cert", "tls_key", "tls_ca", "token_file", "known_tokens", "denied_file", "insecure",
+        "http_insecure",
+    ),
+    "Timeouts and limits": (
+        "heartbeat_interval_s", "heartbeat_timeout_s", "push_floor_s", "push_timeout_s",
+        "stream_timeout_s", "drain_s", "max_staged_mb", "max_peer_mb", "max_peer_streams",
+        "peer_message_rate",
+    ),
+    "Logs and monitoring": (
+        "log_format", "journal", "tape", "tape_dir", "tape_max_mb", "health_address",
+    ),
+}  # fmt: skip
+
 _config_option = click.option(
     "--config", "config_file", type=click.Path(path_type=Path), help="TOML file with settings."
 )
@@ -43,21 +79,24 @@ def cli() -> None:
     """The synchronizer of Decoupled DiLoCo."""
 
 
-@cli.command()
+@cli.command(cls=GroupedCommand, groups=_SERVE_GROUPS)
 @_config_option
 @click.option(
     "--trainer-json-file",
     type=click.Path(path_type=Path),
-    help="File with the settings of the shipped trainer, served to all learners.",
+    help="File with the settings of the built-in trainer. They are sent to all learners.",
 )
 @click_options(ServerSettings)
 @click_options(RunSettings, exclude=("trainer_json",))
 def serve(config_file: Path | None, trainer_json_file: Path | None, **flags: object) -> int:
     """Serves one run until SIGTERM.
 
-    A store that holds a run supplies its settings of data, layout and outer optimizer where they
-    are not given.
+    If the store already holds a run, the settings for data, layout and outer optimizer default to
+    those of that run.
     """
+    from synchronizer_server.server import Server
+    from synchronizer_server.store.stored_settings import stored_settings
+
     if trainer_json_file is not None:
         try:
             flags["trainer_json"] = trainer_json_file.read_text(encoding="utf-8")
@@ -72,32 +111,39 @@ def serve(config_file: Path | None, trainer_json_file: Path | None, **flags: obj
         log_format="json" if settings.log_format == "json" else "text", process="synchronizer"
     )
     _tune_collector(run.num_learners)
+
+    async def run_server() -> int:
+        return await Server(run, settings).serve()
+
     with asyncio.Runner(loop_factory=_loop_factory()) as runner:
-        return runner.run(_serve(run, settings))
+        return runner.run(run_server())
 
 
 @cli.command()
 @_config_option
-@click.option("--peers", help="addresses of leader and standby, separated by commas; needed")
+@click.option("--peers", help="comma-separated addresses of the leader and standbys; required")
 @click.option(
     "--key-file",
     type=click.Path(path_type=Path),
-    help="file with the secret that they were given as --key-file; needed",
+    help="the same secret file as the synchronizers' --key-file; required",
 )
-@click.option("--advertise", help="host:port at which learners reach it [default: the address]")
+@click.option("--advertise", help="host:port that learners connect to [default: the address]")
 @click_options(ServerSettings, exclude=("peers", "key_file", "advertise", *_NOT_OF_OWNERS))
 def own(config_file: Path | None, **flags: object) -> int:
-    """Takes a share of the fragments off the leader among --peers, until SIGTERM.
+    """Serves a share of the fragments for the leader, until SIGTERM.
 
-    It keeps nothing on disk, and may come and go at any time. Learners and `diloco status` are
-    given the leader's address, not this one. See docs/scale-out.md.
+    The process is a fragment owner: it finds the leader among --peers, stores nothing on disk, and
+    can be started or stopped at any time. Give learners and `diloco status` the leader's address,
+    not the owner's. See docs/scale-out.md.
     """
+    from synchronizer_server.server import serve_owner
+
     settings = _load(ServerSettings, "synchronizer", flags, config_file)
     if settings.address in settings.peer_addresses:
         raise UsageError(
             Reason.CONFIG_CONFLICT,
-            f"this owner would listen on {settings.address}, which --peers gives to a "
-            "synchronizer; give it an --address of its own (port 0 takes any)",
+            f"this owner would listen on {settings.address}, which --peers lists as a "
+            "synchronizer; give it an --address of its own (port 0 picks a free port)",
         )
     configure_logging(
         log_format="json" if settings.log_format == "json" else "text", process="owner"
@@ -108,14 +154,19 @@ def own(config_file: Path | None, **flags: object) -> int:
 
 
 @cli.command()
-@click.option("--store", type=click.Path(path_type=Path), required=True, help="The store.")
-@click.option("--run-id", required=True, help="The run that it holds.")
+@click.option("--store", type=click.Path(path_type=Path), required=True, help="Store directory.")
+@click.option("--run-id", required=True, help="ID of the run in the store.")
 @click.option(
-    "--snapshots", type=click.Path(path_type=Path), help="The snapshots [default: in the store]."
+    "--snapshots",
+    type=click.Path(path_type=Path),
+    help="Snapshot directory [default: in the store].",
 )
-@click.option("--snapshot", default=LATEST, show_default=True, help="TERM.STEP, STEP or latest.")
+@click.option("--snapshot", default="latest", show_default=True, help="TERM.STEP, STEP or latest.")
 def restore(store: Path, run_id: str, snapshots: Path | None, snapshot: str) -> int:
-    """Goes back to a snapshot: the next start of a synchronizer goes on from it."""
+    """Restores a snapshot. The synchronizer resumes from it at its next start."""
+    from synchronizer_server.node.restore import go_back
+    from synchronizer_server.store.disk import DiskStore
+
     with contextlib.closing(DiskStore(store, run_id, snapshots=snapshots)) as disk:
         click.echo(go_back(disk, snapshot).describe())
     return EXIT_OK
@@ -140,22 +191,19 @@ def _load(
     ).value
 
 
-async def _serve(run: RunSettings, settings: ServerSettings) -> int:
-    return await Server(run, settings).serve()
-
-
 def _tune_collector(num_learners: int) -> None:
-    """Makes full collections, which hold the event loop up, short and rare.
+    """Makes full garbage collections, which block the event loop, short and rare.
 
-    They need not walk through torch's modules. And the pushes of a round are alive all at once: in
-    a large fleet they would pass for old objects, and cause full collections in every round.
+    Call this after importing torch: freezing keeps its modules out of every later collection. The
+    threshold grows with the fleet because all pushes of a round are alive at once. They would
+    otherwise reach the oldest generation and trigger a full collection in every round.
     """
     gc.freeze()
     gc.set_threshold(max(gc.get_threshold()[0], 50 * min(num_learners, 2000)))
 
 
 def _loop_factory() -> Callable[[], asyncio.AbstractEventLoop] | None:
-    """Uvloop where it is installed; asyncio's own loop otherwise."""
+    """Returns uvloop's factory if it is installed, or None for asyncio's default loop."""
     try:
         import uvloop
     except ImportError:
