@@ -1,1 +1,1 @@
-"""The synchronizer: merges outer gradients of learners, one fragment at a time."""
+"""The synchronizer: merges the learners' outer gradients, one fragment at a time."""

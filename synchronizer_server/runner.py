@@ -1,4 +1,4 @@
-"""Where tensor work and storage run: off the event loop, one job at a time, in order."""
+"""Runs tensor work and storage off the event loop, one job at a time, in order."""
 
 from __future__ import annotations
 
@@ -17,11 +17,11 @@ class Runner(Protocol):
         """Queues a job; the future belongs to the running loop."""
 
     def close(self) -> None:
-        """Waits for the job under way and takes no more."""
+        """Waits for submitted jobs and accepts no new ones."""
 
 
 class ThreadRunner:
-    """One thread of its own, so that reports and streams are never behind a merge.
+    """Runs jobs in a dedicated thread, so that reports and streams never wait for a merge.
 
     Args:
         name: name of the thread.
@@ -35,15 +35,15 @@ class ThreadRunner:
         return asyncio.get_running_loop().run_in_executor(self._pool, job)
 
     def close(self) -> None:
-        """Waits for the job under way and takes no more."""
+        """Waits for submitted jobs and accepts no new ones."""
         self._pool.shutdown(wait=True)
 
 
 class InlineRunner:
-    """Runs every job at once, in the caller: scripted fleets are deterministic with it."""
+    """Runs every job immediately in the caller, which makes scripted fleets deterministic."""
 
     def submit(self, job: Callable[[], T]) -> asyncio.Future[T]:
-        """Runs the job; the future is done."""
+        """Runs the job and returns a completed future."""
         future: asyncio.Future[T] = asyncio.get_running_loop().create_future()
         try:
             future.set_result(job())
@@ -52,4 +52,4 @@ class InlineRunner:
         return future
 
     def close(self) -> None:
-        """Has nothing to wait for."""
+        """Does nothing, because no job is ever pending."""

@@ -1,4 +1,7 @@
-"""A synchronizer process: wiring, health, signals; what it does is decided by its node."""
+"""Wires up a synchronizer process: store, Redis, ports, health checks and signals.
+
+`Node` decides whether the process leads or follows.
+"""
 
 from __future__ import annotations
 
@@ -88,7 +91,7 @@ class Server:
         """Serves until SIGTERM or SIGINT; returns the exit code.
 
         Raises:
-            DilocoError: why it cannot start or go on.
+            DilocoError: if the process cannot start or continue.
         """
         settings = self._settings
         security = self._security
@@ -101,7 +104,7 @@ class Server:
             )
         tune_allocator(one_heap=True)
         torch.set_num_threads(settings.threads)
-        membership, lease_store = self._keepers()
+        membership, lease_store = self._open_membership()
         store = DiskStore(
             settings.store,
             self._run.run_id,
@@ -116,7 +119,7 @@ class Server:
             clock=time.monotonic,
             journal_path=settings.journal,
             security=security,
-            on_event=None if settings.http_address is None else self._history.take,
+            on_event=None if settings.http_address is None else self._history.record,
             refusals=self._refusals,
             tape=_tape_options(settings),
             record_settings=lambda: record_settings(settings.store, self._run),
@@ -132,14 +135,14 @@ class Server:
             store.close()
             await membership.aclose()
 
-    def _keepers(self) -> tuple[Membership, LeaseStore | None]:
-        """Membership and lease; nobody else can lead where no peer is configured."""
+    def _open_membership(self) -> tuple[Membership, LeaseStore | None]:
+        """Returns the membership and the lease store, which is None without peers."""
         settings = self._settings
         if settings.redis is None:
             if settings.peers:
                 raise UsageError(
                     Reason.CONFIG_CONFLICT,
-                    "peers are given but no redis: who leads is decided there; give --redis",
+                    "peers are given but no redis: leader election needs Redis; give --redis",
                 )
             return MemoryMembership(), None
         timeout_s = min(2.0, self._run.lease_timeout_s / 2)
@@ -192,7 +195,7 @@ class Server:
         loop = asyncio.get_running_loop()
         for number in (signal.SIGTERM, signal.SIGINT):
             loop.add_signal_handler(number, self._stopping.set)
-        beside = [asyncio.ensure_future(x) for x in (self._ending(ports), delay.run())]
+        beside = [asyncio.ensure_future(x) for x in (self._fail_health_on_stop(ports), delay.run())]
         try:
             await node.run(self._stopping, serve)
         finally:
@@ -204,8 +207,8 @@ class Server:
                 await page.stop()
         return EXIT_OK if node.finished else EXIT_DRAINED
 
-    async def _ending(self, ports: Ports) -> None:
-        """Whoever asks for health hears of the end before the rounds in flight are finished."""
+    async def _fail_health_on_stop(self, ports: Ports) -> None:
+        """Fails health checks as soon as the process stops, before rounds in flight finish."""
         await self._stopping.wait()
         await ports.set_health(serving=False)
 
@@ -221,7 +224,7 @@ class Server:
             ReplicationService(lambda: board.replication, board.no_replication), server
         )
         owner_pb2_grpc.add_OwnerServiceServicer_to_server(OwnerService(node.engine, key), server)
-        logger.info("serves run %s on port %d", self._run.run_id, ports.port)
+        logger.info("serving run %s on port %d", self._run.run_id, ports.port)
         return ports
 
     def _page(self, source: Source, election: Election | None, port: int) -> StatusPage | None:
@@ -231,7 +234,7 @@ class Server:
         host = parse_address(settings.address).host
         sources = Sources(
             source=source,
-            metrics=Metrics(source).look,
+            metrics=Metrics(source).collect,
             history=self._history,
             address=settings.advertise or str(Address(host, port)),
             peers=settings.peer_addresses,
@@ -252,7 +255,7 @@ async def serve_owner(settings: ServerSettings) -> int:
     """Runs an owner until SIGTERM or SIGINT; returns the exit code.
 
     Raises:
-        DilocoError: why it cannot start or go on.
+        DilocoError: if the process cannot start or continue.
     """
     if not settings.peer_addresses or settings.key_file is None:
         raise UsageError(
@@ -272,15 +275,15 @@ async def serve_owner(settings: ServerSettings) -> int:
 
 
 def read_key(path: Path | None) -> bytes:
-    """The secret that signs claims of leadership.
+    """Reads the secret that signs leadership claims.
 
     Raises:
-        UsageError: CONFIG_CONFLICT where there is none, CONFIG_INVALID for one too short.
+        UsageError: CONFIG_CONFLICT without a path, CONFIG_INVALID for an unreadable or short key.
     """
     if path is None:
         raise UsageError(
             Reason.CONFIG_CONFLICT,
-            "peers are given but no key_file: claims of leadership must be signed; give every "
+            "peers are given but no key_file: leadership claims must be signed; give every "
             "synchronizer of the run the same file with a secret, such as `openssl rand -hex 32`",
         )
     try:
@@ -292,7 +295,7 @@ def read_key(path: Path | None) -> bytes:
     if len(key) < _MIN_KEY_BYTES:
         raise UsageError(
             Reason.CONFIG_INVALID,
-            f"key_file {path} holds {len(key)} bytes; give a secret of {_MIN_KEY_BYTES} at least",
+            f"key_file {path} holds {len(key)} bytes; give a secret of at least {_MIN_KEY_BYTES}",
         )
     return key
 

@@ -1,4 +1,4 @@
-"""Settings of one synchronizer process; what learners must agree on is in `RunSettings`."""
+"""Settings of one synchronizer process. Those shared with learners are in `RunSettings`."""
 
 from __future__ import annotations
 
@@ -15,92 +15,92 @@ from synchronizer_server.tape.levels import TAPE_HELP, TAPE_LEVELS
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ServerSettings(SecuritySettings):
-    """Where a synchronizer listens and keeps its things.
+    """Addresses, storage paths and limits of one synchronizer process.
 
     Raises:
         UsageError: CONFIG_INVALID, naming the setting.
     """
 
-    address: str = setting("127.0.0.1:50051", "host:port to listen on; port 0 takes any")
-    store: Path = setting(Path("store"), "directory of the durable store; one run, one writer")
+    address: str = setting("127.0.0.1:50051", "host:port to listen on; port 0 picks a free port")
+    store: Path = setting(Path("store"), "store directory; it holds one run and has one writer")
     snapshots: Path | None = setting(
         None,
         "directory of the fleet's snapshots, shared by all synchronizers of a run "
-        "[default: within the store]",
+        "[default: in the store]",
     )
     durability: str = setting(
         "disk",
-        "disk: fsync before publish; standby: acknowledged by a standby, else as disk; async: a "
-        "power cut may lose rounds",
+        "when a round is published. disk: after fsync; standby: after a standby acknowledges it, "
+        "or else after fsync; async: without fsync, so a power cut may lose rounds",
     )
     redis: str | None = setting(
         None,
-        "redis://[user:password@]host:port of membership and lease, rediss:// for TLS; needed with "
-        "peers; without it, in memory",
+        "Redis for membership and the leader lease: redis://[user:password@]host:port, or "
+        "rediss:// for TLS; required with peers [default: membership is kept in memory]",
         secret=True,
     )
     redis_password_file: Path | None = setting(
         None,
-        "file with the password of the user in redis, as in rediss://user@host:port; read again "
-        "when it changes",
+        "file with the password of the Redis user, as in rediss://user@host:port; reloaded when "
+        "it changes",
     )
     redis_ca: Path | None = setting(
-        None, "authorities trusted for rediss:// [default: those of the system]"
+        None, "CA certificates trusted for rediss:// [default: the system's]"
     )
-    redis_cert: Path | None = setting(None, "certificate shown to a Redis that asks for one")
+    redis_cert: Path | None = setting(None, "client certificate, if Redis requires one")
     redis_key: Path | None = setting(None, "private key of redis_cert")
-    peers: str = setting("", "addresses of the other synchronizers of the run, separated by commas")
+    peers: str = setting("", "comma-separated addresses of the run's other synchronizers")
     advertise: str = setting(
-        "", "host:port at which others reach this synchronizer [default: the address]"
+        "", "host:port that learners and peers connect to [default: the address]"
     )
     key_file: Path | None = setting(
-        None, "file with the secret that signs claims of leadership; the same for all synchronizers"
+        None, "file with the secret that signs leadership claims; the same for all synchronizers"
     )
-    journal: Path | None = setting(None, "file of events as JSON lines; none without it")
+    journal: Path | None = setting(None, "file to write events to as JSON lines [default: none]")
     tape: str = setting("on", TAPE_HELP)
-    tape_dir: Path | None = setting(None, "directory of the tape [default: within the store]")
+    tape_dir: Path | None = setting(None, "directory of the tape [default: in the store]")
     tape_max_mb: int = setting(
         256,
-        "MiB of tape that are kept, and never more than a twentieth of its volume; beyond that "
-        "the middle of the run goes",
+        "maximum size of the tape in MiB, capped at a twentieth of its volume; beyond that, the "
+        "middle of the run is dropped",
     )
     health_address: str | None = setting(
-        None, "host:port of a plaintext port for health checks alone"
+        None, "host:port of an extra plaintext port that serves only health checks"
     )
     http_address: str | None = setting(
-        None, "host:port of the status page, plain HTTP that only shows; none without it"
+        None, "host:port of the read-only status page and metrics, in plain HTTP [default: none]"
     )
     http_insecure: bool = setting(
-        False, "allow the status page beyond loopback where everything else has TLS"
+        False, "allow the plain HTTP status page beyond loopback while gRPC still requires TLS"
     )
     known_tokens: Path | None = setting(
         None,
-        "table of the bearer tokens that are taken; with it clients show tokens, and none is asked "
-        "for a certificate",
+        "file of accepted bearer tokens; if set, clients authenticate with a token instead of a "
+        "certificate",
     )
-    drain_s: float = setting(10.0, "how long rounds in flight may take after SIGTERM")
-    max_staged_mb: int = setting(2048, "MiB of pushes under way; more are told to come later")
+    drain_s: float = setting(10.0, "seconds that rounds in flight get to finish after SIGTERM")
+    max_staged_mb: int = setting(2048, "maximum MiB of pushes in flight; further pushes must retry")
     max_peer_mb: int = setting(
         512,
-        "MiB of pushes under way of one learner, and of updates on their way to it; one that is "
-        "larger goes alone",
+        "maximum MiB of pushes in flight from one learner, and of updates in flight to it; a "
+        "single larger transfer is allowed on its own",
     )
     max_peer_streams: int = setting(
         64,
-        "calls and streams of one peer, by its certificate or token, that are open at once; never "
-        "fewer than its pushes may take, 4 x overlap + 32",
+        "maximum open calls and streams per peer, identified by certificate or token; raised to "
+        "at least 4 x overlap + 32, which its pushes may need",
     )
     peer_message_rate: float = setting(
         1000.0,
-        "messages of one peer that are read per second, chunks aside, after a burst of ten "
-        "times as many; most calls count as 20",
+        "maximum messages read per second from one peer, excluding tensor chunks; bursts of ten "
+        "times as many are allowed, and most calls count as 20 messages",
     )
     stream_timeout_s: float = setting(
-        120.0, "how long a peer may leave a message of 1 MiB unread before its stream is ended"
+        120.0, "seconds that a peer may leave a 1 MiB message unread before its stream is closed"
     )
     denied_file: Path | None = setting(
         None,
-        "file of peers that are refused whatever they show, one role/name per line; read again "
+        "file of peers to refuse even with valid credentials, one role/name per line; reloaded "
         "when it changes",
     )
     threads: int = setting(1, "torch threads for merging")
@@ -112,7 +112,7 @@ class ServerSettings(SecuritySettings):
         return tuple(x.strip() for x in self.peers.split(",") if x.strip())
 
     def peer_bounds(self, overlap: int) -> PeerBounds:
-        """What one peer may do in a run that has so many rounds in flight."""
+        """Returns the per-peer limits for a run with ``overlap`` rounds in flight."""
         return PeerBounds(
             max_peer_streams=max(self.max_peer_streams, 4 * overlap + 32),
             peer_message_rate=self.peer_message_rate,
@@ -151,19 +151,19 @@ class ServerSettings(SecuritySettings):
         if self.known_tokens is not None and self.tls_cert is None:
             raise UsageError(
                 Reason.CONFIG_CONFLICT,
-                "known_tokens is given without tls_cert: tokens are taken over TLS only",
+                "known_tokens is given without tls_cert: tokens are accepted only over TLS",
             )
         if self.known_tokens is not None and self.peers and self.token_file is None:
             raise UsageError(
                 Reason.CONFIG_CONFLICT,
-                "known_tokens and peers are given without token_file: synchronizers show tokens to "
-                "each other, too",
+                "known_tokens and peers are given without token_file: each synchronizer needs a "
+                "token to connect to its peers",
             )
         if self.denied_file is not None and self.tls_cert is None:
             raise UsageError(
                 Reason.CONFIG_CONFLICT,
-                "denied_file is given without tls_cert: in plaintext nobody is known by a name, so "
-                "that nobody would be refused",
+                "denied_file is given without tls_cert: plaintext connections carry no peer name, "
+                "so no peer would be refused",
             )
         if (self.redis_cert is None) != (self.redis_key is None):
             raise UsageError(

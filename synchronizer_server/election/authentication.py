@@ -1,7 +1,7 @@
-"""Proofs between synchronizers that the other side holds the run's key, fresh for every exchange.
+"""HMAC challenges by which synchronizers prove to each other that they hold the run's key.
 
-A signed claim of leadership is known to every learner and can be repeated by anybody; what is
-signed here holds for one stream, or one question, alone.
+Every learner knows the signed leadership claim and could replay it. The signatures here cover a
+fresh nonce, so each is valid for only one stream or one status request.
 """
 
 from __future__ import annotations
@@ -21,13 +21,13 @@ _STATUS: Final = b"decoupled-diloco synchronizer status v1"
 
 
 def new_nonce() -> bytes:
-    """Random bytes that nobody has signed anything over."""
+    """Returns fresh random bytes for one challenge."""
     return secrets.token_bytes(NONCE_BYTES)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Handshake:
-    """What both sides of a replication stream sign, each with a purpose of its own.
+    """The values that both sides of a replication stream sign, each under its own label.
 
     Attributes:
         claim: the leader's claim.
@@ -42,19 +42,19 @@ class Handshake:
     standby_nonce: bytes
 
     def standby_signature(self, key: bytes) -> bytes:
-        """What the standby sends in its hello."""
+        """Returns the signature for the standby's hello."""
         return sign(key, _STANDBY, *self._fields())
 
     def leader_signature(self, key: bytes) -> bytes:
-        """What the leader sends with the run."""
+        """Returns the signature that the leader sends with the run's description."""
         return sign(key, _LEADER, *self._fields())
 
     def proves_standby(self, proof: bytes, key: bytes) -> bool:
-        """Whether a standby with our key made it for this stream."""
+        """Returns whether a standby with this key signed ``proof`` for this stream."""
         return self._is_fresh() and is_signature(proof, key, _STANDBY, *self._fields())
 
     def proves_leader(self, proof: bytes, key: bytes) -> bool:
-        """Whether a leader with our key made it for this stream."""
+        """Returns whether a leader with this key signed ``proof`` for this stream."""
         return self._is_fresh() and is_signature(proof, key, _LEADER, *self._fields())
 
     def _is_fresh(self) -> bool:
@@ -69,7 +69,7 @@ class Handshake:
 def signed_status(
     status: admin_pb2.GetStatusResponse, key: bytes, nonce: bytes
 ) -> admin_pb2.GetStatusResponse:
-    """What a peer that asks is told: where we stand, signed, and no list of learners."""
+    """Returns the signed status for a peer: claim, role and position, without learners."""
     return admin_pb2.GetStatusResponse(
         run_id=status.run_id,
         claim=status.claim,
@@ -83,7 +83,7 @@ def signed_status(
 def proves_status(
     status: admin_pb2.GetStatusResponse, key: bytes, *, run_id: str, nonce: bytes
 ) -> bool:
-    """Whether a synchronizer of the run with our key said so, in answer to this nonce."""
+    """Returns whether a synchronizer of the run signed this status for this nonce."""
     fields = _status_fields(status, nonce)
     return status.run_id == run_id and is_signature(status.proof, key, _STATUS, *fields)
 

@@ -1,4 +1,4 @@
-"""Drives the lease: asks the keeper, checks signatures, and says when this process leads."""
+"""Runs the election core: calls the lease store, verifies claims, and tracks the role."""
 
 from __future__ import annotations
 
@@ -19,8 +19,8 @@ from synchronizer_server.membership.lease_base import LeaseStore, LeaseView
 
 logger = logging.getLogger(__name__)
 
-STOPPING: Final = "the process stops"
-"""The one reason for stepping down that is no fault."""
+STOPPING: Final = "the process is stopping"
+"""The only reason for stepping down that is not a fault."""
 
 _REACHABLE: Final = "reachable"
 
@@ -29,16 +29,16 @@ AskPeers = Callable[[], Awaitable[Collection[lease.Peer]]]
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Bidder:
-    """How this process bids.
+    """The identity and parameters with which this process stands for election.
 
     Attributes:
         run_id: the run.
         leader_id: random id of this process.
         store_id: stable id of its store.
-        address: where others reach it.
-        key: signs claims; whoever has no key believes nobody.
-        timeout_s: time-out of the lease.
-        num_peers: other synchronizers that are configured.
+        address: the address that it advertises.
+        key: signs its claims and verifies those of others.
+        timeout_s: duration of the leader lease.
+        num_peers: number of other synchronizers that are configured.
     """
 
     run_id: str
@@ -50,30 +50,31 @@ class Bidder:
     num_peers: int
 
     def claim(self, term: int, *, of_nobody: bool = False) -> Claim:
-        """Our signed claim for a term; or that it has begun, and by whom is not known."""
+        """Returns a signed claim for a term. An anonymous one only states that it has begun."""
         leader_id = "" if of_nobody else self.leader_id
         return Claim(run_id=self.run_id, term=term, leader_id=leader_id).signed_with(self.key)
 
 
 class Leadership:
-    """One process's part in the election.
+    """One process's side of the leader election.
 
     Args:
-        bidder: who bids.
-        keeper: keeps the lease.
-        ask_peers: asks the other synchronizers where they stand.
+        bidder: this process's identity.
+        lease_store: holds the leader lease.
+        ask_peers: queries the other synchronizers for their role and position.
         clock: monotonic seconds.
-        word_term: term of an operator's word that was kept; 0 for none.
-        persist_promotion: keeps one, so that the next process on our store leads by it.
+        forced_term: the persisted term of a forced promotion; 0 for none.
+        persist_promotion: persists such a term, so that a restart on this store resumes it.
         rng: draws the term of a forced promotion; the system's generator by default.
 
     Attributes:
-        in_sync: stores that a keeper that was emptied is told about; set by who replicates,
-            for one term.
-        revision: number of the newest word about them in this term; set likewise.
-        before_acquire: called before every bid; afterwards nothing may be acknowledged to a leader.
-        on_lease: called with every answer while leading; None where the keeper gave none.
-        num_bad_claims: claims that were not signed by a holder of the key.
+        in_sync: returns the in-sync stores, which a renewal writes to an emptied lease store.
+            Replication sets it for one term.
+        revision: returns the revision of that set in this term. Replication sets it too.
+        before_acquire: awaited before each attempt to acquire the lease. Nothing may be
+            acknowledged to a leader afterwards.
+        on_lease: called with every answer of the lease store while leading, or None for no answer.
+        num_bad_claims: number of claims that were not signed with the run's key.
     """
 
     def __init__(
@@ -101,8 +102,8 @@ class Leadership:
             forced_term=forced_term,
         )
         self._persist_promotion = persist_promotion or _nothing
-        self._words = asyncio.Lock()
-        self._word_failure: DilocoError | None = None
+        self._promotion_lock = asyncio.Lock()
+        self._promotion_failure: DilocoError | None = None
         self.in_sync: Callable[[], Collection[str]]
         self.revision: Callable[[], int]
         self.on_lease: Callable[[LeaseView | None], None]
@@ -113,7 +114,7 @@ class Leadership:
         self._addresses: dict[str, str] = {}
         self._changed = asyncio.Event()
         self._tasks: set[asyncio.Task[None]] = set()
-        self._says = ChangeLogger(logger)
+        self._changes = ChangeLogger(logger)
 
     # -- for the role loop -----------------------------------------------------------------------
 
@@ -138,98 +139,98 @@ class Leadership:
             await self._changed.wait()
 
     def lease_seconds(self) -> float:
-        """How long the lease is ours still, seconds."""
+        """Returns the seconds for which this process still holds the lease."""
         return max(self.core.held_until - self._clock(), 0.0) if self.holds() else 0.0
 
     @property
     def lease_store_answers(self) -> bool:
-        """False while the keeper of the lease does not answer."""
-        return self._says.reason("keeper") in {None, _REACHABLE}
+        """False while the lease store does not answer."""
+        return self._changes.reason("Redis") in {None, _REACHABLE}
 
     def cannot_begin(self, reason: str) -> None:
-        """The term that was won could not be begun; what follows is `give_up`."""
+        """Records that the elected term could not begin. Call `give_up` next."""
         self.core.stand_back(reason, self._clock())
 
     def waits(self, why: str) -> None:
-        """Says why the term that was won is not served yet."""
+        """Records and logs why the elected term is not served yet."""
         self.core.why_waiting = why
-        self._says.log("leadership", why, level=logging.WARNING)
+        self._changes.log("leadership", why, level=logging.WARNING)
 
     async def changed(self) -> None:
-        """Waits until anything about leadership was heard or decided."""
+        """Waits for the next answer or decision in the election."""
         await self._changed.wait()
 
     def holds(self) -> bool:
-        """Whether the lease is ours for sure."""
+        """Returns whether this process certainly holds the lease."""
         return self.core.holds(self._clock())
 
     def may_publish(self) -> bool:
-        """Whether nobody else can lead: by the lease, or on an operator's word."""
+        """Returns whether this process may publish, by the lease or by forced promotion."""
         return self.core.may_publish(self._clock())
 
     def claim(self) -> Claim:
-        """Our claim, while we lead."""
+        """Returns this process's claim. Valid only while it leads."""
         return self._bidder.claim(self.core.term)
 
     def known_claim(self) -> Claim | None:
-        """The claim of who leads as far as we know; None for nobody."""
+        """Returns the current leader's claim, or None if no leader is known."""
         return self.claim() if self.core.may_announce else self.highest_claim
 
-    def begun(self) -> None:
-        """The term that is led has begun in our store, and is served from now on."""
+    def on_term_begun(self) -> None:
+        """Records that the term has begun in the store and is now served."""
         self.core.on_promoted_term_begun()
         if self.core.may_announce:
             self.heard(self.claim())
 
     async def why_not_promoted(self, *, has_cut: bool) -> tuple[Reason, str] | None:
-        """Asks keeper and peers now; see `word.why_not`."""
-        peers, seen = await asyncio.gather(self._ask_peers(), self._look())
+        """Queries the lease store and peers, and returns any reason to refuse a promotion."""
+        peers, seen = await asyncio.gather(self._ask_peers(), self._read_lease())
         return why_not(self.core, seen, peers, self._clock(), has_cut=has_cut)
 
-    async def _look(self) -> Seen | None:
+    async def _read_lease(self) -> Seen | None:
         try:
             return self._seen(await self._lease_store.read(), self._clock())
         except DilocoError:
             return None
 
     async def promote(self) -> None:
-        """Leads on an operator's word; who leads without the lease has ended its term first.
+        """Starts a forced term. If this process leads without the lease, call `give_up` first.
 
         Raises:
-            DilocoError: NOT_LEADING where a later term was heard of meanwhile; why the word cannot
-                be kept.
+            DilocoError: NOT_LEADING if a later term was seen meanwhile, or the error that prevented
+                persisting the promotion.
         """
-        self._word_failure = None
+        self._promotion_failure = None
         self._do(self.core.force_promotion(self._rng.randrange(SPREAD)))
         while self.core.word.wanted:
             await self._changed.wait()
-        if self._word_failure is not None:
-            raise self._word_failure
+        if self._promotion_failure is not None:
+            raise self._promotion_failure
         if not self.core.by_word:
             term = 0 if self.highest_claim is None else self.highest_claim.term
             raise DilocoError(
                 Reason.NOT_LEADING,
-                f"term {term} was heard of meanwhile: look who leads there, see `diloco status`",
+                f"term {term} has begun meanwhile; check its leader with `diloco status`",
                 term=term,
             )
 
     def withdraw_promotion(self) -> None:
-        """A word that cannot be kept to is void."""
+        """Cancels a forced promotion whose term could not begin."""
         self._do(self.core.word.void())
 
     def claim_of_begun(self, term: int) -> Claim | None:
-        """The highest claim heard; where our store knows a later term, that it has begun.
+        """Returns the highest claim seen, or an anonymous one if the store's ``term`` is later.
 
-        Whoever leads an earlier term must hear that a later one has begun, or it leads on for ever
-        where the keeper was emptied: our store follows no earlier term, nor does a learner.
+        Neither this store nor a learner follows an earlier term. The leader of such a term must
+        learn that a later one has begun, or it would lead forever after the lease store is emptied.
         """
-        heard = self.highest_claim
-        if term > (0 if heard is None else heard.term):
+        highest = self.highest_claim
+        if term > (0 if highest is None else highest.term):
             return self._bidder.claim(term, of_nobody=True)
-        return heard
+        return highest
 
     async def give_up(self, reason: str, *, forget: bool = False) -> None:
-        """Steps down and gives the lease back, so that a standby need not wait."""
+        """Steps down and releases the lease, so that a standby need not wait for it to expire."""
         if self.core.role is not Role.LEADING:
             return
         claim = self.claim()
@@ -240,22 +241,24 @@ class Leadership:
         try:
             await self._lease_store.release(claim, forget=forget)
         except DilocoError as error:
-            logger.warning("the lease runs out by itself: %s", error.message)
+            logger.warning(
+                "cannot release the leader lease, which will expire instead: %s", error.message
+            )
             return
         if forget:
             self.core.forgotten()
 
     def heard(self, claim: Claim, address: str = "") -> bool:
-        """Takes a claim from outside; returns whether it is signed and of this run.
+        """Handles a received claim, and returns whether it is signed and belongs to this run.
 
-        An unsigned one is counted and never obeyed.
+        Any other claim is counted and ignored.
         """
         if not claim.term:
             return True
         if claim.run_id != self._bidder.run_id or not claim.is_signed_with(self._bidder.key):
             self.num_bad_claims += 1
-            self._says.log(
-                "claim", "BAD_CLAIM", f"{self.num_bad_claims} claims of leadership are not signed"
+            self._changes.log(
+                "claim", "BAD_CLAIM", f"{self.num_bad_claims} leadership claims are not signed"
             )
             return False
         if claim.supersedes(self.highest_claim):
@@ -266,7 +269,7 @@ class Leadership:
         return True
 
     def leader_address(self) -> str:
-        """Where the leader is reached; empty where nobody is known."""
+        """Returns the leader's address; empty if it is unknown."""
         leader = self.core.leader
         return "" if leader is None else leader.address or self._addresses.get(leader.leader_id, "")
 
@@ -290,23 +293,23 @@ class Leadership:
                 case lease.Forget():
                     self._spawn(self._release(self._bidder.claim(effect.term), forget=True))
                 case lease.PersistPromotion():
-                    self._spawn(self._keep(effect.term))
+                    self._spawn(self._persist_forced_term(effect.term))
                 case lease.Lead():
-                    word = " on an operator's word that the hub is lost" * self.core.by_word
-                    logger.info("leads in term %d%s", effect.term, word)
+                    how = " by forced promotion" if self.core.by_word else ""
+                    logger.info("leading in term %d%s", effect.term, how)
                     if self.core.may_announce:
                         self.heard(self.claim())
                     self._wake()
                 case lease.StepDown():
                     level = logging.INFO if effect.reason == STOPPING else logging.WARNING
-                    logger.log(level, "leads no longer: %s", effect.reason)
+                    logger.log(level, "no longer leading: %s", effect.reason)
                     self._forget_standbys()
                     self._wake()
         if self.core.role is Role.FOLLOWING:
-            self._says.log("leadership", self.core.why_waiting)
+            self._changes.log("leadership", self.core.why_waiting)
 
     def _forget_standbys(self) -> None:
-        """What was in sync in one term is not told to the keeper in the next."""
+        """Resets the replication hooks, so that one term's in-sync set never enters the next."""
         self.in_sync = lambda: ()
         self.revision = lambda: 0
         self.on_lease = lambda _: None
@@ -320,20 +323,22 @@ class Leadership:
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
 
-    async def _keep(self, term: int) -> None:
-        """One after the other: what is kept last is what was decided last."""
-        async with self._words:
+    async def _persist_forced_term(self, term: int) -> None:
+        """Persists a forced term (0 clears it). The lock keeps writes in decision order."""
+        async with self._promotion_lock:
             try:
                 if term:
                     await self.before_acquire()
                 await self._persist_promotion(term)
             except DilocoError as error:
-                self._says.log("word", str(error.reason), error.message, level=logging.ERROR)
-                self._word_failure = error
+                self._changes.log(
+                    "promotion", str(error.reason), error.message, level=logging.ERROR
+                )
+                self._promotion_failure = error
                 self._do(self.core.on_promotion_not_persisted(error.message))
             else:
                 if not term and self.core.by_word:
-                    logger.info("the keeper of the lease confirms term %d", self.core.term)
+                    logger.info("Redis has confirmed the forced term %d", self.core.term)
                 self._do(self.core.on_promotion_persisted(term))
         self._wake()
 
@@ -361,13 +366,13 @@ class Leadership:
         try:
             view = await question
         except DilocoError as error:
-            self._says.log("keeper", str(error.reason), error.message, level=logging.WARNING)
+            self._changes.log("Redis", str(error.reason), error.message, level=logging.WARNING)
             self._do(self.core.unanswered(self._clock()))
             if self.core.role is Role.LEADING:
                 self.on_lease(None)
         else:
-            if self._says.reason("keeper") is not None:
-                self._says.log("keeper", _REACHABLE)
+            if self._changes.reason("Redis") is not None:
+                self._changes.log("Redis", _REACHABLE)
             self._answered(view, asked_at)
         self._wake()
 
@@ -378,12 +383,12 @@ class Leadership:
             return
         self._do(self.core.seen(seen, self._clock()))
         if self.core.role is Role.LEADING:
-            # What was in sync in a term before a word is none of the leader's business.
+            # The in-sync set of a term before the forced promotion does not apply to this leader.
             is_ours = view.term >= self.core.term or not self.core.by_word
             self.on_lease(view if is_ours else None)
 
     def _seen(self, view: LeaseView, asked_at: float) -> Seen | None:
-        """What a keeper said; None where somebody wrote what no synchronizer did."""
+        """Converts a view for the core. Returns None if the holder's claim is not signed."""
         if view.holder is not None and not self.heard(view.holder, view.address):
             return None
         holder = None if view.holder is None else self._holder(view.holder)
@@ -401,4 +406,4 @@ class Leadership:
 
 
 async def _nothing(*_: object) -> None:
-    """Nobody has to be told."""
+    """Does nothing; the default for optional hooks."""

@@ -1,4 +1,4 @@
-"""Asks the other synchronizers of a run where they stand."""
+"""Queries the run's other synchronizers for their role and position."""
 
 from __future__ import annotations
 
@@ -25,19 +25,19 @@ _DEADLINE_S: Final = 2.0
 
 
 class PeerAsker:
-    """Asks peers; believes those that prove that they hold the run's key.
+    """Queries peers, and trusts only those that prove that they hold the run's key.
 
     Args:
-        addresses: ``host:port`` of each.
+        addresses: ``host:port`` of each peer.
         run_id: the run.
-        key: its key.
-        heard: takes every claim with its address; says whether it is signed.
+        key: the run's key.
+        heard: called with each claim and its address; returns whether the claim is signed.
         security: how connections are protected.
-        known: the claim of who leads as far as we know: peers are told by being asked.
+        known: returns the current leader's claim, if known. Every request carries it to the peer.
         opener: opens the gRPC channels.
 
     Attributes:
-        num_unproven: answers that were not signed with our key for the question they came to.
+        num_unproven: number of answers without a valid signature for their request.
     """
 
     def __init__(
@@ -59,11 +59,11 @@ class PeerAsker:
         self._security = security
         self._known = known
         self._examiners = {x: Examiner(parse_address(x), security) for x in addresses}
-        self._says = ChangeLogger(logger)
+        self._changes = ChangeLogger(logger)
         self.num_unproven = 0
 
     async def ask(self) -> Collection[Peer]:
-        """Returns what those that answer say of themselves; a stranger counts as not there."""
+        """Returns the state of each peer that answers with a valid signature."""
         answers = await asyncio.gather(*(self._status(address) for address in self._addresses))
         peers = []
         for address, status in zip(self._addresses, answers, strict=True):
@@ -71,8 +71,8 @@ class PeerAsker:
                 continue
             leads = None
             claim, is_leading = claim_from(status.claim), status.role == "leading"
-            # Who does not lead may have heard of a term that nobody else knows: it is not taken
-            # again.
+            # A standby's claim counts too: it may know a term that no other process does, and
+            # that term must not be reused.
             if self._heard(claim, address if is_leading else "") and is_leading:
                 leads = Holder(term=claim.term, leader_id=claim.leader_id, address=address)
             peers.append(Peer(position=(status.record_term, status.global_step), leads=leads))
@@ -90,18 +90,18 @@ class PeerAsker:
         except grpc.aio.AioRpcError as error:
             why = await self._examiners[address].explain(error_from_rpc(error))
             if why.reason is not Reason.UNAVAILABLE:
-                self._says.log(address, str(why.reason), why.message, level=logging.WARNING)
+                self._changes.log(address, str(why.reason), why.message, level=logging.WARNING)
             return None
         finally:
             await channel.close()
         if proves_status(status, self._key, run_id=self._run_id, nonce=nonce):
-            self._says.forget(address)
+            self._changes.forget(address)
             return status
         self.num_unproven += 1
-        self._says.log(
+        self._changes.log(
             address, "BAD_CLAIM",
-            f"who answers there does not prove that it holds the key of run {self._run_id!r}: what "
-            "it says of itself is not believed; give all synchronizers the same key file",
+            f"this peer did not prove that it holds the key of run {self._run_id!r}, so its status "
+            "is ignored; give all synchronizers the same key file",
             level=logging.WARNING,
         )  # fmt: skip
         return None

@@ -1,1 +1,1 @@
-"""The status page: plain HTTP beside the gRPC server, for people and machines that look."""
+"""The read-only HTTP server: status page, metrics and health endpoints."""

@@ -1,4 +1,4 @@
-"""The routes of the status page. Nothing here changes anything: GET and HEAD are all there is."""
+"""The routes of the status page. All are read-only and accept only GET and HEAD."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from typing import Final
 from aiohttp import web
 
 from decoupled_diloco.rpc.channel import Address, is_local_name, is_loopback
-from synchronizer_server.http.feed import GZIP_HEADER, Feed, Sparing, pack
+from synchronizer_server.http.feed import GZIP_HEADER, Feed, Throttled, pack
 
 logger = logging.getLogger(__name__)
 
@@ -26,8 +26,7 @@ _TYPES: Final = {
     ".svg": "image/svg+xml",
 }
 _HEADERS: Final = {
-    # Everything comes from here; no script, style or frame that the page does not bring along, and
-    # no text that could become one.
+    # Allow only the page's own scripts, styles and images, and never turn text into markup.
     "Content-Security-Policy": (
         "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; "
         "connect-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'; "
@@ -46,15 +45,15 @@ Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Limits:
-    """Bounds on those who look.
+    """Limits on HTTP clients.
 
     Attributes:
-        max_connections: at once; the next ones are closed unheard.
-        max_viewers: kept informed at once; the next ones are refused.
-        request_s: how long a request and its answer may take, where nobody stays.
-        slow_s: how long a viewer may take to receive a look.
-        slow_bytes_per_s: how fast it is to be at least with a large one.
-        pause_s: shortest time between two looks, for all of them together.
+        max_connections: open connections; further ones are closed without a response.
+        max_viewers: open event streams; further ones are refused.
+        request_s: deadline for a request and its response, except for event streams.
+        slow_s: seconds that a viewer may take to receive one frame.
+        slow_bytes_per_s: minimum transfer rate, which extends that deadline for large frames.
+        pause_s: minimum seconds between two frames, which all viewers share.
     """
 
     max_connections: int = 128
@@ -69,28 +68,28 @@ DEFAULT_LIMITS: Final = Limits()
 
 
 class Pages:
-    """Answers requests.
+    """Handles HTTP requests.
 
     Args:
-        feed: what is seen.
-        metrics: what a scrape is answered with: body and content type.
-        address: where the page listens; on a loopback address requests under other names are
-            refused, which a page from elsewhere could make with a name that leads here.
-        is_serving: False from the moment at which the process is to stop.
+        feed: supplies the status frames.
+        metrics: supplies the body and content type for a scrape.
+        address: the listening address. On loopback, requests for other host names are refused,
+            which prevents DNS rebinding.
+        is_serving: returns False once the process is stopping.
         why_not_ready: see `Source`.
-        stays: called with the request of a viewer that is kept informed from now on.
-        limits: bounds on those who look.
+        on_stream: called with a request that becomes an event stream.
+        limits: limits on clients.
     """
 
     def __init__(
         self,
         feed: Feed,
-        metrics: Sparing[tuple[bytes, str]],
+        metrics: Throttled[tuple[bytes, str]],
         address: Address,
         *,
         is_serving: Callable[[], bool],
         why_not_ready: Callable[[], str],
-        stays: Callable[[web.Request], None],
+        on_stream: Callable[[web.Request], None],
         limits: Limits = DEFAULT_LIMITS,
     ) -> None:
         self._feed = feed
@@ -98,14 +97,14 @@ class Pages:
         self._is_local = is_loopback(address)
         self._is_serving = is_serving
         self._why_not_ready = why_not_ready
-        self.stays = stays
+        self.on_stream = on_stream
         self._limits = limits
         self._failure = ""
         self.num_viewers = 0
-        """Viewers that are kept informed now."""
+        """Number of open event streams."""
 
     def application(self) -> web.Application:
-        """Returns the application that serves them."""
+        """Returns the aiohttp application with all routes."""
         application = web.Application(middlewares=[self._guard])
         application.on_response_prepare.append(_secure)
         for asset in (resources.files(__package__) / "assets").iterdir():
@@ -121,21 +120,23 @@ class Pages:
 
     @web.middleware
     async def _guard(self, request: web.Request, handler: Handler) -> web.StreamResponse:
-        """What holds for every request, whatever it asks for."""
+        """Applies the method and host checks, and closes the connection after the response."""
         try:
             response = await self._answer(request, handler)
         except web.HTTPException as error:
             error.force_close()
             raise
-        # One request per connection: nobody holds one without being served.
+        # One request per connection, so that idle clients cannot hold connections.
         response.force_close()
         return response
 
     async def _answer(self, request: web.Request, handler: Handler) -> web.StreamResponse:
         if request.method not in _READ_ONLY:
-            raise web.HTTPMethodNotAllowed(request.method, _READ_ONLY, text="this page only shows")
+            raise web.HTTPMethodNotAllowed(
+                request.method, _READ_ONLY, text="this page is read-only"
+            )
         if self._is_local and not is_local_name(request.headers.get("Host", "")):
-            raise web.HTTPMisdirectedRequest(text="ask for it as localhost or 127.0.0.1")
+            raise web.HTTPMisdirectedRequest(text="use the host name localhost or 127.0.0.1")
         try:
             return await handler(request)
         except (web.HTTPException, ConnectionError):
@@ -145,15 +146,15 @@ class Pages:
             raise web.HTTPInternalServerError(text="see the synchronizer's log") from error
 
     def _failed(self, error: Exception) -> None:
-        """Says once that a failure of ours keeps it from showing something."""
+        """Logs an internal error, unless it repeats the previous one."""
         if self._failure != repr(error):
             self._failure = repr(error)
-            logger.error("the status page cannot show what it should", exc_info=error)
+            logger.error("the status page failed to answer a request", exc_info=error)
 
     async def _status(self, _: web.Request) -> web.Response:
         seen = await self._feed.newest()
         if seen is None:
-            raise web.HTTPServiceUnavailable(text="the synchronizer stops")
+            raise web.HTTPServiceUnavailable(text="the synchronizer is stopping")
         return web.Response(body=seen.body, content_type="application/json")
 
     async def _scrape(self, _: web.Request) -> web.Response:
@@ -166,13 +167,13 @@ class Pages:
         return web.Response(text="stopping\n", status=503)
 
     async def _readiness(self, request: web.Request) -> web.Response:
-        """Whether it leads, or may take over: who may be missed is decided by that."""
+        """Reports ready if this process leads or can take over. Rolling restarts rely on it."""
         if self._is_serving() and (why_not := self._why_not_ready()):
             return web.Response(text=f"{why_not}\n", status=503)
         return await self._health(request)
 
     async def _events(self, request: web.Request) -> web.StreamResponse:
-        """Tells a viewer of every look, until one of the two is gone."""
+        """Streams every frame to a viewer until either side closes."""
         if self.num_viewers >= self._limits.max_viewers:
             raise web.HTTPServiceUnavailable(
                 text=f"{self._limits.max_viewers} viewers are connected already; try again later",
@@ -187,19 +188,19 @@ class Pages:
         response = web.StreamResponse(headers=headers)
         response.force_close()
         self.num_viewers += 1
-        self.stays(request)
+        self.on_stream(request)
         try:
             await response.prepare(request)
-            await self._tell(request, response, is_packed=is_packed)
+            await self._send_frames(request, response, is_packed=is_packed)
         except ConnectionError:
-            pass  # it went away
+            pass  # the viewer disconnected
         except Exception as error:
-            self._failed(error)  # the stream is open: its end is all that can be said
+            self._failed(error)  # the headers are sent, so the stream can only be closed
         finally:
             self.num_viewers -= 1
         return response
 
-    async def _tell(
+    async def _send_frames(
         self, request: web.Request, response: web.StreamResponse, *, is_packed: bool
     ) -> None:
         first = b"retry: %d\n\n" % (_RETRY_S * 1000)
@@ -207,13 +208,13 @@ class Pages:
         number = 0
         while (seen := await self._feed.after(number)) is not None:
             number = seen.number
-            said = seen.packed if is_packed else seen.event
-            limit_s = max(self._limits.slow_s, len(said) / self._limits.slow_bytes_per_s)
+            data = seen.packed if is_packed else seen.event
+            limit_s = max(self._limits.slow_s, len(data) / self._limits.slow_bytes_per_s)
             try:
                 async with asyncio.timeout(limit_s):
-                    await response.write(said)
+                    await response.write(data)
             except TimeoutError:
-                # Not closed but cut: what waits to be sent would keep the connection for ever.
+                # Abort: a normal close would wait forever for the unsent data.
                 if request.transport is not None:
                     request.transport.abort()
                 return

@@ -1,4 +1,4 @@
-"""What the status page shows, as one JSON object; docs/status-page.md describes it."""
+"""Collects the data of the status page and encodes it as the object at ``/status.json``."""
 
 from __future__ import annotations
 
@@ -14,31 +14,30 @@ from decoupled_diloco.fault_points import wall
 from decoupled_diloco.rpc.plain import to_plain
 from decoupled_diloco.v1 import admin_pb2
 from synchronizer_server.election.leadership import Leadership
-from synchronizer_server.http.history import History, Remembered
+from synchronizer_server.http.history import History, HistoryView
 from synchronizer_server.http.metrics import Exposition, Source
 from synchronizer_server.leader.engine import Engine
 from synchronizer_server.membership import RedisClient
 
 FORMAT: Final = 1
-"""Version of the shape; new keys do not change it."""
+"""Version of the JSON format. Adding keys does not change it."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Sources:
-    """Where the page gets its facts.
+    """The sources of the page's data.
 
     Attributes:
-        source: what this process sees now, of which its metrics are made, too; asked in the event
-            loop.
-        metrics: takes the values of a scrape, in the event loop, and returns what makes the answer
-            of them, in a thread.
-        history: what it remembers.
-        address: where others reach this synchronizer, host:port.
-        peers: the same of the other synchronizers.
+        source: the current state of this process, shared with the metrics; read in the event loop.
+        metrics: collects metric values in the event loop, and returns a function that renders them
+            in a thread.
+        history: recent events, losses and weights.
+        address: the advertised host:port of this synchronizer.
+        peers: addresses of the other synchronizers.
         store: directory of the store.
-        durability: setting of the store.
-        redis: membership and lease; None where they are in memory.
-        leadership: our part in the election; None where no other synchronizer can lead.
+        durability: the store's durability setting.
+        redis: the Redis client; None if membership is in memory.
+        leadership: this process's side of the election; None without peers.
     """
 
     source: Source
@@ -53,23 +52,23 @@ class Sources:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Seen:
-    """One look, complete in itself: what follows from it may be worked out in another thread.
+class Sample:
+    """A self-contained sample of the state, which another thread can encode.
 
     Attributes:
-        time: when, seconds since the epoch.
-        status: what this process sees.
-        remembered: what it remembers.
-        leader_address: where the leader is reached; empty where unknown.
-        redis: the object of that name; None where membership is in memory.
-        store_state: what is known of the store, in one word.
-        store_failure: code of the failure that lasts.
+        time: seconds since the epoch.
+        status: the status of this process.
+        remembered: recent events, losses and weights.
+        leader_address: the leader's address; empty if unknown.
+        redis: address, state and detail of Redis; None if membership is in memory.
+        store_state: ``working``, ``failing`` or ``unknown``.
+        store_failure: reason code of the store's current failure; empty for none.
         published_s: seconds since this term published a round; None before the first.
     """
 
     time: float
     status: admin_pb2.GetStatusResponse
-    remembered: Remembered
+    remembered: HistoryView
     leader_address: str
     redis: dict[str, str] | None
     store_state: str
@@ -77,8 +76,8 @@ class Seen:
     published_s: float | None
 
 
-def look(sources: Sources) -> Seen:
-    """Looks at everything; for the event loop."""
+def take_sample(sources: Sources) -> Sample:
+    """Samples the current state. Call it in the event loop."""
     source, leadership = sources.source, sources.leadership
     status, engine = source.status(), source.engine()
     address = sources.address
@@ -91,10 +90,10 @@ def look(sources: Sources) -> Seen:
         store_state = "failing" if store_failure else "working"
         if timings.published_at is not None:
             published_s = engine.deps.clock() - timings.published_at
-    return Seen(
+    return Sample(
         time=wall(),
         status=status,
-        remembered=sources.history.remembered(),
+        remembered=sources.history.view(),
         leader_address=address,
         redis=None if sources.redis is None else _redis(sources.redis, source, engine),
         store_state=store_state,
@@ -103,12 +102,12 @@ def look(sources: Sources) -> Seen:
     )
 
 
-def encode(sources: Sources, seen: Seen) -> bytes:
-    """Returns a look as JSON in one line; for a thread, since it asks the file system.
+def encode(sources: Sources, seen: Sample) -> bytes:
+    """Returns a sample as one line of JSON. Call it in a thread: it queries the file system.
 
     Args:
-        sources: where the facts are from.
-        seen: the look.
+        sources: the sources of the page's data.
+        seen: the sample.
     """
     remembered = seen.remembered
     values = {
@@ -128,8 +127,8 @@ def encode(sources: Sources, seen: Seen) -> bytes:
     return json.dumps(values, separators=(",", ":"), allow_nan=False).encode()
 
 
-def _leader(seen: Seen) -> dict[str, Any] | None:
-    """Who leads, as far as is known here; None for nobody."""
+def _leader(seen: Sample) -> dict[str, Any] | None:
+    """Returns the leader as far as this process knows, or None."""
     claim = seen.status.claim
     if not claim.term:
         return None
@@ -137,15 +136,15 @@ def _leader(seen: Seen) -> dict[str, Any] | None:
 
 
 def _redis(redis: RedisClient, source: Source, engine: Engine | None) -> dict[str, str]:
-    """Fails where one of the metrics says so that are about it."""
+    """Returns the state of Redis, which is failing if either of its metrics reports a failure."""
     failure = None if engine is None else engine.timings.membership_failure
     fails = failure is not None or source.lease_store_answers() is False
-    detail = redis.trouble or str(failure or "its answers are not ours") if fails else ""
+    detail = redis.trouble or str(failure or "it holds invalid data") if fails else ""
     state = "failing" if fails else "unknown" if redis.trouble is None else "working"
     return {"address": redis.where, "state": state, "detail": detail}
 
 
-def _store(sources: Sources, seen: Seen) -> dict[str, Any]:
+def _store(sources: Sources, seen: Sample) -> dict[str, Any]:
     try:
         num_free: int | None = shutil.disk_usage(sources.store).free
     except OSError:

@@ -1,6 +1,7 @@
-"""One description of the fleet for all viewers, made at most once in a while and only if asked for.
+"""Builds status frames on demand, at a limited rate, and shares them among all viewers.
 
-The event loop belongs to the learners: what a look costs decides how soon the next one may come.
+Sampling runs in the event loop that serves learners, so the cost of one sample sets the pause
+before the next.
 """
 
 from __future__ import annotations
@@ -12,26 +13,26 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final, Generic, TypeVar
 
-from synchronizer_server.http.facts import Seen, Sources, encode, look
+from synchronizer_server.http.facts import Sample, Sources, encode, take_sample
 
 _MAX_LOAD: Final = 0.05
-"""Share of the time that looks, and that scrapes may take."""
+"""Maximum share of event loop time for frames, and likewise for scrapes."""
 _MAX_BYTES_PER_S: Final = 1_000_000
-"""What one viewer is sent."""
+"""Maximum data rate to one viewer."""
 
 T = TypeVar("T")
 
 
 @dataclass(frozen=True, slots=True)
-class Look:
-    """The fleet at one moment.
+class Frame:
+    """The encoded status of the fleet at one moment.
 
     Attributes:
-        number: counts the looks, from 1.
+        number: sequence number, from 1.
         body: JSON in one line.
-        event: the same as a server-sent event; made once, whoever gets it.
-        packed: the event as a part of a gzip stream that began with `GZIP_HEADER`: a sixth of the
-            size. It refers to no part before it, so that all viewers may be sent the same.
+        event: the body as a server-sent event, encoded once for all viewers.
+        packed: the event as a block of a gzip stream that began with `GZIP_HEADER`, at a sixth of
+            the size. The block refers to no earlier one, so every viewer can get the same bytes.
     """
 
     number: int
@@ -44,42 +45,43 @@ GZIP_HEADER: Final = b"\x1f\x8b\x08\x00\x00\x00\x00\x00\x00\xff"
 
 
 def pack(text: bytes) -> bytes:
-    """Returns a text as a part of a gzip stream; whoever got it can read it at once."""
+    """Compresses text into a block of a gzip stream that the receiver can decode at once."""
     packer = zlib.compressobj(level=1, wbits=-zlib.MAX_WBITS)
     return packer.compress(text) + packer.flush(zlib.Z_FULL_FLUSH)
 
 
-class Sparing(Generic[T]):
-    """Has something made when it is asked for, and repeats it for a while.
+class Throttled(Generic[T]):
+    """Computes a value on demand and caches it for a while.
 
     Args:
-        look: takes what it is made of, in the event loop; what it returns makes it, in a thread.
-        pause_s: shortest time between two of them.
+        collect: collects the inputs in the event loop, and returns a function that computes the
+            value in a thread.
+        pause_s: minimum seconds between two computations.
         clock: monotonic seconds.
     """
 
     def __init__(
         self,
-        look: Callable[[], Callable[[], T]],
+        collect: Callable[[], Callable[[], T]],
         pause_s: float,
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
-        self._look = look
+        self._collect = collect
         self._pause_s = pause_s
         self._clock = clock
         self._work: asyncio.Task[T] | None = None
         self._next_at = clock()
 
     async def get(self) -> T:
-        """Returns the last one where it is recent, or under way, else a new one."""
+        """Returns the last value if it is recent or being computed, or else a new one."""
         if self._work is None or (self._work.done() and self._clock() >= self._next_at):
             self._work = asyncio.get_running_loop().create_task(self._make())
-        # Whoever goes away meanwhile takes it from nobody.
+        # A caller that disconnects must not cancel the work for the others.
         return await asyncio.shield(self._work)
 
     async def _make(self) -> T:
         begun = self._clock()
-        finish = self._look()
+        finish = self._collect()
         cost_s = self._clock() - begun
         made = await asyncio.to_thread(finish)
         self._next_at = begun + cost_s + max(self._pause_s, cost_s / _MAX_LOAD)
@@ -87,15 +89,15 @@ class Sparing(Generic[T]):
 
 
 class Feed:
-    """Looks when somebody wants to see, and shares what it saw.
+    """Builds a frame when a viewer needs one, and shares it with the others.
 
     Args:
-        sources: where the facts are from.
-        pause_s: shortest time between two looks.
+        sources: the sources of the page's data.
+        pause_s: minimum seconds between two frames.
         clock: monotonic seconds.
 
     Attributes:
-        pause_s: time from the last look to the next one at the earliest.
+        pause_s: the current pause, which is longer after a costly or large frame.
     """
 
     def __init__(
@@ -109,26 +111,26 @@ class Feed:
         self._shortest_s = self.pause_s = pause_s
         self._clock = clock
         self._next_at = clock()
-        self._newest = Look(0, b"", b"", b"")
+        self._newest = Frame(0, b"", b"", b"")
         self._work: asyncio.Task[None] | None = None
         self._closed = False
 
     @property
-    def num_looks(self) -> int:
-        """How often it has looked."""
+    def num_frames(self) -> int:
+        """Number of frames built so far."""
         return self._newest.number
 
-    async def newest(self) -> Look | None:
-        """Returns the last look where it is recent, else a new one; None once it is closed."""
+    async def newest(self) -> Frame | None:
+        """Returns the last frame if it is recent, or else a new one; None once closed."""
         seen = self._newest.number
         is_recent = seen > 0 and self._clock() < self._next_at
         return await self.after(seen - 1 if is_recent else seen)
 
-    async def after(self, number: int) -> Look | None:
-        """Returns the first look after one that was seen; None once it is closed."""
+    async def after(self, number: int) -> Frame | None:
+        """Returns a frame newer than ``number``; None once closed."""
         while not self._closed and self._newest.number <= number:
             if self._work is None:
-                self._work = asyncio.get_running_loop().create_task(self._look())
+                self._work = asyncio.get_running_loop().create_task(self._refresh())
             work = self._work
             await asyncio.wait((work,))
             if not work.cancelled():
@@ -136,17 +138,17 @@ class Feed:
         return None if self._closed else self._newest
 
     def close(self) -> None:
-        """Ends every wait."""
+        """Wakes all waiters, which then get None."""
         self._closed = True
         if self._work is not None:
             self._work.cancel()
 
-    async def _look(self) -> None:
+    async def _refresh(self) -> None:
         try:
             await asyncio.sleep(max(self._next_at - self._clock(), 0.0))
-            self._next_at = self._clock() + self.pause_s  # also where it fails
+            self._next_at = self._clock() + self.pause_s  # also pause after a failure
             begun = self._clock()
-            seen = look(self._sources)
+            seen = take_sample(self._sources)
             cost_s = self._clock() - begun
             made = await asyncio.to_thread(self._make, seen, cost_s / _MAX_LOAD)
             self._newest, self.pause_s = made
@@ -154,10 +156,10 @@ class Feed:
         finally:
             self._work = None
 
-    def _make(self, seen: Seen, least_s: float) -> tuple[Look, float]:
-        """What viewers are sent, and how long the next one is away; for a thread."""
+    def _make(self, seen: Sample, least_s: float) -> tuple[Frame, float]:
+        """Returns the frame and the pause before the next one. Runs in a thread."""
         body = encode(self._sources, seen)
         pause_s = max(self._shortest_s, least_s, len(body) / _MAX_BYTES_PER_S)
         body = b'{"pause_s":%.3f,%b' % (pause_s, body[1:])
         event = b"event: status\ndata: %b\n\n" % body
-        return Look(self._newest.number + 1, body, event, pack(event)), pause_s
+        return Frame(self._newest.number + 1, body, event, pack(event)), pause_s

@@ -1,7 +1,7 @@
-"""What the status page remembers: recent events, losses and weights, all of it bounded.
+"""Bounded history for the status page: recent events, losses and merge weights.
 
-It hears of what the journal is told, at the moment at which that happens, and keeps no more than a
-page can show; the journal's file is the whole record.
+It receives journal events as they happen and keeps only as much as the page shows. The journal file
+has the full record.
 """
 
 from __future__ import annotations
@@ -22,25 +22,25 @@ logger = logging.getLogger(__name__)
 
 MAX_EVENTS: Final = 80
 MAX_POINTS: Final = 512
-"""Points of the loss curve; where there are more, neighbours become one."""
+"""Maximum points of the loss curve. Beyond that, neighbouring points are merged."""
 MAX_LEFT_OUT: Final = 20
-"""Events about learners that were left out of a round, beside the others: they push none out."""
+"""Maximum events about dropped contributions, kept separately so that they evict no others."""
 SHARE_ROUNDS: Final = 64
-"""Rounds over which the share of a learner in the weight is averaged."""
+"""Number of rounds over which a learner's share of the merge weight is averaged."""
 _MAX_TEXT: Final = 300
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Event:
-    """Something that happened.
+    """One entry of the page's event list.
 
     Attributes:
-        number: of what happened in this process, from 1.
-        time: when, for the last time: seconds since the epoch, by the wall clock of whoever asks
-            now; monotonic seconds while it is kept.
+        number: sequence number in this process, from 1.
+        time: time of the latest occurrence. It is stored in monotonic seconds, and `History.view`
+            converts it to seconds since the epoch.
         subject: what it happened to.
         text: what happened.
-        times: how often, since it was first kept.
+        times: number of occurrences since the entry was created.
     """
 
     number: int
@@ -51,14 +51,14 @@ class Event:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Remembered:
-    """What there is to show now.
+class HistoryView:
+    """A copy of the history at one moment.
 
     Attributes:
-        events: the newest first.
+        events: newest first.
         losses: median training loss of the contributors, by global step.
-        shares: mean share of each learner in the weight of the last rounds, from 0 to 1; a round
-            to which it contributed nothing counts as 0.
+        shares: each learner's mean share of the merge weight in recent rounds, from 0 to 1. A round
+            without its contribution counts as 0.
     """
 
     events: tuple[Event, ...]
@@ -67,10 +67,10 @@ class Remembered:
 
 
 class LossCurve:
-    """Loss by global step, from the first one heard of to the newest, in few enough points.
+    """Loss by global step, downsampled to a bounded number of points.
 
     Args:
-        max_points: even.
+        max_points: maximum number of points; must be even.
     """
 
     def __init__(self, max_points: int = MAX_POINTS) -> None:
@@ -80,7 +80,7 @@ class LossCurve:
         self._open: list[tuple[int, float]] = []
 
     def add(self, global_step: int, loss: float) -> None:
-        """Takes the loss of a round."""
+        """Adds the loss of a round."""
         self._open.append((global_step, loss))
         if len(self._open) < self._stride:
             return
@@ -91,23 +91,23 @@ class LossCurve:
             self._points = [_middle(pair) for pair in pairs]
             self._stride *= 2
 
-    def go_back(self, global_step: int) -> None:
-        """Forgets what lies above a global step."""
+    def truncate(self, global_step: int) -> None:
+        """Drops the points after a global step."""
         self._points = [x for x in self._points if x[0] <= global_step]
         self._open = [x for x in self._open if x[0] <= global_step]
 
     def points(self) -> list[tuple[int, float]]:
-        """The points in order of their global steps; the newest round is always in."""
+        """Returns the points by ascending global step, always including the newest round."""
         return [*self._points, *([_middle(self._open)] if self._open else [])]
 
 
 def _middle(points: Sequence[tuple[int, float]]) -> tuple[int, float]:
-    """One point for several: the last step, and the mean of the losses."""
+    """Merges points into one with the last step and the mean loss."""
     return points[-1][0], sum(loss / len(points) for _, loss in points)
 
 
 class Shares:
-    """The mean share of everybody in the weight of the last rounds."""
+    """Each learner's mean share of the merge weight in recent rounds."""
 
     def __init__(self) -> None:
         self._rounds: deque[dict[str, float]] = deque()
@@ -115,7 +115,7 @@ class Shares:
         self._times: Counter[str] = Counter()
 
     def add(self, weights: Mapping[str, float]) -> None:
-        """Takes the weights of a round."""
+        """Adds the weights of a round."""
         whole = sum(weights.values())
         is_number = 0.0 < whole < math.inf
         shares = {x: weight / whole if is_number else 0.0 for x, weight in weights.items()}
@@ -135,16 +135,16 @@ class Shares:
                 del self._times[learner_id], self._sums[learner_id]
 
     def mean(self) -> dict[str, float]:
-        """By learner, from 0 to 1."""
+        """Returns the mean share of each learner, from 0 to 1."""
         number = len(self._rounds)
         return {x: min(max(share / number, 0.0), 1.0) for x, share in self._sums.items()}
 
 
 class Events:
-    """The last events of a kind, each once.
+    """The most recent distinct events.
 
     Args:
-        most: how many are kept.
+        most: maximum number to keep.
     """
 
     def __init__(self, most: int) -> None:
@@ -152,7 +152,7 @@ class Events:
         self._kept: dict[tuple[str, str], Event] = {}
 
     def add(self, event: Event) -> None:
-        """Takes an event; one that was there already becomes the newest, and counts up."""
+        """Adds an event. A repeated one moves to the front and its count increases."""
         key = event.subject, event.text
         before = self._kept.pop(key, None)
         self._kept[key] = event if before is None else replace(event, times=before.times + 1)
@@ -164,10 +164,10 @@ class Events:
 
 
 class History:
-    """Hears of events, from any thread, and keeps what a page shows of them.
+    """Receives journal events from any thread, and keeps what the page shows.
 
     Args:
-        wall: seconds since the epoch; for people.
+        wall: seconds since the epoch, used only for display.
         clock: monotonic seconds.
     """
 
@@ -188,23 +188,23 @@ class History:
         self._left_out = Events(MAX_LEFT_OUT)
         self._failures: set[str] = set()
 
-    def take(self, kind: str, fields: Mapping[str, Any]) -> None:
-        """Hears of an event; a failure here is said once and harms nothing of the run."""
+    def record(self, kind: str, fields: Mapping[str, Any]) -> None:
+        """Records an event. An error is logged once per kind and never affects the run."""
         with self._lock:
             try:
-                self._take(kind, fields)
+                self._record(kind, fields)
             except Exception:
                 if kind not in self._failures:
                     self._failures.add(kind)
                     logger.exception("the status page lost an event: %s", kind)
 
-    def remembered(self) -> Remembered:
-        """Returns what there is to show now."""
+    def view(self) -> HistoryView:
+        """Returns a copy of the current history."""
         with self._lock:
             events = sorted([*self._news, *self._left_out], key=lambda x: x.number, reverse=True)
-            # How long ago each was does not change where the wall clock is set anew.
+            # Convert now, so that the events' ages survive a change of the wall clock.
             zero = self._wall() - self._clock()
-            return Remembered(
+            return HistoryView(
                 events=tuple(replace(x, time=round(zero + x.time, 3)) for x in events),
                 losses=tuple(self._curve.points()),
                 shares=self._shares.mean(),
@@ -218,26 +218,26 @@ class History:
         event = Event(number=self._num_events, time=self._clock(), subject=subject, text=text)
         (self._news if to is None else to).add(event)
 
-    def _take(self, kind: str, fields: Mapping[str, Any]) -> None:
+    def _record(self, kind: str, fields: Mapping[str, Any]) -> None:
         if kind == "round":
             self._round(fields)
         elif kind == "start":
-            self._curve.go_back(fields["global_step"])
+            self._curve.truncate(fields["global_step"])
             self._store_failure = ""
         elif kind == "persist_failed":
             if self._store_failure == fields["reason"]:
-                return  # it is tried again every second
+                return  # the write is retried every second
             self._store_failure = fields["reason"]
         elif kind == "seeded":
             self._persisted()
-        told = sentence(kind, fields)
-        if told is not None:
-            self._note(*told)
+        described = sentence(kind, fields)
+        if described is not None:
+            self._note(*described)
 
     def _round(self, fields: Mapping[str, Any]) -> None:
         self._persisted()
         weights = dict(zip(fields["contributors"], fields["weights"], strict=True))
-        if weights:  # a fragment that was put back has no contributors
+        if weights:  # a rolled-back fragment has no contributors
             self._shares.add(weights)
         if fields["loss"] is not None:
             self._curve.add(fields["global_step"], fields["loss"])
@@ -247,4 +247,4 @@ class History:
     def _persisted(self) -> None:
         if self._store_failure:
             self._store_failure = ""
-            self._note("store", "persists again")
+            self._note("store", "accepts writes again")

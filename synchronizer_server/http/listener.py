@@ -1,4 +1,4 @@
-"""Listens for those who look, beside the gRPC server and never in its way."""
+"""The HTTP listener of the status page, with limits that protect the gRPC server beside it."""
 
 from __future__ import annotations
 
@@ -14,36 +14,36 @@ from aiohttp import web
 from decoupled_diloco.rpc.channel import Address, not_bound, parse_address, require_secure
 from synchronizer_server.http.application import DEFAULT_LIMITS, Limits, Pages
 from synchronizer_server.http.facts import Sources
-from synchronizer_server.http.feed import Feed, Sparing
+from synchronizer_server.http.feed import Feed, Throttled
 
 logger = logging.getLogger(__name__)
 
 _SEND_BUFFER_BYTES: Final = 256 * 1024
-"""What the kernel keeps for a viewer that does not read."""
+"""Kernel buffer size for a viewer that stops reading."""
 _BACKLOG: Final = 64
 _STOP_S: Final = 1.0
 
-INSECURE_HTTP_HINT: Final = "say --insecure or --http-insecure"
-"""What it takes to show the page to other machines."""
+INSECURE_HTTP_HINT: Final = "pass --insecure or --http-insecure"
+"""How to allow serving the page to other machines."""
 
-# What others send wrong is no news of ours: aiohttp would log a traceback for each.
+# aiohttp would log a traceback for every malformed request.
 _SILENT: Final = logging.getLogger(f"{__name__}.requests")
 _SILENT.disabled = True
 
 
 class StatusPage:
-    """The status page of one process. The port is taken at once, requests are answered later.
+    """The status page of one process. It binds its port at once and serves after `start`.
 
     Args:
-        address: host:port to listen on; port 0 takes any.
-        sources: where the facts are from.
-        is_serving: False from the moment at which the process is to stop.
-        insecure: True where plaintext beyond this machine was asked for.
-        limits: bounds on those who look.
+        address: host:port to listen on; port 0 picks a free port.
+        sources: the sources of the page's data.
+        is_serving: returns False once the process is stopping.
+        insecure: whether plaintext is allowed beyond loopback.
+        limits: limits on clients.
 
     Raises:
-        UsageError: PORT_IN_USE where the address cannot be bound, CONFIG_INVALID for no address,
-            CONFIG_CONFLICT for plaintext to elsewhere.
+        UsageError: PORT_IN_USE if the address cannot be bound, CONFIG_INVALID if it is malformed,
+            or CONFIG_CONFLICT if it is beyond loopback without ``insecure``.
     """
 
     def __init__(
@@ -62,11 +62,11 @@ class StatusPage:
         self.feed = Feed(sources, pause_s=limits.pause_s)
         self.pages = Pages(
             self.feed,
-            Sparing(sources.metrics, limits.pause_s),
+            Throttled(sources.metrics, limits.pause_s),
             parse_address(address),
             is_serving=is_serving,
             why_not_ready=sources.source.why_not_ready,
-            stays=self._stays,
+            on_stream=self._on_stream,
             limits=limits,
         )
         self._runner = web.AppRunner(
@@ -74,27 +74,27 @@ class StatusPage:
         )
         self._server: asyncio.Server | None = None
         self._open: dict[web.RequestHandler, asyncio.TimerHandle | None] = {}
-        """Everybody who is connected, with the end of those who do not stay; the oldest first."""
+        """Open connections, oldest first, with their deadlines. Event streams have none."""
 
     @property
     def url(self) -> str:
-        """Where a browser finds it."""
+        """The URL of the page."""
         return f"http://{self.address}/"
 
     @property
     def num_connections(self) -> int:
-        """How many are connected."""
+        """Number of open connections."""
         return len(self._open)
 
     async def start(self) -> None:
-        """Answers from now on; once."""
+        """Starts serving. Call it only once."""
         await self._runner.setup()
         loop = asyncio.get_running_loop()
         self._server = await loop.create_server(self._connected, sock=self._socket)
         logger.info("status page at %s", self.url)
 
     async def stop(self) -> None:
-        """Ends every connection and gives the port back; for a page that never started, too."""
+        """Closes all connections and the port, even if the page never started."""
         self.feed.close()
         if self._server is not None:
             self._server.close()
@@ -117,10 +117,10 @@ class StatusPage:
         return _Watched(handler, self._forget)
 
     def _has_room(self) -> bool:
-        """Whether one more may come; where there is none, the oldest that does not stay makes it.
+        """Returns whether a new connection fits, evicting the oldest non-streaming one if needed.
 
-        So nobody keeps others from looking who only holds connections: whoever has something to ask
-        is answered and gone before being the oldest.
+        Idle connections therefore cannot lock out other clients: a real request is answered before
+        it becomes the oldest.
         """
         if len(self._open) < self._limits.max_connections:
             return True
@@ -130,8 +130,8 @@ class StatusPage:
             self._cut_off(oldest)
         return oldest is not None
 
-    def _stays(self, request: web.Request) -> None:
-        if request.protocol in self._open:  # else it is over already
+    def _on_stream(self, request: web.Request) -> None:
+        if request.protocol in self._open:  # otherwise the connection is already closed
             self._forget(request.protocol)
             self._open[request.protocol] = None
 
@@ -142,12 +142,12 @@ class StatusPage:
 
     def _cut_off(self, handler: web.RequestHandler) -> None:
         self._forget(handler)
-        if handler.transport is not None:  # else it is over
+        if handler.transport is not None:  # otherwise it is already closed
             handler.transport.abort()
 
 
 class _Watched(asyncio.Protocol):
-    """A connection of which somebody hears when it is over."""
+    """Wraps a request handler and reports when its connection closes."""
 
     def __init__(
         self, handler: web.RequestHandler, over: Callable[[web.RequestHandler], None]
@@ -176,14 +176,14 @@ class _Watched(asyncio.Protocol):
 
 
 class _Refusal(asyncio.Protocol):
-    """A connection that is one too many."""
+    """Closes a connection that exceeds the limit."""
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         transport.close()
 
 
 def _listen(address: Address) -> socket.socket:
-    """Returns a socket that takes connections.
+    """Returns a listening socket.
 
     Raises:
         UsageError: PORT_IN_USE.

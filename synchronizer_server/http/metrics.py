@@ -1,7 +1,7 @@
-"""What Prometheus scrapes of a synchronizer: read off its status and its ledger when it asks.
+"""The synchronizer's Prometheus metrics, derived from its status and totals at each scrape.
 
-There is nothing to keep up to date here, so metrics, ``diloco status`` and the report agree. A
-process that follows exports what it knows of itself.
+No values are stored here, so metrics, ``diloco status`` and the report always agree. A standby
+exports only its own state.
 """
 
 from __future__ import annotations
@@ -39,35 +39,34 @@ from synchronizer_server.stats.metric_table import (
 from synchronizer_server.stats.timings import Before
 
 STATES: Final = ("starting", "seeding", "running", "draining", "complete", "following")
-"""What a synchronizer does; see ``GetStatusResponse.state``."""
+"""The states of a synchronizer; see ``GetStatusResponse.state``."""
 
 _NEVER_REFUSED: Final = {
     (name.rpartition("/")[2], str(reason)): 0
     for name in RULES
     for reason in (Reason.UNAUTHENTICATED, Reason.PERMISSION_DENIED, Reason.IDENTITY_MISMATCH)
 }
-"""A series that begins with its first refusal would not be seen to rise by it."""
+"""Series that start at 0, so that Prometheus sees the first refusal as an increase."""
 
 _HAS_LEFT: Final = frozenset(str(x) for x in LearnerState if x.has_left)
 
 Exposition = tuple[bytes, str]
-"""What a scrape is answered with: body and content type."""
+"""Body and content type of the response to a scrape."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Source:
-    """Where the values come from; the status page asks the same.
+    """The sources of the metric values, which the status page shares.
 
     Attributes:
         run_id: the run; empty before it is known.
-        status: what this process sees, whatever it is.
-        engine: the engine of a process that leads, or has led until it was told to end; None where
-            nothing is served.
-        lease_store_answers: whether the keeper of the lease answers; None where there is none.
-        why_not_ready: why this process neither leads nor may take over; empty where it does.
-        refusals: what was refused.
-        loop_delay: how late the event loop is; None where nobody measures it.
-        security: whose certificates are shown.
+        status: returns the status of this process in any role.
+        engine: returns the leader's engine, also during shutdown; None if nothing is served.
+        lease_store_answers: returns whether the lease store answers; None without one.
+        why_not_ready: returns why this process can neither lead nor take over; empty if it can.
+        refusals: counts of refused calls.
+        loop_delay: the event loop's delay; None if it is not measured.
+        security: supplies the certificates whose expiry is exported.
     """
 
     run_id: str = ""
@@ -87,19 +86,19 @@ def source_of(
     run_id: str,
     loop_delay: LoopDelay | None = None,
 ) -> Source:
-    """The source of a process, whatever it does.
+    """Returns the metric sources of a process, valid across role changes.
 
     Args:
-        node: its roles.
-        board: what it serves.
-        election: None where no other synchronizer can lead.
+        node: its role loop.
+        board: routes its RPCs.
+        election: None without peers.
         run_id: the run.
-        loop_delay: how late its event loop is; None where nobody measures it.
+        loop_delay: its event loop's delay; None if it is not measured.
     """
     served: Engine | None = None
 
     def engine() -> Engine | None:
-        """The one whose status is served: up to the last word of a process that ends."""
+        """Returns the engine whose status is served, which outlasts its term during shutdown."""
         nonlocal served
         if node.assembled is not None:
             served = node.assembled.engine
@@ -122,10 +121,10 @@ def source_of(
 
 
 class Metrics:
-    """The metrics of one synchronizer process, and those of any process: memory, time, files.
+    """The metrics of one synchronizer, plus standard process metrics (memory, CPU, files).
 
     Args:
-        source: where the values come from.
+        source: the sources of the values.
     """
 
     def __init__(self, source: Source) -> None:
@@ -133,11 +132,11 @@ class Metrics:
         self._process = ProcessCollector(registry=None)
         self._shown: frozenset[str] = frozenset()
 
-    def look(self) -> Callable[[], Exposition]:
-        """Takes the values as of now, in the event loop of the synchronizer.
+    def collect(self) -> Callable[[], Exposition]:
+        """Collects the current values. Call it in the synchronizer's event loop.
 
         Returns:
-            What makes the answer of it; a thread may do that, but one at a time.
+            A function that renders the response. It may run in a thread, but only one at a time.
         """
         source, sheet = self._source, Sheet(TABLE)
         sheet.build_info("synchronizer")
@@ -173,16 +172,16 @@ class Metrics:
         return finish
 
     def exposition(self) -> Exposition:
-        """Answers a scrape at once, in the event loop of the synchronizer."""
-        return self.look()()
+        """Collects and renders the metrics in the synchronizer's event loop."""
+        return self.collect()()
 
     def _put_shown(
         self, sheet: Sheet, learners: Iterable[pb.LearnerStatus], before: Before
     ) -> None:
-        """Series of single learners.
+        """Adds the per-learner series.
 
-        Who has series keeps them: with too many learners, those heard last would be others at
-        every scrape, and all of them would come and go.
+        Above `MOST_LEARNERS`, learners that already have series keep them. Choosing by the latest
+        heartbeat alone would select different learners at every scrape.
         """
         known = [
             x for x in learners if x.state not in _HAS_LEFT and x.heard_seconds_ago <= FORGOTTEN_S
@@ -196,7 +195,7 @@ class Metrics:
 
 
 class _Collected(Collector):
-    """Metrics that are collected already."""
+    """Presents already collected metrics as a collector."""
 
     def __init__(self, families: Sequence[Metric]) -> None:
         self._families = families
@@ -313,7 +312,7 @@ def _put_data(sheet: Sheet, data: pb.DataStatus, before: Before) -> None:
 
 
 def _put_engine(sheet: Sheet, engine: Engine) -> None:
-    """What a window, a shape or a health needs, and no status says."""
+    """Adds the counters, histograms and health values that the status message lacks."""
     totals, timings, state = engine.totals, engine.timings, engine.core.state
     now = engine.deps.clock()
     for (outcome, reason), number in totals.answers.items():
@@ -345,11 +344,11 @@ def _put_engine(sheet: Sheet, engine: Engine) -> None:
 
 
 def _put_snapshots(sheet: Sheet, engine: Engine, now: float) -> None:
-    desk, core = engine.snapshots, engine.core
-    sheet.put("diloco_snapshots_total", desk.num_complete, result="complete")
-    sheet.put("diloco_snapshots_total", desk.num_failed, result="failed")
+    snapshots, core = engine.snapshots, engine.core
+    sheet.put("diloco_snapshots_total", snapshots.num_complete, result="complete")
+    sheet.put("diloco_snapshots_total", snapshots.num_failed, result="failed")
     sheet.put("diloco_snapshot_pending", core.snapshots.pending is not None)
-    if desk.complete is not None:
-        rounds = max(core.state.committed - desk.complete.global_step, 0)
-        sheet.put("diloco_snapshot_age_seconds", now - desk.complete_since)
+    if snapshots.complete is not None:
+        rounds = max(core.state.committed - snapshots.complete.global_step, 0)
+        sheet.put("diloco_snapshot_age_seconds", now - snapshots.complete_since)
         sheet.put("diloco_snapshot_age_rounds", rounds)

@@ -1,4 +1,4 @@
-"""Events of the journal in words: what they happened to, and what happened."""
+"""Turns journal events into a subject and a short text for the status page."""
 
 from __future__ import annotations
 
@@ -6,60 +6,60 @@ from collections.abc import Callable, Mapping
 from typing import Any, Final
 
 Fields = Mapping[str, Any]
-Told = tuple[str, str]
+Sentence = tuple[str, str]
 """Subject and text."""
 
 
-def sentence(kind: str, fields: Fields) -> Told | None:
-    """Returns an event in words; None for one that is no news, as most rounds are."""
-    say = _SENTENCES.get(kind)
-    return say(fields) if say is not None else None
+def sentence(kind: str, fields: Fields) -> Sentence | None:
+    """Returns an event's subject and text, or None for a routine one such as most rounds."""
+    describe = _SENTENCES.get(kind)
+    return describe(fields) if describe is not None else None
 
 
 def _because(text: str, reason: object) -> str:
     return f"{text}: {reason}" if reason else text
 
 
-def _start(fields: Fields) -> Told:
+def _start(fields: Fields) -> Sentence:
     return "synchronizer", f"term {fields['term']} begins at global step {fields['global_step']}"
 
 
-def _round(fields: Fields) -> Told | None:
+def _round(fields: Fields) -> Sentence | None:
     if "rolled_back" not in fields:
         return None
     subject = f"fragment {fields['fragment']}"
-    return subject, f"was put back in round {fields['global_step']}: {fields['rolled_back']}"
+    return subject, f"was rolled back in round {fields['global_step']}: {fields['rolled_back']}"
 
 
-def _wait(fields: Fields) -> Told:
+def _wait(fields: Fields) -> Sentence:
     if not fields["reason"]:
         return fields["subject"], fields["detail"]
-    return fields["subject"], _because(f"waits, {fields['reason']}", fields["detail"])
+    return fields["subject"], _because(f"is waiting ({fields['reason']})", fields["detail"])
 
 
-def _learner(fields: Fields) -> Told:
+def _learner(fields: Fields) -> Sentence:
     state, reason = fields["state"], fields["reason"]
     return fields["learner_id"], _because(f"is {state}", "" if reason == state else reason)
 
 
-def _quarantine(fields: Fields) -> Told:
+def _quarantine(fields: Fields) -> Sentence:
     if not fields["reason"]:
-        return fields["learner_id"], "is asked again"
-    text = f"is left out for {fields['seconds']:.0f} s"
+        return fields["learner_id"], "is out of quarantine"
+    text = f"is quarantined for {fields['seconds']:.0f} s"
     return fields["learner_id"], _because(text, fields["reason"])
 
 
-def _snapshot(fields: Fields) -> Told:
+def _snapshot(fields: Fields) -> Sentence:
     out = ", ".join(sorted(fields["left_out"]))
     return f"snapshot {fields['snapshot']}", "is complete" + (f", without {out}" if out else "")
 
 
-def _persist_failed(fields: Fields) -> Told:
+def _persist_failed(fields: Fields) -> Sentence:
     what = f"round {fields['global_step']}" if fields["global_step"] else "the seed"
     return "store", f"{what} is not persisted, merging waits: {fields['reason']}"
 
 
-_SENTENCES: Final[Mapping[str, Callable[[Fields], Told | None]]] = {
+_SENTENCES: Final[Mapping[str, Callable[[Fields], Sentence | None]]] = {
     "start": _start,
     "round": _round,
     "wait": _wait,
@@ -70,7 +70,7 @@ _SENTENCES: Final[Mapping[str, Callable[[Fields], Told | None]]] = {
     "seeded": lambda _: ("run", "is seeded"),
     "complete": lambda x: ("run", f"is complete at global step {x['global_step']}"),
     "drained": lambda x: ("run", f"is drained at global step {x['global_step']}"),
-    "stop": lambda x: ("synchronizer", f"leads no longer, global step {x['global_step']}"),
+    "stop": lambda x: ("synchronizer", f"stopped leading at global step {x['global_step']}"),
     "store_lost": lambda x: ("store", f"lacks the run that {x['learner_id']} holds"),
     "quorum": lambda x: ("quorum", f"is {x['quorum']}, was {x['before']}"),
     "drain": lambda x: (x["learner_id"], _because("is asked to leave", x["reason"])),

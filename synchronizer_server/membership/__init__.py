@@ -1,4 +1,4 @@
-"""Who is alive and who leads: heartbeats, incarnations, quorum and the lease (design section 6)."""
+"""Membership (heartbeats, incarnations, quorum) and the leader lease, in Redis or memory."""
 
 from synchronizer_server.membership.base import Member, Membership, Roll
 from synchronizer_server.membership.lease_base import LeaseStore, LeaseView

@@ -1,4 +1,4 @@
-"""The seam between the synchronizer and the keeper of membership (design section 6)."""
+"""The interface between the synchronizer and its membership store."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from decoupled_diloco.values.versions import Incarnation
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Member:
-    """A learner that is known to live, or did so not long ago.
+    """A learner that is alive, or was recently.
 
     Attributes:
         learner_id: the learner.
@@ -27,11 +27,11 @@ class Member:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Roll:
-    """What a new leader reads before the first learner joins again.
+    """The state that a new leader reads before the first learner rejoins.
 
     Attributes:
-        members: all members, the longest unheard first.
-        quorum: K as an operator last set it; None when nobody did.
+        members: all members, oldest heartbeat first.
+        quorum: K as an operator last set it; None if it was never set.
         seeded: whether the run was ever marked as seeded.
     """
 
@@ -43,28 +43,29 @@ class Roll:
 class Membership(Protocol):
     """Members, incarnations, quorum and the seeded mark of one group of one run.
 
-    The synchronizer heartbeats for the learners it hears; learners never come here. Every call is
-    one round trip. Every call may raise ``DilocoError``: ``MEMBERSHIP_UNAVAILABLE`` when the
-    keeper does not answer (call again later; nothing else is lost by it), ``MALFORMED`` when what
-    it holds is not ours. Every call that writes says for which ``term``, and raises
-    ``STALE_TERM``, with nothing written, where the keeper of the lease knows a higher one; where
-    it knows none (no lease, or the keeper was emptied), everybody may write.
+    The synchronizer forwards the learners' heartbeats; learners never connect to this store. Every
+    call is one round trip and may raise ``DilocoError``: ``MEMBERSHIP_UNAVAILABLE`` if the store
+    does not answer (retry later), or ``MALFORMED`` if it holds invalid data.
+
+    Every write names its ``term``. If the lease store knows a higher term, the call writes nothing
+    and raises ``STALE_TERM``. If it knows none, because there is no lease or it was emptied, any
+    term may write.
     """
 
     async def grant_incarnation(self, learner_id: str, proposed: Incarnation) -> Incarnation:
-        """Enters a new life of a learner as its leader proposes it; counts as its first heartbeat.
+        """Records the incarnation that the leader proposes, and counts it as a heartbeat.
 
-        Nothing but what is proposed is ever entered. So a call that is carried out after its
-        leader gave it up, or twice, leaves what the leader granted by itself meanwhile, or went
-        beyond; it never makes a life that nobody lives.
+        Only the proposed value is ever stored. A late or repeated call therefore cannot create an
+        unused incarnation, which would make the next leader fence a healthy learner.
 
         Args:
             learner_id: the learner.
-            proposed: under the term of the leader that grants.
+            proposed: the new incarnation, in the granting leader's term.
 
         Returns:
-            ``proposed``, entered now or before; or, with nothing written, the known one whose
-            number is taken or passed: propose a higher one.
+            ``proposed`` if it was recorded, now or earlier. Otherwise nothing is written, and the
+            result is the stored incarnation with the same or a higher number. The caller then
+            proposes a higher one.
 
         Raises:
             DilocoError: ``STALE_TERM``, also when a later term has granted one already.
@@ -73,26 +74,26 @@ class Membership(Protocol):
     async def heartbeat(self, batch: Mapping[str, Incarnation], term: int) -> None:
         """Marks learners as alive now.
 
-        An incarnation that is not known (the keeper was emptied) is entered, an older one than
-        the known is ignored. An empty batch asks nobody.
+        An unknown incarnation is recorded, which refills an emptied store. One older than the
+        stored incarnation is ignored. An empty batch makes no call.
         """
 
     async def members(self) -> list[Member]:
-        """All members, the longest unheard first."""
+        """Returns all members, oldest heartbeat first."""
 
     async def expire(self, older_than_s: float, term: int) -> list[Member]:
-        """Ends the membership of whoever is unheard for more than ``older_than_s`` seconds.
+        """Removes the members whose last heartbeat is more than ``older_than_s`` seconds old.
 
-        Incarnations stay known, and a heartbeat makes a member again.
+        Their incarnations stay recorded, and a heartbeat makes them members again.
 
         Returns:
-            Who was removed, the longest unheard first.
+            The removed members, oldest heartbeat first.
         """
 
     async def remove(self, learner_id: str, incarnation: Incarnation, term: int) -> bool:
-        """Ends a membership if that incarnation is the latest; True when a member was removed.
+        """Removes a member if that incarnation is its latest; returns whether it did.
 
-        The incarnation stays known, so its number is never granted again.
+        The incarnation stays recorded, so its number is never granted again.
         """
 
     async def set_quorum(self, quorum: int, term: int) -> None:
@@ -106,13 +107,13 @@ class Membership(Protocol):
         """Marks the run as seeded; True for the first caller only."""
 
     async def is_seeded(self) -> bool:
-        """Tells whether the run was ever marked as seeded."""
+        """Returns whether the run was ever marked as seeded."""
 
     async def read_back(self) -> Roll:
-        """Everything that a take-over needs, as of one instant."""
+        """Returns, atomically, the state that a new leader needs."""
 
     async def aclose(self) -> None:
-        """Releases what the membership holds open. Calling it again does nothing."""
+        """Closes any connections. Calling it again does nothing."""
 
 
 def check_quorum(quorum: int) -> None:
@@ -126,17 +127,17 @@ def check_quorum(quorum: int) -> None:
 
 
 def stale_term(subject: str, term: int, known: int) -> DilocoError:
-    """The error for a write by a leader whose term is over."""
+    """Returns the error for a write by a leader whose term is over."""
     return DilocoError(
         Reason.STALE_TERM,
-        f"{subject} of term {term}: the lease knows term {known} already; term {term} is over",
+        f"{subject} of term {term}: term {known} has already begun; term {term} is over",
         term=term,
         known_term=known,
     )
 
 
 def stale_grant(learner_id: str, term: int, known: Incarnation) -> DilocoError:
-    """The error for a grant by a leader whose term is over."""
+    """Returns the error for a grant by a leader whose term is over."""
     return DilocoError(
         Reason.STALE_TERM,
         f"learner {learner_id!r} has incarnation {known} of a later term; term {term} is over",

@@ -1,4 +1,4 @@
-"""The seam between a synchronizer and the keeper of the lease of leadership (design section 6)."""
+"""The interface between a synchronizer and the store of the leader lease."""
 
 from __future__ import annotations
 
@@ -11,15 +11,16 @@ from decoupled_diloco.rpc.claims import Claim
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LeaseView:
-    """What the keeper says of one group of one run.
+    """The lease store's state for one group of one run.
 
     Attributes:
-        holder: claim of who holds the lease now; None where nobody does.
-        address: where the holder is reached; empty without one.
-        remaining_s: how long the lease lasts still, by the keeper's clock; 0 without a holder.
-        term: highest term that the keeper knows; 0 where it knows none.
-        in_sync: standbys by whose take-over nothing is lost; None where the keeper knows nothing
-            of this run: it is new, or the keeper was emptied, or a leader had it forget.
+        holder: claim of the current lease holder; None if the lease is free.
+        address: the holder's address; empty without a holder.
+        remaining_s: seconds until the lease expires, by the store's clock; 0 without a holder.
+        term: highest term that the lease store knows; 0 for none.
+        in_sync: IDs of the stores that can take over without losing a round. None if the lease
+            store has no state for this run: the run is new, the lease store was emptied, or a
+            leader cleared it with ``forget``.
     """
 
     holder: Claim | None
@@ -30,76 +31,76 @@ class LeaseView:
 
 
 class LeaseStore(Protocol):
-    """Lease, term and standbys in sync of one group of one run; every call is one round trip.
+    """The leader lease, term and in-sync set of one group of one run.
 
-    Every call may raise ``DilocoError``: ``MEMBERSHIP_UNAVAILABLE`` when the keeper does not
-    answer (whether it did what was asked is then unknown), ``MALFORMED`` when what it holds is
-    not ours. The keeper checks no signatures; who reads does.
+    Every call is one round trip and may raise ``DilocoError``: ``MEMBERSHIP_UNAVAILABLE`` if the
+    lease store does not answer (the call may still have taken effect), or ``MALFORMED`` if it holds
+    invalid data. The lease store does not verify signatures; its readers do.
     """
 
     async def read(self) -> LeaseView:
-        """What the keeper says now."""
+        """Returns the current state."""
 
     async def acquire(
         self, claim: Claim, *, address: str, timeout_s: float, standby_id: str
     ) -> LeaseView:
-        """Takes the lease, if it may: nobody else holds it, ``claim.term`` is above the keeper's
-        term, and ``standby_id`` is in ``in_sync`` or the keeper knows nothing of this run.
+        """Acquires the lease if the candidate is eligible.
 
-        Taking it sets the term to the claim's and keeps ``in_sync``, as revision 0 of that term:
-        who is named there may lead where the new holder cannot even begin. Before it serves what
-        its store holds, of which others may lack the newest, it says with ``set_in_sync`` who is
-        in sync now. A keeper that knows nothing names ``standby_id`` alone from here on. Asking
-        again with a claim that holds the lease already renews it.
+        The lease must be free and ``claim.term`` must exceed the stored term. ``standby_id`` must
+        be in ``in_sync``, unless there is no state for this run. Repeating the call with the claim
+        that holds the lease renews it.
+
+        Success stores the claim's term and keeps ``in_sync`` as revision 0 of that term, so another
+        listed store can lead if the new holder fails to begin. Without earlier state, the set
+        becomes ``standby_id`` alone. The holder may have rounds that the others lack, so it must
+        call ``set_in_sync`` before it serves them.
 
         Returns:
-            What the keeper says afterwards; the lease is taken where ``holder == claim``.
+            The state afterwards. The lease was acquired if ``holder == claim``.
         """
 
     async def renew(
         self, claim: Claim, *, address: str, timeout_s: float, in_sync: Collection[str],
         revision: int, deposes: bool = False,
     ) -> LeaseView:  # fmt: skip
-        """Prolongs the lease; takes it again where it ran out and nobody else took it, and where
-        the keeper was emptied or put back to a time before this term, with ``term`` and
-        ``in_sync`` written anew in these cases alone, under ``revision``: that of the newest
-        ``set_in_sync`` that was asked for, so that none before it lands on what is written here.
+        """Extends the lease, or takes it again if it expired and is still free.
 
-        Refused (nothing changes) where somebody else holds it or the keeper's term is higher.
+        If the lease store was emptied or rolled back to an earlier term, the call also rewrites
+        ``term`` and ``in_sync``. It changes nothing if another claim holds the lease or the stored
+        term is higher.
 
         Args:
-            claim: who renews it.
-            address: where the leader is reached.
-            timeout_s: how long the lease lasts from now.
-            in_sync: see above.
-            revision: see above.
-            deposes: take it from whoever holds it in a lower term, too: on an operator's word.
+            claim: the leader's claim.
+            address: the leader's address.
+            timeout_s: seconds from now until the lease expires.
+            in_sync: the set to write if the state must be rewritten.
+            revision: revision of the newest ``set_in_sync`` that was sent, so that a delayed
+                earlier one cannot overwrite the rewritten set.
+            deposes: also take the lease from a holder of a lower term, for a forced promotion.
 
         Returns:
-            What the keeper says afterwards; the lease is held where ``holder == claim``.
+            The state afterwards. The lease is held if ``holder == claim``.
         """
 
     async def set_in_sync(
         self, claim: Claim, standby_ids: Collection[str], *, revision: int
     ) -> bool:
-        """Says which stores are in sync; written anew where the keeper was emptied.
+        """Writes the in-sync set, and the term too if the lease store was emptied.
 
-        False, and nothing changes, where ``claim.term`` is not the keeper's term, another claim
-        holds the lease, or a higher ``revision`` of this term was written already: a write that
-        was held up on its way must not undo a later one.
+        Returns False and changes nothing if ``claim.term`` is not the stored term, another claim
+        holds the lease, or a higher ``revision`` was already written in this term. A delayed write
+        therefore cannot undo a later one.
         """
 
     async def release(self, claim: Claim, *, forget: bool = False) -> None:
-        """Gives the lease up, if this claim holds it; term and standbys in sync stay.
-
-        Forgetting is possible, too, once the lease has run out and nobody has led a later term.
+        """Releases the lease if this claim holds it. The term and the in-sync set remain.
 
         Args:
-            claim: who gives it up.
-            forget: leave nothing behind, as in a keeper that was emptied, but a term above the
-                claim's, so that no write of this claim lands that was held up on its way: what a
-                leader without the run's rounds has told is worth nothing.
+            claim: the leader's claim.
+            forget: also clear the run's state, because a leader without the run's rounds wrote it.
+                Only a term above the claim's remains, which rejects the claim's delayed writes.
+                This also works after the lease has expired, if no later term has begun.
         """
 
     async def aclose(self) -> None:
-        """Releases what is held open. Calling it again does nothing."""
+        """Closes any connections. Calling it again does nothing."""

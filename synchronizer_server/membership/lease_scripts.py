@@ -1,13 +1,13 @@
-"""The Lua scripts of the lease in Redis. Redis runs each of them as one atomic step.
+"""The Lua scripts of the leader lease. Redis runs each of them atomically.
 
-Keys: KEYS[1] hash with an expiry, the claim that holds the lease and its address; KEYS[2] the
-highest term; KEYS[3] JSON list of the standbys in sync; KEYS[4] number of the write that set it in
-this term. The last three never expire: where there is neither term, nor list, nor a holder, Redis
-knows nothing of the run; nor does it where a leader left ``forgotten`` in the place of the list.
+KEYS[1] is an expiring hash with the holder's claim and address. KEYS[2] is the highest term.
+KEYS[3] is the in-sync set as a JSON list. KEYS[4] is the revision of that set in this term. The
+last three never expire. Redis has no state for the run if there is no term, list or holder, or if a
+leader replaced the list with ``forgotten``.
 
 The first arguments are always a claim: ARGV[1] run id, ARGV[2] term, ARGV[3] leader id, ARGV[4]
-signature (hex), ARGV[5] address, ARGV[6] milliseconds of the lease. What is not ours stops a
-script with ``MALFORMED`` before it writes anything.
+signature (hex), ARGV[5] address, ARGV[6] lease duration in milliseconds. Invalid stored data stops
+a script with ``MALFORMED`` before it writes anything.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from typing import Final
 from synchronizer_server.membership.scripts import TERM
 
 FORGOTTEN: Final = "forgotten"
-"""In the place of the list where a leader had everything forgotten."""
+"""Replaces the in-sync list when a leader clears the run's state."""
 
 _STATE: Final = (
     TERM
@@ -104,8 +104,10 @@ end
 return view()
 """
 )
-"""ARGV: claim, JSON list of the standbys in sync, revision, ``depose`` where it is taken from
-whoever holds it in a lower term, too. Returns as ``READ``."""
+"""ARGV: claim, in-sync set as JSON, revision, optional ``depose``. Returns as ``READ``.
+
+``depose`` also takes the lease from a holder of a lower term.
+"""
 
 SET_IN_SYNC: Final = (
     _CLAIM
@@ -120,7 +122,7 @@ write(ARGV[7], ARGV[8])
 return 1
 """
 )
-"""ARGV: claim, JSON list of the standbys in sync, revision. Returns 1 where it was written."""
+"""ARGV: claim, in-sync set as JSON, revision. Returns 1 if the set was written."""
 
 RELEASE: Final = (
     _CLAIM
@@ -135,4 +137,4 @@ end
 return 0
 """
 )
-"""ARGV: claim, ``forget`` where nothing is to be left but a term that is above the claim's."""
+"""ARGV: claim, optional ``forget``, which leaves only a term above the claim's."""

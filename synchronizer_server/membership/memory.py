@@ -1,4 +1,4 @@
-"""Membership in the synchronizer's own memory: the default where there is one synchronizer."""
+"""Membership in the synchronizer's own memory: the default without Redis."""
 
 from __future__ import annotations
 
@@ -7,16 +7,15 @@ from collections.abc import Callable, Mapping
 
 from decoupled_diloco.values.versions import Incarnation
 from synchronizer_server.membership.base import Member, Roll, check_quorum, stale_grant
-from synchronizer_server.membership.memory_server import MemoryLeaseServer, MemoryUser
+from synchronizer_server.membership.memory_server import MemoryClient, MemoryLeaseServer
 
 
-class MemoryMembership(MemoryUser):
-    """A ``Membership`` that ends with the process; a restart takes over from the round record.
+class MemoryMembership(MemoryClient):
+    """A ``Membership`` that ends with the process. A restart uses the round record instead.
 
     Args:
         clock: monotonic seconds.
-        server: what several synchronizers share, lease and all, with a clock of its own; None for
-            one synchronizer alone.
+        server: state shared by several synchronizers, with its own clock; None for a single one.
     """
 
     def __init__(
@@ -29,7 +28,7 @@ class MemoryMembership(MemoryUser):
 
     async def grant_incarnation(self, learner_id: str, proposed: Incarnation) -> Incarnation:
         """See ``Membership.grant_incarnation``."""
-        with self._asking() as server:
+        with self._connection() as server:
             server.check_term(f"an incarnation of {learner_id}", proposed.term)
             known = server.incarnations.get(learner_id, Incarnation(0, 0))
             if known.term > proposed.term:
@@ -44,7 +43,7 @@ class MemoryMembership(MemoryUser):
         """See ``Membership.heartbeat``."""
         if not batch:
             return
-        with self._asking() as server:
+        with self._connection() as server:
             server.check_term(f"heartbeats of {len(batch)} learners", term)
             now = server.clock()
             for learner_id, incarnation in batch.items():
@@ -54,12 +53,12 @@ class MemoryMembership(MemoryUser):
 
     async def members(self) -> list[Member]:
         """See ``Membership.members``."""
-        with self._asking() as server:
+        with self._connection() as server:
             return _members(server)
 
     async def expire(self, older_than_s: float, term: int) -> list[Member]:
         """See ``Membership.expire``."""
-        with self._asking() as server:
+        with self._connection() as server:
             server.check_term("an expiry", term)
             silent = _members(server, older_than_s)
             for member in silent:
@@ -68,8 +67,8 @@ class MemoryMembership(MemoryUser):
 
     async def remove(self, learner_id: str, incarnation: Incarnation, term: int) -> bool:
         """See ``Membership.remove``."""
-        with self._asking() as server:
-            server.check_term(f"the end of {learner_id}", term)
+        with self._connection() as server:
+            server.check_term(f"the removal of {learner_id}", term)
             if server.incarnations.get(learner_id) != incarnation:
                 return False
             return server.heard.pop(learner_id, None) is not None
@@ -77,13 +76,13 @@ class MemoryMembership(MemoryUser):
     async def set_quorum(self, quorum: int, term: int) -> None:
         """See ``Membership.set_quorum``."""
         check_quorum(quorum)
-        with self._asking() as server:
+        with self._connection() as server:
             server.check_term(f"quorum {quorum}", term)
             server.quorum = quorum
 
     async def mark_seeded(self, term: int) -> bool:
         """See ``Membership.mark_seeded``."""
-        with self._asking() as server:
+        with self._connection() as server:
             server.check_term("the seed", term)
             if server.seeded_term is not None:
                 return False
@@ -92,12 +91,12 @@ class MemoryMembership(MemoryUser):
 
     async def is_seeded(self) -> bool:
         """See ``Membership.is_seeded``."""
-        with self._asking() as server:
+        with self._connection() as server:
             return server.seeded_term is not None
 
     async def read_back(self) -> Roll:
         """See ``Membership.read_back``."""
-        with self._asking() as server:
+        with self._connection() as server:
             return Roll(
                 members=tuple(_members(server)),
                 quorum=server.quorum,
@@ -110,13 +109,13 @@ class MemoryMembership(MemoryUser):
 
 def _members(server: MemoryLeaseServer, older_than_s: float = -1.0) -> list[Member]:
     now = server.clock()
-    heard = [x for x in server.heard.items() if max(0.0, now - x[1]) > older_than_s]
-    heard.sort(key=lambda item: (item[1], item[0].encode()))
+    seen = [x for x in server.heard.items() if max(0.0, now - x[1]) > older_than_s]
+    seen.sort(key=lambda item: (item[1], item[0].encode()))
     return [
         Member(
             learner_id=learner_id,
             incarnation=server.incarnations[learner_id],
             age_s=max(0.0, now - at),
         )
-        for learner_id, at in heard
+        for learner_id, at in seen
     ]

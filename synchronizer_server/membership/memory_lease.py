@@ -1,4 +1,4 @@
-"""The lease of leadership in memory: for synchronizers that share a process, as in simulation."""
+"""The leader lease in memory, for synchronizers that share a process, as in simulation."""
 
 from __future__ import annotations
 
@@ -6,22 +6,22 @@ from collections.abc import Collection
 
 from decoupled_diloco.rpc.claims import Claim
 from synchronizer_server.membership.lease_base import LeaseView
-from synchronizer_server.membership.memory_server import HeldLease, MemoryLeaseServer, MemoryUser
+from synchronizer_server.membership.memory_server import HeldLease, MemoryClient, MemoryLeaseServer
 
 
-class MemoryLease(MemoryUser):
-    """A ``LeaseStore`` in memory; one per contender, all on one server."""
+class MemoryLease(MemoryClient):
+    """A ``LeaseStore`` in memory. Each candidate has its own, connected to a shared server."""
 
     async def read(self) -> LeaseView:
         """See ``LeaseStore.read``."""
-        with self._asking() as server:
+        with self._connection() as server:
             return _view(server)
 
     async def acquire(
         self, claim: Claim, *, address: str, timeout_s: float, standby_id: str
     ) -> LeaseView:
         """See ``LeaseStore.acquire``."""
-        with self._asking() as server:
+        with self._connection() as server:
             held = server.held()
             if held is not None and held.claim == claim and server.term <= claim.term:
                 _take(server, claim, address, timeout_s)
@@ -36,7 +36,7 @@ class MemoryLease(MemoryUser):
         revision: int, deposes: bool = False,
     ) -> LeaseView:  # fmt: skip
         """See ``LeaseStore.renew``."""
-        with self._asking() as server:
+        with self._connection() as server:
             if _is_free_for(server, claim, deposes=deposes) and server.term <= claim.term:
                 _take(server, claim, address, timeout_s)
                 if server.term < claim.term:
@@ -47,7 +47,7 @@ class MemoryLease(MemoryUser):
         self, claim: Claim, standby_ids: Collection[str], *, revision: int
     ) -> bool:
         """See ``LeaseStore.set_in_sync``."""
-        with self._asking() as server:
+        with self._connection() as server:
             is_new = server.in_sync is None and server.term < claim.term
             if not _is_free_for(server, claim) or (not is_new and server.term != claim.term):
                 return False
@@ -58,7 +58,7 @@ class MemoryLease(MemoryUser):
 
     async def release(self, claim: Claim, *, forget: bool = False) -> None:
         """See ``LeaseStore.release``."""
-        with self._asking() as server:
+        with self._connection() as server:
             held = server.held()
             is_ours = held is not None and held.claim == claim
             is_last = held is None and server.term == claim.term

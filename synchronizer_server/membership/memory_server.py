@@ -1,4 +1,4 @@
-"""What a Redis holds of one group of one run, in memory, and how its users can lose it."""
+"""An in-memory stand-in for Redis, with client connections that can be made to fail."""
 
 from __future__ import annotations
 
@@ -15,23 +15,23 @@ from synchronizer_server.membership.base import stale_term
 
 
 class Link(StrEnum):
-    """How one user reaches the server."""
+    """The state of one client's connection to the server."""
 
     UP = "up"
     CUT = "cut"
-    """Nothing arrives."""
+    """Requests do not arrive."""
     MUTE = "mute"
-    """What is asked is done, and the answer is lost."""
+    """Requests take effect, but their answers are lost."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class HeldLease:
-    """A lease that somebody took.
+    """An acquired lease.
 
     Attributes:
-        claim: who took it.
-        address: where the holder is reached.
-        ends_at: when it runs out, by the server's clock.
+        claim: the holder's claim.
+        address: the holder's address.
+        ends_at: expiry time, by the server's clock.
     """
 
     claim: Claim
@@ -41,16 +41,16 @@ class HeldLease:
 
 @dataclass(slots=True)
 class MemoryLeaseServer:
-    """The keeper that several ``MemoryLease`` and ``MemoryMembership`` of one run share.
+    """The state that the ``MemoryLease`` and ``MemoryMembership`` clients of one run share.
 
     Attributes:
         clock: monotonic seconds.
-        lease: the lease as last taken; it may have run out.
-        term: highest term; 0 where none is known.
-        in_sync: standbys in sync; None where nothing is known of the run.
-        in_sync_revision: number of the write that set it, in this term.
-        incarnations: the latest of every learner.
-        heard: when each member was heard last, by the clock.
+        lease: the last acquired lease, which may have expired.
+        term: highest term; 0 if none is known.
+        in_sync: the in-sync set; None if there is no state for the run.
+        in_sync_revision: revision of that set in this term.
+        incarnations: the latest incarnation of every learner.
+        heard: time of each member's last heartbeat.
         quorum: K as last set.
         seeded_term: term that seeded the run.
     """
@@ -66,14 +66,14 @@ class MemoryLeaseServer:
     seeded_term: int | None = None
 
     def empty(self) -> None:
-        """Forgets everything, as a Redis that restarts without its data."""
+        """Drops all state, like a Redis that restarts without its data."""
         self.lease = self.in_sync = self.quorum = self.seeded_term = None
         self.term = self.in_sync_revision = 0
         self.incarnations.clear()
         self.heard.clear()
 
     def held(self) -> HeldLease | None:
-        """The lease, where it has not run out."""
+        """Returns the lease unless it has expired."""
         if self.lease is not None and self.clock() >= self.lease.ends_at:
             self.lease = None
         return self.lease
@@ -88,15 +88,15 @@ class MemoryLeaseServer:
             raise stale_term(subject, term, self.term)
 
 
-class MemoryUser:
-    """One process's way to the server; a base of what is kept there.
+class MemoryClient:
+    """One process's connection to the server; base class of the in-memory stores.
 
     Args:
-        server: what is shared.
+        server: the shared state.
 
     Attributes:
-        server: what is shared.
-        link: whether calls get through; set it to lose them.
+        server: the shared state.
+        link: state of the connection; set it to inject failures.
     """
 
     def __init__(self, server: MemoryLeaseServer) -> None:
@@ -104,22 +104,22 @@ class MemoryUser:
         self.link = Link.UP
 
     @contextlib.contextmanager
-    def _asking(self) -> Iterator[MemoryLeaseServer]:
-        """The server, for one call.
+    def _connection(self) -> Iterator[MemoryLeaseServer]:
+        """Yields the server for one call.
 
         Raises:
-            DilocoError: ``MEMBERSHIP_UNAVAILABLE`` before or after the call, as the link says.
+            DilocoError: ``MEMBERSHIP_UNAVAILABLE`` before or after the call, depending on ``link``.
         """
         if self.link is Link.CUT:
             raise _unavailable()
         try:
             yield self.server
-        finally:  # a refusal is an answer, too
+        finally:  # an error response is lost too
             if self.link is Link.MUTE:
                 raise _unavailable()
 
 
 def _unavailable() -> DilocoError:
     return DilocoError(
-        Reason.MEMBERSHIP_UNAVAILABLE, "the keeper in memory does not answer; try again later"
+        Reason.MEMBERSHIP_UNAVAILABLE, "the in-memory lease store does not answer; try again later"
     )

@@ -1,4 +1,4 @@
-"""Membership in Redis: it outlives the synchronizer; a standby can read it (design section 6)."""
+"""Membership in Redis, which outlives the synchronizer and is readable by a standby."""
 
 from __future__ import annotations
 
@@ -20,8 +20,7 @@ class RedisMembership:
     """A ``Membership`` in Redis.
 
     Args:
-        client: connections to Redis, shared with whatever else of this process uses them; closed
-            by ``aclose``.
+        client: the process's shared Redis client; ``aclose`` closes it.
     """
 
     def __init__(self, client: RedisClient) -> None:
@@ -69,7 +68,7 @@ class RedisMembership:
     async def remove(self, learner_id: str, incarnation: Incarnation, term: int) -> bool:
         """See ``Membership.remove``."""
         args = [learner_id, str(incarnation)]
-        return bool(await self._fenced(self._remove, term, args, f"the end of {learner_id}"))
+        return bool(await self._fenced(self._remove, term, args, f"the removal of {learner_id}"))
 
     async def set_quorum(self, quorum: int, term: int) -> None:
         """See ``Membership.set_quorum``."""
@@ -102,7 +101,7 @@ class RedisMembership:
     async def _fenced(
         self, script: Script, term: int, args: Sequence[str | int], subject: str
     ) -> object:
-        """What a script that writes for a term answers.
+        """Runs a script that writes on behalf of ``term``, and returns its result.
 
         Raises:
             DilocoError: ``STALE_TERM``.

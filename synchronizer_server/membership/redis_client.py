@@ -1,7 +1,6 @@
-"""The border between the synchronizer and Redis, shared by membership and lease.
+"""The Redis client that membership and the leader lease share.
 
-Foreign errors are mapped here, every call is bounded in time, and nothing that Redis says is
-believed before it was checked.
+It translates redis-py's errors, puts a deadline on every call, and validates every reply.
 """
 
 from __future__ import annotations
@@ -30,14 +29,16 @@ from decoupled_diloco.values.versions import Incarnation
 logger = logging.getLogger(__name__)
 
 MAX_EXACT: Final = 2**53 - 1
-"""Highest number that is written: Lua's numbers are doubles."""
+"""Largest number that is written, because Lua's numbers are doubles."""
 
 MAX_TERM: Final = 2**50
-"""Highest term that is believed, and highest number of a life: one above which nobody could bid, or
-join, would end the run for ever."""
+"""Largest term or incarnation number that is accepted from Redis.
+
+A corrupt value with no room above it would block every later election or join.
+"""
 
 Script = Callable[[Sequence[str], Sequence[str | int]], Coroutine[Any, Any, object]]
-"""Runs a script with keys and arguments; the answer is not checked yet."""
+"""Runs a script with keys and arguments, and returns the unvalidated reply."""
 
 _BROKEN: Final = "the handler is closed"
 _INCARNATION: Final = re.compile(rb"(\d{1,16})\.(\d{1,16})")
@@ -47,13 +48,13 @@ _MALFORMED: Final = re.compile(r"MALFORMED (\w+)")
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RedisFiles:
-    """Files for the connections to Redis; read again for new ones once they change.
+    """Credential files for Redis. New connections pick up changes to them.
 
     Attributes:
-        ca: authorities whose certificates are trusted; None for those of the system.
+        ca: trusted CA certificates; None for the system's.
         cert: certificate of this process; None without one.
         key: its private key.
-        password: password of the user in the address; None where it stands there, or there is none.
+        password: password of the address's user; None if it is in the address or not needed.
     """
 
     ca: Path | None = None
@@ -63,20 +64,19 @@ class RedisFiles:
 
     @property
     def of_tls(self) -> list[Path]:
-        """Those of TLS that are given."""
+        """The TLS files that are set."""
         return [path for path in (self.ca, self.cert, self.key) if path is not None]
 
     @property
     def given(self) -> list[Path]:
-        """Those that are given."""
+        """All files that are set."""
         return [*self.of_tls, *([] if self.password is None else [self.password])]
 
 
 _NO_FILES: Final = RedisFiles()
 
 _NO_PASSWORD: Final = ""
-"""Of a private key: without it, OpenSSL asks on the terminal for that of an encrypted one, and
-waits."""
+"""Password of the private key. With None, OpenSSL would prompt for an encrypted key and hang."""
 
 
 class RedisClient:
@@ -90,16 +90,16 @@ class RedisClient:
         run_id: the run; it is part of every key.
         group: group of fragments.
         files: certificates and password.
-        timeout_s: bound on connecting, on an answer, and on a whole call.
+        timeout_s: deadline for connecting, for each reply, and for a whole call.
 
     Attributes:
         run_id: the run.
         where: host:port, without credentials.
-        trouble: why the last call failed; empty where it was answered, None before the first.
+        trouble: why the last call failed; empty if it succeeded, None before the first call.
 
     Raises:
-        UsageError: ``CONFIG_INVALID`` for an address, run id or file that cannot be right,
-            ``CONFIG_CONFLICT`` for files of TLS without it, or a password in two places.
+        UsageError: ``CONFIG_INVALID`` for an invalid address, run id or file. ``CONFIG_CONFLICT``
+            for TLS files without ``rediss://``, or a password in both the address and a file.
     """
 
     def __init__(
@@ -113,7 +113,7 @@ class RedisClient:
     ) -> None:
         if not run_id or set(run_id) & set("{}"):
             raise UsageError(
-                Reason.CONFIG_INVALID, f"run id {run_id!r} must have a character and no brace"
+                Reason.CONFIG_INVALID, f"run id {run_id!r} must be non-empty and contain no braces"
             )
         url, self.where = _parse(address)
         self.run_id = run_id
@@ -124,8 +124,8 @@ class RedisClient:
         self._url = url
         if not url.startswith("rediss:") and not is_loopback(self.where):
             logger.warning(
-                "Redis at %s is reached in plaintext: who is on the way reads its password, and "
-                "decides who leads; write its address as rediss://...",
+                "Redis at %s is reached in plaintext: an attacker on the network can read its "
+                "password and choose the leader; write its address as rediss://...",
                 self.where,
             )
         self._files = files
@@ -148,7 +148,7 @@ class RedisClient:
             self._url,
             socket_timeout=self._timeout_s,
             socket_connect_timeout=self._timeout_s,
-            # a connection that broke while idle is replaced at once; time-outs are not repeated
+            # a connection that broke while idle is replaced at once; timeouts are not retried
             retry=Retry(NoBackoff(), 1, supported_errors=(redis_errors.ConnectionError,)),
             decode_responses=False,
             **tls,
@@ -156,20 +156,20 @@ class RedisClient:
         )
 
     async def _renew(self) -> None:
-        """Other connections once the files have changed: redis-py reads them once for each."""
+        """Replaces the pool if the files have changed, since open connections never reload them."""
         if self._watched is None or self._watched.current() is self._read:
             return
         self._read = self._watched.current()
         left, self._redis.connection_pool = self._redis.connection_pool, self._new_pool()
-        # What is under way goes on; who is done with it is closed with the pool.
+        # Close only idle connections, so that calls in flight can finish.
         await left.disconnect(inuse_connections=False)
 
     def key(self, name: str) -> str:
-        """The full key of one thing of this group of this run."""
+        """Returns the full Redis key for a name in this run and group."""
         return self._prefix + name
 
     def script(self, text: str) -> Script:
-        """A Lua script as a call: one EVALSHA, loaded first where Redis does not know it."""
+        """Wraps a Lua script as a call: one EVALSHA, after loading the script if needed."""
         registered = self._redis.register_script(text)
 
         async def run(keys: Sequence[str], args: Sequence[str | int]) -> object:
@@ -179,7 +179,7 @@ class RedisClient:
         return run
 
     async def get(self, name: str) -> object:
-        """What a key holds, as bytes that are not checked yet; None where there is none."""
+        """Returns the unvalidated bytes of a key, or None if it does not exist."""
         async with self._errors():
             return await self._redis.get(self.key(name))
 
@@ -190,10 +190,10 @@ class RedisClient:
                 await self._redis.aclose()
 
     def malformed(self, key: str, value: object) -> DilocoError:
-        """The error for something that is not ours."""
+        """Returns the error for an invalid stored value."""
         return DilocoError(
             Reason.MALFORMED,
-            f"Redis at {self.where} holds a {key} that is not ours ({str(value)[:100]}); remove "
+            f"Redis at {self.where} holds an invalid {key} ({str(value)[:100]}); remove "
             f"the keys of {self._prefix}* that another program wrote",
             address=self.where,
             key=key,
@@ -210,7 +210,7 @@ class RedisClient:
         raise self.malformed(key, value)
 
     def term(self, key: str, value: object) -> int:
-        """Reads a term of leadership, from 1.
+        """Reads a term, which is at least 1.
 
         Raises:
             DilocoError: ``MALFORMED``.
@@ -246,7 +246,7 @@ class RedisClient:
 
     @contextlib.asynccontextmanager
     async def _errors(self) -> AsyncIterator[None]:
-        """The border: everything that redis-py may raise becomes one of two reasons."""
+        """Applies the deadline and maps errors to MALFORMED or MEMBERSHIP_UNAVAILABLE."""
         try:
             async with asyncio.timeout(self._timeout_s):
                 await self._renew()
@@ -262,7 +262,7 @@ class RedisClient:
         except (redis_errors.RedisError, OSError) as error:
             raise self._unavailable(str(error)) from error
         except RuntimeError as error:
-            # So says uvloop where a connection has broken since the last look at it.
+            # uvloop raises this if the connection broke since it was last used.
             if _BROKEN not in str(error):
                 raise
             raise self._unavailable("its connection broke") from error
@@ -274,20 +274,20 @@ class RedisClient:
         return DilocoError(
             Reason.MEMBERSHIP_UNAVAILABLE,
             f"Redis at {self.where} cannot be used ({why}); check that it runs, that this "
-            "address is right, and that user, password and certificates fit",
+            "address is right, and that user, password and certificates are valid",
             address=self.where,
         )
 
 
 @dataclass(frozen=True, slots=True, eq=False)
 class _Read:
-    """What the files held: another object each time that they have changed."""
+    """The contents of the files. Each change creates a new object."""
 
     password: str | None
 
 
 def _watched(url: str, files: RedisFiles) -> WatchedFiles[_Read] | None:
-    """The files.
+    """Returns a watcher that validates and reloads the files, or None if there are none.
 
     Raises:
         UsageError: CONFIG_CONFLICT, CONFIG_INVALID.
@@ -297,7 +297,7 @@ def _watched(url: str, files: RedisFiles) -> WatchedFiles[_Read] | None:
     if files.password is not None and urlsplit(url).password is not None:
         raise UsageError(
             Reason.CONFIG_CONFLICT,
-            "redis_password_file is given, and redis holds a password, too; leave that one out",
+            "redis_password_file is given, and the redis address has a password too; remove one",
         )
     if files.of_tls and not url.startswith("rediss:"):
         raise UsageError(
@@ -317,7 +317,7 @@ def _watched(url: str, files: RedisFiles) -> WatchedFiles[_Read] | None:
         except (ssl.SSLError, OSError) as error:
             raise UsageError(
                 Reason.CONFIG_INVALID,
-                f"redis_ca, redis_cert and redis_key make no sense together: {error}",
+                f"redis_ca, redis_cert and redis_key cannot be loaded: {error}",
             ) from error
         return _Read(password)
 
@@ -328,7 +328,7 @@ def _password(content: bytes, path: Path) -> str:
     text = content.decode(errors="replace").strip()
     if not text or not text.isprintable():
         raise UsageError(
-            Reason.CONFIG_INVALID, f"redis_password_file {path} holds no password in one line"
+            Reason.CONFIG_INVALID, f"redis_password_file {path} must hold a password on one line"
         )
     return text
 
@@ -338,11 +338,10 @@ def _text(path: Path | None) -> str | None:
 
 
 def _parse(address: str) -> tuple[str, str]:
-    """Returns the URL for redis-py, its scheme in small letters, and host:port for messages.
+    """Returns the URL for redis-py, with a lowercase scheme, and host:port for messages.
 
     Raises:
-        UsageError: ``CONFIG_INVALID``. The message never repeats the address, which may hold a
-            password; nor does host:port.
+        UsageError: ``CONFIG_INVALID``. The message omits the address, which may hold a password.
     """
     url = address if "://" in address else f"redis://{address}"
     try:

@@ -1,4 +1,4 @@
-"""The lease of leadership in Redis (design section 6)."""
+"""The leader lease in Redis."""
 
 from __future__ import annotations
 
@@ -15,15 +15,14 @@ from synchronizer_server.membership.redis_client import MAX_EXACT, RedisClient, 
 _SIGNATURE: Final = re.compile(r"(?:[0-9a-f]{2}){0,64}")
 _NUM_HELD: Final = 6
 _MAX_TEXT: Final = 1000
-"""Longest leader id and address that are believed."""
+"""Maximum length of a leader id or address that is accepted from Redis."""
 
 
 class RedisLease:
-    """A ``LeaseStore`` in Redis; leases run out by Redis' own clock.
+    """A ``LeaseStore`` in Redis. Leases expire by Redis's clock.
 
     Args:
-        client: connections to Redis, shared with whatever else of this process uses them; closed
-            by ``aclose``.
+        client: the process's shared Redis client; ``aclose`` closes it.
     """
 
     def __init__(self, client: RedisClient) -> None:
@@ -61,18 +60,18 @@ class RedisLease:
     ) -> bool:
         """See ``LeaseStore.set_in_sync``."""
         assert 1 <= revision <= MAX_EXACT, f"revision {revision}"
-        return await self._told(self._set_in_sync, claim, _listed(standby_ids), revision) == 1
+        return await self._run(self._set_in_sync, claim, _listed(standby_ids), revision) == 1
 
     async def release(self, claim: Claim, *, forget: bool = False) -> None:
         """See ``LeaseStore.release``."""
-        await self._told(self._release, claim, "forget" if forget else "", 0)
+        await self._run(self._release, claim, "forget" if forget else "", 0)
 
     async def aclose(self) -> None:
         """See ``LeaseStore.aclose``."""
         await self._client.aclose()
 
-    async def _told(self, script: Script, claim: Claim, ids: str, revision: int) -> object:
-        """What a script answers that neither takes nor prolongs the lease."""
+    async def _run(self, script: Script, claim: Claim, ids: str, revision: int) -> object:
+        """Runs a script that neither acquires nor extends the lease, and returns its reply."""
         return await script(self._keys, [*self._claimed(claim), "", 0, ids, revision])
 
     def _claimed(self, claim: Claim) -> list[str | int]:
@@ -90,7 +89,7 @@ class RedisLease:
         known = 0 if term is None else client.term("term", term)
         ids = self._ids(in_sync)
         if in_sync is None and (holder is not None or known):
-            ids = frozenset()  # nobody may rely on what is lost
+            ids = frozenset()  # the list was lost, so no store counts as in sync
         return LeaseView(
             holder=holder, address=address, remaining_s=remaining_s, term=known, in_sync=ids
         )

@@ -1,12 +1,12 @@
-"""The Lua scripts of the Redis membership. Redis runs each of them as one atomic step.
+"""The Lua scripts of the Redis membership. Redis runs each of them atomically.
 
-Keys: KEYS[1] hash, learner id -> "term.number"; KEYS[2] sorted set, learner id by the time of its
-last heartbeat in microseconds of Redis' own clock; KEYS[3] the term, which the lease writes;
-KEYS[4] K; KEYS[5] the mark of a seeded run.
+KEYS[1] is a hash from learner id to "term.number". KEYS[2] is a sorted set of learner ids, scored
+by the last heartbeat in microseconds of Redis's clock. KEYS[3] is the term, which the lease scripts
+write. KEYS[4] is the quorum K. KEYS[5] marks the run as seeded.
 
-A script that writes takes the writer's term as ARGV[1] and returns {1, result}, or {0, term of the
-keeper} where that one is higher; nothing is written then. An error whose text holds ``MALFORMED``
-means that a value is not ours.
+A script that writes takes the writer's term as ARGV[1] and returns {1, result}. If the stored term
+is higher, it writes nothing and returns {0, stored term}. An error that contains ``MALFORMED``
+means that a stored value is invalid.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ local function to_term(text)
   return term
 end
 """
-"""A function that reads a term."""
+"""A Lua function that parses a term."""
 
 _FENCE: Final = (
     TERM
@@ -74,7 +74,7 @@ end
 return {1, mark(ARGV[2], new_term, new_number)}
 """
 )
-"""ARGV: term, learner id, number. Result: that incarnation, or the known one that is in its way."""
+"""ARGV: term, learner id, number. Result: that incarnation, or the stored one that blocks it."""
 
 HEARTBEAT: Final = (
     _FENCE
@@ -95,10 +95,10 @@ end
 return {1, 0}
 """
 )
-"""ARGV: term; learner id, term, number, and so on."""
+"""ARGV: term, then learner id, term and number for each learner."""
 
 MEMBERS: Final = _COMMON + "return members('+inf')"
-"""Returns id, incarnation, age in microseconds, and so on; the longest unheard first."""
+"""Returns id, incarnation and age in microseconds of each member, oldest heartbeat first."""
 
 READ_BACK: Final = (
     _COMMON
@@ -117,7 +117,7 @@ for i = 1, #silent, 3 do redis.call('ZREM', KEYS[2], silent[i]) end
 return {1, silent}
 """
 )
-"""ARGV: term, least age in microseconds, exclusive. Result: as ``MEMBERS``."""
+"""ARGV: term, age in microseconds to exceed. Result: the removed members, as ``MEMBERS``."""
 
 REMOVE: Final = (
     _FENCE
@@ -126,7 +126,7 @@ if redis.call('HGET', KEYS[1], ARGV[2]) ~= ARGV[3] then return {1, 0} end
 return {1, redis.call('ZREM', KEYS[2], ARGV[2])}
 """
 )
-"""ARGV: term, learner id, incarnation. Result: 1 where a member was removed."""
+"""ARGV: term, learner id, incarnation. Result: 1 if a member was removed."""
 
 SET_QUORUM: Final = (
     _FENCE
@@ -143,4 +143,4 @@ MARK_SEEDED: Final = (
 return {1, redis.call('SETNX', KEYS[5], ARGV[1])}
 """
 )
-"""ARGV: term. Result: 1 for the first alone."""
+"""ARGV: term. Result: 1 for the first caller only."""

@@ -1,4 +1,4 @@
-"""Puts a synchronizer together: from a store that may hold a run to an engine that serves it."""
+"""Builds the leader's engine from a store, which may already hold a run."""
 
 from __future__ import annotations
 
@@ -44,18 +44,18 @@ logger = logging.getLogger(__name__)
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Outside:
-    """Everything of the world that a synchronizer touches; scripted fleets give their own.
+    """The external resources of a synchronizer. Scripted fleets supply their own.
 
     Attributes:
         store: durable records.
-        membership: who is alive.
+        membership: tracks which learners are alive.
         tensors_runner: runs tensor work.
-        store_runner: runs the store.
+        store_runner: runs store operations.
         clock: monotonic seconds.
-        journal_path: file of events, if wanted.
-        on_event: hears of the same events.
+        journal_path: file to write events to; None for no file.
+        on_event: called with every journal event.
         security: how connections to other synchronizers are protected.
-        refusals: hears of what is refused.
+        refusals: counts refused calls.
         tape: how the tape is recorded; None for no tape.
         record_settings: writes the run's settings into the store. Called once the store has
             loaded, so that a damaged one is left as it is.
@@ -80,7 +80,7 @@ class Outside:
 
 @dataclass(slots=True, kw_only=True)
 class Assembled:
-    """An engine, and who grants its incarnations."""
+    """An engine and the handler that admits learners to it."""
 
     engine: Engine
     joins: JoinHandler
@@ -96,16 +96,16 @@ async def assemble(
     replicas: Replicas | None = None,
     before_serving: Callable[[], Awaitable[None]] | None = None,
 ) -> Assembled:
-    """Builds a synchronizer; goes on where the store left off.
+    """Builds the engine for a new term, resuming from the store's newest record.
 
     Args:
         settings: settings of the run.
-        outside: the world.
-        max_staged_bytes: bound on pushes under way.
-        max_peer_bytes: the same of one learner; None where the other bound is all there is.
-        claim: our claim of leadership, whose term begins; None where nobody else could lead.
-        replicas: our standbys; None as above.
-        before_serving: awaited once the store has begun the term, before anybody hears of it.
+        outside: external resources.
+        max_staged_bytes: limit on all pushes in flight.
+        max_peer_bytes: limit on one learner's pushes in flight; None for no separate limit.
+        claim: the leadership claim whose term begins; None for a synchronizer without peers.
+        replicas: replication to standbys; None for a synchronizer without peers.
+        before_serving: awaited after the store has begun the term and before the term is served.
 
     Raises:
         DilocoError: STORE_CORRUPT, STORE_LOST, RUN_MISMATCH, CONFIG_CONFLICT.
@@ -141,14 +141,14 @@ async def assemble(
     if before_serving is not None:
         await before_serving()
     if loaded is not None:
-        await engine.rounds.mark_seeded()  # it may have been away when the run was seeded
+        await engine.rounds.mark_seeded()  # Redis may have been down when the run was seeded
     return Assembled(engine=engine, joins=JoinHandler(engine, store))
 
 
 async def _load(
     outside: Outside, run_id: str
 ) -> tuple[RoundRecord, dict[int, FragmentState]] | None:
-    # Off the loop: a take-over must renew its lease while a large store is read.
+    # Off the loop: a new leader must renew its lease while a large store is read.
     loaded = await outside.store_runner.submit(outside.store.load)
     if loaded is None:
         await _check_not_lost(outside.membership, run_id)
@@ -177,7 +177,7 @@ def _new_committer(settings: RunSettings, outside: Outside, term: int) -> Commit
 
 
 def _never() -> RoundRecord:
-    raise AssertionError("records are made once the engine is there")
+    raise AssertionError("no record is made before the engine exists")
 
 
 def _record_maker(
@@ -209,7 +209,7 @@ def _begin_term(
     if loaded is None or restored is None:
         store.begin_term(term)
         journal.write("start", term=term, global_step=0, restored=False)
-        logger.info("a new run, term %d", term)
+        logger.info("starting a new run in term %d", term)
         return
     record = loaded[0]
     assert engine.layout is not None, "a record belongs to a layout"
@@ -217,9 +217,9 @@ def _begin_term(
         raise DilocoError(
             Reason.STORE_CORRUPT, "the newest record belongs to another layout; restore a backup"
         )
-    store.begin_term(term, _taken_over(record, term))
+    store.begin_term(term, _first_record(record, term))
     journal.write("start", term=term, global_step=record.global_step, restored=True)
-    logger.info("goes on at global step %d, term %d", record.global_step, term)
+    logger.info("resuming at global step %d, term %d", record.global_step, term)
 
 
 def _start(
@@ -227,7 +227,7 @@ def _start(
     store: RoundStore,
     loaded: tuple[RoundRecord, dict[int, FragmentState]] | None,
 ) -> None:
-    """Fills tensors, updates and standbys with what was loaded."""
+    """Initializes the fragments, the update history and replication from the loaded state."""
     deps = engine.deps
     if loaded is None or engine.layout is None:
         return
@@ -236,24 +236,24 @@ def _start(
     deps.committer.begin(FragmentStates(engine.layout, deps.settings, deps.claim.term))
     deps.committer.start(record.versions, states)
     if deps.replicas is not None:
-        taken_over = _taken_over(record, deps.claim.term)
-        deps.replicas.start(store.read_run(), taken_over, states)
+        first = _first_record(record, deps.claim.term)
+        deps.replicas.start(store.read_run(), first, states)
 
 
-def _taken_over(record: RoundRecord, term: int) -> RoundRecord:
-    """The record with which a term begins: the newest one, which it takes over."""
+def _first_record(record: RoundRecord, term: int) -> RoundRecord:
+    """Returns the first record of a term: the newest record, relabelled with that term."""
     return dataclasses.replace(
         record, term=term, fragment=None, contributions=(), dropped=(), rolled_back=""
     )
 
 
 async def _check_not_lost(membership: Membership, run_id: str) -> None:
-    """A run that was seeded is never seeded again by a synchronizer that lost its store."""
+    """Refuses an empty store if the run was seeded before, so that it is never seeded twice."""
     try:
         seeded = await membership.is_seeded()
     except DilocoError as error:
         raise DilocoError(
-            error.reason, f"{error.message}; a new run needs its membership to start"
+            error.reason, f"{error.message}; a new run cannot start without Redis"
         ) from error
     if seeded:
         raise DilocoError(
@@ -264,13 +264,13 @@ async def _check_not_lost(membership: Membership, run_id: str) -> None:
 
 
 def _lone_claim(settings: RunSettings, store: RoundStore) -> Claim:
-    """The claim of a synchronizer that nobody could compete with."""
+    """Returns the claim of a synchronizer without peers."""
     term = 1 + store.highest_term()
     return Claim(run_id=settings.run_id, term=term, leader_id=secrets.token_hex(8))
 
 
 async def _restored(record: RoundRecord, membership: Membership, settings: RunSettings) -> Restored:
-    """What the core needs of a record to go on.
+    """Returns the state from which the core resumes.
 
     Raises:
         UsageError: CONFIG_CONFLICT.
@@ -280,7 +280,9 @@ async def _restored(record: RoundRecord, membership: Membership, settings: RunSe
 
 
 def _check_data(record: RoundRecord, settings: RunSettings) -> None:
-    """Data that is leased stays so, in passes of one length, or the ledger means nothing.
+    """Checks that a run with leased data keeps its data mode and length.
+
+    Its data leases would be meaningless otherwise.
 
     Raises:
         UsageError: CONFIG_CONFLICT.
@@ -291,16 +293,16 @@ def _check_data(record: RoundRecord, settings: RunSettings) -> None:
         raise UsageError(
             Reason.CONFIG_CONFLICT,
             f"run {settings.run_id!r} leases its data, {data.length} samples per pass, but the "
-            f"settings say data_mode = {settings.data_mode} and data_length = "
-            f"{settings.data_length}: go on with the settings of the run, or choose a new run_id "
+            f"settings have data_mode = {settings.data_mode} and data_length = "
+            f"{settings.data_length}: resume with the run's settings, or choose a new run_id "
             "and store",
         )
 
 
 async def _read_back(membership: Membership) -> Roll | None:
-    """What the membership knows of the run; None where it does not answer."""
+    """Returns the membership's state, or None if it is unavailable."""
     try:
         return await membership.read_back()
     except DilocoError as error:
-        logger.warning("members and quorum from the last round record: %s", error)
+        logger.warning("using the members and quorum of the last round record: %s", error)
         return None

@@ -1,4 +1,4 @@
-"""What a synchronizer process needs that is not alone."""
+"""Sets up leader election for a synchronizer that has peers."""
 
 from __future__ import annotations
 
@@ -16,14 +16,14 @@ from synchronizer_server.store.identity import StoreIdentity
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Election:
-    """What a process needs that is not alone.
+    """The election and replication resources of a synchronizer that has peers.
 
     Attributes:
-        leadership: its part in the election.
-        keeper: keeps the lease.
-        identity: of its store.
-        key: signs what synchronizers of the run say to each other.
-        address: where others reach this process.
+        leadership: drives this process's side of the election.
+        lease_store: holds the leader lease.
+        identity: identity of this process's store.
+        key: signs messages between the run's synchronizers.
+        address: the address that this process advertises.
         peers: addresses of the other synchronizers.
         runner: encodes tensors for standbys.
     """
@@ -48,7 +48,7 @@ def new_election(
 ) -> Election:
     """Connects a candidate to the lease store and its peers; `Election` explains the arguments."""
 
-    def heard(claim: Claim, address: str) -> bool:
+    def on_claim(claim: Claim, address: str) -> bool:
         return leadership.heard(claim, address)
 
     def known() -> Claim | None:
@@ -58,7 +58,7 @@ def new_election(
         peers,
         run_id=bidder.run_id,
         key=bidder.key,
-        heard=heard,
+        heard=on_claim,
         security=outside.security,
         known=known,
         opener=outside.opener,

@@ -1,4 +1,4 @@
-"""The roles of one synchronizer process: it follows while another leads, and leads while it may."""
+"""The role loop of a synchronizer process, which alternates between following and leading."""
 
 from __future__ import annotations
 
@@ -35,14 +35,14 @@ _RETRY_S: Final = 0.5
 
 
 class Node:
-    """Leads and follows in turn.
+    """Follows the leader as a standby, and leads while it holds the leader lease.
 
     Args:
         run: settings of the run.
         settings: settings of this process.
-        outside: the world.
-        board: what is served.
-        election: None where no other synchronizer can lead.
+        outside: external resources.
+        board: routes RPCs to the services of the current role.
+        election: None for a synchronizer without peers.
     """
 
     def __init__(
@@ -73,7 +73,7 @@ class Node:
 
     @property
     def refusals(self) -> Refusals:
-        """What was refused, whatever this process does."""
+        """Counts of refused calls, across all roles."""
         return self._outside.refusals
 
     @property
@@ -82,7 +82,7 @@ class Node:
         return self._outside.security
 
     def engine(self) -> Engine:
-        """The engine of the term that this process leads.
+        """Returns the engine of the term that this process leads.
 
         Raises:
             DilocoError: NOT_LEADING or STARTING.
@@ -92,7 +92,7 @@ class Node:
         return self.assembled.engine
 
     def why_not_ready(self) -> str:
-        """Why this process neither serves the run nor may take over; empty where it does."""
+        """Returns why this process can neither serve the run nor take over; empty if it can."""
         if self.assembled is not None:
             return ""
         return "does not serve the run yet" if self._copy is None else self._copy.why_not_ready
@@ -101,12 +101,12 @@ class Node:
         """Leads or follows until ``stopping`` is set.
 
         Args:
-            stopping: set from outside.
-            serve: opens the ports: at once where standbys must be answered, else when the run is
-                ready to be served.
+            stopping: set by the caller to stop the process.
+            serve: opens the ports. With peers it is called immediately, because they need answers.
+                Otherwise it is called once the run is ready to be served.
 
         Raises:
-            DilocoError: why the process cannot go on.
+            DilocoError: if the process cannot continue.
         """
         self._serve = serve
         if self._election is None:
@@ -128,21 +128,21 @@ class Node:
     # -- following -------------------------------------------------------------------------------
 
     async def _follow(self, election: Election, stopping: asyncio.Event) -> None:
-        """Keeps a copy of the leader's rounds until this process is to lead, or to stop."""
+        """Replicates the leader's rounds until this process is elected or stopped."""
         assert self._copy is not None, "an election has standbys"
-        assert self._promotion is not None, "likewise"
+        assert self._promotion is not None, "an election has a promotion handler"
         self._board.follow()
-        self._promotion.follows()
+        self._promotion.on_following()
         leading = election.leadership.until(Role.LEADING)
         await _first_of(leading, stopping.wait(), self._copy.run())
 
     # -- leading ---------------------------------------------------------------------------------
 
     async def _lead(self, stopping: asyncio.Event, election: Election | None) -> None:
-        """Serves the run for one term, or until the process is to stop."""
+        """Serves the run until the term ends or the process is stopped."""
         claim = None if election is None else election.leadership.claim()
         if self._promotion is not None:
-            self._promotion.begins()
+            self._promotion.on_elected()
         try:
             assembled = await self._begin(claim, election, stopping)
         except DilocoError as error:
@@ -151,12 +151,12 @@ class Node:
             logger.error("cannot lead: %s", error)
             await _cannot_begin(election.leadership, claim.term, error)
             if self._promotion is not None:
-                self._promotion.cannot_lead(claim.term, error)
-            # A process that stops must not stay long enough to bid for the lease again.
+                self._promotion.on_term_failed(claim.term, error)
+            # A stopping process must exit before it can acquire the lease again.
             await _first_of(asyncio.sleep(_RETRY_S), stopping.wait())
             return
         if election is not None:
-            election.leadership.begun()
+            election.leadership.on_term_begun()
             reach(FaultPoint.MID_TAKEOVER)
         engine = assembled.engine
         self.assembled = assembled
@@ -166,7 +166,7 @@ class Node:
             None if engine.deps.replicas is None else engine.deps.replicas.leader,
         )
         if self._promotion is not None:
-            self._promotion.leads(engine)
+            self._promotion.on_serving(engine)
         if election is None:
             await self._serve()
         engine.handle(ev.Tick())
@@ -180,7 +180,7 @@ class Node:
         if engine.failure is not None:
             raise engine.failure
         if election is not None and engine.store_lost.is_set():
-            # Another synchronizer may have what this store lost; it fills this one then.
+            # Another synchronizer may have the lost rounds, and will then refill this store.
             election.leadership.core.replica.may_lead = False
             why = "the store of this synchronizer lost the run"
             await election.leadership.give_up(why, forget=True)
@@ -194,10 +194,10 @@ class Node:
             if election is not None and replicas is not None:
                 identity = election.identity
                 await self._outside.store_runner.submit(lambda: identity.set_in_sync(True))
-                # The keeper may be away for as long as it likes.
+                # Redis may be down indefinitely, so the wait must be interruptible.
                 await _first_of(replicas.barrier.begin(), stopping.wait())
                 if not replicas.barrier.core.begun:
-                    why = "this process was told to stop before the term was served"
+                    why = "this process was stopped before the term was served"
                     raise DilocoError(Reason.NOT_LEADING, why)
 
         assembled = await assemble(
@@ -239,7 +239,7 @@ class Node:
         )
 
     async def _end(self, assembled: Assembled, election: Election | None) -> None:
-        """Finishes the rounds in flight where this process still leads, then ends all streams."""
+        """Finishes the rounds in flight if this process still leads, then closes all streams."""
         engine = assembled.engine
         leads = election is None or election.leadership.core.role is Role.LEADING
         self.finished = engine.complete.is_set()
@@ -259,15 +259,15 @@ class Node:
         logger.info("stopped at global step %d", self.ended_at)
         self.assembled = None
 
-    # -- what others are told --------------------------------------------------------------------
+    # -- errors for callers ----------------------------------------------------------------------
 
     def not_leading(self) -> DilocoError:
-        """For those who ask a process that does not lead."""
-        assert self._election is not None, "who is alone leads, or has not started yet"
+        """Returns the NOT_LEADING error, with the known leader and the addresses to try."""
+        assert self._election is not None, "a synchronizer without peers never follows"
         leadership = self._election.leadership
         claim, address = leadership.highest_claim, leadership.leader_address()
         addresses = list(dict.fromkeys(x for x in (address, *self._election.peers) if x))
-        known = claim.text if claim else "nobody is known to"
+        known = claim.text if claim else "no leader is known"
         return DilocoError(
             Reason.NOT_LEADING,
             f"this synchronizer does not lead run {self._run.run_id!r}; {known}",
@@ -279,18 +279,18 @@ class Node:
 
 
 async def _cannot_begin(leadership: Leadership, term: int, error: DilocoError) -> None:
-    """Gives a term back that could not be begun: another synchronizer may have all the rounds."""
+    """Gives up a term that could not begin, since another synchronizer may have all rounds."""
     is_lost = error.reason is Reason.STORE_LOST
     leadership.core.replica.may_lead = not is_lost  # until a leader has filled the store
     if not leadership.core.leads(term):
-        return  # it is over already, and a later one may have been won
+        return  # the term is already over, and this process may have won a later one
     leadership.cannot_begin(f"{error.reason}: {error.message}")
-    # Whom an earlier leader named is in sync, whatever was lost here.
+    # Other stores in the in-sync set still have all rounds, so keep the set if there are any.
     await leadership.give_up(error.message, forget=is_lost and leadership.core.is_alone)
 
 
 async def _first_of(*works: Awaitable[object]) -> None:
-    """Waits for the first to end, ends the others, and raises what the first raised."""
+    """Waits for the first to finish, cancels the others, and re-raises its exception."""
     tasks = [asyncio.ensure_future(work) for work in works]
     try:
         done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
@@ -301,7 +301,7 @@ async def _first_of(*works: Awaitable[object]) -> None:
 
 
 def _ignore(_: object) -> None:
-    """What the core decides is carried out already."""
+    """Discards the core's effects, which the engine has already carried out."""
 
 
 async def _cancel(*tasks: asyncio.Future[Any]) -> None:

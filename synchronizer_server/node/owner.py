@@ -1,4 +1,4 @@
-"""An owner's process: finds the leader, works for it, and looks again when it is lost."""
+"""A fragment owner's process: finds the leader, serves fragments for it, and reconnects."""
 
 from __future__ import annotations
 
@@ -48,15 +48,15 @@ logger = logging.getLogger(__name__)
 Call = grpc.aio.StreamStreamCall[pb.OwnRequest, pb.OwnResponse]
 
 RETRY_S: Final = 0.5
-_ROOM_FOR: Final = RunSettings(num_learners=2000)
-"""The port is open before the run is known."""
+_PORT_SIZING: Final = RunSettings(num_learners=2000)
+"""Sizes the port's limits, because the port opens before the run's settings are known."""
 _USUAL: Final = frozenset({Reason.NOT_LEADING, Reason.STARTING, Reason.DRAINING})
 _FATAL: Final = frozenset({Reason.BAD_CLAIM, Reason.CONFIG_CONFLICT, Reason.PERMISSION_DENIED})
-"""No waiting mends these."""
+"""Errors that retrying cannot fix."""
 
 
 class OwnerProcess:
-    """Owns whatever fragments the leader among its peers gives it. Keeps nothing on disk.
+    """Serves the fragments that the leader assigns to it. Stores nothing on disk.
 
     Args:
         settings: settings of this process.
@@ -64,8 +64,8 @@ class OwnerProcess:
         runner: runs tensor work.
 
     Attributes:
-        address: where learners reach it.
-        service: what they are served.
+        address: the address that learners connect to.
+        service: the gRPC service for learners.
 
     Raises:
         UsageError: CONFIG_CONFLICT, CONFIG_INVALID, PORT_IN_USE.
@@ -80,19 +80,19 @@ class OwnerProcess:
         host = _advertised_host(settings)
         refusals = Refusals()
         self.service = GroupService(refusals)
-        self._ports = Ports(settings, _ROOM_FOR, self._security, refusals)
+        self._ports = Ports(settings, _PORT_SIZING, self._security, refusals)
         synchronizer_pb2_grpc.add_SynchronizerServiceServicer_to_server(
             self.service, self._ports.server
         )
         self.address = settings.advertise or str(Address(host, self._ports.port))
-        self._said: dict[str, tuple[Reason, int]] = {}
+        self._last_logged: dict[str, tuple[Reason, int]] = {}
         self._start_up = StartUp()
 
     async def run(self) -> None:
-        """Works until it is cancelled.
+        """Serves until cancelled.
 
         Raises:
-            DilocoError: where a leader will never take this owner.
+            DilocoError: if the leader permanently rejects this owner.
         """
         await self._ports.start()
         try:
@@ -103,16 +103,16 @@ class OwnerProcess:
                     raise DilocoError(error.reason, f"{peer}: {error.message}")
                 is_usual = error.reason in _USUAL
                 level = logging.INFO if is_usual else self._start_up.level(error.reason)
-                if self._said.get(peer) != (error.reason, level):
-                    self._said[peer] = error.reason, level
-                    logger.log(level, "waits for a leader; %s: %s", peer, error)
+                if self._last_logged.get(peer) != (error.reason, level):
+                    self._last_logged[peer] = error.reason, level
+                    logger.log(level, "waiting for a leader; %s: %s", peer, error)
                 await asyncio.sleep(RETRY_S)
         finally:
             await self._ports.stop()
 
     async def _work_for(self, peer: str) -> DilocoError:
-        """Returns what has ended it."""
-        await self._runner.submit(lambda: None)  # offers nothing while old work hangs
+        """Serves fragments for ``peer`` and returns the error that ended the stream."""
+        await self._runner.submit(lambda: None)  # do not reconnect while earlier work hangs
         channel = open_channel(
             peer, "owner", self._security, receive_bytes=MAX_LISTING_MESSAGE_BYTES
         )
@@ -121,7 +121,8 @@ class OwnerProcess:
         except* (grpc.aio.AioRpcError, DilocoError) as errors:
             first = errors.exceptions[0]
             if isinstance(first, DilocoError):
-                # A copy: a channel connects, closed or not, while an error leads to its call.
+                # Copy the error: its traceback references the call, which would keep the channel
+                # reconnecting even after it is closed.
                 failed = DilocoError(first.reason, first.message)
             elif isinstance(first, grpc.aio.AioRpcError):
                 failed = error_from_rpc(first)
@@ -132,8 +133,8 @@ class OwnerProcess:
     async def _stream(self, peer: str, call: Call) -> NoReturn:
         orders = aiter(call)
         layout, run = await self._greet(call, orders)
-        logger.info("owns fragments of run %s for %s, at %s", run.run_id, peer, self.address)
-        self._said.clear()
+        logger.info("serving fragments of run %s for %s, at %s", run.run_id, peer, self.address)
+        self._last_logged.clear()
         self._start_up.end()
         pending_pushes = PendingPushes(
             self._settings.max_staged_mb << 20, self._settings.max_peer_mb << 20
@@ -161,20 +162,20 @@ class OwnerProcess:
             await call.write(pb.OwnRequest(hello=hello))
         run = (await read(orders, HELLO_S)).run
         if not handshake.proves_leader(run.proof, self._key):
-            raise DilocoError(Reason.BAD_CLAIM, "it has another key; check --key-file")
+            raise DilocoError(Reason.BAD_CLAIM, "the leader has another key; check --key-file")
         return await asyncio.to_thread(_run_from, run)
 
     async def _watch_runner(self, run: RunSettings) -> None:
-        """Heartbeats come from the event loop, and must not vouch for tensor work that hangs."""
+        """Fails if tensor work hangs, which the event loop's heartbeats would not reveal."""
         while True:
             await asyncio.sleep(run.lease_timeout_s)
             turn = self._runner.submit(lambda: None)
             if not (await asyncio.wait([turn], timeout=run.push_timeout_s))[0]:
-                raise DilocoError(Reason.NO_PROGRESS, "tensor work of this owner stands still")
+                raise DilocoError(Reason.NO_PROGRESS, "the tensor work of this owner is stuck")
 
 
 _CALL_IS_OVER: Final = (asyncio.InvalidStateError, grpc.aio.AioRpcError)
-"""What a write raises then; the next read tells why."""
+"""Errors of a write to a finished call. The next read reports the cause."""
 
 
 async def _write(call: Call, messages: AsyncIterator[pb.OwnRequest]) -> None:
@@ -192,7 +193,7 @@ def _run_from(run: pb.OwnerRun) -> tuple[Layout, RunSettings]:
     )
     layout = layout_in(settings, tensors_from(run.tensors))
     if layout.fingerprint != run.layout_fingerprint:
-        why = "it cuts the model into other fragments; run the same release as the leader"
+        why = "this owner splits the model into other fragments; run the same release as the leader"
         raise DilocoError(Reason.CONFIG_CONFLICT, why)
     return layout, settings
 
@@ -204,6 +205,6 @@ def _advertised_host(settings: ServerSettings) -> str:
     except ValueError:
         return host
     if is_everywhere:
-        why = f"learners cannot dial {host}; say with --advertise where they reach this owner"
+        why = f"learners cannot connect to {host}; give this owner's address with --advertise"
         raise UsageError(Reason.CONFIG_CONFLICT, why)
     return host

@@ -1,4 +1,4 @@
-"""The gRPC ports of a process: the guarded one, and one for health checks alone."""
+"""The gRPC ports of a process: the main one, and an optional one for health checks."""
 
 from __future__ import annotations
 
@@ -31,20 +31,20 @@ SERVICES: Final = (
 )
 STOP_GRACE_S: Final = 1.0
 CERTIFICATES_S: Final = 30.0
-"""How often certificates are looked at."""
+"""Seconds between checks for expiring certificates."""
 
 
 class Ports:
-    """Binds the ports; services are added to ``server`` before `start`.
+    """Binds the ports. Add services to ``server`` before calling `start`.
 
     Args:
         settings: settings of this process.
-        run: says how many calls there may be at once.
+        run: determines the number of concurrent calls to allow.
         security: how connections are protected.
-        refusals: hears of what is refused.
+        refusals: counts refused calls.
 
     Attributes:
-        server: the guarded server.
+        server: the main server, behind authentication and per-peer limits.
         port: its port.
 
     Raises:
@@ -70,29 +70,29 @@ class Ports:
         for server in self._servers:
             health_pb2_grpc.add_HealthServicer_to_server(self._health, server)
         self._security = security
-        self._next_look: asyncio.TimerHandle | None = None
+        self._next_check: asyncio.TimerHandle | None = None
 
     async def start(self) -> None:
-        """Opens them."""
-        self._look_at_certificates()
+        """Starts serving on all ports."""
+        self._check_certificates()
         for server in self._servers:
             await server.start()
 
     async def set_health(self, *, serving: bool) -> None:
-        """What health checks hear from now on."""
+        """Sets the status that health checks report."""
         response = health_pb2.HealthCheckResponse
         for name in SERVICES:
             await self._health.set(name, response.SERVING if serving else response.NOT_SERVING)
 
     async def stop(self) -> None:
-        """Closes them; calls under way get a moment."""
-        if self._next_look is not None:
-            self._next_look.cancel()
+        """Closes the ports, giving calls in flight `STOP_GRACE_S` to finish."""
+        if self._next_check is not None:
+            self._next_check.cancel()
         for server in self._servers:
             await server.stop(STOP_GRACE_S)
 
-    def _look_at_certificates(self) -> None:
-        """Says in time where one ends soon, also where nobody connects or scrapes."""
+    def _check_certificates(self) -> None:
+        """Warns of expiring certificates, even if no client connects or scrapes metrics."""
         self._security.look()
         loop = asyncio.get_running_loop()
-        self._next_look = loop.call_later(CERTIFICATES_S, self._look_at_certificates)
+        self._next_check = loop.call_later(CERTIFICATES_S, self._check_certificates)

@@ -1,4 +1,4 @@
-"""An operator's word that the hub is lost: a process leads from its own store."""
+"""Forced promotion: an operator makes a standby lead when the leader and Redis are both down."""
 
 from __future__ import annotations
 
@@ -18,27 +18,27 @@ from synchronizer_server.node.standby import StandbyCopy
 
 logger = logging.getLogger(__name__)
 
-_WORD_NEEDED: Final = (
-    "a standby that is in sync takes over by itself once the leader is gone. Where the hub (Redis "
-    "and the leader) is lost, an operator has to say so: promote with --lost-hub; if the hub is "
-    "only cut off and goes on, what it merges meanwhile is given up when the two meet"
+_LOST_HUB_REQUIRED: Final = (
+    "a standby that is in sync takes over by itself when the leader fails. If the leader and Redis "
+    "are both down, force the failover with --lost-hub. If they are only cut off and keep running, "
+    "the rounds that they merge meanwhile are discarded when the connection returns"
 )
 
 _OVER: Final = (
-    "the term that was to begin on the operator's word was over before it began: another was heard "
-    "of; see `diloco status`, and promote again where nobody leads"
+    "the forced term ended before it began, because another term was seen; check `diloco status`, "
+    "and promote again if there is no leader"
 )
 
-_TOLD_S: Final = 5.0
-"""How long it may take until it is told why a term is over, seconds."""
+_OUTCOME_TIMEOUT_S: Final = 5.0
+"""Seconds to wait for the role loop to report why a term ended."""
 
 
 class PromotionHandler:
-    """Takes an operator's word, and says what it costs.
+    """Handles an operator's request for a forced promotion, and previews its starting point.
 
     Args:
-        leadership: our part in the election.
-        copy: what our store holds while we follow.
+        leadership: drives this process's side of the election.
+        copy: this process's replica of the run while it follows.
     """
 
     def __init__(self, leadership: Leadership, copy: StandbyCopy) -> None:
@@ -48,45 +48,45 @@ class PromotionHandler:
         self._busy = asyncio.Lock()
         self._engine: Engine | None = None
         self._follows = asyncio.Event()
-        self._begins: tuple[int, asyncio.Future[DilocoError | None]] | None = None
+        self._pending: tuple[int, asyncio.Future[DilocoError | None]] | None = None
 
-    # -- from the roles of the process -----------------------------------------------------------
+    # -- called by the role loop -----------------------------------------------------------------
 
-    def follows(self) -> None:
-        """The process follows from now on."""
+    def on_following(self) -> None:
+        """Records that the process now follows."""
         self._engine = None
         self._follows.set()
 
-    def begins(self) -> None:
-        """A term that was won begins from now on; it is not served yet."""
+    def on_elected(self) -> None:
+        """Records that the process has won a term, which it does not serve yet."""
         self._follows.clear()
 
-    def leads(self, engine: Engine) -> None:
-        """A term has begun, and is served."""
+    def on_serving(self, engine: Engine) -> None:
+        """Records that a term has begun and is being served."""
         self._engine = engine
-        self._tell(engine.core.state.term, None)
+        self._report(engine.core.state.term, None)
 
-    def cannot_lead(self, term: int, error: DilocoError) -> None:
-        """A term that was won, or begun on a word, cannot be served."""
-        self._tell(term, error)
+    def on_term_failed(self, term: int, error: DilocoError) -> None:
+        """Records that an elected or forced term cannot be served."""
+        self._report(term, error)
 
-    def _tell(self, term: int, error: DilocoError | None) -> None:
-        """An operator is told of the term of the word, and not of one before that ends with it."""
-        if self._begins is not None and term >= self._begins[0] and not self._begins[1].done():
-            self._begins[1].set_result(error)
+    def _report(self, term: int, error: DilocoError | None) -> None:
+        """Reports the outcome to a waiting operator, unless it belongs to an earlier term."""
+        if self._pending is not None and term >= self._pending[0] and not self._pending[1].done():
+            self._pending[1].set_result(error)
 
-    # -- from operators --------------------------------------------------------------------------
+    # -- called by operators ---------------------------------------------------------------------
 
     async def promote(self, request: pb.PromoteRequest) -> pb.PromoteResponse:
-        """Leads from the newest complete cut of our store, or says what that would give up.
+        """Leads from this store's newest complete cut, or only describes it for a preview.
 
         Raises:
-            UsageError: CONFIG_INVALID without the operator's word.
-            DilocoError: LEADS_ALREADY, HUB_ANSWERS, STORE_LOST: see `core.word.why_not`;
-                `Leadership.promote`; why the term cannot begin.
+            UsageError: CONFIG_INVALID if the request does not set ``lost_hub``.
+            DilocoError: LEADS_ALREADY, HUB_ANSWERS or STORE_LOST if the election core refuses; an
+                error of `Leadership.promote`; or the reason why the term cannot begin.
         """
         if not request.lost_hub:
-            raise UsageError(Reason.CONFIG_INVALID, _WORD_NEEDED)
+            raise UsageError(Reason.CONFIG_INVALID, _LOST_HUB_REQUIRED)
         if request.preview:
             await self._check()
             return self._cut(self._engine)
@@ -96,51 +96,51 @@ class PromotionHandler:
         leadership = self._leadership
         async with self._busy:
             await self._check()
-            was_in_sync = self._copy.was_in_sync  # who leads is
+            was_in_sync = self._copy.was_in_sync  # read now: a leader is always in sync
             if leadership.core.role is Role.LEADING:
-                await leadership.give_up("an operator's word begins a later term here")
+                await leadership.give_up("a forced promotion begins a later term here")
                 await self._follows.wait()
             if leadership.core.role is Role.LEADING:
                 won = f"this synchronizer has won term {leadership.core.term} meanwhile"
                 raise DilocoError(Reason.LEADS_ALREADY, won)
             await leadership.promote()
             begun: asyncio.Future[DilocoError | None] = asyncio.get_running_loop().create_future()
-            self._begins = (leadership.core.term, begun)
+            self._pending = (leadership.core.term, begun)
             try:
                 error = await self._outcome(begun)
             finally:
-                self._begins = None
+                self._pending = None
             if error is not None:
                 leadership.withdraw_promotion()
                 raise error
-            # What we followed with: the term that has begun takes it over.
+            # Report the standby's cut, from which the new term has started.
             answer = self._cut(None)
             answer.in_sync = was_in_sync
             answer.claim.CopyFrom(leadership.claim().to_proto())
         logger.warning(
-            "an operator says that the hub is lost: leads in term %d from global step %d",
+            "forced promotion by an operator: leading in term %d from global step %d",
             answer.claim.term,
             answer.global_step,
         )
         return answer
 
     async def _outcome(self, begun: asyncio.Future[DilocoError | None]) -> DilocoError | None:
-        """Why the term of the word is not served; None where it is.
+        """Returns why the forced term is not served, or None once it is.
 
-        A term may be over before anybody has begun it: nobody tells of it then.
+        The term can end before the role loop starts it. The role loop reports nothing in that case.
         """
         over = asyncio.ensure_future(self._leadership.until(Role.FOLLOWING))
         try:
             waiting: list[asyncio.Future[Any]] = [begun, over]
             await asyncio.wait(waiting, return_when=asyncio.FIRST_COMPLETED)
-            # Who began a term says why it is over.
-            await asyncio.wait([begun], timeout=_TOLD_S)
+            # If the role loop did start the term, it reports why the term ended.
+            await asyncio.wait([begun], timeout=_OUTCOME_TIMEOUT_S)
         finally:
             over.cancel()
         return begun.result() if begun.done() else DilocoError(Reason.NOT_LEADING, _OVER)
 
     async def _check(self) -> None:
-        """Asks now whether the word can be true."""
+        """Queries Redis and the peers, and raises if a forced promotion must be refused."""
         engine = self._engine
         has_cut = self._copy.position != (0, 0) if engine is None else engine.core.state.seeded
         why = await self._leadership.why_not_promoted(has_cut=has_cut)
@@ -148,7 +148,7 @@ class PromotionHandler:
             raise DilocoError(why[0], why[1])
 
     def _cut(self, engine: Engine | None) -> pb.PromoteResponse:
-        """From where it goes on: of what we lead, or hold as a standby."""
+        """Describes the cut to resume from: the engine's if given, else the standby's."""
         copy = self._copy
         if engine is None:
             (term, global_step), tokens = copy.position, copy.tokens_merged()

@@ -1,4 +1,4 @@
-"""Going back to a snapshot: a new term begins on its cut; what was newer is given up, and told."""
+"""Restores a snapshot: a new term begins at its cut, and newer rounds are discarded."""
 
 from __future__ import annotations
 
@@ -20,14 +20,13 @@ LATEST = "latest"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class WentBack:
-    """What became of it.
+class RestoreResult:
+    """The result of restoring a snapshot.
 
     Attributes:
         manifest: the snapshot.
         term: the new term.
-        num_given_up: newer rounds that are not on the lineage any more; None where what was newer
-            is damaged.
+        num_given_up: number of newer rounds that were discarded; None if they are damaged.
     """
 
     manifest: Manifest
@@ -35,27 +34,28 @@ class WentBack:
     num_given_up: int | None
 
     def describe(self) -> str:
-        """What became of it, for people."""
+        """Returns a summary for the user."""
         rounds = (
             "all newer rounds, which are damaged,"
             if self.num_given_up is None
             else (f"{self.num_given_up} newer rounds")
         )
         return (
-            f"back to snapshot {self.manifest.name}, as term {self.term}: {rounds} are given up; "
-            "they stay in the directories of their terms until those are outdated"
+            f"restored snapshot {self.manifest.name} as term {self.term}: {rounds} are discarded; "
+            "their files stay in the directories of their terms until those are cleaned up"
         )
 
 
 def choose(manifests: Sequence[Manifest], choice: str) -> Manifest:
-    """Returns the snapshot that is meant.
+    """Returns the snapshot that ``choice`` selects.
 
     Args:
-        manifests: the complete ones, oldest first.
-        choice: ``latest``, a name (``TERM.STEP``), or a global step, then of its newest term.
+        manifests: the complete snapshots, oldest first.
+        choice: ``latest``, a name (``TERM.STEP``), or a global step. A step selects the snapshot of
+            the newest term that has one there.
 
     Raises:
-        DilocoError: SNAPSHOT_NOT_FOUND; UsageError CONFIG_INVALID for what cannot be a name.
+        DilocoError: SNAPSHOT_NOT_FOUND, or CONFIG_INVALID for a malformed name.
     """
     if choice == LATEST:
         found = list(manifests)
@@ -74,25 +74,25 @@ def choose(manifests: Sequence[Manifest], choice: str) -> Manifest:
     return found[-1]
 
 
-def go_back(store: RoundStore, choice: str, *, term: int = 0) -> WentBack:
-    """Makes a snapshot the state of the run; the next start of a synchronizer goes on from it.
+def go_back(store: RoundStore, choice: str, *, term: int = 0) -> RestoreResult:
+    """Makes a snapshot the state of the run, from which the synchronizer next starts.
 
-    Where a run has several stores, all of them go back, under one term, or the one that did not
-    could lead on with what is given up.
+    If a run has several stores, restore all of them with the same term. A store that was left out
+    could otherwise be elected and continue from the discarded rounds.
 
     Args:
-        store: a store of the run; no synchronizer runs on it.
+        store: a store of the run that no synchronizer is using.
         choice: see ``choose``.
-        term: the new term at least.
+        term: lower bound for the new term.
 
     Raises:
-        DilocoError: as ``choose`` and as the store says it; nothing has changed then.
+        DilocoError: an error of ``choose`` or of the store. Nothing has changed in that case.
     """
     manifest = choose(store.snapshots(), choice)
     try:
         loaded = store.load()
     except DilocoError as error:
-        logger.warning("what is newer than snapshot %s is damaged: %s", manifest.name, error)
+        logger.warning("the rounds after snapshot %s are damaged: %s", manifest.name, error)
         loaded = None
     record, _ = store.go_back(manifest.name)
     term = max(term, 1 + store.highest_term())
@@ -107,15 +107,15 @@ def go_back(store: RoundStore, choice: str, *, term: int = 0) -> WentBack:
         ),
     )
     given_up = None if loaded is None else max(loaded[0].global_step - record.global_step, 0)
-    return WentBack(manifest=manifest, term=term, num_given_up=given_up)
+    return RestoreResult(manifest=manifest, term=term, num_given_up=given_up)
 
 
 def _data_of(record: RoundRecord, manifest: Manifest, term: int) -> RoundRecord:
-    """The record of the cut, with its data leases for those who are in the snapshot alone."""
+    """Returns the cut's record, keeping only the data leases of the snapshot's learners."""
     if not record.data.num_issued:
         return record
-    book = DataLeases(
+    leases = DataLeases(
         length=record.data.length, lease_length=1, record=record.data, leases=record.leases
     )
-    book.went_back(str(manifest.name), term, manifest.participants)
-    return dataclasses.replace(record, data=book.record, leases=book.leases)
+    leases.went_back(str(manifest.name), term, manifest.participants)
+    return dataclasses.replace(record, data=leases.record, leases=leases.leases)

@@ -1,4 +1,4 @@
-"""A process that does not lead: keeps its store equal to the leader's, ready to take over."""
+"""The standby role: keeps this store equal to the leader's, ready for a failover."""
 
 from __future__ import annotations
 
@@ -26,13 +26,13 @@ _RETRIES_PER_TIMEOUT: Final = 8
 
 
 class StandbyCopy:
-    """Follows whoever leads, for as long as it is run.
+    """Replicates from the current leader, whichever process that is.
 
     Args:
         run: settings of the run.
         settings: settings of this process.
-        outside: the world.
-        election: our part in it.
+        outside: external resources.
+        election: this process's election resources.
     """
 
     def __init__(
@@ -41,22 +41,22 @@ class StandbyCopy:
         self._run = run
         self._outside = outside
         self._election = election
-        self._says = ChangeLogger(logger)
+        self._changes = ChangeLogger(logger)
         self._follower = self._new_follower()
         self._following: asyncio.Future[None] | None = None
-        self._bidding = False
+        self._is_acquiring = False
         self._last_seen_at: float | None = None
         election.leadership.before_acquire = self._before_acquire
 
     async def run(self) -> None:
-        """Follows until cancelled; afterwards nothing is written or acknowledged any more.
+        """Follows until cancelled. Nothing is written or acknowledged afterwards.
 
         Raises:
-            DilocoError: what our store cannot be read for; STORE_REMOVED: whoever starts this
-                process anew gets a store that can be filled.
+            DilocoError: if the store cannot be read, or STORE_REMOVED. Restarting the process after
+                STORE_REMOVED creates an empty store that the leader can fill.
         """
         self._follower = self._new_follower()
-        self._bidding = False
+        self._is_acquiring = False
         await self._follower.load()
         await self._outside.store_runner.submit(self._outside.record_settings)
         try:
@@ -69,8 +69,8 @@ class StandbyCopy:
     async def _follow_leader(self) -> None:
         leadership = self._election.leadership
         address = leadership.leader_address()
-        if not address or self._bidding:
-            self._bidding = False
+        if not address or self._is_acquiring:
+            self._is_acquiring = False
             await leadership.changed()
             return
         claim = leadership.claim_of_begun(self._follower.highest_term)
@@ -80,12 +80,12 @@ class StandbyCopy:
         if not following.cancelled() and (error := following.exception()) is not None:
             if not isinstance(error, DilocoError) or error.reason is Reason.STORE_REMOVED:
                 raise error
-            self._says.log("replication", str(error.reason), error.message)
+            self._changes.log("replication", str(error.reason), error.message)
         await asyncio.sleep(self._run.lease_timeout_s / _RETRIES_PER_TIMEOUT)
 
     async def _before_acquire(self) -> None:
-        """A bid ends our part in the leader's term: what we acknowledged is ours, and no more."""
-        self._bidding = True
+        """Stops following, so that nothing is acknowledged after the lease is requested."""
+        self._is_acquiring = True
         await self._stop()
 
     async def _stop(self) -> None:
@@ -94,11 +94,11 @@ class StandbyCopy:
             with contextlib.suppress(asyncio.CancelledError, DilocoError):
                 await self._following
             self._following = None
-        # A record that was being written may still become part of what we take over.
+        # Wait for a record that is being written: the next term may start from it.
         await self._outside.store_runner.submit(lambda: None)
         self._changed()
 
-    # -- what is known of the copy ---------------------------------------------------------------
+    # -- state of the replica --------------------------------------------------------------------
 
     def _new_follower(self) -> Follower:
         return Follower(
@@ -124,21 +124,21 @@ class StandbyCopy:
             replica.leader_seen_at = self._last_seen_at = self._outside.clock()
             if follower.in_sync != identity.in_sync:
                 in_sync = follower.in_sync
-                self._outside.store_runner.submit(lambda: self._keep(in_sync))
+                self._outside.store_runner.submit(lambda: self._persist_in_sync(in_sync))
             replica.in_sync = follower.in_sync
-            self._says.log("replication", "in sync" if follower.in_sync else "catching up")
+            self._changes.log("replication", "in sync" if follower.in_sync else "catching up")
         else:
             replica.leader_seen_at = None
             replica.in_sync = identity.in_sync
 
-    def _keep(self, in_sync: bool) -> None:
-        """In the runner; what fails is tried again with the leader's next word."""
+    def _persist_in_sync(self, in_sync: bool) -> None:
+        """Persists the in-sync flag. A failure is retried on the leader's next message."""
         try:
             self._election.identity.set_in_sync(in_sync)
         except DilocoError as error:
-            self._says.log("identity", str(error.reason), error.message, level=logging.WARNING)
+            self._changes.log("identity", str(error.reason), error.message, level=logging.WARNING)
         else:
-            self._says.forget("identity")
+            self._changes.forget("identity")
 
     @property
     def position(self) -> tuple[int, int]:
@@ -147,29 +147,29 @@ class StandbyCopy:
 
     @property
     def was_in_sync(self) -> bool:
-        """Whether that cut was all that was published when the leader was last heard."""
+        """Whether that cut held every published round when the leader was last seen."""
         return self._election.identity.in_sync
 
     def silent_s(self) -> float | None:
-        """Seconds since the leader was last heard; None where it was not in this process."""
+        """Returns the seconds since the leader was last seen; None if it never was."""
         return None if self._last_seen_at is None else self._outside.clock() - self._last_seen_at
 
     def tokens_merged(self) -> Mapping[str, int]:
-        """Tokens of each learner that are merged in the newest complete cut."""
+        """Returns the merged tokens of each learner in the newest complete cut."""
         record = self._follower.record
         return {} if record is None else record.tokens_merged_by_learner
 
     @property
     def why_not_ready(self) -> str:
-        """Why this process could not take over now, or would lose rounds; empty where it could."""
+        """Why this process cannot take over without losing rounds; empty if it can."""
         if not self._follower.streaming:
-            return self._election.leadership.core.why_waiting or "follows nobody yet"
+            return self._election.leadership.core.why_waiting or "follows no leader yet"
         if self._follower.in_sync or self._run.replication == "off":
             return ""
         return "its store is not in sync with the leader's yet"
 
     def status(self) -> pb.GetStatusResponse:
-        """Status of a process that does not lead."""
+        """Returns the status of this process while it does not lead."""
         leadership = self._election.leadership
         claim, record = leadership.highest_claim, self._follower.record
         term, global_step = self.position

@@ -1,4 +1,4 @@
-"""How late the event loop is: what every stream waits for where something holds the loop up."""
+"""Measures the event loop's delay, which every stream suffers when the loop is blocked."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ _BUCKETS_S: Final = (
 
 
 class LoopDelay:
-    """Measures, while `run` does, how much later than due the loop of a process wakes it.
+    """Measures how late the event loop wakes a sleeping task, while `run` is running.
 
     Attributes:
         histogram: the delays, seconds.
@@ -26,7 +26,7 @@ class LoopDelay:
         self.histogram = metric_table.LOOP_DELAY.histogram(_BUCKETS_S)
 
     async def run(self) -> None:
-        """Looks at the clock 20 times a second, until it is cancelled."""
+        """Samples the delay 20 times a second until cancelled."""
         loop = asyncio.get_running_loop()
         while True:
             due = loop.time() + INTERVAL_S

@@ -1,4 +1,4 @@
-"""How long a leader's work takes, and what fails it: seen beside the work, never by it."""
+"""Durations and failures of the leader's work. They are only reported and never affect it."""
 
 from __future__ import annotations
 
@@ -22,16 +22,16 @@ _BUCKETS_S: Final = (
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Before:
-    """What a run had counted when the term began; a counter of the term begins at 0.
+    """The run's counts at the start of the term, subtracted so that counters start at 0.
 
-    One that began where the record of the round before left it would go back a little with every
-    take-over, and who adds up what it counts would take all of it for new.
+    The last record lags slightly behind the last scrape. A counter that resumed from it would drop
+    at every failover, and Prometheus would take its whole value for an increase after a reset.
 
     Attributes:
         reported: tokens that each learner had reported.
         merged: tokens of each learner that were merged.
         data_merged: samples merged into every fragment.
-        data_returned: samples that dead learners had given back.
+        data_returned: samples reclaimed from dead learners.
     """
 
     reported: Mapping[str, int] = field(default_factory=dict)
@@ -41,7 +41,7 @@ class Before:
 
     @classmethod
     def of(cls, state: CoreState) -> Before:
-        """What was restored; to be asked before anything happens."""
+        """Reads the restored counts. Call it before the core handles any event."""
         totals = None if state.data is None else state.data.totals
         return cls(
             reported={x.learner_id: x.num_tokens for x in state.roster},
@@ -53,20 +53,20 @@ class Before:
 
 @dataclass(slots=True)
 class Timings:
-    """Of one term.
+    """The durations and current failures of one term. `metric_table` defines each duration.
 
     Attributes:
-        before: what was counted already when it began.
-        quorum: see `metric_table`, as for the other times.
+        before: the counts at the start of the term.
+        quorum: time to reach the quorum.
         grace: grace used.
         merge: outer steps.
         persist: writes to the store.
         replicate: waits until a round may be published.
-        sync: from asking to published.
+        sync: time from requesting pushes to publishing.
         newest: the newest round that was published.
         published_at: when that was, seconds of the monotonic clock.
-        store_failure: why the store refused what it was given last; None where it did not.
-        membership_failure: why the membership did not answer last; None where it did.
+        store_failure: why the last write to the store failed; None if it succeeded.
+        membership_failure: why the last membership call failed; None if it succeeded.
     """
 
     before: Before = field(default_factory=Before)
@@ -84,19 +84,19 @@ class Timings:
     membership_failure: Reason | None = None
 
     def full(self, round_: Round | None) -> None:
-        """A round is about to be merged; one that puts a fragment back had no grace."""
+        """Records the grace time of a round that is about to merge. A rollback has none."""
         if round_ is not None and round_.quorum_at is not None and not round_.rolled_back:
             self.grace.observe(max(round_.grace_ended_at - round_.quorum_at, 0.0))
 
     def published(self, summary: RoundSummary, sync_s: float, now: float) -> None:
-        """Watchers see a round."""
+        """Records the durations of a published round."""
         if not summary.rolled_back:
             self.quorum.observe(summary.quorum_s)
         self.sync.observe(sync_s)
         self.newest, self.published_at = summary, now
 
     def histograms(self) -> dict[str, Histogram]:
-        """The times, by name of their metric."""
+        """Returns the histograms by metric name."""
         return {
             metric_table.QUORUM.name: self.quorum,
             metric_table.GRACE.name: self.grace,

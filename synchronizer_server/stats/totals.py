@@ -1,4 +1,4 @@
-"""Totals of a run since this process started, and the records that survive it."""
+"""Totals of the current term, and conversion between the core's state and round records."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from synchronizer_server.membership.base import Roll
 
 @dataclass(slots=True)
 class Totals:
-    """Counts what no figure may be shown without: participation and measured H.
+    """Counts rounds, pushes and bytes, and derives participation and measured H.
 
     Attributes:
         num_rounds: rounds published.
@@ -25,8 +25,8 @@ class Totals:
         num_live: sum of the learners live in them.
         contributors: rounds by number of contributors.
         answers: answers to pushes, by outcome and reason code (empty for the accepted).
-        measured_h_sum: sum over rounds that measured it.
-        measured_h_rounds: how many did.
+        measured_h_sum: sum of measured H over the rounds that have one.
+        measured_h_rounds: number of those rounds.
         bytes_up: bytes of outer gradients by learner id.
         bytes_down: bytes of updates by learner id.
         bytes_observed: bytes of updates to observers.
@@ -64,11 +64,11 @@ class Totals:
         self.answers[outcome, reason] += 1
 
     def published(self, summary: RoundSummary) -> None:
-        """Takes a published round."""
+        """Counts a published round."""
         contributors = len(summary.contributions)
         self.num_rounds += 1
         self.num_contributions += contributors
-        # A contributor that died before the others were asked is a contribution without a live.
+        # A contributor may have died before the live learners were counted.
         self.num_live += max(len(summary.live), contributors)
         self.contributors[contributors] += 1
         if summary.measured_h is not None:
@@ -86,7 +86,7 @@ class Totals:
 
     @property
     def participation(self) -> float:
-        """Contributors over live learners."""
+        """Contributors divided by live learners."""
         return self.num_contributions / self.num_live if self.num_live else 0.0
 
     @property
@@ -95,7 +95,7 @@ class Totals:
         return self.measured_h_sum / self.measured_h_rounds if self.measured_h_rounds else 0.0
 
     def to_message(self, tokens_merged: int) -> admin_pb2.Totals:
-        """The totals as a message."""
+        """Returns the totals as a protobuf message."""
         most = max(self.contributors, default=0)
         return admin_pb2.Totals(
             rounds=self.num_rounds,
@@ -119,7 +119,7 @@ def make_record(
     fingerprint: str,
     summary: RoundSummary | None = None,
 ) -> RoundRecord:
-    """The round record of what the core knows now.
+    """Builds a round record from the core's current state.
 
     Args:
         state: the core's state.
@@ -162,15 +162,15 @@ def make_record(
 
 
 def restored_from(record: RoundRecord, roll: Roll | None, quorum: int) -> Restored:
-    """What the core needs to go on.
+    """Returns the state from which the core resumes.
 
-    The membership knows what came after the record: incarnations granted, K set. Where it has
-    nothing, the record counts (design section 6).
+    The membership has the incarnations and quorum changes that came after the record, so it takes
+    precedence. The record supplies anything that the membership lacks.
 
     Args:
-        record: the newest complete one.
-        roll: what the membership knows; None where it did not answer.
-        quorum: K of the settings, where no operator has set another one.
+        record: the newest complete record.
+        roll: the membership's state; None if it did not answer.
+        quorum: K from the settings, used unless an operator has set another.
     """
     members = {} if roll is None else {m.learner_id: m for m in roll.members}
     incarnations = dict(record.incarnations)
@@ -193,7 +193,7 @@ def restored_from(record: RoundRecord, roll: Roll | None, quorum: int) -> Restor
         has_just_gone_back=(
             record.data.went_back is not None and record.data.went_back.term == record.term
         ),
-        # A later life has joined since: it was let in after the one that had left.
+        # Drop a completed drain if the learner has since rejoined with a later incarnation.
         drains=tuple(
             x
             for x in record.drains

@@ -1,11 +1,11 @@
-// The loss curve: plain SVG, drawn anew when there are new points or the page has another width.
+// The loss curve: plain SVG, redrawn when the points or the page width change.
 
-import { count, loss as lossText } from "./words.js";
+import { count, loss as lossText } from "./format.js";
 
 const SVG = "http://www.w3.org/2000/svg";
 const HEIGHT = 240;
 const EDGE = { left: 52, right: 14, top: 14, bottom: 26 };
-// What learners report may be absurd: it must neither stop the page nor be drawn for ever.
+// Learners may report extreme losses, which must not break or hang the drawing.
 const LARGEST = 1e100;
 const SMALLEST_SPAN = 1e-6;
 
@@ -16,14 +16,14 @@ function node(name, attributes, text) {
   return made;
 }
 
-// The distance of about `wanted` round numbers between two values.
+// Returns a round tick spacing that gives about `wanted` ticks between two values.
 function unitOf(low, high, wanted) {
   const raw = (high - low) / wanted;
   const power = 10 ** Math.floor(Math.log10(raw));
   return [1, 2, 5, 10].find((factor) => factor * power >= raw) * power;
 }
 
-// Those numbers, and how many digits they have behind the point.
+// Returns the tick values and their number of decimal places.
 function ticks(low, high, wanted) {
   const unit = unitOf(low, high, wanted);
   const found = [];
@@ -31,7 +31,7 @@ function ticks(low, high, wanted) {
   return { found, digits: Math.max(0, -Math.floor(Math.log10(unit))) };
 }
 
-// The range of the values, never too small to be divided.
+// Returns the range of the values, widened if it is too small to divide.
 function span(values) {
   const low = Math.min(...values);
   const high = Math.max(...values);
@@ -41,7 +41,7 @@ function span(values) {
   return [low - half, high + half];
 }
 
-// The same, a little wider, so that it ends near a tick.
+// Widens a range so that it ends near a tick.
 function rounded([low, high]) {
   const part = unitOf(low, high, 4) / 2;
   return [Math.floor(low / part) * part, Math.ceil(high / part) * part];
@@ -50,8 +50,8 @@ function rounded([low, high]) {
 const tame = ([step, loss]) => [step, Math.max(-LARGEST, Math.min(LARGEST, loss))];
 
 let drawn = "";
-let shown = null; // what is drawn, for whoever points at it
-let pointed = null; // where somebody points, in pixels from the left
+let shown = null; // the drawn points and scales, for the hover label
+let pointed = null; // the pointer's position, in pixels from the left
 
 export function draw(svg, all) {
   const points = all.map(tame);
@@ -105,7 +105,7 @@ function axes({ x, y, width, low, high, firstStep, lastStep }) {
   return parts;
 }
 
-// Shows the loss at the step that somebody points at; null for nobody.
+// Shows the loss at the step under the pointer; null hides it.
 function point(svg, at) {
   pointed = at;
   svg.querySelector(".probe")?.remove();

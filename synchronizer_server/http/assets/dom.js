@@ -1,5 +1,5 @@
-// Fills the page. What comes from outside only ever becomes text (textContent) or an attribute that
-// no browser runs; nodes are kept as long as what they stand for, so that nothing jumps or flickers.
+// DOM helpers. Untrusted data only ever becomes text (textContent) or a non-executable attribute.
+// Nodes are reused across updates, so that nothing jumps or flickers.
 
 const kept = new WeakMap();
 
@@ -47,7 +47,7 @@ export function fill(parent, entries, create, update) {
 }
 
 // A table; a column is {name, what, number, code} and functions of an entry: text, more, bar, tone,
-// title. On a phone rows are cards, of which only roles say that they are a table.
+// title. On a phone the rows become cards, so explicit roles keep the table semantics.
 export function table(head, body, columns, entries) {
   fill(
     head,

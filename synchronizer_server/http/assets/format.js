@@ -1,10 +1,10 @@
-// Numbers and times for people.
+// Formats numbers and times for display.
 
 const whole = new Intl.NumberFormat("en", { maximumFractionDigits: 0 });
 const large = new Intl.NumberFormat("en", { notation: "compact", maximumFractionDigits: 1 });
 const UNITS = ["B", "kB", "MB", "GB", "TB"];
 
-// Large ones in short: nobody reads more, and who reports absurd ones takes no room.
+// Abbreviates large numbers, so that extreme values do not break the layout.
 export function count(number) {
   if (number < 1e9) return whole.format(number);
   return number < 1e15 ? large.format(number) : number.toExponential(1);

@@ -1,21 +1,21 @@
-// What everybody wants to know first: a row of signs below the title.
+// The row of health indicators below the title.
 
 import { byId, fill, make, setText, setTone } from "./dom.js";
-import { count } from "./words.js";
+import { count } from "./format.js";
 
-// While the run goes on somebody must be there to be merged.
-export const isUnderWay = (status) => ["seeding", "running"].includes(status.state);
+// An active run needs a quorum of live learners.
+export const isActive = (status) => ["seeding", "running"].includes(status.state);
 
 export const live = (status) => status.learners.filter((learner) => learner.state === "live");
 
 export function tooFew(status) {
-  return isUnderWay(status) && live(status).length < status.quorum;
+  return isActive(status) && live(status).length < status.quorum;
 }
 
 function leader(seen, status) {
   if (status.role === "leading") return ["leader", `term ${count(status.claim?.term ?? 0)}`, "good"];
   if (seen.leader) return ["follows", `term ${count(seen.leader.term)}`, "good"];
-  return ["leader", "nobody is known to lead", "bad"];
+  return ["leader", "unknown", "bad"];
 }
 
 function learners(status) {
@@ -33,7 +33,7 @@ function standby(seen, status) {
 }
 
 function store({ store }) {
-  if (store.state === "unknown") return null; // who follows says nothing of it
+  if (store.state === "unknown") return null; // a standby does not report its store's state
   return ["store", store.reason ? `failing: ${store.reason}` : store.state,
     store.state === "working" ? "good" : "bad"];
 }
@@ -43,7 +43,7 @@ function redis({ redis }) {
   return ["Redis", redis.state, { working: "good", failing: "bad" }[redis.state]];
 }
 
-// Merging that waits for a store, a standby, a lease or learners, not for the next step.
+// Wait reasons that block merging, unlike the normal wait for the next step.
 const HOLDS = ["quorum", "replica", "lease", "persist", "store_lost"];
 const PATIENCE_S = 10;
 
@@ -51,7 +51,7 @@ function held(status) {
   const found = status.waits.filter(
     (wait) => HOLDS.includes(wait.reason) && wait.seconds > PATIENCE_S,
   );
-  if (!found.length || !isUnderWay(status)) return null;
+  if (!found.length || !isActive(status)) return null;
   return ["merging", `waits for ${found[0].reason}`, "bad"];
 }
 

@@ -1,7 +1,7 @@
-// The table of learners, and who of them is left out.
+// The table of learners, with a note on those in quarantine.
 
 import { byId, setText, table } from "./dom.js";
-import { byName, count, cut, dash, duration, loss, names, percent } from "./words.js";
+import { byName, count, cut, dash, duration, loss, names, percent } from "./format.js";
 
 const MOST_LEARNERS = 300;
 const MOST_NAMED = 4;
@@ -13,7 +13,7 @@ const TONES = {
 const labels = (learner) =>
   Object.entries(learner.labels).map(([key, value]) => `${key}=${value}`).join(" ");
 
-// What a name leads to, and never what every object has under such a name.
+// Reads an own property only: a learner may be named like an inherited one, such as "constructor".
 const own = (object, name) => (Object.hasOwn(object, name) ? object[name] : undefined);
 
 const columns = [
@@ -31,7 +31,7 @@ const columns = [
   },
   {
     name: "incarnation",
-    what: "term in which this life began, and its number",
+    what: "term in which the learner joined, and its incarnation number",
     number: true,
     text: ({ learner }) => dash(learner.incarnation, (x) => `${x.term}.${x.number}`),
   },
@@ -47,7 +47,7 @@ const columns = [
   },
   {
     name: "weight",
-    what: "mean share in the weight of the last rounds",
+    what: "mean share of the merge weight in recent rounds",
     number: true,
     text: ({ share }) => dash(share, percent),
     bar: ({ share }) => share ?? 0,
@@ -69,7 +69,11 @@ const columns = [
     text: ({ learner }) => learner.last_reason || "-",
     tone: ({ learner }) => (learner.last_reason ? "warning" : ""),
   },
-  { name: "heard", number: true, text: ({ learner }) => `${duration(learner.heard_seconds_ago)} ago` },
+  {
+    name: "last seen",
+    number: true,
+    text: ({ learner }) => `${duration(learner.heard_seconds_ago)} ago`,
+  },
 ];
 
 const leased = {
@@ -79,7 +83,7 @@ const leased = {
     learner.data_stop ? `${count(learner.data_position)} of ${count(learner.data_stop)}` : "-",
 };
 
-// Who has left comes last; where not all can be shown, who is in trouble comes first.
+// Learners that have left come last. If not all fit, unhealthy learners come first.
 function rank(learner, areMany) {
   if (HAS_LEFT.includes(learner.state)) return 2;
   return areMany && learner.state === "live" && !learner.quarantine ? 1 : 0;
@@ -102,15 +106,15 @@ export function showLearners(seen, status) {
   const out = sorted.filter((learner) => learner.quarantine);
   const lines = out
     .slice(0, MOST_NAMED)
-    .map((learner) => `${learner.learner_id} is left out: ${learner.quarantine}`);
+    .map((learner) => `${learner.learner_id} is quarantined: ${learner.quarantine}`);
   if (out.length > MOST_NAMED) {
-    lines.push(`left out, too: ${names(out.slice(MOST_NAMED).map((x) => x.learner_id))}`);
+    lines.push(`also quarantined: ${names(out.slice(MOST_NAMED).map((x) => x.learner_id))}`);
   }
   if (areMany) {
     lines.push(
-      `those in trouble first; ${count(sorted.length - MOST_LEARNERS)} more are in status.json`,
+      `unhealthy learners first; ${count(sorted.length - MOST_LEARNERS)} more are in status.json`,
     );
   }
-  if (!sorted.length) lines.push("none has joined yet");
+  if (!sorted.length) lines.push("no learner has joined yet");
   setText(byId("learners-note"), lines.join("; "));
 }

@@ -1,18 +1,18 @@
-// Keeps a connection to /events, shows what comes, and says when nothing comes any more.
+// Keeps a connection to /events, renders each frame, and shows when the frames stop.
 
 import { byId, setText } from "./dom.js";
 import { draw, listen } from "./curve.js";
 import { show } from "./sections.js";
-import { duration } from "./words.js";
+import { duration } from "./format.js";
 
-const FORMAT = 1; // of what is shown here; a synchronizer that was replaced may send another one
+const FORMAT = 1; // the JSON format that this page reads; an upgraded server may send another
 const RECONNECT_AFTER_S = 10;
 const AGAIN_MS = 3000;
 
 let source = null;
 let seen = null;
 let failure = "";
-let heardAt = performance.now();
+let receivedAt = performance.now();
 let triedAt = performance.now();
 
 function connect() {
@@ -21,12 +21,12 @@ function connect() {
   const mine = new EventSource("events");
   source = mine;
   mine.addEventListener("status", (message) => {
-    heardAt = triedAt = performance.now();
+    receivedAt = triedAt = performance.now();
     take(message.data);
-    sayConnection();
+    showConnection();
   });
   mine.addEventListener("error", () => {
-    // A browser tries again by itself, but not where it was refused.
+    // The browser reconnects by itself, except after a refusal.
     if (mine === source && mine.readyState === EventSource.CLOSED) setTimeout(again, AGAIN_MS, mine);
   });
 }
@@ -34,10 +34,10 @@ function connect() {
 function take(text) {
   try {
     seen = JSON.parse(text);
-    failure = seen.format === FORMAT ? "" : "this page is of another version";
+    failure = seen.format === FORMAT ? "" : "the server runs another version";
     show(seen);
   } catch (error) {
-    failure = "part of this cannot be shown";
+    failure = "part of the status cannot be shown";
     console.error(error);
   }
 }
@@ -46,29 +46,30 @@ function again(old) {
   if (old === source && !document.hidden) connect();
 }
 
-function sayConnection() {
-  const age = (performance.now() - heardAt) / 1000;
+function showConnection() {
+  const age = (performance.now() - receivedAt) / 1000;
   const late = age > (seen ? 2 * seen.pause_s + 2 : 5);
   const state = late ? "lost" : failure ? "wrong" : seen ? "live" : "waiting";
   byId("connection").className = `connection ${state}`;
   document.body.classList.toggle("stale", late);
-  // The age is no part of what is read out: it changes all the time.
-  setText(byId("age"), !late ? "" : seen ? `, last heard ${duration(age)} ago` : ", nothing heard yet");
-  const words = {
-    lost: "not connected", wrong: `${failure}: reload it`, live: "live", waiting: "connecting",
+  // The age changes constantly, so it is outside the element that screen readers announce.
+  const since = seen ? `, last update ${duration(age)} ago` : ", no update yet";
+  setText(byId("age"), late ? since : "");
+  const texts = {
+    lost: "not connected", wrong: `${failure}: reload the page`, live: "live", waiting: "connecting",
   };
-  setText(byId("word"), words[state]);
+  setText(byId("connection-state"), texts[state]);
   return late;
 }
 
 function watch() {
-  // A synchronizer that is frozen, or a link that is cut, ends no connection by itself.
+  // A frozen synchronizer or a cut link does not close the connection.
   const tried = (performance.now() - triedAt) / 1000;
-  if (sayConnection() && tried > RECONNECT_AFTER_S && !document.hidden) connect();
+  if (showConnection() && tried > RECONNECT_AFTER_S && !document.hidden) connect();
 }
 
 document.addEventListener("visibilitychange", () => {
-  // Nobody looks: the connection is left to others.
+  // A hidden tab frees its connection for other viewers.
   if (document.hidden) source?.close();
   else connect();
 });

@@ -1,28 +1,28 @@
-// What is shown of a look at the fleet: docs/status-page.md describes the object.
+// Renders one status frame, the object at /status.json, into the page's sections.
 
 import { draw } from "./curve.js";
 import { byId, figures, fill, make, setText, setTitle, setTone, table } from "./dom.js";
-import { isUnderWay, showHealth, tooFew, live } from "./health.js";
+import { isActive, showHealth, tooFew, live } from "./health.js";
 import { showLearners } from "./learners.js";
 import {
   count, cut, dash, duration, loss, names, percent, plural, size, step, tally,
-} from "./words.js";
+} from "./format.js";
 
 const MOST_FRAGMENTS = 512;
 const MOST_AWAITED = 8;
-const FEWEST_ROUNDS = 10; // from which their pace says how long the rest takes
-// States of a round in which not all learners are asked yet: it wants as many as the quorum.
+const FEWEST_ROUNDS = 10; // rounds needed before the remaining time is estimated
+// States in which a round has not requested all pushes yet. It needs at least the quorum.
 const ASKING = ["collecting", "suspended", "grace"];
 const GOOD = "good";
 const WARNING = "warning";
 const BAD = "bad";
 const RUN_TONES = { running: GOOD, complete: GOOD, following: "" };
 
-// One that fails keeps none of the others from being shown.
+// A section that throws does not prevent the others from rendering.
 export function show(seen) {
   const status = seen.status;
   const leads = status.role === "leading";
-  // Who follows knows rounds and versions, and nothing of those who train.
+  // A standby knows the global step and the versions, but nothing about the learners.
   for (const id of ["figures", "loss-section", "learner-section", "round-section"]) {
     byId(id).hidden = !leads;
   }
@@ -57,16 +57,16 @@ function leaderText(seen, status) {
   if (status.role === "leading") {
     return `This synchronizer (${seen.address}) leads in term ${leader?.term}.`;
   }
-  const own = `This synchronizer (${seen.address}) ${status.role ? "follows" : "starts"}`;
-  if (!leader) return `${own}; nobody is known to lead.`;
+  const own = `This synchronizer (${seen.address}) ${status.role ? "is a standby" : "is starting"}`;
+  if (!leader) return `${own}; no leader is known.`;
   const where = leader.address ? ` at ${leader.address}` : "";
-  return `${own}; ${leader.leader_id} leads in term ${leader.term}${where} and knows the learners.`;
+  return `${own}; ${leader.leader_id} leads in term ${leader.term}${where}; its page lists the learners.`;
 }
 
 function showProgress(seen, status) {
   const total = status.total_global_steps;
   setText(byId("step"), count(status.global_step));
-  setText(byId("of"), total ? progressText(status, total) : "global steps, without end");
+  setText(byId("of"), total ? progressText(status, total) : "global steps, no limit");
   const bar = byId("progress");
   bar.hidden = !total;
   bar.max = total || 1;
@@ -91,7 +91,7 @@ function paceFigures(seen, status) {
   const { totals, pace } = status;
   return [
     ["learners live", `${count(here.length)} of ${count(status.learners.length)}`,
-      tooFew(status) ? BAD : isUnderWay(status) ? GOOD : ""],
+      tooFew(status) ? BAD : isActive(status) ? GOOD : ""],
     ["quorum", count(status.quorum)],
     ["participation", totals?.live ? percent(totals.participation) : "-"],
     ["tokens/s", count(tokens)],
@@ -108,7 +108,7 @@ function paceFigures(seen, status) {
 }
 
 function showWaits(_, status) {
-  // Rounds say theirs, and the title says who is followed.
+  // The table of rounds shows their waits, and the header names the leader.
   const waits = status.waits.filter(
     (wait) => !wait.subject.startsWith("round ") && wait.reason !== "following",
   );
@@ -133,7 +133,7 @@ function showLosses(seen) {
     last
       ? `${loss(last[1], 4)} nats per token at global step ${count(last[0])}; median of the ` +
           "contributors, since this synchronizer began to lead"
-      : "known once learners contribute and report a loss",
+      : "shown once learners contribute and report a loss",
   );
   draw(byId("loss"), seen.losses);
 }
@@ -221,10 +221,10 @@ function showSynchronizers(seen, status) {
     const lost = backing.unsafe_rounds;
     entries.push(
       ["replication", backing.mode],
-      ["lease", backing.by_word ? "not held: leads on an operator's word" :
+      ["lease", backing.by_word ? "not held: leads by forced promotion" :
         backing.lease_held ? `held, ${backing.lease_seconds.toFixed(1)} s` : "not held",
         backing.lease_held ? GOOD : BAD],
-      ["a take-over would lose", plural(lost, "round"), lost ? BAD : GOOD],
+      ["a failover would lose", plural(lost, "round"), lost ? BAD : GOOD],
     );
   }
   figures(byId("backing"), entries);
@@ -250,7 +250,7 @@ function standbyState(standby) {
 function synchronizersNote(seen, status, numStandbys) {
   if (!seen.peers.length) return "no standby is configured";
   const peers = `peers: ${names(seen.peers)}`;
-  if (status.role !== "leading") return `${peers}; the leader knows who is in sync`;
+  if (status.role !== "leading") return `${peers}; the leader's page shows which are in sync`;
   return numStandbys ? peers : `no standby is connected; ${peers}`;
 }
 
@@ -259,7 +259,7 @@ function showStorage(seen) {
   const tones = { working: GOOD, failing: BAD };
   figures(byId("storage"), [
     ["Redis", redis ? redis.state : "none, membership is in memory", tones[redis?.state]],
-    ...(redis?.detail ? [["Redis says", cut(redis.detail), BAD]] : []),
+    ...(redis?.detail ? [["Redis error", cut(redis.detail), BAD]] : []),
     ...(redis ? [["Redis at", redis.address]] : []),
     ["store", storeText(store), tones[store.state]],
     ["durability", store.durability],
@@ -269,7 +269,7 @@ function showStorage(seen) {
 }
 
 function storeText(store) {
-  if (store.state === "unknown") return "unknown while it follows";
+  if (store.state === "unknown") return "unknown on a standby";
   return store.reason ? `${store.state}: ${store.reason}` : store.state;
 }
 
@@ -277,7 +277,7 @@ function showData(_, status) {
   const { snapshot, data } = status;
   const entries = [["last snapshot", snapshot?.complete || "none"]];
   if (snapshot?.pending) {
-    entries.push(["snapshot under way", `${snapshot.pending}, for ${names(snapshot.awaited)}`]);
+    entries.push(["pending snapshot", `${snapshot.pending}, awaiting ${names(snapshot.awaited)}`]);
   }
   if (snapshot?.failure) {
     entries.push([`snapshot ${snapshot.last}`, `failed: ${cut(snapshot.failure)}`, BAD]);
@@ -289,9 +289,9 @@ function showData(_, status) {
     entries.push(
       ["epoch", count(data.epoch)],
       ["samples free", count(data.num_free)],
-      ["on lease", count(data.num_leased)],
+      ["leased", count(data.num_leased)],
       ["merged", count(data.num_merged)],
-      ["given back", count(data.num_returned)],
+      ["reclaimed", count(data.num_returned)],
     );
   }
   figures(byId("data"), entries);

@@ -1,4 +1,4 @@
-"""A real browser without a screen: Chromium, told what to do by its DevTools protocol."""
+"""A headless Chromium, controlled through the DevTools protocol."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ _POLL_S = 0.05
 
 
 def find_chromium() -> str | None:
-    """Path of a Chromium; None where there is none."""
+    """Returns the path of a Chromium, or None."""
     return next((path for name in NAMES if (path := shutil.which(name))), None)
 
 
@@ -27,7 +27,7 @@ class Tab:
     """One page of the browser.
 
     Attributes:
-        problems: what the page complained of: errors, refused scripts, dialogs.
+        problems: the page's errors, blocked scripts and dialogs.
     """
 
     def __init__(self, socket: aiohttp.ClientWebSocketResponse) -> None:
@@ -37,13 +37,13 @@ class Tab:
         self.problems: list[str] = []
 
     async def listen(self) -> None:
-        """Takes answers and events; runs until cancelled."""
+        """Receives replies and events until cancelled."""
         async for message in self._socket:
-            said = message.json()
-            if "id" in said:
-                self._answers.pop(said["id"]).set_result(said)
+            reply = message.json()
+            if "id" in reply:
+                self._answers.pop(reply["id"]).set_result(reply)
             else:
-                self._take(said["method"], said["params"])
+                self._take(reply["method"], reply["params"])
 
     def _take(self, method: str, params: dict[str, Any]) -> None:
         if method == "Runtime.exceptionThrown":
@@ -53,25 +53,25 @@ class Tab:
         elif method == "Page.javascriptDialogOpening":
             self.problems.append(f"a dialog: {params['message']}")
 
-    async def tell(self, method: str, **params: Any) -> dict[str, Any]:
+    async def send(self, method: str, **params: Any) -> dict[str, Any]:
         """Sends a command; returns its result."""
         self._number += 1
         answer = self._answers[self._number] = asyncio.get_running_loop().create_future()
         await self._socket.send_json({"id": self._number, "method": method, "params": params})
         async with asyncio.timeout(PATIENCE_S):
-            said = await answer
-        assert "error" not in said, said
-        result: dict[str, Any] = said["result"]
+            reply = await answer
+        assert "error" not in reply, reply
+        result: dict[str, Any] = reply["result"]
         return result
 
     async def open(self, url: str) -> None:
         for domain in ("Page", "Runtime", "Log"):
-            await self.tell(f"{domain}.enable")
-        await self.tell("Page.navigate", url=url)
+            await self.send(f"{domain}.enable")
+        await self.send("Page.navigate", url=url)
 
     async def ask(self, expression: str) -> Any:
         """The value of an expression in the page."""
-        answer = await self.tell("Runtime.evaluate", expression=expression, returnByValue=True)
+        answer = await self.send("Runtime.evaluate", expression=expression, returnByValue=True)
         assert "exceptionDetails" not in answer, answer
         return answer["result"].get("value")
 
@@ -80,40 +80,40 @@ class Tab:
         safe = f"(() => {{ try {{ return {expression} }} catch {{}} }})()"
         try:
             async with asyncio.timeout(PATIENCE_S):
-                while not await self.ask(safe):  # noqa: ASYNC110 - the page says nothing by itself
+                while not await self.ask(safe):  # noqa: ASYNC110 - the page sends no event
                     await asyncio.sleep(_POLL_S)
         except TimeoutError:
             text = await self.ask("document.body.innerText")
-            raise AssertionError(f"{expression} in vain; {self.problems}; {text}") from None
+            raise AssertionError(f"{expression} never held; {self.problems}; {text}") from None
 
     async def text(self, selector: str) -> str:
         found: str = await self.ask(f"document.querySelector({selector!r}).textContent")
         return found
 
-    async def look(self, width: int, height: int, *, dark: bool = False) -> None:
-        """Another screen."""
-        await self.tell(
+    async def set_screen(self, width: int, height: int, *, dark: bool = False) -> None:
+        """Sets the screen size and colour scheme."""
+        await self.send(
             "Emulation.setDeviceMetricsOverride",
             width=width, height=height, deviceScaleFactor=1, mobile=width < 600,
         )  # fmt: skip
         feature = {"name": "prefers-color-scheme", "value": "dark" if dark else "light"}
-        await self.tell("Emulation.setEmulatedMedia", features=[feature])
+        await self.send("Emulation.setEmulatedMedia", features=[feature])
 
     async def picture(self) -> bytes:
         """The whole page as PNG."""
-        answer = await self.tell("Page.captureScreenshot", captureBeyondViewport=True)
+        answer = await self.send("Page.captureScreenshot", captureBeyondViewport=True)
         return base64.b64decode(answer["data"])
 
 
 @contextlib.asynccontextmanager
 async def browsing(profile: Path) -> AsyncIterator[Tab]:
-    """A browser with one tab, ended at the end.
+    """Runs a browser with one tab until the block ends.
 
     Args:
-        profile: a directory of its own.
+        profile: a directory for the browser's profile.
     """
     path = find_chromium()
-    assert path is not None, "asked before"
+    assert path is not None, "the caller checks find_chromium first"
     command = [
         path, "--headless=new", "--remote-debugging-port=0", f"--user-data-dir={profile}",
         "--no-first-run", "--disable-gpu", "--disable-dev-shm-usage", "--disable-extensions",
@@ -136,7 +136,7 @@ async def browsing(profile: Path) -> AsyncIterator[Tab]:
                     yield tab
                 finally:
                     with contextlib.suppress(Exception):
-                        await tab.tell("Browser.close")
+                        await tab.send("Browser.close")
                     listening.cancel()
                     await asyncio.gather(listening, return_exceptions=True)
     finally:

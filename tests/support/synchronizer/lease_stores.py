@@ -1,4 +1,4 @@
-"""One keeper of membership and lease for tests, in memory or in a real Redis, with many users."""
+"""A membership and lease store for tests, in memory or in a real Redis, with many clients."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ LONG_S = 3600.0
 
 @dataclass
 class MemoryKeeper:
-    """A keeper in memory."""
+    """A lease store in memory."""
 
     run_id: str = "run"
     server: MemoryLeaseServer = field(default_factory=MemoryLeaseServer)
@@ -46,7 +46,7 @@ class MemoryKeeper:
         self.server.empty()
 
     def run_out(self) -> None:
-        """The lease ends now, as if its time had passed."""
+        """Expires the lease now."""
         self.server.lease = None
 
     async def aclose(self) -> None:
@@ -55,7 +55,7 @@ class MemoryKeeper:
 
 @dataclass
 class RedisKeeper:
-    """A run of its own in a Redis server; every user has connections of its own."""
+    """A separate run in a Redis server. Every client has its own connections."""
 
     address: str
     timeout_s: float = 10.0
@@ -100,8 +100,8 @@ LeaseStoreFixture = MemoryKeeper | RedisKeeper
 
 
 @contextlib.asynccontextmanager
-async def keeper_in(server: RedisServer | None) -> AsyncIterator[LeaseStoreFixture]:
-    """A keeper in that server; in memory without one."""
+async def lease_store_in(server: RedisServer | None) -> AsyncIterator[LeaseStoreFixture]:
+    """Yields a lease store in that server, or in memory for None."""
     made: LeaseStoreFixture = MemoryKeeper() if server is None else RedisKeeper(server.address)
     try:
         yield made
@@ -116,7 +116,7 @@ def claim_of(lease_store: LeaseStoreFixture, term: int, leader_id: str = "a") ->
 async def take(
     lease: LeaseStore, claim: Claim, *, timeout_s: float = LONG_S, standby_id: str = ""
 ) -> LeaseView:
-    """Bids under the leader's own id as a standby."""
+    """Acquires the lease, by default with the leader's id as the standby id."""
     return await lease.acquire(
         claim,
         address=f"{claim.leader_id}:1",
@@ -146,7 +146,7 @@ async def until(condition: Callable[[], Awaitable[bool]]) -> None:
 
 @dataclass
 class Process:
-    """What one synchronizer process has of Redis: one client, membership and lease on it."""
+    """One synchronizer's Redis client, with the membership and lease that use it."""
 
     client: RedisClient
     membership: RedisMembership

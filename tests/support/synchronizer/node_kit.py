@@ -1,4 +1,4 @@
-"""Synchronizer processes without ports, on one keeper of the lease."""
+"""Synchronizer nodes without ports that share one lease store."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from synchronizer_server.tape.recording import TapeOptions
 from tests.support.synchronizer.fake_learner import make_settings
 
 KEY = b"a key of sixteen bytes"
-NOBODY = "127.0.0.1:9"
+UNUSED_ADDRESS = "127.0.0.1:9"
 
 
 class Process:
@@ -40,19 +40,19 @@ class Process:
         runner = InlineRunner()
         bidder = Bidder(
             run_id=run.run_id, leader_id=path.name, store_id=self.identity.store_id,
-            address=NOBODY, key=KEY, timeout_s=run.lease_timeout_s, num_peers=1,
+            address=UNUSED_ADDRESS, key=KEY, timeout_s=run.lease_timeout_s, num_peers=1,
         )  # fmt: skip
         self.leadership = Leadership(
             bidder, lease_store=lease, ask_peers=self.ask_peers, clock=time.monotonic,
             forced_term=self.identity.forced_term, persist_promotion=self.persist_promotion,
         )  # fmt: skip
         self.election = Election(
-            leadership=self.leadership, lease_store=lease, identity=self.identity, address=NOBODY,
-            peers=(NOBODY,), runner=runner, key=KEY,
+            leadership=self.leadership, lease_store=lease, identity=self.identity,
+            address=UNUSED_ADDRESS, peers=(UNUSED_ADDRESS,), runner=runner, key=KEY,
         )  # fmt: skip
         outside = Outside(
             store=store, membership=MemoryMembership(server=server), tensors_runner=runner,
-            store_runner=runner, clock=time.monotonic, on_event=self.history.take, tape=tape,
+            store_runner=runner, clock=time.monotonic, on_event=self.history.record, tape=tape,
         )  # fmt: skip
         self.board = Switchboard()
         self.node = Node(
@@ -83,7 +83,7 @@ class Process:
 
 
 class LeaseStoreFixture:
-    """A keeper that knows the run and names two stores, and who runs beside it."""
+    """An in-memory lease store and the synchronizer nodes that use it."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
@@ -108,8 +108,8 @@ class LeaseStoreFixture:
 
 
 @contextlib.asynccontextmanager
-async def keeping(path: Path) -> AsyncIterator[LeaseStoreFixture]:
-    """A keeper, and at the end nobody who is still at work."""
+async def running_nodes(path: Path) -> AsyncIterator[LeaseStoreFixture]:
+    """Yields a lease store, and stops all its nodes when the block ends."""
     made = LeaseStoreFixture(path)
     try:
         yield made

@@ -1,4 +1,4 @@
-"""The status page of a synchronizer in this process, and somebody who looks at it."""
+"""The status page of an in-process synchronizer, and an HTTP client for it."""
 
 from __future__ import annotations
 
@@ -20,18 +20,18 @@ from synchronizer_server.service.admin import AdminService
 from synchronizer_server.service.switchboard import Switchboard
 from synchronizer_server.service.synchronizer import SynchronizerService
 from tests.support.synchronizer.fake_learner import PATIENCE_S, Fleet, serving, until
-from tests.support.synchronizer.node_kit import Process, keeping
+from tests.support.synchronizer.node_kit import Process, running_nodes
 
 METRICS_TYPE = "text/plain; version=0.0.4; charset=utf-8"
 MOMENT_S = 0.02
-"""Pause between two looks of a page in a test."""
+"""Pause between two frames in tests."""
 
 
 class Viewer:
-    """Somebody with a browser of no kind.
+    """An HTTP client of a status page.
 
     Attributes:
-        board: what is looked at, where it is a fleet.
+        board: the switchboard behind the page, if it shows a fleet.
     """
 
     def __init__(
@@ -44,7 +44,7 @@ class Viewer:
 
     @contextlib.asynccontextmanager
     async def reopened(self) -> AsyncIterator[None]:
-        """The page once more, on the port of the one that was stopped."""
+        """Starts a new page on the port of the stopped one."""
         self.page = self._open_page(str(self.page.address))
         await self.page.start()
         try:
@@ -65,7 +65,7 @@ class Viewer:
         return json.loads(text)
 
     async def facts_when(self, condition: Callable[[dict[str, Any]], object]) -> dict[str, Any]:
-        """The first facts that fulfil a condition."""
+        """Polls /status.json until the condition holds."""
         async with asyncio.timeout(PATIENCE_S):
             while True:
                 facts = await self.facts()
@@ -74,14 +74,14 @@ class Viewer:
 
 
 async def messages(answer: aiohttp.ClientResponse) -> AsyncIterator[dict[str, Any]]:
-    """What a stream of /events tells."""
+    """Yields the frames of an /events stream."""
     async for line in answer.content:
         if line.startswith(b"data: "):
             yield json.loads(line.removeprefix(b"data: "))
 
 
 @contextlib.asynccontextmanager
-async def looking_at(
+async def viewing(
     sources: Sources, *, is_serving: Callable[[], bool] = lambda: True, **limits: float
 ) -> AsyncIterator[Viewer]:
     bounds = Limits(**({"pause_s": MOMENT_S} | limits))
@@ -122,15 +122,17 @@ async def shown(
 ) -> AsyncIterator[tuple[Fleet, Viewer]]:
     """A fleet with a page."""
     history, board = History(), Switchboard()
-    async with serving(on_event=history.take, **changes) as fleet:
+    async with serving(on_event=history.record, **changes) as fleet:
         board.lead(
             SynchronizerService(fleet.engine, fleet.joins),
             AdminService(fleet.engine, fleet.joins),
             None,
         )
         source = Source(status=board.status, engine=lambda: fleet.engine)
-        sources = sources_of(source, history, store, metrics=Metrics(source).look, **(more or {}))
-        async with looking_at(sources, **(limits or {})) as viewer:
+        sources = sources_of(
+            source, history, store, metrics=Metrics(source).collect, **(more or {})
+        )
+        async with viewing(sources, **(limits or {})) as viewer:
             viewer.board = board
             yield fleet, viewer
 
@@ -141,16 +143,16 @@ async def shown_process(process: Process, store: Path) -> AsyncIterator[Viewer]:
     source = source_of(process.node, process.board, process.election, "run")
     sources = sources_of(
         source, process.history, store, leadership=process.leadership,
-        peers=("127.0.0.1:50052",), metrics=Metrics(source).look,
+        peers=("127.0.0.1:50052",), metrics=Metrics(source).collect,
     )  # fmt: skip
-    async with looking_at(sources) as viewer:
+    async with viewing(sources) as viewer:
         yield viewer
 
 
 @contextlib.asynccontextmanager
 async def shown_follower(folder: Path) -> AsyncIterator[Viewer]:
-    """The page of a process that follows; the one that leads is called first."""
-    async with keeping(folder) as lease_store:
+    """Yields the page of a standby whose leader is named "first"."""
+    async with running_nodes(folder) as lease_store:
         first, second = (lease_store.process(name)[0] for name in ("first", "second"))
         lease_store.names(first)
         lease_store.start(first)

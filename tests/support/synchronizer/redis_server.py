@@ -66,7 +66,7 @@ def running_redis(
     acl: Path | None = None,
     is_kept: bool = False,
 ) -> Iterator[RedisServer]:
-    """Runs a server in ``directory`` until the block ends; what ``is_kept`` outlives it."""
+    """Runs a server in ``directory`` until the block ends. ``is_kept`` persists its data."""
     port = port or free_port()
     command = [find_redis_server(), "--port", str(port), "--bind", "127.0.0.1"]
     command += ["--save", "", "--dir", str(directory)]

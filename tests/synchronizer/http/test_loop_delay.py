@@ -1,4 +1,4 @@
-"""How late the event loop is, as it is measured and scraped."""
+"""Measuring and exporting the event loop's delay."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ def counted(delay: LoopDelay) -> dict[str, float]:
     }
 
 
-async def test_a_loop_that_is_held_up_is_late_by_as_much() -> None:
+async def test_blocking_the_loop_is_measured_as_delay() -> None:
     delay = LoopDelay()
     task = asyncio.ensure_future(delay.run())
     await until(lambda: counted(delay)["count"] >= 2)

@@ -102,7 +102,7 @@ def test_a_sheet_takes_nothing_that_its_table_does_not_name():
 # -- a process that does not lead ---------------------------------------------------------------
 
 
-def test_a_process_that_has_not_begun_says_so_and_claims_nothing():
+def test_a_starting_process_exports_only_its_state():
     values = scraped(Metrics(Source()))
     assert values["diloco_leader", frozenset()] == 0
     assert values["diloco_run_state", frozenset({("state", "starting")})] == 1
@@ -110,7 +110,7 @@ def test_a_process_that_has_not_begun_says_so_and_claims_nothing():
     assert ("diloco_rounds_total", frozenset()) not in values
 
 
-def test_a_process_that_follows_tells_term_step_and_why_it_waits():
+def test_a_standby_exports_term_step_and_wait_reason():
     status = admin_pb2.GetStatusResponse(
         run_id="run",
         role="following",
@@ -130,7 +130,7 @@ def test_a_process_that_follows_tells_term_step_and_why_it_waits():
     assert ("diloco_rounds_total", frozenset()) not in values
 
 
-def test_the_run_and_the_process_are_shown_whatever_it_does():
+def test_run_and_process_metrics_are_exported_in_every_role():
     body, _ = Metrics(Source(run_id="mine")).exposition()
     assert b'diloco_run_info{run_id="mine"} 1.0' in body
     assert b"process_resident_memory_bytes" in body
@@ -230,7 +230,7 @@ def test_refused_calls_are_counted_and_the_first_one_can_be_seen_to_rise():
 
 
 @pytest.mark.asyncio
-async def test_what_waits_is_shown_by_kind_and_reason_without_the_number_of_its_round():
+async def test_waits_are_exported_by_subject_and_reason_without_round_numbers():
     async with serving(settings=make_settings(quorum=2)) as fleet:
         [learner] = await fleet.seeded("a")
         await learner.step()

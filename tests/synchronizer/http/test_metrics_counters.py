@@ -1,4 +1,4 @@
-"""Counters only ever go up, and no label grows with those who come and go."""
+"""Counters never decrease, and labels stay bounded as learners join and leave."""
 
 from __future__ import annotations
 
@@ -34,8 +34,8 @@ def shown_learners(shown: Metrics) -> set[str]:
     return {labels["learner"] for labels in found}
 
 
-def test_of_too_many_learners_those_are_exported_that_were_before(monkeypatch):
-    """Else thousands that are heard in turn would have series that come and go at every scrape."""
+def test_above_the_limit_learners_with_series_keep_them(monkeypatch):
+    """Otherwise thousands of learners that report in turn would swap series at every scrape."""
     monkeypatch.setattr(metrics, "MOST_LEARNERS", 2)
     status = fleet_status({"a": 3.0, "b": 1.0, "c": 2.0})
     shown = Metrics(Source(status=lambda: status))
@@ -48,15 +48,14 @@ def test_of_too_many_learners_those_are_exported_that_were_before(monkeypatch):
 
 
 @pytest.mark.parametrize("name", ['a"b', "a\\b", 'a",x="1', "a}b", "<img/src=x>", "öñ漢🙂"])
-def test_whatever_a_learner_calls_itself_stays_in_its_label(name):
+def test_any_learner_id_is_escaped_in_its_label(name):
     status = fleet_status({name: 1.0})
     assert shown_learners(Metrics(Source(status=lambda: status))) == {name}
 
 
 @pytest.mark.asyncio
 async def test_counters_of_a_term_begin_at_zero_whatever_the_run_had_counted():
-    """A record holds a little less than what was scraped last: who adds up increases would take
-    all that a run ever counted for new."""
+    """A record lags behind the last scrape, so resuming from it would look like a counter reset."""
     store = MemoryStore()
     first = await Fleet(settings=ALONE, store=store).start()
     [learner] = await first.seeded("a")
@@ -88,7 +87,7 @@ async def test_no_counter_goes_back_while_learners_come_and_go():
         for step in range(1, 7):
             await asyncio.gather(*(x.turn() for x in learners))
             await fleet.committed_is(step)
-            if step == 2:  # a new life
+            if step == 2:  # a new incarnation
                 learners[1] = await fleet.learner("b", request_id="another")
             if step == 4:
                 roster = fleet.engine.core.state.roster
@@ -105,11 +104,11 @@ async def test_no_counter_goes_back_while_learners_come_and_go():
 
 
 @pytest.mark.asyncio
-async def test_a_scrape_is_worked_out_beside_the_event_loop():
-    """What costs most is done from a copy, which nothing changes any more."""
+async def test_a_scrape_is_rendered_off_the_event_loop():
+    """The costly part works on an immutable copy."""
     async with serving(settings=ALONE) as fleet:
         [learner] = await fleet.seeded("a")
-        finish = metrics_of(fleet).look()
+        finish = metrics_of(fleet).collect()
         await learner.turn()
         await fleet.committed_is(1)
         body, _ = await asyncio.to_thread(finish)

@@ -1,4 +1,4 @@
-"""Metrics of processes that lead and follow in turn, and of what a take-over would lose."""
+"""Metrics of processes that lead and follow in turn, and of the rounds a failover would lose."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from decoupled_diloco.v1 import admin_pb2 as pb
 from synchronizer_server.http.metrics import Metrics, source_of
 from tests.support.synchronizer.fake_learner import serving, until
 from tests.synchronizer.http.test_metrics import Scrape, Values, scraped
-from tests.synchronizer.node.test_new_term import DeafLease, LeaseStoreFixture, lease_store
+from tests.synchronizer.node.test_new_term import LeaseStoreFixture, UnansweredLease, lease_store
 
 __all__ = ["lease_store"]
 
@@ -21,7 +21,7 @@ def shown(process) -> Values:
     return scraped(Metrics(source_of(process.node, process.board, process.election, "run")))
 
 
-async def test_who_leads_and_who_follows_say_so_and_a_take_over_turns_it_round(
+async def test_leader_and_standby_export_their_roles_across_a_failover(
     lease_store: LeaseStoreFixture,
 ) -> None:
     first, _ = lease_store.process("first")
@@ -47,10 +47,10 @@ async def test_who_leads_and_who_follows_say_so_and_a_take_over_turns_it_round(
     assert shown(first)["diloco_run_state", frozenset({("state", "starting")})] == 0
 
 
-async def test_a_keeper_that_does_not_answer_is_shown_by_who_follows_too(
+async def test_a_standby_also_exports_that_redis_does_not_answer(
     lease_store: LeaseStoreFixture,
 ) -> None:
-    process, lease = lease_store.process("deaf", lease=DeafLease)
+    process, lease = lease_store.process("deaf", lease=UnansweredLease)
     lease_store.names()
     lease_store.start(process)
     await until(lambda: shown(process)["diloco_lease_keeper_up", ALONE] == 1)

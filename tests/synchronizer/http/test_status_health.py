@@ -1,4 +1,4 @@
-"""What page and metrics say of store, Redis and rounds is one fact, read at one place."""
+"""The page and the metrics read the health of store, Redis and rounds from the same source."""
 
 from __future__ import annotations
 
@@ -13,8 +13,8 @@ from synchronizer_server.http.history import History
 from synchronizer_server.http.metrics import Source
 from synchronizer_server.membership import RedisClient
 from tests.support.synchronizer.fake_learner import PATIENCE_S, make_settings, until
-from tests.support.synchronizer.node_kit import keeping
-from tests.support.synchronizer.page_kit import looking_at, shown, shown_process, sources_of
+from tests.support.synchronizer.node_kit import running_nodes
+from tests.support.synchronizer.page_kit import shown, shown_process, sources_of, viewing
 
 pytestmark = pytest.mark.asyncio
 
@@ -25,8 +25,8 @@ pytestmark = pytest.mark.asyncio
         (None, None, "unknown", ""),
         ("", True, "working", ""),
         ("timed out", False, "failing", "timed out"),
-        ("", False, "failing", "its answers are not ours"),
-        # The last call went well, or ill, but what is asked every second says how it is.
+        ("", False, "failing", "it holds invalid data"),
+        # The periodic membership call decides the state, whatever the last call's outcome.
         ("one of many", True, "working", ""),
     ],
 )
@@ -36,7 +36,7 @@ async def test_redis_is_shown_without_its_password(
     redis = RedisClient("redis://:secret@localhost:7001", "run")
     redis.trouble = trouble
     source = Source(lease_store_answers=lambda: answers)
-    async with looking_at(sources_of(source, History(), tmp_path, redis=redis)) as viewer:
+    async with viewing(sources_of(source, History(), tmp_path, redis=redis)) as viewer:
         facts = await viewer.facts()
     assert facts["redis"] == {"address": "localhost:7001", "state": state, "detail": detail}
     await redis.aclose()
@@ -51,7 +51,7 @@ def value(exposition: str, name: str) -> float:
     ("store", "membership"),
     [(None, None), (Reason.DISK_FULL, None), (None, Reason.MEMBERSHIP_UNAVAILABLE)],
 )
-async def test_page_and_metrics_say_the_same_of_what_fails(
+async def test_page_and_metrics_agree_on_failures(
     store: Reason | None, membership: Reason | None, tmp_path: Path
 ) -> None:
     """Each fact is kept once, and both read it there."""
@@ -69,7 +69,7 @@ async def test_page_and_metrics_say_the_same_of_what_fails(
         assert state["state"] == ("working" if value(text, f"diloco_{name}_up") else "failing")
 
 
-async def test_page_and_metrics_say_the_same_of_the_last_round(tmp_path: Path) -> None:
+async def test_page_and_metrics_agree_on_the_last_round(tmp_path: Path) -> None:
     async with shown(tmp_path, settings=make_settings(num_learners=1)) as (fleet, viewer):
         assert (await viewer.facts())["published_s"] is None, "none in this term"
         (a,) = await fleet.seeded("a")
@@ -81,17 +81,17 @@ async def test_page_and_metrics_say_the_same_of_the_last_round(tmp_path: Path) -
     assert 500.0 <= facts["published_s"] <= value(text, "diloco_round_age_seconds")
 
 
-async def test_who_follows_claims_nothing_of_a_store_that_it_led_with(tmp_path: Path) -> None:
+async def test_a_former_leader_reports_no_store_state(tmp_path: Path) -> None:
     history = History()
-    history.take("persist_failed", {"global_step": 7, "reason": "DISK_FULL"})
-    async with looking_at(sources_of(Source(), history, tmp_path)) as viewer:
+    history.record("persist_failed", {"global_step": 7, "reason": "DISK_FULL"})
+    async with viewing(sources_of(Source(), history, tmp_path)) as viewer:
         facts = await viewer.facts()
     assert (facts["store"]["state"], facts["store"]["reason"]) == ("unknown", "")
     assert facts["published_s"] is None
 
 
 async def test_a_standby_is_ready_while_it_may_take_over(tmp_path: Path) -> None:
-    async with keeping(tmp_path) as lease_store:
+    async with running_nodes(tmp_path) as lease_store:
         first, second = (lease_store.process(name)[0] for name in ("first", "second"))
         lease_store.names(first)
         assert first.node.why_not_ready(), "before it has begun"
@@ -102,15 +102,15 @@ async def test_a_standby_is_ready_while_it_may_take_over(tmp_path: Path) -> None
         await until(lambda: "first leads" in second.node.why_not_ready())
         copy = second.node._copy
         assert copy is not None
-        # Nobody listens where it is told to follow.
+        # No leader listens at the address that it follows.
         copy._follower.streaming = True
         assert second.node.why_not_ready() == "its store is not in sync with the leader's yet"
         copy._follower.in_sync = True
         assert second.node.why_not_ready() == ""
 
 
-async def test_a_process_that_ends_says_what_it_did_up_to_the_end(tmp_path: Path) -> None:
-    async with keeping(tmp_path) as lease_store:
+async def test_a_stopping_process_reports_its_totals_until_the_end(tmp_path: Path) -> None:
+    async with running_nodes(tmp_path) as lease_store:
         process, _ = lease_store.process("alone")
         lease_store.names(process)
         lease_store.start(process)

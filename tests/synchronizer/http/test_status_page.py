@@ -1,4 +1,4 @@
-"""The status page shows what `diloco status` shows, to everybody, and does nothing else."""
+"""The status page shows the same data as `diloco status` and is read-only."""
 
 from __future__ import annotations
 
@@ -22,11 +22,11 @@ from synchronizer_server.service.switchboard import Switchboard
 from tests.support.synchronizer.fake_learner import PATIENCE_S, make_settings
 from tests.support.synchronizer.page_kit import (
     METRICS_TYPE,
-    looking_at,
     messages,
     shown,
     shown_follower,
     sources_of,
+    viewing,
 )
 
 pytestmark = pytest.mark.asyncio
@@ -37,11 +37,11 @@ MOVING = re.compile(r"seconds|detail|tokens_per_second")
 """Facts that change while nothing happens."""
 
 
-def standing(value: Any) -> Any:
-    """A value without what changes by itself."""
+def stable(value: Any) -> Any:
+    """Strips the fields that change with time."""
     if isinstance(value, dict):
-        return {k: standing(v) for k, v in value.items() if not MOVING.search(k)}
-    return [standing(x) for x in value] if isinstance(value, list) else value
+        return {k: stable(v) for k, v in value.items() if not MOVING.search(k)}
+    return [stable(x) for x in value] if isinstance(value, list) else value
 
 
 async def test_it_shows_what_an_rpc_answers(tmp_path: Path) -> None:
@@ -55,7 +55,7 @@ async def test_it_shows_what_an_rpc_answers(tmp_path: Path) -> None:
         facts = await viewer.facts_when(lambda x: x["status"]["global_step"] == 1)
         # The next round opens meanwhile: both are asked until they saw the same.
         async with asyncio.timeout(PATIENCE_S):
-            while standing(facts["status"]) != standing(to_plain(await fleet.status())):
+            while stable(facts["status"]) != stable(to_plain(await fleet.status())):
                 facts = await viewer.facts()
     assert facts["format"] == FORMAT
     claim = facts["status"]["claim"]
@@ -75,7 +75,7 @@ async def test_it_shows_what_an_rpc_answers(tmp_path: Path) -> None:
     ), "the newest first"
 
 
-async def test_changes_are_told_while_they_happen(tmp_path: Path) -> None:
+async def test_changes_are_streamed_as_they_happen(tmp_path: Path) -> None:
     async with shown(tmp_path, settings=make_settings(num_learners=1)) as (fleet, viewer):
         (a,) = await fleet.seeded("a")
         async with viewer.ask("events") as answer:
@@ -91,13 +91,15 @@ async def test_changes_are_told_while_they_happen(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("encoding", ["identity", "gzip", "br, gzip;q=0.5"])
-async def test_whoever_can_unpack_is_sent_less(encoding: str, tmp_path: Path) -> None:
+async def test_a_viewer_that_accepts_gzip_gets_compressed_frames(
+    encoding: str, tmp_path: Path
+) -> None:
     history = History()
     for i in range(60):
-        history.take("quorum", {"quorum": i, "before": 0})
+        history.record("quorum", {"quorum": i, "before": 0})
     sources = sources_of(Switchboard(), history, tmp_path)
     async with (
-        looking_at(sources, pause_s=0.1) as viewer,
+        viewing(sources, pause_s=0.1) as viewer,
         viewer.ask("events", headers={"Accept-Encoding": encoding}) as answer,
     ):
         assert ("gzip" in encoding) is (answer.headers.get("Content-Encoding") == "gzip")
@@ -112,24 +114,24 @@ async def test_whoever_can_unpack_is_sent_less(encoding: str, tmp_path: Path) ->
     assert whole == 2 * first_seen.event, "what was packed alone can be read after anything"
 
 
-async def test_all_viewers_share_one_look(tmp_path: Path) -> None:
+async def test_all_viewers_share_one_frame(tmp_path: Path) -> None:
     async with shown(tmp_path, limits={"pause_s": 3600.0}) as (_, viewer):
         texts = await asyncio.gather(*(viewer.get("status.json") for _ in range(20)))
         assert len({text for _, text in texts}) == 1
         async with viewer.ask("events") as answer:
             assert await anext(messages(answer)) == await viewer.facts()
-        assert viewer.page.feed.num_looks == 1, "and nobody who looks costs another one"
+        assert viewer.page.feed.num_frames == 1, "and nobody who looks costs another one"
 
 
-async def test_nobody_who_looks_means_no_work(tmp_path: Path) -> None:
+async def test_no_frames_are_built_without_viewers(tmp_path: Path) -> None:
     async with shown(tmp_path, settings=make_settings(num_learners=1)) as (fleet, viewer):
         (a,) = await fleet.seeded("a")
         await a.turn()
         await fleet.committed_is(1)
-        assert viewer.page.feed.num_looks == 0
+        assert viewer.page.feed.num_frames == 0
 
 
-async def test_who_follows_names_the_leader(tmp_path: Path) -> None:
+async def test_a_standby_names_the_leader(tmp_path: Path) -> None:
     async with shown_follower(tmp_path) as viewer:
         facts = await viewer.facts_when(lambda x: x["leader"] and x["leader"]["address"])
         assert facts["status"]["role"] == "following"
@@ -142,14 +144,14 @@ async def test_who_follows_names_the_leader(tmp_path: Path) -> None:
         assert (status, "page.js" in page) == (200, True), "it serves the page, too"
 
 
-async def test_a_process_that_has_not_begun_says_so(tmp_path: Path) -> None:
-    async with looking_at(sources_of(Switchboard(), History(), tmp_path)) as viewer:
+async def test_a_starting_process_is_shown_as_starting(tmp_path: Path) -> None:
+    async with viewing(sources_of(Switchboard(), History(), tmp_path)) as viewer:
         facts = await viewer.facts()
     assert facts["leader"] is None
     assert facts["status"]["role"] == ""
 
 
-async def test_what_learners_and_operators_call_things_is_data_and_never_markup(
+async def test_names_from_learners_and_operators_are_never_markup(
     tmp_path: Path,
 ) -> None:
     async with shown(tmp_path, settings=make_settings(num_learners=1)) as (fleet, viewer):
@@ -169,9 +171,9 @@ async def test_what_learners_and_operators_call_things_is_data_and_never_markup(
 
 @pytest.mark.parametrize("method", ["POST", "PUT", "DELETE", "PATCH", "OPTIONS", "TRACE"])
 @pytest.mark.parametrize("path", ["", "status.json", "events", "nowhere"])
-async def test_nothing_but_looking_is_possible(method: str, path: str, tmp_path: Path) -> None:
+async def test_only_get_and_head_are_allowed(method: str, path: str, tmp_path: Path) -> None:
     async with (
-        looking_at(sources_of(Switchboard(), History(), tmp_path)) as viewer,
+        viewing(sources_of(Switchboard(), History(), tmp_path)) as viewer,
         viewer.ask(path, method, data=b"x" * 10) as answer,
     ):
         assert answer.status == 405
@@ -186,7 +188,7 @@ ASSETS = [x.name for x in (ROOT / "synchronizer_server/http/assets").iterdir()]
     ["", *(x for x in ASSETS if x != "index.html"), "status.json", "metrics", "healthz", "readyz"],
 )
 async def test_every_answer_is_guarded_and_ends_its_connection(path: str, tmp_path: Path) -> None:
-    async with looking_at(sources_of(Switchboard(), History(), tmp_path)) as viewer:
+    async with viewing(sources_of(Switchboard(), History(), tmp_path)) as viewer:
         for method in ("GET", "HEAD"):
             async with viewer.ask(path, method) as answer:
                 assert answer.status == 200
@@ -214,8 +216,8 @@ async def test_the_page_needs_nothing_from_elsewhere() -> None:
 
 
 @pytest.mark.parametrize("host", ["evil.example", "evil.example:8080", "10.0.0.1", "[::2]:80", ""])
-async def test_a_name_from_elsewhere_that_leads_here_is_refused(host: str, tmp_path: Path) -> None:
-    async with looking_at(sources_of(Switchboard(), History(), tmp_path)) as viewer:
+async def test_a_foreign_host_name_is_refused_on_loopback(host: str, tmp_path: Path) -> None:
+    async with viewing(sources_of(Switchboard(), History(), tmp_path)) as viewer:
         assert (await viewer.get("status.json", headers={"Host": host}))[0] == 421
         for name in ("localhost", "127.0.0.1:99", "LOCALHOST:1", "[::1]"):
             assert (await viewer.get("status.json", headers={"Host": name}))[0] == 200
@@ -229,12 +231,12 @@ async def test_prometheus_scrapes_beside_the_page_and_not_too_often(tmp_path: Pa
         return lambda: (body, METRICS_TYPE)
 
     sources = sources_of(Switchboard(), History(), tmp_path, metrics=metrics)
-    async with looking_at(sources, pause_s=3600.0) as viewer:
+    async with viewing(sources, pause_s=3600.0) as viewer:
         for _ in range(3):
             async with viewer.ask("metrics") as answer:
                 assert await answer.text() == "asked 0\n"
                 assert answer.headers["Content-Type"] == METRICS_TYPE
-    async with looking_at(sources) as viewer:
+    async with viewing(sources) as viewer:
         async with asyncio.timeout(PATIENCE_S):
             while await viewer.get("metrics") != (200, "asked 3\n"):
                 pass
@@ -242,7 +244,7 @@ async def test_prometheus_scrapes_beside_the_page_and_not_too_often(tmp_path: Pa
 
 async def test_the_paths_are_documented(tmp_path: Path) -> None:
     text = (ROOT / "docs/status-page.md").read_text()
-    async with looking_at(sources_of(Switchboard(), History(), tmp_path)) as viewer:
+    async with viewing(sources_of(Switchboard(), History(), tmp_path)) as viewer:
         paths = re.findall(r"(?m)^\| `/([\w.]*)` \|", text)
         assert paths == ["", "status.json", "events", "metrics", "healthz", "readyz"]
         for path in paths:
@@ -253,17 +255,17 @@ async def test_the_paths_are_documented(tmp_path: Path) -> None:
 async def test_health_follows_the_process(tmp_path: Path) -> None:
     serving = True
     sources = sources_of(Switchboard(), History(), tmp_path)
-    async with looking_at(sources, is_serving=lambda: serving) as viewer:
+    async with viewing(sources, is_serving=lambda: serving) as viewer:
         assert await viewer.get("healthz") == (200, "serving\n")
         serving = False
         assert await viewer.get("healthz") == (503, "stopping\n")
 
 
-async def test_who_may_be_the_only_one_is_ready_and_nobody_else(tmp_path: Path) -> None:
+async def test_only_a_process_that_can_lead_is_ready(tmp_path: Path) -> None:
     said, serving = ["its store is not in sync"], True
     source = Source(why_not_ready=lambda: said[0])
     sources = sources_of(source, History(), tmp_path)
-    async with looking_at(sources, is_serving=lambda: serving) as viewer:
+    async with viewing(sources, is_serving=lambda: serving) as viewer:
         assert await viewer.get("readyz") == (503, "its store is not in sync\n")
         assert (await viewer.get("healthz"))[0] == 200, "nobody starts it anew for that"
         said[0] = ""
@@ -272,7 +274,7 @@ async def test_who_may_be_the_only_one_is_ready_and_nobody_else(tmp_path: Path) 
         assert await viewer.get("readyz") == (503, "stopping\n")
 
 
-async def test_a_failure_of_the_page_is_said_once_and_does_not_last(
+async def test_a_page_failure_is_logged_once_and_recovers(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     board = Switchboard()
@@ -281,12 +283,12 @@ async def test_a_failure_of_the_page_is_said_once_and_does_not_last(
         raise RuntimeError("broken")
 
     good, board.follower_status = board.follower_status, fails
-    async with looking_at(sources_of(board, History(), tmp_path)) as viewer:
+    async with viewing(sources_of(board, History(), tmp_path)) as viewer:
         for _ in range(3):
             assert await viewer.get("status.json") == (500, "see the synchronizer's log")
         async with viewer.ask("events") as answer:
             assert [x async for x in messages(answer)] == [], "the stream ends"
-        assert caplog.text.count("the status page cannot show what it should") == 1
+        assert caplog.text.count("the status page failed to answer a request") == 1
         board.follower_status = good
         assert (await viewer.facts())["status"]["role"] == ""
 
@@ -296,7 +298,7 @@ def page_at(address: str, store: Path, **more: Any) -> StatusPage:
     return StatusPage(address, sources, is_serving=lambda: True, **more)
 
 
-async def test_an_address_beyond_this_machine_must_be_asked_for_aloud(tmp_path: Path) -> None:
+async def test_an_address_beyond_loopback_requires_insecure(tmp_path: Path) -> None:
     with pytest.raises(UsageError) as caught:
         page_at("0.0.0.0:0", tmp_path)
     assert caught.value.reason is Reason.CONFIG_CONFLICT
@@ -306,7 +308,7 @@ async def test_an_address_beyond_this_machine_must_be_asked_for_aloud(tmp_path: 
 
 
 async def test_a_port_in_use_is_one_clear_error(tmp_path: Path) -> None:
-    async with looking_at(sources_of(Switchboard(), History(), tmp_path)) as viewer:
+    async with viewing(sources_of(Switchboard(), History(), tmp_path)) as viewer:
         port = viewer.page.address.port
         with pytest.raises(UsageError) as caught:
             page_at(f"127.0.0.1:{port}", tmp_path)

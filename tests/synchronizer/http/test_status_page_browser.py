@@ -1,4 +1,4 @@
-"""The status page in a real browser: it shows, it keeps up, and nothing breaks out of it."""
+"""The status page in a real browser: it renders, updates, and runs no injected markup."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ import pytest_asyncio
 
 from decoupled_diloco.v1 import admin_pb2, types_pb2
 from synchronizer_server.http import facts
-from synchronizer_server.http.history import History, Remembered
+from synchronizer_server.http.history import History, HistoryView
 from tests.support.synchronizer.browser import NAMES, Tab, browsing, find_chromium
 from tests.support.synchronizer.fake_learner import FakeLearner, Fleet, make_settings
 from tests.support.synchronizer.page_kit import shown, shown_follower
@@ -58,19 +58,19 @@ def keep(name: str, picture: bytes) -> None:
     (PICTURES / f"status-page-{name}.png").write_bytes(picture)
 
 
-def says(selector: str, text: str) -> str:
+def shows(selector: str, text: str) -> str:
     return f"document.querySelector({selector!r}).textContent.includes({json.dumps(text)})"
 
 
-async def test_it_shows_the_fleet_keeps_up_and_runs_nothing_that_learners_say(
+async def test_the_page_shows_the_fleet_updates_and_runs_no_learner_markup(
     tmp_path: Path, tab: Tab
 ) -> None:
     async with shown(tmp_path, **fleet_of(2)) as (fleet, viewer):
         a, hostile = await fleet.seeded("learner-10", HOSTILE)
         await tab.open(viewer.page.url)
-        await tab.until(says("#connection", "live"))
+        await tab.until(shows("#connection", "live"))
         assert await tab.text("#step") == "0"
-        await tab.until(says("#learners", "learner-10"))
+        await tab.until(shows("#learners", "learner-10"))
         names = await tab.ask(
             "[...document.querySelectorAll('#learners th .value')].map(x => x.textContent)"
         )
@@ -81,31 +81,31 @@ async def test_it_shows_the_fleet_keeps_up_and_runs_nothing_that_learners_say(
         await tab.until("document.querySelector('#step').textContent === '1'")
         await round_of(fleet, a, hostile)
         await tab.until("document.querySelectorAll('#loss polyline').length === 1")
-        await tab.until(says("#learners", "50 %"))
-        await tab.until(says("#events", "is seeded"))
-        await tab.until(says("#leader", "leads in term 1"))
+        await tab.until(shows("#learners", "50 %"))
+        await tab.until(shows("#events", "is seeded"))
+        await tab.until(shows("#leader", "leads in term 1"))
         assert await tab.ask("document.querySelectorAll('#fragments li').length") == 4
         await hostile.step()
-        await tab.until(says("#rounds", HOSTILE) + " || " + says("#rounds", "learner-10"))
+        await tab.until(shows("#rounds", HOSTILE) + " || " + shows("#rounds", "learner-10"))
         assert tab.problems == [], "no error, no dialog, nothing that the policy had to refuse"
 
 
-async def test_it_says_that_nothing_comes_any_more_and_finds_back(tmp_path: Path, tab: Tab) -> None:
+async def test_the_page_shows_a_lost_connection_and_reconnects(tmp_path: Path, tab: Tab) -> None:
     async with shown(tmp_path, **fleet_of(1)) as (fleet, viewer):
         (a,) = await fleet.seeded("learner-0")
         await tab.open(viewer.page.url)
-        await tab.until(says("#connection", "live"))
+        await tab.until(shows("#connection", "live"))
         await viewer.page.stop()
-        await tab.until(says("#connection", "not connected, last heard "))
+        await tab.until(shows("#connection", "not connected, last update "))
         assert await tab.ask("document.body.classList.contains('stale')")
         await a.turn()
         async with viewer.reopened():
-            await tab.until(says("#connection", "live"))
+            await tab.until(shows("#connection", "live"))
             await tab.until("document.querySelector('#step').textContent === '1'")
             assert not await tab.ask("document.body.classList.contains('stale')")
 
 
-async def test_it_fits_a_phone_and_a_dark_room(tmp_path: Path, tab: Tab) -> None:
+async def test_the_page_fits_a_phone_and_supports_dark_mode(tmp_path: Path, tab: Tab) -> None:
     async with shown(tmp_path, **fleet_of(4)) as (fleet, viewer):
         learners = await fleet.seeded(*(f"learner-{i}" for i in range(3)))
         learners.append(await fleet.learner("learner-3", labels={"datacenter": "x" * 60}))
@@ -118,7 +118,7 @@ async def test_it_fits_a_phone_and_a_dark_room(tmp_path: Path, tab: Tab) -> None
             ("desk", 1280, False), ("desk-dark", 1280, True), ("tablet", 900, False),
             ("phone", 390, False), ("phone-dark", 390, True), ("small", 320, False),
         ):  # fmt: skip
-            await tab.look(width, 900, dark=dark)
+            await tab.set_screen(width, 900, dark=dark)
             await tab.until(f"innerWidth === {width}")
             over = "document.documentElement.scrollWidth - document.documentElement.clientWidth"
             assert await tab.ask(over) == 0, f"{name}: nothing is to be scrolled sideways"
@@ -160,7 +160,7 @@ async def test_nothing_that_learners_report_breaks_it(tmp_path: Path, tab: Tab) 
             drawn = await tab.ask("document.querySelector('#loss').innerHTML")
             assert "NaN" not in drawn
             assert "Infinity" not in drawn
-        await tab.until(says("#connection", "live"))
+        await tab.until(shows("#connection", "live"))
         assert tab.problems == []
 
 
@@ -171,19 +171,19 @@ async def test_it_keeps_up_when_another_synchronizer_leads(tmp_path: Path, tab: 
         admin = board.admin
         await a.turn()
         await tab.open(viewer.page.url)
-        await tab.until(says("#signs", "1 of 1 live"))
+        await tab.until(shows("#signs", "1 of 1 live"))
         claim = types_pb2.LeadershipClaim(run_id="run", term=7, leader_id="another")
         board.follower_status = lambda: admin_pb2.GetStatusResponse(
             run_id="run", role="following", state="following", claim=claim, global_step=1
         )
         board.follow()
-        await tab.until(says("#leader", "another leads in term 7"))
+        await tab.until(shows("#leader", "another leads in term 7"))
         assert await tab.ask("document.querySelector('#learner-section').hidden")
-        assert not await tab.ask(says("#signs", "live"))
-        assert await tab.text("#connection") == "live", "that is what it is, and says who leads"
+        assert not await tab.ask(shows("#signs", "live"))
+        assert await tab.text("#connection") == "live", "a standby is connected, too"
         board.admin = admin
-        await tab.until(says("#leader", "leads in term 1"))
-        await tab.until(says("#learners", "learner-0"))
+        await tab.until(shows("#leader", "leads in term 1"))
+        await tab.until(shows("#learners", "learner-0"))
         assert tab.problems == []
 
 
@@ -192,33 +192,35 @@ async def test_a_synchronizer_of_another_version_is_not_taken_for_this_one(
 ) -> None:
     async with shown(tmp_path, **fleet_of(1)) as (_, viewer):
         await tab.open(viewer.page.url)
-        await tab.until(says("#connection", "live"))
+        await tab.until(shows("#connection", "live"))
         monkeypatch.setattr(facts, "FORMAT", facts.FORMAT + 1)
-        await tab.until(says("#connection", "another version: reload"))
+        await tab.until(shows("#connection", "another version: reload"))
 
 
-async def test_a_look_that_cannot_be_shown_is_said(
+async def test_a_frame_that_cannot_be_rendered_is_reported(
     tmp_path: Path, tab: Tab, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with shown(tmp_path, **fleet_of(1)) as (fleet, viewer):
         await tab.open(viewer.page.url)
-        await tab.until(says("#connection", "live"))
-        monkeypatch.setattr(History, "remembered", lambda _: Remembered(
+        await tab.until(shows("#connection", "live"))
+        monkeypatch.setattr(History, "remembered", lambda _: HistoryView(
             events=(), losses=None, shares={}  # type: ignore[arg-type]
         ))  # fmt: skip
-        await tab.until(says("#connection", "part of this cannot be shown"))
+        await tab.until(shows("#connection", "part of the status cannot be shown"))
         (a,) = await fleet.seeded("learner-0")
         await a.turn()
         await tab.until("document.querySelector('#step').textContent === '1'")
 
 
-async def test_who_follows_shows_who_leads_and_hides_what_it_cannot_know(
+async def test_a_standby_shows_the_leader_and_hides_leader_only_sections(
     tmp_path: Path, tab: Tab
 ) -> None:
     async with shown_follower(tmp_path / "synchronizers") as viewer:
         await tab.open(viewer.page.url)
         await tab.until(
-            says("#leader", "; first leads in term ") + " && " + says("#leader", " at 127.0.0.1:9")
+            shows("#leader", "; first leads in term ")
+            + " && "
+            + shows("#leader", " at 127.0.0.1:9")
         )
         assert await tab.text("#state") == "following"
         assert await tab.ask("document.querySelector('#learner-section').hidden")

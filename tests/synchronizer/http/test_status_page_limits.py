@@ -1,4 +1,4 @@
-"""Those who look, however many and however slow, take nothing from those who train."""
+"""Many or slow viewers do not slow down training."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ import pytest
 from synchronizer_server.http.history import History
 from synchronizer_server.service.switchboard import Switchboard
 from tests.support.synchronizer.fake_learner import PATIENCE_S, until
-from tests.support.synchronizer.page_kit import Viewer, looking_at, messages, shown, sources_of
+from tests.support.synchronizer.page_kit import Viewer, messages, shown, sources_of, viewing
 
 pytestmark = pytest.mark.asyncio
 
@@ -36,7 +36,7 @@ async def connect(viewer: Viewer) -> tuple[asyncio.StreamReader, asyncio.StreamW
 
 @contextlib.asynccontextmanager
 async def not_reading(viewer: Viewer, path: str) -> AsyncIterator[None]:
-    """Somebody who asks and takes nothing of the answer."""
+    """Sends a request and never reads the response."""
     loop = asyncio.get_running_loop()
     with socket.socket() as asking:
         asking.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4096)
@@ -56,7 +56,7 @@ async def is_closed(reader: asyncio.StreamReader) -> bool:
 
 async def test_viewers_beyond_the_bound_are_refused_until_one_has_left(tmp_path: Path) -> None:
     sources = sources_of(Switchboard(), History(), tmp_path)
-    async with looking_at(sources, max_viewers=2) as viewer:
+    async with viewing(sources, max_viewers=2) as viewer:
         first, second = viewer.ask("events"), viewer.ask("events")
         async with first as one:
             await anext(messages(one))
@@ -72,9 +72,9 @@ async def test_viewers_beyond_the_bound_are_refused_until_one_has_left(tmp_path:
             await anext(messages(again))
 
 
-async def test_who_only_holds_connections_keeps_nobody_from_looking(tmp_path: Path) -> None:
+async def test_idle_connections_do_not_lock_out_viewers(tmp_path: Path) -> None:
     sources = sources_of(Switchboard(), History(), tmp_path)
-    async with looking_at(sources, max_connections=4, request_s=3600.0) as viewer:
+    async with viewing(sources, max_connections=4, request_s=3600.0) as viewer:
         first, *held = [await connect(viewer) for _ in range(4)]
         await until(lambda: viewer.page.num_connections == 4)
         assert (await viewer.get("healthz"))[0] == 200
@@ -84,9 +84,9 @@ async def test_who_only_holds_connections_keeps_nobody_from_looking(tmp_path: Pa
             writer.close()
 
 
-async def test_connections_beyond_the_bound_are_closed_unheard(tmp_path: Path) -> None:
+async def test_connections_beyond_the_limit_are_closed_without_a_response(tmp_path: Path) -> None:
     sources = sources_of(Switchboard(), History(), tmp_path)
-    async with looking_at(sources, max_connections=2, request_s=3600.0) as viewer:
+    async with viewing(sources, max_connections=2, request_s=3600.0) as viewer:
         async with viewer.ask("events") as one, viewer.ask("events") as two:
             for answer in (one, two):
                 await anext(messages(answer))
@@ -101,39 +101,39 @@ async def test_connections_beyond_the_bound_are_closed_unheard(tmp_path: Path) -
 
 async def test_a_connection_that_is_over_is_not_remembered(tmp_path: Path) -> None:
     sources = sources_of(Switchboard(), History(), tmp_path)
-    async with looking_at(sources, request_s=3600.0) as viewer:
+    async with viewing(sources, request_s=3600.0) as viewer:
         for _ in range(20):
             assert (await viewer.get("healthz"))[0] == 200
         await until(lambda: not viewer.page.num_connections)
 
 
 async def test_a_viewer_that_is_gone_before_it_is_served_is_not_remembered(tmp_path: Path) -> None:
-    async with looking_at(sources_of(Switchboard(), History(), tmp_path)) as viewer:
+    async with viewing(sources_of(Switchboard(), History(), tmp_path)) as viewer:
         assert viewer.page.num_connections == 0
-        viewer.page.pages.stays(SimpleNamespace(protocol=object()))  # type: ignore[arg-type]
+        viewer.page.pages.on_stream(SimpleNamespace(protocol=object()))  # type: ignore[arg-type]
         assert viewer.page.num_connections == 0
 
 
 @pytest.mark.parametrize("said", [b"", b"GET /healthz HTTP/1.1\r\nHost: local"])
-async def test_who_never_finishes_a_request_is_cut_off(said: bytes, tmp_path: Path) -> None:
+async def test_an_unfinished_request_is_cut_off(said: bytes, tmp_path: Path) -> None:
     sources = sources_of(Switchboard(), History(), tmp_path)
-    async with looking_at(sources, request_s=0.05) as viewer:
+    async with viewing(sources, request_s=0.05) as viewer:
         reader, writer = await connect(viewer)
         writer.write(said)
         assert await is_closed(reader)
         writer.close()
 
 
-async def test_who_does_not_read_its_answer_is_cut_off(tmp_path: Path) -> None:
+async def test_a_client_that_does_not_read_its_response_is_cut_off(tmp_path: Path) -> None:
     sources = sources_of(board_of(4000), History(), tmp_path)
-    async with looking_at(sources, request_s=0.2) as viewer, not_reading(viewer, "status.json"):
-        await until(lambda: viewer.page.feed.num_looks)
+    async with viewing(sources, request_s=0.2) as viewer, not_reading(viewer, "status.json"):
+        await until(lambda: viewer.page.feed.num_frames)
         await until(lambda: not viewer.page.num_connections)
 
 
-async def test_who_looks_for_long_is_not_cut_off(tmp_path: Path) -> None:
+async def test_a_long_event_stream_is_not_cut_off(tmp_path: Path) -> None:
     sources = sources_of(Switchboard(), History(), tmp_path)
-    async with looking_at(sources, request_s=0.05) as viewer, viewer.ask("events") as answer:
+    async with viewing(sources, request_s=0.05) as viewer, viewer.ask("events") as answer:
         stream = messages(answer)
         begun = (await anext(stream))["time"]
         async for facts in stream:
@@ -141,13 +141,13 @@ async def test_who_looks_for_long_is_not_cut_off(tmp_path: Path) -> None:
                 break
 
 
-async def test_a_viewer_that_does_not_read_is_dropped_and_others_see_on(tmp_path: Path) -> None:
-    """Its looks are never piled up: at most one waits to be sent."""
+async def test_a_viewer_that_does_not_read_is_dropped_and_others_continue(tmp_path: Path) -> None:
+    """Its frames never pile up: at most one waits to be sent."""
     history = History()
     for i in range(100):
-        history.take("drain", {"learner_id": f"learner-{i}", "reason": "x" * 250})
+        history.record("drain", {"learner_id": f"learner-{i}", "reason": "x" * 250})
     sources = sources_of(Switchboard(), history, tmp_path)
-    async with looking_at(sources, slow_s=0.1) as viewer, viewer.ask("events") as answer:
+    async with viewing(sources, slow_s=0.1) as viewer, viewer.ask("events") as answer:
         stream = messages(answer)
         await anext(stream)
         async with not_reading(viewer, "events"):
@@ -163,7 +163,7 @@ async def test_garbage_is_refused_and_not_logged(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     sources = sources_of(Switchboard(), History(), tmp_path)
-    async with looking_at(sources) as viewer:
+    async with viewing(sources) as viewer:
         for said in (b"\x16\x03\x01\x02\x00\x01\x00\r\n\r\n", b"GET / HTTP/9.9\r\n\r\n",
                      b"GET / HTTP/1.1\r\nHost: localhost\r\nA: " + b"x" * 100_000):  # fmt: skip
             reader, writer = await connect(viewer)
@@ -174,9 +174,9 @@ async def test_garbage_is_refused_and_not_logged(
     assert "Traceback" not in caplog.text
 
 
-async def test_a_large_fleet_is_looked_at_less_often(tmp_path: Path) -> None:
+async def test_a_large_fleet_is_sampled_less_often(tmp_path: Path) -> None:
     """A description of a megabyte is sent once a second at most, whatever the pause is set to."""
-    async with looking_at(sources_of(board_of(4000), History(), tmp_path)) as viewer:
+    async with viewing(sources_of(board_of(4000), History(), tmp_path)) as viewer:
         _, text = await viewer.get("status.json")
         assert len(text) > 1_000_000
         assert viewer.page.feed.pause_s >= 0.99 * len(text) / 1_000_000
@@ -184,11 +184,11 @@ async def test_a_large_fleet_is_looked_at_less_often(tmp_path: Path) -> None:
         assert said == pytest.approx(viewer.page.feed.pause_s, abs=1e-3), "the first says it, too"
 
 
-async def test_a_large_look_may_take_a_slow_viewer_longer(tmp_path: Path) -> None:
+async def test_a_slow_viewer_gets_more_time_for_a_large_frame(tmp_path: Path) -> None:
     sources = sources_of(board_of(4000), History(), tmp_path)
     # More than the kernel keeps: no part of it is sent before the viewer has read another one.
     async with (
-        looking_at(sources, slow_s=0.0, slow_bytes_per_s=100_000.0) as viewer,
+        viewing(sources, slow_s=0.0, slow_bytes_per_s=100_000.0) as viewer,
         viewer.ask("events", headers={"Accept-Encoding": "identity"}) as answer,
     ):
         async with asyncio.timeout(PATIENCE_S):

@@ -1,4 +1,4 @@
-"""The page can be read by everybody: contrast, names of tables and sections."""
+"""Accessibility of the page: contrast, and names of tables and sections."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ def test_everything_can_be_read_in_both_schemes_and_while_nothing_comes(scheme: 
         assert contrast(*faded) >= 4.5, f"{text}, faded"
 
 
-def test_every_table_and_section_says_what_it_is() -> None:
+def test_every_table_and_section_has_a_name() -> None:
     page = (ASSETS / "index.html").read_text()
     ids = re.findall(r'\bid="([\w-]+)"', page)
     assert len(ids) == len(set(ids))

@@ -1,4 +1,4 @@
-"""One conformance suite for both keepers of the lease: in memory, and in a real Redis."""
+"""One conformance suite for both lease stores: in memory, and in a real Redis."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from tests.support.synchronizer.lease_stores import (
     LONG_S,
     LeaseStoreFixture,
     claim_of,
-    keeper_in,
+    lease_store_in,
     prolong,
     take,
     until,
@@ -35,18 +35,18 @@ def redis_server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RedisServ
 async def lease_store(request: pytest.FixtureRequest) -> AsyncIterator[LeaseStoreFixture]:
     is_memory = request.param == "memory"
     server = None if is_memory else request.getfixturevalue("redis_server")
-    async with keeper_in(server) as made:
+    async with lease_store_in(server) as made:
         yield made
 
 
 pytestmark = pytest.mark.asyncio
 
 
-async def test_a_new_keeper_knows_nothing(lease_store: LeaseStoreFixture) -> None:
+async def test_a_new_lease_store_has_no_state(lease_store: LeaseStoreFixture) -> None:
     assert await lease_store.lease().read() == NOTHING
 
 
-async def test_the_first_bid_takes_the_lease_and_everybody_reads_it(
+async def test_the_first_candidate_acquires_the_lease_and_all_clients_see_it(
     lease_store: LeaseStoreFixture,
 ) -> None:
     claim = claim_of(lease_store, 3)
@@ -75,7 +75,9 @@ async def test_a_claim_without_a_signature_is_kept_as_it_is(lease_store: LeaseSt
     assert (await take(lease_store.lease(), claim)).holder == claim
 
 
-async def test_a_lease_that_is_held_is_taken_by_nobody_else(lease_store: LeaseStoreFixture) -> None:
+async def test_a_held_lease_cannot_be_acquired_by_another_claim(
+    lease_store: LeaseStoreFixture,
+) -> None:
     first = claim_of(lease_store, 1)
     await take(lease_store.lease(), first)
     await lease_store.lease().set_in_sync(first, ["b"], revision=1)
@@ -85,7 +87,7 @@ async def test_a_lease_that_is_held_is_taken_by_nobody_else(lease_store: LeaseSt
     assert (view.holder, view.term) == (first, 1)
 
 
-async def test_who_differs_in_one_field_alone_is_somebody_else(
+async def test_claims_that_differ_in_one_field_are_different_holders(
     lease_store: LeaseStoreFixture,
 ) -> None:
     first = claim_of(lease_store, 5)
@@ -119,10 +121,10 @@ async def test_only_a_standby_in_sync_follows_and_only_with_a_higher_term(
     assert (view.holder, view.term, view.in_sync) == (second, 9, {"b"})
 
 
-async def test_taking_over_keeps_who_is_in_sync_until_the_new_holder_says_otherwise(
+async def test_a_failover_keeps_the_in_sync_set_until_the_new_holder_writes_it(
     lease_store: LeaseStoreFixture,
 ) -> None:
-    """Where it dies before it has begun its term, another one that is named leads."""
+    """If the new holder dies before it begins its term, another listed store leads."""
     first = claim_of(lease_store, 1)
     await take(lease_store.lease(), first)
     await lease_store.lease().set_in_sync(first, ["a", "b", "c"], revision=17)
@@ -152,7 +154,7 @@ async def test_the_standby_id_need_not_be_the_leader_id(lease_store: LeaseStoreF
     assert (await take(lease_store.lease(), second, standby_id="standby-1")).holder == second
 
 
-async def test_bidding_again_with_the_lease_in_hand_prolongs_it(
+async def test_acquiring_a_held_lease_again_extends_it(
     lease_store: LeaseStoreFixture,
 ) -> None:
     claim = claim_of(lease_store, 2)
@@ -165,7 +167,9 @@ async def test_bidding_again_with_the_lease_in_hand_prolongs_it(
     assert (view.term, view.in_sync) == (2, {"b"})
 
 
-async def test_a_renewal_prolongs_and_tells_a_new_address(lease_store: LeaseStoreFixture) -> None:
+async def test_a_renewal_extends_the_lease_and_updates_the_address(
+    lease_store: LeaseStoreFixture,
+) -> None:
     claim = claim_of(lease_store, 2)
     lease = lease_store.lease()
     await take(lease, claim, timeout_s=100.0)
@@ -173,7 +177,7 @@ async def test_a_renewal_prolongs_and_tells_a_new_address(lease_store: LeaseStor
     view = await lease.renew(claim, address="moved:2", timeout_s=LONG_S, in_sync=["c"], revision=1)
     assert (view.holder, view.address) == (claim, "moved:2")
     assert view.remaining_s > 100.0
-    assert view.in_sync == {"b"}, "a renewal writes it in an emptied keeper alone"
+    assert view.in_sync == {"b"}, "a renewal writes it only to an emptied store"
 
 
 async def test_a_lease_runs_out_by_itself_and_its_holder_may_take_it_again(
@@ -219,7 +223,7 @@ async def test_a_holder_that_was_frozen_gets_nothing_once_another_has_followed(
     assert (await prolong(frozen, old)).holder is None, "its term is over, lease or not"
 
 
-async def test_what_is_released_is_free_and_term_and_standbys_stay(
+async def test_a_release_frees_the_lease_and_keeps_term_and_in_sync_set(
     lease_store: LeaseStoreFixture,
 ) -> None:
     claim = claim_of(lease_store, 7)
@@ -268,10 +272,10 @@ async def test_a_leader_without_the_rounds_leaves_nothing_behind(
     assert (view.holder, view.in_sync) == (fresh, {"b"})
 
 
-async def test_a_leader_without_the_rounds_may_say_so_after_its_lease_has_run_out(
+async def test_a_leader_without_the_rounds_can_clear_the_state_after_expiry(
     lease_store: LeaseStoreFixture,
 ) -> None:
-    """Its first word may have been lost, and its store alone is named: nobody else may lead."""
+    """Its first request may have been lost. Only its store is listed, so no other could lead."""
     claim = claim_of(lease_store, 4)
     lease = lease_store.lease()
     await take(lease, claim)
@@ -290,7 +294,7 @@ async def test_a_leader_without_the_rounds_may_say_so_after_its_lease_has_run_ou
     assert (view.holder, view.in_sync) == (higher, {"b"}), "too late: another one leads"
 
 
-async def test_what_a_leader_asked_before_it_forgot_changes_nothing_afterwards(
+async def test_writes_delayed_past_a_forget_change_nothing(
     lease_store: LeaseStoreFixture,
 ) -> None:
     claim = claim_of(lease_store, 4)
@@ -306,7 +310,7 @@ async def test_what_a_leader_asked_before_it_forgot_changes_nothing_afterwards(
     assert (await prolong(lease, higher, in_sync=("b",))).holder == higher, "one of a later term"
 
 
-async def test_nobody_in_sync_is_not_the_same_as_nothing_known(
+async def test_an_empty_in_sync_set_differs_from_no_state(
     lease_store: LeaseStoreFixture,
 ) -> None:
     claim = claim_of(lease_store, 1)
@@ -322,10 +326,10 @@ async def test_nobody_in_sync_is_not_the_same_as_nothing_known(
     assert (await take(lease, second)).holder == second
 
 
-async def test_an_operators_word_deposes_who_holds_it_in_a_lower_term_alone(
+async def test_a_forced_promotion_deposes_only_a_holder_of_a_lower_term(
     lease_store: LeaseStoreFixture,
 ) -> None:
-    """What was in sync before is forgotten, and nothing that the old one had on its way lands."""
+    """The old in-sync set is replaced, and the old leader's delayed writes are rejected."""
     hub, promoted = lease_store.lease(), lease_store.lease()
     old, new = claim_of(lease_store, 3), claim_of(lease_store, 7, "b")
     await take(hub, old)
@@ -340,7 +344,7 @@ async def test_an_operators_word_deposes_who_holds_it_in_a_lower_term_alone(
     assert (await hub.renew(same, **back, deposes=True)).holder == new, "nor in the same term"
 
 
-async def test_an_emptied_keeper_is_told_everything_by_the_next_renewal(
+async def test_the_next_renewal_refills_an_emptied_lease_store(
     lease_store: LeaseStoreFixture,
 ) -> None:
     claim = claim_of(lease_store, 3)
@@ -354,7 +358,7 @@ async def test_an_emptied_keeper_is_told_everything_by_the_next_renewal(
         await lease_store.membership().mark_seeded(2)
 
 
-async def test_a_write_held_up_since_before_the_keeper_was_emptied_undoes_no_renewal(
+async def test_a_write_delayed_past_an_emptying_does_not_undo_a_renewal(
     lease_store: LeaseStoreFixture,
 ) -> None:
     claim = claim_of(lease_store, 3)
@@ -367,7 +371,7 @@ async def test_a_write_held_up_since_before_the_keeper_was_emptied_undoes_no_ren
     assert await lease_store.lease().set_in_sync(claim, ["a", "c"], revision=6)
 
 
-async def test_an_emptied_keeper_hears_of_standbys_without_a_lease(
+async def test_an_emptied_lease_store_accepts_the_in_sync_set_without_a_lease(
     lease_store: LeaseStoreFixture,
 ) -> None:
     claim = claim_of(lease_store, 3)

@@ -1,4 +1,4 @@
-"""The keeper in memory for simulation: its clock, one memory for all, and users cut off from it."""
+"""The in-memory lease store: its clock, its shared state, and clients that are cut off."""
 
 from __future__ import annotations
 
@@ -15,13 +15,13 @@ from synchronizer_server.membership import (
 from tests.support.synchronizer.lease_stores import MemoryKeeper, claim_of, prolong, take
 
 pytestmark = pytest.mark.asyncio
-KEEPER = MemoryKeeper()
+BACKEND = MemoryKeeper()
 
 
-async def test_a_lease_lasts_as_long_as_the_clock_says() -> None:
+async def test_a_lease_expires_by_the_servers_clock() -> None:
     now = 100.0
     lease = MemoryLease(MemoryLeaseServer(clock=lambda: now))
-    claim = claim_of(KEEPER, 1)
+    claim = claim_of(BACKEND, 1)
     assert (await take(lease, claim, timeout_s=3.0)).remaining_s == 3.0
     now = 102.5
     assert (await lease.read()).remaining_s == 0.5
@@ -31,16 +31,16 @@ async def test_a_lease_lasts_as_long_as_the_clock_says() -> None:
     assert (view.holder, view.remaining_s) == (None, 0.0)
 
 
-async def test_who_is_cut_off_changes_nothing_and_others_go_on() -> None:
+async def test_a_cut_off_client_changes_nothing_and_others_continue() -> None:
     server = MemoryLeaseServer()
     cut, other = MemoryLease(server), MemoryLease(server)
     cut.link = Link.CUT
     for call in (
         cut.read,
-        lambda: take(cut, claim_of(KEEPER, 1)),
-        lambda: prolong(cut, claim_of(KEEPER, 1)),
-        lambda: cut.set_in_sync(claim_of(KEEPER, 1), ["b"], revision=1),
-        lambda: cut.release(claim_of(KEEPER, 1)),
+        lambda: take(cut, claim_of(BACKEND, 1)),
+        lambda: prolong(cut, claim_of(BACKEND, 1)),
+        lambda: cut.set_in_sync(claim_of(BACKEND, 1), ["b"], revision=1),
+        lambda: cut.release(claim_of(BACKEND, 1)),
     ):
         with pytest.raises(DilocoError) as caught:
             await call()
@@ -48,26 +48,26 @@ async def test_who_is_cut_off_changes_nothing_and_others_go_on() -> None:
     view = await other.read()
     assert (view.holder, view.term, view.in_sync) == (None, 0, None)
     cut.link = Link.UP
-    assert (await take(cut, claim_of(KEEPER, 1))).holder == claim_of(KEEPER, 1)
+    assert (await take(cut, claim_of(BACKEND, 1))).holder == claim_of(BACKEND, 1)
 
 
-async def test_who_hears_no_answer_has_been_obeyed_all_the_same() -> None:
+async def test_a_request_whose_answer_is_lost_still_takes_effect() -> None:
     server = MemoryLeaseServer()
     mute, other = MemoryLease(server), MemoryLease(server)
     mute.link = Link.MUTE
     with pytest.raises(DilocoError) as caught:
-        await take(mute, claim_of(KEEPER, 1))
+        await take(mute, claim_of(BACKEND, 1))
     assert caught.value.reason is Reason.MEMBERSHIP_UNAVAILABLE
-    assert (await other.read()).holder == claim_of(KEEPER, 1)
+    assert (await other.read()).holder == claim_of(BACKEND, 1)
 
 
-async def test_synchronizers_on_one_server_share_members_term_and_oblivion() -> None:
+async def test_synchronizers_on_one_server_share_members_term_and_data_loss() -> None:
     server = MemoryLeaseServer()
     first, second = MemoryMembership(server=server), MemoryMembership(server=server)
     granted = await first.grant_incarnation("a", Incarnation(1, 1))
     await first.mark_seeded(1)
     assert [x.incarnation for x in (await second.read_back()).members] == [granted]
-    await take(MemoryLease(server), claim_of(KEEPER, 2))
+    await take(MemoryLease(server), claim_of(BACKEND, 2))
     first.link = Link.MUTE
     with pytest.raises(DilocoError) as caught:
         await first.heartbeat({"a": Incarnation(1, 1)}, 1)

@@ -1,4 +1,4 @@
-"""Whatever is asked in whatever order: Redis answers as the keeper in memory does."""
+"""Redis and the in-memory lease store answer any sequence of calls alike."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from tests.support.synchronizer.lease_stores import (
     MemoryKeeper,
     RedisKeeper,
     claim_of,
-    keeper_in,
+    lease_store_in,
     prolong,
     take,
 )
@@ -33,7 +33,7 @@ from tests.support.synchronizer.redis_server import RedisServer, running_redis
 terms = st.integers(1, 4)
 names = st.sampled_from("ab")
 sets = st.sets(names).map(tuple)
-lives = st.builds(Incarnation, st.integers(1, 3), st.integers(1, 3))
+incarnations = st.builds(Incarnation, st.integers(1, 3), st.integers(1, 3))
 steps = st.one_of(
     st.tuples(st.just("acquire"), terms, names, names),
     st.tuples(st.just("renew"), terms, names, sets, st.integers(0, 3)),
@@ -41,9 +41,9 @@ steps = st.one_of(
     st.tuples(st.just("release"), terms, names),
     st.tuples(st.just("run_out")),
     st.tuples(st.just("empty")),
-    st.tuples(st.just("grant"), names, lives),
-    st.tuples(st.just("heartbeat"), terms, st.dictionaries(names, lives)),
-    st.tuples(st.just("remove"), terms, names, lives),
+    st.tuples(st.just("grant"), names, incarnations),
+    st.tuples(st.just("heartbeat"), terms, st.dictionaries(names, incarnations)),
+    st.tuples(st.just("remove"), terms, names, incarnations),
     st.tuples(st.just("expire"), terms, st.sampled_from([-1.0, 3600.0])),
     st.tuples(st.just("set_quorum"), terms, st.integers(0, 2)),
     st.tuples(st.just("mark_seeded"), terms),
@@ -78,8 +78,8 @@ async def do(
             return await members.grant_incarnation(name, proposed)
         case ("heartbeat", term, batch):
             return await members.heartbeat(batch, term)
-        case ("remove", term, name, life):
-            return await members.remove(name, life, term)
+        case ("remove", term, name, incarnation):
+            return await members.remove(name, incarnation, term)
         case ("expire", term, older_than_s):
             return await members.expire(older_than_s, term)
         case ("set_quorum", term, quorum):
@@ -90,7 +90,7 @@ async def do(
 
 
 def timeless(answer: Any) -> Any:
-    """An answer without what two clocks differ in: times, and the order that they make."""
+    """Strips the clock-dependent parts of an answer: times, and the order derived from them."""
     if isinstance(answer, LeaseView):
         assert (answer.remaining_s > 0) == (answer.holder is not None)
         return dataclasses.replace(answer, remaining_s=0.0)
@@ -117,9 +117,9 @@ async def answers(lease_store: LeaseStoreFixture, script: list[tuple[Any, ...]])
 @pytest.mark.redis
 @settings(max_examples=100)
 @given(script=st.lists(steps, max_size=25))
-def test_both_keepers_answer_alike(redis_server: RedisServer, script: list[Any]) -> None:
+def test_both_lease_stores_answer_alike(redis_server: RedisServer, script: list[Any]) -> None:
     async def both() -> tuple[list[Any], list[Any]]:
-        async with keeper_in(redis_server) as redis:
+        async with lease_store_in(redis_server) as redis:
             assert isinstance(redis, RedisKeeper)
             return (
                 await answers(MemoryKeeper(run_id=redis.run_id), script),
@@ -133,7 +133,7 @@ def test_both_keepers_answer_alike(redis_server: RedisServer, script: list[Any])
 @settings(max_examples=200)
 @given(script=st.lists(steps, max_size=25))
 def test_a_term_is_taken_once_and_never_goes_back(script: list[Any]) -> None:
-    """Without emptying: the keeper's term only rises, and no term ever has two holders."""
+    """Unless the store is emptied, its term only rises and no term has two holders."""
 
     async def run() -> None:
         lease_store = MemoryKeeper()

@@ -15,7 +15,7 @@ from synchronizer_server.membership.redis_client import MAX_TERM
 from tests.support.synchronizer.lease_stores import (
     LeaseStoreFixture,
     claim_of,
-    keeper_in,
+    lease_store_in,
     prolong,
     take,
     until,
@@ -35,7 +35,7 @@ def redis_server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RedisServ
 async def lease_store(request: pytest.FixtureRequest) -> AsyncIterator[LeaseStoreFixture]:
     is_memory = request.param == "memory"
     server = None if is_memory else request.getfixturevalue("redis_server")
-    async with keeper_in(server) as made:
+    async with lease_store_in(server) as made:
         yield made
 
 
@@ -59,10 +59,10 @@ async def test_a_fresh_membership_knows_nothing(membership: Membership) -> None:
     assert await membership.members() == []
 
 
-async def enter(membership: Membership, *lives: Incarnation, learner_id: str = "a") -> None:
+async def enter(membership: Membership, *incarnations: Incarnation, learner_id: str = "a") -> None:
     """Each of them is granted as proposed."""
-    for life in lives:
-        assert await membership.grant_incarnation(learner_id, life) == life
+    for incarnation in incarnations:
+        assert await membership.grant_incarnation(learner_id, incarnation) == incarnation
 
 
 @pytest.mark.asyncio
@@ -77,7 +77,7 @@ async def test_what_is_proposed_above_all_that_is_known_is_granted(membership: M
 async def test_a_number_that_was_granted_before_is_answered_and_nothing_is_entered(
     membership: Membership, proposed: Incarnation
 ) -> None:
-    """Numbers count over all terms: who asks hears above which one to propose."""
+    """Numbers count across terms, so the answer gives the caller the number to exceed."""
     known = Incarnation(1, 9)
     await enter(membership, known)
     await until(lambda: are_silent(membership, "a"))
@@ -88,16 +88,16 @@ async def test_a_number_that_was_granted_before_is_answered_and_nothing_is_enter
 
 @pytest.mark.asyncio
 async def test_a_grant_carried_out_twice_leaves_what_it_granted(membership: Membership) -> None:
-    life = Incarnation(2, 4)
-    await enter(membership, life, life)
-    assert await alive(membership) == {"a": life}
+    incarnation = Incarnation(2, 4)
+    await enter(membership, incarnation, incarnation)
+    assert await alive(membership) == {"a": incarnation}
 
 
 @pytest.mark.asyncio
 async def test_a_grant_carried_out_after_its_leader_granted_by_itself_changes_nothing(
     membership: Membership,
 ) -> None:
-    """Heartbeats have brought what the leader granted, or the life after it."""
+    """Heartbeats have already recorded the leader's own grant, or a later incarnation."""
     by_itself = Incarnation(1, 2)
     await membership.heartbeat({"a": by_itself}, 1)
     await membership.grant_incarnation("a", by_itself)
@@ -108,7 +108,7 @@ async def test_a_grant_carried_out_after_its_leader_granted_by_itself_changes_no
 
 
 @pytest.mark.asyncio
-async def test_a_grant_carried_out_before_the_heartbeat_of_it_is_the_same_life(
+async def test_a_grant_before_its_first_heartbeat_is_the_same_incarnation(
     membership: Membership,
 ) -> None:
     await enter(membership, ONE, Incarnation(1, 2))
@@ -117,7 +117,7 @@ async def test_a_grant_carried_out_before_the_heartbeat_of_it_is_the_same_life(
 
 
 @pytest.mark.asyncio
-async def test_a_grant_carried_out_after_a_take_over_is_refused(
+async def test_a_grant_delayed_past_a_failover_is_refused(
     lease_store: LeaseStoreFixture, membership: Membership
 ) -> None:
     await membership.heartbeat({"a": ONE}, 1)
@@ -129,7 +129,7 @@ async def test_a_grant_carried_out_after_a_take_over_is_refused(
 
 
 @pytest.mark.asyncio
-async def test_a_late_grant_in_an_emptied_keeper_is_overtaken_by_the_next_heartbeat(
+async def test_a_late_grant_in_an_emptied_store_is_overtaken_by_the_next_heartbeat(
     lease_store: LeaseStoreFixture, membership: Membership
 ) -> None:
     granted = Incarnation(2, 3)
@@ -141,7 +141,7 @@ async def test_a_late_grant_in_an_emptied_keeper_is_overtaken_by_the_next_heartb
 
 
 @pytest.mark.asyncio
-async def test_of_grants_in_any_order_the_latest_life_stays(membership: Membership) -> None:
+async def test_the_latest_incarnation_wins_in_any_order_of_grants(membership: Membership) -> None:
     numbers = (3, 11, 7, 20, 1, 19, 2, 12)
     await asyncio.gather(
         *(membership.grant_incarnation("a", Incarnation(1, number)) for number in numbers)
@@ -198,7 +198,7 @@ async def are_silent(membership: Membership, *learner_ids: str) -> bool:
 
 
 @pytest.mark.asyncio
-async def test_the_silent_are_removed_longest_unheard_first_and_return_by_a_heartbeat(
+async def test_silent_members_expire_oldest_first_and_return_with_a_heartbeat(
     membership: Membership,
 ) -> None:
     await membership.heartbeat({"z": ONE}, 1)
@@ -218,7 +218,7 @@ async def test_the_silent_are_removed_longest_unheard_first_and_return_by_a_hear
 
 
 @pytest.mark.asyncio
-async def test_who_was_heard_in_time_stays(membership: Membership) -> None:
+async def test_a_member_with_a_recent_heartbeat_stays(membership: Membership) -> None:
     await membership.heartbeat({"a": ONE, "b": ONE}, 1)
     await until(lambda: are_silent(membership, "a", "b"))
     (age_s,) = (x.age_s for x in await membership.members() if x.learner_id == "a")
@@ -242,7 +242,7 @@ async def test_remove_takes_only_the_current_incarnation_and_keeps_its_number(
 
 
 @pytest.mark.asyncio
-async def test_a_removed_learner_that_is_heard_again_is_a_member_again(
+async def test_a_heartbeat_makes_a_removed_learner_a_member_again(
     membership: Membership,
 ) -> None:
     await enter(membership, ONE)
@@ -278,7 +278,7 @@ async def test_a_large_batch_with_odd_names_comes_back_whole(membership: Members
 
 
 @pytest.mark.asyncio
-async def test_a_take_over_reads_members_quorum_and_seed_back_in_one_piece(
+async def test_a_new_leader_reads_members_quorum_and_seed_atomically(
     membership: Membership, lease_store: LeaseStoreFixture
 ) -> None:
     await membership.heartbeat({"z": Incarnation(2, 7)}, 2)
@@ -319,7 +319,7 @@ async def state_of(membership: Membership) -> tuple[dict[str, Incarnation], int 
 
 @every_write
 @pytest.mark.asyncio
-async def test_a_writer_whose_term_is_over_writes_nothing_and_hears_why(
+async def test_a_write_of_a_stale_term_is_refused_with_the_reason(
     lease_store: LeaseStoreFixture,
     membership: Membership,
     write: Callable[[Membership, int], Awaitable[object]],
@@ -327,7 +327,9 @@ async def test_a_writer_whose_term_is_over_writes_nothing_and_hears_why(
     await membership.heartbeat({"a": ONE}, 1)
     await take(lease_store.lease(), claim_of(lease_store, 5))
     before = await state_of(membership)
-    with pytest.raises(DilocoError, match=r"term 4.*knows term 5.*term 4 is over") as caught:
+    with pytest.raises(
+        DilocoError, match=r"term 4.*term 5 has already begun.*term 4 is over"
+    ) as caught:
         await write(membership, 4)
     assert caught.value.reason is Reason.STALE_TERM
     assert await state_of(membership) == before
@@ -339,7 +341,7 @@ async def test_a_writer_whose_term_is_over_writes_nothing_and_hears_why(
 @every_write
 @pytest.mark.parametrize("how", ["same term", "higher term", "no lease", "emptied"])
 @pytest.mark.asyncio
-async def test_a_writer_of_the_term_and_everybody_where_no_term_is_known_may_write(
+async def test_the_current_term_may_write_and_any_term_if_none_is_stored(
     lease_store: LeaseStoreFixture,
     membership: Membership,
     write: Callable[[Membership, int], Awaitable[object]],
@@ -368,7 +370,7 @@ async def test_terms_up_to_the_largest_exact_number_are_compared_exactly(
 
 
 @pytest.mark.asyncio
-async def test_an_emptied_keeper_is_filled_by_the_next_heartbeat(
+async def test_the_next_heartbeat_refills_an_emptied_store(
     lease_store: LeaseStoreFixture, membership: Membership
 ) -> None:
     claim = claim_of(lease_store, 3)

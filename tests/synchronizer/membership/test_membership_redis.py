@@ -1,4 +1,4 @@
-"""Membership and lease in Redis: keys, round trips, addresses, and servers that are none."""
+"""Membership and lease in Redis: keys, round trips, addresses, and servers that are not Redis."""
 
 from __future__ import annotations
 
@@ -161,7 +161,7 @@ async def test_an_unknown_host_gives_one_clear_error() -> None:
 
 
 @pytest.mark.asyncio
-async def test_a_wrong_password_is_told_without_repeating_it(tmp_path: Path) -> None:
+async def test_a_wrong_password_is_reported_without_repeating_it(tmp_path: Path) -> None:
     with running_redis(tmp_path, password="right") as server:
         async with process_at(f"redis://:right@{server.address}") as process:
             assert await process.membership.members() == []

@@ -1,4 +1,4 @@
-"""The user that compose gives synchronizers in Redis: it may do what they do, and nothing else."""
+"""The synchronizers' Redis user in Compose has exactly the permissions that they need."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ def files(root: Path, password: str = PASSWORD) -> RedisFiles:
 
 @pytest.mark.redis
 @pytest.mark.asyncio
-async def test_it_may_do_all_that_membership_and_lease_ask_for(
+async def test_the_user_may_run_all_membership_and_lease_calls(
     redis: RedisServer, tmp_path: Path
 ) -> None:
     client = RedisClient(
@@ -58,15 +58,15 @@ async def test_it_may_do_all_that_membership_and_lease_ask_for(
     assert (await take(lease, claim)).holder == claim
     assert (await prolong(lease, claim)).holder == claim
     assert await lease.set_in_sync(claim, {"a"}, revision=1)
-    life = Incarnation(1, 1)
-    assert await membership.grant_incarnation("a", life) == life
-    await membership.heartbeat({"a": life, "b": life}, 1)
+    incarnation = Incarnation(1, 1)
+    assert await membership.grant_incarnation("a", incarnation) == incarnation
+    await membership.heartbeat({"a": incarnation, "b": incarnation}, 1)
     await membership.set_quorum(2, 1)
     assert await membership.mark_seeded(1)
     assert await membership.is_seeded()
     assert (await membership.read_back()).quorum == 2
     assert await membership.expire(LONG_S, 1) == []
-    assert await membership.remove("a", life, 1)
+    assert await membership.remove("a", incarnation, 1)
     assert [x.learner_id for x in await membership.members()] == ["b"]
     await lease.release(claim, forget=True)
     assert (await lease.read()).holder is None
@@ -75,7 +75,7 @@ async def test_it_may_do_all_that_membership_and_lease_ask_for(
 
 @pytest.mark.redis
 @pytest.mark.asyncio
-async def test_what_it_wrote_is_there_after_a_restart(tmp_path: Path) -> None:
+async def test_the_users_writes_survive_a_restart(tmp_path: Path) -> None:
     """Redis reads its file of appended transactions with the rules of the default user."""
     claim = None
     for _ in range(2):
@@ -93,7 +93,7 @@ async def test_what_it_wrote_is_there_after_a_restart(tmp_path: Path) -> None:
 
 
 @pytest.mark.redis
-def test_nobody_may_do_anything_else(redis: RedisServer) -> None:
+def test_all_other_commands_are_denied(redis: RedisServer) -> None:
     host, _, port = redis.address.rpartition(":")
 
     def connected(**who: str) -> redis_client.Redis:
@@ -130,7 +130,7 @@ async def test_a_password_is_read_again_once_its_file_has_changed(
     await client.aclose()
 
 
-def test_a_password_that_cannot_be_is_refused(tmp_path: Path) -> None:
+def test_an_invalid_password_file_is_refused(tmp_path: Path) -> None:
     for url, password, reason in (
         ("redis://user:given@127.0.0.1:1", PASSWORD, Reason.CONFIG_CONFLICT),
         ("redis://user@127.0.0.1:1", "", Reason.CONFIG_INVALID),

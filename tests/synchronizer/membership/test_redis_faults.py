@@ -100,7 +100,7 @@ async def test_a_redis_that_was_killed_is_used_again_once_it_is_back(tmp_path: P
 
 
 @pytest.mark.asyncio
-async def test_who_asks_redis_knows_whether_it_answers(tmp_path: Path) -> None:
+async def test_the_client_records_whether_redis_answers(tmp_path: Path) -> None:
     client = RedisClient(f"127.0.0.1:{(port := free_port())}", "run", timeout_s=5.0)
     assert client.trouble is None, "nobody has asked yet"
     for _ in range(2):
@@ -114,7 +114,7 @@ async def test_who_asks_redis_knows_whether_it_answers(tmp_path: Path) -> None:
 
 
 @pytest.mark.asyncio
-async def test_a_redis_that_is_killed_with_calls_under_way_ends_them(tmp_path: Path) -> None:
+async def test_killing_redis_ends_the_calls_in_flight(tmp_path: Path) -> None:
     async with process_at(f"127.0.0.1:{(port := free_port())}", timeout_s=30.0) as process:
         with running_redis(tmp_path, port=port) as server:
             await every_call_works(process)
@@ -127,10 +127,10 @@ async def test_a_redis_that_is_killed_with_calls_under_way_ends_them(tmp_path: P
 
 
 @pytest.mark.asyncio
-async def test_a_connection_that_uvloop_finds_broken_is_a_redis_that_is_away(
+async def test_a_connection_that_uvloop_finds_broken_counts_as_unavailable(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """Its RuntimeError is no fault of ours: it must not end a leader; any other one is."""
+    """That RuntimeError must not end a leader. Any other RuntimeError is a bug and propagates."""
     client = RedisClient("127.0.0.1:1", "run")
     why = "unable to perform operation on <TCPTransport closed=True>; the handler is closed"
 
@@ -180,7 +180,7 @@ async def test_an_answer_that_comes_too_late_is_not_taken_for_that_of_the_next_c
 
 
 @pytest.mark.asyncio
-async def test_what_was_asked_of_a_slow_redis_may_be_done_and_asking_again_is_safe(
+async def test_a_timed_out_call_may_take_effect_and_is_safe_to_repeat(
     tmp_path: Path,
 ) -> None:
     with running_redis(tmp_path) as server:
@@ -204,7 +204,7 @@ async def test_what_was_asked_of_a_slow_redis_may_be_done_and_asking_again_is_sa
 
 
 @pytest.mark.asyncio
-async def test_a_redis_that_restarts_empty_is_told_everything_again(tmp_path: Path) -> None:
+async def test_a_redis_that_restarts_empty_is_refilled(tmp_path: Path) -> None:
     port = free_port()
     async with process_at(f"127.0.0.1:{port}", timeout_s=10.0) as process:
         claim, batch = process.claim(4), {"a": Incarnation(2, 5), "b": Incarnation(4, 1)}

@@ -1,4 +1,4 @@
-"""What another program may have written into Redis is never believed."""
+"""Invalid data that another program wrote into Redis is rejected."""
 
 from __future__ import annotations
 
@@ -143,7 +143,7 @@ async def test_a_garbled_term_stops_every_writer_and_the_lease(
 ) -> None:
     client.set(PREFIX + "term", text)
     message = await refused(process, *FENCED, *LEASE_CALLS)
-    assert "holds a term" in message
+    assert "holds an invalid term" in message
     assert client.get(PREFIX + "term") == text
     assert client.keys(PREFIX + "*") == [(PREFIX + "term").encode()], "nothing was written"
 
@@ -157,13 +157,13 @@ async def test_garbled_standbys_are_refused(
 ) -> None:
     client.set(PREFIX + "in_sync", text)
     message = await refused(process, *LEASE_CALLS)
-    assert "holds a in_sync" in message
+    assert "holds an invalid in_sync" in message
     assert client.keys(PREFIX + "*") == [(PREFIX + "in_sync").encode()], "nothing was written"
 
 
 @pytest.mark.parametrize("text", ["", "x", "-1", "1e3", "0x1", "nan", "9" * 400])
 @pytest.mark.asyncio
-async def test_a_garbled_revision_stops_whoever_would_write_over_it(
+async def test_a_garbled_revision_blocks_writes_of_the_in_sync_set(
     process: Process, client: redis_client.Redis, text: str
 ) -> None:
     client.set(PREFIX + "in_sync_revision", text)
@@ -230,7 +230,7 @@ async def test_a_lease_that_never_ends_is_refused(
 
 
 @pytest.mark.asyncio
-async def test_where_the_standbys_are_lost_alone_nobody_follows_until_the_leader_says_so(
+async def test_a_lost_in_sync_set_blocks_elections_until_the_leader_rewrites_it(
     process: Process, client: redis_client.Redis
 ) -> None:
     claim = process.claim(2)
@@ -257,7 +257,7 @@ async def test_a_redis_put_back_to_an_earlier_term_learns_the_later_one(
 
 
 @pytest.mark.asyncio
-async def test_a_quorum_that_is_not_ours_is_mended_by_setting_it(
+async def test_an_invalid_quorum_is_repaired_by_setting_it(
     process: Process, client: redis_client.Redis
 ) -> None:
     client.set(PREFIX + "quorum", "x")
@@ -268,10 +268,10 @@ async def test_a_quorum_that_is_not_ours_is_mended_by_setting_it(
 
 @pytest.mark.parametrize("text", [b"1.9007199254740991", b"9007199254740991.1"])
 @pytest.mark.asyncio
-async def test_a_life_above_which_there_is_no_other_is_not_believed(
+async def test_an_incarnation_with_no_room_above_it_is_rejected(
     process: Process, client: redis_client.Redis, text: bytes
 ) -> None:
-    """Nobody counts on from it: the learner joins by what the record knows."""
+    """It is not used as a base: the learner joins with the number from the round record."""
     client.hset(PREFIX + "incarnations", "a", text)
     with pytest.raises(DilocoError) as caught:
         await process.membership.grant_incarnation("a", ONE)

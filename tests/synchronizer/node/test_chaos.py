@@ -1,7 +1,7 @@
 """Learners that misbehave in every way at once, in a random but seeded order.
 
-Whatever they do: nothing of ours fails, nothing stays behind in memory, whoever behaves is merged,
-and every watcher ends with what is published, bit for bit.
+The synchronizer must not fail or leak memory. Well-behaved learners are merged, and every watcher
+ends with the published weights, bit for bit.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ class Chaotic(FakeLearner):
     def __init__(self, fleet: Fleet, learner_id: str, rng: random.Random) -> None:
         super().__init__(fleet, learner_id)
         self._rng = rng
-        self.lives = 0
+        self.num_joins = 0
 
     async def run(self) -> None:
         while True:
@@ -51,9 +51,9 @@ class Chaotic(FakeLearner):
                 await self._live()
 
     async def _live(self) -> None:
-        self.lives += 1
+        self.num_joins += 1
         self.told = asyncio.Queue()
-        await self.join(request_id=f"life-{self.lives}" if self._rng.random() < 0.5 else "one")
+        await self.join(request_id=f"join-{self.num_joins}" if self._rng.random() < 0.5 else "one")
         await self.open()
         while True:
             await self.step()
@@ -137,7 +137,7 @@ async def train(fleet: Fleet, learner: FakeLearner) -> int:
 
 
 @pytest.mark.parametrize("seed", range(3))
-async def test_chaos_harms_nobody_and_leaves_nothing_behind(seed: int) -> None:
+async def test_misbehaving_learners_harm_no_others_and_leak_nothing(seed: int) -> None:
     settings = make_settings(
         num_learners=5, push_floor_s=0.1, push_timeout_s=1.0, grace=seed % 2 == 0
     )

@@ -1,4 +1,4 @@
-"""What a process knew as the leader of one term does not reach into the next."""
+"""A leader's state from one term does not leak into the next."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ KEY = b"a key of sixteen bytes"
 TIMEOUT_S = 0.2
 
 
-async def nobody() -> tuple[()]:
+async def no_peers() -> tuple[()]:
     return ()
 
 
@@ -25,11 +25,13 @@ def contender(server: MemoryLeaseServer) -> Leadership:
         run_id="run", leader_id="a", store_id="store-a", address="a:1", key=KEY,
         timeout_s=TIMEOUT_S, num_peers=0,
     )  # fmt: skip
-    return Leadership(bidder, lease_store=MemoryLease(server), ask_peers=nobody, clock=server.clock)
+    return Leadership(
+        bidder, lease_store=MemoryLease(server), ask_peers=no_peers, clock=server.clock
+    )
 
 
 @pytest.mark.asyncio
-async def test_standbys_of_an_earlier_term_are_not_told_to_a_keeper_that_was_emptied() -> None:
+async def test_an_earlier_in_sync_set_is_not_written_to_an_emptied_lease_store() -> None:
     """A renewal of the next term, before its replication begins, names our own store alone."""
     server = MemoryLeaseServer()
     leadership = contender(server)

@@ -1,4 +1,4 @@
-"""Synchronizer processes that win the lease: what they tell the keeper, and whom, and when."""
+"""Synchronizers that win the lease: when they write the in-sync set and start serving."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from decoupled_diloco.errors import DilocoError, Reason
 from synchronizer_server.membership import MemoryLease
 from synchronizer_server.store.memory import MemoryStore
 from tests.support.synchronizer.fake_learner import until
-from tests.support.synchronizer.node_kit import LeaseStoreFixture, keeping
+from tests.support.synchronizer.node_kit import LeaseStoreFixture, running_nodes
 
 
 class FullDisk(MemoryStore):
@@ -26,32 +26,32 @@ class FullDisk(MemoryStore):
         super().begin_term(term, record)  # type: ignore[arg-type]
 
 
-class DeafLease(MemoryLease):
-    """A keeper that does not answer who says which stores are in sync."""
+class UnansweredLease(MemoryLease):
+    """A lease store that does not answer writes of the in-sync set."""
 
     deaf = True
 
     async def set_in_sync(self, *args: object, **kwargs: object) -> bool:
         if self.deaf:
-            raise DilocoError(Reason.MEMBERSHIP_UNAVAILABLE, "the keeper does not answer")
+            raise DilocoError(Reason.MEMBERSHIP_UNAVAILABLE, "Redis does not answer")
         return await super().set_in_sync(*args, **kwargs)  # type: ignore[arg-type]
 
     async def renew(self, *args: object, **kwargs: object) -> object:  # type: ignore[override]
         if self.deaf == "altogether":
-            raise DilocoError(Reason.MEMBERSHIP_UNAVAILABLE, "the keeper does not answer")
+            raise DilocoError(Reason.MEMBERSHIP_UNAVAILABLE, "Redis does not answer")
         return await super().renew(*args, **kwargs)  # type: ignore[arg-type]
 
 
 @pytest_asyncio.fixture
 async def lease_store(tmp_path: Path) -> AsyncIterator[LeaseStoreFixture]:
-    async with keeping(tmp_path) as made:
+    async with running_nodes(tmp_path) as made:
         yield made
 
 
 pytestmark = pytest.mark.asyncio
 
 
-async def test_who_has_no_room_to_begin_gives_the_lease_back_and_another_one_leads(
+async def test_a_leader_with_a_full_disk_releases_the_lease_to_another(
     lease_store: LeaseStoreFixture,
 ) -> None:
     store = FullDisk()
@@ -68,7 +68,7 @@ async def test_who_has_no_room_to_begin_gives_the_lease_back_and_another_one_lea
     assert not full.leads
 
 
-async def test_who_alone_is_in_sync_begins_as_soon_as_there_is_room(
+async def test_the_only_store_in_sync_begins_once_its_disk_has_room(
     lease_store: LeaseStoreFixture,
 ) -> None:
     store = FullDisk()
@@ -81,10 +81,10 @@ async def test_who_alone_is_in_sync_begins_as_soon_as_there_is_room(
     assert lease_store.server.in_sync == {alone.identity.store_id}
 
 
-async def test_a_term_is_served_once_the_keeper_was_told_and_the_wait_says_so(
+async def test_a_term_is_served_only_after_the_in_sync_set_is_written(
     lease_store: LeaseStoreFixture,
 ) -> None:
-    waiting, lease = lease_store.process("waiting", lease=DeafLease)
+    waiting, lease = lease_store.process("waiting", lease=UnansweredLease)
     other, _ = lease_store.process("other")
     lease_store.names(waiting, other)
     lease_store.start(waiting)
@@ -98,10 +98,10 @@ async def test_a_term_is_served_once_the_keeper_was_told_and_the_wait_says_so(
     assert lease_store.server.in_sync == {waiting.identity.store_id}
 
 
-async def test_a_process_that_loses_the_keeper_before_it_has_begun_makes_way(
+async def test_a_leader_that_loses_redis_before_serving_steps_down(
     lease_store: LeaseStoreFixture,
 ) -> None:
-    cut_off, lease = lease_store.process("cut-off", lease=DeafLease)
+    cut_off, lease = lease_store.process("cut-off", lease=UnansweredLease)
     lease.deaf = "altogether"  # type: ignore[attr-defined]
     other, _ = lease_store.process("other")
     lease_store.names(cut_off, other)
@@ -113,10 +113,10 @@ async def test_a_process_that_loses_the_keeper_before_it_has_begun_makes_way(
     assert lease_store.server.in_sync == {other.identity.store_id}
 
 
-async def test_who_is_told_to_stop_while_the_keeper_is_deaf_ends_at_once(
+async def test_a_leader_waiting_for_redis_stops_at_once(
     lease_store: LeaseStoreFixture,
 ) -> None:
-    waiting, lease = lease_store.process("waiting", lease=DeafLease)
+    waiting, lease = lease_store.process("waiting", lease=UnansweredLease)
     lease_store.names(waiting)
     lease_store.start(waiting)
     await until(lambda: waiting.waits[0] == "beginning")

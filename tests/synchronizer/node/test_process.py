@@ -72,7 +72,7 @@ class Process:
 
     @property
     def port(self) -> int:
-        pattern = r"serves run \S+ on port (\d+)"
+        pattern = r"serving run \S+ on port (\d+)"
         poll(lambda: re.search(pattern, self.text) or self.process.poll() is not None)
         found = re.search(pattern, self.text)
         assert found is not None, self.text
@@ -123,7 +123,7 @@ COMMAND_LINES: dict[str, tuple[list[str], int, list[str]]] = {
 
 
 @pytest.mark.parametrize("name", COMMAND_LINES)
-def test_settings_that_cannot_be_are_told_in_one_line(
+def test_invalid_settings_give_a_one_line_error(
     name: str,
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
@@ -152,7 +152,7 @@ def test_settings_that_cannot_be_are_told_in_one_line(
     ],
     ids=["not loopback", "page not on loopback", "journal", "store is a file", "no redis"],
 )
-def test_what_cannot_start_ends_with_the_reason(
+def test_a_failed_start_exits_with_its_reason(
     tmp_path: Path, changes: dict[str, object], reason: Reason, word: str
 ) -> None:
     settings = {"address": "127.0.0.1:0", "store": tmp_path / "store"} | changes
@@ -179,7 +179,7 @@ def test_a_port_in_use_is_one_line_and_exit_64(flag: str, start: Callable[..., P
     assert "Traceback" not in process.text
 
 
-def test_the_page_of_a_process_says_what_its_rpc_says(start: Callable[..., Process]) -> None:
+def test_the_status_page_agrees_with_the_status_rpc(start: Callable[..., Process]) -> None:
     process = start("--http-address", "127.0.0.1:0", "--drain-s", "60")
     with process.channel() as channel:
         status = admin_pb2_grpc.AdminServiceStub(channel).GetStatus(
@@ -332,10 +332,10 @@ class Trainer:
         assert answer.outcome == pb.PUSH_OUTCOME_ACCEPTED, answer
 
 
-def test_kill_and_go_on_to_the_end_then_damage(
+def test_a_killed_run_resumes_completes_and_detects_damage(
     start: Callable[..., Process], tmp_path: Path
 ) -> None:
-    """One life that is killed, one that completes the run, and one that finds damage."""
+    """The first process is killed, the second completes the run, and the third finds damage."""
     first = start("--total-global-steps", "4")
     with first.channel() as channel:
         trainer = Trainer(channel)

@@ -1,4 +1,4 @@
-"""Synchronizer processes that are given an operator's word: what they lead from, and when not."""
+"""Forced promotion of a synchronizer: the cut that it leads from, and when it is refused."""
 
 from __future__ import annotations
 
@@ -20,24 +20,24 @@ from synchronizer_server.node import promotion
 from synchronizer_server.service.switchboard import Switchboard, SwitchedAdmin
 from synchronizer_server.store.memory import MemoryStore
 from tests.support.synchronizer.fake_learner import until
-from tests.support.synchronizer.node_kit import KEY, LeaseStoreFixture, Process, keeping
+from tests.support.synchronizer.node_kit import KEY, LeaseStoreFixture, Process, running_nodes
 from tests.support.synchronizer.replication_kit import SETTINGS, Lineage, store_with
 
 RUN = dataclasses.replace(SETTINGS, lease_timeout_s=0.4, replication="one")
 
 
 class SilentLease(MemoryLease):
-    """A keeper that cannot be reached."""
+    """An unreachable lease store."""
 
     async def read(self) -> Any:
-        raise DilocoError(Reason.MEMBERSHIP_UNAVAILABLE, "the keeper does not answer")
+        raise DilocoError(Reason.MEMBERSHIP_UNAVAILABLE, "Redis does not answer")
 
     async def renew(self, *_: object, **__: object) -> Any:
         return await self.read()
 
 
 class FailingLease(MemoryLease):
-    """A keeper that is lost one day."""
+    """A lease store that can be made unreachable."""
 
     silent = False
 
@@ -59,11 +59,11 @@ class FailingLease(MemoryLease):
 
     def _check(self) -> None:
         if self.silent:
-            raise DilocoError(Reason.MEMBERSHIP_UNAVAILABLE, "the keeper does not answer")
+            raise DilocoError(Reason.MEMBERSHIP_UNAVAILABLE, "Redis does not answer")
 
 
 class Disk(MemoryStore):
-    """A term can be begun where there is room."""
+    """A store that can begin a term only while it has room."""
 
     full = False
 
@@ -75,7 +75,7 @@ class Disk(MemoryStore):
 
 @pytest_asyncio.fixture
 async def lease_store(tmp_path: Path) -> AsyncIterator[LeaseStoreFixture]:
-    async with keeping(tmp_path) as made:
+    async with running_nodes(tmp_path) as made:
         yield made
 
 
@@ -83,7 +83,7 @@ pytestmark = pytest.mark.asyncio
 
 
 def standby(lease_store: LeaseStoreFixture, store: MemoryStore) -> Process:
-    """One whose store holds rounds of a hub that it cannot reach."""
+    """Returns a standby that holds rounds but can reach neither the leader nor Redis."""
     process, _ = lease_store.process("far", lease=SilentLease, store=store, run=RUN)
     lease_store.start(process)
     return process
@@ -143,12 +143,13 @@ async def test_a_store_without_a_complete_cut_is_never_promoted(
     assert far.identity.forced_term == 0
 
 
-async def test_a_term_that_cannot_begin_is_no_longer_worth_a_word(
+async def test_a_promotion_whose_term_cannot_begin_is_withdrawn(
     lease_store: LeaseStoreFixture,
 ) -> None:
-    """The operator hears why; nothing leads later on a word whose failure was told.
+    """The operator gets the error, and the process does not lead later by that promotion.
 
-    Nor has anybody heard of its term: who has follows no lower one, and the hub may be back.
+    The term is never announced either. A process that saw it would refuse lower terms, although the
+    old leader may return.
     """
     store = Disk()
     rounds(store)
@@ -164,10 +165,10 @@ async def test_a_term_that_cannot_begin_is_no_longer_worth_a_word(
     assert far.leads
 
 
-async def test_a_term_that_ends_before_it_began_is_not_taken_for_that_of_the_word(
+async def test_a_failed_earlier_term_is_not_reported_as_the_promotion_result(
     lease_store: LeaseStoreFixture,
 ) -> None:
-    """Redis is lost in the middle of a take-over; what that comes to is not the word's answer."""
+    """Redis fails during a failover. The outcome of that term is not the promotion's outcome."""
     store = MemoryStore()
     rounds(store)
     far, lease = lease_store.process("far", lease=FailingLease, store=store, run=RUN)
@@ -177,7 +178,7 @@ async def test_a_term_that_ends_before_it_began_is_not_taken_for_that_of_the_wor
     async def read_back() -> Any:
         reads.set()
         await answers.wait()
-        raise DilocoError(Reason.MEMBERSHIP_UNAVAILABLE, "the keeper does not answer")
+        raise DilocoError(Reason.MEMBERSHIP_UNAVAILABLE, "Redis does not answer")
 
     far.node._outside.membership.read_back = read_back  # type: ignore[method-assign]
     lease_store.names(far)
@@ -198,11 +199,11 @@ async def test_a_term_that_ends_before_it_began_is_not_taken_for_that_of_the_wor
     assert far.identity.forced_term == answer.claim.term
 
 
-async def test_a_term_that_is_over_before_anybody_begins_it_is_told(
+async def test_a_forced_term_that_ends_before_it_begins_is_reported(
     lease_store: LeaseStoreFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The operator hears of it, and may say its word again."""
-    monkeypatch.setattr(promotion, "_TOLD_S", 0.1)
+    """The operator gets an error and can promote again."""
+    monkeypatch.setattr(promotion, "_OUTCOME_TIMEOUT_S", 0.1)
     store = MemoryStore()
     rounds(store)
     far, _ = lease_store.process("far", lease=SilentLease, store=store, run=RUN)
@@ -230,7 +231,7 @@ async def test_a_term_that_is_over_before_anybody_begins_it_is_told(
     assert far.leads
 
 
-async def test_who_is_asked_where_it_stands_hears_of_the_claim_of_who_asks() -> None:
+async def test_a_status_request_delivers_the_callers_claim() -> None:
     claim = Claim(run_id="run", term=TERM_GAP, leader_id="far")
     heard: list[Claim] = []
     board = Switchboard(heard=heard.append)

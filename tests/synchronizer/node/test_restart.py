@@ -1,4 +1,4 @@
-"""A synchronizer that stops, or dies, goes on where it was: nothing lost, nothing merged twice."""
+"""A stopped or killed synchronizer resumes without losing a round or merging one twice."""
 
 from __future__ import annotations
 
@@ -198,7 +198,7 @@ async def test_an_empty_store_of_a_run_that_has_merged_is_never_seeded_again() -
     assert "new run_id" in caught.value.message
 
 
-async def test_a_membership_that_was_away_at_the_seed_hears_of_it_at_the_restart() -> None:
+async def test_a_restart_marks_the_seed_that_the_membership_missed() -> None:
     store, membership = MemoryStore(), MemoryMembership()
     first = await Fleet(store=store).start()
     await first.seeded("a")
@@ -232,7 +232,7 @@ async def test_the_quorum_of_an_operator_outlives_a_restart() -> None:
 
 
 @pytest.mark.parametrize("operator_set", [False, True])
-async def test_a_quorum_that_cannot_be_asked_for_is_that_of_the_record_else_of_the_settings(
+async def test_without_membership_the_quorum_comes_from_the_record_then_the_settings(
     operator_set: bool, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     async def away(self: MemoryMembership) -> Roll:
@@ -247,7 +247,7 @@ async def test_a_quorum_that_cannot_be_asked_for_is_that_of_the_record_else_of_t
     monkeypatch.setattr(MemoryMembership, "read_back", away)
     async with serving(store=store, settings=make_settings(quorum=2)) as second:
         assert (await second.status()).quorum == (3 if operator_set else 2)
-    assert "members and quorum from the last round record" in caplog.text
+    assert "using the members and quorum of the last round record" in caplog.text
 
 
 @pytest.mark.parametrize("layout", [None, {}, {"tensors": [{}], "fingerprint": "x"}])
@@ -284,7 +284,7 @@ async def test_a_record_holds_what_happened_in_its_round(tmp_path: Path) -> None
     assert all("time" in x for x in lines)
 
 
-async def test_nobody_who_hangs_at_the_drain_holds_it_for_ever() -> None:
+async def test_a_hung_learner_does_not_block_the_drain_forever() -> None:
     """A drain waits for rounds in flight; a crash of the process in it loses nothing either."""
     settings = make_settings(num_learners=1, push_floor_s=0.3, push_timeout_s=0.3)
     fleet = await Fleet(settings=settings).start()
@@ -295,7 +295,7 @@ async def test_nobody_who_hangs_at_the_drain_holds_it_for_ever() -> None:
     assert fleet.committed == 0
 
 
-async def test_join_during_the_drain_is_told_to_come_later() -> None:
+async def test_a_join_during_the_drain_must_retry_later() -> None:
     settings = make_settings(num_learners=2, grace=False)
     fleet = await Fleet(settings=settings).start()
     (a,) = await fleet.seeded("a")
@@ -310,7 +310,7 @@ async def test_join_during_the_drain_is_told_to_come_later() -> None:
     assert fleet.committed == 1, "the round in flight was finished"
 
 
-async def test_a_learner_that_no_record_tells_of_keeps_its_shard_where_nobody_else_has_it() -> None:
+async def test_a_learner_missing_from_the_record_keeps_its_shard_if_it_is_free() -> None:
     """It joined under a leader that died before the next round: its data must stay its own."""
     async with serving() as fleet:
         b = FakeLearner(fleet, "b")

@@ -1,4 +1,4 @@
-"""The store fails, or the tensors are slow: nothing is published early and nobody is cut off."""
+"""A failing store or slow merge publishes nothing early and disconnects no learner."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ pytestmark = pytest.mark.asyncio
 
 
 class FailingStore(MemoryStore):
-    """A store that can be told to fail."""
+    """A store that can be made to fail."""
 
     reason: Reason | None = None
 

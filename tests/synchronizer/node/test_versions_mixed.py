@@ -1,4 +1,4 @@
-"""A synchronizer beside peers of the version before, and of versions too far apart."""
+"""A synchronizer with peers of the previous version, and of incompatible versions."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ BEFORE = RELEASED / f"protocol-{ours().oldest}"
 FURTHER = PROTOCOL_VERSION + 2
 
 
-# -- learners, and whoever asks for the run --------------------------------------------------------
+# -- learners and other clients --------------------------------------------------------------------
 
 
 @pytest.mark.asyncio
@@ -61,7 +61,7 @@ FURTHER = PROTOCOL_VERSION + 2
         (PROTOCOL_VERSION, PROTOCOL_VERSION + 1, PROTOCOL_VERSION),
     ],
 )
-async def test_the_answer_says_which_version_is_spoken(
+async def test_the_answer_names_the_negotiated_version(
     oldest: int, newest: int, spoken: int
 ) -> None:
     async with serving() as fleet:
@@ -79,7 +79,7 @@ async def test_the_answer_says_which_version_is_spoken(
 @pytest.mark.parametrize(
     ("oldest", "newest", "first"), [(FURTHER, FURTHER + 1, "synchronizer"), (0, 0, "learner")]
 )
-async def test_who_is_too_far_apart_is_refused_with_both_ranges(
+async def test_an_incompatible_client_is_refused_with_both_ranges(
     oldest: int, newest: int, first: str
 ) -> None:
     async with serving() as fleet:
@@ -95,7 +95,7 @@ async def test_who_is_too_far_apart_is_refused_with_both_ranges(
 
 
 @pytest.mark.asyncio
-async def test_a_learner_of_an_earlier_version_is_told_of(
+async def test_a_learner_of_an_earlier_version_is_reported(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     async with serving() as fleet:
@@ -110,7 +110,7 @@ async def test_a_learner_of_an_earlier_version_is_told_of(
 
 
 @pytest.mark.asyncio
-async def test_a_standby_follows_a_leader_that_says_no_version() -> None:
+async def test_a_standby_follows_a_leader_that_sends_no_version() -> None:
     lineage = Lineage()
     lineage.round()
     messages = stream_of(lineage)
@@ -123,7 +123,7 @@ async def test_a_standby_follows_a_leader_that_says_no_version() -> None:
 
 
 @pytest.mark.asyncio
-async def test_a_leader_serves_a_standby_that_says_no_version() -> None:
+async def test_a_leader_serves_a_standby_that_sends_no_version() -> None:
     lineage = Lineage()
     async with leading(lineage) as led, raw_stream(led.address, hello()) as call:
         run = (await call.read()).run
@@ -211,7 +211,7 @@ def test_settings_of_a_neighbouring_version(
 
 
 def test_the_version_before_knows_every_setting_that_is_sent_to_it() -> None:
-    """Who adds one leaves it out of what a leader sends to a standby that speaks that version."""
+    """A new setting must be omitted from what a leader sends to a standby of that version."""
     run = run_message(claim_of(1), DESCRIPTION, SETTINGS, proof=b"", protocol=ours().oldest).run
     settings = json.loads(run.settings_json)
     assert settings == known_before(settings)
@@ -237,7 +237,7 @@ def test_a_new_setting_in_use_is_not_hidden_from_a_standby_that_would_drop_it() 
 def test_files_of_the_version_before_are_read_and_written_byte_for_byte(
     name: str, decode: Callable[[bytes], Any], encode: Callable[[Any], bytes]
 ) -> None:
-    """So either version goes on from what the other wrote, as a take-over does in mid-upgrade."""
+    """Either version can then resume from the other's files, as in a failover during an upgrade."""
     data = (BEFORE / name).read_bytes()
     assert encode(decode(data)) == data
 
