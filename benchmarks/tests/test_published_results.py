@@ -1,22 +1,34 @@
-"""The published tables are those that the experiments wrote."""
+"""Experiments write their result files, and the documents link to every committed table."""
 
 from __future__ import annotations
 
+import json
 import re
 from pathlib import Path
 
 import pytest
 
-from benchmarks.harness.output import PLACES
+from benchmarks.harness.output import FOLDERS, publish
+from diloco_fleet.report.plots import new_figure
 
 ROOT = Path(__file__).parents[2]
+PAGES = (ROOT / "docs/results.md", ROOT / "benchmarks/README.md")
 
 
-@pytest.mark.parametrize("kind", PLACES)
-def test_the_results_are_those_that_the_experiments_wrote(kind):
-    folder, shown_in = PLACES[kind]
-    document = (ROOT / shown_in).read_text(encoding="utf-8")
-    written = {x.stem: x for x in (ROOT / folder).glob("*.md")}
-    assert set(re.findall(rf"<!-- make {kind}-(\S+) -->", document)) == set(written) != set()
-    for name, path in written.items():
-        assert path.read_text(encoding="utf-8") in document, name
+@pytest.mark.parametrize("kind", FOLDERS)
+def test_the_documents_link_to_every_table(kind):
+    linked = {
+        (page.parent / target).resolve()
+        for page in PAGES
+        for target in re.findall(r"\]\(([^)#]+)", page.read_text(encoding="utf-8"))
+    }
+    folder = FOLDERS[kind].resolve()
+    assert {path for path in linked if path.parent == folder} == set(folder.glob("*.md")) != set()
+
+
+def test_publish_writes_data_table_and_plot(tmp_path, monkeypatch):
+    monkeypatch.setitem(FOLDERS, "bench", tmp_path)
+    publish("demo", {"seconds": [1.5]}, "| table |\n", new_figure(1.0, 1.0), kind="bench")
+    assert json.loads((tmp_path / "demo.json").read_text()) == {"seconds": [1.5]}
+    assert (tmp_path / "demo.md").read_text() == "| table |\n"
+    assert (tmp_path / "demo.png").read_bytes().startswith(b"\x89PNG")

@@ -1,4 +1,4 @@
-"""The documents' lines for a loop of one's own are lines that run."""
+"""The training loops in the documentation run as written."""
 
 from __future__ import annotations
 
@@ -48,9 +48,9 @@ def run_shell(commands: str, folder: Path) -> str:
         shell.wait(240)
     with contextlib.suppress(ProcessLookupError):
         os.killpg(shell.pid, signal.SIGKILL)
-    said = (folder / "output").read_text()
-    assert shell.wait() == 0, said
-    return said
+    printed = (folder / "output").read_text()
+    assert shell.wait() == 0, printed
+    return printed
 
 
 def readme_commands(folder: Path, *prefixes: str) -> str:
@@ -64,12 +64,12 @@ def readme_commands(folder: Path, *prefixes: str) -> str:
 
 @pytest.mark.integration
 def test_the_readme_script_trains_under_diloco_run_and_is_exported(tmp_path):
-    said = run_shell(readme_commands(tmp_path, "diloco run", "diloco export"), tmp_path)
+    printed = run_shell(readme_commands(tmp_path, "diloco run", "diloco export"), tmp_path)
     run = tmp_path / "runs/first"
     report = json.loads((run / "report.json").read_text())
     assert (report["outcome"], report["rounds"], report["restarts"]) == ("complete", 60, 0)
     assert report["training_loss_last"] < report["training_loss_first"]
-    assert f"diloco export {run} --out" in said
+    assert f"diloco export {run} --out" in printed
     assert (run / "loss.png").is_file()
     model = eval(re.search(r"(?m)^model = (.*)", README)[1], {"nn": nn})
     load_model(model, tmp_path / "model/model.safetensors")
@@ -81,10 +81,10 @@ def test_the_readme_script_trains_under_diloco_run_and_is_exported(tmp_path):
 @pytest.mark.integration
 @pytest.mark.redis
 def test_the_readme_script_passes_leader_kill(tmp_path):
-    said = run_shell(readme_commands(tmp_path, "diloco chaos run leader-kill"), tmp_path)
+    printed = run_shell(readme_commands(tmp_path, "diloco chaos run leader-kill"), tmp_path)
     [path] = tmp_path.glob("runs/chaos-leader-kill-*/chaos.json")
     result = json.loads(path.read_text())
-    assert result["verdict"] == "passed", said
+    assert result["verdict"] == "passed", printed
     assert (result["leader_changes"], result["learners"]) == (1, 3)
 
 
@@ -99,7 +99,7 @@ def test_the_loops_of_the_reference_count_every_step(marker):
     assert names["learner"].local_step == 3
 
 
-def test_a_learner_that_survives_everything_is_made_as_the_reference_says():
+def test_the_snapshot_example_constructs_a_learner():
     [block] = [block for block in blocks(LOOP) if "SnapshotDirectory" in block]
     model = make_model()
     optimizer = torch.optim.AdamW(model.parameters())
@@ -121,7 +121,7 @@ def test_the_script_of_the_tutorial_trains_to_the_end_of_its_schedule(tmp_path, 
     assert (tmp_path / "own.safetensors").is_file()
 
 
-def test_what_the_documents_call_is_there():
+def test_documented_functions_and_learner_members_exist():
     text = README + LOOP + TUTORIAL + FAQ
     for name in re.findall(r"`([a-z_]+)\(", text):
         assert hasattr(learner_client, name), name

@@ -23,9 +23,13 @@ from synchronizer_server.cli import cli as diloco_synchronizer
 from synchronizer_server.core.rounds import diagram
 
 ROOT = Path(__file__).parents[2]
-PAGES = [ROOT / "README.md", ROOT / "CONTRIBUTING.md", *sorted((ROOT / "docs").rglob("*.md"))]
+PAGES = [
+    *(ROOT / name for name in ("README.md", "CONTRIBUTING.md", "CHANGELOG.md")),
+    ROOT / "benchmarks/README.md",
+    *sorted((ROOT / "docs").rglob("*.md")),
+    *sorted((ROOT / "k8s").rglob("README.md")),
+]
 MANUAL = "\n".join(path.read_text(encoding="utf-8") for path in PAGES)
-README = (ROOT / "README.md").read_text(encoding="utf-8")
 
 
 def test_the_diagram_is_drawn_from_the_table():
@@ -37,8 +41,9 @@ def test_test_files_named_in_the_documents_exist():
     assert named <= {path.name for path in (ROOT / "tests").rglob("test_*.py")}
 
 
-def test_the_readme_names_settings_that_exist_with_values_that_are_accepted():
-    blocks = re.findall(r"```toml\n(.*?)```", README, re.DOTALL)
+def test_example_settings_exist_and_have_valid_values():
+    blocks = re.findall(r"```toml\n(\[run\].*?)```", MANUAL, re.DOTALL)
+    assert blocks
     for section, values in (item for block in blocks for item in tomllib.loads(block).items()):
         known = {s.name for s in settings_of(SECTIONS[section])}
         assert set(values) <= known, section
@@ -72,7 +77,7 @@ def test_commands_and_flags_of_the_documents_exist(program, group):
             assert flag in flags | {"--help"}, f"{program} {command} {flag}"
 
 
-@pytest.mark.parametrize("path", PAGES, ids=lambda path: path.name)
+@pytest.mark.parametrize("path", PAGES, ids=lambda path: str(path.relative_to(ROOT)))
 def test_links_lead_to_files_and_headings(path):
     for name, anchor in re.findall(r"\]\((?!http)([^)#]*)#?([^)]*)\)", path.read_text("utf-8")):
         target = path.parent / name if name else path
@@ -82,5 +87,5 @@ def test_links_lead_to_files_and_headings(path):
             assert anchor in {re.sub(r"[^\w -]", "", x).replace(" ", "-") for x in headings}
 
 
-def test_the_exit_code_of_a_drained_learner_is_what_orchestrators_are_told():
+def test_a_drained_learner_exits_with_the_documented_code():
     assert EXIT_TOLD_TO_LEAVE == 80

@@ -1,4 +1,4 @@
-"""The references that are made from the code are current and complete."""
+"""The generated references are current and complete."""
 
 from __future__ import annotations
 
@@ -10,11 +10,29 @@ import pytest
 
 import learner_client
 from decoupled_diloco.config.fields import check_native, settings_of
-from scripts.write_docs import CONFIGURATION, SECTIONS, configuration, meaning, write_api
+from decoupled_diloco.errors import Reason
+from scripts.write_docs import (
+    CONFIGURATION,
+    REFERENCE,
+    SECTIONS,
+    configuration,
+    meaning,
+    reference,
+    write_api,
+)
 
 
 def test_the_configuration_reference_is_current():
     assert CONFIGURATION.read_text(encoding="utf-8") == configuration(), "run make docs"
+
+
+def test_the_metric_tables_are_current():
+    assert REFERENCE.read_text(encoding="utf-8") == reference(), "run make docs"
+
+
+def test_every_reason_code_is_explained_once():
+    section = reference().split("## Reason codes")[1].split("\n## ")[0]
+    assert sorted(re.findall(r"`([A-Z_]+)`", section)) == sorted(Reason)
 
 
 @pytest.mark.parametrize("section", SECTIONS)
