@@ -112,7 +112,9 @@ class PromotionHandler:
                 self._pending = None
             if error is not None:
                 leadership.withdraw_promotion()
-                raise error
+                # Its traceback holds the node's suspended role loop. Answering an RPC clears the
+                # frames of an error, and that would end the loop.
+                raise error.with_traceback(None)
             # Report the standby's cut, from which the new term has started.
             answer = self._cut(None)
             answer.in_sync = was_in_sync

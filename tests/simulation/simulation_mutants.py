@@ -177,6 +177,8 @@ MUTANTS = (
            "        return [Forget(self._forget_term)]\n", "        return []\n"),
     Mutant("a_standby_claims_the_term_that_it_only_followed", f"{SERVER}.election.leadership",
            "self._bidder.claim(term, of_nobody=True)", "self._bidder.claim(term)"),
+    Mutant("a_refused_promotion_ends_the_role_loop", f"{SERVER}.node.promotion",
+           "raise error.with_traceback(None)", "raise error"),
 )  # fmt: skip
 
 

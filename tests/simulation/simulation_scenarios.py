@@ -11,6 +11,10 @@ import itertools
 import random
 from dataclasses import replace
 
+from grpc.aio import AioRpcError
+
+from decoupled_diloco.errors import Reason
+from decoupled_diloco.rpc.channel import error_from_rpc
 from decoupled_diloco.v1.admin_pb2 import PromoteRequest
 from decoupled_diloco.v1.admin_pb2_grpc import AdminServiceStub
 from diloco_fleet.simulation.convergence import check_convergence
@@ -49,18 +53,25 @@ class DirectedFleet(Fleet):
             self.network.cut(here.name, there.name, seconds)
 
     def promote(self, standby):
-        """Forces the promotion of a standby that is partitioned from the hub."""
+        """Promotes a standby that is partitioned from the hub; returns why it refuses, or None."""
+        answers = []
 
         async def request():
             await asyncio.sleep(2 * self.settings.lease_timeout_s)
             admin = AdminServiceStub(self.environment.rpc.open_channel(standby.address))
-            await admin.Promote(PromoteRequest(lost_hub=True, request_id="promote"))
+            try:
+                await admin.Promote(PromoteRequest(lost_hub=True, request_id="promote"))
+            except AioRpcError as error:
+                answers.append(error_from_rpc(error).reason)
+            else:
+                answers.append(None)
 
         self.oracle.has_forced_promotion = True
         operator = Process(self.scheduler, "operator")
         operator.start()
         operator.spawn(request())
-        self.until(lambda: standby.engine is not None)
+        self.until(lambda: bool(answers))
+        return answers[0]
 
     def converge(self):
         """Ends all faults and returns the versions that were lost."""
@@ -105,7 +116,7 @@ def a_restarted_standby_brings_a_forced_term_to_the_hub(seed):
         leader, promoted, standby = fleet.until_healthy()
         hub = [leader, fleet.lease_store]
         fleet.partition(hub, [promoted, standby, *fleet.learners])
-        fleet.promote(promoted)
+        assert fleet.promote(promoted) is None
         fleet.until(lambda: fleet.tip_of(standby) > (TERM_GAP, 0))
         standby.kill()
         fleet.partition([standby], [promoted])
@@ -123,7 +134,7 @@ def a_learner_pushes_against_a_lost_version(seed):
     with directed_fleet(seed, num_learners=2) as fleet:
         leader, promoted = fleet.until_healthy()
         fleet.partition([leader, fleet.lease_store, *fleet.learners], [promoted])
-        fleet.promote(promoted)
+        assert fleet.promote(promoted) is None
         fleet.publish_rounds(2 * fleet.settings.num_fragments)
         delays = [2.0] * len(fleet.learners)
 
@@ -203,7 +214,20 @@ def a_learner_is_replaced_during_its_push(seed):
         assert not fleet.converge()
 
 
+def a_forced_promotion_fails_on_a_full_disk_and_is_repeated(seed):
+    """The standby must go on following after it has sent the error to the operator."""
+    with directed_fleet(seed) as fleet:
+        leader, standby = fleet.until_healthy()
+        fleet.partition([leader, fleet.lease_store], [standby])
+        standby.disk_full_until = FOREVER_S
+        assert fleet.promote(standby) is Reason.DISK_FULL
+        standby.disk_full_until = 0.0
+        assert fleet.promote(standby) is None
+        fleet.converge()
+
+
 SCENARIOS = (
+    a_forced_promotion_fails_on_a_full_disk_and_is_repeated,
     all_synchronizers_restart_on_an_erased_lease_store,
     a_learner_is_replaced_during_its_push,
     a_delayed_write_names_a_standby_that_has_died_since,
