@@ -35,7 +35,8 @@ async def poll(is_done: Callable[[], bool]) -> None:
 
 POINTS: Final = (
     # Effects of the election and of the engine.
-    *("Bid", "Lead", "StepDown", "AcceptPush", "MergeRound", "PersistRound", "PublishRound"),
+    *("AcquireLease", "Lead", "StepDown"),
+    *("AcceptPush", "MergeRound", "PersistRound", "PublishRound"),
     # Calls to the lease store.
     *around("renew", "acquire", "set_in_sync", "grant_incarnation"),
     "lease_store_answer",
