@@ -6,6 +6,7 @@ import random
 from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass
+from types import MethodType
 from typing import Any
 
 from decoupled_diloco.layout import Layout
@@ -47,16 +48,18 @@ class Environment:
     is_training: bool = True
 
 
-def observe(loop: ProcessLoop, target: object, method: str, observer: Callable[..., None]) -> None:
-    """Calls ``observer(result, *arguments)`` after every call of one object's method.
+def observe(
+    loop: ProcessLoop, method: Callable[..., object], observer: Callable[..., None]
+) -> None:
+    """Calls ``observer(result, *arguments)`` after every call of a bound method.
 
     The observer is skipped once the process run is dead. An error in it fails the simulation and
     never reaches the observed code, which might catch it.
     """
-    original = getattr(target, method)
+    assert isinstance(method, MethodType), f"{method} is not bound to an object"
 
     def observed(*args: Any, **options: Any) -> object:  # noqa: ANN401
-        result = original(*args, **options)
+        result = method(*args, **options)
         if loop.is_alive:
             try:
                 observer(result, *args, **options)
@@ -64,4 +67,4 @@ def observe(loop: ProcessLoop, target: object, method: str, observer: Callable[.
                 loop.scheduler.fail(error)
         return result
 
-    setattr(target, method, observed)
+    setattr(method.__self__, method.__name__, observed)

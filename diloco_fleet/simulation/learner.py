@@ -84,9 +84,9 @@ class SimulatedLearner(Process):
             runtime=Runtime(rng=rng, has_threads=False),
         )
         self.exchange = exchange = learner._exchange
-        observe(loop, exchange, "offer", self._on_update)
-        observe(loop, exchange, "pull", self._on_pull)
-        observe(loop, exchange, "settled", self._on_push_answered)
+        observe(loop, exchange.offer, self._on_update)
+        observe(loop, exchange.pull, self._on_pull)
+        observe(loop, exchange.settled, self._on_push_answered)
         num_tokens = rng.choice((16, 24, 32))
         try:
             await learner.__aenter__()  # never left: a simulated learner does not say goodbye

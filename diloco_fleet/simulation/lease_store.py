@@ -11,6 +11,7 @@ import copy
 import dataclasses
 import functools
 from collections.abc import Callable, Coroutine
+from types import MethodType
 from typing import Any
 
 from decoupled_diloco.errors import DilocoError, Reason
@@ -120,9 +121,13 @@ class LeaseStoreClient:
     def __getattr__(self, name: str) -> Callable[..., Coroutine[Any, Any, object]]:
         """Returns the remote version of a method."""
         method = getattr(self._commands, name)
-        return lambda *args, **options: self._lease_store.call(
-            self._caller, name, functools.partial(method, *args, **options)
-        )
+
+        def forward(_: object, *args: object, **options: object) -> Coroutine[Any, Any, object]:
+            command = functools.partial(method, *args, **options)
+            return self._lease_store.call(self._caller, name, command)
+
+        forward.__name__ = name
+        return MethodType(forward, self)
 
 
 def _run_to_end(command: Coroutine[Any, Any, object]) -> object:

@@ -127,10 +127,11 @@ class SimulatedSynchronizer(Process):
         board = Switchboard()
         self._node = node = Node(settings, _SERVER_SETTINGS, outside, board, election)
         self.leadership = election.leadership
-        observe(loop, membership, "grant_incarnation", self._on_incarnation_proposed)
-        observe(loop, election.leadership, "_do", self._on_election_effects)
-        observe(loop, node._promotion, "leads", self._on_term_served)
-        observe(loop, node._promotion, "cannot_lead", self._on_term_failed)
+        observe(loop, outside.membership.grant_incarnation, self._on_incarnation_proposed)
+        observe(loop, election.leadership._do, self._on_election_effects)
+        assert node._promotion is not None, "an election has a promotion handler"
+        observe(loop, node._promotion.on_serving, self._on_term_served)
+        observe(loop, node._promotion.on_term_failed, self._on_term_failed)
 
         async def listen() -> None:
             server: Any = Server(loop)
@@ -171,7 +172,7 @@ class SimulatedSynchronizer(Process):
                     oracle.on_effect(store_id, engine, effect)
 
         # The core returns its effects before the engine carries them out.
-        observe(loop, engine.core, "handle", on_event)
+        observe(loop, engine.core.handle, on_event)
 
 
 class _Runner:
