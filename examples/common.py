@@ -1,4 +1,4 @@
-"""What the examples of docs/integrations.md share: arguments, a synchronizer, text, a model."""
+"""Shared code for the examples: arguments, a local synchronizer, text and a small model."""
 
 import argparse
 import contextlib
@@ -41,7 +41,7 @@ class ByteModel(nn.Module):
 
 
 def train_step(model: nn.Module, optimizer: torch.optim.Optimizer, batch: torch.Tensor) -> float:
-    """One optimizer step; its loss."""
+    """Runs one optimizer step and returns its loss."""
     loss = model(batch)
     loss.backward()
     optimizer.step()
@@ -50,7 +50,7 @@ def train_step(model: nn.Module, optimizer: torch.optim.Optimizer, batch: torch.
 
 
 def text_files(folder: Path, number: int = 8) -> list[str]:
-    """Writes the samples as lines of text files; their paths."""
+    """Writes the samples as lines of text files and returns their paths."""
     paths = [folder / f"text-{index}.txt" for index in range(number)]
     for path, rows in zip(paths, SAMPLES.chunk(number), strict=True):
         if not path.exists():
@@ -60,7 +60,7 @@ def text_files(folder: Path, number: int = 8) -> list[str]:
 
 @contextlib.contextmanager
 def synchronizer(store: Path, **settings: object) -> Iterator[str]:
-    """Runs ``diloco-synchronizer serve`` for a short run; its address."""
+    """Starts ``diloco-synchronizer serve`` for a short run and yields its address."""
     address = f"127.0.0.1:{free_ports(0)[0]}"
     short = {"num_learners": 1, "total_global_steps": 40, "num_fragments": 4, "sync_interval": 8}
     flags = {"address": address, "store": store, **short, **settings}
@@ -70,24 +70,24 @@ def synchronizer(store: Path, **settings: object) -> Iterator[str]:
         try:
             yield address
         finally:
-            process.kill()  # what it has published is in its store
+            process.kill()  # Everything published is already in the store.
 
 
 @contextlib.contextmanager
 def example(description: str, **settings: object) -> Iterator[argparse.Namespace]:
-    """Gives ``address``, ``learner_id`` and ``output``; afterwards prints how the run stands."""
+    """Yields ``address``, ``learner_id`` and ``output``, and prints the run's status at the end."""
     parser = argparse.ArgumentParser(description=description)
     parser.add_argument(
         "--address",
         required="RANK" in os.environ,
-        help="of a synchronizer; without it, one is started for this learner alone",
+        help="synchronizer address; by default, one is started for this learner",
     )
     parser.add_argument("--learner-id", default="learner-0")
     parser.add_argument(
         "--output",
         type=Path,
         required="RANK" in os.environ,
-        help="folder of this learner's files; a temporary one without it",
+        help="folder for this learner's files; temporary by default",
     )
     args = parser.parse_args()
     with contextlib.ExitStack() as stack:

@@ -25,7 +25,7 @@ with example(__doc__) as args:
     )
     training = TrainingArguments(
         args.output,
-        max_steps=100_000,  # the run ends it sooner, and the schedule ends with the run
+        max_steps=100_000,  # The run ends sooner, and the schedule ends with it.
         per_device_train_batch_size=BATCH,
         learning_rate=1e-2,
         logging_steps=10,

@@ -5,7 +5,7 @@
     torchrun --standalone --nproc-per-node 2 --max-restarts 9 examples/island.py a &
     torchrun --standalone --nproc-per-node 2 --max-restarts 9 examples/island.py b --fsdp
 
-Kill any rank: its island starts again, and the other one trains on. See docs/islands.md.
+Kill any rank: its island restarts while the other keeps training. See docs/islands.md.
 """
 
 import argparse
@@ -27,7 +27,7 @@ from torch.nn.parallel import DistributedDataParallel
 from learner_client import Island, OptimizerState
 
 CONTEXT = 8
-BATCH = 64  # of one rank: an island with fewer ranks has a smaller batch, and less weight
+BATCH = 64  # Per rank, so an island with fewer ranks has a smaller batch and less weight.
 WIDTH = 127  # shards need not be even
 log = logging.getLogger("example")
 
@@ -48,7 +48,7 @@ def make_model(device: torch.device, *, fsdp: bool) -> nn.Module:
 
 
 def digest(model: nn.Module) -> str:
-    """SHA-256 of all parameters, as this rank computes with them."""
+    """Returns the SHA-256 of all parameters as this rank sees them."""
     sha = hashlib.sha256()
     for parameter in model.parameters():
         whole = parameter.full_tensor() if isinstance(parameter, DTensor) else parameter
@@ -93,7 +93,7 @@ if __name__ == "__main__":
     parser.add_argument("learner_id")
     parser.add_argument("--address", default="127.0.0.1:50051")
     parser.add_argument("--fsdp", action="store_true", help="FSDP2 in place of DDP")
-    parser.add_argument("--text", type=Path, help="a text file; Python's own help without it")
+    parser.add_argument("--text", type=Path, help="a text file; Python's help by default")
     parser.add_argument("--pause", type=float, default=0.02, help="seconds after each step")
     arguments = parser.parse_args()
     logging.basicConfig(level=logging.INFO, format="%(message)s")

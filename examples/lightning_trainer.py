@@ -13,7 +13,7 @@ from learner_client.integrations.loading import FleetBatchSampler
 
 
 class Module(LightningModule):
-    """Knows nothing of the fleet."""
+    """An ordinary module with no DiLoCo code."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -29,7 +29,7 @@ class Module(LightningModule):
 
 
 class Data(LightningDataModule):
-    """This learner's shard, or its leases."""
+    """Loads this learner's shard or leased samples."""
 
     def train_dataloader(self) -> DataLoader:
         """Called once the callback has joined."""
@@ -45,7 +45,7 @@ with example(__doc__) as args:
     )
     trainer = Trainer(
         callbacks=[diloco],
-        max_epochs=-1,  # the run ends it
+        max_epochs=-1,  # The callback stops training when the run ends.
         use_distributed_sampler=False,
         accelerator="cpu",
         devices=int(os.environ.get("LOCAL_WORLD_SIZE", "1")),

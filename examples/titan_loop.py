@@ -1,7 +1,7 @@
 """A loop as torchtitan builds it: meta device, FSDP2, accumulation, a stateful loader, DCP.
 
-One process is a learner; under torchrun it is an island. With the same --output it goes on from
-its newest checkpoint, also with another number of ranks.
+A single process runs as a learner, and a torchrun job as an island. With the same --output, it
+resumes from its newest checkpoint, even with a different number of ranks.
 """
 
 import os
@@ -22,7 +22,7 @@ CHECKPOINT_EVERY = 50
 
 
 def build_model() -> ByteModel:
-    """Shards first and allocates then; the values count only if this learner seeds the run."""
+    """Shards the model, then allocates it. The values matter only if this learner seeds the run."""
     with torch.device("meta"):
         model = ByteModel()
     if dist.is_initialized():
@@ -53,9 +53,9 @@ def train(address: str, learner_id: str, output: Path) -> None:
     states = {"learner": learner, "loader": loader, "scheduler": warm_up}
     ranks = f"-of-{dist.get_world_size() if dist.is_initialized() else 1}-ranks"
     if newest := max(output.glob("step-*"), default=None):
-        # Model and optimizer are sharded anew; the rest belongs to the ranks that saved it.
+        # The model and optimizer can be resharded. The other states need the same ranks.
         load_checkpoint(newest, model, optimizer, **(states if newest.name.endswith(ranks) else {}))
-        print(f"goes on from {newest.name}")
+        print(f"resuming from {newest.name}")
 
     with learner:
         for microbatches in zip(*[learner.batches(loader)] * MICROBATCHES, strict=False):

@@ -1,4 +1,4 @@
-"""A learner's curves in TensorBoard and in an offline run of W&B; keep them with --output."""
+"""Logs a learner to TensorBoard and an offline W&B run. Pass --output to keep the logs."""
 
 import torch
 from common import BATCH, CONTEXT, SAMPLES, ByteModel, example, train_step

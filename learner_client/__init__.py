@@ -1,7 +1,7 @@
 """Train a PyTorch model as one learner of a Decoupled DiLoCo fleet.
 
-See ``Learner``. Everything else here is what its arguments and results are made of. A name is
-imported when it is first asked for: torch takes seconds, for which `diloco run` does not wait.
+Start with ``Learner``, or with ``Island`` for a multi-process job. Names are imported on first use,
+so that importing this package does not import torch.
 """
 
 from __future__ import annotations
@@ -95,7 +95,7 @@ _HOMES = {
     ),
 }
 
-if not TYPE_CHECKING:  # where names are checked, they are the imports above
+if not TYPE_CHECKING:  # Type checkers use the imports above.
 
     def __getattr__(name: str) -> object:
         home = next((module for module, names in _HOMES.items() if name in names), None)

@@ -1,4 +1,4 @@
-"""``diloco-learner``: the entry points of a learner and of the evaluator."""
+"""``diloco-learner``: commands that run the built-in trainer and the evaluator."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ SECTIONS: dict[str, type[Any]] = {"learner": LearnerSettings, "evaluator": Evalu
 
 @click.group(context_settings={"help_option_names": ["-h", "--help"]})
 def cli() -> None:
-    """The shipped trainer of Decoupled DiLoCo."""
+    """Run the built-in trainer or evaluator of Decoupled DiLoCo."""
 
 
 def _config_option(command: Callable[..., int]) -> Callable[..., int]:
@@ -36,7 +36,7 @@ def _config_option(command: Callable[..., int]) -> Callable[..., int]:
 @_config_option
 @click_options(LearnerSettings)
 def train_command(config_file: Path | None, **flags: object) -> int:
-    """Trains one learner until the run is complete."""
+    """Train one learner until the run is complete."""
     from learner_client.train.identity import identified
 
     settings = identified(_load(LearnerSettings, "learner", flags, config_file))
@@ -51,7 +51,7 @@ def train_command(config_file: Path | None, **flags: object) -> int:
 @_config_option
 @click_options(EvaluatorSettings)
 def evaluate_command(config_file: Path | None, **flags: object) -> int:
-    """Watches a run, measures the published copy, exports the model at the end."""
+    """Evaluate a run's published model as it trains, and export it at the end."""
     settings = _load(EvaluatorSettings, "evaluator", flags, config_file)
     _begin(settings.log_format, "evaluator")
     from learner_client.train.evaluator import run_evaluator

@@ -1,11 +1,11 @@
-"""Errors as users of the library meet them.
+"""The errors that the library raises.
 
-    DilocoError                 root: ``reason`` (stable code), ``message``, ``details``
+    DilocoError                 base class: ``reason`` (stable code), ``message``, ``details``
       UsageError (ValueError)   the user's mistake: settings, arguments, the model
 
-``learner.step`` raises only what ends the training of this process: FENCED (another process took
-over the learner id) and refusals that no waiting heals, such as LAYOUT_MISMATCH after the run
-behind the address was replaced. Whatever heals by itself is logged and counted instead.
+``learner.step`` raises only errors that end this process's training. These are FENCED (another
+process joined under the same learner id) and permanent rejections, such as LAYOUT_MISMATCH after
+the run at the address was replaced. Transient errors are logged and counted instead.
 """
 
 from __future__ import annotations
@@ -18,6 +18,6 @@ __all__ = ["DilocoError", "Reason", "UsageError"]
 
 
 def some_of(names: Sequence[str]) -> str:
-    """The first few of many names, for a message."""
+    """Joins the first three names for a message and counts the rest."""
     shown = ", ".join(names[:3])
     return shown if len(names) <= 3 else f"{shown} and {len(names) - 3} more"

@@ -1,4 +1,4 @@
-"""``Learner``: the public API, round an existing training loop."""
+"""``Learner``: connects a training loop to a run."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from decoupled_diloco.security.credentials import Security
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.values.versions import Incarnation, Version
 from learner_client.checkpoint.saved_state import SavedState, saved_state_from
-from learner_client.checkpoint.snapshots import PartExchange, SnapshotDirectory
+from learner_client.checkpoint.snapshots import SnapshotExchange, SnapshotDirectory
 from learner_client.checkpoint.training_state import SavedLearner, TrainingState
 from learner_client.config.environment import read_environment
 from learner_client.core.connection import Change, State
@@ -73,59 +73,58 @@ class Learner(Batching):
             learner.adopt_published()
 
     Entering joins the run, waits for the published parameters and writes them into the model.
-    Exiting leaves the fleet, and so does SIGTERM unless the script handles it. ``async with``
-    runs many learners in one event loop, and leaves signals to the application.
+    Exiting leaves the run. SIGTERM also leaves it, unless the script handles that signal. Use
+    ``async with`` to run many learners in one event loop; it installs no signal handler.
 
     ``address``, ``learner_id``, ``run_id``, ``recover``, ``frozen_weights``, ``security``,
     ``metrics_address`` and ``journal`` default to the ``DILOCO_*`` variables.
 
     Args:
-        model: the model, on its device already; or an implementation of ``Parameters``.
-        optimizer: its ``step`` is hooked while the learner is entered, instead of calls of
-            ``learner.step``; of several, that of the last. Their state is the default inner state.
-        tokens_per_step: with ``optimizer``: tokens (or samples) of one optimizer step, over all
-            accumulated batches; or a function that tells them after each.
-        scheduler: one or several, which the learner steps once per global step.
-        mode: ``local`` trains alone, without synchronizer or outer optimizer; nothing is dialled.
-        settings: of a local run, such as its ``total_global_steps``.
-        address: ``host:port`` of the synchronizer; of all that may lead the run where there are
-            several, as a sequence or separated by commas.
-        learner_id: stable id; another process that joins under it fences this one.
-        run_id: run to join; empty takes whichever is served.
+        model: an ``nn.Module`` that is already on its device, or a ``Parameters`` implementation.
+        optimizer: one or several optimizers. The learner hooks ``step`` of the last one, so the
+            loop must not call ``learner.step``. Their state is the default ``inner_state``.
+        tokens_per_step: tokens (or samples) per optimizer step, over all accumulated batches, or a
+            function that returns them after each step. Required with ``optimizer``.
+        scheduler: one or several learning-rate schedulers, stepped once per global step.
+        mode: ``fleet``, or ``local`` to train alone without a synchronizer or outer optimizer.
+        settings: run settings for ``mode="local"``, such as ``total_global_steps``.
+        address: ``host:port`` of the synchronizer. With standbys, list all synchronizers as a
+            sequence or separated by commas.
+        learner_id: stable id. A process that joins later under the same id fences this one.
+        run_id: the run to join. If empty, the learner joins whichever run is served.
         embedding_names: see ``ModuleParameters``.
-        frozen_weights: what happens to parameters without ``requires_grad``. ``shared`` merges
-            them like the others, so they may be unfrozen later. ``fixed`` never sends them, and
-            refuses a learner whose values differ. ``local`` lets them differ. ``auto`` compares
-            them, and shares them unless they are many.
-        weight_copies: for an optimizer or loop that keeps copies of the weights where the library
-            does not find them: a mapping or function from a parameter to its copy, or to several
-            with the master weights first.
-        check_updates: raises where the next step undoes the updates that were written.
-        inner_state: what the inner optimizer remembers; given to peers that recover.
-        recover: what a learner without a saved state begins with beside the parameters:
-            ``params`` nothing, ``peer`` the inner state of a peer; ``checkpoint`` is ``peer`` where
-            no state was loaded.
-        labels: key-value metadata for operators; process id and host are added.
-        join_timeout_s: longest wait for the published parameters; None waits without end.
-        security: how connections are protected.
-        metrics_address: ``host:port`` at which Prometheus scrapes the learner while it is entered.
-        journal: file that gets one JSON line per inner step, for reports.
-        environ: the variables to take defaults from, instead of ``os.environ``.
-        on_change: called with every change of state, in whichever thread it happens.
-        on_move: called with every move to another synchronizer, in the background.
-        transport: opens another transport than gRPC; replaces ``address``.
-        connect: opens another transport than gRPC to one of the addresses.
+        frozen_weights: how to treat parameters without ``requires_grad``. ``shared`` merges them
+            like the others, so they may be unfrozen later. ``fixed`` never sends them and rejects a
+            learner whose values differ. ``local`` lets them differ. ``auto`` compares them, and
+            shares them unless they are numerous.
+        weight_copies: a mapping or function from a parameter to its copies, master weights first.
+            Needed if the optimizer or loop keeps copies that the library cannot find.
+        check_updates: whether to raise an error if the loop keeps undoing the fleet's updates.
+        inner_state: the inner optimizer's state, which is sent to recovering peers.
+        recover: how a learner without a saved state starts. ``params`` takes only the published
+            parameters. ``peer`` and ``checkpoint`` also fetch a peer's inner state.
+        labels: key-value metadata for operators. The process id and host are added.
+        join_timeout_s: seconds to wait for the published parameters. None waits forever.
+        security: TLS and authentication settings.
+        metrics_address: ``host:port`` on which to serve Prometheus metrics while entered.
+        journal: a file to which one JSON line is appended per inner step, for reports.
+        environ: variables to read the defaults from, instead of ``os.environ``.
+        on_change: called on every state change, from either the training or background thread.
+        on_move: called from the background thread when the learner switches synchronizers.
+        transport: factory for a custom transport, used instead of ``address``.
+        connect: factory that opens a custom transport to a given address, instead of gRPC.
         runtime: clock, random generator and threading; replaced in deterministic tests.
-        snapshots: where its parts of the fleet's snapshots go; without it, it is left out of them.
-        training_state: copies everything that the loop depends on (`TrainingState.capture`);
-            called within ``step`` where a snapshot is due.
+        snapshots: where to write this learner's checkpoints for fleet snapshots. Without it,
+            snapshots exclude this learner.
+        training_state: returns a copy of the loop's state (see `TrainingState.capture`). It is
+            called inside ``step`` when a snapshot is due. Required with ``snapshots``.
 
     Attributes:
         metrics: the Prometheus collector, for a registry or for ``serve_metrics``.
-        trace: records this learner's timing for the run's tape.
+        trace: records this learner's timing for the run's tape (its event log).
 
     Raises:
-        UsageError: where model or arguments cannot be right.
+        UsageError: the model or the arguments are invalid.
     """
 
     _search: LeaderSearch | None = None
@@ -194,93 +193,27 @@ class Learner(Batching):
         if self._uses_grpc:
             self._set_up_search(address, security, transport, connect)
 
-    def _identify(
-        self, learner_id: str | None, run_id: str | None, labels: Mapping[str, str] | None
-    ) -> Identity:
-        if learner_id is None:
-            learner_id = self._defaults.required("learner_id") if self._uses_grpc else "local"
-        if not learner_id:
-            raise UsageError(Reason.CONFIG_INVALID, "learner_id is empty; give a stable name")
-        return Identity(
-            learner_id=learner_id,
-            run_id=self._defaults.run_id if run_id is None else run_id,
-            labels={"pid": str(os.getpid()), "host": socket.gethostname(), **(labels or {})},
-        )
-
-    def _set_up_exchange(self, security: Security) -> None:
-        name = self._identity.learner_id
-        self._exchange = Exchange(name, on_change=self._monitor.on_change)
-        self._meter = OverheadMeter()
-        self.metrics = LearnerCollector(name, self._exchange, self._meter, security)
-        self.trace = self._exchange.trace
-
-    def _set_up_state(
-        self,
-        inner_state: InnerState | None,
-        recover: str | None,
-        snapshots: SnapshotDirectory | None,
-        training_state: Callable[[SavedLearner], TrainingState] | None,
-    ) -> None:
-        inner_state = inner_state or self._hooks.inner_state
-        if recover is None:
-            recover = "params" if inner_state is None else self._defaults.recover
-        self._inner = InnerWork(inner_state, recover)
-        if (snapshots is None) != (training_state is None):
-            raise UsageError(Reason.CONFIG_CONFLICT, "give snapshots and training_state together")
-        self._exchange.snapshots = PartExchange(snapshots)
-        self._capture = None if training_state is None else (lambda: training_state(self))
-
-    def _set_up_model(
-        self, model: nn.Module | Parameters, frozen_weights: str, options: Mapping[str, Any]
-    ) -> None:
-        if isinstance(model, nn.Module):
-            check_single_process(model)
-            model = ModuleParameters(without_ddp(model), frozen_weights=frozen_weights, **options)
-        name, exchange = self._identity.learner_id, self._exchange
-        self._parameters: Parameters = model
-        self._model = model if isinstance(model, KnowsModel) else None
-        self._buffers = BufferSync(name, buffers_of(model) if self._uses_grpc else None, exchange)
-        self._boundary = Boundary(name, model, exchange)
-        self._divergence = DivergenceGuard(name, exchange)
-
-    def _set_up_search(
-        self,
-        address: str | Sequence[str],
-        security: Security,
-        transport: Callable[[], Transport] | None,
-        connect: Callable[[str], Transport] | None,
-    ) -> None:
-        self._search = search_for(
-            address,
-            name=self._identity.learner_id,
-            run_id=self._identity.run_id,
-            security=security,
-            transport=transport,
-            connect=connect,
-            runtime=self._runtime,
-            on_move=self._monitor.on_move,
-        )
-
-    # -- the loop --------------------------------------------------------------------------
+    # -- training loop ---------------------------------------------------------------------
 
     def step(
         self, *, num_tokens: int, loss: float | None = None, num_samples: int | None = None
     ) -> None:
-        """The boundary after one inner step; never waits for the network.
+        """Ends an inner step. Call it after ``optimizer.step()``. It never waits for the network.
 
-        In this order: counts the step, writes pending updates into the model, copies the fragments
-        that are due next (and, where a peer asks for it, the inner state), hands over a report. A
-        part of a snapshot that is due is recorded before the first update above its cut.
+        It counts the step, writes pending updates into the model, copies the fragments that are due
+        next and queues a report. It also copies the inner state if a peer has requested it, and the
+        training state if a snapshot is due.
 
         Args:
             num_tokens: tokens trained in this step.
-            loss: training loss of the step, nats per token.
-            num_samples: samples of ``data`` trained in this step; all that were handed out and
-                not trained, by default. Needed where a DataLoader fetches ahead.
+            loss: training loss of this step, in nats per token.
+            num_samples: leased samples trained in this step. The default is all samples handed out
+                and not yet counted. Pass it if a DataLoader prefetches.
 
         Raises:
-            DilocoError: ``FENCED`` where another process took over this learner id; ``NON_FINITE``
-                where the parameters keep becoming NaN; or a refusal that no waiting heals.
+            DilocoError: ``FENCED`` if another process has joined under this learner id,
+                ``NON_FINITE`` if the parameters keep becoming NaN, or any other permanent rejection
+                by the synchronizer.
             UsageError: the optimizer is hooked, the model has new trainable parameters, or the
                 loop undoes the updates.
         """
@@ -290,8 +223,8 @@ class Learner(Batching):
     def record_loss(self, loss: float | torch.Tensor) -> None:
         """Sets the loss that the next inner step reports, for status, metrics and plots.
 
-        Call it before ``optimizer.step()`` where the optimizer is hooked. Reading a tensor on a
-        GPU waits for that GPU, as ``loss.item()`` does.
+        If the optimizer is hooked, call this before ``optimizer.step()``. Reading a GPU tensor
+        synchronizes with the GPU, as ``loss.item()`` does.
         """
         self._loss = loss.detach() if isinstance(loss, torch.Tensor) else loss
 
@@ -316,7 +249,7 @@ class Learner(Batching):
             worker.publish_due()
         progress = self._exchange.data.trained(num_samples)
         if self._boundary.cross(num_tokens, progress, self._capture) and isinstance(worker, Worker):
-            worker.part_captured()
+            worker.on_checkpoint_captured()
         if has_diverged:
             self._inner.repair()
             self._buffers.repair()
@@ -339,17 +272,18 @@ class Learner(Batching):
         self._meter.add(inside_s=time.perf_counter() - began, loop_s=loop_s)
 
     def wait_synced(self, timeout_s: float = _ADOPT_S, *, global_step: int = 0) -> bool:
-        """Waits until the learner is online and has caught up; writes what came into the model.
+        """Waits until the learner is online and up to date, and writes updates into the model.
 
-        Between two steps, as before an evaluation. Fragments without an update keep their local
-        progress, unlike with ``adopt_published``. A learner that waits contributes nothing.
+        Call it between steps, for example before an evaluation. Unlike ``adopt_published``, it
+        keeps the local progress of fragments that have no update. The learner contributes nothing
+        while it waits.
 
         Args:
-            timeout_s: longest wait; there is none within ``async with``, or in a local run.
-            global_step: waits for this global step, too.
+            timeout_s: seconds to wait. The call never waits under ``async with`` or in local mode.
+            global_step: also wait until this global step is reached.
 
         Returns:
-            False where the time ran out.
+            False if the wait timed out.
 
         Raises:
             DilocoError: as ``step``.
@@ -370,7 +304,7 @@ class Learner(Batching):
         self._schedule.follow(self.global_step)
         return is_done
 
-    # -- where the learner stands ------------------------------------------------------------
+    # -- state -------------------------------------------------------------------------------
 
     @property
     def finished(self) -> bool:
@@ -382,21 +316,21 @@ class Learner(Batching):
 
     @property
     def draining(self) -> bool:
-        """True once this learner was asked to finish its step and leave."""
+        """True once this learner has been asked to finish its step and leave."""
         return self._exchange.connection.state is State.DRAINING
 
     @property
     def global_step(self) -> int:
-        """Global step of the newest update applied; learning-rate schedules follow it."""
+        """Global step of the newest applied update. Learning-rate schedules follow it."""
         self._granted()
         return self._exchange.core.global_step
 
     @property
     def global_version(self) -> Version:
-        """Term, global step and digest of the newest update applied.
+        """Term, global step and digest of the newest applied update.
 
-        A global step may come twice, as after going back to a snapshot; a version never does.
-        ``status.versions`` has that of every fragment.
+        A global step can repeat, for example after a snapshot is restored, but a version cannot.
+        ``status.versions`` has the version of each fragment.
         """
         self._granted()
         versions = self._exchange.core.versions.values()
@@ -404,39 +338,39 @@ class Learner(Batching):
 
     @property
     def local_step(self) -> int:
-        """Inner steps over all lives of this learner id: where its data goes on."""
+        """Inner steps of this learner id, across restarts. Use it to resume the data."""
         self._granted()
         return self._exchange.core.local_step
 
     @property
     def shard(self) -> int:
-        """Data shard of this learner id; below ``settings.num_learners`` where shards are fixed."""
+        """This learner's data shard. With fixed shards it is below ``settings.num_learners``."""
         return self._granted().shard
 
     @property
     def data(self) -> LeasedData:
-        """Which samples to train on, where the run leases its data."""
+        """The samples to train on, in a run with ``data_mode = leases``."""
         self._granted()
         return self._exchange.data
 
     @property
     def settings(self) -> RunSettings:
-        """Settings of the run, as served."""
+        """The run's settings, as received from the synchronizer."""
         return self._granted().settings
 
     @property
     def incarnation(self) -> Incarnation:
-        """This life of the learner."""
+        """The incarnation that the synchronizer granted to this process when it joined."""
         return self._granted().incarnation
 
     @property
     def overhead(self) -> Overhead:
-        """Time inside ``step``."""
+        """Time spent inside ``step``."""
         return self._meter.read()
 
     @property
     def status(self) -> LearnerStatus:
-        """How the learner stands."""
+        """The learner's current state and counters."""
         address = "" if self._search is None else self._search.leadership.current
         return status_of(self._exchange, address)
 
@@ -448,22 +382,22 @@ class Learner(Batching):
     # -- saving ----------------------------------------------------------------------------
 
     def state_dict(self) -> dict[str, torch.Tensor]:
-        """Counters, versions and published copies, to be saved with model and optimizer.
+        """Returns counters, versions and published copies, to save with the model and optimizer.
 
-        Between two steps only. A flat dict of tensors on the CPU, fit for safetensors.
+        Call it between steps. The result is a flat dict of CPU tensors, suitable for safetensors.
         """
         self._granted()
         return self._boundary.saved_state().to_dict()
 
     def load_state_dict(self, state: Mapping[str, torch.Tensor]) -> None:
-        """Goes on from a saved state; before entering, with the model restored to the same moment.
+        """Resumes from a ``state_dict``. Call it before entering.
 
-        Fragments whose published copy is still the newest keep their local progress; the others
-        are overwritten, as by any update.
+        Restore the model from the same checkpoint. Fragments that have had no update since then
+        keep their local progress. The others are overwritten.
 
         Raises:
-            UsageError: ``CONFIG_INVALID`` where it is no saved state, ``CONFIG_CONFLICT`` where
-                the learner has joined already.
+            UsageError: ``CONFIG_INVALID`` if ``state`` is not a learner's state,
+                ``CONFIG_CONFLICT`` if the learner has already joined.
         """
         if self._worker is not None:
             raise UsageError(
@@ -473,18 +407,18 @@ class Learner(Batching):
         self._inner.is_restored = True
 
     def adopt_published(self, timeout_s: float = _ADOPT_S) -> int:
-        """Overwrites the model with the published copy: what all learners share, and what to save.
+        """Overwrites the model with the published parameters, which all learners share.
 
-        Between two steps or, usually, after the loop; local progress since the last updates is
-        given up. Where the run is complete, its last updates are waited for, and the model also
-        takes the run's final buffers.
+        Call it after the loop, before saving the model, or between steps. It discards local
+        progress since the last updates. If the run is complete, it waits for the final updates and
+        also loads the run's final buffers.
 
         Args:
-            timeout_s: longest wait for updates that are on their way; without it (or within a
-                running event loop) the copy is the newest that is here.
+            timeout_s: seconds to wait for updates in flight. After a timeout, and under ``async
+                with``, the newest parameters received so far are used.
 
         Returns:
-            Global step of the newest update in the model.
+            The global step of the newest update in the model.
         """
         if isinstance(worker := self._running(), LocalRun):
             worker.publish_all()
@@ -521,11 +455,11 @@ class Learner(Batching):
         error: BaseException | None,
         trace: TracebackType | None,
     ) -> None:
-        """Says goodbye; exceptions propagate."""
+        """Leaves the run. Exceptions propagate."""
         self.close("done" if kind is None else f"the training loop raised {kind.__name__}")
 
     def close(self, reason: str = "done", timeout_s: float = _CLOSE_S) -> None:
-        """Leaves the fleet and ends the background thread, within ``timeout_s``. Idempotent."""
+        """Leaves the run and stops the background thread within ``timeout_s``. Idempotent."""
         if self._worker is None:
             return
         with self._resources:
@@ -552,7 +486,7 @@ class Learner(Batching):
             )
 
     async def __aenter__(self) -> Self:
-        """As ``with``, within the running event loop."""
+        """Joins like ``__enter__``, but runs the background work in the current event loop."""
         if isinstance(worker := self._make_worker(), Worker):
             self._task = asyncio.get_running_loop().create_task(worker.run())
         try:
@@ -575,11 +509,11 @@ class Learner(Batching):
         error: BaseException | None,
         trace: TracebackType | None,
     ) -> None:
-        """Says goodbye; exceptions propagate."""
+        """Leaves the run. Exceptions propagate."""
         await self.aclose("done" if kind is None else f"the training loop raised {kind.__name__}")
 
     async def aclose(self, reason: str = "done") -> None:
-        """Says goodbye and ends the background work."""
+        """Leaves the run and waits for the background task to end."""
         self.close(reason)
         if self._task is not None:
             await self._task
@@ -624,7 +558,7 @@ class Learner(Batching):
         if self._saved is not None:
             self._wake()
         if self.finished:
-            _LOG.warning("the run is complete: nothing is trained; a new one needs an empty store")
+            _LOG.warning("the run is complete; to train again, start a new run with an empty store")
         self._schedule.follow(self.global_step)
         self._hooks.attach(lambda num_tokens: self._step(num_tokens, None, None))
         self._stepped_at = self._meter.joined(entered_at=self._stepped_at)
@@ -637,5 +571,74 @@ class Learner(Batching):
 
     def _running(self) -> Worker | LocalRun:
         if self._worker is None or self._exchange.grant is None:
-            raise UsageError(Reason.CONFIG_CONFLICT, "step is called inside 'with learner:' only")
+            raise UsageError(Reason.CONFIG_CONFLICT, "call this only inside 'with learner:'")
         return self._worker
+
+    # -- construction ----------------------------------------------------------------------
+
+    def _identify(
+        self, learner_id: str | None, run_id: str | None, labels: Mapping[str, str] | None
+    ) -> Identity:
+        if learner_id is None:
+            learner_id = self._defaults.required("learner_id") if self._uses_grpc else "local"
+        if not learner_id:
+            raise UsageError(Reason.CONFIG_INVALID, "learner_id is empty; give a stable name")
+        return Identity(
+            learner_id=learner_id,
+            run_id=self._defaults.run_id if run_id is None else run_id,
+            labels={"pid": str(os.getpid()), "host": socket.gethostname(), **(labels or {})},
+        )
+
+    def _set_up_exchange(self, security: Security) -> None:
+        name = self._identity.learner_id
+        self._exchange = Exchange(name, on_change=self._monitor.on_change)
+        self._meter = OverheadMeter()
+        self.metrics = LearnerCollector(name, self._exchange, self._meter, security)
+        self.trace = self._exchange.trace
+
+    def _set_up_state(
+        self,
+        inner_state: InnerState | None,
+        recover: str | None,
+        snapshots: SnapshotDirectory | None,
+        training_state: Callable[[SavedLearner], TrainingState] | None,
+    ) -> None:
+        inner_state = inner_state or self._hooks.inner_state
+        if recover is None:
+            recover = "params" if inner_state is None else self._defaults.recover
+        self._inner = InnerWork(inner_state, recover)
+        if (snapshots is None) != (training_state is None):
+            raise UsageError(Reason.CONFIG_CONFLICT, "give snapshots and training_state together")
+        self._exchange.snapshots = SnapshotExchange(snapshots)
+        self._capture = None if training_state is None else (lambda: training_state(self))
+
+    def _set_up_model(
+        self, model: nn.Module | Parameters, frozen_weights: str, options: Mapping[str, Any]
+    ) -> None:
+        if isinstance(model, nn.Module):
+            check_single_process(model)
+            model = ModuleParameters(without_ddp(model), frozen_weights=frozen_weights, **options)
+        name, exchange = self._identity.learner_id, self._exchange
+        self._parameters: Parameters = model
+        self._model = model if isinstance(model, KnowsModel) else None
+        self._buffers = BufferSync(name, buffers_of(model) if self._uses_grpc else None, exchange)
+        self._boundary = Boundary(name, model, exchange)
+        self._divergence = DivergenceGuard(name, exchange)
+
+    def _set_up_search(
+        self,
+        address: str | Sequence[str],
+        security: Security,
+        transport: Callable[[], Transport] | None,
+        connect: Callable[[str], Transport] | None,
+    ) -> None:
+        self._search = search_for(
+            address,
+            name=self._identity.learner_id,
+            run_id=self._identity.run_id,
+            security=security,
+            transport=transport,
+            connect=connect,
+            runtime=self._runtime,
+            on_move=self._monitor.on_move,
+        )

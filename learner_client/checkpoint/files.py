@@ -1,4 +1,4 @@
-"""Files written whole or not at all, and the errors of the disk under them."""
+"""Writes files atomically and converts disk errors to ``DilocoError``."""
 
 from __future__ import annotations
 
@@ -19,8 +19,8 @@ def storage_errors(path: Path, doing: str) -> Iterator[None]:
     """Turns an OSError raised inside into one clear error that names ``path``.
 
     Args:
-        path: the file or folder at work.
-        doing: what was being done to it, as in "writing".
+        path: the file or folder being accessed.
+        doing: the operation, such as "writing".
 
     Raises:
         DilocoError: DISK_FULL without space or quota, else STORAGE_FAILED.

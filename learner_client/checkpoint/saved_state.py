@@ -1,4 +1,4 @@
-"""A learner's state as a flat dict of tensors, fit for safetensors; never pickled."""
+"""Encodes a learner's state as a flat dict of tensors for safetensors. Nothing is pickled."""
 
 from __future__ import annotations
 
@@ -20,11 +20,11 @@ _FORMAT: Final = 1
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Cut:
-    """The snapshot that a state belongs to; captured within a boundary, which is to be finished.
+    """Identifies the snapshot for which a state was captured, partway through a step boundary.
 
     Attributes:
-        name: its cut.
-        num_tokens: tokens of the inner step that ended there: its report is still to be made.
+        name: the snapshot's term and global step.
+        num_tokens: tokens of the inner step that had just ended and is not yet reported.
     """
 
     name: SnapshotName
@@ -33,16 +33,16 @@ class Cut:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SavedState:
-    """What a learner needs to go on where it was.
+    """The state that a learner needs to resume.
 
     Attributes:
         fingerprint: fingerprint of the layout.
         local_step: local step.
         counters: steps and tokens, and where each fragment's counters start.
         published: version and published copy (fp32, CPU) applied last, by fragment.
-        cut: the snapshot that it is a part of; None where it was saved between two steps.
-        leases: with a cut, the data that was on lease; None where the run leases none.
-        trace: where on the tape it was saved (`Tracer.saved`); empty without a tape.
+        cut: the snapshot that the state belongs to, or None if it was saved between steps.
+        leases: the data leases, for a snapshot of a run that leases data. Otherwise None.
+        trace: the position on the tape (see `Tracer.saved`). Empty if no tape is recorded.
     """
 
     fingerprint: str
@@ -54,7 +54,7 @@ class SavedState:
     trace: bytes = b""
 
     def to_dict(self) -> dict[str, torch.Tensor]:
-        """Tensors by name; none shares memory with another one."""
+        """Returns the state as named tensors, none of which share memory."""
         totals = self.counters.totals
         rows = [(totals.num_steps, totals.num_tokens)]
         rows += [(origin.num_steps, origin.num_tokens) for origin in self.counters.origins]
@@ -81,44 +81,44 @@ class SavedState:
 
 
 def saved_state_from(state: Mapping[str, torch.Tensor]) -> SavedState:
-    """Reads what ``SavedState.to_dict`` made, from anywhere.
+    """Decodes and validates the result of ``SavedState.to_dict``.
 
     Raises:
-        UsageError: ``CONFIG_INVALID`` where it cannot be such a state.
+        UsageError: ``CONFIG_INVALID`` if it is not such a state.
     """
     try:
         return _read(state)
     except (KeyError, ValueError, IndexError, RuntimeError, TypeError, AttributeError) as error:
         raise UsageError(
             Reason.CONFIG_INVALID,
-            f"this is no saved state of a learner ({type(error).__name__}: {error}); give what "
+            f"this is not a learner's saved state ({type(error).__name__}: {error}); give what "
             "learner.state_dict() returned",
         ) from error
 
 
 def _read(state: Mapping[str, torch.Tensor]) -> SavedState:
     if state["format"].tolist() != [_FORMAT]:
-        raise ValueError(f"format {state['format'].tolist()}, but {_FORMAT} is read here")
+        raise ValueError(f"format {state['format'].tolist()}, but this version reads {_FORMAT}")
     totals, *origins = _totals_from(state["counters"])
     applied = _totals_from(state["applied"])
     starts = [*origins, *applied]
     if any(o.num_steps > totals.num_steps or min(o.num_steps, o.num_tokens) < 0 for o in starts):
-        raise ValueError("counters that start after they end")
+        raise ValueError("the counters start after they end")
     published = {}
     for p, (term, global_step) in enumerate(state["versions"].tolist()):
         vector = state[f"published.{p}"]
         if vector.dtype != torch.float32 or vector.dim() != 1:
-            raise ValueError(f"published.{p} is no fp32 vector")
+            raise ValueError(f"published.{p} is not an fp32 vector")
         vector = vector.detach().to("cpu").contiguous().clone()
         version = Version(int(term), int(global_step), digest_of(bytes_of(vector)))
         published[p] = (version, vector)
     if not len(published) == len(origins) == len(applied):
-        raise ValueError("counters and published copies are not of the same fragments")
+        raise ValueError("counters and published copies cover different fragments")
     fingerprint = bytes(state["fingerprint"].tolist())
     if len(fingerprint) != DIGEST_BYTES:
-        raise ValueError("the fingerprint is no SHA-256")
+        raise ValueError("the fingerprint is not a SHA-256 digest")
     if "leases" in state and "cut" not in state:
-        raise ValueError("leases of no snapshot")
+        raise ValueError("the state has leases but no snapshot")
     return SavedState(
         fingerprint=fingerprint.hex(),
         local_step=int(state["local_step"].item()),
@@ -139,5 +139,5 @@ def _totals_from(rows: torch.Tensor) -> list[Totals]:
 def _cut_from(row: torch.Tensor) -> Cut:
     term, global_step, num_tokens = (int(value) for value in row.tolist())
     if min(term, global_step, num_tokens) < 0:
-        raise ValueError("the cut of a snapshot with a number below 0")
+        raise ValueError("the snapshot's cut has a negative number")
     return Cut(name=SnapshotName(term, global_step), num_tokens=num_tokens)

@@ -1,7 +1,8 @@
-"""A learner's parts of the fleet's snapshots: captured at a boundary, written beside the training.
+"""Captures a learner's checkpoints for fleet snapshots and writes them in the background.
 
-The training thread makes a copy on the host and goes on; the background thread writes it. Only then
-do the learner's clocks show the cut, which is what the synchronizer waits for.
+The training thread copies the state to the host at a step boundary. The background thread writes
+the copy. Only then do the learner's clocks report the snapshot's cut, which the synchronizer is
+waiting for.
 """
 
 from __future__ import annotations
@@ -26,12 +27,12 @@ _LOG: Final = logging.getLogger("learner_client")
 
 
 class SnapshotDirectory:
-    """Where parts are written: ``PATH/SNAPSHOT/LEARNER.safetensors``.
+    """Stores learner checkpoints of fleet snapshots as ``PATH/SNAPSHOT/LEARNER.safetensors``.
 
     Args:
-        path: the directory; created when the first part is written.
-        keep: newest parts of a learner that stay; None where the synchronizer shares the directory
-            (``STORE/snapshots``) and removes what is outdated.
+        path: the directory. It is created on the first write.
+        keep: how many of a learner's newest checkpoints to keep. Use None if the synchronizer
+            shares the directory (``STORE/snapshots``) and prunes it.
     """
 
     def __init__(self, path: Path, *, keep: int | None = None) -> None:
@@ -40,11 +41,11 @@ class SnapshotDirectory:
         self._keep = keep
 
     def part(self, name: SnapshotName, learner_id: str) -> Path:
-        """File of one part."""
+        """Returns the path of one learner's checkpoint in a snapshot."""
         return self._path / str(name) / part_name(learner_id)
 
     def write(self, name: SnapshotName, learner_id: str, state: TrainingState) -> None:
-        """Writes a part, durably and whole or not at all.
+        """Writes a learner checkpoint atomically and durably.
 
         Raises:
             DilocoError: ``DISK_FULL`` or ``STORAGE_FAILED``.
@@ -75,13 +76,13 @@ class SnapshotDirectory:
                     path.parent.rmdir()
 
 
-class PartExchange:
-    """Marks and the captured part, shared by training thread and background thread.
+class SnapshotExchange:
+    """Snapshot markers and the captured checkpoint, shared by both of a learner's threads.
 
-    Its lock is held for a few assignments at a time.
+    The lock is held only for a few assignments at a time.
 
     Args:
-        directory: where parts go; None where this learner takes no part in snapshots.
+        directory: where checkpoints are written. None excludes this learner from snapshots.
     """
 
     def __init__(self, directory: SnapshotDirectory | None = None) -> None:
@@ -98,7 +99,7 @@ class PartExchange:
 
     @property
     def due(self) -> SnapshotName | None:
-        """The cut to record now."""
+        """The snapshot to capture now, if any."""
         with self._lock:
             marks = self._marks
             if self._directory is None or not marks.due:
@@ -107,36 +108,36 @@ class PartExchange:
 
     @property
     def recorded(self) -> int:
-        """The cut that this learner's clocks carry."""
+        """The cut that this learner's clocks report as written."""
         with self._lock:
             return self._marks.recorded
 
     def joined(self, term: int, cut: int) -> None:
-        """A Join was answered."""
+        """Handles a successful join."""
         with self._lock:
             self._marks.joined(term, cut)
 
-    def heard(self, clock: types_pb2.Clock) -> None:
-        """A message of the synchronizer came; before anything else of it is used."""
+    def observe(self, clock: types_pb2.Clock) -> None:
+        """Reads the marker in a synchronizer's clock. Call it before using the message itself."""
         if clock.snapshot:
             with self._lock:
-                self._marks.heard(clock.term, clock.snapshot)
+                self._marks.observe(clock.term, clock.snapshot)
 
-    def noticed(self, term: int, cut: int, *, over: bool) -> None:
-        """A notice came."""
+    def on_notice(self, term: int, cut: int, *, over: bool) -> None:
+        """Handles a notice that a snapshot has started or ended."""
         with self._lock:
             if over:
                 self._marks.over(cut)
             else:
-                self._marks.heard(term, cut)
+                self._marks.observe(term, cut)
 
     def is_beyond(self, version: Version) -> bool:
-        """Whether an update is above the cut that is due."""
+        """Whether an update is later than the cut that is due."""
         with self._lock:
             return self._marks.is_beyond(version)
 
     def applied(self, version: Version) -> None:
-        """An update is in the model."""
+        """Records that an update was written into the model."""
         with self._lock:
             if self._directory is not None and self._marks.is_beyond(version):
                 name = SnapshotName(self._marks.term, self._marks.due)
@@ -144,24 +145,24 @@ class PartExchange:
             self._marks.applied(version)
 
     def captured(self, name: SnapshotName, state: TrainingState | None) -> None:
-        """A part is copied, or (None) could not be; an older one not yet written is dropped."""
+        """Stores a captured checkpoint, replacing an unwritten one. None means capture failed."""
         with self._lock:
             self._marks.captured()
             if state is not None:
                 self._captured = (name, state)
             else:
-                self._missing.append((name, "its state could not be copied; its log says why"))
+                self._missing.append((name, "its state could not be copied; see its log"))
 
     def take_missing(self) -> list[tuple[SnapshotName, str]]:
-        """Takes the snapshots of which there will be no part, each with the reason."""
+        """Takes the snapshots that this learner will miss, each with the reason."""
         with self._lock:
             missing, self._missing = self._missing, []
             return missing
 
     def write(self, learner_id: str) -> None:
-        """Writes what was captured, where there is something; a failure is told, and that is all.
+        """Writes the captured checkpoint, if any. A failure is logged and reported, not raised.
 
-        The synchronizer leaves out who says so, or does not return the marker.
+        The synchronizer omits a learner that reports a failure or never returns the marker.
         """
         with self._lock:
             captured, self._captured = self._captured, None
@@ -172,25 +173,27 @@ class PartExchange:
         try:
             self._directory.write(name, learner_id, state)
         except DilocoError as error:
-            _LOG.error("%s: no part of snapshot %s: %s", learner_id, name, error)
+            _LOG.error(
+                "%s: could not write its checkpoint for snapshot %s: %s", learner_id, name, error
+            )
             with self._lock:
                 self._missing.append((name, str(error)))
             return
         with self._lock:
             self._marks.written(name.term, name.global_step)
-        _LOG.info("%s: its part of snapshot %s is written", learner_id, name)
+        _LOG.info("%s: wrote its checkpoint for snapshot %s", learner_id, name)
 
 
-async def write_parts(
-    parts: PartExchange, learner_id: str, captured: asyncio.Event, runtime: Runtime
+async def write_checkpoints(
+    parts: SnapshotExchange, learner_id: str, captured: asyncio.Event, runtime: Runtime
 ) -> None:
-    """Writes a learner's parts as they are captured; runs until cancelled.
+    """Writes a learner's checkpoints as they are captured. Runs until cancelled.
 
     Args:
         parts: shared with the training thread.
-        learner_id: whose they are.
-        captured: set where there is something to write.
-        runtime: where the disk does not hold up the event loop.
+        learner_id: the learner's id.
+        captured: set when a checkpoint is ready to write.
+        runtime: moves the disk writes off the event loop.
     """
     while True:
         await captured.wait()

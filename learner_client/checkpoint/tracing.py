@@ -1,7 +1,7 @@
-"""The trace of a learner process: what timing decided about its training, for the tape.
+"""Records a learner's timing-dependent events, so that the run's tape can replay them.
 
-Every report, push and donation carries all entries that are not acknowledged, so that none is lost
-with a stream or a synchronizer, and none arrives later than what depends on it.
+Every report, push and donation carries all unacknowledged entries. An entry therefore survives a
+lost stream or synchronizer, and never arrives after a message that depends on it.
 """
 
 from __future__ import annotations
@@ -19,16 +19,16 @@ from decoupled_diloco.v1.synchronizer_pb2 import RecoverHeader
 from decoupled_diloco.values.versions import Version
 
 MOST_ENTRIES: Final = 4096
-"""Entries that wait for an acknowledgement; beyond them the oldest are given up."""
+"""Maximum unacknowledged entries. Beyond this, the oldest are dropped."""
 
 _MOST_SAVED_BYTES: Final = 1 << 15
 
 
 class Tracer:
-    """Keeps the trace; every method may be called from any thread, and none waits.
+    """Collects trace entries. All methods are thread-safe and non-blocking.
 
     Attributes:
-        process: names this process on the tape.
+        process: a random id for this process on the tape.
         is_wanted: whether the synchronizer records a tape.
     """
 
@@ -42,22 +42,22 @@ class Tracer:
         self._num_samples = 0
         self._next_sample: tuple[int, int] | None = None
 
-    # -- what a training loop may tell -----------------------------------------------------
+    # -- called by the training loop -------------------------------------------------------
 
     def shard(self, shard: int, position: int) -> None:
-        """The next batch is number ``position`` of this shard, and the others follow it."""
+        """Records that batches continue in order from number ``position`` of this shard."""
         self._note(pb.TraceEntry(shard=pb.ShardPlace(shard=shard, position=position)))
 
     def trainer(self, device: str, clock: Mapping[str, int], run: RunSettings) -> None:
-        """The shipped trainer begins, on this kind of device, with this clock and settings."""
+        """Records the built-in trainer's device type, schedule clock and settings at its start."""
         state = {name: max(value, 0) for name, value in clock.items()}
         start = pb.TrainerStart(device=device, clock=state, settings=settings_to_proto(run))
         self._note(pb.TraceEntry(trainer=start))
 
-    # -- what the library tells ------------------------------------------------------------
+    # -- called by the library -------------------------------------------------------------
 
     def recovered(self, header: RecoverHeader) -> None:
-        """The inner state is that of a donor."""
+        """Records that the inner state came from a donor."""
         self._begin = pb.Begin(
             donor_id=header.donor_id,
             donor_process=header.clock.process,
@@ -65,35 +65,35 @@ class Tracer:
         )
 
     def begin(self, saved: bytes | None) -> None:
-        """Training begins; from a saved state, with what `saved` returned for it."""
+        """Records the start of training. When resuming, pass the result of `saved`."""
         self._begin.MergeFrom(pb.Begin(platform=this_platform(), saved=saved))
         with self._lock:
             self._has_begun = True
             self._trace.entries.add(local_step=self._trace.local_step, begin=self._begin)
 
     def joined(self, local_step: int) -> None:
-        """The local step after a Join, which may have raised it."""
+        """Records the local step after a join, which may have raised it."""
         with self._lock:
             if self._has_begun and local_step != self._trace.local_step:
                 self._trace.entries.add(local_step=self._trace.local_step, renumber=local_step)
             self._trace.local_step = local_step
 
     def stepped(self) -> None:
-        """An inner step was counted."""
+        """Counts an inner step."""
         with self._lock:
             self._trace.local_step += 1
 
     def applied(self, fragment: int, version: Version) -> None:
-        """A published copy was written into the model."""
+        """Records that a published copy was written into the model."""
         apply = pb.Apply(fragment=fragment, term=version.term, global_step=version.global_step)
         self._note(pb.TraceEntry(apply=apply))
 
     def discarded(self) -> None:
-        """The whole model went back to the published copies that were applied last."""
+        """Records that the whole model was reset to the last applied published copies."""
         self._note(pb.TraceEntry(discard=True))
 
     def handed_out(self, samples: Iterable[tuple[int, int]]) -> None:
-        """Leased samples were handed out, as (epoch, position); by one thread at a time."""
+        """Records leased (epoch, position) samples. Call it from one thread at a time."""
         for epoch, position in samples:
             if (epoch, position) != self._next_sample:
                 place = pb.LeasePlace(epoch=epoch, position=position, num_before=self._num_samples)
@@ -108,10 +108,10 @@ class Tracer:
             if len(self._trace.entries) > MOST_ENTRIES:
                 self._trace = self._without(MOST_ENTRIES // 2)
 
-    # -- on its way to the tape ------------------------------------------------------------
+    # -- delivery to the tape --------------------------------------------------------------
 
     def to_send(self) -> pb.Trace | None:
-        """A copy of what is not acknowledged; None where nobody records it."""
+        """Returns a copy of the unacknowledged entries, or None if no tape is recorded."""
         if not self.is_wanted:
             return None
         copy = pb.Trace()
@@ -120,14 +120,14 @@ class Tracer:
         return copy
 
     def acknowledged(self, traced: pb.Traced) -> None:
-        """So many entries are on the tape."""
+        """Drops the entries that the synchronizer has written to the tape."""
         with self._lock:
             num_done = traced.num_entries - self._trace.first
             if traced.process == self.process and 0 < num_done <= len(self._trace.entries):
                 self._trace = self._without(num_done)
 
     def saved(self) -> bytes:
-        """What a saved state keeps: where the trace stands, and what the tape may lack of it."""
+        """Serializes the trace's position and unacknowledged entries for a saved state."""
         if not self.is_wanted:
             return b""
         with self._lock:
@@ -135,7 +135,7 @@ class Tracer:
             return self._without(len(self._trace.entries) if is_long else 0).SerializeToString()
 
     def _without(self, num_entries: int) -> pb.Trace:
-        # A new message: one from which entries are deleted keeps their memory.
+        # Build a new message, because deleting entries from one does not free their memory.
         trace = self._trace
         return pb.Trace(
             process=trace.process,

@@ -1,7 +1,7 @@
-"""The whole state of a training process: enough to go on as if it had never stopped.
+"""The complete state of a training process, from which it can resume exactly.
 
-A copy is made on the training thread between two steps; it shares no memory with what trains on, so
-that another thread may write it. Files are safetensors with a digest; never pickled.
+The training thread copies the state between steps. The copy shares no memory with the live model,
+so another thread may write it. Files are safetensors with a digest, never pickles.
 """
 
 from __future__ import annotations
@@ -28,13 +28,13 @@ from learner_client.model.parameters import plain_name
 
 _DIGEST: Final = "sha256"
 _PARTS: Final = ("model", "inner", "learner", "rng", "data")
-_RNG_WORDS: Final = 624
+_MT19937_STATE_SIZE: Final = 624
 
 Tensors = dict[str, torch.Tensor]
 
 
 class SavedLearner(Protocol):
-    """What is asked of a ``Learner``."""
+    """The ``Learner`` methods that ``TrainingState`` uses."""
 
     def state_dict(self) -> dict[str, torch.Tensor]:
         """See ``Learner.state_dict``."""
@@ -45,14 +45,14 @@ class SavedLearner(Protocol):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class TrainingState:
-    """A copy of everything that training depends on, on the CPU.
+    """A CPU copy of everything that training depends on.
 
     Attributes:
-        model: parameters and persistent buffers by name; tied ones once.
-        inner: what ``InnerState.capture`` returned.
-        learner: what ``Learner.state_dict`` returned: counters, versions, published copies.
-        rng: generators of PyTorch (CPU, and CUDA where it is in use), Python and NumPy.
-        data: where the training data goes on, as whole numbers by name.
+        model: parameters and persistent buffers by name. Tied tensors appear once.
+        inner: the result of ``InnerState.capture``.
+        learner: the result of ``Learner.state_dict``.
+        rng: random generator states of PyTorch (CPU, and CUDA if in use), Python and NumPy.
+        data: the position in the training data, as named integers.
     """
 
     model: Tensors
@@ -69,13 +69,13 @@ class TrainingState:
         learner: SavedLearner,
         data: Mapping[str, int],
     ) -> TrainingState:
-        """Copies the state. On the training thread, between two steps.
+        """Copies the state. Call it on the training thread, between steps.
 
         Args:
             model: the model.
             inner_state: its optimizer's state.
-            learner: the learner; it has joined.
-            data: where the training data goes on.
+            learner: a learner that has joined.
+            data: the position in the training data.
         """
         return cls(
             model={name: _on_host(tensor) for name, tensor in _tensors_of(model).items()},
@@ -86,13 +86,13 @@ class TrainingState:
         )
 
     def restore(self, model: nn.Module, inner_state: InnerState, learner: SavedLearner) -> None:
-        """Puts the state back, all of it or nothing; before the learner is entered.
+        """Restores the whole state or nothing. Call it before entering the learner.
 
-        ``data`` is the caller's to put back.
+        The caller must restore the position in ``data`` itself.
 
         Raises:
-            UsageError: ``LAYOUT_MISMATCH`` or ``CONFIG_INVALID`` where it is of another model,
-                optimizer or program; nothing was changed.
+            UsageError: ``LAYOUT_MISMATCH`` or ``CONFIG_INVALID`` if the state belongs to another
+                model, optimizer or program. Nothing is changed in that case.
         """
         targets = _tensors_of(model)
         _check_model(self.model, targets)
@@ -106,37 +106,37 @@ class TrainingState:
         _restore_rng(self.rng)
 
     def to_dict(self) -> Tensors:
-        """One flat dict of tensors, fit for safetensors."""
+        """Returns one flat dict of tensors, suitable for safetensors."""
         data = {name: torch.tensor(value, dtype=torch.int64) for name, value in self.data.items()}
         parts = zip(_PARTS, (self.model, self.inner, self.learner, self.rng, data), strict=True)
         return {f"{part}.{name}": value for part, items in parts for name, value in items.items()}
 
 
 def training_state_from(state: Mapping[str, torch.Tensor]) -> TrainingState:
-    """Reads what ``TrainingState.to_dict`` made, from anywhere.
+    """Decodes and validates the result of ``TrainingState.to_dict``.
 
     Raises:
-        UsageError: ``CONFIG_INVALID`` where it cannot be such a state.
+        UsageError: ``CONFIG_INVALID`` if it is not such a state.
     """
     parts: dict[str, Tensors] = {part: {} for part in _PARTS}
     for full, value in state.items():
         part, _, name = full.partition(".")
         if part not in parts or not name:
-            raise _invalid(f"{full!r} is no part of a training state")
+            raise _invalid(f"{full!r} is not a known key")
         parts[part][name] = value
     for name, value in parts["data"].items():
         if value.dtype != torch.int64 or value.dim() != 0:
-            raise _invalid(f"data.{name} is no whole number")
+            raise _invalid(f"data.{name} is not an integer")
     data = {name: int(value.item()) for name, value in parts.pop("data").items()}
     return TrainingState(**parts, data=data)
 
 
 def save_training_state(path: Path, state: TrainingState) -> None:
-    """Writes a state; a reader sees the file before or the whole new one.
+    """Writes a state atomically, so a reader sees either the old file or the whole new one.
 
     Args:
-        path: the file; its folder exists.
-        state: the state.
+        path: the file to write. Its folder must exist.
+        state: the state to save.
 
     Raises:
         DilocoError: ``DISK_FULL`` or ``STORAGE_FAILED``; ``path`` is then untouched.
@@ -157,8 +157,8 @@ def load_training_state(path: Path) -> TrainingState:
     """Reads a state that ``save_training_state`` wrote.
 
     Raises:
-        UsageError: ``CONFIG_INVALID`` where the file is of another kind.
-        DilocoError: ``CORRUPT`` where it is damaged, ``STORAGE_FAILED`` where it cannot be read.
+        UsageError: ``CONFIG_INVALID`` if the file holds something else.
+        DilocoError: ``CORRUPT`` if it is damaged, ``STORAGE_FAILED`` if it cannot be read.
     """
     with storage_errors(path, "reading"):
         path.stat()
@@ -174,7 +174,7 @@ def load_training_state(path: Path) -> TrainingState:
 
 
 def _tensors_of(model: nn.Module) -> Tensors:
-    """Parameters and persistent buffers by name, in place; tied ones under their first name."""
+    """Returns the live parameters and persistent buffers. Tied ones use their first name."""
     found: Tensors = {}
     seen: set[int] = set()
     for name, tensor in model.state_dict(keep_vars=True).items():
@@ -227,12 +227,14 @@ def _check_rng(rng: Tensors) -> None:
         if given is None or given.dtype != ours.dtype or given.dim() != 1:
             raise _invalid(f"generator {name} is not in the state")
         if name != "python_gauss" and given.shape != ours.shape:
-            raise _invalid(f"the state of generator {name} is of another size")
+            raise _invalid(f"the state of generator {name} has the wrong size")
     for name in ("python", "numpy"):
         words = rng[name]
-        position = int(words[_RNG_WORDS])
-        if not (int(words.min()) >= 0 and int(words.max()) < 1 << 32 and position <= _RNG_WORDS):
-            raise _invalid(f"the state of generator {name} cannot be")
+        position = int(words[_MT19937_STATE_SIZE])
+        if not (
+            int(words.min()) >= 0 and int(words.max()) < 1 << 32 and position <= _MT19937_STATE_SIZE
+        ):
+            raise _invalid(f"the state of generator {name} is invalid")
 
 
 def _restore_rng(rng: Tensors) -> None:
@@ -271,11 +273,11 @@ def _corrupt(path: Path, why: str) -> DilocoError:
 
 
 def _invalid(why: str) -> UsageError:
-    return UsageError(Reason.CONFIG_INVALID, f"this is no training state: {why}")
+    return UsageError(Reason.CONFIG_INVALID, f"this is not a training state: {why}")
 
 
 def _mismatch(why: str) -> UsageError:
     return UsageError(
         Reason.LAYOUT_MISMATCH,
-        f"the training state is of another model: {why}; start without it, or with that model",
+        f"the training state belongs to another model: {why}; start without it or use that model",
     )

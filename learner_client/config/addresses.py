@@ -1,4 +1,4 @@
-"""Addresses of synchronizers: those of the settings, and those that somebody names."""
+"""Parses synchronizer addresses, both configured ones and those received from peers."""
 
 from __future__ import annotations
 
@@ -17,29 +17,29 @@ _MAX_CHARACTERS: Final = 262
 
 
 def read_addresses(addresses: str | Sequence[str]) -> tuple[str, ...]:
-    """Reads ``host:port``, one or several, as a sequence or separated by commas.
+    """Parses one or more ``host:port`` addresses, given as a sequence or separated by commas.
 
     Returns:
-        The addresses in their order, each once.
+        The addresses in order, without duplicates.
 
     Raises:
-        UsageError: CONFIG_INVALID, naming the one that is wrong.
+        UsageError: CONFIG_INVALID, naming the invalid address.
     """
     parts = addresses.split(",") if isinstance(addresses, str) else list(addresses)
     if not parts or len(parts) > MAX_ADDRESSES:
         raise UsageError(
             Reason.CONFIG_INVALID,
-            f"address names {len(parts)} synchronizers; between 1 and {MAX_ADDRESSES}",
+            f"address lists {len(parts)} synchronizers; give between 1 and {MAX_ADDRESSES}",
         )
     return tuple(dict.fromkeys(str(parse_address(part.strip())) for part in parts))
 
 
 def usable_addresses(named: Iterable[str], security: Security) -> tuple[str, ...]:
-    """Those of the addresses named by somebody else that can be dialled; the rest is left out.
+    """Returns the addresses received from a peer that this process may connect to.
 
     Args:
-        named: anything; only the beginning of a long list is read.
-        security: how connections are protected.
+        named: untrusted input. Only the start of a long list is read.
+        security: without TLS or ``insecure``, only loopback addresses are allowed.
     """
     found = []
     beyond = security.insecure or security.is_tls

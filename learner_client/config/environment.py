@@ -13,9 +13,9 @@ from learner_client.config.settings import ClientSettings
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ScriptSettings(ClientSettings):
-    """The settings that ``Learner`` takes from the environment where it has no argument."""
+    """Settings that ``Learner`` reads from the environment when an argument is omitted."""
 
-    address: str = setting("", "host:port of the synchronizer; of several, separated by commas")
+    address: str = setting("", "host:port of the synchronizer, or several separated by commas")
     recover: str = setting("params", "params, or peer to take another learner's optimizer state")
     frozen_weights: str = setting("auto", "auto, shared, fixed or local: see Learner")
 
@@ -23,7 +23,7 @@ class ScriptSettings(ClientSettings):
         """Returns ``address`` or ``learner_id``, which have no default.
 
         Raises:
-            UsageError: ``CONFIG_CONFLICT`` where the variable is not set.
+            UsageError: ``CONFIG_CONFLICT`` if the variable is not set.
         """
         value: str = getattr(self, name)
         if not value:

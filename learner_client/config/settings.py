@@ -1,4 +1,4 @@
-"""Settings of learner and evaluator processes. The synchronizer serves those of the run."""
+"""Settings of learner and evaluator processes. Run settings come from the synchronizer."""
 
 from __future__ import annotations
 
@@ -13,37 +13,37 @@ from decoupled_diloco.security.settings import SecuritySettings
 from learner_client.config.addresses import read_addresses
 
 RECOVER_MODES: Final = ("params", "peer", "checkpoint")
-"""What a learner begins with beside the published parameters; see ``Learner``."""
+"""Values of ``recover``. See ``Learner``."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ClientSettings(SecuritySettings):
-    """Settings of any learner process, whether it runs a user's script or the shipped trainer.
+    """Settings of any learner process, whether it runs a user's script or the built-in trainer.
 
     Raises:
         UsageError: CONFIG_INVALID, naming the setting.
     """
 
     address: str = setting(
-        "127.0.0.1:50051", "host:port of the synchronizer; of several, separated by commas"
+        "127.0.0.1:50051", "host:port of the synchronizer, or several separated by commas"
     )
-    learner_id: str = setting("", "stable id of this learner; its data shard belongs to it")
-    run_id: str = setting("", "run to join; empty takes whichever run is served")
+    learner_id: str = setting("", "stable id of this learner, which also determines its data shard")
+    run_id: str = setting("", "id of the run to join; if empty, join whichever run is served")
     journal: Path | None = setting(
-        None, "file that gets a JSON line per inner step, for reports and chaos verdicts"
+        None, "file to append a JSON line to per inner step, for reports and chaos checks"
     )
-    pace: float = setting(0.0, "shortest time of an inner step, seconds")
-    slow: float = setting(1.0, "run at this share of the speed, above 0 and at most 1")
+    pace: float = setting(0.0, "minimum duration of an inner step, in seconds")
+    slow: float = setting(1.0, "fraction of full speed to train at, above 0 and at most 1")
     metrics_address: str | None = setting(
-        None, "host:port at which Prometheus scrapes this learner over HTTP; none without it"
+        None, "host:port on which to serve Prometheus metrics over HTTP; off if unset"
     )
     http_insecure: bool = setting(
-        False, "allow the metrics beyond loopback where everything else has TLS"
+        False, "allow plaintext metrics beyond loopback while gRPC still requires TLS"
     )
     recover: str = setting(
         "peer",
-        "what a learner that starts has beside the parameters: params (nothing), peer (another "
-        "one's optimizer state) or checkpoint (its own, written as it trains)",
+        "source of the optimizer state at start: params (none), peer (another learner) or "
+        "checkpoint (this learner's own periodic checkpoint)",
     )
 
     @property
@@ -69,7 +69,7 @@ class ClientSettings(SecuritySettings):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LearnerSettings(ClientSettings):
-    """Settings of one learner of the shipped trainer.
+    """Settings of one learner of the built-in trainer.
 
     Raises:
         UsageError: CONFIG_INVALID, naming the setting.
@@ -77,34 +77,34 @@ class LearnerSettings(ClientSettings):
 
     learner_id_file: Path | None = setting(
         None,
-        "file that keeps the id where learner_id is empty: read, or written once with a new id; "
+        "file that stores the id if learner_id is empty, created with a new id if missing; "
         "each learner needs its own",
     )
     tls_pool: str = setting(
         "",
-        "pattern of folders with tls.crt, tls.key and ca.crt each: one that no other learner has "
-        "taken is used, and the learner is whom it names",
+        "glob of folders that each hold tls.crt, tls.key and ca.crt; the learner locks a free "
+        "one and takes its id from that certificate",
     )
     run_dir: Path = setting(Path(), "run directory: data/ is read, metrics/ is written")
     device: str = setting("auto", "auto, cpu, cuda or cuda:0")
     snapshots: Path | None = setting(
-        None, "directory of the fleet's snapshots, for this learner's parts; none without it"
+        None, "directory for this learner's checkpoints in fleet snapshots; off if unset"
     )
     resume_from: Path | None = setting(
-        None, "part of a snapshot to go on from, where it is there; removed once it has served"
+        None, "learner checkpoint of a snapshot to resume from, if it exists; deleted after use"
     )
     threads: int = setting(0, "torch threads; 0 leaves it to PyTorch and OMP_NUM_THREADS")
     tracker: tuple[str, ...] = setting(
-        (), "tensorboard or wandb (offline): curves of every step, in the run directory"
+        (), "log every step to tensorboard or wandb (offline), in the run directory"
     )
-    join_timeout_s: float = setting(300.0, "longest wait for the first parameters, seconds")
+    join_timeout_s: float = setting(300.0, "seconds to wait for the initial parameters")
     checkpoint_every_s: float = setting(
-        60.0, "seconds between two checkpoints, with recover = checkpoint; the disk bears the cost"
+        60.0, "seconds between checkpoints, with recover = checkpoint"
     )
     drained_exit_code: int = setting(
         EXIT_TOLD_TO_LEAVE,
-        "exit code once an operator has drained this learner; 0 where failures are started again, "
-        "whatever their code, as Docker does",
+        "exit code after an operator drains this learner; use 0 under a supervisor such as "
+        "Docker, which restarts on any non-zero code",
     )
     log_format: str = setting("text", "text or json")
 
@@ -119,19 +119,19 @@ class LearnerSettings(ClientSettings):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class EvaluatorSettings(SecuritySettings):
-    """What the evaluator watches, and how often it measures.
+    """Settings of the evaluator process.
 
     Raises:
         UsageError: CONFIG_INVALID, naming the setting.
     """
 
     address: str = setting(
-        "127.0.0.1:50051", "host:port of the synchronizer; of several, separated by commas"
+        "127.0.0.1:50051", "host:port of the synchronizer, or several separated by commas"
     )
     run_dir: Path = setting(Path(), "run directory: data/ is read, metrics/ and model/ are written")
-    every: int = setting(50, "global steps between two evaluations")
-    once: bool = setting(False, "write the model from the newest published copy, and end")
-    max_tokens: int = setting(65536, "held-out tokens per evaluation, at most")
+    every: int = setting(50, "global steps between evaluations")
+    once: bool = setting(False, "export the newest published model and exit")
+    max_tokens: int = setting(65536, "maximum held-out tokens per evaluation")
     device: str = setting("cpu", "auto, cpu, cuda or cuda:0")
     log_format: str = setting("text", "text or json")
 
@@ -145,7 +145,7 @@ class EvaluatorSettings(SecuritySettings):
 
 
 def check_process(address: str, log_format: str) -> None:
-    """Checks what every process has.
+    """Validates the settings that learners and the evaluator share.
 
     Raises:
         UsageError: CONFIG_INVALID.

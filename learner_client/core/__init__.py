@@ -1,1 +1,1 @@
-"""The learner's decisions, pure: no clock, no randomness, no threads, no tensors, no network."""
+"""The learner's pure logic, without clocks, randomness, threads, tensors or network calls."""

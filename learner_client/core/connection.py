@@ -1,4 +1,4 @@
-"""Where a learner stands with its synchronizer: a table of states, and online or offline."""
+"""The state machine of a learner's connection to its synchronizer."""
 
 from __future__ import annotations
 
@@ -10,9 +10,10 @@ from decoupled_diloco.errors import Reason
 
 
 class State(StrEnum):
-    """What a learner is doing.
+    """A learner's lifecycle state.
 
-    TRAINING goes on with the synchronizer away: being online is a fact beside the state.
+    Being online is tracked separately: a learner stays in TRAINING while the synchronizer is
+    unreachable.
     """
 
     JOINING = "joining"
@@ -27,7 +28,7 @@ class State(StrEnum):
 
 
 class Event(StrEnum):
-    """What moves a learner from state to state."""
+    """An input that changes a learner's state."""
 
     JOINED = "joined"
     SEED_GRANTED = "seed_granted"
@@ -68,18 +69,18 @@ TRANSITIONS: Final[dict[tuple[State, Event], State]] = {
         for state in (_S.JOINING, _S.SEEDING, _S.SYNCING, _S.TRAINING, _S.DRAINING)
     },
 }
-"""Pairs that are absent change nothing."""
+"""A pair that is not listed leaves the state unchanged."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Change:
-    """Something to say once.
+    """A change in a learner's state or connectivity, passed to ``on_change``.
 
     Attributes:
-        state: the state now.
-        online: whether the synchronizer answers.
-        reason: stable word for why.
-        detail: the same for people.
+        state: the new state.
+        online: whether the synchronizer is reachable.
+        reason: a stable code for the cause, or empty.
+        detail: a human-readable explanation of ``reason``.
     """
 
     state: State
@@ -89,7 +90,7 @@ class Change:
 
 
 class Connection:
-    """State of the connection; every method returns what is new to say, or None."""
+    """Tracks the connection. Each transition returns a ``Change``, or None if nothing changed."""
 
     def __init__(self) -> None:
         self._state = State.JOINING
@@ -99,26 +100,26 @@ class Connection:
 
     @property
     def state(self) -> State:
-        """What the learner is doing."""
+        """The lifecycle state."""
         return self._state
 
     @property
     def online(self) -> bool:
-        """Whether the synchronizer answers."""
+        """Whether the synchronizer is reachable."""
         return self._online
 
     @property
     def reason(self) -> str:
-        """Why the learner waits or is offline; empty where neither is so."""
+        """A stable code for why the learner is waiting or offline, or empty."""
         return self._reason
 
     @property
     def detail(self) -> str:
-        """The reason, for people."""
+        """A human-readable explanation of the reason."""
         return self._detail
 
-    def happened(self, event: Event, reason: str = "", detail: str = "") -> Change | None:
-        """Takes an event."""
+    def on_event(self, event: Event, reason: str = "", detail: str = "") -> Change | None:
+        """Applies an event."""
         target = TRANSITIONS.get((self._state, event))
         if target is None or target is self._state:
             return None
@@ -127,7 +128,7 @@ class Connection:
         return self._change()
 
     def up(self) -> Change | None:
-        """The synchronizer answers."""
+        """Records that the synchronizer responded."""
         if self._online:
             return None
         self._online = True
@@ -135,7 +136,7 @@ class Connection:
         return self._change()
 
     def down(self, reason: Reason, detail: str) -> Change | None:
-        """The synchronizer does not answer, or answers with an error that heals."""
+        """Records that the synchronizer is unreachable or returned a transient error."""
         if not self._online and self._reason == reason:
             self._detail = detail
             return None
@@ -144,7 +145,7 @@ class Connection:
         return self._change()
 
     def waits(self, reason: str, detail: str) -> Change | None:
-        """The learner waits for something while connected."""
+        """Records what the learner is waiting for while it is connected."""
         if (self._reason, self._detail) == (reason, detail):
             return None
         self._reason, self._detail = reason, detail
@@ -157,7 +158,7 @@ class Connection:
 
 
 def left_out(reason: str, seconds: float) -> tuple[str, str]:
-    """What a learner waits for that is left out for so long, or (reason empty) no longer is."""
+    """Returns the wait reason and detail of a quarantine. An empty ``reason`` ends it."""
     if not reason:
         return "", ""
-    return str(Reason.QUARANTINED), f"left out for {seconds:.0f} s, training on: {reason}"
+    return str(Reason.QUARANTINED), f"excluded from merges for {seconds:.0f} s: {reason}"

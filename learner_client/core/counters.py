@@ -1,8 +1,8 @@
-"""What was trained since when: steps and tokens, per fragment (design section 4).
+"""Counts the steps and tokens trained on each fragment since it was last synchronized.
 
-Every step counts on all fragments alike, so one running total serves them all; a fragment only
-keeps where its counters start. They start at the later of the last applied update and the last
-accepted contribution, so the order in which these become known does not matter.
+Every step trains all fragments, so one running total serves them all and each fragment stores only
+its origin. The origin is the later of the last applied update and the last accepted push, so the
+order in which these become known does not matter.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ class Totals:
     num_tokens: int = 0
 
     def since(self, origin: Totals) -> Totals:
-        """What was trained between ``origin`` and here; nothing where ``origin`` is later."""
+        """Returns the steps and tokens since ``origin``, or zeros if ``origin`` is later."""
         if origin.num_steps >= self.num_steps:
             return Totals()
         return Totals(self.num_steps - origin.num_steps, self.num_tokens - origin.num_tokens)
@@ -34,10 +34,10 @@ class Counters:
 
     Args:
         num_fragments: P.
-        totals: where the totals stand, when counting goes on from a saved state.
-        origins: where each fragment's counters start; at ``totals`` by default.
-        applied: where they would start if nothing had been accepted since the last update; at
-            ``origins`` by default.
+        totals: the initial totals, when resuming from a saved state.
+        origins: where each fragment's counters start. Defaults to ``totals``.
+        applied: the origins as of each fragment's last update, ignoring accepted pushes. Defaults
+            to ``origins``.
 
     Attributes:
         totals: everything trained so far.
@@ -64,7 +64,7 @@ class Counters:
 
     @property
     def applied_origins(self) -> tuple[Totals, ...]:
-        """Where they would start if nothing had been accepted since the last update."""
+        """The origins as of each fragment's last update, ignoring accepted pushes."""
         return tuple(self._applied)
 
     def without_acceptances(self) -> Counters:
@@ -80,13 +80,13 @@ class Counters:
         self.totals = Totals(self.totals.num_steps + 1, self.totals.num_tokens + num_tokens)
 
     def reset(self, fragment: int, at: Totals | None = None) -> None:
-        """Starts the counters of ``fragment`` at ``at``, now by default; they never go back."""
+        """Moves a fragment's origin forward to ``at``, by default the current totals."""
         at = at or self.totals
         if at.num_steps > self._origins[fragment].num_steps:
             self._origins[fragment] = at
 
     def applied(self, fragment: int) -> None:
-        """An update was written into the model: the counters of ``fragment`` start anew."""
+        """Restarts a fragment's counters after an update was written into the model."""
         self._origins[fragment] = self._applied[fragment] = self.totals
 
     def is_trained(self, fragment: int) -> bool:
@@ -94,5 +94,5 @@ class Counters:
         return self.totals.num_steps > self._origins[fragment].num_steps
 
     def of(self, fragment: int, at: Totals | None = None) -> Totals:
-        """Counters of ``fragment`` as they are (were, for a copy) at ``at``, now by default."""
+        """Returns a fragment's counters at position ``at``, by default the current totals."""
         return (at or self.totals).since(self._origins[fragment])

@@ -1,4 +1,4 @@
-"""Which fragments to copy at a boundary, because they are asked for next (design section 4)."""
+"""Predicts which fragments the synchronizer will pull next, so a boundary can copy them."""
 
 from __future__ import annotations
 
@@ -6,16 +6,16 @@ from collections.abc import Sequence
 from functools import lru_cache
 
 
-@lru_cache(maxsize=2)  # the learners of a simulated fleet all hear the same
+@lru_cache(maxsize=2)  # All learners of a simulated fleet get the same schedule.
 def _existing(fragments: tuple[int, ...], num_fragments: int) -> tuple[int, ...]:
     return tuple(dict.fromkeys(p for p in fragments if 0 <= p < num_fragments))
 
 
 class DueFragments:
-    """Follows the schedule as far as it is heard, and computes it where it is not.
+    """Follows the synchronizer's schedule, and computes it when the last one is out of date.
 
-    A fragment is merged every P global steps and at most tau rounds are in flight, so the rounds
-    that may ask before the next boundary are the tau + 1 after the last committed one.
+    A fragment is merged every P global steps, and at most tau rounds are in flight. Only the tau +
+    1 rounds after the last committed one can therefore pull before the next boundary.
 
     Args:
         num_fragments: P.
@@ -31,27 +31,27 @@ class DueFragments:
 
     @property
     def global_step(self) -> int:
-        """Last committed global step that was heard of."""
+        """The latest global step known to be committed."""
         return self._global_step
 
-    def heard(self, global_step: int) -> None:
-        """Notes a global step that is committed."""
+    def observe(self, global_step: int) -> None:
+        """Records a committed global step."""
         if global_step > self._global_step:  # noqa: PLR1730 - cheaper, twice a step
             self._global_step = global_step
 
     def rewound(self, global_step: int) -> None:
-        """Notes where a new term starts, which may be below what was heard."""
+        """Records the global step at which a new term starts, which may be lower than before."""
         self._global_step = global_step
         self._scheduled_at = -1
 
     def scheduled(self, global_step: int, fragments: Sequence[int]) -> None:
-        """Takes a schedule; fragments that do not exist and repetitions are left out."""
-        self.heard(global_step)
+        """Records a schedule, ignoring unknown and repeated fragments."""
+        self.observe(global_step)
         self._scheduled = _existing(tuple(fragments), self._num_fragments)
         self._scheduled_at = global_step
 
     def now(self) -> tuple[int, ...]:
-        """Fragments to copy, most urgent first; a schedule older than what was heard is ignored."""
+        """Returns the fragments to copy, most urgent first. A stale schedule is ignored."""
         if self._scheduled and self._scheduled_at >= self._global_step:
             return self._scheduled
         first = self._global_step + 1

@@ -1,7 +1,7 @@
-"""Which synchronizer leads, as far as this process has heard, and when to go and ask.
+"""Tracks which synchronizer is the leader, and decides when to search for a new one.
 
-A learner follows the synchronizer of the highest term that it has heard of. One that leads a lower
-term was cut off from its peers and does not know it: it never gets a learner back.
+A learner follows the synchronizer with the highest term that it has seen. A leader of a lower term
+is partitioned from its peers without knowing it, so the learner never returns to it.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from itertools import islice
 from typing import Final
 
 MAX_LEARNT: Final = 16
-"""Addresses kept that no setting names; the oldest go first."""
+"""Maximum addresses to keep besides the configured ones. The oldest are dropped first."""
 
 _MAX_READ: Final = 64
 _NUM_LEASES: Final = 3
@@ -20,14 +20,14 @@ _NUM_LEASES: Final = 3
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Answer:
-    """What a synchronizer says when it is asked who leads.
+    """A synchronizer's response to a leader probe.
 
     Attributes:
-        address: where it was asked.
-        leads: True where it says that it leads.
-        follows: True where it says that it does not; neither is true of one that does not answer.
-        term: term of its claim, or of the highest that it has heard; 0 without one.
-        detail: for people: why it does not lead.
+        address: the address that was probed.
+        leads: True if it claims to be the leader.
+        follows: True if it denies being the leader. Both flags are False if it did not respond.
+        term: the term of its claim, or else the highest term that it has seen, or 0.
+        detail: a human-readable reason why it is not the leader.
     """
 
     address: str
@@ -39,13 +39,13 @@ class Answer:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Move:
-    """From one synchronizer to another.
+    """A learner's switch from one synchronizer to another, passed to ``on_move``.
 
     Attributes:
-        left: address that was left.
-        address: address now.
-        term: term that is led there.
-        why: why the other one was left.
+        left: address of the previous synchronizer.
+        address: address of the new leader.
+        term: the new leader's term.
+        why: why the learner left the previous synchronizer.
     """
 
     left: str
@@ -55,7 +55,7 @@ class Move:
 
 
 class Leadership:
-    """Addresses and terms that were heard of.
+    """The synchronizer addresses and terms that this process has seen.
 
     Args:
         configured: addresses from the settings, at least one; they are never dropped.
@@ -73,31 +73,31 @@ class Leadership:
 
     @property
     def addresses(self) -> tuple[str, ...]:
-        """All that are known: those of the settings, then what was learnt, newest first."""
+        """All known addresses: the configured ones, then the discovered ones, newest first."""
         return self._configured + self._learnt
 
     @property
     def current(self) -> str:
-        """Address of the synchronizer that is followed."""
+        """Address of the current synchronizer."""
         return self._current
 
     @property
     def term(self) -> int:
-        """Term that the current one leads, as it said itself; 0 before that."""
+        """The term that the current synchronizer claims to lead, or 0 if unknown."""
         return self._term
 
     @property
     def highest(self) -> int:
-        """Highest term heard of; 0 before the first."""
+        """The highest term seen, or 0."""
         return self._highest
 
     @property
-    def is_obeyed(self) -> bool:
-        """Whether nobody was heard of who leads a later term than the current one."""
+    def is_current_latest(self) -> bool:
+        """Whether no term later than the current synchronizer's has been seen."""
         return self._term >= self._highest
 
-    def learnt(self, addresses: Iterable[str]) -> None:
-        """Adds valid addresses that somebody named; bounded, whoever names however many."""
+    def add_addresses(self, addresses: Iterable[str]) -> None:
+        """Adds valid addresses received from a peer, up to a fixed limit."""
         named = (*islice(addresses, _MAX_READ), *self._learnt)
         new = [a for a in dict.fromkeys(named) if a not in self._configured]
         kept = new[:MAX_LEARNT]
@@ -105,40 +105,40 @@ class Leadership:
             kept[-1] = self._current
         self._learnt = tuple(kept)
 
-    def heard(self, term: int) -> None:
-        """Somebody named a term of leadership."""
+    def observe(self, term: int) -> None:
+        """Records a term seen in any message."""
         self._highest = max(self._highest, term)
 
     def chosen(self, answer: Answer) -> None:
-        """The synchronizer that gave this answer is followed from now on."""
+        """Makes the synchronizer that gave this answer the current one."""
         if answer.address != self._current:
             self._is_declined = False
         self._current, self._term = answer.address, answer.term
-        self.heard(answer.term)
+        self.observe(answer.term)
 
     def joined(self, term: int) -> None:
-        """The current synchronizer let this process in, as the leader of that term."""
+        """Records that the current synchronizer accepted a join as the leader of ``term``."""
         self._term = self._joined = term
         self._is_declined = False
-        self.heard(term)
+        self.observe(term)
 
     def declined(self) -> None:
-        """The current synchronizer said that it does not lead, whatever it claims when asked."""
+        """Records that the current synchronizer rejected a call with NOT_LEADING."""
         self._is_declined = True
 
-    def disowned(self) -> None:
-        """The highest claim was forged: what counts is who let this process in."""
+    def drop_forged_claim(self) -> None:
+        """Falls back to the term of the last join, because the highest claim was forged."""
         self._highest = self._joined
 
     def choose(self, answers: Sequence[Answer]) -> Answer | None:
-        """Whom to follow after the current one was lost; None where nobody leads who may.
+        """Picks the synchronizer to follow after a disconnect, or None if no leader qualifies.
 
-        The highest term counts; of several that claim the same, the current one, else the first.
-        One that has just declined comes last.
+        The highest term wins. Ties go to the current synchronizer, and otherwise to the first. A
+        synchronizer that has just rejected a call loses ties.
         """
         own = -1 if self._is_declined else 1
         for answer in answers:
-            self.heard(answer.term)
+            self.observe(answer.term)
         return max(
             (a for a in answers if self.is_acceptable(a)),
             key=lambda a: (a.term, own if a.address == self._current else 0),
@@ -146,27 +146,27 @@ class Leadership:
         )
 
     def is_acceptable(self, answer: Answer) -> bool:
-        """Whether whoever answered so leads, and no later term was heard of."""
+        """Whether the answer comes from a leader of the highest term seen."""
         return answer.leads and answer.term >= self._highest
 
     def stays(self, answers: Sequence[Answer]) -> bool:
-        """Whether there is no reason to leave the current one, to which the connection holds.
+        """Whether to stay with the current synchronizer, which is still connected.
 
-        That nothing is published is none: the fleet may wait for a quorum.
+        A lack of updates is no reason to leave, because the leader may be waiting for a quorum.
         """
         for answer in answers:
-            self.heard(answer.term)
-        says_no = any(a.follows for a in answers if a.address == self._current)
-        return self.is_obeyed and not says_no
+            self.observe(answer.term)
+        has_declined = any(a.follows for a in answers if a.address == self._current)
+        return self.is_current_latest and not has_declined
 
 
 class Stall:
-    """Tells when nothing new was published for so long that others are to be asked.
+    """Detects when updates have stopped for long enough to probe the other synchronizers.
 
-    Only time in which the connection claims to hold counts: without one others are asked anyway.
+    Only time spent online counts. A disconnected learner probes them anyway.
 
     Args:
-        lease_timeout_s: after this without a sign of its holder a lease of leadership is over.
+        lease_timeout_s: seconds after which an unrenewed leader lease expires.
     """
 
     def __init__(self, lease_timeout_s: float) -> None:
@@ -176,11 +176,11 @@ class Stall:
         self._num_versions = 0
 
     def is_due(self, now: float, *, online: bool, num_versions: int) -> bool:
-        """Whether to ask now; after that it is due again once as much time has passed.
+        """Whether to probe now. Returning True restarts the timer.
 
         Args:
-            now: seconds, of a clock that never goes back.
-            online: whether the connection claims to hold.
+            now: monotonic time, in seconds.
+            online: whether the connection appears to be up.
             num_versions: versions received so far.
         """
         before, self._looked_at = self._looked_at, now

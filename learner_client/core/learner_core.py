@@ -1,4 +1,4 @@
-"""A learner's bookkeeping: counters, versions, copies, pulls and reports (design section 4)."""
+"""A learner's bookkeeping: counters, versions, copies, pulls and reports."""
 
 from __future__ import annotations
 
@@ -15,11 +15,11 @@ from learner_client.core.reports import StepReport, merge_reports
 
 @frequent
 class Stamp:
-    """What a copy of a fragment is a copy of.
+    """Identifies the moment at which a fragment was copied.
 
     Attributes:
         fragment: its index.
-        base: version applied last when it was copied: the base of its outer gradient.
+        base: the version applied at that moment, which is the base of the outer gradient.
         application: counts the updates applied to the fragment until then.
         local_step: local step at which it was copied.
         totals: position in the training at which it was copied.
@@ -34,14 +34,14 @@ class Stamp:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class PullRequest:
-    """A pull as heard.
+    """The synchronizer's request for a fragment's outer gradient.
 
     Attributes:
         term: term of the round.
         group: group that owns the fragment.
         global_step: global step of the round.
         fragment: the fragment asked for.
-        codec: what the synchronizer has chosen, where the run's codec is ``auto``.
+        codec: the synchronizer's choice, if the run's codec is ``auto``.
     """
 
     term: int
@@ -53,12 +53,12 @@ class PullRequest:
 
 @frequent
 class AnswerPush:
-    """Answer to a pull: push this copy.
+    """The decision to answer a pull by pushing a copy.
 
     Attributes:
-        pull: what was asked.
+        pull: the request.
         stamp: the copy to push.
-        counters: steps and tokens that the push states.
+        counters: the steps and tokens to report with the push.
     """
 
     pull: PullRequest
@@ -68,11 +68,11 @@ class AnswerPush:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class AnswerDecline:
-    """Answer to a pull: not now.
+    """The decision to decline a pull.
 
     Attributes:
-        pull: what was asked.
-        reason: why.
+        pull: the request.
+        reason: the reason code.
     """
 
     pull: PullRequest
@@ -80,12 +80,12 @@ class AnswerDecline:
 
 
 class LearnerCore:
-    """Events in, values out. Not safe in several threads at a time.
+    """A learner's pure state machine. Not thread-safe.
 
     Args:
         num_fragments: P.
         overlap: tau.
-        local_step: local step at which the learner goes on.
+        local_step: the local step to resume at.
         counters: from a saved state; from zero by default.
         versions: version applied of each fragment, from a saved state.
     """
@@ -115,7 +115,7 @@ class LearnerCore:
 
     @property
     def local_step(self) -> int:
-        """Inner steps over all lives of this learner id."""
+        """Inner steps of this learner id, across restarts."""
         return self._local_step
 
     @property
@@ -140,35 +140,36 @@ class LearnerCore:
             return ()
         return tuple(self._known)
 
-    # -- the network's side ----------------------------------------------------------------
+    # -- network events --------------------------------------------------------------------
 
     def joined(self, *, term: int, local_step: int, global_step: int) -> None:
-        """Takes what a Join granted; the local step never goes back.
+        """Records the grant of a join. The local step never decreases.
 
-        One that leaves no room to count on is nobody's: a synchronizer of an earlier version may
-        have been told it.
+        A local step too large to increment is ignored. A synchronizer of an earlier release may
+        have accepted such a value.
         """
         if term != self._term:
             self._term, self._begun_at = term, global_step
             self.due.rewound(global_step)
-        self.due.heard(global_step)
+        self.due.observe(global_step)
         if local_step <= MOST_STEPS:
             self._local_step = max(self._local_step, local_step)
 
-    def heard(self, version: Version) -> None:
-        """Notes a version that is published.
+    def observe(self, version: Version) -> None:
+        """Records a published version.
 
-        One of an earlier term that is beyond where the current term began is lost: to follow it
-        would be to copy what nobody asks for, and not what is asked for.
+        A version of an earlier term that lies beyond the start of the current term was lost in a
+        failover. It is ignored, because following it would copy the wrong fragments.
         """
         if version.term >= self._term or version.global_step <= self._begun_at:
-            self.due.heard(version.global_step)
+            self.due.observe(version.global_step)
 
     def pull(self, pull: PullRequest) -> AnswerPush | AnswerDecline:
         """Answers a pull from the newest copy.
 
-        Declined: NOT_READY where the fragment was not copied since the last update to it, or was
-        not trained since its counters were reset; STALE_TERM; UNKNOWN_FRAGMENT.
+        It declines with NOT_READY if the fragment has not been copied since its last update, or not
+        trained since its counters were reset. The other reasons are STALE_TERM and
+        UNKNOWN_FRAGMENT.
         """
         if pull.term != self._term:
             return AnswerDecline(pull=pull, reason=Reason.STALE_TERM)
@@ -183,16 +184,16 @@ class LearnerCore:
         return AnswerPush(pull, stamp, counters)
 
     def accepted(self, stamp: Stamp) -> None:
-        """A push of this copy was accepted: counters run from there, if not from later already."""
+        """Restarts a fragment's counters at an accepted copy, unless they already start later."""
         self.counters.reset(stamp.fragment, stamp.totals)
 
     def take_report(self) -> StepReport | None:
-        """Takes everything that is to be reported, as one report."""
+        """Takes all unsent steps as one report."""
         report, self._report = self._report, None
         return report
 
     def give_back(self, report: StepReport) -> None:
-        """A report that was taken could not be sent: it goes with the next one."""
+        """Puts back a report that could not be sent. It is merged with the next one."""
         newer = self._report
         self._report = report if newer is None else merge_reports(report, newer)
 
@@ -204,30 +205,30 @@ class LearnerCore:
         self.counters.count(num_tokens)
 
     def applied(self, fragment: int, version: Version) -> None:
-        """An update was written into the model: counters start anew, its t is adopted."""
+        """Adopts the version of an update in the model and restarts the fragment's counters."""
         self._applications[fragment] += 1
         self._stamps.pop(fragment, None)
         self.counters.applied(fragment)
         self._adopt(fragment, version)
-        self.heard(version)
+        self.observe(version)
 
     def to_copy(self) -> tuple[int, ...]:
-        """Fragments to copy now: those due next that were trained since their counters started."""
+        """Returns the fragments that are due next and were trained since their counters started."""
         is_trained = self.counters.is_trained
         return tuple(p for p in self.due.now() if p in self._versions and is_trained(p))
 
     def stamp(self, fragment: int) -> Stamp:
-        """What a copy made now is a copy of."""
+        """Returns the stamp for a copy made now."""
         base, application = self._versions[fragment], self._applications[fragment]
         return Stamp(fragment, base, application, self._local_step, self.counters.totals)
 
     def copied(self, stamp: Stamp) -> None:
-        """A copy is complete and may be pushed."""
+        """Records that a copy is complete and may be pushed."""
         assert stamp.application == self._applications[stamp.fragment], stamp
         self._stamps[stamp.fragment] = stamp
 
     def forget(self, fragment: int) -> None:
-        """The copy of a fragment is given up: it is no longer due."""
+        """Drops the copy of a fragment that is no longer due."""
         self._stamps.pop(fragment, None)
 
     def report(
@@ -240,7 +241,7 @@ class LearnerCore:
         data_lease_id: int = 0,
         data_position: int = 0,
     ) -> None:
-        """Hands over the report of this step; merged with what nobody took yet."""
+        """Queues this step's report, merged with any unsent one."""
         step, applied = self._local_step, self.known_global_steps
         newer = StepReport(
             step, 1, num_tokens, loss, step_s, overhead_s, applied, data_lease_id, data_position

@@ -8,10 +8,10 @@ T = TypeVar("T")
 
 
 class PendingUpdates(Generic[T]):
-    """In order of arrival, and never more than one per fragment.
+    """Updates in order of arrival, at most one per fragment.
 
-    An update overwrites its whole fragment, so a newer one makes an older one of the same fragment
-    needless: it takes its place at the end. That bounds memory however long a step takes.
+    An update overwrites its whole fragment, so a newer one replaces the older one and moves to the
+    end. This bounds memory however long a step takes.
     """
 
     def __init__(self) -> None:

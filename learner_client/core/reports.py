@@ -1,4 +1,4 @@
-"""Reports: one per inner step, merged into one while nobody takes them."""
+"""Step reports. Reports that have not been sent yet are merged into one."""
 
 from __future__ import annotations
 
@@ -7,18 +7,18 @@ from decoupled_diloco.values.frequent import frequent
 
 @frequent
 class StepReport:
-    """What a learner says after inner steps.
+    """A learner's report on one or more inner steps.
 
     Attributes:
         local_step: local step after them.
-        num_steps: inner steps since the report before.
+        num_steps: inner steps since the previous report.
         num_tokens: tokens trained in them.
         loss: loss of the newest step that had one, nats per token.
         step_s: mean duration of a step in the user's loop, seconds.
         overhead_s: mean time inside ``learner.step``, seconds.
         applied: global step of the version applied of each fragment, by index.
         data_lease_id: data lease in use after the newest step; 0 without one.
-        data_position: first position of it that is not trained.
+        data_position: the first untrained position in that lease.
     """
 
     local_step: int
@@ -33,7 +33,7 @@ class StepReport:
 
 
 def merge_reports(older: StepReport | None, newer: StepReport) -> StepReport:
-    """One report that says what both say: sums of counts, means of durations, newest state."""
+    """Merges two reports by summing counts, averaging durations and keeping the newer state."""
     if older is None:
         return newer
     num_steps = older.num_steps + newer.num_steps

@@ -1,4 +1,4 @@
-"""When to try again, and what never to try again."""
+"""Classifies errors as transient or fatal, and computes retry delays."""
 
 from __future__ import annotations
 
@@ -7,27 +7,27 @@ from typing import Final
 from decoupled_diloco.errors import DilocoError, Reason
 
 _SURVIVED: Final = frozenset({Reason.INTERNAL, Reason.UNIMPLEMENTED, Reason.STORE_LOST})
-"""Faults of the other side: a learner outlives them, though a catalogue says "do not retry"."""
+"""Synchronizer faults that a learner retries, although the error catalogue marks them as final."""
 
 RECOVERY_ATTEMPTS: Final = 3
-"""How often a learner asks for the inner state of a peer before it trains without."""
+"""How many times a learner requests a peer's inner state before it trains without one."""
 
 REJOIN: Final = frozenset({Reason.UNKNOWN_LEARNER, Reason.STALE_TERM, Reason.LEASE_LOST})
-"""The synchronizer does not know this incarnation (any more): join again."""
+"""The synchronizer does not recognize this incarnation, so the learner must join again."""
 
 LEAVES: Final = frozenset(
     {Reason.FENCED, Reason.NOT_LEADING, Reason.PERMISSION_DENIED, Reason.IDENTITY_MISMATCH}
 )
-"""A push that is answered so is one of many: the whole session is over."""
+"""Rejections of a push that end the whole session, not just that push."""
 
 
 def is_fatal(error: DilocoError) -> bool:
-    """True where no waiting heals: the process must stop and say why."""
+    """Whether an error is permanent, so that the process must stop and report it."""
     return not error.entry.retry and error.reason not in _SURVIVED
 
 
 class Backoff:
-    """Exponential backoff with full jitter: anything between 0 and a bound that doubles.
+    """Exponential backoff with full jitter: each delay is uniform below a bound that doubles.
 
     Args:
         first_s: bound of the first wait, seconds.
@@ -46,5 +46,5 @@ class Backoff:
         return bound * random
 
     def succeeded(self) -> None:
-        """Starts over."""
+        """Resets the bound."""
         self._num_failures = 0

@@ -1,4 +1,4 @@
-"""Which cut a learner is to record, and which it has: decided by clocks alone (paper 7.3)."""
+"""Tracks which snapshot a learner must capture, from vector clocks alone (paper section 7.3)."""
 
 from __future__ import annotations
 
@@ -6,15 +6,16 @@ from decoupled_diloco.values.versions import Version
 
 
 class SnapshotMarks:
-    """Markers heard, parts captured, parts written. Not safe in several threads at a time.
+    """The snapshot markers that a learner has received, captured and written. Not thread-safe.
 
-    A cut is a global step of the current term. The first clock that shows a newer one is the
-    marker; the part is recorded at the next inner-step boundary, before any update above the cut.
+    A cut is a global step of the current term. The first clock that carries a newer cut is the
+    marker. The learner captures its checkpoint at the next step boundary, before it applies any
+    update after the cut.
     """
 
     def __init__(self) -> None:
         self._term = 0
-        self._heard = 0
+        self._last_seen = 0
         self._due = 0
         self._recorded = 0
 
@@ -25,7 +26,7 @@ class SnapshotMarks:
 
     @property
     def recorded(self) -> int:
-        """The newest cut whose part is written: what the learner's own clocks carry."""
+        """The newest cut whose checkpoint is written. The learner's clocks carry it."""
         return self._recorded
 
     @property
@@ -34,22 +35,22 @@ class SnapshotMarks:
         return self._term
 
     def joined(self, term: int, cut: int) -> None:
-        """A Join was answered; a snapshot that had begun by then does not wait for this learner.
+        """Handles a join. A snapshot that started earlier does not wait for this learner.
 
-        A new term has abandoned whatever was pending in the one before.
+        A new term abandons any pending snapshot of the previous term.
         """
         if term != self._term:
-            self._term, self._heard, self._due, self._recorded = term, 0, 0, 0
-        self._heard = max(self._heard, cut)
+            self._term, self._last_seen, self._due, self._recorded = term, 0, 0, 0
+        self._last_seen = max(self._last_seen, cut)
 
-    def heard(self, term: int, cut: int) -> None:
-        """A clock of the synchronizer, or a notice of it, shows this cut."""
-        if term == self._term and cut > self._heard:
-            self._heard = self._due = cut
+    def observe(self, term: int, cut: int) -> None:
+        """Records a cut from the synchronizer's clock or from a snapshot notice."""
+        if term == self._term and cut > self._last_seen:
+            self._last_seen = self._due = cut
 
     def over(self, cut: int) -> None:
-        """The snapshot is over: who has not recorded its part yet need not any more."""
-        self._heard = max(self._heard, cut)
+        """Ends a snapshot. A checkpoint that has not been captured is no longer needed."""
+        self._last_seen = max(self._last_seen, cut)
         if self._due <= cut:
             self._due = 0
 
@@ -58,15 +59,15 @@ class SnapshotMarks:
         return self._due > 0 and (version.term, version.global_step) > (self._term, self._due)
 
     def applied(self, version: Version) -> None:
-        """An update was written into the model: beyond the cut, the part cannot be recorded."""
+        """Abandons the due cut if an update beyond it was written into the model."""
         if self.is_beyond(version):
             self._due = 0
 
     def captured(self) -> None:
-        """The part of the cut that was due is copied, or was given up."""
+        """Records that the due checkpoint was captured or abandoned."""
         self._due = 0
 
     def written(self, term: int, cut: int) -> None:
-        """The part is on the disk."""
+        """Records that a checkpoint is on disk."""
         if term == self._term:
             self._recorded = max(self._recorded, cut)

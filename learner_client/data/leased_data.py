@@ -1,17 +1,16 @@
-"""Leased data: which samples this learner is to train on, one range after the other.
+"""Leased data: the ranges of samples that the synchronizer assigns to this learner.
 
-``learner.data`` hands out positions of the data, pass by pass (epoch), as pairs
-``(epoch, index)``::
+``learner.data`` hands out samples as ``(epoch, index)`` pairs::
 
     for epoch, index in learner.data.indices(shuffle_seed=0):
         loss = train_on(dataset[index])
         learner.step(num_tokens=...)
 
-Positions that were handed out before a call of ``learner.step`` count as trained in it. Where a
-DataLoader fetches ahead, say how many of them were: ``learner.step(..., num_samples=len(batch))``.
+Samples handed out before a call of ``learner.step`` count as trained in that step. If a DataLoader
+prefetches, pass the real count: ``learner.step(..., num_samples=len(batch))``.
 
-The next range is fetched before the present one is used up. Where it has not come yet, the wait is
-here and not in ``learner.step``: it is said with its reason, and counted.
+The next range is fetched before the current one runs out. If it is late, the loop waits here rather
+than in ``learner.step``. The wait is logged with its reason and counted.
 """
 
 from __future__ import annotations
@@ -31,10 +30,10 @@ from decoupled_diloco.values.versions import Incarnation
 from learner_client.data.leases import Lease, Progress, SavedLeases
 
 Index = tuple[int, int]
-"""Epoch from 0, and index of a sample within it."""
+"""The epoch, counted from 0, and a sample's index within it."""
 
 MAX_KEPT_LEASES: Final = 1024
-"""Leases that are remembered after they are used up: a synchronizer has no more unmerged ones."""
+"""Maximum used-up leases to remember. A synchronizer never holds more unmerged ones."""
 
 _USUAL_LEASES: Final = 512
 
@@ -44,15 +43,15 @@ _ENOUGH: Final = 2
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class DataStatus:
-    """Leased data as this learner sees it, since the start of the process.
+    """Counters of a learner's leased data since the process started.
 
     Attributes:
-        num_leases: ranges leased.
+        num_leases: data leases received.
         num_samples: samples handed out.
-        num_lost: leases that were lost, since this learner was silent for too long.
+        num_lost: data leases lost because this learner was unreachable for too long.
         num_waits: times that training waited for a lease.
-        wait_s: time of these waits, seconds.
-        waits_for: what it waits for now; empty where it does not.
+        wait_s: total time of these waits, in seconds.
+        waits_for: the reason for the current wait, or empty if training is not waiting.
     """
 
     num_leases: int
@@ -65,7 +64,7 @@ class DataStatus:
 
 @dataclass(slots=True)
 class _Held:
-    """A lease: handed out up to one position, trained up to another."""
+    """A lease with the positions up to which it has been handed out and trained."""
 
     lease: Lease
     handed_to: int
@@ -74,16 +73,18 @@ class _Held:
 
 
 class LeasedData:
-    """The leases of one learner; every method may be called from any thread.
+    """Hands out the samples of a learner's data leases. Get it from ``learner.data``.
+
+    All methods are thread-safe.
 
     Args:
-        is_over: True once no more data comes: the run is complete, or the learner leaves.
-        failure: what ends the training of this process, if anything does.
-        on_wait: told what is waited for; with an empty text when it came.
+        is_over: returns True once the run is complete or the learner is leaving.
+        failure: returns the error that ended this process's training, if any.
+        on_wait: called with the reason when a wait starts, and with an empty string when it ends.
 
     Attributes:
-        on_want: called where another lease is wanted.
-        on_hand_out: told (epoch, position) of the samples that are handed out, in order.
+        on_want: called when another lease is needed.
+        on_hand_out: called with the (epoch, position) pairs that are handed out, in order.
     """
 
     def __init__(
@@ -112,19 +113,19 @@ class LeasedData:
         self._waits_since: float | None = None
         self._orders: tuple[tuple[int, int], list[int]] = ((-1, 0), [])
 
-    # -- what a training loop calls --------------------------------------------------------------
+    # -- called by the training loop -------------------------------------------------------------
 
     def indices(self, *, shuffle_seed: int | None = None) -> Iterator[Index]:
-        """Yields (epoch, index) until the run is over.
+        """Yields (epoch, index) until the run ends.
 
         Args:
-            shuffle_seed: with it, the samples of every epoch come in an order that this seed and
-                the epoch decide, the same for all learners; without, in their own order.
+            shuffle_seed: shuffles each epoch in an order that depends only on this seed and the
+                epoch. Use the same seed on all learners. None keeps the original order.
 
         Raises:
-            UsageError: CONFIG_CONFLICT where the run does not lease its data, or where data
-                without an end is to be shuffled.
-            DilocoError: what ended this learner.
+            UsageError: CONFIG_CONFLICT if the run does not lease its data, or if endless data is to
+                be shuffled.
+            DilocoError: the error that ended this learner's training.
         """
         while (batch := self.batch(1, shuffle_seed=shuffle_seed)) is not None:
             yield batch[0]
@@ -136,15 +137,14 @@ class LeasedData:
         shuffle_seed: int | None = None,
         give_up: Callable[[], bool] | None = None,
     ) -> list[Index] | None:
-        """Returns the next samples, all of them; None once the run is over.
+        """Returns exactly ``num_samples`` (epoch, index) pairs, or None once the run has ended.
 
-        Waits where the next lease has not come yet: not for the usual step, since it is fetched
-        before it is needed.
+        It blocks if the next lease has not arrived. This is rare, because leases are prefetched.
 
         Args:
-            num_samples: how many.
-            shuffle_seed: as ``indices``.
-            give_up: looked at while it waits; None is returned where it says so.
+            num_samples: the batch size.
+            shuffle_seed: as for ``indices``.
+            give_up: polled while waiting. If it returns True, this call returns None.
 
         Raises:
             UsageError, DilocoError: as ``indices``.
@@ -168,11 +168,11 @@ class LeasedData:
                 self._wait_s, self._waits_since = self._waited_s(), None
 
     def take(self, num_samples: int, *, shuffle_seed: int | None = None) -> list[Index] | None:
-        """As ``batch``, but never waits: None where so many samples are not there.
+        """Like ``batch``, but returns None instead of waiting for more samples.
 
         Raises:
-            UsageError, DilocoError: as ``indices``; CONFIG_CONFLICT also for so many samples that
-                the leases of a whole cycle of merges would be too many.
+            UsageError, DilocoError: as ``indices``. Also CONFIG_CONFLICT if the batch is so large
+                that one sync interval would need too many leases.
         """
         self._check(shuffle_seed)
         self._check_size(num_samples)
@@ -196,7 +196,7 @@ class LeasedData:
 
     @property
     def status(self) -> DataStatus:
-        """Leased data as this learner sees it."""
+        """The current counters."""
         with self._lock:
             return DataStatus(
                 num_leases=self._num_leases,
@@ -208,7 +208,7 @@ class LeasedData:
             )
 
     def _waited_s(self) -> float:
-        """With the wait under way, which may be the one that never ends."""
+        """Returns the total wait, including the current one, which might never end."""
         since = self._waits_since
         return self._wait_s + (0.0 if since is None else time.monotonic() - since)
 
@@ -225,7 +225,7 @@ class LeasedData:
         if shuffle_seed is not None and not self._length:
             raise UsageError(
                 Reason.CONFIG_CONFLICT,
-                "data without an end cannot be shuffled: start the synchronizer of a new run with "
+                "endless data cannot be shuffled: start the synchronizer of a new run with "
                 "data_length = samples of one pass, or leave out shuffle_seed",
             )
 
@@ -233,8 +233,8 @@ class LeasedData:
         if not 1 <= num_samples <= self._most_samples:
             raise UsageError(
                 Reason.CONFIG_CONFLICT,
-                f"{num_samples} samples of leased data at once; from 1 to {self._most_samples} can "
-                "be, so that what is not merged stays bounded: raise data_lease_length",
+                f"cannot take {num_samples} leased samples at once; the range is 1 to "
+                f"{self._most_samples}, to bound unmerged work: raise data_lease_length",
             )
 
     def _has(self, num_samples: int) -> bool:
@@ -263,10 +263,10 @@ class LeasedData:
                 )
             return self._orders[1][position]
 
-    # -- what the learner calls at its boundary --------------------------------------------------
+    # -- called at the step boundary -------------------------------------------------------------
 
     def trained(self, num_samples: int | None = None) -> Progress:
-        """Counts a step: so many of the samples handed out are trained, all by default.
+        """Marks ``num_samples`` of the handed-out samples as trained, or all of them if None.
 
         Raises:
             UsageError: CONFIG_INVALID for more samples than were handed out.
@@ -279,7 +279,7 @@ class LeasedData:
 
     @property
     def progress(self) -> Progress:
-        """Where the data stands."""
+        """The current lease and the position in it."""
         with self._lock:
             return self._progress(False)
 
@@ -290,13 +290,13 @@ class LeasedData:
         return Progress(lease_id=first.lease.lease_id, position=first.trained_to, is_lost=is_lost)
 
     def saved(self, incarnation: Incarnation) -> SavedLeases:
-        """What a snapshot keeps; samples that were only fetched ahead are to be trained anew."""
+        """Returns the leases to store in a snapshot. Prefetched samples count as untrained."""
         with self._lock:
             held = tuple((x.lease, x.trained_to) for x in self._held if not x.is_lost)
             return SavedLeases(incarnation=incarnation, used=tuple(self._used), held=held)
 
     def restore(self, saved: SavedLeases) -> None:
-        """Goes on where a snapshot was taken; before the learner joins."""
+        """Restores the leases of a snapshot. Call it before the learner joins."""
         with self._lock:
             self._used.extend(saved.used)
             self._held.extend(_Held(lease, to, to) for lease, to in saved.held)
@@ -322,21 +322,21 @@ class LeasedData:
     def _is_done(self, held: _Held) -> bool:
         return held.trained_to == held.lease.stop
 
-    # -- what the background thread calls --------------------------------------------------------
+    # -- called by the background thread ---------------------------------------------------------
 
     def begin(self, settings: RunSettings) -> None:
-        """The settings of the run are known."""
+        """Applies the run's settings."""
         with self._lock:
             self._is_leased = settings.data_mode == "leases"
             self._length = settings.data_length
-            # A sample is merged about H steps after it was trained; twice that is open at most.
+            # A sample is merged about H steps after training, so at most 2H steps are unmerged.
             length = settings.data_lease_length
             open_samples = _USUAL_LEASES * min(length, settings.data_length or length)
             self._most_samples = open_samples // (2 * settings.sync_interval)
 
     @property
     def wants(self) -> bool:
-        """Whether another lease is to be fetched: the one in use and another are enough."""
+        """Whether to fetch another lease. The current lease and one more are enough."""
         with self._lock:
             ahead = [x.lease.stop - x.handed_to for x in self._held if not x.is_lost]
             num_leases = sum(x > 0 for x in ahead)
@@ -345,20 +345,20 @@ class LeasedData:
 
     @property
     def claims(self) -> list[Lease]:
-        """Leases of which something may not be merged yet, in order."""
+        """The leases that may still have unmerged samples, in order."""
         with self._lock:
             return [*self._used, *(x.lease for x in self._held if not x.is_lost)]
 
     def offer(self, lease: Lease) -> None:
-        """A lease came.
+        """Adds a lease from the synchronizer.
 
         Raises:
-            DilocoError: MALFORMED where it cannot be one.
+            DilocoError: MALFORMED if the lease is invalid.
         """
         with self._lock:
             newest = max((x.lease.lease_id for x in self._held if not x.is_lost), default=0)
             if not newest < lease.lease_id or not lease.start < lease.stop:
-                raise DilocoError(Reason.MALFORMED, f"leased {lease}: that cannot be")
+                raise DilocoError(Reason.MALFORMED, f"received an invalid data lease: {lease}")
             if self._length and lease.stop > self._length:
                 raise DilocoError(
                     Reason.MALFORMED, f"leased {lease} of data with {self._length} samples"
@@ -369,12 +369,12 @@ class LeasedData:
             self._lock.notify_all()
 
     def waits(self, reason: str) -> None:
-        """Why the next lease has not come."""
+        """Records why the next lease has not arrived."""
         with self._lock:
             self._reason = reason
 
     def lost(self) -> None:
-        """All leases belong to others by now; what is handed out of them is trained in vain."""
+        """Marks all leases as reassigned. Training on their samples is discarded."""
         with self._lock:
             self._num_lost += len([x for x in self._held if not x.is_lost])
             self._used.clear()
@@ -384,7 +384,7 @@ class LeasedData:
 
 
 def epoch_order(length: int, *, epoch: int, seed: int) -> list[int]:
-    """Returns the order of one epoch's samples: decided by seed and epoch, the same everywhere."""
+    """Returns one epoch's permutation of ``range(length)``. It is the same in every process."""
     generator = torch.Generator().manual_seed((seed * 1_000_003 + epoch) % (1 << 63))
     order: list[int] = torch.randperm(length, generator=generator).tolist()
     return order

@@ -1,4 +1,4 @@
-"""Data leases as values: what is leased, how far it is trained, and what a snapshot keeps of it."""
+"""Value types for data leases, training progress within them, and their saved form."""
 
 from __future__ import annotations
 
@@ -15,13 +15,13 @@ _NUM_COLUMNS: Final = 5
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Lease:
-    """A range of the data, as leased.
+    """A range of the data that the synchronizer has leased to a learner.
 
     Attributes:
-        lease_id: names it.
+        lease_id: the lease's id.
         epoch: pass over the data.
         start: first position.
-        stop: position behind the last one.
+        stop: one past the last position.
     """
 
     lease_id: int
@@ -32,12 +32,12 @@ class Lease:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Progress:
-    """Where the data stands at an inner-step boundary.
+    """The position in the leased data at an inner-step boundary.
 
     Attributes:
         lease_id: lease in use; 0 without one.
-        position: first position of it that is not trained.
-        is_lost: True where the step trained on samples that belong to others by now.
+        position: the first untrained position in that lease.
+        is_lost: True if the step trained on samples that have since been reassigned.
     """
 
     lease_id: int = 0
@@ -50,8 +50,8 @@ class SavedLeases:
     """The leases of a learner at an inner-step boundary, in order.
 
     Attributes:
-        incarnation: who holds them.
-        used: leases that are trained as a whole, and of which something may not be merged.
+        incarnation: the incarnation that holds the leases.
+        used: fully trained leases that may still have unmerged samples.
         held: the others, each with the position up to which it is trained.
     """
 
@@ -60,7 +60,7 @@ class SavedLeases:
     held: tuple[tuple[Lease, int], ...]
 
     def to_tensor(self) -> torch.Tensor:
-        """As rows of whole numbers; the first one names the incarnation."""
+        """Encodes the leases as int64 rows. The first row holds the incarnation."""
         rows = [(self.incarnation.term, self.incarnation.number, 0, 0, 0)]
         rows += [(x.lease_id, x.epoch, x.start, x.stop, _USED) for x in self.used]
         rows += [(x.lease_id, x.epoch, x.start, x.stop, to) for x, to in self.held]
@@ -68,13 +68,13 @@ class SavedLeases:
 
 
 def saved_leases_from(rows: torch.Tensor) -> SavedLeases:
-    """Reads what ``SavedLeases.to_tensor`` made.
+    """Decodes the result of ``SavedLeases.to_tensor``.
 
     Raises:
-        ValueError: where it cannot be that.
+        ValueError: the rows are invalid.
     """
     if rows.dtype != torch.int64 or rows.dim() != 2 or rows.shape[1] != _NUM_COLUMNS:
-        raise ValueError("leases that are no rows of five whole numbers")
+        raise ValueError("the leases are not rows of five integers")
     (term, number, *_), *leases = rows.tolist()
     used: list[Lease] = []
     held: list[tuple[Lease, int]] = []
@@ -82,7 +82,7 @@ def saved_leases_from(rows: torch.Tensor) -> SavedLeases:
     for lease_id, epoch, start, stop, trained_to in leases:
         lease = Lease(lease_id=lease_id, epoch=epoch, start=start, stop=stop)
         if lease_id <= before or epoch < 0 or not 0 <= start < stop:
-            raise ValueError(f"{lease} cannot be")
+            raise ValueError(f"{lease} is invalid")
         before = lease_id
         if trained_to == _USED and not held:
             used.append(lease)

@@ -1,4 +1,4 @@
-"""A learner within other libraries: docs/integrations.md.
+"""Integrations with other libraries. See docs/integrations.md.
 
-Nothing is imported here: each module needs its own extra, and no other.
+Nothing is imported here, so that each module needs only its own extra.
 """

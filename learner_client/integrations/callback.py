@@ -1,4 +1,4 @@
-"""What the callbacks of all trainers share: a learner that lives as long as one training."""
+"""The base class of the trainer callbacks, which holds a learner for one training run."""
 
 from __future__ import annotations
 
@@ -24,19 +24,20 @@ _LOG = logging.getLogger(__name__)
 
 
 class LearnerCallback:
-    """Joins when a trainer has made its optimizers; as an ``Island`` where it has several ranks.
+    """Joins the run once a trainer has created its optimizers.
 
-    As a context manager it leaves the run on any exception.
+    A trainer with several ranks joins as an ``Island``. Used as a context manager, the callback
+    leaves the run on any exception.
 
     Args:
-        learner_id: stable id of this learner; ``DILOCO_LEARNER_ID`` by default.
-        stretch_schedule: whether a learning-rate schedule with an end is fitted to the run.
-            Without this it keeps its length in steps, and still follows the fleet's progress.
+        learner_id: stable id of this learner. Defaults to ``DILOCO_LEARNER_ID``.
+        stretch_schedule: whether to stretch a finite learning-rate schedule to the run's length. If
+            False, the schedule keeps its length but still follows the fleet's progress.
         **options: other keyword arguments of ``Learner`` or ``Island``, with the same defaults from
-            ``DILOCO_*`` variables. ``recover`` is ``peer`` where neither gives it.
+            ``DILOCO_*`` variables. ``recover`` is ``peer`` if neither sets it.
 
     Attributes:
-        splits_batches: whether the trainer itself spreads a stream's batches over its ranks.
+        splits_batches: whether the trainer itself splits a stream's batches over its ranks.
     """
 
     splits_batches: ClassVar[bool] = False
@@ -46,7 +47,7 @@ class LearnerCallback:
         *,
         learner_id: str | None = None,
         stretch_schedule: bool = True,
-        **options: Any,  # noqa: ANN401 - of Learner
+        **options: Any,  # noqa: ANN401 - passed to Learner
     ) -> None:
         self._options: dict[str, Any] = {"learner_id": learner_id, **options}
         self._stretch_schedule = stretch_schedule
@@ -55,15 +56,15 @@ class LearnerCallback:
 
     @property
     def learner(self) -> Learner | Island:
-        """The learner of the training under way, or of the last one.
+        """The learner of the current or most recent training run.
 
         Raises:
-            UsageError: ``CONFIG_CONFLICT`` before the first.
+            UsageError: ``CONFIG_CONFLICT`` if training has not started yet.
         """
         if self._learner is None:
             raise UsageError(
                 Reason.CONFIG_CONFLICT,
-                "the callback joins when training begins; give it to the trainer, and ask later",
+                "the callback has not joined yet; pass it to the trainer and start training first",
             )
         return self._learner
 
@@ -81,19 +82,20 @@ class LearnerCallback:
     def _join(
         self, model: nn.Module, optimizers: Sequence[Optimizer], *, is_resumed: bool, **usual: str
     ) -> None:
-        """Joins the run; ``usual`` are options that yield to both arguments and variables."""
-        self._joined.close()  # a trainer may begin again after an exception that it told nobody
+        """Joins the run. Arguments and environment variables override the ``usual`` options."""
+        # A trainer may restart after an exception without notifying callbacks.
+        self._joined.close()
         options = {"inner_state": OptimizerState(model, optimizers), **self._options}
         environ = os.environ if options.get("environ") is None else options["environ"]
         for name, value in {"recover": "peer", **usual}.items():
             if options.get(name) is None and not environ.get(ENV_PREFIX + name.upper(), "").strip():
                 options[name] = value
-        if is_resumed:  # the trainer's checkpoint has the optimizer's state
+        if is_resumed:  # The trainer's checkpoint has the optimizer state.
             options["recover"] = "params"
         if dist.is_initialized() and dist.get_world_size() > 1:
             self._learner = self._joined.enter_context(Island(model, **options))
         else:
-            options.pop("rank_timeout_s", None)  # an island may come back as one process
+            options.pop("rank_timeout_s", None)  # An island may restart as a single process.
             self._learner = self._joined.enter_context(Learner(model, **options))
         self._figures = Figures(self._learner)
         run = self._learner.settings
@@ -104,8 +106,10 @@ class LearnerCallback:
         self._progress = self._global_step * self._round_steps
         self._schedules: list[tuple[FleetSchedule, float]] = []
 
-    def _take_over(self, scheduler: LRScheduler, span: Span | None, *, period: float = 1) -> None:
-        """Moves a scheduler by the fleet's progress, one step per ``period`` inner steps."""
+    def _drive_scheduler(
+        self, scheduler: LRScheduler, span: Span | None, *, period: float = 1
+    ) -> None:
+        """Drives a scheduler by the fleet's progress, one step per ``period`` inner steps."""
         run_length = self._run_steps / period if self._stretch_schedule else 0
         is_complete = 0 < self.learner.settings.total_global_steps <= self._global_step
         if span and not is_complete and self._progress / period >= (run_length or span.length):
@@ -119,7 +123,7 @@ class LearnerCallback:
         schedule.follow(self._progress / period)
 
     def _limit_run(self, max_steps: float) -> None:
-        """Lets schedules end at the trainer's own limit, where that comes before the run's end."""
+        """Ends schedules at the trainer's own step limit if that precedes the end of the run."""
         if max_steps < self._run_steps:
             _LOG.warning(
                 "the trainer stops after %d steps and the run takes about %d, so the learning-rate "
@@ -132,20 +136,20 @@ class LearnerCallback:
     def _step(
         self, num_tokens: int, loss: float | None, num_samples: int | None = None, *, is_last: bool
     ) -> bool:
-        """Ends an inner step; True where the run is complete or drains this learner.
+        """Ends an inner step. Returns True if the run is complete or this learner is draining.
 
-        ``is_last`` says that the trainer has reached a limit of its own.
+        ``is_last`` means that the trainer has reached its own step limit.
         """
         learner = self.learner
         learner.step(num_tokens=num_tokens, loss=loss, num_samples=num_samples)
         is_over = learner.finished or learner.draining
-        if is_over or is_last:  # now, so that the trainer's last evaluation and checkpoint see it
+        if is_over or is_last:  # Adopt before the trainer's final evaluation and checkpoint.
             learner.adopt_published()
         self._advance()
         return is_over
 
     def _advance(self) -> None:
-        """Counts own steps between two global steps, but never beyond the next one."""
+        """Advances the schedules by one local step, but never past the next global step."""
         global_step = self.learner.global_step
         reached = global_step * self._round_steps
         if global_step == self._global_step:

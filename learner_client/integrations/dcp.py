@@ -1,11 +1,11 @@
-"""Checkpoints by ``torch.distributed.checkpoint`` (DCP), without pickle files (extra `dcp`).
+"""Pickle-free checkpoints with ``torch.distributed.checkpoint`` (DCP). Needs the extra `dcp`.
 
-DCP's default format unpickles its metadata and every value that is no tensor. Here DCP plans,
-writes and reshards tensors alone, through its safetensors storage; all else is an *outline* in
-JSON that names them.
+DCP's default format pickles its metadata and all non-tensor values. Here DCP plans, writes and
+reshards only tensors, in its safetensors storage. Everything else is stored as a JSON *outline*
+that refers to the tensors by name.
 
-DCP also loads in place, into what ``state_dict()`` returns. A learner has no state before it has
-joined, and takes none afterwards: so what is not sharded gets its shape from the checkpoint.
+DCP loads in place, into the result of ``state_dict()``. A learner has no state before it joins and
+accepts none afterwards, so unsharded tensors take their shapes from the checkpoint.
 """
 
 from __future__ import annotations
@@ -48,17 +48,17 @@ _Tensors = dict[str, torch.Tensor]
 def save_checkpoint(
     folder: Path, model: nn.Module, optimizer: Optimizer, **others: Stateful
 ) -> None:
-    """Writes a checkpoint, whole or not at all. Between two steps, on every rank.
+    """Writes a checkpoint atomically. Call it between steps, on every rank.
 
     Args:
-        folder: a new one, on a file system that all ranks share.
-        model: plain, DDP or FSDP2.
-        optimizer: its optimizer.
-        **others: learner, loader, scheduler and the like, kept per rank. Their states consist of
-            tensors, numbers, strings, None, lists, tuples and dicts.
+        folder: a folder that does not exist yet, on a file system that all ranks share.
+        model: a plain, DDP or FSDP2 model.
+        optimizer: the model's optimizer.
+        **others: objects saved per rank, such as the learner, loader and scheduler. Their states
+            may contain tensors, numbers, strings, None, lists, tuples and dicts.
 
     Raises:
-        UsageError: ``CONFIG_CONFLICT`` where the folder exists, ``CONFIG_INVALID`` for a value
+        UsageError: ``CONFIG_CONFLICT`` if the folder exists, ``CONFIG_INVALID`` for a value
             that only a pickle could hold.
         DilocoError: ``STORAGE_FAILED`` or ``DISK_FULL``.
     """
@@ -87,15 +87,15 @@ def save_checkpoint(
 def load_checkpoint(
     folder: Path, model: nn.Module, optimizer: Optimizer, **others: Stateful
 ) -> None:
-    """Goes back to what `save_checkpoint` wrote. Before the learner is entered, on every rank.
+    """Loads what `save_checkpoint` wrote. Call it on every rank, before entering the learner.
 
-    Model and optimizer may be sharded otherwise than they were; ``others`` may be fewer, and
-    need at least as many ranks to have saved them.
+    The model and optimizer may be sharded differently than when saved. ``others`` may be a subset
+    of the saved objects, and must have been saved by at least as many ranks.
 
     Raises:
-        UsageError: ``CONFIG_INVALID`` where something is not in the checkpoint, or it is in DCP's
-            default format; ``LAYOUT_MISMATCH`` where it is of another model.
-        DilocoError: ``STORAGE_FAILED``; the model may then be overwritten in part.
+        UsageError: ``CONFIG_INVALID`` if an object is missing from the checkpoint or the checkpoint
+            is in DCP's default format, ``LAYOUT_MISMATCH`` if it belongs to another model.
+        DilocoError: ``STORAGE_FAILED``. The model may then be partly overwritten.
     """
     names = {"model", "optimizer", *map(_own, others)}
     reader = HuggingFaceStorageReader(str(folder))
@@ -129,7 +129,7 @@ def load_checkpoint(
         optimizer,
         model_state_dict=states["model"],
         optim_state_dict=states["optimizer"],
-        options=StateDictOptions(strict=False),  # a parameter that was never trained has no state
+        options=StateDictOptions(strict=False),  # A parameter that was never trained has no state.
     )
     for name, other in others.items():
         other.load_state_dict(states[_own(name)])
@@ -141,9 +141,9 @@ def _shared_states(model: nn.Module, optimizer: Optimizer) -> dict[str, object]:
 
 @contextlib.contextmanager
 def _unstepped(optimizer: Optimizer) -> Iterator[None]:
-    """Keeps DCP from stepping an optimizer that has no state, as it does unless it sees a gradient.
+    """Stops DCP from stepping a stateless optimizer, which it does unless it finds a gradient.
 
-    A learner's hook would count that step, and with plain SGD at every checkpoint.
+    The learner's hook would count that step. With plain SGD this would happen at every checkpoint.
     """
     parameters = [p for group in optimizer.param_groups for p in group["params"]]
     if optimizer.state or any(p.grad is not None for p in parameters):
@@ -158,7 +158,7 @@ def _unstepped(optimizer: Optimizer) -> Iterator[None]:
 
 
 def _untie(tensors: _Tensors) -> None:
-    """Copies what shares memory, as tied weights do: safetensors refuses that."""
+    """Clones tensors that share memory, such as tied weights, which safetensors rejects."""
     seen: set[int] = set()
     for key, tensor in tensors.items():
         local = tensor.to_local() if isinstance(tensor, DTensor) else tensor
@@ -168,12 +168,12 @@ def _untie(tensors: _Tensors) -> None:
 
 
 def _check_ranks(folder: Path, others: Collection[str], keys: Collection[str]) -> None:
-    """Refuses on every rank what only the added ranks would miss, while the others wait."""
+    """Raises on every rank if added ranks have no saved state, so that no rank hangs."""
     last = dist.get_world_size() - 1 if dist.is_initialized() else 0
     if short := [name for name in others if _of(name, 0) in keys and _of(name, last) not in keys]:
         raise UsageError(
             Reason.CONFIG_INVALID,
-            f"{folder} has {', '.join(short)} of fewer than {last + 1} ranks; load model and "
+            f"{folder} has {', '.join(short)} for fewer than {last + 1} ranks; load model and "
             "optimizer alone",
         )
 
@@ -184,13 +184,13 @@ def _check_model(folder: Path, live: _Tensors, stored: Mapping[str, TensorStorag
     if differing := sorted({key for key, _ in ours ^ theirs if key.startswith("model/")}):
         raise UsageError(
             Reason.LAYOUT_MISMATCH,
-            f"{folder} is of another model: it differs in {', '.join(differing[:3])}; start "
+            f"{folder} belongs to another model: it differs in {', '.join(differing[:3])}; start "
             "without it, or with that model",
         )
 
 
 def _outline(value: object, path: str, tensors: _Tensors) -> object:
-    """``value`` fit for JSON; its tensors go into ``tensors``, under their paths."""
+    """Converts ``value`` to JSON values and moves its tensors into ``tensors``, keyed by path."""
     match value:
         case None | int() | float() | str():
             return value
@@ -227,7 +227,7 @@ def _filled(outline: object, tensors: _Tensors) -> Any:  # noqa: ANN401 - whatev
 
 @contextlib.contextmanager
 def _dcp_errors(folder: Path, doing: str) -> Iterator[None]:
-    """DCP's failures as ours: its own is no ``Exception``, and passes most handlers."""
+    """Converts DCP's errors to ``DilocoError``. DCP's own do not derive from ``Exception``."""
     with storage_errors(folder, doing), warnings.catch_warnings():
         warnings.filterwarnings("ignore", "torch.distributed is disabled")
         try:
@@ -239,7 +239,7 @@ def _dcp_errors(folder: Path, doing: str) -> Iterator[None]:
 
 
 def _own(name: str) -> str:
-    """A name of this rank alone: of equal names, DCP keeps one."""
+    """Returns a name unique to this rank, because DCP deduplicates equal names."""
     return _of(name, _rank())
 
 

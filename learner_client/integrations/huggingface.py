@@ -1,4 +1,4 @@
-"""A Hugging Face ``Trainer`` as a learner (extra `huggingface`)."""
+"""Runs a Hugging Face ``Trainer`` as a learner. Needs the extra `huggingface`."""
 
 # ruff: noqa: ANN401 - the Trainer hands its objects to every hook as keywords
 
@@ -20,15 +20,16 @@ _LOG = logging.getLogger(__name__)
 
 
 class DilocoCallback(LearnerCallback, TrainerCallback):
-    """Makes every optimizer step of a ``Trainer`` an inner step; see `LearnerCallback`.
+    """Makes each optimizer step of a ``Trainer`` an inner step. Arguments: `LearnerCallback`.
 
     ::
 
         with DilocoCallback() as diloco:
             Trainer(model, args, train_dataset=data, callbacks=[diloco]).train()
 
-    The Trainer tells no callback of an exception, hence the ``with``. Tokens are those that the
-    Trainer counts, without padding unless ``include_num_input_tokens_seen`` says otherwise.
+    Use the ``with`` block, because the Trainer does not notify callbacks of exceptions. Token
+    counts come from the Trainer. They exclude padding unless ``include_num_input_tokens_seen`` is
+    set otherwise.
     """
 
     splits_batches = True
@@ -36,10 +37,10 @@ class DilocoCallback(LearnerCallback, TrainerCallback):
     def on_train_begin(
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any
     ) -> None:
-        """Joins, and writes the published parameters into the model.
+        """Joins the run and writes the published parameters into the model.
 
         Raises:
-            UsageError: ``CONFIG_CONFLICT`` for DeepSpeed, FSDP, or data that would go wrong.
+            UsageError: ``CONFIG_CONFLICT`` for DeepSpeed, FSDP or an unsupported data setup.
         """
         if _shards_parameters(args):
             raise _conflict(
@@ -49,7 +50,7 @@ class DilocoCallback(LearnerCallback, TrainerCallback):
             )
         is_resumed = state.global_step > 0
         data = kwargs["train_dataloader"].dataset
-        # Accelerate wraps it where each rank reads for itself.
+        # Accelerate wraps the dataset when each rank reads its own batches.
         is_stream = isinstance(getattr(data, "dataset", data), ShardedStream)
         if is_resumed and is_stream and not args.ignore_data_skip:
             raise _conflict("a ShardedStream skips what was trained; set ignore_data_skip=True")
@@ -58,7 +59,7 @@ class DilocoCallback(LearnerCallback, TrainerCallback):
         self._tokens_seen = int(state.num_input_tokens_seen)
         self._loss: float | None = None
         optimizer = kwargs["optimizer"]
-        # With save_only_model, a checkpoint has no state of the optimizer.
+        # With save_only_model, a checkpoint has no optimizer state.
         self._join(kwargs["model"], [optimizer], is_resumed=is_resumed and bool(optimizer.state))
         run = self.learner.settings
         if run.data_mode == "leases":
@@ -73,23 +74,24 @@ class DilocoCallback(LearnerCallback, TrainerCallback):
         if can_follow(scheduler := kwargs["lr_scheduler"]):
             span = span_of(scheduler, state.max_steps)
             if span is not None and 0 < args.warmup_steps < 1:
-                span = dataclasses.replace(span, warmup=0)  # a share is stretched like the rest
-            self._take_over(scheduler, span)
+                # A fractional warm-up stretches with the schedule.
+                span = dataclasses.replace(span, warmup=0)
+            self._drive_scheduler(scheduler, span)
 
     def on_step_end(
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any
     ) -> None:
-        """Ends the inner step; and the training, once the run is complete or drains it."""
+        """Ends the inner step. Stops training if the run is complete or the learner is draining."""
         before, self._tokens_seen = self._tokens_seen, int(state.num_input_tokens_seen)
         if not self._tokens_seen:
             raise _conflict(
                 "the Trainer counts no tokens, so this learner would have no weight; set "
                 "model.main_input_name to the key of a batch that holds them"
             )
-        # The Trainer has summed over its ranks, and an island would do so again.
+        # The Trainer has already summed over its ranks, and an island would sum again.
         num_tokens = self._tokens_seen - before if args.process_index == 0 else 0
         if self._step(num_tokens, self._loss, is_last=state.global_step >= state.max_steps):
-            # As at max_steps.
+            # Do what the Trainer does at max_steps.
             control.should_training_stop = True
             control.should_save |= args.save_strategy == "steps"
             if args.eval_strategy == "steps" and args.eval_delay <= state.global_step:
@@ -98,7 +100,7 @@ class DilocoCallback(LearnerCallback, TrainerCallback):
     def on_log(
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any
     ) -> None:
-        """Takes the loss for the next reports, and adds `Figures` to the Trainer's log."""
+        """Records the loss for the next reports and adds `Figures` to the Trainer's log."""
         logs = kwargs["logs"]
         if "loss" in logs:
             self._loss = logs["loss"]
@@ -109,14 +111,14 @@ class DilocoCallback(LearnerCallback, TrainerCallback):
     def on_train_end(
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any
     ) -> None:
-        """Leaves; the model is the published copy, unless the Trainer has loaded its best."""
+        """Adopts the published parameters, unless the Trainer loaded its best model, and leaves."""
         with self._joined:
             if not (args.load_best_model_at_end and state.best_model_checkpoint):
                 self.learner.adopt_published()
 
 
 def _shards_parameters(args: TrainingArguments) -> bool:
-    """Whether the arguments, or the variables of ``accelerate launch``, move the parameters."""
+    """Whether the arguments or the variables of ``accelerate launch`` shard the parameters."""
     backends = ("DEEPSPEED", "FSDP", "MEGATRON_LM")
     return bool(args.deepspeed or args.deepspeed_plugin or args.fsdp) or any(
         parse_flag_from_env(f"ACCELERATE_USE_{name}") for name in backends

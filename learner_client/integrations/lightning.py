@@ -1,4 +1,4 @@
-"""A Lightning ``Trainer`` as a learner (extra `lightning`)."""
+"""Runs a Lightning ``Trainer`` as a learner. Needs the extra `lightning`."""
 
 # ruff: noqa: ANN401 - a batch is whatever the user's loader gives
 
@@ -21,19 +21,21 @@ from learner_client.integrations.schedule import can_follow, span_of
 
 
 class DilocoCallback(LearnerCallback, Callback):
-    """Ends an inner step with every batch in which an optimizer stepped.
+    """Ends an inner step after every batch in which an optimizer stepped.
 
     ::
 
         diloco = DilocoCallback()
         Trainer(callbacks=[diloco], max_epochs=-1).fit(module, datamodule)
 
-    It has joined by the time ``train_dataloader`` is called, which may use ``diloco.learner``.
-    Beside a ``BaseFinetuning`` callback, ``frozen_weights`` is ``shared`` by default.
+    The callback joins before ``train_dataloader`` is called, so that method may use
+    ``diloco.learner``. With a ``BaseFinetuning`` callback, ``frozen_weights`` defaults to
+    ``shared``.
 
     Args:
-        learner_id: stable id of this learner; ``DILOCO_LEARNER_ID`` by default.
-        count_tokens: tokens of a batch, which weigh the learner; by default its samples.
+        learner_id: stable id of this learner. Defaults to ``DILOCO_LEARNER_ID``.
+        count_tokens: returns the tokens in a batch, which set the learner's merge weight. The
+            default counts samples.
         **options: see `LearnerCallback`.
     """
 
@@ -48,7 +50,7 @@ class DilocoCallback(LearnerCallback, Callback):
         self._count_tokens = count_tokens
 
     def setup(self, trainer: Trainer, pl_module: LightningModule, stage: str) -> None:
-        """Refuses strategies that keep parameters elsewhere than in the module.
+        """Rejects strategies that keep the parameters outside the module.
 
         Raises:
             UsageError: ``CONFIG_CONFLICT``.
@@ -63,7 +65,7 @@ class DilocoCallback(LearnerCallback, Callback):
             )
 
     def on_fit_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
-        """Joins, and writes the published parameters into the module."""
+        """Joins the run and writes the published parameters into the module."""
         unfreezes = any(isinstance(callback, BaseFinetuning) for callback in trainer.callbacks)
         self._join(
             trainer.model,
@@ -73,7 +75,7 @@ class DilocoCallback(LearnerCallback, Callback):
         )
 
     def on_train_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
-        """Takes the schedulers over, now that a checkpoint's are restored."""
+        """Takes control of the schedulers, which Lightning has restored by this point."""
         accumulated, limit = trainer.accumulate_grad_batches, trainer.estimated_stepping_batches
         has_limit = 0 <= limit < math.inf
         if has_limit:
@@ -83,28 +85,28 @@ class DilocoCallback(LearnerCallback, Callback):
             if config.reduce_on_plateau or not can_follow(scheduler):
                 continue
             if config.interval == "step":
-                # The frequency counts batches, and is looked at where the optimizer has stepped.
+                # The frequency counts batches, but Lightning checks it only on optimizer steps.
                 period = math.lcm(config.frequency, accumulated) // accumulated
                 span = span_of(scheduler, int(limit) // period if has_limit else None)
-                self._take_over(scheduler, span, period=period)
+                self._drive_scheduler(scheduler, span, period=period)
             elif self._run_steps and self._stretch_schedule:
-                # Epochs differ between learners and may never end: the run is divided evenly.
+                # Epochs differ between learners and may never end, so divide the run evenly.
                 span = span_of(scheduler, trainer.max_epochs)
                 if span is not None and span.length:
-                    self._take_over(scheduler, span, period=self._run_steps / span.length)
+                    self._drive_scheduler(scheduler, span, period=self._run_steps / span.length)
         self._begin_step(trainer)
 
     def on_train_batch_end(
         self, trainer: Trainer, pl_module: LightningModule, outputs: Any, batch: Any, batch_idx: int
     ) -> None:
-        """Counts the batch; stops the trainer once the run is complete or drains it."""
-        if batch is None:  # Lightning has passed over it
+        """Counts the batch. Stops the trainer if the run is complete or the learner is draining."""
+        if batch is None:  # Lightning skipped this batch.
             return
         self._num_tokens += int(self._count_tokens(batch))
         if self.learner.settings.data_mode == "leases":
             self._num_samples += extract_batch_size(batch)
         if isinstance(outputs, Mapping) and (loss := outputs.get("loss")) is not None:
-            # Lightning has divided it for accumulation.
+            # Undo Lightning's division for gradient accumulation.
             self._losses.append(loss.detach() * trainer.accumulate_grad_batches)
         if trainer.global_step == self._began_at:
             return
@@ -116,13 +118,13 @@ class DilocoCallback(LearnerCallback, Callback):
         self._begin_step(trainer)
 
     def on_train_epoch_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
-        """Leased data ends with the run, which may be between two steps."""
+        """Stops the trainer if leased data ran out because the run ended between two steps."""
         if self.learner.finished or self.learner.draining:
             self.learner.adopt_published()
             _stop(trainer)
 
     def on_train_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
-        """Leaves the published copy in the module."""
+        """Writes the published parameters into the module."""
         self.learner.adopt_published()
 
     def on_fit_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
@@ -158,6 +160,6 @@ def _is_at_limit(trainer: Trainer) -> bool:
 
 
 def _stop(trainer: Trainer) -> None:
-    """Also below ``min_steps`` or ``min_epochs``: an epoch of a fleet's data may have no end."""
+    """Stops even before ``min_steps`` or ``min_epochs``, because an epoch may be endless."""
     trainer.fit_loop.min_epochs = trainer.fit_loop.epoch_loop.min_steps = None
     trainer.should_stop = True

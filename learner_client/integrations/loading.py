@@ -1,6 +1,6 @@
-"""A learner's share of the data, for ``DataLoader`` and torchdata's ``StatefulDataLoader``.
+"""Gives a learner its share of the data, for ``DataLoader`` and ``StatefulDataLoader``.
 
-Neither torchdata nor ``datasets`` is imported: they find ``state_dict`` by its name.
+Neither torchdata nor ``datasets`` is imported. Both find ``state_dict`` by name.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
 
 class _Place(NamedTuple):
-    """Which of how many shards a process reads, and the inner steps that were made on it."""
+    """The shard that a process reads, the number of shards, and the inner steps taken so far."""
 
     shard: int
     num_shards: int
@@ -29,22 +29,23 @@ class _Place(NamedTuple):
 
 
 class FleetBatchSampler(Sampler[list[int]]):
-    """A loader's ``batch_sampler``: indices from the learner's leases, or from its shard.
+    """A ``batch_sampler`` that yields indices from the learner's data leases or shard.
 
-    Every pass is shuffled, and no two learners or ranks get the same sample of a pass. A shard
-    never ends, and goes on from a loaded state, else from the local step. Leases end with the run
-    and have no position to save: the synchronizer hands out again what was not merged.
+    Every epoch is shuffled, and no two learners or ranks get the same sample in an epoch. A shard
+    repeats forever, and resumes from a loaded state or else from the local step. Leased data ends
+    with the run and has no position to save, because the synchronizer leases unmerged samples
+    again.
 
     Args:
-        learner: has joined by the first batch.
-        length: samples of the whole data set.
-        batch_size: samples of a batch, on this rank.
-        batches_per_step: batches of an inner step, with gradient accumulation.
-        seed: of the order; the same for all learners.
+        learner: the learner or island. It must have joined before the first batch.
+        length: number of samples in the whole data set.
+        batch_size: samples per batch on this rank.
+        batches_per_step: batches per inner step, for gradient accumulation.
+        seed: shuffle seed. It must be the same for all learners.
 
     Raises:
-        UsageError: ``CONFIG_INVALID`` for a size below 1; at the first batch ``CONFIG_CONFLICT``
-            where ``length`` is not the run's ``data_length``, or leaves a shard empty.
+        UsageError: ``CONFIG_INVALID`` for a size below 1. At the first batch, ``CONFIG_CONFLICT``
+            if ``length`` differs from the run's ``data_length`` or leaves a shard empty.
     """
 
     def __init__(
@@ -74,15 +75,15 @@ class FleetBatchSampler(Sampler[list[int]]):
         yield from self._leased() if is_leased else self._sharded()
 
     def state_dict(self) -> dict[str, int | None]:
-        """Samples taken from the shard; None with leases.
+        """Returns the number of samples taken from the shard, or None with leased data.
 
-        Without this method torchdata would resume by drawing batches and dropping them, and
-        leased samples would count as trained that never were.
+        Without this method, torchdata would resume by drawing and dropping batches. Leased samples
+        would then count as trained although they were not.
         """
         return {"position": self._position}
 
     def load_state_dict(self, state: Mapping[str, int | None]) -> None:
-        """Goes on where `state_dict` was taken."""
+        """Resumes from the position that `state_dict` returned."""
         self._position = state["position"]
 
     def _leased(self) -> Iterator[list[int]]:
@@ -98,7 +99,7 @@ class FleetBatchSampler(Sampler[list[int]]):
     def _sharded(self) -> Iterator[list[int]]:
         order = functools.lru_cache(maxsize=1)(epoch_order)
         while True:
-            place = _place_of(self._learner)  # a new leader may give it another shard
+            place = _place_of(self._learner)  # A new leader may assign a different shard.
             _check_enough(self._length, "samples", place)
             own = range(place.shard, self._length, place.num_shards)
             if self._position is None:
@@ -109,21 +110,21 @@ class FleetBatchSampler(Sampler[list[int]]):
 
 
 class ShardedStream(IterableDataset[Any]):
-    """A learner's files of a streamed ``datasets.IterableDataset``, pass after pass.
+    """Streams a learner's share of the files of a ``datasets.IterableDataset``, repeatedly.
 
-    It goes on from a loaded state. Without one it reads and drops what earlier lives of this
-    learner id have trained on; with loader workers, an equal share in each.
+    It resumes from a loaded state. Without one, it reads and drops the samples that this learner id
+    trained on before a restart. Loader workers each drop an equal share.
 
     Args:
-        source: all data, not shuffled, in at least one file per learner and rank.
-        learner: has joined by the first sample; or a trainer's callback.
+        source: the whole unshuffled data set, with at least one file per learner and rank.
+        learner: a learner, island or trainer callback. It must have joined before the first sample.
         samples_per_step: samples that one inner step takes from this stream.
-        shuffle_buffer: samples to shuffle among, 0 for none. A state does not hold them: they are
-            left out of the pass in which it is loaded.
+        shuffle_buffer: size of the shuffle buffer, or 0 for none. A saved state omits the buffered
+            samples, so the resumed epoch skips them.
 
     Raises:
-        UsageError: ``CONFIG_INVALID`` for a source that is no stream, or a size that cannot be; at
-            the first sample ``CONFIG_CONFLICT`` for too few files or leased data.
+        UsageError: ``CONFIG_INVALID`` if the source is not a stream or a size is out of range. At
+            the first sample, ``CONFIG_CONFLICT`` if there are too few files or the run leases data.
     """
 
     def __init__(
@@ -158,20 +159,20 @@ class ShardedStream(IterableDataset[Any]):
         _check_enough(self._source.num_shards, "files", place)
         loaded, self._loaded = self._loaded, {}
         num_trained = 0 if loaded else place.local_step * self._samples_per_step
-        if worker is not None:  # those beyond the number of files get none
+        if worker is not None:  # Workers beyond the number of files get no data.
             num_trained //= min(worker.num_workers, self._files(place).num_shards)
         yield from itertools.islice(self._passes(place, loaded), num_trained, None)
 
     def __getstate__(self) -> dict[str, Any]:
-        """For a spawned worker, which cannot take a learner's threads along."""
+        """Replaces the learner with its position, because threads cannot go to a spawned worker."""
         return vars(self) | {"_reader": _place_of(self._reader), "_pass": None}
 
     def state_dict(self) -> dict[str, Any]:
-        """Pass, file and position in it, as ``datasets`` keeps them."""
+        """Returns the epoch, file and position, in the format of ``datasets``."""
         return self._loaded if self._pass is None else dict(self._pass.state_dict())
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        """The next iteration goes on where `state_dict` was taken."""
+        """Makes the next iteration resume from the position that `state_dict` returned."""
         self._loaded, self._pass = dict(state), None
 
     def _files(self, place: _Place) -> datasets.IterableDataset:
@@ -180,7 +181,7 @@ class ShardedStream(IterableDataset[Any]):
 
     def _passes(self, place: _Place, loaded: dict[str, Any]) -> Iterator[Any]:
         for epoch in itertools.count(loaded.get("epoch", 0)):
-            # Split before the shuffle: learners are in different passes, and must not share files.
+            # Split before shuffling. Learners are in different epochs and must not share files.
             stream = self._files(place)
             if self._shuffle_buffer:
                 stream = stream.shuffle(seed=place.shard, buffer_size=self._shuffle_buffer)

@@ -12,17 +12,17 @@ from torch.optim import lr_scheduler as schedulers
 from torch.optim.lr_scheduler import LRScheduler
 
 _FAR_STEPS: Final = 100
-"""Distance from which a scheduler with a closed form is moved at once, not step by step."""
+"""Beyond this many steps, a scheduler with a closed form jumps instead of stepping."""
 
 
 @dataclass(frozen=True, slots=True)
 class Span:
-    """The extent of a schedule that has an end, in steps of its scheduler.
+    """The phases of a finite schedule, in scheduler steps.
 
     Attributes:
-        length: the step at which it has its final rate.
-        warmup: steps of its warm-up.
-        cooldown: steps of a final decay that follows a constant phase.
+        length: the step at which the final rate is reached.
+        warmup: length of the warm-up.
+        cooldown: length of a final decay that follows a constant phase.
     """
 
     length: int
@@ -31,12 +31,12 @@ class Span:
 
 
 class FleetSchedule:
-    """Takes a scheduler over from a trainer, until `release`.
+    """Controls a trainer's scheduler until `release` is called.
 
     Args:
-        scheduler: one that `can_follow`.
-        span: its extent; None for a schedule without an end, which advances step for step.
-        run_length: the number of steps onto which the span is mapped; 0 leaves it as it is.
+        scheduler: a scheduler for which `can_follow` is true.
+        span: the schedule's phases, or None for an endless schedule, which is not stretched.
+        run_length: the number of steps to stretch the span to, or 0 to keep its length.
     """
 
     def __init__(self, scheduler: LRScheduler, span: Span | None, run_length: float) -> None:
@@ -44,12 +44,12 @@ class FleetSchedule:
         self._span = span
         self._knots = _knots(span, run_length) if span is not None and run_length else []
         self._class = original = type(scheduler)
-        # The trainers call step() themselves and cannot be told not to. An attribute on the
-        # instance would end up in state_dict(), and so in checkpoints; a subclass does not.
+        # The trainers always call step() themselves, so it is disabled in a subclass. An instance
+        # attribute would end up in state_dict(), and so in checkpoints.
         scheduler.__class__ = type(original.__name__, (original,), {"step": _ignore_step})
 
     def release(self) -> None:
-        """Gives the scheduler back to its trainer."""
+        """Returns control of the scheduler to its trainer."""
         self._scheduler.__class__ = self._class
 
     def follow(self, progress: float) -> None:
@@ -68,7 +68,7 @@ class FleetSchedule:
         finally:
             scheduler.__class__ = held
         if isinstance(scheduler, schedulers.LambdaLR):
-            scheduler.last_epoch = int(target)  # it counts on beyond the end, at the final rate
+            scheduler.last_epoch = int(target)  # Keep counting past the end, at the final rate.
 
 
 def can_follow(scheduler: object) -> bool:
@@ -83,10 +83,10 @@ def can_follow(scheduler: object) -> bool:
 
 
 def span_of(scheduler: LRScheduler, trainer_steps: int | None = None) -> Span | None:
-    """Returns the extent of a schedule; None where it has no end, or none that can be found.
+    """Returns the phases of a schedule, or None if it is endless or its end is unknown.
 
     Args:
-        scheduler: one that `can_follow`.
+        scheduler: a scheduler for which `can_follow` is true.
         trainer_steps: the scheduler's steps within the trainer's own limit, if it has one.
     """
     match scheduler:
@@ -137,8 +137,8 @@ def _span_of_function(factor: Callable[[int], float], trainer_steps: int | None)
         return Span(warmup + max(known["num_stable_steps"], 0) + cooldown, warmup, cooldown)
     if trainer_steps is None or trainer_steps < 1:
         return None
-    # Any other function was written for the trainer's limit if it is still high halfway there, and
-    # has fallen at the limit. That excludes a shorter schedule, and an inverse square root.
+    # Assume that any other function ends at the trainer's limit if it is still high halfway there
+    # and has decayed at the limit. This excludes shorter schedules and inverse square roots.
     end = trainer_steps - 1
     early, middle, late, last = (factor(int(share * end)) for share in (0.1, 0.5, 0.75, 1.0))
     if not (0.2 * early <= middle >= late >= last and last < 0.5 * middle):
@@ -148,10 +148,10 @@ def _span_of_function(factor: Callable[[int], float], trainer_steps: int | None)
 
 
 def _knots(span: Span, run_length: float) -> list[tuple[float, float]]:
-    """Points (steps into the run, step of the scheduler), between which the mapping is linear."""
+    """Returns the (run step, scheduler step) points of the piecewise linear mapping."""
 
     def scaled(phase: int) -> float:
-        """A phase keeps its steps where it fits into half of the run, else its share."""
+        """Keeps a phase's length if it fits into half of the run, and otherwise its fraction."""
         if phase <= run_length / 2:
             return phase
         return run_length * max(phase / max(span.length, phase), 0.1)
@@ -166,9 +166,9 @@ def _knots(span: Span, run_length: float) -> list[tuple[float, float]]:
 
 
 def _move(scheduler: LRScheduler, step: int) -> None:
-    """Brings a scheduler to a step. One that is ahead, and cannot go back, waits for the fleet."""
+    """Moves a scheduler to a step. If it is ahead and cannot rewind, it stays where it is."""
     distance = step - _position(scheduler)
-    # Or PyTorch warns a late joiner that the first rates are skipped, as is intended.
+    # Suppress PyTorch's warning about skipped rates. A late joiner skips them on purpose.
     scheduler.optimizer._opt_called = True  # type: ignore[attr-defined]
     if not 0 <= distance <= _FAR_STEPS and _jump(scheduler, step):
         return
@@ -183,7 +183,7 @@ def _position(scheduler: LRScheduler) -> int:
 
 
 def _jump(scheduler: Any, step: int) -> bool:  # noqa: ANN401 - PyTorch has no public way
-    """Sets a scheduler to a step at once; False where its rate depends on the one before."""
+    """Jumps a scheduler to a step. Returns False if each rate depends on the previous one."""
     groups = scheduler.optimizer.param_groups
     if isinstance(scheduler, schedulers.SequentialLR):
         index = bisect.bisect(scheduler._milestones, step)
@@ -206,4 +206,4 @@ def _jump(scheduler: Any, step: int) -> bool:  # noqa: ANN401 - PyTorch has no p
 
 
 def _ignore_step(*_: object, **__: object) -> None:
-    """Stands in for ``step`` while the fleet's progress moves the scheduler."""
+    """Replaces ``step`` while the fleet's progress drives the scheduler."""

@@ -1,4 +1,4 @@
-"""Curves of a learner in TensorBoard and Weights & Biases (extras `tensorboard`, `wandb`)."""
+"""Logs a learner to TensorBoard and Weights & Biases (extras `tensorboard` and `wandb`)."""
 
 from __future__ import annotations
 
@@ -19,14 +19,14 @@ if TYPE_CHECKING:
 _LOG = logging.getLogger(__name__)
 
 _Write = Callable[[Mapping[str, float], int], None]
-"""Takes values by name, and the local step."""
+"""Writes named values at a local step."""
 
 
 class Figures:
-    """What a learner knows of its part in the run, as scalars for any logger.
+    """A learner's statistics as scalars, for any logger.
 
     Args:
-        learner: has joined; ratios count from now on.
+        learner: a learner that has joined. Ratios are measured from construction.
     """
 
     def __init__(self, learner: Learner | Island) -> None:
@@ -34,7 +34,7 @@ class Figures:
         self._first = learner.status
 
     def read(self) -> dict[str, float]:
-        """Values by name, as listed in docs/integrations.md; asks nobody."""
+        """Returns the values listed in docs/integrations.md, without a network call."""
         first, now = self._first, self._learner.status
         figures: dict[str, float] = {
             "global_step": now.global_step,
@@ -44,7 +44,7 @@ class Figures:
         }
         if (num_rounds := now.global_step - first.global_step) > 0:
             accepted = now.pushes.get("ACCEPTED", 0) - first.pushes.get("ACCEPTED", 0)
-            # A push is accepted before its round is heard of.
+            # A push is accepted before its round's update arrives, so the ratio can exceed 1.
             figures["participation"] = min(accepted / num_rounds, 1.0)
             num_steps = now.local_step - first.local_step
             figures["measured_h"] = num_steps * len(now.versions) / num_rounds
@@ -52,16 +52,16 @@ class Figures:
 
 
 class Trackers:
-    """Writes your values and a learner's `Figures` over its local step; a context manager.
+    """A context manager that logs your values and a learner's `Figures` against the local step.
 
-    The local step goes on over restarts, and so do the curves. A tracker that fails while it
-    writes is given up with a line in the log: training goes on.
+    The local step continues across restarts, and so do the curves. If a tracker fails, the error is
+    logged and training continues without that tracker.
 
     Args:
-        learner: has joined.
-        kinds: any of ``tensorboard`` and ``wandb``; with none, nothing is imported or written.
-        folder: files go into ``tensorboard/<name>/`` and ``wandb/`` within it.
-        name: of this learner's curves; usually its id.
+        learner: a learner that has joined.
+        kinds: any of ``tensorboard`` and ``wandb``. If empty, nothing is imported or written.
+        folder: parent of the output folders ``tensorboard/<name>/`` and ``wandb/``.
+        name: name of this learner's curves, usually its id.
 
     Raises:
         UsageError: as `check_trackers`.
@@ -81,7 +81,7 @@ class Trackers:
             self._open = stack.pop_all()
 
     def log(self, **values: float) -> None:
-        """Queues one point of every curve, ``values`` as ``train/<key>``; after a step."""
+        """Queues one point of every curve, with ``values`` as ``train/<key>``. Call it per step."""
         if not self._writers:
             return
         point = {f"train/{key}": value for key, value in values.items()} | self._figures.read()
@@ -89,7 +89,7 @@ class Trackers:
             try:
                 write(point, self._learner.local_step)
             except Exception:
-                _LOG.exception("the tracker %s is given up; training goes on", kind)
+                _LOG.exception("the tracker %s failed and is disabled; training continues", kind)
                 del self._writers[kind]
 
     def __enter__(self) -> Self:
@@ -102,13 +102,14 @@ class Trackers:
         traceback: TracebackType | None,
     ) -> None:
         try:
-            self._open.__exit__(kind, error, traceback)  # W&B tells a crash from an end by it
+            # W&B uses the exception to mark the run as crashed.
+            self._open.__exit__(kind, error, traceback)
         except Exception:
             _LOG.exception("a tracker could not write its last points")
 
 
 def check_trackers(kinds: Collection[str]) -> None:
-    """Refuses trackers that cannot be had, without importing any.
+    """Checks that the trackers are available, without importing them.
 
     Raises:
         UsageError: ``CONFIG_INVALID`` for one that is unknown or not installed.
@@ -119,7 +120,8 @@ def check_trackers(kinds: Collection[str]) -> None:
                 Reason.CONFIG_INVALID, f"tracker is {kind!r}; one of {', '.join(_OPENERS)}"
             )
         spec = importlib.util.find_spec(kind)
-        if spec is None or spec.origin is None:  # a folder of its logs passes for a package
+        # A log folder of the same name looks like a namespace package.
+        if spec is None or spec.origin is None:
             raise UsageError(
                 Reason.CONFIG_INVALID,
                 f"the tracker {kind} is not installed: pip install {kind}",
@@ -130,7 +132,7 @@ def check_trackers(kinds: Collection[str]) -> None:
 def _tensorboard(folder: Path, run_id: str, name: str) -> Iterator[_Write]:
     from torch.utils.tensorboard import SummaryWriter
 
-    # A full queue would hold the training thread; the default is one step long.
+    # A full queue would block the training thread, and the default holds only one step.
     with SummaryWriter(folder / "tensorboard" / name, max_queue=10_000, flush_secs=10) as writer:
 
         def write(values: Mapping[str, float], step: int) -> None:

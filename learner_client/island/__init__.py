@@ -1,1 +1,1 @@
-"""A learner of several processes: ``learner_client.Island``, and docs/islands.md."""
+"""A learner that spans several processes. See ``learner_client.Island`` and docs/islands.md."""

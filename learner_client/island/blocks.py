@@ -1,7 +1,8 @@
-"""Which rank holds which part of a fragment.
+"""Computes which rank holds which elements of a fragment.
 
-A rank holds a *box* of each tensor, and a piece of a fragment is a box, too. What they have in
-common is a *block*. Uneven and empty shards, replicas and meshes of any shape need no cases.
+Each rank holds a *box* (an index range per dimension) of each tensor. A fragment's piece is also a
+box. Their intersection is a *block*. This covers uneven and empty shards, replicas and meshes of
+any shape without special cases.
 """
 
 from __future__ import annotations
@@ -21,14 +22,14 @@ Box = Sequence[Sequence[int]]
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Block:
-    """What one rank holds of one piece; never empty.
+    """The non-empty part of one piece that one rank holds.
 
     Attributes:
         piece: the piece.
-        offset: of the piece in the fragment's vector, elements.
-        in_piece: where the block lies in the piece.
-        in_local: where it lies in the rank's local tensor.
-        is_replica: True where a lower rank holds the same: it is written, and never read.
+        offset: the piece's offset in the fragment's vector, in elements.
+        in_piece: the block's index into the piece.
+        in_local: the block's index into the rank's local tensor.
+        is_replica: True if a lower rank holds the same block. A replica is written but never read.
     """
 
     piece: Piece
@@ -43,13 +44,13 @@ class Block:
         return int(prod(x.stop - x.start for x in self.in_piece))
 
     def within(self, vector: torch.Tensor) -> torch.Tensor:
-        """The block as a view of the fragment's vector."""
+        """Returns the block as a view of the fragment's vector."""
         piece = vector.narrow(0, self.offset, self.piece.num_elements).view(self.piece.shape)
         return piece[self.in_piece]
 
 
 def box_of(name: str, tensor: torch.Tensor) -> Box:
-    """What this rank holds of a tensor; all of one that is no DTensor.
+    """Returns the box that this rank holds: the whole tensor, unless it is a DTensor.
 
     Raises:
         UsageError: ``LAYOUT_IMPOSSIBLE`` for other placements than ``Shard`` and ``Replicate``.
@@ -62,7 +63,7 @@ def box_of(name: str, tensor: torch.Tensor) -> Box:
             "Replicate only: let FSDP2 shard another dimension than tensor parallelism does",
             name,
         )
-    # What torch.distributed.checkpoint asks a tensor.
+    # torch.distributed.checkpoint uses the same method to locate a shard.
     [chunk] = tensor.__create_chunk_list__()  # type: ignore[no-untyped-call]
     return [[at, at + size] for at, size in zip(chunk.offsets, chunk.sizes, strict=True)]
 
@@ -74,7 +75,7 @@ def fragment_of_tensor(name: str, shape: Sequence[int], index: int = 0) -> Fragm
 
 
 def blocks_of(fragment: Fragment, boxes: Sequence[Mapping[str, Box]]) -> list[list[Block]]:
-    """The blocks of a fragment by rank, from the boxes of each rank by name of the tensor."""
+    """Returns a fragment's blocks by rank. ``boxes`` holds each rank's boxes by tensor name."""
     blocks: list[list[Block]] = [[] for _ in boxes]
     for piece, offset in zip(fragment.pieces, fragment.offsets, strict=True):
         cut = [

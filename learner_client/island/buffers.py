@@ -1,4 +1,4 @@
-"""The persistent buffers of an island: rank 0's are offered, and the run's go to every rank."""
+"""An island's persistent buffers. Rank 0 offers its own, and every rank receives the run's."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ class IslandBuffers(ModuleBuffers):
         ranks.orders["buffers"] = lambda num_bytes: self._broadcast(bytearray(num_bytes))
 
     def write(self, tensors: Mapping[str, torch.Tensor]) -> None:
-        """Overwrites the buffers on all ranks; within `Ranks.on_root`."""
+        """Overwrites the buffers on all ranks. Call it inside `Ranks.on_root`."""
         payload = bytearray(safetensors.torch.save(dict(tensors)))
         with self._ranks.order("buffers", len(payload)):
             self._broadcast(payload)

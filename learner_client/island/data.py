@@ -1,4 +1,4 @@
-"""Leased data in an island: the speaker holds the leases, and every rank gets its share."""
+"""Leased data in an island. Rank 0 holds the data leases and gives each rank its share."""
 
 from __future__ import annotations
 
@@ -10,11 +10,11 @@ from learner_client.island.ranks import Ranks
 
 
 class IslandData:
-    """``Island.data``. Its calls are collectives: all ranks make them, on the training thread.
+    """The type of ``Island.data``. All ranks must call its methods, on the training thread.
 
     Args:
-        ranks: the island.
-        leased: the speaker's leases; called there only.
+        ranks: the island's ranks.
+        leased: returns the learner's leased data. Only rank 0 calls it.
     """
 
     def __init__(self, ranks: Ranks, leased: Callable[[], LeasedData]) -> None:
@@ -22,9 +22,9 @@ class IslandData:
         self._leased = leased
 
     def batch(self, num_samples: int, *, shuffle_seed: int | None = None) -> list[Index] | None:
-        """The next ``num_samples`` of this rank; None on all ranks once the run is over.
+        """Returns this rank's next ``num_samples`` samples, or None on all ranks after the run.
 
-        See ``LeasedData.batch``, also for errors. Ranks may ask for different numbers.
+        Ranks may ask for different numbers. See ``LeasedData.batch`` for arguments and errors.
         """
         sizes = self._ranks.meet("data.batch", int(num_samples))
         if min(sizes) < 0:
@@ -38,6 +38,6 @@ class IslandData:
         return [(epoch, index) for epoch, index in samples[start : start + num_samples]]
 
     def indices(self, *, shuffle_seed: int | None = None) -> Iterator[Index]:
-        """Yields (epoch, index) until the run is over; one exchange between ranks per sample."""
+        """Yields (epoch, index) until the run ends. Each sample costs one collective call."""
         while (samples := self.batch(1, shuffle_seed=shuffle_seed)) is not None:
             yield from samples

@@ -1,4 +1,4 @@
-"""Inner state of an island: peers get and give whole tensors, however either side is sharded."""
+"""An island's inner state. Peers exchange whole tensors, however either side is sharded."""
 
 from __future__ import annotations
 
@@ -15,20 +15,20 @@ from learner_client.island.transfers import Gather, scatter
 from learner_client.model.inner_state import PREFIX, InnerState, OptimizerState, Repairable
 
 _Kinds = Mapping[str, tuple[Sequence[int], str]]
-"""Whole shape and dtype of each tensor of a state."""
+"""Unsharded shape and dtype of each tensor in a state."""
 
 
 class IslandInnerState:
-    """The ``InnerState`` of the speaker's learner, made of those of all ranks.
+    """Combines the inner states of all ranks into one ``InnerState`` for rank 0's learner.
 
-    What an optimizer keeps for a sharded parameter is sharded like it, or a number. With
-    ``ZeroRedundancyOptimizer`` each parameter's state is on one rank. Everything else is taken to
-    be the same on all ranks.
+    The state of a sharded parameter must be a scalar or be sharded like the parameter. With
+    ``ZeroRedundancyOptimizer``, each parameter's state is on one rank. All other state is assumed
+    to be equal on all ranks.
 
     Args:
-        ranks: the island.
-        parameters: say who holds what.
-        local: this rank's state; of DTensors it captures and restores the local tensors.
+        ranks: the island's ranks.
+        parameters: describes which rank holds which shard.
+        local: this rank's state. For DTensors it captures and restores the local tensors.
     """
 
     def __init__(self, ranks: Ranks, parameters: IslandParameters, local: InnerState) -> None:
@@ -57,7 +57,7 @@ class IslandInnerState:
 
     def restore(self, state: Mapping[str, Tensor]) -> None:
         """See ``InnerState``."""
-        # What only one rank would find in its shard is looked for here: all restore, or none.
+        # Validate before sharding, so that either all ranks restore or none does.
         for key, value in state.items():
             if value.is_floating_point() and not bool(value.isfinite().all()):
                 raise UsageError(Reason.NON_FINITE, f"state {key} is not finite")
@@ -78,7 +78,7 @@ class IslandInnerState:
             return self._join_partitions(state)
         keys = sorted(state)
         if any(theirs != keys for theirs in self._ranks.share(keys)):
-            raise UsageError(Reason.LAYOUT_MISMATCH, "the ranks keep state for other parameters")
+            raise UsageError(Reason.LAYOUT_MISMATCH, "the ranks' optimizer state keys differ")
         for key in keys:
             if name := self._sharded_like(key, state[key].shape):
                 shape = self._shapes[name]

@@ -1,4 +1,4 @@
-"""``Island``: a ``Learner`` that is a whole torchrun job."""
+"""``Island``: a whole torchrun job that acts as one learner."""
 
 from __future__ import annotations
 
@@ -34,28 +34,6 @@ from learner_client.step.batching import Batching
 from learner_client.step.hooks import GlobalSchedule, StepHooks, optimizer_options
 
 
-def state_of(learner: Learner) -> dict[str, Any]:
-    """What the speaker tells the other ranks after every call, as JSON values."""
-    status = learner.status
-    told = {field.name: getattr(status, field.name) for field in fields(status)}
-    told["versions"] = [(p, *_row(version)) for p, version in status.versions.items()]
-    return {
-        "status": told,
-        "finished": learner.finished,
-        "shard": learner.shard,
-        "incarnation": learner.incarnation,
-        "version": _row(learner.global_version),
-    }
-
-
-def _row(version: Version) -> tuple[int, int, str]:
-    return version.term, version.global_step, version.digest.hex()
-
-
-def _version(term: int, global_step: int, digest: str) -> Version:
-    return Version(term, global_step, bytes.fromhex(digest))
-
-
 T = TypeVar("T")
 
 _Step = tuple[int, float | None, int | None]
@@ -63,7 +41,7 @@ _Step = tuple[int, float | None, int | None]
 
 
 class Island(Batching):
-    """All ranks of a job take part in a run as one learner; used like ``Learner``.
+    """Connects all ranks of a distributed job to a run as one learner. Use it like ``Learner``.
 
     ::
 
@@ -72,35 +50,36 @@ class Island(Batching):
                 ...  # your own step, under DDP or FSDP2
                 island.step(num_tokens=batch.numel(), loss=loss.item())  # this rank's
 
-    Every rank creates it, enters it and makes the same calls in the same order. All get the same
-    results and errors; ``UNAVAILABLE`` where a rank is gone. There is no ``async with``.
+    Every rank must create it, enter it and make the same calls in the same order. All ranks get the
+    same results and errors. If a rank dies, the others raise ``UNAVAILABLE``. ``async with`` is not
+    supported.
 
-    Properties are not collectives. They give the state as of the last call, the same on all ranks:
-    ranks that saw the end of the run at different steps would hang in their next collective.
+    Properties are not collectives. They return the state as of the last call, which is the same on
+    all ranks. Otherwise ranks could see the run end at different steps and hang.
 
     Args:
-        model: wrapped in ``DistributedDataParallel``, or with DTensors as by ``fully_shard``.
+        model: a ``DistributedDataParallel`` model, or one with DTensors from ``fully_shard``.
         optimizer: as for ``Learner``.
-        learner_id: stable id of the whole island; ``DILOCO_LEARNER_ID`` by default.
-        tokens_per_step: as for ``Learner``; those of this rank.
-        scheduler: as for ``Learner``; stepped on every rank.
-        embedding_names: as for ``Learner``; names of the model without DDP's wrapper.
+        learner_id: stable id of the whole island. Defaults to ``DILOCO_LEARNER_ID``.
+        tokens_per_step: as for ``Learner``, counting only this rank's tokens.
+        scheduler: as for ``Learner``. It is stepped on every rank.
+        embedding_names: as for ``Learner``, without DDP's ``module.`` prefix.
         frozen_weights: as for ``Learner``.
-        weight_copies: as for ``Learner``; this rank's.
+        weight_copies: as for ``Learner``, for this rank.
         check_updates: as for ``Learner``.
-        inner_state: as for ``Learner``; this rank's.
-        labels: as for ``Learner``; the number of ranks is added.
-        rank_timeout_s: longest wait for another rank, seconds.
-        **options: the other arguments of ``Learner``, but for snapshots. Rank 0 alone uses them,
-            so callbacks are called there only.
+        inner_state: as for ``Learner``, for this rank.
+        labels: as for ``Learner``. The number of ranks is added.
+        rank_timeout_s: seconds to wait for another rank.
+        **options: other ``Learner`` arguments, except ``snapshots`` and ``training_state``. Only
+            rank 0 uses them, so callbacks run only there.
 
     Attributes:
-        rank: of this process; rank 0 talks to the synchronizer.
+        rank: this process's rank. Only rank 0 connects to the synchronizer.
         world_size: number of ranks.
-        data: which samples this rank trains on, where the run leases its data.
+        data: this rank's samples, in a run with ``data_mode = leases``.
 
     Raises:
-        UsageError: where model or arguments cannot be right, or there is no process group.
+        UsageError: the model or the arguments are invalid, or there is no process group.
     """
 
     def __init__(
@@ -118,12 +97,12 @@ class Island(Batching):
         inner_state: InnerState | None = None,
         labels: Mapping[str, str] | None = None,
         rank_timeout_s: float = 1800.0,
-        **options: Any,  # noqa: ANN401 - those of Learner
+        **options: Any,  # noqa: ANN401 - passed to Learner
     ) -> None:
         if options.get("snapshots") or options.get("training_state"):
             raise UsageError(
                 Reason.CONFIG_CONFLICT,
-                "an island records no part of a snapshot: a part holds one process's generators "
+                "an island cannot join snapshots, which store a single process's random state "
                 "and data position; leave out snapshots and training_state, and use "
                 'recover="peer" or checkpoints of your own (docs/islands.md)',
             )
@@ -163,25 +142,25 @@ class Island(Batching):
 
     @property
     def metrics(self) -> LearnerCollector | None:
-        """On rank 0, what Prometheus may scrape; None on the others."""
+        """The Prometheus collector on rank 0, and None on other ranks."""
         return None if self._learner is None else self._learner.metrics
 
     def step(
         self, *, num_tokens: int, loss: float | None = None, num_samples: int | None = None
     ) -> None:
-        """As ``Learner.step``: waits for the other ranks, and never for the synchronizer.
+        """Like ``Learner.step``. It waits for the other ranks, but never for the synchronizer.
 
         Args:
-            num_tokens: tokens of this rank; the island's weight follows from the sum. Of ranks
-                that share a batch, as in tensor parallelism, all but one give 0.
-            loss: of this rank, nats per token; their mean is reported, weighted by tokens.
-            num_samples: of this rank; given by all ranks or by none.
+            num_tokens: this rank's tokens. The sum over ranks sets the island's merge weight. If
+                ranks share a batch, as in tensor parallelism, all but one must pass 0.
+            loss: this rank's loss, in nats per token. The token-weighted mean is reported.
+            num_samples: this rank's leased samples. Pass it on all ranks or on none.
         """
         self._hooks.check_unhooked()
         self._step(num_tokens, loss, num_samples)
 
     def record_loss(self, loss: float | torch.Tensor) -> None:
-        """As ``Learner.record_loss``, with this rank's loss. It is not a collective."""
+        """Like ``Learner.record_loss``, with this rank's loss. It is not a collective."""
         self._loss = loss.detach() if isinstance(loss, torch.Tensor) else loss
 
     def _step(self, num_tokens: int, loss: float | None, num_samples: int | None) -> None:
@@ -203,32 +182,32 @@ class Island(Batching):
         self._stepped_at = now
 
     def wait_synced(self, timeout_s: float = 10.0, *, global_step: int = 0) -> bool:
-        """As ``Learner.wait_synced``."""
+        """Like ``Learner.wait_synced``. All ranks must call it."""
         self._ranks.meet("wait_synced", None)
         return self._together(
             lambda: self._root_learner.wait_synced(timeout_s, global_step=global_step)
         )
 
     def adopt_published(self, timeout_s: float = 10.0) -> int:
-        """As ``Learner.adopt_published``."""
+        """Like ``Learner.adopt_published``. All ranks must call it."""
         self._ranks.meet("adopt_published", None)
         return self._together(lambda: self._root_learner.adopt_published(timeout_s))
 
     def state_dict(self) -> dict[str, torch.Tensor]:
-        """On rank 0 as ``Learner.state_dict``; empty on the others, which need not call it."""
+        """Returns ``Learner.state_dict`` on rank 0 and ``{}`` elsewhere. Not a collective."""
         return {} if self._learner is None else self._learner.state_dict()
 
     def load_state_dict(self, state: Mapping[str, torch.Tensor]) -> None:
-        """As ``Learner.load_state_dict``; all ranks call it, and the state of rank 0 counts."""
+        """Like ``Learner.load_state_dict``. All ranks must call it, and rank 0's state is used."""
         self._ranks.meet("load_state_dict", None)
         self._ranks.on_root(lambda: self._root_learner.load_state_dict(state))
 
     @property
     def rank_shard(self) -> tuple[int, int]:
-        """(index, count): where shards are fixed, this rank trains on ``samples[index::count]``.
+        """The pair (index, count). With fixed shards, this rank reads ``samples[index::count]``.
 
-        Together the ranks have ``samples[shard::num_learners]``, however many they are: islands
-        of different sizes never overlap.
+        Together the ranks cover ``samples[shard::num_learners]``, so islands of different sizes
+        never overlap.
         """
         num_learners = self.settings.num_learners
         return self.shard + num_learners * self.rank, num_learners * self.world_size
@@ -240,50 +219,50 @@ class Island(Batching):
 
     @property
     def draining(self) -> bool:
-        """True once this island was asked to finish its step and leave."""
+        """True once this island has been asked to finish its step and leave."""
         return State(self._known["status"]["state"]) is State.DRAINING
 
     @property
     def global_step(self) -> int:
-        """Global step of the newest update applied."""
+        """Global step of the newest applied update."""
         return int(self._known["status"]["global_step"])
 
     @property
     def global_version(self) -> Version:
-        """Term, global step and digest of the newest update applied."""
+        """Term, global step and digest of the newest applied update."""
         return _version(*self._known["version"])
 
     @property
     def local_step(self) -> int:
-        """Inner steps over all lives of this learner id."""
+        """Inner steps of this learner id, across restarts."""
         return int(self._known["status"]["local_step"])
 
     @property
     def shard(self) -> int:
-        """Data shard of the whole island; see `rank_shard`."""
+        """The data shard of the whole island. See `rank_shard`."""
         return int(self._known["shard"])
 
     @property
     def settings(self) -> RunSettings:
-        """Settings of the run, as served when the island was entered."""
+        """The run's settings, as received when the island joined."""
         settings: RunSettings = self._known["settings"]
         return settings
 
     @property
     def incarnation(self) -> Incarnation:
-        """This life of the island."""
+        """The incarnation that the synchronizer granted to this island when it joined."""
         return Incarnation(*self._known["incarnation"])
 
     @property
     def status(self) -> LearnerStatus:
-        """How the island stands."""
-        told = self._known["status"]
-        versions = {p: _version(*row) for p, *row in told["versions"]}
-        return LearnerStatus(**told | {"state": State(told["state"]), "versions": versions})
+        """The island's state and counters as of the last call."""
+        values = self._known["status"]
+        versions = {p: _version(*row) for p, *row in values["versions"]}
+        return LearnerStatus(**values | {"state": State(values["state"]), "versions": versions})
 
     @property
     def overhead(self) -> Overhead:
-        """This rank's time inside ``step``, with its waits for slower ranks."""
+        """This rank's time inside ``step``, including waits for slower ranks."""
         return self._meter.read()
 
     @property
@@ -312,14 +291,14 @@ class Island(Batching):
         error: BaseException | None,
         trace: TracebackType | None,
     ) -> None:
-        """Says goodbye; exceptions propagate, without a wait for the other ranks."""
+        """Leaves the run. An exception propagates without waiting for the other ranks."""
         if kind is None:
             self.close()
         else:
             self._leave(f"the training loop raised {kind.__name__}")
 
     def close(self, reason: str = "done", timeout_s: float = 5.0) -> None:
-        """Lets shards that are on their way arrive, then as ``Learner.close``."""
+        """Waits for shards in flight, then leaves like ``Learner.close``."""
         with contextlib.suppress(DilocoError):
             self._parameters.settle()
         self._leave(reason, timeout_s)
@@ -330,10 +309,10 @@ class Island(Batching):
             self._learner.close(reason, timeout_s)
 
     def _together(self, work: Callable[[], T], *, may_wait: bool = True) -> T:
-        """A call of the speaker's learner, after which all ranks know where it stands."""
+        """Runs ``work`` on rank 0, then broadcasts its result and the learner's state."""
         self._parameters.settle()
         result, state = self._ranks.on_root(
-            lambda: (work(), state_of(self._root_learner)), may_wait=may_wait
+            lambda: (work(), _state_of(self._root_learner)), may_wait=may_wait
         )
         self._state |= state
         self._schedule.follow(self.global_step)
@@ -346,15 +325,37 @@ class Island(Batching):
 
 
 def _summed(steps: Sequence[_Step]) -> _Step:
-    """The step of the island, from those of its ranks."""
+    """Combines the ranks' steps into the island's step."""
     tokens, _, samples = zip(*steps, strict=True)
     counted = [n for n in samples if n is not None]
     if min(*tokens, *counted, 0) < 0 or len(counted) not in (0, len(steps)):
         raise UsageError(
             Reason.CONFIG_INVALID,
-            f"by rank, num_tokens is {tokens} and num_samples {samples}; each is at least 0, and "
-            "num_samples is given by all ranks or by none",
+            f"by rank, num_tokens is {tokens} and num_samples {samples}; each must be >= 0, and "
+            "num_samples must be given by all ranks or by none",
         )
     losses = [(n, loss) for n, loss, _ in steps if n and loss is not None]
     mean = sum(n * loss for n, loss in losses) / sum(n for n, _ in losses) if losses else None
     return sum(tokens), mean, sum(counted) if counted else None
+
+
+def _state_of(learner: Learner) -> dict[str, Any]:
+    """Returns the state that rank 0 broadcasts after every call, as JSON values."""
+    status = learner.status
+    values = {field.name: getattr(status, field.name) for field in fields(status)}
+    values["versions"] = [(p, *_row(version)) for p, version in status.versions.items()]
+    return {
+        "status": values,
+        "finished": learner.finished,
+        "shard": learner.shard,
+        "incarnation": learner.incarnation,
+        "version": _row(learner.global_version),
+    }
+
+
+def _row(version: Version) -> tuple[int, int, str]:
+    return version.term, version.global_step, version.digest.hex()
+
+
+def _version(term: int, global_step: int, digest: str) -> Version:
+    return Version(term, global_step, bytes.fromhex(digest))

@@ -24,23 +24,23 @@ from learner_client.model.captures import Capture
 from learner_client.model.parameters import ModuleParameters, without_ddp
 
 _ONE_TENSOR: Final = -1
-"""The index under which a single tensor is planned as if it were a fragment."""
+"""Fragment index used to transfer a single tensor outside the layout."""
 
 
 class IslandParameters:
-    """Shows the speaker's learner one whole model; the other ranks act on its orders.
+    """Presents the ranks' shards to rank 0's learner as one whole model.
 
-    Creating it is a collective. Names and shapes are those of the plain model, so islands of any
-    kind and size, and learners of one process, fit into the same run.
+    Creating it is a collective. Names and shapes are those of the unwrapped model, so islands of
+    any kind and size can share a run with single-process learners.
 
     Attributes:
-        specs: as of ``ModuleParameters``.
-        boxes: what each rank holds, by rank and name.
-        sharded: names of the parameters of which ranks hold different parts.
+        specs: as in ``ModuleParameters``.
+        boxes: the box that each rank holds, by rank and parameter name.
+        sharded: names of the parameters that are split across ranks.
 
     Raises:
-        UsageError: ``LAYOUT_MISMATCH`` where the ranks' models differ, ``LAYOUT_IMPOSSIBLE`` for a
-            sharding that is not understood; as ``ModuleParameters``.
+        UsageError: ``LAYOUT_MISMATCH`` if the ranks' models differ, ``LAYOUT_IMPOSSIBLE`` for
+            unsupported sharding, and the errors of ``ModuleParameters``.
     """
 
     def __init__(
@@ -48,14 +48,14 @@ class IslandParameters:
         ranks: Ranks,
         model: nn.Module,
         embedding_names: Collection[str] | None,
-        **options: Any,  # noqa: ANN401 - those of ModuleParameters
+        **options: Any,  # noqa: ANN401 - passed to ModuleParameters
     ) -> None:
         model = without_ddp(model)
         self._ranks = ranks
         self.buffers = IslandBuffers(ranks, model)
         self._fsdp = [x for x in model.modules() if isinstance(x, FSDPModule)]
         self._blocks: dict[int, list[list[Block]]] = {}
-        self._under_way: list[Gather] = []
+        self._in_flight: list[Gather] = []
         self.settle()
         self._whole = ranks.on_each(
             lambda: ModuleParameters(model, embedding_names=embedding_names, **options)
@@ -70,15 +70,15 @@ class IslandParameters:
         ranks.orders |= {"plan": self._plan, "gather": self._gather, "scatter": self._scatter}
 
     def settle(self) -> None:
-        """On every rank, before the speaker works: ends what the last call or pass has left."""
-        while self._under_way:
-            self._under_way.pop().wait()
-        # After a forward pass without a backward one, FSDP2 keeps gathered copies, and would go
-        # on computing with them whatever is written into the shards.
+        """Finishes pending transfers and reshards. Every rank calls it before rank 0 works."""
+        while self._in_flight:
+            self._in_flight.pop().wait()
+        # After a forward pass without a backward pass, FSDP2 keeps its gathered copies and would
+        # ignore anything written into the shards.
         for module in self._fsdp:
             module.reshard()
 
-    # -- on the speaker --------------------------------------------------------------------
+    # -- on rank 0 -------------------------------------------------------------------------
 
     @property
     def tensors(self) -> tuple[TensorSpec, ...]:
@@ -103,13 +103,13 @@ class IslandParameters:
             self._gather(fragment.index, waits=True).assemble(out)
 
     def capture(self, fragment: Fragment, capture: Capture) -> None:
-        """See ``CapturesAhead``: shards travel during the next step. DDP needs no other rank."""
+        """See ``CapturesAhead``. Shards are sent during the next step. DDP needs no transfer."""
         if self._is_plain:
             self._whole.capture(fragment, capture)
             return
         with self._ranks.order("gather", self._planned(fragment), False):
             gather = self._gather(fragment.index, waits=False)
-        # The buffer is written by who reads it: one that nobody pulls may be lent again at once.
+        # The reader fills the buffer, so a buffer that is never pulled can be reused at once.
         capture.wait = partial(gather.assemble, capture.vector)
 
     def write_fragment(self, fragment: Fragment, vector: Tensor) -> None:
@@ -127,7 +127,7 @@ class IslandParameters:
         return whole.to(parameter.dtype)
 
     def _planned(self, fragment: Fragment) -> int:
-        """The index of a fragment, once all ranks know what lies in it."""
+        """Returns a fragment's index, after sending its pieces to all ranks on first use."""
         if fragment.index not in self._blocks:
             with self._ranks.order("plan", *astuple(fragment)):
                 self._plan(*astuple(fragment))
@@ -148,7 +148,7 @@ class IslandParameters:
         if waits:
             gather.wait()
         else:
-            self._under_way.append(gather)
+            self._in_flight.append(gather)
         return gather
 
     def _scatter(self, index: int, vector: Tensor | None = None) -> None:

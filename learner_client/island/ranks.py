@@ -1,8 +1,8 @@
-"""How the ranks of an island talk: the speaker gives orders, and all carry them out.
+"""Communication inside an island: rank 0 broadcasts commands, and all ranks execute them.
 
-Only the speaker (rank 0) hears the synchronizer, so only it knows which collectives a call needs.
-It announces each one, and at last the call's result or error. Messages are JSON in tensors, since
-torch's object collectives load pickles.
+Only rank 0 is connected to the synchronizer, so only it knows which collectives a call needs. It
+announces each collective, and finally the call's result or error. Messages are JSON in tensors,
+because torch's object collectives load pickles.
 """
 
 from __future__ import annotations
@@ -23,21 +23,21 @@ T = TypeVar("T")
 
 ROOT_RANK: Final = 0
 _FRAME_BYTES: Final = 256
-"""A message up to this size, with its length, takes one collective; a longer one takes two."""
+"""A frame up to this size, including its length, takes one collective. A longer one takes two."""
 _LENGTH_BYTES: Final = 8
 
 
 class Ranks:
-    """All ranks of the job, on gloo groups of their own: the training's are never touched.
+    """The job's ranks, connected by dedicated gloo groups that training does not use.
 
-    Creating it is a collective. Every method raises ``DilocoError`` (``UNAVAILABLE``) where a rank
-    is gone, or silent for ``timeout_s`` seconds.
+    Creating it is a collective. Every method raises ``DilocoError`` (``UNAVAILABLE``) if a rank has
+    died or does not respond for ``timeout_s`` seconds.
 
     Attributes:
-        rank: of this process.
+        rank: this process's rank.
         world_size: number of ranks.
-        bulk: the group for tensors, which may still travel while the next order is given.
-        orders: what the other ranks do on each order, by its name.
+        bulk: the group for tensors, which may still be in flight when the next command is sent.
+        orders: the handler that the other ranks run for each command, by name.
     """
 
     def __init__(self, timeout_s: float) -> None:
@@ -53,17 +53,17 @@ class Ranks:
         self._control = cast(dist.ProcessGroup, dist.new_group(backend="gloo", timeout=timeout))
         self.bulk = cast(dist.ProcessGroup, dist.new_group(backend="gloo", timeout=timeout))
         self.orders: dict[str, Callable[..., object]] = {"wait": lambda: None}
-        # While it joins, the learner's background thread gives orders, too: seed and recovery.
+        # During the join, the background thread also sends commands, for seeding and recovery.
         self._lock = threading.Lock()
         self._are_listening = False
 
     @property
     def is_root(self) -> bool:
-        """Whether this rank speaks to the synchronizer."""
+        """Whether this is rank 0, which connects to the synchronizer."""
         return self.rank == ROOT_RANK
 
     def share(self, value: T) -> list[T]:
-        """Every rank's JSON value, by rank. A collective."""
+        """Returns every rank's JSON value, by rank. A collective."""
         frame = _frame(value)
         frames = self._all_gather(frame[:_FRAME_BYTES])
         longest = max(map(_size_of, frames))
@@ -72,43 +72,49 @@ class Ranks:
         return [json.loads(x[_LENGTH_BYTES:]) for x in frames]
 
     def meet(self, call: str, value: T) -> list[T]:
-        """`share`, and a ``UsageError`` on all ranks where they are not in the same call."""
+        """Like `share`, but raises ``UsageError`` on all ranks if they are in different calls."""
         calls, values = zip(*self.share((call, value)), strict=True)
         if len(set(calls)) > 1:
             raise UsageError(
                 Reason.CONFIG_CONFLICT,
                 f"the ranks of this island are in different calls ({', '.join(calls)}); every "
-                "rank makes the same calls in the same order",
+                "rank must make the same calls in the same order",
             )
         return list(values)
 
     def on_each(self, work: Callable[[], T]) -> T:
-        """Does local work on every rank; where it fails on one, all raise. A collective."""
+        """Runs ``work`` on every rank. If it fails on one, all raise. A collective."""
         try:
             result = work()
         except Exception as error:
-            self.share(_told(error, self.rank))
+            self.share(_encode_error(error, self.rank))
             raise
-        told: list[list[Any]] = self.share([])
-        if any(told):
-            raise _heard(next(filter(None, told)))
+        errors: list[list[Any]] = self.share([])
+        if any(errors):
+            raise _decode_error(next(filter(None, errors)))
         return result
 
     def on_root(self, work: Callable[[], T], *, may_wait: bool = False) -> T:
-        """The speaker works, the others obey; all get its result or error. A collective.
+        """Runs ``work`` on rank 0 and returns its result, or raises its error, on all ranks.
+
+        This is a collective. The other ranks execute rank 0's commands in the meantime.
 
         Args:
-            work: returns a JSON value, and may give orders.
-            may_wait: it may wait for the synchronizer, which is no silence of a rank.
+            work: returns a JSON value, and may send commands.
+            may_wait: whether ``work`` may wait for the synchronizer. Rank 0 then sends keep-alives
+                so that the other ranks do not time out.
         """
         if not self.is_root:
-            return cast(T, self._obey())
+            return cast(T, self._run_commands())
         self._are_listening = True
         try:
-            with self._reassuring() if may_wait else contextlib.nullcontext():
+            with self._sending_keep_alives() if may_wait else contextlib.nullcontext():
                 result = work()
         except Exception as error:
-            with contextlib.suppress(DilocoError), self.order("raise", _told(error, self.rank)):
+            with (
+                contextlib.suppress(DilocoError),
+                self.order("raise", _encode_error(error, self.rank)),
+            ):
                 self._are_listening = False
             raise
         with self.order("return", result):
@@ -117,9 +123,10 @@ class Ranks:
 
     @contextlib.contextmanager
     def order(self, name: str, *arguments: object) -> Iterator[None]:
-        """Within `on_root`: the others call ``orders[name]``; the block is the speaker's part.
+        """Makes the other ranks call ``orders[name]`` while rank 0 runs the ``with`` block.
 
-        A ``DilocoError`` in the block must be one that all ranks raise, as by `on_each`.
+        Use it inside `on_root`. The block may raise a ``DilocoError`` only if all ranks raise it,
+        as they do in `on_each`.
         """
         with self._lock:
             if not self._are_listening:
@@ -129,34 +136,34 @@ class Ranks:
                 yield
             except BaseException as error:
                 if not isinstance(error, DilocoError) or error.reason is Reason.UNAVAILABLE:
-                    self._are_listening = False  # they are somewhere within the order
+                    self._are_listening = False  # The other ranks are stuck inside the command.
                 raise
 
-    def _obey(self) -> object:
+    def _run_commands(self) -> object:
         while True:
             name, *arguments = self._broadcast([])
             if name == "return":
                 return arguments[0]
             if name == "raise":
-                raise _heard(arguments[0])
+                raise _decode_error(arguments[0])
             try:
                 self.orders[name](*arguments)
             except DilocoError as error:
-                # The speaker has any other one, too, and decides what follows from it.
+                # Rank 0 raises every other error too, and decides how to handle it.
                 if error.reason is Reason.UNAVAILABLE:
                     raise
 
     @contextlib.contextmanager
-    def _reassuring(self) -> Iterator[None]:
+    def _sending_keep_alives(self) -> Iterator[None]:
         done = threading.Event()
 
-        def reassure() -> None:
-            with contextlib.suppress(DilocoError):  # the next order raises again
+        def send_keep_alives() -> None:
+            with contextlib.suppress(DilocoError):  # The next command raises it again.
                 while not done.wait(self._timeout_s / 8):
                     with self.order("wait"):
                         pass
 
-        thread = threading.Thread(target=reassure, name="island-wait", daemon=True)
+        thread = threading.Thread(target=send_keep_alives, name="island-wait", daemon=True)
         thread.start()
         try:
             yield
@@ -188,13 +195,13 @@ def reaching_ranks() -> Iterator[None]:
     except RuntimeError as error:
         raise DilocoError(
             Reason.UNAVAILABLE,
-            "a rank of this island is gone or silent; let this process end, and torchrun "
-            f"--max-restarts starts the island again: {error}",
+            "a rank of this island died or timed out; let this process exit so that torchrun "
+            f"--max-restarts can restart the island: {error}",
         ) from error
 
 
 def _frame(value: object) -> bytearray:
-    """Length, JSON, and spaces up to the least size."""
+    """Encodes the length and the JSON, padded with spaces to the minimum frame size."""
     body = json.dumps(value).encode()
     return bytearray(len(body).to_bytes(_LENGTH_BYTES) + body).ljust(_FRAME_BYTES)
 
@@ -207,14 +214,14 @@ def _tensor(frame: bytearray) -> torch.Tensor:
     return torch.frombuffer(frame, dtype=torch.uint8)
 
 
-def _told(error: Exception, rank: int) -> list[Any]:
+def _encode_error(error: Exception, rank: int) -> list[Any]:
     if isinstance(error, DilocoError):
         return [isinstance(error, UsageError), error.reason, error.message, error.details]
     return [False, Reason.INTERNAL, f"rank {rank} raised {error!r}; see its log", {}]
 
 
-def _heard(told: Sequence[Any]) -> DilocoError:
-    is_usage, reason, message, details = told
+def _decode_error(errors: Sequence[Any]) -> DilocoError:
+    is_usage, reason, message, details = errors
     error = (UsageError if is_usage else DilocoError)(reason_of(reason), message)
     error.details = details
     return error

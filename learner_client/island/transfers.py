@@ -1,6 +1,6 @@
-"""Blocks between the ranks' local tensors and a vector on the speaker's host.
+"""Moves blocks between the ranks' local tensors and a vector in rank 0's host memory.
 
-One message per rank, from host to host: nothing is assembled on a device.
+Each rank sends one message, from host to host. Nothing is assembled on a device.
 """
 
 from __future__ import annotations
@@ -16,17 +16,17 @@ from learner_client.island.blocks import Block
 from learner_client.island.ranks import ROOT_RANK, Ranks, reaching_ranks
 
 Local = Callable[[str], Tensor]
-"""This rank's local tensor, by name of the parameter."""
+"""Returns this rank's local tensor for a parameter name."""
 
 
 class Gather:
-    """Copies this rank's blocks and sets them on their way; training may go on. A collective.
+    """Copies this rank's blocks and sends them to rank 0 asynchronously. A collective.
 
     Args:
-        ranks: the island.
-        blocks: by rank.
-        local: where they are read.
-        dtype: of the vector.
+        ranks: the island's ranks.
+        blocks: the blocks of each rank.
+        local: returns the tensors to read from.
+        dtype: dtype of the vector.
     """
 
     def __init__(
@@ -48,9 +48,9 @@ class Gather:
         self._failure: RuntimeError | None = None
 
     def wait(self) -> None:
-        """Returns once this rank's part is over; from any thread, any number of times."""
+        """Waits for this rank's transfers. Any thread may call it, any number of times."""
         with self._lock, reaching_ranks():
-            works, self._works = self._works, []  # gloo lets a message be waited for only once
+            works, self._works = self._works, []  # gloo allows only one wait per message.
             try:
                 _wait_for(works)
             except RuntimeError as error:
@@ -59,7 +59,7 @@ class Gather:
                 raise self._failure
 
     def assemble(self, vector: Tensor) -> None:
-        """On the speaker: waits, and fills the fragment's vector (CPU, one dimension)."""
+        """Waits and fills the fragment's vector (CPU, one dimension). Only rank 0 calls it."""
         self.wait()
         for rank, flat in self._flats.items():
             _unpack(flat, [x.within(vector) for x in self._blocks[rank]])
@@ -72,7 +72,7 @@ def scatter(
     dtype: torch.dtype,
     vector: Tensor | None,
 ) -> None:
-    """Overwrites every rank's blocks from the speaker's ``vector``. A collective; see `Gather`."""
+    """Overwrites every rank's blocks from rank 0's ``vector``. A collective; see `Gather`."""
     own = blocks[ranks.rank]
     if vector is None:
         flat = _room_for(own, dtype)

@@ -6,13 +6,13 @@ import torch
 
 
 class BufferPool:
-    """Buffers of fp32, the smallest that fits first. Keeps at most ``most`` that are not in use.
+    """A pool of fp32 buffers that hands out the smallest one that fits. Not thread-safe.
 
-    Fragments differ in size, the embedding's above all, so a buffer for the largest would waste
-    memory on all others. Not safe in several threads at a time.
+    Fragments differ in size, especially the embedding's, so sizing every buffer for the largest
+    would waste memory.
 
     Args:
-        most: buffers kept for reuse; the smallest go first.
+        most: maximum idle buffers to keep. The smallest are dropped first.
     """
 
     def __init__(self, most: int) -> None:
@@ -23,14 +23,14 @@ class BufferPool:
         return len(self._free)
 
     def take(self, num_elements: int) -> torch.Tensor:
-        """Returns a buffer of at least ``num_elements``; its contents are whatever they were."""
+        """Returns an uninitialized buffer of at least ``num_elements`` elements."""
         for index, buffer in enumerate(self._free):
             if buffer.numel() >= num_elements:
                 return self._free.pop(index)
         return torch.empty(num_elements, dtype=torch.float32)
 
     def give(self, buffer: torch.Tensor) -> None:
-        """Takes a buffer back."""
+        """Returns a buffer to the pool."""
         self._free.append(buffer)
         self._free.sort(key=torch.Tensor.numel)
         if len(self._free) > self._most:

@@ -1,4 +1,4 @@
-"""Copies of fragments, and the pushes that are made of them."""
+"""Copies of fragments and the inputs of a push."""
 
 from __future__ import annotations
 
@@ -15,12 +15,12 @@ class Capture:
     """A copy of a fragment in a reused host buffer.
 
     Attributes:
-        stamp: what it is a copy of.
+        stamp: identifies when the copy was made.
         buffer: the whole buffer.
         vector: the part of it that holds the fragment, fp32.
-        wait: returns once ``vector`` is complete; None where it is from the start.
-        num_readers: who reads it now; only a buffer without readers is used again.
-        is_current: False once a newer copy took its place.
+        wait: blocks until ``vector`` is complete. None if the copy was synchronous.
+        num_readers: pushes that are reading it. The buffer is reused only when this is 0.
+        is_current: False once a newer copy has replaced it.
     """
 
     stamp: Stamp
@@ -33,11 +33,11 @@ class Capture:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class PushWork:
-    """Everything that a push is made of.
+    """The inputs of one push.
 
     Attributes:
         answer: pull, stamp and counters.
-        capture: the copy of the local parameters; to be released.
+        capture: the copy of the local parameters. The caller must release it.
         base: published copy that the outer gradient is computed against.
     """
 

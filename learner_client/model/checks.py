@@ -21,8 +21,8 @@ def check_single_process(model: nn.Module) -> None:
     """Checks that a ``Learner`` can read and write all of a model.
 
     Raises:
-        UsageError: ``LAYOUT_IMPOSSIBLE`` where the model is spread over ranks, has parameters
-            without a shape yet, or has two parameters in the same memory.
+        UsageError: ``LAYOUT_IMPOSSIBLE`` if the model is spread over ranks, has lazy parameters, or
+            has two parameters in the same memory.
     """
     _check_whole(model)
     _check_ties(model)

@@ -18,7 +18,7 @@ FROZEN_MODES: Final = ("auto", "shared", "fixed", "local")
 """The values of ``frozen_weights``; see ``Learner``."""
 
 ALWAYS_SHARED_ELEMENTS: Final = 1 << 22
-"""So few frozen elements cost little to send, however few are trainable."""
+"""Up to this many frozen elements are cheap to send, even if few elements are trainable."""
 
 _LOSSLESS_IN_FP32: Final = (torch.float32, torch.bfloat16, torch.float16)
 
@@ -65,7 +65,7 @@ def can_share(parameter: Tensor) -> bool:
 
 
 def digest_of_weights(tensor: Tensor) -> bytes | None:
-    """Returns the XXH3-128 of dtype, shape and values; None where there are no values to read."""
+    """Returns the XXH3-128 of dtype, shape and values; None if there are no values to read."""
     if tensor.is_meta or hasattr(tensor, "placements"):
         return None
     values = tensor.detach()

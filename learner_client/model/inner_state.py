@@ -1,6 +1,6 @@
-"""Inner state: what the inner optimizer remembers, named by parameter, so that a peer can go on.
+"""Inner state: the inner optimizer's state, keyed by parameter name so a peer can load it.
 
-Captured on the training thread between two steps; sent, or written to disk, as safetensors. Never
+It is captured on the training thread between steps, and sent or saved as safetensors. It is never
 pickled.
 """
 
@@ -35,20 +35,20 @@ PREFIX: Final = "optimizer."
 
 
 class InnerState(Protocol):
-    """State of the training loop that peers share and that is not merged."""
+    """Training state that is not merged but is sent to recovering peers, such as Adam's moments."""
 
     def capture(self) -> dict[str, torch.Tensor]:
-        """Copies the state on the host. On the training thread, between two steps.
+        """Copies the state to the host. Called on the training thread, between steps.
 
         Returns:
-            contiguous CPU tensors by name; none shares memory with what the loop goes on changing.
+            Contiguous CPU tensors by name. They must not share memory with the live state.
         """
 
     def restore(self, state: Mapping[str, torch.Tensor]) -> None:
-        """Takes over a captured state, all of it or nothing. On the training thread.
+        """Loads a captured state completely or not at all. Called while the loop is not training.
 
         Raises:
-            DilocoError: why it does not fit; nothing was changed.
+            DilocoError: the state does not fit. Nothing is changed in that case.
         """
 
 
@@ -60,23 +60,23 @@ class Repairable(Protocol):
         """Whether the state is empty even after training, as that of plain SGD."""
 
     def repair(self) -> None:
-        """Resets what is NaN or infinite to its initial value."""
+        """Resets NaN or infinite state to its initial value."""
 
 
 class OptimizerState:
-    """Inner state of a ``torch.optim`` optimizer, by parameter name.
+    """The ``InnerState`` of ``torch.optim`` optimizers.
 
-    ``optimizer.<parameter name>.<key>``, such as ``optimizer.0.weight.exp_avg``; ``step`` and other
-    numbers are tensors of no dimension. Hyper-parameters (``param_groups``) belong to the run's
-    settings and are not part of it. A parameter that was never trained has no state. Of a DTensor
-    it is this rank's shard, which ``Island`` puts together.
+    Tensors are named ``optimizer.<parameter name>.<key>``, such as ``optimizer.0.weight.exp_avg``.
+    ``step`` and other numbers become zero-dimensional tensors. Hyperparameters (``param_groups``)
+    are not included, and a parameter that was never trained has no state. For a DTensor, the state
+    is this rank's shard, which ``Island`` gathers.
 
     Args:
-        model: gives the parameters their names; tied ones have the first.
-        optimizer: its optimizer; or several, each with parameters of its own. Of a wrapper, the
-            state is that of the optimizer inside.
-        weight_copies: as for ``Learner``; needed where the optimizer steps copies of the
-            parameters instead of the parameters themselves.
+        model: provides the parameter names. Tied parameters use their first name.
+        optimizer: one optimizer, or several with disjoint parameters. For a wrapper, the state of
+            the wrapped optimizer is used.
+        weight_copies: as for ``Learner``. Needed if the optimizer steps copies of the parameters
+            instead of the parameters themselves.
 
     Attributes:
         optimizers: as given.
@@ -101,11 +101,11 @@ class OptimizerState:
         self.check()
 
     def check(self) -> None:
-        """Looks at the parameter groups as they are now.
+        """Validates the current parameter groups.
 
         Raises:
-            UsageError: ``CONFIG_INVALID`` for a parameter that the model has not, or that two
-                optimizers have.
+            UsageError: ``CONFIG_INVALID`` if a parameter is not in the model or is in two
+                optimizers.
         """
         self._parameters()
 
@@ -113,8 +113,8 @@ class OptimizerState:
         """See ``InnerState``.
 
         Raises:
-            UsageError: ``CONFIG_INVALID`` where the optimizer keeps what has no name or is no
-                tensor or number.
+            UsageError: ``CONFIG_INVALID`` if the optimizer keeps state that belongs to no
+                parameter, or that is neither a tensor nor a number.
         """
         parameters = self._local_parameters()
         known = {id(parameter) for _, parameter in parameters.values()}
@@ -135,14 +135,14 @@ class OptimizerState:
         """See ``InnerState``; the optimizer's state may still be empty.
 
         Raises:
-            UsageError: ``LAYOUT_MISMATCH`` where names, keys, shapes or dtypes are not those of
-                this optimizer; ``NON_FINITE``.
+            UsageError: ``LAYOUT_MISMATCH`` if names, keys, shapes or dtypes do not match this
+                optimizer, ``NON_FINITE`` if a value is NaN or infinite.
         """
         known, local = self._parameters(), self._local_parameters()
         given = _by_parameter(state)
         for name in given:
             if name not in known:
-                raise _mismatch(f"the state of {name!r} is of no parameter of this optimizer")
+                raise _mismatch(f"the state of {name!r} matches no parameter of this optimizer")
         checked = {name: _checked(name, given[name], *local[name]) for name in local.keys() & given}
         for name, (optimizer, parameter) in local.items():
             if name not in checked:
@@ -211,7 +211,7 @@ class OptimizerState:
                     named[plain_name(name)] = held.pop(tensor), tensor
         if held:
             raise _unfit(
-                f"the optimizer has {len(held)} parameters that the model has not; give the model "
+                f"the optimizer has {len(held)} parameters that the model lacks; give the model "
                 "whose parameters it trains or, if they are master weights, name them with "
                 "weight_copies=..."
             )
@@ -219,26 +219,26 @@ class OptimizerState:
 
 
 def encode_state(state: Mapping[str, torch.Tensor]) -> bytes:
-    """A captured state as one safetensors payload."""
+    """Encodes a captured state as one safetensors payload."""
     return safetensors.torch.save(dict(state))
 
 
 def decode_state(payload: Payload) -> dict[str, torch.Tensor]:
-    """Reads a payload from anywhere into fresh tensors.
+    """Decodes an untrusted payload into new tensors.
 
     Raises:
-        DilocoError: ``CORRUPT`` where it is no safetensors payload.
+        DilocoError: ``CORRUPT`` if it is not valid safetensors.
     """
     try:
         return safetensors.torch.load(bytes(payload))
     except (SafetensorError, ValueError, KeyError, TypeError, RuntimeError) as error:
         raise DilocoError(
-            Reason.CORRUPT, f"inner state of {len(payload)} bytes is no safetensors: {error}"
+            Reason.CORRUPT, f"inner state of {len(payload)} bytes is not safetensors: {error}"
         ) from None
 
 
 def _target(optimizer: Optimizer, parameter: torch.Tensor) -> Slots:
-    """The slots to fill for a parameter: its own, or those that a first step would make."""
+    """Returns a parameter's state, or the state that a first step would create."""
     return slots_of(optimizer, parameter) or first_slots(optimizer, parameter)
 
 
@@ -252,7 +252,7 @@ def _by_parameter(state: Mapping[str, torch.Tensor]) -> dict[str, dict[str, torc
     for full, value in state.items():
         name, _, key = full.removeprefix(PREFIX).rpartition(".")
         if not full.startswith(PREFIX) or not name or not key:
-            raise _mismatch(f"{full!r} is no name of inner state ({PREFIX}<parameter>.<key>)")
+            raise _mismatch(f"{full!r} is not an inner state name ({PREFIX}<parameter>.<key>)")
         slots.setdefault(name, {})[key] = value
     return slots
 
@@ -260,7 +260,7 @@ def _by_parameter(state: Mapping[str, torch.Tensor]) -> dict[str, dict[str, torc
 def _checked(
     name: str, slots: dict[str, torch.Tensor], optimizer: Optimizer, parameter: torch.Tensor
 ) -> Slots:
-    """Returns the slots that take a given state, once it is known to fit; changes nothing."""
+    """Validates a given state and returns the slots to load it into. Changes nothing."""
     for key, value in slots.items():
         if not _is_finite(value):
             raise UsageError(Reason.NON_FINITE, f"state {key} of {name!r} is not finite")
@@ -290,7 +290,7 @@ def _is_finite(value: object) -> bool:
 
 
 def _moved(value: torch.Tensor, target: object) -> object:
-    """``value`` where ``target`` is: written into its memory, or as a number of its kind."""
+    """Copies ``value`` into a tensor ``target``, or returns it as a Python number."""
     if isinstance(target, torch.Tensor):
         local_tensor(target).copy_(value)
         return target

@@ -41,7 +41,7 @@ def unflatten(flat: Mapping[str, torch.Tensor], optimizer: LBFGS) -> Slots:
     """Reverses `flatten`, onto the device of the optimizer's parameters.
 
     Raises:
-        UsageError: ``LAYOUT_MISMATCH`` where it is not the state of such an optimizer.
+        UsageError: ``LAYOUT_MISMATCH`` if it is not the state of such an optimizer.
     """
     parameters = list(parameters_of(optimizer))
     num_elements = sum(parameter.numel() for parameter in parameters)

@@ -45,7 +45,7 @@ class ModuleBuffers:
         self._model = model
 
     def __bool__(self) -> bool:
-        """Whether the model has any."""
+        """Whether the model has any persistent buffers."""
         return bool(persistent_buffers(self._model))
 
     def read(self) -> tuple[dict[str, torch.Tensor], list[str]]:

@@ -55,7 +55,7 @@ def hookable_layers(optimizer: Optimizer) -> list[Optimizer]:
 
 
 def is_partitioned(optimizer: Optimizer) -> bool:
-    """Whether each rank keeps the state of other parameters, as ``ZeroRedundancyOptimizer``."""
+    """Whether the ranks each keep a share of the state, as in ``ZeroRedundancyOptimizer``."""
     return hasattr(optimizer, "consolidate_state_dict")
 
 
@@ -77,7 +77,7 @@ def first_slots(optimizer: Optimizer, parameter: torch.Tensor) -> Slots:
     Only the optimizer knows its keys, shapes and dtypes, so a copy of it steps a stand-in.
 
     Raises:
-        UsageError: ``CONFIG_INVALID`` where the optimizer cannot step like that.
+        UsageError: ``CONFIG_INVALID`` if the optimizer cannot step like that.
     """
     group = next(g for g in optimizer.param_groups if any(p is parameter for p in g["params"]))
     stand_in = nn.Parameter(torch.zeros_like(parameter))

@@ -33,25 +33,28 @@ _WRAPPERS: Final = frozenset({"_orig_mod", "_checkpoint_wrapped_module"})
 
 
 def plain_name(name: str) -> str:
-    """A tensor's name without what ``torch.compile`` and activation checkpointing put into it.
+    """Returns a name without the parts that ``torch.compile`` and activation checkpointing add.
 
-    Learners of one run may differ in both.
+    Learners of one run may differ in whether they use either.
     """
     return ".".join(part for part in name.split(".") if part not in _WRAPPERS)
 
 
 def without_ddp(model: nn.Module) -> nn.Module:
-    """The model inside ``DistributedDataParallel``, compiled or not; any other one as it is."""
+    """Unwraps ``DistributedDataParallel``, compiled or not. Other models are returned as is."""
     inner = getattr(model, "_orig_mod", model)
     return inner.module if isinstance(inner, nn.parallel.DistributedDataParallel) else model
 
 
 class Parameters(Protocol):
-    """Access to the trainable parameters of a model, as flat fp32 vectors per fragment."""
+    """Access to a model's trainable parameters, as one flat fp32 vector per fragment.
+
+    Implement it to give ``Learner`` a model that is not an ``nn.Module``.
+    """
 
     @property
     def tensors(self) -> tuple[TensorSpec, ...]:
-        """The trainable tensors, tied ones once."""
+        """The trainable tensors. Tied tensors appear once."""
 
     def read_fragment(self, fragment: Fragment, out: torch.Tensor) -> None:
         """Copies a fragment into ``out`` (fp32, CPU, ``fragment.num_elements``)."""
@@ -60,15 +63,15 @@ class Parameters(Protocol):
         """Overwrites a fragment with ``vector`` (fp32, CPU), cast into the model's dtypes."""
 
     def local_view_of(self, fragment: Fragment, vector: torch.Tensor) -> torch.Tensor:
-        """The published copy ``vector`` as the model holds it after writing, in fp32.
+        """Returns the published copy ``vector`` rounded to the model's dtypes, in fp32.
 
-        This is what an outer gradient is computed against; ``vector`` itself for fp32 models.
+        Outer gradients are computed against this value. An fp32 model returns ``vector`` itself.
         """
 
 
 @runtime_checkable
 class CapturesAhead(Protocol):
-    """What ``Parameters`` may offer beside: copies that arrive while the next step runs."""
+    """An optional method of ``Parameters``, for copies that finish while the next step runs."""
 
     def capture(self, fragment: Fragment, capture: Capture) -> None:
         """Copies a fragment as it is now; ``capture.vector`` holds it after ``capture.wait``."""
@@ -82,32 +85,31 @@ class KnowsModel(Protocol):
         """Describes the frozen parameters for the join; reads all their values once."""
 
     def check_step(self, layout: Layout) -> None:
-        """Raises ``UsageError`` where the inner step shows that the loop defeats merging."""
+        """Raises ``UsageError`` if the inner step shows that the loop prevents correct merging."""
 
 
 class ModuleParameters:
-    """The parameters of a plain ``nn.Module``, on CPU or CUDA, in any mix of floating dtypes.
+    """The ``Parameters`` of an ``nn.Module``, on CPU or CUDA, in any mix of floating dtypes.
 
-    Tied parameters count once, under the name that comes first in the model. Embeddings are the
-    weights of ``nn.Embedding`` and ``nn.EmbeddingBag`` with whatever is tied to them, unless
-    ``embedding_names`` says otherwise.
+    Tied parameters count once, under their first name. By default, the embeddings are the weights
+    of ``nn.Embedding`` and ``nn.EmbeddingBag`` and anything tied to them.
 
     Args:
-        model: the model; its parameters must stay the same objects while it is used here.
-        embedding_names: names of the parameters whose role is embedding; replaces the default.
-        optimizers: searched for copies of the weights, which are written with the parameters.
+        model: the model. Its parameter objects must not be replaced afterwards.
+        embedding_names: names of the parameters to treat as embeddings, instead of the default.
+        optimizers: searched for copies of the weights, which are updated with the parameters.
         weight_copies: as for ``Learner``.
         frozen_weights: as for ``Learner``.
         check_updates: as for ``Learner``.
 
     Attributes:
-        specs: every parameter that a layout may hold, trainable or frozen, by name.
-        named: those parameters.
+        specs: the spec of every parameter that a layout may hold, trainable or frozen, by name.
+        named: the same parameters by name.
         module: the model.
 
     Raises:
-        UsageError: ``LAYOUT_IMPOSSIBLE`` where a parameter cannot be merged, ``CONFIG_INVALID``
-            where an embedding name is not a trainable parameter.
+        UsageError: ``LAYOUT_IMPOSSIBLE`` if a parameter cannot be merged, ``CONFIG_INVALID``
+            if an embedding name is not a trainable parameter.
     """
 
     def __init__(
@@ -146,7 +148,7 @@ class ModuleParameters:
         self._shares_frozen = frozen_weights == "auto" and is_worth_sharing(model, names)
         self._copies = WeightCopies(optimizers, weight_copies)
         self._with_master: dict[int, set[str]] = {}
-        # A step of L-BFGS is a whole minimization, which may well lead back to where it was.
+        # An L-BFGS step is a whole minimization, which may well return to the previous point.
         is_checked = check_updates and not any(isinstance(x, LBFGS) for x in optimizers)
         self._survival = SurvivalCheck() if is_checked else None
         self._num_steps = 0
@@ -190,7 +192,7 @@ class ModuleParameters:
 
     @contextlib.contextmanager
     def overwriting(self, fragment: int, regions: Sequence[Region]) -> Iterator[None]:
-        """Carries what the block writes into `weights` over to the parameters and other copies."""
+        """Propagates the block's writes to `weights` into the parameters and their other copies."""
         self._copies.refresh()
         self._watch(regions)
         self._with_master[fragment] = set()
@@ -218,15 +220,15 @@ class ModuleParameters:
         _copy_all((part, self._part_of(piece)) for piece, part in _parts(fragment, out))
 
     def capture(self, fragment: Fragment, capture: Capture) -> None:
-        """`read_fragment` into a capture; from one GPU, without waiting for the transfer."""
+        """Reads a fragment into a capture. On a single GPU, it does not wait for the transfer."""
         if self._side is None:
             self.read_fragment(fragment, capture.vector)
             return
         flat = torch.empty_like(capture.vector, device=self._side.device)
         self.read_fragment(fragment, flat)
         if not capture.buffer.is_pinned():
-            # Once, since the pool gets this one back. It may lend it again while a transfer that
-            # nobody reads is under way: the next comes after it on the same stream.
+            # Pin only once, because the pool gets this buffer back. The pool may reuse it while an
+            # unread transfer is in flight, since the next transfer follows on the same stream.
             with torch.cuda.device_of(flat):  # type: ignore[no-untyped-call]
                 capture.buffer = capture.buffer.pin_memory()
             capture.vector = capture.buffer[: fragment.num_elements]
@@ -274,7 +276,7 @@ def _index(piece: Piece) -> tuple[slice, ...]:
 
 
 def _shift(copy: torch.Tensor, before: torch.Tensor, after: torch.Tensor) -> None:
-    """Moves a copy of the weights as the weights have moved; to them where it is not finite."""
+    """Shifts a weight copy by the weights' change. Non-finite elements get the new weights."""
     copy.add_((after.float() - before.float()).to(copy.device))
     copy.copy_(torch.where(copy.isfinite(), copy, after.to(copy)))
 
@@ -291,7 +293,7 @@ def _copy_all(pairs: Iterable[tuple[torch.Tensor, torch.Tensor]]) -> None:
 
 
 def _parts(fragment: Fragment, vector: torch.Tensor) -> Iterator[tuple[Piece, torch.Tensor]]:
-    """Each piece with its part of the vector, in the piece's shape."""
+    """Yields each piece with its slice of the vector, in the piece's shape."""
     for piece, offset in zip(fragment.pieces, fragment.offsets, strict=True):
         yield piece, vector.narrow(0, offset, piece.num_elements).view(piece.shape)
 
@@ -329,7 +331,7 @@ def _embeddings(
         if plain_name(name) not in by_name:
             raise UsageError(
                 Reason.CONFIG_INVALID,
-                f"embedding_names has {name!r}, which is no trainable parameter of the model; "
+                f"embedding_names has {name!r}, which is not a trainable parameter of the model; "
                 "the names are those of model.named_parameters()",
             )
     return {by_name[plain_name(name)] for name in embedding_names}

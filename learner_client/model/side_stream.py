@@ -1,7 +1,8 @@
-"""Fragments between a CUDA device and the host, beside the training. Not yet run on a GPU.
+"""Overlaps fragment transfers between a CUDA device and the host with training.
 
-Only the training's own stream touches parameters: it copies them to or from one flat vector on the
-device. That vector alone crosses the bus, on the side stream, so no optimizer step can race it.
+Only the training stream touches parameters. It copies them to or from one flat vector on the
+device. The side stream transfers only that vector, so it cannot race an optimizer step. This module
+has not been run on a GPU.
 """
 
 from __future__ import annotations
@@ -20,22 +21,22 @@ class SideStream:
         self._stream = torch.cuda.Stream(device)  # type: ignore[no-untyped-call]
 
     def to_host(self, flat: Tensor, out: Tensor) -> Callable[[], None]:
-        """Sends ``flat``, which nobody changes any more, into pinned ``out``; both fp32 [n].
+        """Starts copying ``flat`` into pinned ``out``, both fp32 [n]. Do not modify ``flat``.
 
         Returns:
-            What any thread calls to wait until ``out`` is complete.
+            A function that any thread can call to wait until ``out`` is complete.
         """
         self._stream.wait_stream(torch.cuda.current_stream(self.device))
         with torch.cuda.stream(self._stream):
             out.copy_(flat, non_blocking=True)
-        flat.record_stream(self._stream)  # or its memory is handed out again under the transfer
-        # Blocking: who waits sleeps, and does not spin.
+        flat.record_stream(self._stream)  # Keeps the allocator from reusing it mid-transfer.
+        # A blocking event makes the waiting thread sleep instead of spin.
         done = torch.cuda.Event(blocking=True)  # type: ignore[no-untyped-call]
         done.record(self._stream)
         return done.synchronize
 
     def to_device(self, vector: Tensor) -> Tensor:
-        """A copy of fp32 [n], complete for all that the current stream does from now on."""
+        """Copies fp32 [n] to the device. Later work on the current stream waits for the copy."""
         training = torch.cuda.current_stream(self.device)
         with torch.cuda.stream(self._stream):
             # torch reuses pinned memory, but not before its transfer is over.

@@ -64,7 +64,7 @@ class WeightCopies:
         """Returns the copies of a parameter as they are now.
 
         Raises:
-            UsageError: ``CONFIG_INVALID`` where the adapter returns a tensor of another size.
+            UsageError: ``CONFIG_INVALID`` if the adapter returns a tensor of another size.
         """
         found = list(self._from_adapter(parameter)) or list(self._from_optimizers(parameter))
         if not found:

@@ -24,7 +24,7 @@ class LearnerJournal(Journal):
         path: the file; None records nothing.
 
     Raises:
-        DilocoError: ``STORAGE_FAILED`` or ``DISK_FULL`` where the file cannot be opened.
+        DilocoError: ``STORAGE_FAILED`` or ``DISK_FULL`` if the file cannot be opened.
     """
 
     def __init__(self, path: Path | None) -> None:
@@ -47,7 +47,7 @@ class LearnerJournal(Journal):
         self.write("moved", **dataclasses.asdict(move))
 
     def on_join(self, exchange: Exchange) -> None:
-        """Records that the learner has the published parameters and starts to train."""
+        """Records that the learner has received the published parameters and starts training."""
         assert exchange.grant is not None, "joined"
         self._calls_at_join = num_calls()
         self.write(
@@ -71,7 +71,7 @@ class LearnerJournal(Journal):
         Args:
             exchange: the learner's state.
             num_tokens: tokens of the step.
-            loss: training loss; None where the script reports none.
+            loss: training loss; None if the script reports none.
             step_s: duration of the whole loop iteration, seconds.
             overhead_s: the part of it spent inside ``learner.step``.
         """
@@ -101,7 +101,7 @@ class LearnerJournal(Journal):
     def on_leave(
         self, *, local_step: int, finished: bool, draining: bool, calls_in_training: int
     ) -> None:
-        """Records that the learner has left the fleet in an orderly way."""
+        """Records that the learner has left the run cleanly."""
         self.write(
             "stop",
             local_step=local_step,

@@ -1,7 +1,7 @@
-"""What Prometheus scrapes of a learner: read off what it knows of itself when somebody asks.
+"""A learner's Prometheus metrics, read from its state at scrape time.
 
-``learner.metrics`` is a collector: register it where your process exports its own metrics, or let
-``serve_metrics`` serve it. Nothing of it runs in the training thread.
+``learner.metrics`` is a collector. Register it in your own registry, or pass it to
+``serve_metrics``. None of this runs on the training thread.
 """
 
 from __future__ import annotations
@@ -43,40 +43,40 @@ _LOG = logging.getLogger("learner_client")
 
 _MOST_AT_ONCE: Final = 8
 _MOST_THREADS: Final = 16
-"""More than that is only for a moment: they are about to end."""
+"""Includes the threads of evicted connections, which are about to exit."""
 _SILENT_S: Final = 5.0
 _REQUEST_S: Final = 10.0
-"""How long a request may take with its answer, where another one wants its place."""
+"""After this many seconds, a request may be evicted to make room for another."""
 
 _CERTIFICATES: Final = ValidityMetrics("diloco_learner_")
 
 TABLE: Final[tuple[MetricSpec, ...]] = (
     BUILD_INFO,
     *_CERTIFICATES.specs,
-    gauge("diloco_learner_state", "1 for what it does now, 0 for the rest.", "state"),
-    gauge("diloco_learner_online", "1 while the synchronizer answers it."),
-    counter("diloco_learner_offline_seconds_total", "Time without; it trains on meanwhile."),
-    gauge("diloco_learner_term", "Term of the synchronizer that it follows."),
-    gauge("diloco_learner_global_step", "Global step of the newest update in its model."),
-    gauge("diloco_learner_step", "Local step: inner steps over all lives of its id."),
+    gauge("diloco_learner_state", "1 for the current state, 0 for the others.", "state"),
+    gauge("diloco_learner_online", "1 while the synchronizer is reachable."),
+    counter("diloco_learner_offline_seconds_total", "Time spent without a synchronizer."),
+    gauge("diloco_learner_term", "Term of the leader that the learner joined."),
+    gauge("diloco_learner_global_step", "Global step of the newest applied update."),
+    gauge("diloco_learner_step", "Inner steps of this learner id, across restarts."),
     counter("diloco_learner_steps_total", "Inner steps of this process."),
-    counter("diloco_learner_tokens_total", "Tokens that they trained on."),
-    gauge("diloco_learner_loss", "Training loss of the newest, nats/token."),
-    counter("diloco_learner_loop_seconds_total", "Time of the training loop, steps and all."),
+    counter("diloco_learner_tokens_total", "Tokens trained by this process."),
+    gauge("diloco_learner_loss", "Training loss of the latest step, in nats per token."),
+    counter("diloco_learner_loop_seconds_total", "Total time in the training loop."),
     counter(
         "diloco_learner_overhead_seconds_total",
-        "Time of it inside learner.step: what taking part costs beside the user's own step.",
+        "Time of the training loop spent inside learner.step.",
     ),
     counter(
         "diloco_learner_sync_wait_seconds_total",
-        "Time that training waited for the synchronizer: join (the first parameters) and data "
-        "(leases that came late); never within a step.",
+        "Time that training waited for the synchronizer, outside steps: join (initial "
+        "parameters) or data (late data leases).",
         "reason",
     ),
     counter("diloco_learner_network_calls_total", "Network calls of the process."),
     counter(
         "diloco_learner_training_thread_calls_total",
-        "Network calls of the training thread: 0, but where the loop runs in the event loop.",
+        "Network calls of the training thread; 0 unless training runs in the event loop.",
     ),
     counter("diloco_learner_updates_total", "Updates received and verified."),
     counter("diloco_learner_updates_applied_total", "Updates written into the model."),
@@ -84,21 +84,21 @@ TABLE: Final[tuple[MetricSpec, ...]] = (
         "diloco_learner_digest_mismatches_total", "Updates refused because their digest differed."
     ),
     counter(
-        "diloco_learner_pushes_total", "Answers to its pushes: ACCEPTED, or why not.", "reason"
+        "diloco_learner_pushes_total", "Pushes by outcome: ACCEPTED or a reason code.", "reason"
     ),
-    counter("diloco_learner_declined_total", "Pulls that it declined, by reason.", "reason"),
-    counter("diloco_learner_transfer_bytes_total", "Payload bytes: pushes, updates.", "leg"),
+    counter("diloco_learner_declined_total", "Pulls declined, by reason.", "reason"),
+    counter("diloco_learner_transfer_bytes_total", "Payload bytes of pushes and updates.", "leg"),
 )
 
 
 class LearnerCollector(Collector):
-    """Reads one learner; its series carry the label ``learner``.
+    """Collects one learner's metrics. Every series has the label ``learner``.
 
     Args:
-        learner_id: the learner.
-        exchange: what its threads share.
-        meter: its time inside ``learner.step``.
-        security: its certificates.
+        learner_id: the label's value.
+        exchange: the state that the learner's threads share.
+        meter: measures the time inside ``learner.step``.
+        security: provides the certificates' validity.
     """
 
     def __init__(
@@ -114,11 +114,11 @@ class LearnerCollector(Collector):
         self._security = security
 
     def describe(self) -> Iterable[Metric]:
-        """Names and types, without values."""
+        """Returns metric names and types, without values."""
         return self._sheet().families()
 
     def collect(self) -> Iterable[Metric]:
-        """All metrics as of now."""
+        """Returns the current values of all metrics."""
         sheet = self._sheet()
         sheet.build_info("learner")
         _CERTIFICATES.put(sheet, self._security.look())
@@ -164,21 +164,21 @@ _served: dict[int, Collector] = {}
 def serve_metrics(
     address: str | None, collector: Collector, *, insecure: bool = False
 ) -> Iterator[int | None]:
-    """Serves metrics over HTTP for as long as the context lasts, in a thread of its own.
+    """Serves Prometheus metrics over HTTP from a background thread while the context is open.
 
-    Beside the collector's: memory, time and files of the process.
+    The process's memory, CPU time and open files are exported too.
 
     Args:
-        address: ``host:port``, port 0 for a free one; None serves nothing.
-        collector: what is served.
-        insecure: True where others than this machine may read it.
+        address: ``host:port`` to listen on. Port 0 picks a free port, and None serves nothing.
+        collector: the collector to serve, usually ``learner.metrics``.
+        insecure: whether to allow an address beyond loopback.
 
     Yields:
-        The port.
+        The port, or None if ``address`` is None.
 
     Raises:
-        UsageError: CONFIG_INVALID for what is no address, CONFIG_CONFLICT for one beyond this
-            machine that was not asked for, PORT_IN_USE where it cannot be had.
+        UsageError: CONFIG_INVALID for a malformed address, CONFIG_CONFLICT for a non-loopback
+            address without ``insecure``, PORT_IN_USE if the port cannot be bound.
     """
     if address is None:
         yield None
@@ -188,7 +188,7 @@ def serve_metrics(
         # A Learner serves DILOCO_METRICS_ADDRESS by itself, and its script may do so too.
         yield target.port
         return
-    require_secure(target, insecure=insecure, instead="say --insecure or --http-insecure")
+    require_secure(target, insecure=insecure, instead="pass --insecure or --http-insecure")
     registry = CollectorRegistry()
     registry.register(collector)
     ProcessCollector(registry=registry)
@@ -214,10 +214,10 @@ _Request = socket.socket | tuple[bytes, socket.socket]
 
 
 class _Server(socketserver.ThreadingMixIn, WSGIServer):
-    """Answers scrapes in threads, few at a time: they take memory and time from training.
+    """Serves scrapes from a few threads, to limit the memory and CPU taken from training.
 
     Args:
-        address: where it listens; port 0 takes any.
+        address: the address to listen on. Port 0 picks a free port.
     """
 
     daemon_threads = True
@@ -233,13 +233,13 @@ class _Server(socketserver.ThreadingMixIn, WSGIServer):
         super().__init__((str(where[0]), address.port), _Handler)
 
     def server_bind(self) -> None:
-        """Takes the port, without a look for the name of this machine, which may take long."""
+        """Binds the port without the host name lookup of the base class, which can be slow."""
         socketserver.TCPServer.server_bind(self)
         self.server_name, self.server_port = "localhost", self.socket.getsockname()[1]
         self.setup_environ()
 
     def process_request(self, request: _Request, client_address: object) -> None:
-        """Begins to answer; where few are answered, whoever only holds a connection makes room."""
+        """Starts handling a request. If all slots are taken, tries to evict an idle connection."""
         with self._lock:
             if len(self._open) - len(self._late) >= _MOST_AT_ONCE:
                 self._make_room(time.monotonic())
@@ -255,7 +255,7 @@ class _Server(socketserver.ThreadingMixIn, WSGIServer):
             super().process_request(request, client_address)
 
     def _make_room(self, now: float) -> None:
-        """Cuts off the oldest of those that have not asked for anything, or take too long."""
+        """Evicts the oldest connection that has sent no request or is taking too long."""
         for late, begun in self._open.items():
             waits = late not in self._asked or now - begun > _REQUEST_S
             if waits and late not in self._late and isinstance(late, socket.socket):
@@ -264,13 +264,13 @@ class _Server(socketserver.ThreadingMixIn, WSGIServer):
                     late.shutdown(socket.SHUT_RDWR)
                 return
 
-    def asked(self, request: _Request) -> None:
-        """Somebody has said what is wanted."""
+    def mark_requested(self, request: _Request) -> None:
+        """Records that a connection has sent its request."""
         with self._lock:
             self._asked.add(request)
 
     def shutdown_request(self, request: _Request) -> None:
-        """A request is over."""
+        """Releases a request's slot and closes it."""
         with self._lock:
             self._open.pop(request, None)
             self._asked.discard(request)
@@ -278,7 +278,7 @@ class _Server(socketserver.ThreadingMixIn, WSGIServer):
         super().shutdown_request(request)
 
     def handle_error(self, request: _Request, client_address: object) -> None:
-        """Whoever goes away meanwhile is no news."""
+        """Logs at debug level only, because clients often disconnect early."""
         _LOG.debug("metrics: a request failed", exc_info=True)
 
 
@@ -287,14 +287,14 @@ class _Handler(WSGIRequestHandler):
     server: _Server
 
     def parse_request(self) -> bool:
-        """Refuses who asks by a name from elsewhere: no web page reads it that way."""
+        """Rejects non-local Host headers on a loopback address, to prevent DNS rebinding."""
         if not super().parse_request():
             return False
-        self.server.asked(self.connection)
+        self.server.mark_requested(self.connection)
         if self.server.is_local and not is_local_name(self.headers.get("Host", "")):
-            self.send_error(HTTPStatus.MISDIRECTED_REQUEST, "ask for it as localhost or 127.0.0.1")
+            self.send_error(HTTPStatus.MISDIRECTED_REQUEST, "use the host localhost or 127.0.0.1")
             return False
         return True
 
     def log_message(self, format: str, *args: object) -> None:
-        """A scrape is no news."""
+        """Suppresses the access log."""

@@ -1,4 +1,4 @@
-"""Makes a learner visible from outside: journal, metrics endpoint and the user's callbacks."""
+"""Connects a learner to its journal, its metrics endpoint and the user's callbacks."""
 
 from __future__ import annotations
 
@@ -13,10 +13,10 @@ from learner_client.monitoring.metrics import LearnerCollector, serve_metrics
 
 
 class Monitor:
-    """Holds the monitoring arguments of a ``Learner``, which documents them.
+    """Holds the monitoring arguments of a ``Learner``. See there for their meaning.
 
     Attributes:
-        journal: records nothing before `running` opens it, unless it was given open.
+        journal: the journal. One given as a path records nothing until `running` opens it.
     """
 
     def __init__(
@@ -42,13 +42,13 @@ class Monitor:
                 yield
 
     def on_change(self, change: Change) -> None:
-        """Passes on a change of the learner's state."""
+        """Forwards a state change to the journal and the user's callback."""
         self.journal.on_change(change)
         if self._on_change is not None:
             self._on_change(change)
 
     def on_move(self, move: Move) -> None:
-        """Passes on a move to another synchronizer."""
+        """Forwards a switch of synchronizers to the journal and the user's callback."""
         self.journal.on_move(move)
         if self._on_move is not None:
             self._on_move(move)

@@ -1,4 +1,4 @@
-"""How long ``learner.step`` holds up the user's loop: measured always, told on request."""
+"""Measures how long ``learner.step`` delays the user's loop."""
 
 from __future__ import annotations
 
@@ -15,14 +15,14 @@ _MAX_SAMPLES: Final = 10_000
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Overhead:
-    """Time inside ``learner.step``.
+    """Time spent inside ``learner.step``.
 
     Attributes:
         num_steps: steps so far.
-        last_s: the newest step, seconds.
-        median_s: median over the last 10 000 steps, seconds.
-        p99_s: 99th percentile of them, seconds.
-        share: of the time of the whole loop.
+        last_s: duration of the latest call, in seconds.
+        median_s: median of the last 10,000 calls, in seconds.
+        p99_s: 99th percentile of the same calls, in seconds.
+        share: fraction of the whole loop's time, from 0 to 1.
     """
 
     num_steps: int
@@ -33,12 +33,12 @@ class Overhead:
 
 
 class OverheadMeter:
-    """Takes one pair of durations per step.
+    """Accumulates the overhead and loop time of each step.
 
     Attributes:
         num_steps: steps so far.
         inside_s: time inside ``learner.step`` so far, seconds.
-        loop_s: time of the loop round it so far, seconds.
+        loop_s: total loop time so far, seconds.
         join_s: time from entering to the first parameters, seconds.
     """
 
@@ -52,7 +52,7 @@ class OverheadMeter:
         self._calls_before = 0
 
     def joined(self, *, entered_at: float) -> float:
-        """Training begins now, in the calling thread; returns the time, by ``perf_counter``."""
+        """Records that the calling thread starts training. Returns ``perf_counter()``."""
         now = time.perf_counter()
         self.join_s += now - entered_at
         self._thread = threading.get_ident()
@@ -68,11 +68,11 @@ class OverheadMeter:
 
     @property
     def num_calls(self) -> int:
-        """Network calls that the training thread has made since it may train."""
+        """Network calls that the training thread has made since it started training."""
         return 0 if self._thread is None else num_calls(self._thread) - self._calls_before
 
     def read(self) -> Overhead:
-        """Returns what was measured; zeros before the first step."""
+        """Returns the statistics, which are all zero before the first step."""
         ordered = sorted(self._samples) or [0.0]
         return Overhead(
             num_steps=self.num_steps,

@@ -1,4 +1,4 @@
-"""A learner as it sees itself."""
+"""A learner's own view of its status."""
 
 from __future__ import annotations
 
@@ -13,24 +13,24 @@ from learner_client.state.exchange import Exchange
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LearnerStatus:
-    """A learner as it sees itself.
+    """A learner's state and counters at one moment.
 
     Attributes:
-        state: what it is doing.
-        online: whether the synchronizer answers.
-        reason: why it waits or is offline; empty where neither is so.
-        detail: the same for people.
-        address: address of the synchronizer that is followed; empty for a transport of one's own.
-        term: its term of leadership, as of the last Join; 0 before the first.
-        global_step: global step of the newest update applied.
-        local_step: inner steps over all lives of this learner id.
+        state: the lifecycle state.
+        online: whether the synchronizer is reachable.
+        reason: a stable code for why the learner is waiting or offline, or empty.
+        detail: a human-readable explanation of ``reason``.
+        address: address of the current synchronizer. Empty with a custom transport.
+        term: the leader's term at the last join, or 0 before the first.
+        global_step: global step of the newest applied update.
+        local_step: inner steps of this learner id, across restarts.
         num_updates: updates received and verified.
-        num_digest_mismatches: updates that were refused because their checksum differed.
-        pushes: answers to pushes: ``ACCEPTED``, or the reason code.
-        declined: pulls declined, by reason code.
+        num_digest_mismatches: updates rejected because their digest did not match.
+        pushes: number of pushes by outcome: ``ACCEPTED`` or a reason code.
+        declined: number of declined pulls by reason code.
         bytes_up: payload bytes of pushes.
         bytes_down: payload bytes of updates.
-        versions: version applied of each fragment, by index.
+        versions: the applied version of each fragment, by index.
     """
 
     state: State
@@ -51,11 +51,11 @@ class LearnerStatus:
 
 
 def status_of(exchange: Exchange, address: str) -> LearnerStatus:
-    """How a learner stands.
+    """Returns a learner's current status.
 
     Args:
-        exchange: what its threads share.
-        address: address of the synchronizer that is followed.
+        exchange: the state that the learner's threads share.
+        address: address of the current synchronizer.
     """
     connection, counts, grant = exchange.connection, exchange.counts, exchange.grant
     return LearnerStatus(
@@ -78,7 +78,7 @@ def status_of(exchange: Exchange, address: str) -> LearnerStatus:
 
 
 def not_joined(exchange: Exchange, timeout_s: float | None) -> DilocoError:
-    """The error of a learner that got no published parameters in time."""
+    """Returns the error for a learner that did not receive the published parameters in time."""
     connection = exchange.connection
     return DilocoError(
         Reason.UNAVAILABLE,

@@ -39,16 +39,16 @@ def load_published(
         source: a run directory, a store, a snapshot, or the ``host:port`` of a running
             synchronizer (several as a sequence or separated by commas). ``DILOCO_ADDRESS`` by
             default.
-        security: how connections to an address are protected; from the ``DILOCO_*`` variables by
-            default.
-        timeout_s: for how long an address that fails is tried again, seconds.
+        security: TLS and authentication settings for an address. Defaults to the ``DILOCO_*``
+            variables.
+        timeout_s: seconds for which to retry an address that fails.
 
     Returns:
         The global step of the loaded parameters.
 
     Raises:
-        UsageError: LAYOUT_MISMATCH where the model does not fit; RUN_NOT_FOUND or
-            SNAPSHOT_NOT_FOUND where the path holds no model.
+        UsageError: LAYOUT_MISMATCH if the model does not fit, RUN_NOT_FOUND or SNAPSHOT_NOT_FOUND
+            if the path holds no model.
         DilocoError: the source is damaged or does not answer.
     """
     source = source or read_environment(os.environ).required("address")

@@ -63,10 +63,10 @@ async def _download(search: LeaderSearch, timeout_s: float) -> PublishedModel:
 
 async def _attempt(search: LeaderSearch) -> PublishedModel:
     await search.find()
-    spoken = ours()
+    supported = ours()
     request = admin_pb2.GetRunRequest(
-        protocol_version=spoken.oldest,
-        newest_protocol_version=spoken.newest_on_wire,
+        protocol_version=supported.oldest,
+        newest_protocol_version=supported.newest_on_wire,
         lists_unshared=True,
     )
     run = await search.transport.get_run(request)

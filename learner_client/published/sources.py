@@ -1,4 +1,4 @@
-"""Tells a path from an address, and opens the published model behind either."""
+"""Distinguishes paths from addresses, and opens the published model at either."""
 
 from __future__ import annotations
 

@@ -109,7 +109,7 @@ def _position(store: Path) -> tuple[int, int, int]:
 
 
 def _open_store(store: Path, files: ExitStack) -> PublishedModel:
-    """Looks again where the round was removed between the listing and the opening."""
+    """Opens a store's newest round, and retries if it was removed after being listed."""
     for _ in range(_MAX_ATTEMPTS - 1):
         records = _records_of(store)
         try:
@@ -124,7 +124,7 @@ def _open_store(store: Path, files: ExitStack) -> PublishedModel:
 def _open_newest(
     store: Path, records: list[tuple[int, int, Path]], files: ExitStack
 ) -> PublishedModel:
-    """Passes over a damaged round only where a power cut can have torn it, as a restart does."""
+    """Skips a damaged round only if a power cut could have torn it, as a restart does."""
     if not records:
         raise UsageError(
             Reason.RUN_NOT_FOUND,

@@ -1,7 +1,7 @@
-"""What the training thread and the background thread share.
+"""The state that the training thread and the background thread share.
 
-One lock guards it, held for a few assignments at a time: never over a copy of tensors, a call of
-the network or a wait. So a step of the training thread is never behind the network.
+One lock guards it. The lock is held only for a few assignments, never during a tensor copy, a
+network call or a wait. A training step therefore never blocks on the network.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.layout import Layout
 from decoupled_diloco.telemetry.logs import StartUp
 from decoupled_diloco.values.versions import Version
-from learner_client.checkpoint.snapshots import PartExchange
+from learner_client.checkpoint.snapshots import SnapshotExchange
 from learner_client.checkpoint.tracing import Tracer
 from learner_client.core.connection import Change, Connection, Event, State
 from learner_client.core.learner_core import AnswerDecline, LearnerCore, PullRequest, Stamp
@@ -37,7 +37,7 @@ _OVER = (*_BAD, State.FINISHED, State.DRAINING, State.LEFT)
 
 
 class Exchange:
-    """See the module; every method may be called from either thread.
+    """Passes updates, fragment copies and reports between the two threads. Thread-safe.
 
     Args:
         learner_id: for log lines.
@@ -64,7 +64,7 @@ class Exchange:
         self.layout: Layout | None = None
         self.counts = Counts()
         self.trace = Tracer()
-        self.snapshots = PartExchange()
+        self.snapshots = SnapshotExchange()
         self.synced: Future[None] = Future()
         self.is_caught_up = False
         self.non_finite_step = -1
@@ -78,11 +78,11 @@ class Exchange:
         self.data.on_hand_out = self.trace.handed_out
         self.may_train: Callable[[], bool] = lambda: True
 
-    # -- both ------------------------------------------------------------------------------
+    # -- both threads ----------------------------------------------------------------------
 
     @property
     def core(self) -> LearnerCore:
-        """The bookkeeping; exists from the first Join on. Read-only outside this class."""
+        """The bookkeeping, available after the first join. Read-only outside this class."""
         assert self._core is not None, "not joined yet"
         return self._core
 
@@ -93,20 +93,20 @@ class Exchange:
 
     @property
     def failure(self) -> DilocoError | None:
-        """What ends the training of this process."""
+        """The error that ends this process's training, if any."""
         return self._failure
 
     @property
     def bases(self) -> dict[int, torch.Tensor]:
-        """Published copy applied last, by fragment."""
+        """The last applied published copy of each fragment."""
         with self._lock:
             return dict(self._bases)
 
-    def say(self, change: Change | None, fault_level: int = logging.WARNING) -> None:
-        """Logs a change of state, at ``fault_level`` where it is a fault, and hands it on."""
+    def notify(self, change: Change | None, fault_level: int = logging.WARNING) -> None:
+        """Logs a state change, at ``fault_level`` if it is a fault, and calls ``on_change``."""
         if change is None:
             return
-        self.counts.offline.heed(online=change.online)
+        self.counts.offline.update(online=change.online)
         is_fault = not change.online and change.state is not State.LEFT
         is_fault = is_fault or change.reason == Reason.QUARANTINED
         level = fault_level if is_fault or change.state in _BAD else logging.INFO
@@ -115,21 +115,21 @@ class Exchange:
         if change.reason:
             text += f", {change.reason}: {change.detail}"
         elif change.state is State.TRAINING and not change.online:
-            text += ", training on"
+            text += ", training continues"
         _LOG.log(level, text)
         if self._on_change is not None:
             self._on_change(change)
 
-    def happened(self, event: Event, reason: str = "", detail: str = "") -> None:
-        """Moves the state."""
+    def on_event(self, event: Event, reason: str = "", detail: str = "") -> None:
+        """Applies an event to the connection's state."""
         with self._lock:
-            change = self._connection.happened(event, reason, detail)
-        self.say(change)
+            change = self._connection.on_event(event, reason, detail)
+        self.notify(change)
 
     # -- background thread -----------------------------------------------------------------
 
     def begin(self, core: LearnerCore, layout: Layout, bases: dict[int, torch.Tensor]) -> None:
-        """The first Join was answered: from now on there are fragments."""
+        """Installs the layout and the bookkeeping after the first join."""
         with self._lock:
             self._core = core
             self.layout = layout
@@ -138,7 +138,7 @@ class Exchange:
             self._buffers = BufferPool(most=2 * len(core.due.now()))
 
     def granted(self, grant: Grant) -> None:
-        """A Join was answered."""
+        """Records a successful join."""
         self.snapshots.joined(grant.term, grant.snapshot)
         self.data.begin(grant.settings)
         with self._lock:
@@ -148,48 +148,48 @@ class Exchange:
             )
             self.trace.joined(self.core.local_step)
             event = Event.SEED_GRANTED if grant.seed else Event.JOINED
-            change = self._connection.happened(event)
+            change = self._connection.on_event(event)
             up = self._connection.up()
-        self.say(up or change)
+        self.notify(up or change)
 
     def connected(self) -> None:
-        """The synchronizer answers on a stream."""
+        """Records that the synchronizer responded on a stream."""
         if self._connection.online:
             return
         with self._lock:
             change = self._connection.up()
         self._start_up.end()
-        self.say(change)
+        self.notify(change)
 
     def lost(self, error: DilocoError) -> None:
-        """The connection is gone, or an error that heals was the answer."""
+        """Records a lost connection or a transient error."""
         with self._lock:
-            self._connection.happened(Event.LOST)
+            self._connection.on_event(Event.LOST)
             change = self._connection.down(error.reason, error.message)
         level = self._start_up.level(error.reason)
         if change is None and level > self._offline_level:
-            _LOG.log(level, "%s: still waits for a synchronizer: %s", self._learner_id, error)
+            _LOG.log(level, "%s: still waiting for a synchronizer: %s", self._learner_id, error)
         self._offline_level = level
-        self.say(change, level)
+        self.notify(change, level)
 
     def waits(self, reason: str, detail: str) -> None:
-        """Says once what is waited for."""
+        """Records what the learner is waiting for, and logs it once."""
         with self._lock:
             change = self._connection.waits(reason, detail)
-        self.say(change)
+        self.notify(change)
 
     def failed(self, error: DilocoError) -> None:
-        """No waiting heals this: the next step raises it."""
+        """Records a permanent error, which the next step raises."""
         event = Event.FENCE if error.reason is Reason.FENCED else Event.REFUSE
         with self._lock:
             self._failure = error
-            change = self._connection.happened(event, str(error.reason), error.message)
-        self.say(change)
+            change = self._connection.on_event(event, str(error.reason), error.message)
+        self.notify(change)
         if not self.synced.done():
             self.synced.set_exception(error)
 
     def ended(self) -> None:
-        """The background work is over; nobody waits for parameters that cannot come any more."""
+        """Fails any wait for the initial parameters, because the background work has ended."""
         if not self.synced.done():
             self.synced.set_exception(
                 DilocoError(
@@ -199,29 +199,27 @@ class Exchange:
             )
 
     def offer(self, update: Update) -> None:
-        """Queues an update for the next boundary, unless the fragment has it already."""
+        """Queues an update for the next boundary, unless the fragment already has that version."""
         with self._lock:
             self.counts.num_updates += 1
-            self.core.heard(update.version)
+            self.core.observe(update.version)
             if self._newest.get(update.fragment) == update.version:
                 return
             self._newest[update.fragment] = update.version
             self._pending.offer(update.fragment, update)
 
     def all_held(self) -> None:
-        """There is a published copy of every fragment: training may start, where nothing else is
-        waited for.
-        """
+        """Lets training start once every fragment is held, unless a recovery is still pending."""
         if not self.may_train():
             return
         with self._lock:
-            change = self._connection.happened(Event.SYNCED)
-        self.say(change)
+            change = self._connection.on_event(Event.SYNCED)
+        self.notify(change)
         if not self.synced.done():
             self.synced.set_result(None)
 
     def pull(self, pull: PullRequest) -> PushWork | AnswerDecline:
-        """Answers a pull; the copy of a ``PushWork`` must be released."""
+        """Answers a pull. The caller must release the copy in a ``PushWork``."""
         with self._lock:
             answer = self.core.pull(pull)
             if isinstance(answer, AnswerDecline):
@@ -233,13 +231,13 @@ class Exchange:
             return PushWork(answer=answer, capture=capture, base=self._bases[pull.fragment])
 
     def release(self, capture: Capture) -> None:
-        """A copy is no longer read."""
+        """Releases a copy that a push has finished reading."""
         with self._lock:
             capture.num_readers -= 1
             self._recycle(capture)
 
     def settled(self, stamp: Stamp, *, accepted: bool, word: str) -> None:
-        """A push was answered."""
+        """Records the outcome of a push."""
         with self._lock:
             self.counts.pushes[word] += 1
             if accepted:
@@ -248,17 +246,17 @@ class Exchange:
                 self.non_finite_step = max(self.non_finite_step, stamp.local_step)
 
     def take_report(self) -> StepReport | None:
-        """Takes what is to be reported."""
+        """Takes the pending report."""
         with self._lock:
             return self.core.take_report()
 
     def give_back(self, report: StepReport) -> None:
-        """What was taken could not be sent."""
+        """Puts back a report that could not be sent."""
         with self._lock:
             self.core.give_back(report)
 
     def scheduled(self, global_step: int, fragments: tuple[int, ...]) -> None:
-        """A schedule was heard."""
+        """Records the synchronizer's schedule of upcoming fragments."""
         with self._lock:
             self.core.due.scheduled(global_step, fragments)
 
@@ -277,7 +275,7 @@ class Exchange:
             return self._pending.take()
 
     def applied(self, update: Update) -> None:
-        """An update is in the model."""
+        """Records that an update was written into the model."""
         self.snapshots.applied(update.version)
         self.trace.applied(update.fragment, update.version)
         with self._lock:
@@ -287,7 +285,7 @@ class Exchange:
             self.core.applied(update.fragment, update.version)
 
     def to_copy(self) -> list[Capture]:
-        """Copies to make now, each with a buffer; the copy of a fragment no longer due goes."""
+        """Returns the copies to make now, with buffers, and drops those that are no longer due."""
         with self._lock:
             due = self.core.to_copy()
             for fragment in self._captures.keys() - set(self.core.due.now()):
@@ -295,7 +293,7 @@ class Exchange:
             return [self._blank(fragment) for fragment in due]
 
     def copied(self, captures: list[Capture]) -> None:
-        """Copies are complete, or say how to wait for that."""
+        """Makes copies available to pushes. An incomplete copy must have its ``wait`` set."""
         with self._lock:
             if self._is_void:
                 for capture in captures:
@@ -315,7 +313,7 @@ class Exchange:
         overhead_s: float,
         progress: Progress,
     ) -> None:
-        """Hands over the report of this step."""
+        """Queues this step's report."""
         with self._lock:
             self.counts.trained(num_tokens, loss)
             self.core.report(
@@ -330,23 +328,23 @@ class Exchange:
     # -- leased data -----------------------------------------------------------------------
 
     def leases_lost(self) -> None:
-        """Other learners now train on our data, so our unmerged progress must never be merged."""
+        """Voids the unmerged progress, because its samples were reassigned to other learners."""
         self.data.lost()
         self.void_progress()
 
     def void_progress(self) -> None:
-        """Pushes no more copies; at the next boundary the model goes back to the published copy."""
+        """Stops pushing copies. The next boundary resets the model to the published copy."""
         with self._lock:
             self._is_void = True
             for fragment in list(self._captures):
                 self._drop_capture(fragment)
 
     def is_void(self, progress: Progress) -> bool:
-        """Whether what was trained since the last updates is to be given up, at this boundary."""
+        """Whether this boundary must discard the progress since the last updates."""
         return self._is_void or progress.is_lost
 
     def discarded(self) -> None:
-        """The model is what is published: nothing is trained since."""
+        """Records that the model was reset to the published copy."""
         with self._lock:
             self._is_void = False
             for fragment in self._bases:
@@ -361,7 +359,7 @@ class Exchange:
         if self._connection.online:
             self.waits("data" if detail else "", detail)
         elif detail:
-            _LOG.warning("%s: training waits for data: %s", self._learner_id, detail)
+            _LOG.warning("%s: training is waiting for data: %s", self._learner_id, detail)
 
     # -- under the lock --------------------------------------------------------------------
 

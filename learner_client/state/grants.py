@@ -1,4 +1,4 @@
-"""What a synchronizer gives: a life in the run, and new published copies."""
+"""Values received from a synchronizer: the grant of a join, and updates."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ class Update:
     Attributes:
         fragment: its index.
         version: the version; its digest was checked.
-        vector: the published copy, fp32 on the CPU; nobody changes it any more.
+        vector: the published copy, fp32 on the CPU. It is never modified.
     """
 
     fragment: int
@@ -28,18 +28,18 @@ class Update:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Grant:
-    """What a Join granted.
+    """The synchronizer's response to a successful join.
 
     Attributes:
-        incarnation: this life of the learner.
+        incarnation: the incarnation granted to this process.
         term: current term of leadership.
         settings: settings of the run.
         shard: data shard of this learner id.
-        local_step: local step at which its data goes on.
+        local_step: the local step at which to resume the data.
         global_step: global step of the synchronizer.
-        seed: True where this incarnation pushes the first parameters.
-        snapshot: cut of the newest snapshot that had begun; it does not wait for this learner.
-        protocol: version of the protocol that is spoken.
+        seed: True if this incarnation must upload the initial parameters.
+        snapshot: cut of the newest snapshot already started, which does not include this learner.
+        protocol: the negotiated protocol version.
     """
 
     incarnation: Incarnation

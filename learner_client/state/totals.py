@@ -1,4 +1,4 @@
-"""Counts for people who look."""
+"""Counters for a learner's status and metrics."""
 
 from __future__ import annotations
 
@@ -10,9 +10,9 @@ from dataclasses import dataclass, field
 
 @dataclass(slots=True)
 class OfflineTime:
-    """How long the synchronizer was away, in all; from when it first answered.
+    """Total time without a synchronizer, counted from the first successful connection.
 
-    One thread tells it, others read: what they see never goes back.
+    One thread updates it and others read it. The value never decreases.
     """
 
     _seconds: float = 0.0
@@ -20,8 +20,8 @@ class OfflineTime:
     _was_online: bool = False
     _lock: threading.Lock = field(default_factory=threading.Lock, repr=False, compare=False)
 
-    def heed(self, *, online: bool) -> None:
-        """Takes whether it answers now."""
+    def update(self, *, online: bool) -> None:
+        """Records whether the synchronizer is reachable now."""
         with self._lock:
             self._was_online = self._was_online or online
             if online:
@@ -31,7 +31,7 @@ class OfflineTime:
 
     @property
     def seconds(self) -> float:
-        """Seconds up to now."""
+        """Total seconds offline, including the current outage."""
         with self._lock:
             return self._until_now()
 
@@ -42,16 +42,16 @@ class OfflineTime:
 
 @dataclass(slots=True, kw_only=True)
 class Counts:
-    """Counts for people who look; since the start of this process.
+    """A learner's counters since the process started.
 
     Attributes:
         pushes: answers to pushes, by outcome or by reason code.
         declined: pulls declined, by reason code.
         num_tokens: tokens trained.
-        loss: training loss of the newest step that told one, nats per token.
+        loss: the latest reported training loss, in nats per token.
         num_updates: updates received and verified.
         num_applied: updates written into the model.
-        num_digest_mismatches: updates whose result was not what the synchronizer has.
+        num_digest_mismatches: updates whose result did not match the synchronizer's digest.
         bytes_up: payload bytes of pushes.
         bytes_down: payload bytes of updates.
         offline: time without the synchronizer.

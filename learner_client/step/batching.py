@@ -1,4 +1,4 @@
-"""Any loader, pass after pass."""
+"""Iterates over a data loader for as many epochs as the run lasts."""
 
 from __future__ import annotations
 
@@ -16,26 +16,26 @@ T = TypeVar("T")
 
 
 class Batching(ABC):
-    """The loop over a loader, which ``Learner`` and ``Island`` share."""
+    """Provides ``batches`` to ``Learner`` and ``Island``."""
 
     _uses_grpc = False
 
     def batches(self, loader: Iterable[T], *, start: int = 0) -> Iterator[T]:
-        """Yields a loader's batches, pass after pass, until ``finished`` or ``draining``.
+        """Yields a loader's batches, epoch after epoch, until ``finished`` or ``draining``.
 
-        Each pass begins with ``set_epoch`` where loader, sampler or data set have it. The data is
-        not split among learners here: see ``shard``.
+        Each epoch starts by calling ``set_epoch`` on the loader, sampler and data set, if they have
+        it. This method does not split the data among learners; use ``shard`` for that.
 
         Args:
-            loader: any iterable; an iterator has one pass, and the loop ends with it. In an island
-                it must be equally long on all ranks.
-            start: batches trained on before, over all passes: ``local_step`` times the batches of
-                one inner step. Those of the current pass are loaded and dropped; all of them where
-                the loader has no length.
+            loader: any iterable. An iterator gives only one epoch. In an island, the loader must
+                have the same length on all ranks.
+            start: number of batches already trained: ``local_step`` times the batches per inner
+                step. Those in the current epoch are loaded and dropped. If the loader has no
+                length, all of them are.
 
         Raises:
-            UsageError: ``CONFIG_INVALID`` for an empty loader, or a start below 0;
-                ``CONFIG_CONFLICT`` where its workers could not be forked safely.
+            UsageError: ``CONFIG_INVALID`` for an empty loader or a negative ``start``,
+                ``CONFIG_CONFLICT`` if the loader's workers cannot be forked safely.
         """
         if self._uses_grpc:
             _check_workers(loader)
@@ -55,24 +55,24 @@ class Batching(ABC):
     @property
     @abstractmethod
     def draining(self) -> bool:
-        """True once it was asked to leave."""
+        """True once the learner has been asked to leave."""
 
 
 def _passes(loader: Iterable[T], start: int) -> Iterator[T]:
-    """The batches of all passes from number ``start`` on."""
+    """Returns the batches of all epochs, from batch number ``start``."""
     if start < 0:
         raise UsageError(Reason.CONFIG_INVALID, f"start is {start}; at least 0")
     if isinstance(loader, Iterator):
         return itertools.islice(loader, start, None)
     epoch = 0
-    with contextlib.suppress(TypeError):  # a DataLoader over a stream has __len__ and no length
+    with contextlib.suppress(TypeError):  # A DataLoader over a stream has __len__, but it raises.
         if isinstance(loader, Sized) and len(loader):
             epoch, start = divmod(start, len(loader))
     return itertools.islice(_from_epoch(loader, epoch), start, None)
 
 
 def _check_workers(loader: object) -> None:
-    """Refuses, with ``CONFIG_CONFLICT``, a loader whose workers gRPC's fork handlers would kill."""
+    """Raises ``CONFIG_CONFLICT`` if gRPC's fork handlers would kill the loader's workers."""
     are_off = os.environ.get("GRPC_ENABLE_FORK_SUPPORT", "").lower() in ("0", "false")
     if are_off or not getattr(loader, "num_workers", 0):
         return
@@ -96,7 +96,7 @@ def _from_epoch(loader: Iterable[T], first: int) -> Iterator[T]:
         for batch in loader:
             is_empty = False
             yield batch
-        # The first may be empty for a loader that was restored at the end of a pass.
+        # The first epoch may be empty if the loader was restored at the end of an epoch.
         if is_empty and epoch > first:
             raise UsageError(
                 Reason.CONFIG_INVALID,

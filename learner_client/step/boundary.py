@@ -1,4 +1,4 @@
-"""The inner-step boundary on the training thread: updates in, part of a snapshot, copies out."""
+"""The inner-step boundary: applies updates, captures snapshots and copies fragments."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ _POLL_S: Final = 0.02
 
 
 class Boundary:
-    """What happens between two inner steps; none of it waits for the network or a disk.
+    """Does the work between two inner steps. ``cross`` never waits for the network or a disk.
 
     Args:
         learner_id: for log lines.
@@ -43,21 +43,21 @@ class Boundary:
         progress: Progress,
         capture: Callable[[], TrainingState] | None,
     ) -> bool:
-        """Counts the step, writes pending updates into the model, copies the fragments due next.
+        """Counts the step, writes pending updates into the model and copies the fragments due next.
 
-        In between, where a marker was heard: records this learner's part of the snapshot, after
-        the updates up to its cut and before any above it.
+        If a snapshot is due, the learner checkpoint is captured after the updates up to its cut and
+        before any later update.
 
         Args:
             num_tokens: tokens of the step.
-            progress: what became of the samples of the step.
-            capture: copies the whole state of the training; without it no part is recorded.
+            progress: the position in the leased data after the step.
+            capture: copies the training state. Without it, no checkpoint is captured.
 
         Returns:
-            Whether there is a part of a snapshot to write.
+            Whether a checkpoint was captured and needs writing.
         """
         updates = self._exchange.count(num_tokens)
-        # Read after the updates were taken: who brings one above a cut shows the cut first.
+        # Read this after taking the updates. A cut's marker always precedes updates beyond it.
         name = self._exchange.snapshots.due
         is_captured = False
         if name is not None and capture is not None:
@@ -72,7 +72,7 @@ class Boundary:
         return is_captured
 
     def _write_or_void(self, updates: list[Update], progress: Progress) -> None:
-        """Writes updates; then gives up what was trained since, where it may not count."""
+        """Writes updates, then discards the local progress if it must not be merged."""
         self.write(updates)
         if self._exchange.is_void(progress):
             self.write_published()
@@ -92,7 +92,7 @@ class Boundary:
             self._exchange.applied(update)
 
     def copy_due(self) -> None:
-        """Copies the fragments that are asked for next."""
+        """Copies the fragments that the synchronizer will pull next."""
         captures = self._exchange.to_copy()
         for capture in captures:
             fragment = self._layout().fragments[capture.stamp.fragment]
@@ -103,11 +103,11 @@ class Boundary:
         self._exchange.copied(captures)
 
     def saved_state(self) -> SavedState:
-        """The learner's own state; within a snapshot as it is at the cut.
+        """Returns the learner's own state. During a snapshot, this is its state at the cut.
 
-        What was accepted since the last update of a fragment went to a round above the cut, or
-        the cut has a newer update of that fragment, which starts the counters anew: in either case
-        it counts as not accepted.
+        A snapshot treats pushes accepted since a fragment's last update as not accepted. Either
+        such a push went to a round after the cut, or the cut has a newer update of the fragment,
+        which resets the counters anyway.
         """
         core, bases, cut = self._exchange.core, self._exchange.bases, self._cut
         versions = core.versions
@@ -128,13 +128,14 @@ class Boundary:
         return self._exchange.data.saved(grant.incarnation)
 
     def catch_up(self, until: Callable[[bool], bool], timeout_s: float) -> bool:
-        """Writes updates as they come; returns whether ``until`` came true in time.
+        """Writes updates as they arrive, and returns whether ``until`` became true in time.
 
-        It is told whether the model has all that was published when the connection began.
+        The argument of ``until`` is whether the model has every update that was published when the
+        connection opened.
         """
         give_up = time.monotonic() + timeout_s
         while True:
-            # Read first: what makes it true is then among the updates that are taken.
+            # Read the flag first, so that the updates that made it true are among those taken.
             is_caught_up = self._exchange.is_caught_up
             self.write(self._exchange.take_updates())
             if (is_done := until(is_caught_up)) or time.monotonic() >= give_up:
@@ -142,24 +143,24 @@ class Boundary:
             time.sleep(_POLL_S)
 
     def begin(self, saved: SavedState | None, settings: RunSettings) -> None:
-        """Before the first step: writes the published parameters; goes on from a saved state."""
+        """Writes the published parameters before the first step, and resumes a saved state."""
         self._exchange.trace.begin(None if saved is None else saved.trace)
         self.write(self._exchange.take_updates())
         if saved is not None:
-            self._go_on(saved, settings)
+            self._resume(saved, settings)
 
-    def _go_on(self, saved: SavedState, settings: RunSettings) -> None:
-        """Goes on within the boundary at which a state was saved."""
+    def _resume(self, saved: SavedState, settings: RunSettings) -> None:
+        """Resumes at the boundary at which a state was saved."""
         is_void = saved.leases is None or self._exchange.is_void(Progress())
         if settings.data_mode == "leases" and is_void:
-            # The samples behind its local progress go, or went, to others.
+            # The samples behind the local progress are reassigned to other learners.
             self.write_published()
             self._exchange.discarded()
         if saved.cut is not None:
             self._finish(saved.cut)
 
     def _finish(self, cut: Cut) -> None:
-        """The rest of the boundary within which a part was recorded: copies and report."""
+        """Completes the boundary that a snapshot interrupted, with its copies and its report."""
         self.copy_due()
         self._exchange.report(
             num_tokens=cut.num_tokens,
@@ -175,8 +176,8 @@ class Boundary:
         try:
             state = capture()
         except Exception:
-            # Whatever keeps a learner out of a snapshot, its training goes on.
-            _LOG.exception("%s: no part of snapshot %s", self._learner_id, cut.name)
+            # A failed snapshot must not stop training.
+            _LOG.exception("%s: could not capture snapshot %s", self._learner_id, cut.name)
         finally:
             self._cut = None
         self._exchange.snapshots.captured(cut.name, state)

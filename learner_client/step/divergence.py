@@ -28,10 +28,10 @@ class DivergenceGuard:
         self._num_restores = 0
 
     def needs_restore(self) -> bool:
-        """Whether the model is to go back to the published copy at this step boundary.
+        """Whether to reset the model to the published copy at this step boundary.
 
         Raises:
-            DilocoError: ``NON_FINITE`` where restoring has not helped.
+            DilocoError: ``NON_FINITE`` if restoring has not helped.
         """
         exchange = self._exchange
         # Pushes that were copied before the last restore may still be refused after it.

@@ -1,4 +1,4 @@
-"""What ties a learner to ``torch.optim``: hooks on optimizers, schedulers by global step."""
+"""Connects a learner to ``torch.optim``: optimizer hooks and schedulers on the global step."""
 
 from __future__ import annotations
 
@@ -22,11 +22,11 @@ class StepHooks:
     """Ends an inner step whenever the last of the optimizers has stepped.
 
     Attributes:
-        inner_state: the state of the optimizers; None without any, and then nothing is hooked.
+        inner_state: the optimizers' state, or None if there is no optimizer to hook.
 
     Raises:
-        UsageError: ``CONFIG_CONFLICT`` where the arguments, which are those of ``Learner``, do not
-            go together; as ``OptimizerState``.
+        UsageError: ``CONFIG_CONFLICT`` for conflicting ``Learner`` arguments, and the errors of
+            ``OptimizerState``.
     """
 
     def __init__(
@@ -91,12 +91,12 @@ class StepHooks:
             self._handles.append(layer.register_step_post_hook(uncompiled(after)))
 
     def remove(self) -> None:
-        """Leaves the optimizers as they were; again is harmless."""
+        """Removes the hooks. Idempotent."""
         while self._handles:
             self._handles.pop().remove()
 
     def check_unhooked(self) -> None:
-        """Refuses a call of ``learner.step`` beside the hooks, with ``CONFIG_CONFLICT``."""
+        """Raises ``CONFIG_CONFLICT`` if ``learner.step`` is called while hooks are attached."""
         if self._handles:
             raise _conflict(
                 "optimizer.step is hooked, so learner.step would count this step twice; leave out "
@@ -119,7 +119,7 @@ class GlobalSchedule:
     """Steps learning-rate schedulers once per global step, so that all learners are in phase.
 
     Raises:
-        UsageError: ``CONFIG_INVALID`` for a scheduler that is no function of a step count.
+        UsageError: ``CONFIG_INVALID`` for a scheduler that is not a function of a step count.
     """
 
     def __init__(self, scheduler: LRScheduler | Sequence[LRScheduler] | None) -> None:
@@ -135,10 +135,10 @@ class GlobalSchedule:
                 )
 
     def follow(self, global_step: int) -> None:
-        """Brings the schedulers up to a global step; those that are beyond wait for it.
+        """Advances the schedulers to a global step. A scheduler that is ahead stays where it is.
 
         Raises:
-            UsageError: ``CONFIG_CONFLICT`` where somebody else has stepped one.
+            UsageError: ``CONFIG_CONFLICT`` if other code has stepped a scheduler.
         """
         if not self._schedulers:
             return
@@ -151,7 +151,7 @@ class GlobalSchedule:
         for step in range(min(self._positions()), global_step):
             for scheduler in self._schedulers:
                 if scheduler.last_epoch <= step:
-                    # Or PyTorch warns who joins late that the first rates are skipped, as intended.
+                    # Suppress PyTorch's warning about skipped rates for a late joiner.
                     scheduler.optimizer._opt_called = True  # type: ignore[attr-defined]
                     scheduler.step()
         self._left_at = self._positions()

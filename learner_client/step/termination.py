@@ -56,7 +56,7 @@ def _restore_default() -> None:
 
 
 def _forget_in_child() -> None:
-    """A forked worker is no member of the fleet."""
+    """Stops a forked worker from leaving the run on its parent's behalf."""
     _callbacks.clear()
     _restore_default()
 

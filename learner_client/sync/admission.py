@@ -1,4 +1,4 @@
-"""Joining: asks to take part, and agrees with the run on the layout."""
+"""Joins a run and checks that the learner and the run agree on the layout."""
 
 from __future__ import annotations
 
@@ -27,12 +27,12 @@ from learner_client.transport.leaders import LeaderSearch
 
 
 class Admission:
-    """Joins, and joins again under the same request id, so that one process keeps one incarnation.
+    """Sends joins. All use the same request id, so that one process keeps one incarnation.
 
     Args:
-        link: the way to the synchronizer.
-        search: knows the claims that were heard.
-        saved: state to go on from.
+        link: the learner's connection and shared state.
+        search: holds the leadership claims seen so far.
+        saved: the state to resume from.
     """
 
     def __init__(self, link: Link, search: LeaderSearch, saved: SavedState | None) -> None:
@@ -44,14 +44,15 @@ class Admission:
         self._request_id = f"{link.runtime.rng.getrandbits(128):032x}"
 
     async def relay(self, calls: Transport) -> None:
-        """Takes the highest claim to a synchronizer that knows of none so high; obeys nothing.
+        """Forwards the highest leadership claim to a stale leader, without joining it.
 
-        By the time it arrives that synchronizer may lead a later term: nobody joins by it.
+        The synchronizer may lead a later term by the time the request arrives. The request is
+        therefore marked as a relay, and never counts as a join.
         """
-        link, spoken = self._link, ours()
+        link, supported = self._link, ours()
         request = synchronizer_pb2.JoinRequest(
-            protocol_version=spoken.oldest,
-            newest_protocol_version=spoken.newest_on_wire,
+            protocol_version=supported.oldest,
+            newest_protocol_version=supported.newest_on_wire,
             run_id=self._run_id,
             learner_id=link.identity.learner_id,
             request_id=self._request_id,
@@ -62,17 +63,17 @@ class Admission:
             response = await calls.join(request)
         except DilocoError as error:
             if error.reason is Reason.BAD_CLAIM:
-                self._search.judged(error)
+                self._search.on_error(error)
         else:
-            self._search.heard(response.claim)
+            self._search.observe(response.claim)
 
     async def join(self, held: dict[int, Version]) -> Grant:
-        """Joins with the published copies that are held.
+        """Joins the run. ``held`` has the versions of the published copies that the learner holds.
 
         Raises:
-            DilocoError: as the synchronizer says it; ``LAYOUT_MISMATCH`` where the layouts differ,
-                ``PROTOCOL_MISMATCH`` where it answers with a version that is not spoken here,
-                ``MALFORMED`` where the answer makes no sense.
+            DilocoError: the synchronizer's rejection, ``LAYOUT_MISMATCH`` if the layouts differ,
+                ``PROTOCOL_MISMATCH`` for an unsupported protocol version, or ``MALFORMED`` for an
+                invalid response.
         """
         link = self._link
         layout = link.exchange.layout
@@ -92,13 +93,13 @@ class Admission:
 
     @property
     def _run_id(self) -> str:
-        """The run that is wanted, or was joined before; empty takes whichever is served."""
+        """The configured or previously joined run. Empty accepts any run."""
         link = self._link
         before = link.exchange.grant
         return link.identity.run_id or ("" if before is None else before.settings.run_id)
 
     def _request(self, held: dict[int, Version]) -> synchronizer_pb2.JoinRequest:
-        link, spoken = self._link, ours()
+        link, supported = self._link, ours()
         before, layout = link.exchange.grant, link.exchange.layout
         # Once the layout is known, the frozen tensors in it count like any other.
         tensors = link.parameters.tensors if layout is None else layout.tensors
@@ -111,8 +112,8 @@ class Admission:
             assert saved.leases is not None, "it has them"
             snapshot, previous = str(saved.cut.name), saved.leases.incarnation
         return synchronizer_pb2.JoinRequest(
-            protocol_version=spoken.oldest,
-            newest_protocol_version=spoken.newest_on_wire,
+            protocol_version=supported.oldest,
+            newest_protocol_version=supported.newest_on_wire,
             run_id=self._run_id,
             learner_id=link.identity.learner_id,
             request_id=self._request_id,
@@ -148,7 +149,7 @@ class Admission:
 def begin_exchange(
     exchange: Exchange, layout: Layout, settings: RunSettings, saved: SavedState | None
 ) -> None:
-    """Starts the bookkeeping; raises ``LAYOUT_MISMATCH`` for a state saved of another layout."""
+    """Starts the bookkeeping. Raises ``LAYOUT_MISMATCH`` if ``saved`` has another layout."""
     if saved is not None:
         _check_saved(saved, layout)
     core = LearnerCore(
@@ -168,7 +169,7 @@ def _check_saved(saved: SavedState, layout: Layout) -> None:
     if saved.fingerprint != layout.fingerprint or sizes != ours:
         raise DilocoError(
             Reason.LAYOUT_MISMATCH,
-            "the saved state is of another model or another layout; start without it, or "
+            "the saved state belongs to another model or layout; start without it, or "
             "with the model and the run that it was saved with",
         )
 

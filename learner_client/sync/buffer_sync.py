@@ -53,7 +53,7 @@ class BufferSync:
 
     Args:
         learner_id: for log lines.
-        buffers: the model's buffers; None where there are none to share.
+        buffers: the model's buffers, or None if there are none to share.
         exchange: shared with the background thread.
     """
 
@@ -82,9 +82,9 @@ class BufferSync:
             self._sound = self._read(self._buffers)
 
     def fetch(self) -> Future[Tensors]:
-        """Asks for the run's buffers, after any pending offer. Empty where it holds none."""
+        """Requests the run's buffers, after any pending offer. Empty if the run has none."""
         future: Future[Tensors] = Future()
-        future.set_running_or_notify_cancel()  # a waiter that gives up cannot cancel it
+        future.set_running_or_notify_cancel()  # A waiter that times out must not cancel it.
         with self._lock:
             if self._buffers is None or self._is_closed:
                 future.set_result({})
@@ -125,14 +125,14 @@ class BufferSync:
         except (TimeoutError, DilocoError) as error:
             _LOG.log(
                 logging.WARNING if timeout_s else logging.INFO,
-                "%s: keeps its own buffers, since the run's final ones did not arrive (%s); "
+                "%s: keeping its own buffers, because the run's final ones did not arrive (%s); "
                 "`diloco export` has them",
                 self._learner_id,
                 str(error) or f"waited {timeout_s:g} s",
             )
 
     def before_leaving(self) -> None:
-        """Offers what was trained since the last offer; a run without an end has no final one."""
+        """Offers the buffers if they changed since the last offer, as endless runs need."""
         if self._has_trained and self._final is None:
             # A failed device, or ranks that are gone, must not hide the loop's own exception.
             with contextlib.suppress(RuntimeError, DilocoError):
@@ -240,7 +240,7 @@ class BufferSync:
 
     async def flush(self, link: Link) -> None:
         """Before leaving: gives a pending offer a moment to arrive."""
-        # Without time there is no limit, and a link that is cut would be waited for without end.
+        # Without timeouts, this would wait forever on a broken connection.
         if link.runtime.has_time and self._exchange.connection.online:
             with contextlib.suppress(TimeoutError):
                 async with link.runtime.limit(_FLUSH_S):
@@ -293,7 +293,7 @@ class BufferSync:
 
     @contextlib.contextmanager
     def _tolerating_earlier_release(self) -> Iterator[None]:
-        """Later calls are still made, since a failover may lead to an upgraded synchronizer."""
+        """Turns UNIMPLEMENTED into a warning. A failover may reach an upgraded synchronizer."""
         try:
             yield
         except DilocoError as error:

@@ -1,4 +1,4 @@
-"""Giving inner state to a peer that recovers: copied between two steps, sent in the background."""
+"""Donates inner state to a recovering peer. It is copied between steps and sent afterwards."""
 
 from __future__ import annotations
 
@@ -47,10 +47,10 @@ class _Request:
 
 
 class StateCopier:
-    """Where the background asks for a copy and the training thread makes it; neither waits.
+    """Lets the background thread request a copy that the training thread makes. Neither blocks.
 
     Args:
-        inner_state: what is copied; None where there is nothing to give.
+        inner_state: the state to copy, or None if there is none.
     """
 
     def __init__(self, inner_state: InnerState | None) -> None:
@@ -64,7 +64,7 @@ class StateCopier:
         return self._inner_state is not None
 
     def ask(self, known: tuple[int, ...]) -> Future[InnerCopy]:
-        """Asks for a copy once these versions are applied; replaces what was asked before."""
+        """Requests a copy once these versions are applied. It replaces any earlier request."""
         request = _Request(known=known)
         with self._lock:
             before, self._request = self._request, request
@@ -73,9 +73,9 @@ class StateCopier:
         return request.copy
 
     def serve(self, core: LearnerCore) -> None:
-        """Makes the copy that is asked for, if its time has come. On the training thread.
+        """Makes the requested copy once its versions are applied. Runs on the training thread.
 
-        A copy that fails is the recipient's loss: training goes on.
+        A failed copy fails only the peer's recovery. Training continues.
         """
         request = self._request
         if request is None or self._inner_state is None:
@@ -101,63 +101,63 @@ class StateCopier:
 
 
 class Donor:
-    """Gives when asked, to one at a time.
+    """Sends inner state on request, to one peer at a time.
 
     Args:
-        link: the way to the synchronizer.
-        desk: where copies are asked for.
+        link: the learner's connection and shared state.
+        copier: makes the copies.
     """
 
-    def __init__(self, link: Link, desk: StateCopier) -> None:
+    def __init__(self, link: Link, copier: StateCopier) -> None:
         self._link = link
-        self._desk = desk
+        self._copier = copier
         self._task: asyncio.Task[None] | None = None
 
-    def asked(self, donate: synchronizer_pb2.Donate, grant: Grant) -> None:
-        """A recovery asks for the inner state; the one before, if any, is over by that."""
+    def on_donate(self, donate: synchronizer_pb2.Donate, grant: Grant) -> None:
+        """Starts a donation and cancels any previous one."""
         self.give_up()
         self._task = asyncio.get_running_loop().create_task(self._give(donate, grant))
 
     def give_up(self) -> None:
-        """Sends nothing more of what is under way."""
+        """Cancels the donation in flight."""
         if self._task is not None:
             self._task.cancel()
             self._task = None
 
     async def aclose(self) -> None:
-        """Ends what is under way."""
+        """Cancels the donation in flight and waits for it to end."""
         task = self._task
         self.give_up()
         if task is not None:
             await asyncio.gather(task, return_exceptions=True)
 
     async def _give(self, donate: synchronizer_pb2.Donate, grant: Grant) -> None:
-        who = self._link.identity.learner_id
+        learner_id = self._link.identity.learner_id
         hello = synchronizer_pb2.RecoverHello(
-            learner_id=who,
+            learner_id=learner_id,
             incarnation=incarnation_to(grant.incarnation),
             donor=True,
             recovery_id=donate.recovery_id,
         )
         payload = b""
         try:
-            if self._desk.can_give:
+            if self._copier.can_give:
                 payload = await self._copy(donate, hello)
             await self._send(hello, payload)
         except DilocoError as error:
-            _LOG.info("%s: gave no inner state to a peer: %s", who, error)
+            _LOG.info("%s: could not send inner state to a peer: %s", learner_id, error)
         except Exception:
-            _LOG.exception("%s: the inner state could not be copied", who)
+            _LOG.exception("%s: the inner state could not be copied", learner_id)
             with contextlib.suppress(DilocoError):
                 await self._send(hello, b"")
         else:
-            _LOG.info("%s: gave %d bytes of inner state to a peer", who, len(payload))
+            _LOG.info("%s: sent %d bytes of inner state to a peer", learner_id, len(payload))
 
     async def _copy(
         self, donate: synchronizer_pb2.Donate, hello: synchronizer_pb2.RecoverHello
     ) -> bytes:
-        """Waits for the copy and encodes it; ``hello`` says what it is."""
-        copied = await asyncio.wrap_future(self._desk.ask(tuple(donate.known_global_steps)))
+        """Waits for the copy, encodes it and describes it in ``hello``."""
+        copied = await asyncio.wrap_future(self._copier.ask(tuple(donate.known_global_steps)))
 
         def encode() -> tuple[bytes, bytes]:
             payload = encode_state(copied.state)

@@ -1,4 +1,4 @@
-"""Error feedback on the way up: what the codec lost of one push goes with the next one."""
+"""Error feedback for pushes: the codec's error in one push is added to the next."""
 
 from __future__ import annotations
 
@@ -17,9 +17,10 @@ def lost_by(codec: str, vector: Vector, payload: Payload) -> Tensor:
 class Feedback:
     """The residuals of one learner: 4 bytes per parameter, on the host.
 
-    A residual belongs to the version that its push was merged into, and only a push of the same
-    term against that very version carries it. So nothing comes back of a round that an operator
-    undid or a fail-over lost, nothing is sent twice, and one bit tells a replay what was added.
+    A residual belongs to the version that its push was merged into. Only a push of the same term
+    against exactly that version carries it. A round that was rolled back or lost in a failover
+    therefore leaves no residual, and none is sent twice. A replay needs only one bit to know what
+    was added.
     """
 
     def __init__(self) -> None:
@@ -30,6 +31,6 @@ class Feedback:
         self._kept[fragment] = term, global_step, residual
 
     def owed(self, fragment: int, *, term: int, base_step: int) -> Tensor | None:
-        """What is to be added to an outer gradient against the version of ``base_step``."""
+        """Returns the residual to add to an outer gradient against the version of ``base_step``."""
         kept = self._kept.get(fragment)
         return kept[2] if kept is not None and kept[:2] == (term, base_step) else None

@@ -1,4 +1,4 @@
-"""Everything that a learner does with inner state: it recovers from a peer, and gives to peers."""
+"""Recovers inner state from a peer, and donates it to peers."""
 
 from __future__ import annotations
 
@@ -18,15 +18,15 @@ class InnerWork:
     """Recovery and donation of one learner.
 
     Args:
-        inner_state: the state; None where there is none to take or give.
+        inner_state: the state, or None if there is none to recover or donate.
         recover: one of ``RECOVER_MODES``.
 
     Attributes:
-        is_restored: True where a saved state was loaded: then no peer is asked.
+        is_restored: True if a saved state was loaded, in which case no peer is asked.
 
     Raises:
-        UsageError: ``CONFIG_INVALID`` for another mode, ``CONFIG_CONFLICT`` for one that needs an
-            inner state where there is none.
+        UsageError: ``CONFIG_INVALID`` for an unknown mode, ``CONFIG_CONFLICT`` if the mode needs an
+            inner state and there is none.
     """
 
     def __init__(self, inner_state: InnerState | None, recover: str) -> None:
@@ -48,7 +48,7 @@ class InnerWork:
         self._recoverer: Recoverer | None = None
 
     def serve(self, core: LearnerCore) -> None:
-        """Makes the copy that a peer waits for, if one does. On the training thread."""
+        """Copies the state if a peer is waiting for it. Runs on the training thread."""
         self._copies.serve(core)
 
     def repair(self) -> None:
@@ -59,10 +59,10 @@ class InnerWork:
     # -- in the event loop -----------------------------------------------------------------
 
     def begin(self, link: Link, watcher: Watcher) -> None:
-        """The background work begins.
+        """Sets up donation and recovery when the background work starts.
 
         Args:
-            link: the way to the synchronizer.
+            link: the learner's connection and shared state.
             watcher: holds the published copies.
         """
         self._donor = Donor(link, self._copies)
@@ -71,20 +71,20 @@ class InnerWork:
             link.exchange.may_train = self._recoverer.may_train
 
     async def recover(self, grant: Grant) -> None:
-        """Recovers where that is still to be done; within one session.
+        """Recovers from a peer in the current session, if that is still needed.
 
         Raises:
-            DilocoError: the session is lost; the next one goes on.
+            DilocoError: the session was lost. The next session continues the recovery.
         """
         if self._recoverer is not None:
             await self._recoverer.run(grant)
 
-    def asked(self, donate: synchronizer_pb2.Donate, grant: Grant) -> None:
-        """A peer recovers from this learner."""
+    def on_donate(self, donate: synchronizer_pb2.Donate, grant: Grant) -> None:
+        """Handles a request to donate to a recovering peer."""
         assert self._donor is not None, "begun"
-        self._donor.asked(donate, grant)
+        self._donor.on_donate(donate, grant)
 
     async def aclose(self) -> None:
-        """Ends what is under way."""
+        """Cancels the donation in flight."""
         if self._donor is not None:
             await self._donor.aclose()

@@ -19,13 +19,13 @@ _FULL_S: Final = 1.0
 
 
 class Leaser:
-    """Keeps one lease more than the one in use.
+    """Prefetches one data lease beyond the one in use.
 
     Args:
-        link: the way to the synchronizer.
+        link: the learner's connection and shared state.
 
     Attributes:
-        wanted: set where another lease may be wanted.
+        wanted: set when another lease may be needed.
     """
 
     def __init__(self, link: Link) -> None:
@@ -34,10 +34,10 @@ class Leaser:
         self.wanted = asyncio.Event()
 
     async def run(self, grant: Grant) -> None:
-        """Fetches leases until the connection is lost; where shards are fixed, there are none.
+        """Fetches leases until the connection is lost. With fixed shards it returns at once.
 
         Raises:
-            DilocoError: where no retrying helps.
+            DilocoError: an error that retrying the request cannot fix.
         """
         data = self._link.exchange.data
         while grant.settings.data_mode == "leases":
@@ -48,7 +48,7 @@ class Leaser:
             await self.wanted.wait()
 
     async def _fetch(self, grant: Grant) -> Lease:
-        """The next lease; the same one where the answer to an earlier request was lost."""
+        """Fetches the next lease. A retry after a lost response returns the same lease."""
         runtime, backoff = self._link.runtime, Backoff(most_s=1.0)
         while True:
             try:
@@ -66,7 +66,7 @@ class Leaser:
                     start=response.start,
                     stop=response.stop,
                 )
-            self._link.exchange.data.waits("a report: this learner has too many leases to train on")
+            self._link.exchange.data.waits("a step report; this learner holds too many leases")
             await runtime.sleep(_FULL_S)
 
     def _message(self, grant: Grant) -> synchronizer_pb2.LeaseDataRequest:

@@ -1,4 +1,4 @@
-"""Who this learner is, and what its streams have in common."""
+"""A learner's identity and the state that its streams share."""
 
 from __future__ import annotations
 
@@ -16,11 +16,11 @@ from learner_client.transport.runtime import Runtime
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Identity:
-    """How a learner presents itself.
+    """The identity that a learner sends when it joins.
 
     Attributes:
         learner_id: stable id.
-        run_id: run to join; empty takes whichever is served.
+        run_id: the run to join. Empty accepts any run.
         labels: key-value metadata for operators.
         frozen: the model's frozen tensors, which the synchronizer compares with the run's.
     """
@@ -33,7 +33,7 @@ class Identity:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Link:
-    """One learner's way to its synchronizer, shared by all of its streams."""
+    """One learner's connection and state, shared by all of its streams."""
 
     identity: Identity
     exchange: Exchange
@@ -43,7 +43,7 @@ class Link:
     runtime: Runtime
 
     def clock(self) -> types_pb2.Clock:
-        """The learner's clock now."""
+        """Returns the learner's current vector clock."""
         if self.exchange.grant is None:
             return types_pb2.Clock(sender=self.identity.learner_id)
         core = self.exchange.core
@@ -56,7 +56,7 @@ class Link:
         )
 
     def inner_step(self, report: StepReport) -> synchronizer_pb2.InnerStep:
-        """A report as a message."""
+        """Converts a report to its protobuf message."""
         clock = self.clock()
         clock.own_step = report.local_step
         del clock.known_global_steps[:]

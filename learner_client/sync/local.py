@@ -21,7 +21,7 @@ from learner_client.sync.admission import begin_exchange
 
 
 def local_settings(mode: str, settings: RunSettings | None) -> RunSettings | None:
-    """The settings of a local run; None for a learner of a fleet.
+    """Returns the settings of a local run, or None in fleet mode.
 
     Raises:
         UsageError: ``CONFIG_INVALID`` for another mode, ``CONFIG_CONFLICT`` for settings that
@@ -39,7 +39,7 @@ def local_settings(mode: str, settings: RunSettings | None) -> RunSettings | Non
     if settings.data_mode != "shards":
         raise UsageError(
             Reason.CONFIG_CONFLICT,
-            'with mode="local" nobody leases data; use data_mode = shards, or a synchronizer',
+            'mode="local" cannot lease data; use data_mode = shards, or a synchronizer',
         )
     return settings
 
@@ -47,8 +47,8 @@ def local_settings(mode: str, settings: RunSettings | None) -> RunSettings | Non
 class LocalRun:
     """Publishes the learner's own fragments unchanged, at a fleet's pace of P per H inner steps.
 
-    So the model trains as without a learner, while layout, versions, schedules and saved states
-    take the paths that they take in a fleet.
+    The model trains exactly as it would without a learner. Layout, versions, schedules and saved
+    states still use the same code paths as in a fleet.
 
     Raises:
         DilocoError: ``LAYOUT_IMPOSSIBLE`` and ``LAYOUT_MISMATCH``, as on joining a fleet.
@@ -68,11 +68,11 @@ class LocalRun:
         shared = [x.spec for x in frozen if x.spec and x.shared]
         self._layout = layout_in(settings, [*parameters.tensors, *shared])
         if saved is not None and saved.fingerprint != self._layout.fingerprint:
-            # The state may be of a run that shares no frozen weights.
+            # The state may come from a run that does not share frozen weights.
             self._layout = layout_in(settings, parameters.tensors)
         begin_exchange(exchange, self._layout, settings, saved)
         core = exchange.core
-        # Term 0 is before any of a synchronizer, whose versions therefore replace these.
+        # Term 0 precedes every synchronizer's term, so a fleet's versions replace these.
         self._term = max((version.term for version in core.versions.values()), default=0)
         exchange.granted(
             Grant(
@@ -91,7 +91,7 @@ class LocalRun:
         exchange.all_held()
 
     def publish_due(self) -> None:
-        """Makes the global steps that fall into the inner step that is about to be counted."""
+        """Publishes the global steps that fall within the inner step about to be counted."""
         core, settings = self._exchange.core, self._settings
         num_fragments, interval = self._layout.num_fragments, settings.sync_interval
         before, after = ((core.local_step + n) * num_fragments // interval for n in (0, 1))
@@ -100,13 +100,13 @@ class LocalRun:
             self._publish(step % num_fragments, step)
 
     def publish_all(self) -> None:
-        """Makes the model, as it is, the published copy."""
+        """Publishes the whole model as it is now."""
         for fragment in self._layout.fragments:
             self._publish(fragment.index, self._exchange.core.global_step)
 
     def stop(self, reason: str) -> None:
         """Ends the run."""
-        self._exchange.happened(Event.LEAVE, "left", reason)
+        self._exchange.on_event(Event.LEAVE, "left", reason)
 
     def _publish(self, index: int, global_step: int) -> None:
         fragment = self._layout.fragments[index]

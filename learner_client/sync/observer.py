@@ -1,4 +1,4 @@
-"""An observer: holds the published copy of every fragment and never contributes."""
+"""Follows a run's published parameters without contributing to it."""
 
 from __future__ import annotations
 
@@ -40,13 +40,13 @@ class Published:
 
 
 class Observer:
-    """Watches a run; every copy that it holds is verified by digest.
+    """Watches a run and verifies every published copy by its digest.
 
     Args:
-        search: the way to the synchronizer that leads.
+        search: finds the leader.
         layout: the layout of the run.
         settings: settings of the run, as served.
-        name: for people who look.
+        name: identifies the observer in logs and to the synchronizer.
     """
 
     def __init__(
@@ -62,13 +62,13 @@ class Observer:
         self._away = False
 
     async def follow(self) -> AsyncGenerator[Published, None]:
-        """Yields the published copy whenever everything committed so far is held.
+        """Yields the published copy each time the observer has caught up with all commits.
 
-        Reconnects by itself, to another synchronizer where that leads by now. Whoever takes its
-        time misses copies in between, never the newest.
+        It reconnects automatically and follows leader changes. A slow consumer skips intermediate
+        copies but always gets the newest.
 
         Raises:
-            DilocoError: where no waiting heals, such as ``LAYOUT_MISMATCH``.
+            DilocoError: a permanent error, such as ``LAYOUT_MISMATCH``.
         """
         while True:
             try:
@@ -80,13 +80,13 @@ class Observer:
                 error = DilocoError(Reason.UNAVAILABLE, "the synchronizer ended the stream")
             except DilocoError as caught:
                 error = caught
-            error = self._search.judged(error)
+            error = self._search.on_error(error)
             self._lost(error)
             pause_s = self._backoff.failed(random.random())
             await asyncio.sleep(self._search.pause_s(pause_s))
 
     async def catch_up(self) -> Published:
-        """Returns the published copy once everything committed so far is held; one attempt.
+        """Catches up with all commits and returns the published copy. It does not retry.
 
         Raises:
             DilocoError: the stream failed.
@@ -104,7 +104,7 @@ class Observer:
             self._away = False
 
     def _lost(self, error: DilocoError) -> None:
-        """Decides what an error means for the next attempt."""
+        """Prepares the next attempt after an error, or raises the error if it is fatal."""
         if error.reason in FRAGMENT_BROKEN:
             _LOG.error("%s: %s", self._name, error)
             self._held.pop(int(error.details["fragment"]), None)
@@ -140,10 +140,10 @@ class Observer:
     async def _next(
         self, responses: AsyncGenerator[synchronizer_pb2.WatchResponse, None]
     ) -> synchronizer_pb2.WatchResponse | None:
-        """The next message; None at the end of the stream.
+        """Returns the next message, or None at the end of the stream.
 
         Raises:
-            DilocoError: NOT_LEADING where none comes since another synchronizer leads.
+            DilocoError: NOT_LEADING if the stream stalled and another synchronizer is the leader.
         """
         loop = asyncio.get_running_loop()
         reading = loop.create_task(anext(responses, None))

@@ -1,4 +1,4 @@
-"""Pushes: an outer gradient (or, when seeding, a fragment) on its way up, resumable."""
+"""Encodes and sends resumable pushes of outer gradients and initial parameters."""
 
 from __future__ import annotations
 
@@ -18,17 +18,19 @@ from learner_client.model.captures import PushWork
 from learner_client.transport.base import Transport
 
 SMALL_CHUNK_BYTES: Final = 1024
-"""A synchronizer sees whole chunks only, and gives more time only to a link that has brought one.
-This much comes with the header on any link."""
+"""Size of a small first chunk, which arrives together with the header on any link.
+
+The synchronizer sees only whole chunks, and extends a push's deadline only after receiving one.
+"""
 
 
 def outer_gradient(base: torch.Tensor, local: torch.Tensor) -> Vector:
-    """``v = base - local`` (design section 4): fp32 [n], computed where it is read."""
+    """Returns ``base - local`` as a lazily computed fp32 [n] vector."""
     return combine(torch.sub, base, local)
 
 
 def encode(vector: Vector, codec: str, protocol: int) -> tuple[types_pb2.Encoding, Payload]:
-    """Encodes a vector for a synchronizer that speaks ``protocol``, and says how."""
+    """Encodes a vector for a ``protocol`` version. Returns its description and the payload."""
     payload = get_codec(codec).encode(vector)
     encoding = types_pb2.Encoding(
         codec=codec,
@@ -47,7 +49,7 @@ def push_header(
     encoding: types_pb2.Encoding,
     clock: types_pb2.Clock,
 ) -> synchronizer_pb2.PushHeader:
-    """Header of an outer gradient."""
+    """Returns the header for pushing an outer gradient."""
     pull, stamp, counters = work.answer.pull, work.answer.stamp, work.answer.counters
     return synchronizer_pb2.PushHeader(
         kind=synchronizer_pb2.PUSH_KIND_OUTER_GRADIENT,
@@ -75,7 +77,7 @@ def seed_header(
     encoding: types_pb2.Encoding,
     clock: types_pb2.Clock,
 ) -> synchronizer_pb2.PushHeader:
-    """Header of the first parameters of a fragment."""
+    """Returns the header for pushing a fragment's initial parameters."""
     return synchronizer_pb2.PushHeader(
         kind=synchronizer_pb2.PUSH_KIND_SEED,
         learner_id=learner_id,
@@ -98,7 +100,7 @@ async def send(
     """Sends a push from byte ``offset`` on; with ``begins_small``, `SMALL_CHUNK_BYTES` first.
 
     Raises:
-        DilocoError: where the call failed, or the answer makes no sense (``MALFORMED``).
+        DilocoError: the call failed, or the response is invalid (``MALFORMED``).
     """
     sent = synchronizer_pb2.PushHeader()
     sent.CopyFrom(header)

@@ -1,4 +1,4 @@
-"""Answers pulls: at once, from the newest copy, in the background (design section 4, step 4)."""
+"""Answers each pull in the background by pushing from the newest copy of the fragment."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ _RETRIED: Final = frozenset(
         Reason.CERTIFICATE_EXPIRED,
     }
 )
-_WORDS: Final = {
+_OUTCOME_NAMES: Final = {
     synchronizer_pb2.PUSH_OUTCOME_ACCEPTED: "accepted",
     synchronizer_pb2.PUSH_OUTCOME_DROPPED: "dropped",
     synchronizer_pb2.PUSH_OUTCOME_REFUSED: "refused",
@@ -49,8 +49,8 @@ class Pusher:
     """Runs the pushes of one learner.
 
     Args:
-        link: the way to the synchronizer.
-        on_unknown: called where the synchronizer does not know this incarnation.
+        link: the learner's connection and shared state.
+        on_unknown: called when a rejection requires a new join or ends the session.
     """
 
     def __init__(self, link: Link, on_unknown: Callable[[DilocoError], None]) -> None:
@@ -59,14 +59,14 @@ class Pusher:
         self._feedback = Feedback()
         self._was_accepted = True
         self._above_bound_at: dict[int, int] = {}
-        """By fragment, the global step at which its refusals in a row for NORM_BOUND began."""
+        """By fragment, the global step of the first of its consecutive NORM_BOUND rejections."""
         self._tasks: dict[asyncio.Task[None], Grant] = {}
 
-    def pulled(self, pull: PullRequest, grant: Grant, owner: str) -> Reason | None:
-        """Answers a pull: starts a push, to ``owner`` where one is named, or returns why not.
+    def on_pull(self, pull: PullRequest, grant: Grant, owner: str) -> Reason | None:
+        """Starts a push, to ``owner`` if one is given, or returns the reason for declining.
 
-        Declined also where as many pushes are under way as there may be rounds, and some more: a
-        synchronizer cannot make a learner hold any number of payloads.
+        The number of pushes in flight is capped, so that a synchronizer cannot make the learner
+        hold unlimited payloads.
         """
         if len(self._tasks) >= 2 * grant.settings.overlap + 2:
             return Reason.OUT_OF_MEMORY_BUDGET
@@ -79,26 +79,26 @@ class Pusher:
         return None
 
     def keep_only(self, grant: Grant) -> None:
-        """Gives up the pushes of an earlier incarnation; nobody would take them."""
+        """Cancels the pushes of earlier incarnations and terms, which would be rejected."""
         for task, started in self._tasks.items():
             if started.incarnation != grant.incarnation or started.term != grant.term:
                 task.cancel()
 
     async def aclose(self) -> None:
-        """Gives up all pushes."""
+        """Cancels all pushes."""
         tasks = list(self._tasks)
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
 
     async def seed(self, fragment: int, vector: torch.Tensor, grant: Grant) -> bool:
-        """Pushes the first parameters of a fragment (fp32, CPU), lossless.
+        """Pushes a fragment's initial parameters (fp32, CPU) losslessly.
 
         Returns:
-            False where the seed is no longer asked of this learner: what is published counts.
+            False if the run no longer needs this learner's initial parameters.
 
         Raises:
-            DilocoError: where they were not taken.
+            DilocoError: the push was rejected.
         """
         link = self._link
         encoding, payload = await link.runtime.offload(
@@ -153,7 +153,7 @@ class Pusher:
             return
         except DilocoError as error:
             self._settled(stamp, accepted=False, word=str(error.reason))
-            self._look_at(error)
+            self._check_session(error)
             return
         accepted = response.outcome == synchronizer_pb2.PUSH_OUTCOME_ACCEPTED
         word = "ACCEPTED" if accepted else str(reason_of(response.reason))
@@ -161,7 +161,7 @@ class Pusher:
         if not accepted:
             self._explain(header, response)
         elif lost is not None and response.reason != Reason.DUPLICATE:
-            # A round may ask twice: what was accepted before may be the push of another copy.
+            # A round may pull twice. A duplicate means that a different copy may have won.
             self._feedback.accepted(
                 pull.fragment, term=pull.term, global_step=pull.global_step, residual=lost
             )
@@ -175,7 +175,7 @@ class Pusher:
     def _encode(
         self, work: PushWork, grant: Grant, owed: torch.Tensor | None
     ) -> tuple[types_pb2.Encoding, Payload, torch.Tensor | None]:
-        """The push and, in a run with error feedback, its residual."""
+        """Returns the encoding, the payload and, with error feedback, the residual."""
         layout = self._link.exchange.layout
         assert layout is not None, "joined"
         fragment = layout.fragments[work.answer.stamp.fragment]
@@ -193,13 +193,13 @@ class Pusher:
     async def deliver(
         self, header: synchronizer_pb2.PushHeader, payload: Payload, owner: str = ""
     ) -> synchronizer_pb2.PushResponse:
-        """Sends a push until it is answered, from where the synchronizer has it.
+        """Sends a push until it is answered, resuming from the bytes that the synchronizer has.
 
         Raises:
-            DilocoError: where trying again is of no use, or was tried often enough.
+            DilocoError: the error is not retryable, or the attempts are exhausted.
         """
         runtime, backoff, offset = self._link.runtime, Backoff(first_s=0.05, most_s=1.0), 0
-        failure = DilocoError(Reason.NO_PROGRESS, "the push was asked to resume again and again")
+        failure = DilocoError(Reason.NO_PROGRESS, "the push was resumed too many times")
         for _ in range(_MAX_ATTEMPTS):
             sent_before = offset
             try:
@@ -211,7 +211,7 @@ class Pusher:
                     raise
                 failure, offset = error, _resume_at(error, len(payload))
             else:
-                self._link.exchange.snapshots.heard(response.clock)
+                self._link.exchange.snapshots.observe(response.clock)
                 if response.outcome != synchronizer_pb2.PUSH_OUTCOME_RESUME:
                     self._link.exchange.counts.bytes_up += len(payload)
                     return response
@@ -227,14 +227,15 @@ class Pusher:
         reason = reason_of(response.reason)
         refused = response.outcome == synchronizer_pb2.PUSH_OUTCOME_REFUSED
         if reason is Reason.NORM_BOUND:
-            # When the whole fleet jumps, its first learners are refused until the others have
-            # followed: once per fragment, or twice where the jump falls between two copies.
+            # If the whole fleet's gradient norm jumps, the first learners are rejected until the
+            # others follow. That happens once per fragment, or twice if the jump falls between two
+            # copies.
             first = self._above_bound_at.setdefault(header.fragment, header.global_step)
             layout = self._link.exchange.layout
             assert layout is not None, "joined"
             is_fault = header.global_step > first + layout.num_fragments
         else:
-            # ALREADY_MERGED: the fragment came round again before its last update was applied.
+            # ALREADY_MERGED means the fragment was pulled again before its update was applied.
             is_fault = refused and reason is not Reason.ALREADY_MERGED
         _LOG.log(
             logging.WARNING if is_fault else logging.INFO,
@@ -242,19 +243,21 @@ class Pusher:
             self._link.identity.learner_id,
             header.fragment,
             header.global_step,
-            _WORDS.get(response.outcome, "left out"),
+            _OUTCOME_NAMES.get(response.outcome, "left out"),
             reason,
             response.message,
         )
-        self._look_at(DilocoError(reason, response.message))
+        self._check_session(DilocoError(reason, response.message))
 
-    def _look_at(self, error: DilocoError) -> None:
+    def _check_session(self, error: DilocoError) -> None:
         if error.reason in REJOIN or error.reason in LEAVES:
             self._on_unknown(error)
 
 
 def _resume_at(error: DilocoError, num_bytes: int) -> int:
-    """Where an error says that a push is to be resumed; 0 where it does not."""
-    told = error.details.get("expected", "") if error.reason is Reason.OFFSET_MISMATCH else ""
-    offset = int(told) if told.isascii() and told.isdigit() and len(told) <= 18 else 0
+    """Returns the resume offset that an error carries, or 0."""
+    expected = error.details.get("expected", "") if error.reason is Reason.OFFSET_MISMATCH else ""
+    offset = (
+        int(expected) if expected.isascii() and expected.isdigit() and len(expected) <= 18 else 0
+    )
     return offset if offset <= num_bytes else 0

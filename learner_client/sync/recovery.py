@@ -1,8 +1,8 @@
-"""Recovering: the inner state of a peer, before training begins (paper 7.2).
+"""Recovers a peer's inner state before training starts (paper section 7.2).
 
-The parameters come by the watch, as for any learner; what is published from then on waits for the
-first boundary. So a recovered learner's counters are at 0 for every fragment, and its first
-contributions have small weight.
+The parameters arrive on the watch stream, as for any learner. Later updates wait for the first step
+boundary. A recovered learner's counters therefore start at 0 for every fragment, and its first
+pushes have little weight.
 """
 
 from __future__ import annotations
@@ -33,27 +33,27 @@ from learner_client.sync.watcher import Watcher
 _LOG = logging.getLogger("learner_client")
 
 _PATIENCE: Final = 2.0
-"""The synchronizer ends what makes no progress; only its own silence lasts longer than this."""
+"""Multiple of the push timeout. The synchronizer ends a stalled recovery sooner if it is alive."""
 
 _SESSION_LOST: Final = frozenset(
     {*REJOIN, Reason.UNAVAILABLE, Reason.STARTING, Reason.DRAINING, Reason.NOT_LEADING,
      Reason.FENCED}
 )  # fmt: skip
-"""The connection or this life is over, not only the attempt."""
+"""Errors that end the connection or the incarnation, not just the attempt."""
 
-_HOPELESS: Final = frozenset({Reason.NO_DONOR, Reason.UNIMPLEMENTED})
-"""Asking again at once would get the same answer."""
+_NOT_RETRIED: Final = frozenset({Reason.NO_DONOR, Reason.UNIMPLEMENTED})
+"""Errors that an immediate retry would only repeat."""
 
 
 class Recoverer:
-    """Gets the inner state of a peer once, then lets the training begin.
+    """Fetches a peer's inner state once, then lets training start.
 
-    Never for ever: every attempt is bounded, there are few, and then training begins with the
-    published parameters alone.
+    Attempts are limited in number and duration. If all fail, training starts with only the
+    published parameters.
 
     Args:
-        link: the way to the synchronizer.
-        inner_state: where the state goes.
+        link: the learner's connection and shared state.
+        inner_state: receives the state.
         watcher: holds the published copies.
     """
 
@@ -66,36 +66,36 @@ class Recoverer:
         self._num_attempts = 0
 
     def may_train(self) -> bool:
-        """There is a published copy of every fragment; returns whether training may begin."""
+        """Records that every fragment is held, and returns whether training may start."""
         self._held.set()
         return self._is_over
 
     async def run(self, grant: Grant) -> None:
-        """Recovers, unless that is over already; within one session.
+        """Runs the recovery in the current session, unless it has already ended.
 
         Raises:
-            DilocoError: the session is lost; the next one goes on.
+            DilocoError: the session was lost. The next session continues the recovery.
         """
         if self._is_over:
             return
         failure = None
-        if not grant.seed:  # who seeds the run is the first: there is nobody to recover from
+        if not grant.seed:  # The seeding learner is the first, so it has no peer.
             await self._held.wait()
             failure = await self._recover(grant)
         self._is_over = True
-        who = self._link.identity.learner_id
+        learner_id = self._link.identity.learner_id
         if failure is not None:
             _LOG.log(
-                logging.INFO if failure.reason in _HOPELESS else logging.WARNING,
-                "%s: begins with the published parameters alone: %s",
-                who,
+                logging.INFO if failure.reason in _NOT_RETRIED else logging.WARNING,
+                "%s: starting with only the published parameters: %s",
+                learner_id,
                 failure,
             )
         if self._held.is_set():
             self._link.exchange.all_held()
 
     async def _recover(self, grant: Grant) -> DilocoError | None:
-        """Returns why it came to nothing; None where the state is restored."""
+        """Returns None once the state is restored, or the last error if recovery failed."""
         failure = DilocoError(Reason.NO_DONOR, "no attempt is left")
         while self._num_attempts < RECOVERY_ATTEMPTS:
             self._link.exchange.waits(
@@ -103,7 +103,7 @@ class Recoverer:
                 "waiting for the inner state of a peer, "
                 f"attempt {self._num_attempts + 1} of {RECOVERY_ATTEMPTS}",
             )
-            self._num_attempts += 1  # also where the session is lost by it: never for ever
+            self._num_attempts += 1  # A lost session counts too, so that recovery always ends.
             try:
                 header, payload = await self._receive(grant)
             except DilocoError as error:
@@ -114,24 +114,24 @@ class Recoverer:
                 failure_here = await self._restore(payload)
                 if failure_here is None:
                     self._link.exchange.trace.recovered(header)
-                    self._say_from(header.donor_id, payload)
+                    self._log_recovered(header.donor_id, payload)
                     return None
                 failure = failure_here
-            if failure.reason in _HOPELESS:
+            if failure.reason in _NOT_RETRIED:
                 break
             _LOG.info("%s: recovery failed: %s", self._link.identity.learner_id, failure)
         return failure
 
-    def _say_from(self, donor: str, payload: Payload) -> None:
+    def _log_recovered(self, donor: str, payload: Payload) -> None:
         _LOG.info(
-            "%s: has the inner state of %s, %d bytes",
+            "%s: recovered the inner state of %s, %d bytes",
             self._link.identity.learner_id,
             donor,
             len(payload),
         )
 
     async def _restore(self, payload: Payload) -> DilocoError | None:
-        """Whatever a peer sent: a state that cannot be restored is a failed attempt, no more."""
+        """Restores a peer's payload. Any error is returned, and fails only this attempt."""
         layout = self._link.exchange.layout
         assert layout is not None, "joined"
         published = [(x, self._watcher.vector(x.index)) for x in layout.fragments]
@@ -144,8 +144,8 @@ class Recoverer:
                     "the donor has trained but sent an empty optimizer state; its optimizer keeps "
                     "the state where the library cannot see it, so pass an inner_state of your own",
                 )
-            # The weights come first. The donor's copies of them fit the published weights, and a
-            # later write over our initial weights would shift the copies away.
+            # Write the weights first. The donor's weight copies match the published weights, and
+            # overwriting the initial weights afterwards would shift those copies.
             for fragment, vector in published:
                 if vector is not None:
                     self._link.parameters.write_fragment(fragment, vector)
@@ -161,10 +161,10 @@ class Recoverer:
         return None
 
     async def _receive(self, grant: Grant) -> tuple[synchronizer_pb2.RecoverHeader, Payload]:
-        """The donor's header and payload; the payload matches its digest.
+        """Returns the donor's header and its payload, verified by digest.
 
         Raises:
-            DilocoError: why there is none.
+            DilocoError: the transfer failed.
         """
         header, stager, payload_bytes = synchronizer_pb2.RecoverHeader(), None, 0
         limit_s = _PATIENCE * grant.settings.push_timeout_s
@@ -176,7 +176,7 @@ class Recoverer:
                         response = await anext(responses, None)
                 except TimeoutError:
                     raise DilocoError(
-                        Reason.NO_PROGRESS, f"nothing was heard for {limit_s:g} s"
+                        Reason.NO_PROGRESS, f"received nothing for {limit_s:g} s"
                     ) from None
                 if response is None:
                     break
@@ -192,7 +192,7 @@ class Recoverer:
                         reach(FaultPoint.MID_RECOVERY)
                     stager.add(chunk.offset_bytes, data)
         if stager is None:
-            raise DilocoError(Reason.TRUNCATED, "the recovery ended before it began")
+            raise DilocoError(Reason.TRUNCATED, "the recovery ended without a header")
         return header, stager.finish()
 
     def _stager(self, header: synchronizer_pb2.RecoverHeader) -> Stager:

@@ -1,7 +1,7 @@
-"""Payloads to and from the owners of fragments (docs/scale-out.md).
+"""Routes payloads to and from fragment owners. See docs/scale-out.md.
 
-Headers, answers and their order are always the leader's. An owner is a short cut for the bytes:
-where it fails, or has not answered yet, they go through the leader.
+Headers, responses and their order always come from the leader. An owner is only a shortcut for the
+payload. If it fails or has not responded yet, the payload goes through the leader.
 """
 
 from __future__ import annotations
@@ -27,12 +27,12 @@ from learner_client.transport.tasks import cancel
 _LOG = logging.getLogger("learner_client")
 
 PATIENCE_S: Final = 5.0
-"""For an owner's first sign of life; and between two attempts to reach one."""
+"""Seconds to wait for an owner's first response, and between attempts to reach it."""
 CHUNK_PATIENCE_S: Final = 30.0
-"""For each chunk after that: gRPC answers pings also for a process whose event loop hangs."""
+"""Seconds to wait for each later chunk. gRPC answers pings even if the owner's event loop hangs."""
 _MAX_OWNERS: Final = 64
 _READ_AHEAD: Final = 8
-"""Messages of a watch, so that updates of different owners come side by side."""
+"""Watch messages to read ahead, so that updates from different owners download in parallel."""
 
 _Chunks = deque[pb.WatchResponse]
 _Ahead = asyncio.Queue[tuple[pb.WatchResponse, asyncio.Task[_Chunks] | None] | Exception | None]
@@ -40,7 +40,7 @@ _Ahead = asyncio.Queue[tuple[pb.WatchResponse, asyncio.Task[_Chunks] | None] | E
 
 @dataclass(slots=True)
 class _Route:
-    """The way to one owner; it is taken while no probe is under way and ``calls`` is there."""
+    """The route to one owner. It is usable when ``calls`` is set and no probe is in flight."""
 
     calls: Transport | None = None
     probe: asyncio.Task[None] | None = None
@@ -48,12 +48,12 @@ class _Route:
 
 
 class Routes:
-    """Pushes and watches of one learner.
+    """Routes one learner's pushes and watches.
 
     Args:
         name: the learner, for log lines.
-        leader: the way to the leader.
-        dial: opens the way to an address that the leader names; raises where none may be opened.
+        leader: the transport to the leader.
+        dial: opens a transport to an address from the leader, or raises if that is not allowed.
     """
 
     def __init__(self, name: str, leader: Transport, dial: Callable[[str], Transport]) -> None:
@@ -70,9 +70,9 @@ class Routes:
         *,
         begins_small: bool = False,
     ) -> pb.PushResponse:
-        """As `send`, with the payload going to ``owner`` where that is an address within reach."""
-        # A round that lost its owner asks again at once. The push for the owner may reach the
-        # leader only after that, which refuses both where two of one round are open.
+        """Like `send`, but sends the payload to ``owner`` if that address is reachable."""
+        # A round that loses its owner pulls again at once. The earlier push may still be on its way
+        # to the leader, which rejects both if two pushes of one round are open.
         key = header.learner_id, header.global_step
         while key in self._pushing:
             await self._pushing[key].wait()
@@ -112,17 +112,18 @@ class Routes:
             answer = await asking
         finally:
             await cancel(asking, upload)
-        if answer.outcome == pb.PUSH_OUTCOME_RESUME:  # the round is the leader's own by now
+        if answer.outcome == pb.PUSH_OUTCOME_RESUME:  # The leader has taken over the round.
             return await send_to(self._leader, offset=answer.staged_bytes)
         if answer.reason in (Reason.TOO_LATE, Reason.UNAVAILABLE):
             self._doubt(owner)
         return answer
 
     async def watch(self, request: pb.WatchRequest) -> AsyncGenerator[pb.WatchResponse, None]:
-        """As `Transport.watch`: every header is followed by its chunks, wherever they came from.
+        """Like `Transport.watch`. Each header is followed by its chunks, whatever their source.
 
         Raises:
-            DilocoError: also TRUNCATED, where nobody has an update any more: watch again.
+            DilocoError: also TRUNCATED if an update is no longer stored. The caller should watch
+                again.
         """
         request.fetches = True
         async with aclosing(self._leader.watch(request)) as responses:
@@ -150,7 +151,7 @@ class Routes:
                 await cancel(reading, *fetches)
 
     async def aclose(self) -> None:
-        """Closes the ways to all owners."""
+        """Closes the connections to all owners."""
         while self._routes:
             await _close(self._routes.popitem()[1])
 
@@ -162,7 +163,7 @@ class Routes:
         ahead: _Ahead,
         fetches: set[asyncio.Task[_Chunks]],
     ) -> None:
-        """Reads on from ``response``, and begins each fetch as soon as its header is there."""
+        """Reads ahead from ``response`` and starts each fetch as soon as its header arrives."""
         try:
             while True:
                 fetch = None
@@ -178,8 +179,8 @@ class Routes:
 
     async def _fetch(self, watch: pb.WatchRequest, header: pb.UpdateHeader) -> _Chunks:
         name = types_pb2.UpdateName(fragment=header.fragment, digest=header.encoding.digest)
-        life = watch.incarnation if watch.HasField("incarnation") else None
-        request = pb.WatchRequest(watcher_id=watch.watcher_id, incarnation=life, fetch=name)
+        incarnation = watch.incarnation if watch.HasField("incarnation") else None
+        request = pb.WatchRequest(watcher_id=watch.watcher_id, incarnation=incarnation, fetch=name)
         number = -(-header.encoding.payload_bytes // CHUNK_BYTES)
         if (calls := self._reach(header.owner)) is not None:
             try:
@@ -189,7 +190,7 @@ class Routes:
         return await _chunks(self._leader, request, number, None)
 
     def _reach(self, owner: str) -> Transport | None:
-        """The way to an owner that is known to answer. One that may not must cost no round."""
+        """Returns an owner's transport only if it is known to respond, so no round is delayed."""
         route = self._routes[owner] = self._routes.pop(owner, _Route())  # newest last
         if route.calls is None:
             self._doubt(owner)
@@ -209,7 +210,7 @@ class Routes:
             await _chunks(route.calls, nothing, 0, PATIENCE_S)
         except DilocoError as error:
             if not route.was_missed:
-                text = "%s: owner %.300r is out of reach, its bytes go through the leader: %s"
+                text = "%s: owner %.300r is unreachable; sending through the leader instead: %s"
                 _LOG.warning(text, self._name, owner, error)
             calls, route.calls, route.was_missed = route.calls, None, True
             if calls is not None:
@@ -217,7 +218,7 @@ class Routes:
             await asyncio.sleep(PATIENCE_S)
         else:
             if route.was_missed:
-                _LOG.info("%s: owner %r is within reach", self._name, owner)
+                _LOG.info("%s: owner %r is reachable again", self._name, owner)
             route.was_missed = False
         route.probe = None
 
@@ -225,10 +226,10 @@ class Routes:
 async def _chunks(
     calls: Transport, request: pb.WatchRequest, number: int, patience_s: float | None
 ) -> _Chunks:
-    """Fetches a payload of so many chunks; whoever stages them checks them.
+    """Fetches a payload of ``number`` chunks. The caller validates them.
 
     Raises:
-        DilocoError: what ended the call; UNAVAILABLE without a sign of life; TRUNCATED.
+        DilocoError: the call's error, UNAVAILABLE on a timeout, or TRUNCATED.
     """
     chunks: _Chunks = deque()
     try:

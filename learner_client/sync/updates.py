@@ -1,7 +1,7 @@
-"""Updates as they come down: staged in wire format, validated whole, applied to the published copy.
+"""Assembles, validates and applies the updates that arrive from the synchronizer.
 
-An update is decoded to fp32 and added to its base in one separate add, so that every learner ends
-with the same bits; base and result are checked by digest, always (design section 4).
+An update is decoded to fp32 and added to its base in one separate addition, so that every learner
+gets the same bits. Both the base and the result are always checked by digest.
 """
 
 from __future__ import annotations
@@ -22,10 +22,10 @@ from decoupled_diloco.v1 import synchronizer_pb2, types_pb2
 from decoupled_diloco.values.versions import Version, digest_of
 
 LOSSLESS: Final = ("fp32", "fp32+zstd")
-"""Codecs in which a whole published copy may come."""
+"""Codecs allowed for a whole published copy."""
 
 FRAGMENT_BROKEN: Final = frozenset({Reason.DIGEST_MISMATCH, Reason.BASE_MISMATCH})
-"""What is held of the fragment cannot be built upon: ask for the whole of it."""
+"""Errors after which the held fragment is unusable and must be fetched whole."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -50,10 +50,10 @@ class StagedUpdate:
 
 
 class UpdateStager:
-    """Puts updates together from a stream of headers and chunks; holds one at a time.
+    """Assembles updates from a stream of headers and chunks, one at a time.
 
     Args:
-        layout: fragments that exist and their sizes: no header can claim more memory than theirs.
+        layout: the fragments and their sizes, which bound the memory that a header can claim.
     """
 
     def __init__(self, layout: Layout) -> None:
@@ -65,11 +65,11 @@ class UpdateStager:
         """Starts an update.
 
         Raises:
-            DilocoError: where the header cannot be right, naming the fragment.
+            DilocoError: the header is invalid. The message names the fragment.
         """
         if self._stager is not None:
             raise DilocoError(
-                Reason.TRUNCATED, "an update started before the one before it was complete"
+                Reason.TRUNCATED, "an update started before the previous one was complete"
             )
         fragment = header.fragment
         if header.group != 0 or fragment >= self._layout.num_fragments:
@@ -88,14 +88,14 @@ class UpdateStager:
         """Adds a chunk; returns the update once it is complete.
 
         Raises:
-            DilocoError: where the chunk is not the next one or the whole does not match.
+            DilocoError: the chunk is out of order, or the payload does not match its digest.
         """
         if self._stager is None or self._header is None:
             raise DilocoError(Reason.MALFORMED, "a chunk came before the header of its update")
         data = chunk.data  # every access copies
         if not 0 < len(data) <= CHUNK_BYTES:
             raise DilocoError(
-                Reason.MALFORMED, f"a chunk of {len(data)} bytes; 1 to {CHUNK_BYTES} are due"
+                Reason.MALFORMED, f"a chunk of {len(data)} bytes; 1 to {CHUNK_BYTES} are allowed"
             )
         header = self._header
         if crosses_half(self._stager.num_bytes, len(data), header.encoding.payload_bytes):
@@ -117,16 +117,15 @@ class UpdateStager:
 
 
 def apply_update(update: StagedUpdate, held: tuple[Version, torch.Tensor] | None) -> torch.Tensor:
-    """Returns the published copy that results, fp32 on the CPU; ``held`` stays as it is.
+    """Returns the resulting published copy, fp32 on the CPU. ``held`` is never modified.
 
     Args:
         update: the update.
         held: published copy of the fragment that is held now.
 
     Raises:
-        DilocoError: ``BASE_MISMATCH`` where a delta does not build on what is held,
-            ``DIGEST_MISMATCH`` where the result is not what the synchronizer has; or what decoding
-            raises. In every case nothing was changed.
+        DilocoError: ``BASE_MISMATCH`` if a delta's base is not the held version,
+            ``DIGEST_MISMATCH`` if the result differs from the synchronizer's, or a decoding error.
     """
     delta = get_codec(update.codec).view(update.payload, update.num_elements)
     if update.base is None:
@@ -137,7 +136,7 @@ def apply_update(update: StagedUpdate, held: tuple[Version, torch.Tensor] | None
             raise DilocoError(
                 Reason.BASE_MISMATCH,
                 f"an update of fragment {update.fragment} builds on version {update.base}, but "
-                f"{here} is held; the whole fragment is asked for",
+                f"{here} is held; requesting the whole fragment",
                 fragment=update.fragment,
             )
         vector = dense(combine(torch.add, held[1], delta))
@@ -146,7 +145,7 @@ def apply_update(update: StagedUpdate, held: tuple[Version, torch.Tensor] | None
         raise DilocoError(
             Reason.DIGEST_MISMATCH,
             f"fragment {update.fragment} has checksum {digest[:4].hex()} after the update to "
-            f"version {update.result}: it is refused, and the whole fragment is asked for",
+            f"version {update.result}; rejecting it and requesting the whole fragment",
             fragment=update.fragment,
         )
     return vector
@@ -165,7 +164,7 @@ def _check_encoding(header: synchronizer_pb2.UpdateHeader, num_elements: int) ->
         version_from(header.base)
     elif header.kind != synchronizer_pb2.UPDATE_KIND_FULL:
         raise DilocoError(
-            Reason.MALFORMED, f"an update of fragment {header.fragment} is of no known kind"
+            Reason.MALFORMED, f"an update of fragment {header.fragment} has an unknown kind"
         )
     elif encoding.codec not in LOSSLESS:
         raise DilocoError(

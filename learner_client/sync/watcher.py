@@ -1,4 +1,4 @@
-"""The watch: keeps the published copy that this learner holds up to date (design section 5)."""
+"""Keeps a learner's published copy up to date from the synchronizer's watch stream."""
 
 from __future__ import annotations
 
@@ -32,18 +32,18 @@ _STREAM_BROKEN: Final = frozenset(
         Reason.CONFIG_INVALID,
     }
 )
-"""What was received makes no sense: watch again from what is held."""
+"""Errors for invalid stream contents, after which the watch restarts from the held versions."""
 
 Held = dict[int, tuple[Version, torch.Tensor]]
 
 
 class Watcher:
-    """Holds the newest published copy of every fragment; what is held was always verified.
+    """Holds the newest verified published copy of every fragment.
 
     Args:
-        link: the way to the synchronizer.
-        held: published copies from a saved state; they count only once it is known which of them
-            are still current.
+        link: the learner's connection and shared state.
+        held: published copies from a saved state. Training waits until the watch has confirmed or
+            replaced them.
     """
 
     def __init__(self, link: Link, held: Mapping[int, tuple[Version, torch.Tensor]]) -> None:
@@ -66,7 +66,7 @@ class Watcher:
         """Watches until the connection is lost.
 
         Raises:
-            DilocoError: what ended the stream, where watching again would not help.
+            DilocoError: the stream failed, and restarting the watch would not help.
         """
         while True:
             try:
@@ -81,18 +81,20 @@ class Watcher:
                 )
 
     def _recover_from(self, error: DilocoError) -> None:
-        """Makes the next attempt better, or raises."""
-        who = self._link.identity.learner_id
+        """Prepares the next attempt after an error, or raises the error."""
+        learner_id = self._link.identity.learner_id
         fragment = error.details.get("fragment", "")
         if error.reason in FRAGMENT_BROKEN and fragment.isdecimal():
             self._held.pop(int(fragment), None)
             if error.reason is Reason.DIGEST_MISMATCH:
                 self._link.exchange.counts.num_digest_mismatches += 1
-                _LOG.error("%s: %s", who, error)
+                _LOG.error("%s: %s", learner_id, error)
             else:
-                _LOG.warning("%s: %s", who, error)
+                _LOG.warning("%s: %s", learner_id, error)
         elif error.reason in _STREAM_BROKEN:
-            _LOG.warning("%s: the stream of updates is broken, watching again: %s", who, error)
+            _LOG.warning(
+                "%s: the stream of updates is broken, watching again: %s", learner_id, error
+            )
         else:
             raise error
 
@@ -109,21 +111,22 @@ class Watcher:
             layout_fingerprint=layout.fingerprint,
             clock=link.clock(),
         )
-        self._say_what_is_missing(layout.num_fragments)
+        self._report_missing(layout.num_fragments)
         async with contextlib.aclosing(link.routes.watch(request)) as responses:
             async for response in responses:
                 link.exchange.connected()
                 kind = response.WhichOneof("kind")
                 if kind == "header":
-                    # Before the update itself: it may be the marker of a cut below it.
-                    link.exchange.snapshots.heard(response.header.clock)
+                    # Read the clock first, because it may be the marker of a cut before this
+                    # update.
+                    link.exchange.snapshots.observe(response.header.clock)
                     stager.header(response.header)
                 elif kind == "chunk":
                     staged = stager.chunk(response.chunk)
                     if staged is not None:
                         await self._take(staged, layout.num_fragments)
                 elif kind == "caught_up":
-                    link.exchange.snapshots.heard(response.caught_up.clock)
+                    link.exchange.snapshots.observe(response.caught_up.clock)
                     self._is_current = link.exchange.is_caught_up = True
                     self._check_complete(layout.num_fragments)
         raise DilocoError(Reason.UNAVAILABLE, "the synchronizer ended the stream of updates")
@@ -142,7 +145,7 @@ class Watcher:
         if self._is_current and len(self._held) == num_fragments:
             self._link.exchange.all_held()
 
-    def _say_what_is_missing(self, num_fragments: int) -> None:
+    def _report_missing(self, num_fragments: int) -> None:
         if len(self._held) < num_fragments and not self._link.exchange.synced.done():
             self._link.exchange.waits(
                 "first_parameters", "waiting for the published parameters of the run"

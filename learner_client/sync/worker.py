@@ -1,7 +1,7 @@
-"""The background work of a learner: joins, reports, watches, pushes, and comes back when cut off.
+"""A learner's background work: joining, reporting, watching, pushing and reconnecting.
 
-One event loop does it all: in a thread of its own beside a training loop (``start_thread``), or in
-a running loop (``run``), where many learners share it.
+All of it runs in one event loop. ``start_thread`` gives that loop its own thread, and ``run`` uses
+the current loop, which many learners can share.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from decoupled_diloco.rpc.wire import incarnation_to
 from decoupled_diloco.v1 import synchronizer_pb2
 from decoupled_diloco.values.versions import Incarnation
 from learner_client.checkpoint.saved_state import SavedState
-from learner_client.checkpoint.snapshots import write_parts
+from learner_client.checkpoint.snapshots import write_checkpoints
 from learner_client.core.connection import Event, State, left_out
 from learner_client.core.learner_core import PullRequest
 from learner_client.core.retry import REJOIN, Backoff, is_fatal
@@ -54,12 +54,12 @@ class Worker:
 
     Args:
         exchange: shared with the training thread.
-        parameters: the model, read here only for the first parameters of a run.
-        identity: who this learner is.
-        search: the way to the synchronizer that leads.
-        runtime: time, chance and threads.
-        saved: state to go on from.
-        inner: recovers from peers and gives to them.
+        parameters: the model. It is read here only to seed a new run.
+        identity: the learner's identity.
+        search: finds the leader.
+        runtime: clock, random generator and threading.
+        saved: the state to resume from.
+        inner: recovers inner state from peers and donates it to them.
         buffers: shares the model's persistent buffers; none are shared without it.
     """
 
@@ -105,15 +105,15 @@ class Worker:
         self._thread.start()
 
     def wake(self) -> None:
-        """There is something to report. Waits for nothing."""
+        """Signals that a report is pending. Does not block."""
         self._call_soon(self._wake.set)
 
-    def part_captured(self) -> None:
-        """There is a part of a snapshot to write. Waits for nothing."""
+    def on_checkpoint_captured(self) -> None:
+        """Signals that a snapshot checkpoint is ready to write. Does not block."""
         self._call_soon(self._captured.set)
 
     def stop(self, reason: str) -> None:
-        """Asks the background work to say goodbye and end. Waits for nothing."""
+        """Asks the background work to leave the run and end. Does not block."""
         self._stop_reason = reason
         self._call_soon(self._stop.set)
 
@@ -127,17 +127,17 @@ class Worker:
     def _call_soon(self, callback: Callable[[], None]) -> None:
         loop = self._loop
         if loop is None:
-            # Not running yet: it looks at both events as soon as it is.
+            # The loop has not started. It checks the events when it does.
             callback()
             return
-        # A loop that has ended has nobody to wake.
+        # The loop may already be closed.
         with contextlib.suppress(RuntimeError):
             loop.call_soon_threadsafe(callback)
 
     # -- in the event loop -----------------------------------------------------------------
 
     async def _run_in_thread(self) -> None:
-        """As ``run``; tensor work gets few threads, since the cores belong to the training."""
+        """Calls ``run`` with a small thread pool, to leave the cores to training."""
         pool = ThreadPoolExecutor(_NUM_THREADS, thread_name_prefix="diloco-learner")
         asyncio.get_running_loop().set_default_executor(pool)
         await self.run()
@@ -156,7 +156,7 @@ class Worker:
         work = self._loop.create_task(self._serve(link))
         stop = self._loop.create_task(self._stop.wait())
         parts = self._loop.create_task(
-            write_parts(
+            write_checkpoints(
                 link.exchange.snapshots, self._identity.learner_id, self._captured, link.runtime
             )
         )
@@ -172,11 +172,11 @@ class Worker:
             self._exchange.ended()
 
     async def _serve(self, link: Link) -> None:
-        """Connects again and again; ends where the learner is fenced, refused or finished.
+        """Reconnects until the learner is fenced, refused or finished.
 
-        A learner that trains keeps its incarnation and opens its streams anew; it joins again only
-        when told to, so that it cannot take its id back from a process that fenced it. Where
-        another synchronizer leads by now, it goes there first.
+        A learner that is training keeps its incarnation and only reopens its streams. It rejoins
+        only when the synchronizer requires it, so it cannot take its id back from a process that
+        fenced it. If the leader has changed, it switches to the new one first.
         """
         saved = {} if self._saved is None else self._saved.published
         watcher = Watcher(link, saved)
@@ -195,7 +195,7 @@ class Worker:
                         grant = await admission.join(watcher.versions)
                     await self._session(link, grant, watcher, pusher, leaser)
                 except DilocoError as caught:
-                    error = search.judged(caught)
+                    error = search.on_error(caught)
                     if error.reason is Reason.LEASE_LOST:
                         self._exchange.leases_lost()
                     if is_fatal(error):
@@ -219,7 +219,7 @@ class Worker:
     async def _session(
         self, link: Link, grant: Grant, watcher: Watcher, pusher: Pusher, leaser: Leaser
     ) -> None:
-        """One connection, from the answer to a Join until it is lost."""
+        """Runs one connection, from a successful join until it is lost."""
         self._declines.clear()
         pusher.keep_only(grant)
         if grant.seed and self._seeded != grant.incarnation:
@@ -240,7 +240,7 @@ class Worker:
         await together(*streams)
 
     def _progress(self) -> tuple[bool, int]:
-        """Whether news may come, and how many did."""
+        """Returns whether updates can arrive, and how many have arrived."""
         connection = self._exchange.connection
         may_come = connection.online and connection.state is not State.FINISHED
         return may_come, self._exchange.counts.num_updates
@@ -251,7 +251,7 @@ class Worker:
             failure.set_exception(error)
 
     async def _until_lost(self, stream: Coroutine[Any, Any, None]) -> None:
-        """Runs a stream; once the run is complete, its end is no loss."""
+        """Runs a stream, and ignores its failure once the run is complete."""
         try:
             await stream
         except DilocoError:
@@ -262,7 +262,7 @@ class Worker:
         layout = self._exchange.layout
         assert layout is not None, "joined"
         for fragment in layout.fragments:
-            # Before training the model is nobody's but ours; after, only what was applied counts.
+            # Prefer a published copy. The model is read only before training has started.
             vector = watcher.vector(fragment.index)
             if vector is None:
                 vector = self._exchange.bases.get(fragment.index)
@@ -271,10 +271,10 @@ class Worker:
                 self._parameters.read_fragment(fragment, vector)
             if not await pusher.seed(fragment.index, vector, grant):
                 break
-        self._exchange.happened(Event.SEEDED)
+        self._exchange.on_event(Event.SEEDED)
 
     async def _report(self, link: Link, grant: Grant, pusher: Pusher) -> None:
-        """The report stream, both ways."""
+        """Runs the bidirectional report stream."""
         self._turn = turn = object()
         requests = self._report_requests(link, grant, turn)
         try:
@@ -283,49 +283,49 @@ class Worker:
                     async for response in responses:
                         self._backoff.succeeded()
                         self._exchange.connected()
-                        self._heard(response, grant, pusher)
+                        self._on_response(response, grant, pusher)
                 finally:
                     # A transport may ask for one more request after the call has ended.
                     self._turn = None
         finally:
-            # What was taken and could not be sent is given back; where the transport still waits
-            # for a request, nothing was.
+            # Closing the generator puts back a report that was taken but not sent. If the transport
+            # is still waiting for a request, no report was taken.
             with contextlib.suppress(RuntimeError):
                 await requests.aclose()
         raise DilocoError(Reason.UNAVAILABLE, "the synchronizer ended the report stream")
 
-    def _heard(
+    def _on_response(
         self, response: synchronizer_pb2.ReportResponse, grant: Grant, pusher: Pusher
     ) -> None:
         kind = response.WhichOneof("kind")
         if kind == "pull":
-            self._pulled(response.pull, grant, pusher)
+            self._on_pull(response.pull, grant, pusher)
         elif kind == "schedule":
             schedule = response.schedule
             self._exchange.scheduled(schedule.global_step, tuple(schedule.due_fragments))
         elif kind == "drain":
-            self._exchange.happened(Event.DRAIN, "drain", response.drain.reason)
+            self._exchange.on_event(Event.DRAIN, "drain", response.drain.reason)
         elif kind == "stop":
-            self._exchange.happened(Event.STOP, "complete", response.stop.reason)
+            self._exchange.on_event(Event.STOP, "complete", response.stop.reason)
         elif kind == "snapshot":
-            self._exchange.snapshots.noticed(
+            self._exchange.snapshots.on_notice(
                 grant.term, response.snapshot.global_step, over=response.snapshot.over
             )
         elif kind == "quarantine":
-            told = response.quarantine
-            if told.reason or self._exchange.connection.reason == Reason.QUARANTINED:
-                self._exchange.waits(*left_out(told.reason, told.seconds))
+            notice = response.quarantine
+            if notice.reason or self._exchange.connection.reason == Reason.QUARANTINED:
+                self._exchange.waits(*left_out(notice.reason, notice.seconds))
         elif kind == "traced":
             self._exchange.trace.acknowledged(response.traced)
         elif kind == "donate":
-            self._inner.asked(response.donate, grant)
+            self._inner.on_donate(response.donate, grant)
         elif kind == "not_leading":
-            self._search.heard(response.not_leading.claim, response.not_leading.addresses)
+            self._search.observe(response.not_leading.claim, response.not_leading.addresses)
             raise DilocoError(
-                Reason.NOT_LEADING, "the synchronizer does not lead; the leader is looked for"
+                Reason.NOT_LEADING, "the synchronizer is not the leader; searching for the leader"
             )
 
-    def _pulled(self, message: synchronizer_pb2.Pull, grant: Grant, pusher: Pusher) -> None:
+    def _on_pull(self, message: synchronizer_pb2.Pull, grant: Grant, pusher: Pusher) -> None:
         pull = PullRequest(
             term=message.term,
             group=message.group,
@@ -333,7 +333,7 @@ class Worker:
             fragment=message.fragment,
             codec=message.codec,
         )
-        reason = pusher.pulled(pull, grant, message.owner)
+        reason = pusher.on_pull(pull, grant, message.owner)
         if reason is not None:
             self._declines.append(
                 synchronizer_pb2.PullDeclined(
@@ -353,7 +353,7 @@ class Worker:
             )
         )
         if grant.term != self._search.leadership.term:
-            # An earlier leader's grant: about to be refused, and a report would be lost with it.
+            # The grant is from an earlier leader and will be rejected. A report would be lost.
             await self._runtime.sleep(grant.settings.heartbeat_interval_s)
         while self._turn is turn:
             self._wake.clear()
@@ -387,7 +387,7 @@ class Worker:
                 yield synchronizer_pb2.ReportRequest(heartbeat=heartbeat)
 
     async def _leave(self, link: Link) -> None:
-        """Says goodbye, so that nobody waits; a synchronizer that is away is not waited for."""
+        """Sends Leave so that no round waits for this learner. Gives up after a short timeout."""
         grant, state = self._exchange.grant, self._exchange.connection.state
         if grant is not None and state not in (State.FENCED, State.REFUSED):
             request = synchronizer_pb2.LeaveRequest(
@@ -399,7 +399,7 @@ class Worker:
             with contextlib.suppress(DilocoError, TimeoutError):
                 async with self._runtime.limit(_LEAVE_S):
                     await link.transport.leave(request)
-        self._exchange.happened(Event.LEAVE, "left", self._stop_reason)
+        self._exchange.on_event(Event.LEAVE, "left", self._stop_reason)
 
 
 async def _wait_for(future: asyncio.Future[None]) -> None:

@@ -1,1 +1,1 @@
-"""The shipped trainer: models, data, loop, evaluation, export."""
+"""The built-in trainer: models, data, loop, evaluation and export."""

@@ -20,7 +20,7 @@ logger = logging.getLogger(__name__)
 
 
 class Checkpoints:
-    """The newest checkpoint of one learner; the one before stays until the new one is whole.
+    """Keeps one learner's newest checkpoint, and replaces it atomically.
 
     Args:
         path: the file.
@@ -40,7 +40,7 @@ class Checkpoints:
         self._failure = ""
 
     def load(self) -> TrainingState | None:
-        """The newest checkpoint; None, with the reason in the log, where there is none to use."""
+        """Returns the checkpoint. If it is missing or unusable, logs why and returns None."""
         if not self._path.exists():
             logger.info("there is no checkpoint %s yet", self._path)
             return None
@@ -51,31 +51,31 @@ class Checkpoints:
             return None
 
     def save_if_due(self, capture: Callable[[], TrainingState]) -> None:
-        """Copies the state where a checkpoint is due. On the training thread; writes elsewhere.
+        """Copies the state on the training thread if a checkpoint is due, and queues the write.
 
-        Where the disk is slower than that, the next one comes later; where it fails, training goes
-        on and the log says so, once per reason.
+        A slow write delays the next checkpoint. A failed write is logged once per cause, and
+        training continues.
         """
         if self._clock() < self._due_at or (self._writing and not self._writing.done()):
             return
         self._due_at = self._clock() + self._every_s
-        self._look()
+        self._log_outcome()
         self._writing = self._pool.submit(self._write, capture())
 
     def close(self, capture: Callable[[], TrainingState] | None = None) -> None:
-        """Waits for what is being written; with ``capture`` writes a last checkpoint."""
+        """Waits for the pending write. With ``capture``, it first queues a final checkpoint."""
         if capture is not None:
             self._writing = self._pool.submit(self._write, capture())
         self._pool.shutdown()
-        self._look()
+        self._log_outcome()
 
     def _write(self, state: TrainingState) -> None:
         with storage_errors(self._path, "writing"):
             self._path.parent.mkdir(parents=True, exist_ok=True)
         save_training_state(self._path, state)
 
-    def _look(self) -> None:
-        """Says what has become of the checkpoint before, where that has changed."""
+    def _log_outcome(self) -> None:
+        """Logs when checkpoint writes start or stop failing."""
         error = self._writing.exception() if self._writing is not None else None
         failure = "" if error is None else str(error)
         if failure and failure != self._failure:

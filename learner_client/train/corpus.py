@@ -1,4 +1,4 @@
-"""The corpus of a run: tokens written once, read by every learner, known by its hash.
+"""A run's corpus: tokens that are written once, read by every learner and identified by hash.
 
 A corpus folder holds ``train.bin`` and ``held_out.bin`` (little-endian token ids),
 ``corpus.json`` (see ``CorpusInfo``) and, for a Hugging Face tokenizer, ``tokenizer.json``.
@@ -49,7 +49,7 @@ Tokens = npt.NDArray[np.unsignedinteger[Any]]
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class CorpusInfo:
-    """What ``corpus.json`` holds.
+    """The contents of ``corpus.json``.
 
     Attributes:
         hash: SHA-256 over format, tokenizer and all tokens; a setting of the run.
@@ -57,12 +57,12 @@ class CorpusInfo:
         num_held_out_tokens: tokens kept for evaluation; never trained on.
         vocab_size: number of token ids.
         dtype: ``uint8``, ``uint16`` or ``uint32``, of both files.
-        tokenizer: ``Tokenizer.name`` of what made the tokens.
-        sources: where the text came from, for people.
+        tokenizer: ``Tokenizer.name`` of the tokenizer used.
+        sources: a human-readable list of the text's sources.
         num_documents: files, or documents of the default corpus, read.
-        format_version: of this folder's format.
-        images: their size, where it holds images (see ``image_corpus``). The tokens are then the
-            values of the records, the vocabulary is the classes, and there is no tokenizer.
+        format_version: version of the folder's format.
+        images: the image size, for an image corpus (see ``image_corpus``). The tokens are then the
+            records' values, the vocabulary is the classes, and there is no tokenizer.
     """
 
     hash: str
@@ -93,10 +93,10 @@ class Corpus:
     """An opened corpus.
 
     Attributes:
-        info: what is known about it.
+        info: the contents of ``corpus.json``.
         train: ``[num_tokens]`` token ids, a read-only memory map.
         held_out: ``[num_held_out_tokens]`` token ids, a read-only memory map.
-        folder: where it lies.
+        folder: the corpus folder.
     """
 
     info: CorpusInfo
@@ -132,7 +132,7 @@ def write_corpus(
     The held-out tokens are pieces spread evenly over the text, so that they resemble it.
 
     Args:
-        sources: see ``find_files``; the default corpus where empty.
+        sources: see ``find_files``. If empty, the default corpus is used.
         destination: the folder to create; its parents are created too.
         tokenizer: makes the tokens.
         sequence_length: tokens per training sequence, to refuse a text that is too short.
@@ -172,7 +172,7 @@ def write_corpus(
 
 @contextmanager
 def new_corpus(destination: Path) -> Iterator[Path]:
-    """Gives a folder to fill, which then becomes ``destination``; raises as `write_corpus`."""
+    """Yields a temporary folder that then becomes ``destination``. Raises like `write_corpus`."""
     with storage_errors(destination, "writing"):
         _refuse_occupied(destination)
         destination.parent.mkdir(parents=True, exist_ok=True)
@@ -185,7 +185,7 @@ def new_corpus(destination: Path) -> Iterator[Path]:
 
 
 def _documents(sources: Sequence[str], text_field: str) -> Iterator[Iterator[str]]:
-    """Finds the sources at once, and reads them, each in pieces, as they are asked for."""
+    """Finds the sources now, and reads each one lazily in pieces."""
     if not sources:
         return (iter((text,)) for text in python_docs())
     return (read_pieces(path, text_field=text_field) for path in find_files(sources))
@@ -203,7 +203,7 @@ def _refuse_occupied(destination: Path) -> None:
 
 
 def dtype_for(vocab_size: int) -> str:
-    """Returns the smallest of `DTYPES` that holds so many ids."""
+    """Returns the smallest of `DTYPES` that holds ``vocab_size`` ids."""
     return "uint8" if vocab_size <= 1 << 8 else "uint16" if vocab_size <= 1 << 16 else "uint32"
 
 
@@ -302,8 +302,8 @@ def open_corpus(folder: Path, expected_hash: str | None = None) -> Corpus:
     """Opens a corpus folder and verifies every byte of it.
 
     Args:
-        folder: what ``write_corpus`` wrote.
-        expected_hash: the run's setting; not compared where None or empty.
+        folder: a folder that ``write_corpus`` wrote.
+        expected_hash: the run's corpus hash. None or empty skips the comparison.
 
     Raises:
         UsageError: DATA_MISSING when the folder or a file of it is missing, DATA_MISMATCH when
@@ -351,7 +351,7 @@ def _read_info(folder: Path) -> CorpusInfo:
     except (ValueError, TypeError, KeyError, RecursionError) as error:
         raise _damaged(folder, f"{INFO_FILE} is not the description of a corpus") from error
     if not well_formed:
-        raise _damaged(folder, f"{INFO_FILE} holds values that no corpus has")
+        raise _damaged(folder, f"{INFO_FILE} holds invalid values")
     if info.format_version != FORMAT_VERSION:
         raise _damaged(
             folder, f"format {info.format_version} is not format {FORMAT_VERSION} of this version"

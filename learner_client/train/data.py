@@ -1,14 +1,14 @@
-"""Batches of a shard: deterministic, resumable, never of another shard's tokens.
+"""Deterministic, resumable batches from a shard or from leased data.
 
-With leased data there are no shards: ranges of all windows are handed out, and every epoch
-shuffles all of them.
+The training tokens are cut into windows of ``sequence_length`` tokens, plus one for the last
+target. In an image corpus, each labelled image is a window.
 
-The training tokens are cut into windows of ``sequence_length`` (each with the one token more
-that is its last target). Window w belongs to shard ``w mod num_shards`` for ever: epochs
-shuffle a shard's own windows, and a learner that rejoins keeps its shard. Batches run on over
-the end of an epoch, so every batch is full and every window comes once per epoch.
+Window w always belongs to shard ``w mod num_shards``. Each epoch shuffles a shard's own windows,
+and a learner that rejoins keeps its shard. Batches continue across epochs, so every batch is full
+and every window appears once per epoch.
 
-In a corpus of images, each image with its label is a window.
+With leased data there are no shards. Each epoch shuffles all windows, and leases are ranges of that
+order.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ def num_windows_of_shard(
 def require_batches(
     num_tokens: int, *, sequence_length: int, batch_size: int, num_shards: int
 ) -> None:
-    """Refuses a corpus of which some shard has not a single full batch.
+    """Checks that every shard of a corpus has at least one full batch.
 
     Args:
         num_tokens: training tokens of the corpus.
@@ -75,14 +75,14 @@ class ShardedBatches:
         num_shards: planned learners of the run.
         batch_size: sequences per batch, B.
         sequence_length: tokens per sequence, T.
-        seed: of the shuffling; with the shard and the epoch it fixes the order.
+        seed: shuffle seed. With the shard and the epoch, it determines the order.
 
     Attributes:
-        position: number of batches handed out so far; may be set, to go on from there.
+        position: number of batches handed out so far. Set it to resume from another batch.
 
     Raises:
-        UsageError: CONFIG_INVALID for a shard that does not exist, DATA_EMPTY when some shard
-            has not a single full batch.
+        UsageError: CONFIG_INVALID if the shard does not exist, DATA_EMPTY if some shard has no full
+            batch.
     """
 
     def __init__(
@@ -157,22 +157,21 @@ class ShardedBatches:
         return self._order[1]
 
     def state_dict(self) -> dict[str, int]:
-        """Returns the position, and the geometry in which it means something, as plain ints."""
+        """Returns the position and the settings that it depends on, as plain ints."""
         return {"position": self.position, **self._geometry()}
 
     def load_state_dict(self, state: dict[str, int]) -> None:
-        """Goes on where ``state`` was taken.
+        """Resumes from a saved position.
 
         Raises:
-            UsageError: CONFIG_CONFLICT when it was taken with another shard, batch size,
-                sequence length, seed or corpus size; CONFIG_INVALID for a position that is no
-                count.
+            UsageError: CONFIG_CONFLICT if it was saved with another shard, batch size, sequence
+                length, seed or corpus size. CONFIG_INVALID if the position is not a count.
         """
         for key, value in self._geometry().items():
             if state.get(key) != value:
                 raise UsageError(
                     Reason.CONFIG_CONFLICT,
-                    f"the saved data position is of {key} {state.get(key)}, this run has {value}; "
+                    f"the saved data position has {key} {state.get(key)}, this run has {value}; "
                     "resume with the settings of the run that saved it",
                     key=key,
                 )
@@ -188,18 +187,18 @@ class ShardedBatches:
 
 
 class LeasedBatches:
-    """Batches of whatever windows this learner has on lease.
+    """Batches of the windows that this learner has leased.
 
     Args:
         corpus: the run's corpus.
         data: leases of this learner.
-        data_length: samples of one pass, as served.
+        data_length: the run's samples per epoch.
         batch_size: sequences per batch, B.
         sequence_length: tokens per sequence, T.
-        seed: of the shuffling; with the epoch it fixes the order of all windows.
+        seed: shuffle seed. With the epoch, it determines the order of all windows.
 
     Raises:
-        UsageError: CONFIG_CONFLICT where a pass is not the windows of this corpus.
+        UsageError: CONFIG_CONFLICT if ``data_length`` differs from the corpus's number of windows.
     """
 
     def __init__(
@@ -227,10 +226,10 @@ class LeasedBatches:
         self._seed = seed
 
     def next_batch(self, give_up: Callable[[], bool]) -> tuple[Tensor, Tensor] | None:
-        """Returns the next batch as ``ShardedBatches.next_batch``; None where there is none.
+        """Returns the next batch like ``ShardedBatches.next_batch``, or None if the data ended.
 
         Args:
-            give_up: looked at while a lease is waited for.
+            give_up: polled while waiting for a lease.
         """
         samples = self._data.batch(self._batch_size, shuffle_seed=self._seed, give_up=give_up)
         if samples is None:

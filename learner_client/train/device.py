@@ -1,4 +1,4 @@
-"""Where and in which precision the trainer computes."""
+"""Selects the trainer's device and precision."""
 
 from __future__ import annotations
 
@@ -11,13 +11,13 @@ def resolve_device(name: str, learner_index: int = 0) -> torch.device:
     """Returns the device that a setting names.
 
     Args:
-        name: ``cpu``, ``cuda:1``, ``cuda``, or ``auto`` (CUDA where there is any, else the CPU).
-        learner_index: spreads learners over the GPUs of a machine where ``name`` gives no
-            number: learner i gets ``cuda:(i mod n)``.
+        name: ``cpu``, ``cuda:1``, ``cuda``, or ``auto`` (CUDA if available, else the CPU).
+        learner_index: spreads learners over a machine's GPUs if ``name`` has no index. Learner i
+            gets ``cuda:(i mod n)``.
 
     Raises:
-        UsageError: CONFIG_INVALID for what is no device, DEVICE_UNAVAILABLE for one that this
-            machine or this build of PyTorch lacks.
+        UsageError: CONFIG_INVALID for an invalid name, DEVICE_UNAVAILABLE if this machine or this
+            build of PyTorch lacks the device.
     """
     num_gpus = torch.cuda.device_count() if torch.cuda.is_available() else 0
     if name == "auto":
@@ -26,7 +26,7 @@ def resolve_device(name: str, learner_index: int = 0) -> torch.device:
         device = torch.device(name)
     except RuntimeError as error:
         raise UsageError(
-            Reason.CONFIG_INVALID, f"'{name}' is no device; use auto, cpu, cuda or cuda:0"
+            Reason.CONFIG_INVALID, f"'{name}' is not a device; use auto, cpu, cuda or cuda:0"
         ) from error
     if device.type not in {"cpu", "cuda"}:
         raise UsageError(
@@ -38,7 +38,7 @@ def resolve_device(name: str, learner_index: int = 0) -> torch.device:
     if num_gpus == 0 or (device.index or 0) >= num_gpus:
         raise UsageError(
             Reason.DEVICE_UNAVAILABLE,
-            f"device '{name}' is not there: this PyTorch ({torch.__version__}) sees {num_gpus} "
+            f"device '{name}' is unavailable: this PyTorch ({torch.__version__}) sees {num_gpus} "
             "GPUs; use cpu or auto, or install a build of PyTorch for your GPU",
             device=name,
         )

@@ -42,14 +42,14 @@ def evaluate(
 ) -> EvaluationResult:
     """Measures a model on held-out tokens, in fp32; equal arguments give an equal result.
 
-    The tokens are cut into windows of ``sequence_length``; where ``max_tokens`` does not allow
-    all of them, those taken are spread evenly. The model comes back in the mode it was in.
+    The tokens are cut into windows of ``sequence_length``. If ``max_tokens`` excludes some, the
+    rest are spread evenly. The model's training mode is restored afterwards.
 
     Args:
         model: the model.
         tokens: ``[n]`` token ids; for a vision model, the records of its images.
         sequence_length: tokens per window, T; at most that of the model.
-        max_tokens: most tokens to predict (at least one window); all where None.
+        max_tokens: maximum tokens to predict, but at least one window. None predicts all.
         batch_size: windows per forward pass.
 
     Raises:
@@ -96,7 +96,7 @@ def _check_text(model: Model, tokens: Tokens) -> None:
 
 
 def _images(records: Tokens, shape: ImageShape, max_images: int | None) -> tuple[Tensor, Tensor]:
-    """The first images and their labels: they were shuffled when they were written."""
+    """Returns the first images and their labels. The corpus is already shuffled."""
     count = len(records) // (shape.num_values + 1)
     if max_images is not None:
         count = max(1, min(count, max_images))
@@ -104,7 +104,7 @@ def _images(records: Tokens, shape: ImageShape, max_images: int | None) -> tuple
 
 
 def _windows(tokens: Tokens, sequence_length: int, max_tokens: int | None) -> tuple[Tensor, Tensor]:
-    """Cuts inputs and targets, int64 ``[n, T]``; one short window where T is too long."""
+    """Cuts inputs and targets, int64 ``[n, T]``. Too few tokens give one shorter window."""
     length = min(sequence_length, len(tokens) - 1)
     num_windows = (len(tokens) - 1) // length
     num_taken = num_windows

@@ -1,4 +1,4 @@
-"""The evaluator: watches a run, measures the published copy, exports the model at the end."""
+"""The evaluator, which measures a run's published model and exports it at the end."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ class Evaluator:
     Args:
         setup: the run.
         settings: settings of this process.
-        metrics: takes a line per evaluation.
+        metrics: receives one line per evaluation.
     """
 
     def __init__(self, setup: Setup, settings: EvaluatorSettings, metrics: Journal) -> None:
@@ -50,7 +50,7 @@ class Evaluator:
         self._last: EvaluationResult | None = None
 
     def due(self, published: Published) -> bool:
-        """Whether this copy is to be measured: the first, every N global steps, the last."""
+        """Whether to evaluate this copy: the first, one every N global steps, and the last."""
         if self._measured is None or self.complete(published):
             return True
         return published.global_step >= self._measured + self._settings.every
@@ -72,12 +72,12 @@ class Evaluator:
         return result
 
     def measure_seed(self, *, known: bool) -> None:
-        """Measures what the run began with, where its copy came and went before this process.
+        """Evaluates the initial model, for an evaluator that connected after global step 0.
 
-        Nothing was written into the model yet, and every process of a run builds the same one.
+        The model is still as built, and every process of a run builds the same one.
 
         Args:
-            known: an earlier life has recorded it.
+            known: True if an earlier evaluator process has already recorded the result.
         """
         assert self._measured is None, "the model is as it was built"
         self._first = self._evaluate()
@@ -106,7 +106,7 @@ class Evaluator:
         )
 
     def moved(self, move: Move) -> None:
-        """Records that another synchronizer is watched."""
+        """Records a switch to another synchronizer."""
         self._metrics.write("moved", **dataclasses.asdict(move))
 
     def export(self, published: Published) -> None:
@@ -179,7 +179,7 @@ async def _run(
                 await asyncio.to_thread(evaluator.export, published)
                 return EXIT_OK
     finally:
-        await copies.aclose()  # or the loop's shutdown closes the nested streams in any order
+        await copies.aclose()  # Otherwise loop shutdown closes nested streams in any order.
         await search.transport.aclose()
     if newest is not None:
         evaluator.export(newest)
@@ -189,13 +189,13 @@ async def _run(
 def run_evaluator(settings: EvaluatorSettings, stop: StopRequest) -> int:
     """Runs the evaluator until the run is complete, or until it is asked to stop.
 
-    In both cases the newest published copy is exported; with ``once``, the first that it sees is.
-    Returns the exit code.
+    In both cases it exports the newest published copy. With ``once``, it exports the first copy
+    that it receives. Returns the exit code.
 
     Raises:
-        DilocoError: why it cannot watch or export.
+        DilocoError: watching or exporting failed.
     """
-    # One that exports once runs beside the evaluator: a file has one writer.
+    # A one-off export may run beside the evaluator, and each journal needs a single writer.
     name = "export" if settings.once else "evaluator"
     path = settings.run_dir / "metrics" / f"{name}.jsonl"
     seed_known = path.exists() and '"kind": "evaluation"' in path.read_text(errors="replace")

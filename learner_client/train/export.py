@@ -1,9 +1,8 @@
 """The trained model on disk: ``model.safetensors`` and ``config.json``.
 
-``config.json`` is that of a Llama checkpoint, or with experts of a Mixtral one; a vision model is
-read by ``load_model`` alone. What this project needs on top is under the
-key ``decoupled_diloco``: the model configuration, the tokenizer, the checksum of the tensors
-and the run's metadata.
+``config.json`` is that of a Llama checkpoint, or of a Mixtral checkpoint for a model with experts.
+Only ``load_model`` can read a vision model. The extra key ``decoupled_diloco`` holds the model
+configuration, the tokenizer, the tensors' checksum and the run's metadata.
 """
 
 from __future__ import annotations
@@ -32,13 +31,13 @@ _SECTION: Final = "decoupled_diloco"
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LoadedModel:
-    """What ``load_model`` returns.
+    """The result of ``load_model``.
 
     Attributes:
-        model: in evaluation mode, on the CPU, fp32.
-        config: its shape.
-        tokenizer: what makes its tokens; None for a vision model.
-        metadata: what ``export_model`` was given.
+        model: the model in evaluation mode, on the CPU, in fp32.
+        config: the model's shape.
+        tokenizer: the model's tokenizer, or None for a vision model.
+        metadata: the metadata passed to ``export_model``.
     """
 
     model: Model
@@ -57,13 +56,13 @@ def export_model(
 ) -> None:
     """Writes a model so that ``load_model`` and readers of Llama checkpoints can load it.
 
-    Each file appears whole or not at all; ``config.json`` comes last and names the checksum of
-    the tensors, so that a half-written export is noticed.
+    Each file is written atomically. ``config.json`` is written last and holds the tensors'
+    checksum, so a half-written export is detected.
 
     Args:
         state: every parameter by name, once (tied ones under the embedding's name).
         config: the model's shape.
-        directory: created where missing; an older export in it is replaced.
+        directory: created if missing. An older export in it is replaced.
         tokenizer: saved beside the model; None for a vision model.
         metadata: facts of the run (run id, global step, losses, ...), as JSON values.
 
@@ -75,7 +74,7 @@ def export_model(
     if problem:
         raise UsageError(
             Reason.LAYOUT_MISMATCH,
-            f"these parameters are not of the model to export: {problem}; "
+            f"these parameters do not match the model to export: {problem}; "
             "export with the configuration that the run has",
         )
     tensors = {name: tensor.detach().cpu().contiguous() for name, tensor in state.items()}
@@ -150,7 +149,7 @@ def _first_difference(state: Mapping[str, Tensor], config: ModelConfig) -> str:
         if name not in state:
             return f"tensor {name} is missing"
         if tuple(state[name].shape) != shape:
-            return f"tensor {name} has shape {tuple(state[name].shape)} where {shape} belongs"
+            return f"tensor {name} has shape {tuple(state[name].shape)} instead of {shape}"
     extra = next((name for name in state if name not in expected), None)
     return f"tensor {extra} does not belong to it" if extra else ""
 
@@ -159,10 +158,9 @@ def load_model(directory: Path) -> LoadedModel:
     """Loads an exported model and verifies its checksum. Nothing in it is executed.
 
     Raises:
-        UsageError: RUN_NOT_FOUND when a file is missing, CONFIG_INVALID when ``config.json``
-            is not of this project or of another format, STORE_CORRUPT when the tensors are
-            damaged, LAYOUT_MISMATCH when they are not of the configuration; see also
-            ``load_tokenizer``.
+        UsageError: RUN_NOT_FOUND if a file is missing, CONFIG_INVALID if ``config.json`` has
+            another origin or format, STORE_CORRUPT if the tensors are damaged, LAYOUT_MISMATCH if
+            they do not match the configuration, and the errors of ``load_tokenizer``.
         DilocoError: STORAGE_FAILED.
     """
     for name in (CONFIG_FILE, MODEL_FILE):

@@ -28,7 +28,7 @@ def generate(
 ) -> list[int]:
     """Continues a prompt; equal arguments give equal tokens on the same device.
 
-    The model sees the last ``sequence_length`` tokens. It comes back in the mode it was in.
+    The model sees the last ``sequence_length`` tokens. Its training mode is restored afterwards.
 
     Args:
         model: the model.
@@ -36,7 +36,7 @@ def generate(
         max_new_tokens: how many tokens to add.
         temperature: 0 takes the likeliest token, 1 samples from the model's own distribution.
         top_k: sample among the k likeliest tokens only; 0 for all.
-        seed: of the sampling.
+        seed: the sampling seed.
 
     Returns:
         The new token ids, without the prompt.

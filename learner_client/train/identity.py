@@ -1,4 +1,4 @@
-"""Which learner a process is: the id that it was given, or one that it keeps in a file."""
+"""Determines a learner's id from its settings, its id file or its certificate."""
 
 from __future__ import annotations
 
@@ -18,16 +18,15 @@ _RANDOM_BYTES: Final = 4
 
 
 def identified(settings: LearnerSettings) -> LearnerSettings:
-    """Returns the settings with an id: the given one, else that of the file, else a new one.
+    """Returns the settings with an id: the given one, else the id file's, else a new one.
 
-    A new id is written to the file before it is used, so that the next life is the same learner.
-    With a certificate it is the name that stands there, and no other. Of ``tls_pool`` one is taken
-    that is free.
+    A new id is written to the file before use, so that a restarted process is the same learner.
+    With a certificate, the id must be the name in it. With ``tls_pool``, a free certificate is
+    taken first.
 
     Raises:
-        UsageError: CONFIG_INVALID where there is neither an id nor a file for one, or the file
-            holds none, or no certificate is free; CONFIG_CONFLICT where the certificate is another
-            learner's.
+        UsageError: CONFIG_INVALID if there is no id and no id file, the file holds no id, or no
+            certificate is free. CONFIG_CONFLICT if the certificate names another learner.
         DilocoError: DISK_FULL or STORAGE_FAILED.
     """
     settings = with_certificate(settings)
@@ -54,10 +53,10 @@ def identified(settings: LearnerSettings) -> LearnerSettings:
 
 
 def _certified(settings: LearnerSettings) -> str | None:
-    """The learner id in the certificate; None without one.
+    """Returns the learner id in the certificate, or None without a certificate.
 
     Raises:
-        UsageError: CONFIG_CONFLICT where it is no learner's.
+        UsageError: CONFIG_CONFLICT if it is not a learner certificate.
     """
     material = settings.security().material
     if material is None or material.certificate is None:
@@ -67,8 +66,8 @@ def _certified(settings: LearnerSettings) -> str | None:
     if found is None or found[0] is not Role.LEARNER:
         raise UsageError(
             Reason.CONFIG_CONFLICT,
-            f"tls_cert {settings.tls_cert} is no learner's: its URIs are {list(uris)}; issue one "
-            "with `diloco certs issue learner/NAME`",
+            f"tls_cert {settings.tls_cert} is not a learner certificate: its URIs are "
+            f"{list(uris)}; issue one with `diloco certs issue learner/NAME`",
         )
     return found[1]
 
@@ -77,7 +76,7 @@ def _checked(settings: LearnerSettings, certified: str | None) -> LearnerSetting
     if certified not in (None, settings.learner_id):
         raise UsageError(
             Reason.CONFIG_CONFLICT,
-            f"learner_id is {settings.learner_id!r}, and tls_cert {settings.tls_cert} is that of "
+            f"learner_id is {settings.learner_id!r}, but tls_cert {settings.tls_cert} belongs to "
             f"{certified!r}; give the learner its own certificate, or leave its id out",
         )
     return settings

@@ -35,7 +35,7 @@ _MAX_HELD_OUT: Final = 10_000
 def write_corpus_for(
     trainer: TrainSettings, sources: Sequence[str], destination: Path
 ) -> CorpusInfo:
-    """Writes what the preset trains on; raises as `write_corpus` and `write_image_corpus`."""
+    """Writes the preset's kind of corpus. Raises like `write_corpus` and `write_image_corpus`."""
     if preset_named(trainer.preset).patches_per_side:
         return write_image_corpus(sources, destination)
     tokenizer = build_tokenizer(trainer.tokenizer)

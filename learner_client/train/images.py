@@ -27,7 +27,7 @@ class ImageShape:
     """The size of every image of a corpus.
 
     Raises:
-        ValueError: a size is no positive whole number.
+        ValueError: a size is not a positive integer.
     """
 
     height: int
@@ -45,13 +45,13 @@ class ImageShape:
 
 
 def read_images(sources: Sequence[str]) -> Labelled:
-    """Reads ``.npz`` files, or patterns of them, into memory; the digits where there are none.
+    """Reads ``.npz`` files or glob patterns into memory. Without sources, it loads the digits.
 
     A file holds ``images``, uint8 ``[N, height, width]`` or ``[N, height, width, channels]``, and
     ``labels``, whole numbers from 0, ``[N]``.
 
     Raises:
-        UsageError: DATA_MISSING, also without the extra ``vision`` where the digits are wanted;
+        UsageError: DATA_MISSING if a source is missing or the digits need the extra ``vision``,
             DATA_MISMATCH for a file of another kind.
     """
     if not sources:

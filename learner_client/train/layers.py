@@ -1,4 +1,4 @@
-"""What the models are made of: attention, dense and sparse feed-forward layers, the block."""
+"""The models' layers: attention, dense and sparse feed-forward layers, and the block."""
 
 from __future__ import annotations
 
@@ -13,20 +13,20 @@ Rotary = tuple[Tensor, Tensor]
 
 
 class Linear(nn.Linear):
-    """A matrix without bias, left as it is in memory until ``build_model`` fills it."""
+    """A linear layer without bias. It is uninitialized until ``build_model`` fills it."""
 
     def __init__(self, inputs: int, outputs: int) -> None:
         super().__init__(inputs, outputs, bias=False)
 
     def reset_parameters(self) -> None:
-        """Does nothing, so that no number of the global random generator is used."""
+        """Does nothing, so that the global random generator is not advanced."""
 
 
 class Embedding(nn.Embedding):
-    """An embedding left as it is in memory until ``build_model`` fills it."""
+    """An embedding that is uninitialized until ``build_model`` fills it."""
 
     def reset_parameters(self) -> None:
-        """Does nothing, so that no number of the global random generator is used."""
+        """Does nothing, so that the global random generator is not advanced."""
 
 
 class Attention(nn.Module):
@@ -122,7 +122,7 @@ class MixtureOfExperts(nn.Module):
         loads_E = chosen_NK.flatten().bincount(minlength=E)
         if balance_losses is not None:
             balance_losses.append(E * (loads_E / chosen_NK.numel() * scores_NE.mean(0)).sum())
-        # A permutation there and back: unlike scattered sums, it has one result on any device.
+        # Permute and unpermute. Unlike a scatter-add, this is deterministic on any device.
         order = chosen_NK.flatten().argsort(stable=True)
         copies = x_ND[:, None].expand(-1, self.k, -1).flatten(0, 1)
         parts = copies.index_select(0, order).split_with_sizes(loads_E.tolist())

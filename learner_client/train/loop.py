@@ -1,4 +1,4 @@
-"""The shipped trainer: an ordinary PyTorch loop with a `Learner` round it."""
+"""The built-in trainer: an ordinary PyTorch loop inside a `Learner`."""
 
 from __future__ import annotations
 
@@ -38,32 +38,32 @@ Batch = tuple[torch.Tensor, torch.Tensor]
 
 
 class ScheduleClock:
-    """The global step as last heard, interpolated by local steps (paper section 12, item 7).
+    """The latest known global step, interpolated by local steps (paper section 12, item 7).
 
     Args:
         per_step: global steps per inner step, P / H.
-        limit: most steps to interpolate; a learner that is cut off does not race ahead.
+        limit: maximum steps to interpolate, so that a disconnected learner does not run ahead.
     """
 
     def __init__(self, per_step: float, limit: float) -> None:
         self._per_step = per_step
         self._limit = limit
-        self._heard = -1
+        self._last_seen = -1
         self._steps = 0
 
     def state(self) -> dict[str, int]:
-        """Where the clock stands, as whole numbers."""
-        return {"clock_heard": self._heard + 1, "clock_steps": self._steps}
+        """Returns the clock's state as integers."""
+        return {"clock_heard": self._last_seen + 1, "clock_steps": self._steps}
 
     def restore(self, state: Mapping[str, int]) -> None:
-        """Goes on where ``state`` was taken; where it is of another kind, it starts anew."""
-        self._heard = state.get("clock_heard", 0) - 1
+        """Restores the result of ``state``. Missing keys restart the clock."""
+        self._last_seen = state.get("clock_heard", 0) - 1
         self._steps = max(state.get("clock_steps", 0), 0)
 
     def read(self, global_step: int) -> float:
         """Returns the estimate for the inner step that begins; call once per inner step."""
-        if global_step != self._heard:
-            self._heard, self._steps = global_step, 0
+        if global_step != self._last_seen:
+            self._last_seen, self._steps = global_step, 0
         estimate = global_step + min(self._steps * self._per_step, self._limit)
         self._steps += 1
         return estimate
@@ -75,8 +75,8 @@ class Trainer:
     Args:
         setup: the run.
         settings: settings of this process.
-        journal: takes a line per inner step.
-        stop: set where the process is asked to stop.
+        journal: receives one line per inner step.
+        stop: set when the process is asked to stop.
     """
 
     def __init__(
@@ -107,7 +107,7 @@ class Trainer:
         """Joins, trains, leaves; returns the exit code.
 
         Raises:
-            DilocoError: why it cannot take part (any more).
+            DilocoError: the learner cannot join the run, or cannot continue in it.
         """
         folder = self._settings.snapshots
         learner = Learner(
@@ -126,17 +126,17 @@ class Trainer:
         )
         saved = self._resume(learner)
         is_resumed = saved is not None
-        saved = saved or self._go_back(learner)
+        saved = saved or self._load_checkpoint(learner)
         settings = self._settings
         metrics = serve_metrics(
             settings.metrics_address, learner.metrics, insecure=settings.is_page_open
         )
         with metrics, learner, self._trackers(learner) as trackers:
             if is_resumed and self._settings.resume_from is not None:
-                # It has served: a restart of this process goes on with the fleet as it is then.
+                # Delete it, so that a later restart follows the fleet instead.
                 self._settings.resume_from.unlink(missing_ok=True)
             self._train(learner, trackers, 0 if saved is None else saved.data.get("position", 0))
-            told_to_leave = learner.draining
+            was_drained = learner.draining
         overhead = learner.overhead
         logger.info(
             "%d steps; inside learner.step: median %.2f ms, p99 %.2f ms, %.2f %% of the loop",
@@ -147,7 +147,7 @@ class Trainer:
         )
         if learner.finished:
             return EXIT_OK
-        return self._settings.drained_exit_code if told_to_leave else EXIT_DRAINED
+        return self._settings.drained_exit_code if was_drained else EXIT_DRAINED
 
     def _trackers(self, learner: Learner) -> Trackers:
         own = self._settings
@@ -157,8 +157,8 @@ class Trainer:
         data = {"position": self._position(), **self._clock.state()}
         return TrainingState.capture(self._model, self._inner_state, learner, data)
 
-    def _go_back(self, learner: Learner) -> TrainingState | None:
-        """Goes on from the own checkpoint, where that is asked for and there is one."""
+    def _load_checkpoint(self, learner: Learner) -> TrainingState | None:
+        """Restores this learner's own checkpoint, if checkpoints are on and one exists."""
         state = self._checkpoints.load() if self._checkpoints is not None else None
         if state is None:
             return None
@@ -167,11 +167,11 @@ class Trainer:
         except UsageError as error:
             logger.warning("the checkpoint is not used: %s", error)
             return None
-        logger.info("goes on from its checkpoint, %d batches in", state.data.get("position", 0))
+        logger.info("resuming from its checkpoint at batch %d", state.data.get("position", 0))
         return state
 
     def _resume(self, learner: Learner) -> TrainingState | None:
-        """Goes on from a part of a snapshot; what cannot be used is told, and left alone."""
+        """Restores a snapshot's learner checkpoint. An unusable file is logged and kept."""
         path = self._settings.resume_from
         if path is None or not path.exists():
             return None
@@ -179,17 +179,19 @@ class Trainer:
             state = load_training_state(path)
             state.restore(self._model, self._inner_state, learner)
         except DilocoError as error:
-            logger.warning("starts like a new learner, without its part of a snapshot: %s", error)
+            logger.warning(
+                "starting as a new learner; the snapshot checkpoint is unusable: %s", error
+            )
             self._journal.write("not_resumed", reason=str(error.reason), detail=error.message)
             return None
         self._clock.restore(state.data)
-        logger.info("goes on from its part of a snapshot, %s", path)
+        logger.info("resuming from the snapshot checkpoint %s", path)
         self._journal.write("resumed", part=str(path))
         return state
 
     def _train(self, learner: Learner, trackers: Trackers, saved_position: int) -> None:
         learner.trace.trainer(self._device.type, self._clock.state(), self._setup.run)
-        # What was heard of an earlier life beyond its checkpoint is not trained again.
+        # Skip batches that an earlier process reported after its last checkpoint.
         start = max(learner.local_step, saved_position)
         next_batch, self._position = self._batches(learner, start)
         shard = learner.shard
@@ -200,7 +202,7 @@ class Trainer:
         self._stop.heed()
         while not (learner.finished or learner.draining or self._stop.is_set()):
             began = time.perf_counter()
-            if learner.shard != shard:  # a new leader has given the old one to somebody else
+            if learner.shard != shard:  # A new leader has reassigned the old shard.
                 shard = learner.shard
                 next_batch, self._position = self._batches(learner, learner.local_step)
             batch = next_batch()
@@ -219,7 +221,7 @@ class Trainer:
     def _batches(
         self, learner: Learner, start: int
     ) -> tuple[Callable[[], Batch | None], Callable[[], int]]:
-        """What gives the next batch (None where no more comes), and what its position is.
+        """Returns functions for the next batch (None when the data ends) and the data position.
 
         Args:
             learner: gives shard or leases.
@@ -252,7 +254,7 @@ class Trainer:
         return loss
 
     def _skipped(self) -> None:
-        """A gradient that is not finite would ruin the optimizer's state for good."""
+        """Counts a step skipped for a non-finite gradient, which would corrupt optimizer state."""
         self._num_skipped += 1
         if self._num_skipped & (self._num_skipped - 1) == 0:
             logger.warning(
@@ -262,14 +264,14 @@ class Trainer:
 
 
 def train(settings: LearnerSettings, stop: StopRequest) -> int:
-    """Runs one learner of the shipped trainer; returns the exit code.
+    """Runs one learner of the built-in trainer and returns the exit code.
 
     Args:
         settings: settings of this process, with an id (``identity.identified``).
-        stop: set where the process is asked to stop; the inner step under way is finished.
+        stop: set when the process is asked to stop. The current inner step is finished first.
 
     Raises:
-        DilocoError: why it cannot take part.
+        DilocoError: the learner cannot join the run, or cannot continue in it.
     """
     assert settings.learner_id, "identified"
     check_trackers(settings.tracker)

@@ -161,7 +161,7 @@ def build_model(config: ModelConfig, seed: int) -> Model:
             if name.endswith(("embed_tokens.weight", "lm_head.weight", "classifier.weight")):
                 deviation = 0.02
             elif name == "embed_positions.weight":
-                deviation = 1.0  # as large as the patches, which say little without their place
+                deviation = 1.0  # As large as the patches, which mean little without a position.
             elif name.endswith(("o_proj.weight", "down_proj.weight", "w2.weight")):
                 deviation *= residual_scale
             parameter.normal_(0.0, deviation, generator=generator)
@@ -169,5 +169,5 @@ def build_model(config: ModelConfig, seed: int) -> Model:
 
 
 def num_parameters(model: nn.Module) -> int:
-    """Returns the number of trainable numbers, tied ones once."""
+    """Returns the number of parameter elements, counting tied ones once."""
     return sum(parameter.numel() for parameter in model.parameters())

@@ -29,7 +29,7 @@ class ModelConfig:
 
     Attributes:
         vocab_size: number of token ids, or of classes.
-        sequence_length: longest input, in tokens, T; of no effect on images.
+        sequence_length: maximum input length T, in tokens. Ignored for images.
         num_layers: transformer blocks.
         hidden_size: width of the residual stream, D.
         num_heads: attention heads; ``hidden_size / num_heads`` is even.
@@ -40,7 +40,7 @@ class ModelConfig:
         num_experts: per block, E; 0 for a dense model.
         experts_per_token: k of the top-k routing, 2 to E: the weights of the chosen experts sum to
             1, so that with one the router would learn nothing from the task.
-        patches_per_side: an image is cut into the square of this many patches; 0 for text.
+        patches_per_side: patches along each side of an image, or 0 for text.
         images: the size of the inputs of a vision model.
 
     Raises:
@@ -124,7 +124,7 @@ class ModelConfig:
 
     @classmethod
     def from_json(cls, text: str) -> ModelConfig:
-        """Reads what ``to_json`` wrote.
+        """Parses the result of ``to_json``.
 
         Raises:
             UsageError: CONFIG_INVALID.

@@ -18,10 +18,10 @@ from learner_client.train.settings import TrainSettings
 
 
 class UncompiledAdamW(AdamW):
-    """AdamW bit for bit, for steps that nobody compiles.
+    """AdamW, bit for bit, without the ``torch.compile`` wrappers.
 
-    PyTorch wraps these methods for its compiler, and the first call imports that: half of the time
-    that a learner takes to start. What they wrap is called instead.
+    The first call of a wrapped method imports the compiler, which would take half of a learner's
+    start-up time. This class calls the unwrapped methods.
     """
 
     add_param_group = inspect.unwrap(AdamW.add_param_group)
@@ -51,7 +51,7 @@ def build_optimizer(model: nn.Module, settings: TrainSettings) -> Optimizer:
     to the size of AdamW's (arXiv 2502.16982), so that both share learning rate and weight decay.
 
     Raises:
-        UsageError: CONFIG_INVALID for Muon where this PyTorch has none.
+        UsageError: CONFIG_INVALID for Muon if this PyTorch version lacks it.
     """
     hidden = _muon_parameters(model) if settings.inner_optimizer == "muon" else []
     taken = set(hidden)
@@ -100,8 +100,8 @@ def inner_step(
     The load of experts is balanced within this batch, never across learners (paper section 5.5).
 
     Returns:
-        The loss in nats per token, without the load-balancing loss, and whether the step was
-        taken: not where the gradient is not finite.
+        The loss in nats per token, without the load-balancing loss, and whether the step was taken.
+        It is skipped if the gradient is not finite.
     """
     inputs, targets = batch
     set_learning_rate(optimizer, learning_rate)

@@ -20,7 +20,7 @@ class Preset:
         intermediate_size: width inside the SwiGLU, or inside each expert.
         num_experts: per block; 0 for a dense model.
         experts_per_token: k of the top-k routing.
-        patches_per_side: an image is cut into the square of this many patches; 0 for text.
+        patches_per_side: patches along each side of an image, or 0 for text.
     """
 
     num_layers: int
@@ -44,7 +44,7 @@ _DENSE: Final = {
 
 
 def _with_experts(size: str, num_experts: int) -> Preset:
-    """Two experts of half the width: a token meets as many parameters as in the dense model."""
+    """Routes to two half-width experts, so a token uses as many parameters as when dense."""
     dense = _DENSE[size]
     width = dense.intermediate_size // 2
     return replace(dense, intermediate_size=width, num_experts=num_experts, experts_per_token=2)

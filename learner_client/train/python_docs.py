@@ -40,7 +40,7 @@ def python_docs(folder: Path | None = None) -> Iterator[str]:
     """Yields the documents of the default corpus: one per topic, one per module.
 
     Args:
-        folder: a standard library; that of this Python where None.
+        folder: a standard library folder. Defaults to that of this Python.
 
     Raises:
         UsageError: DATA_MISSING when this Python carries no sources.
@@ -79,7 +79,7 @@ def _modules(root: Path) -> Iterator[Path]:
 
 
 def _tree(path: Path) -> ast.Module | None:
-    """Parses a source file; None for what this Python cannot read or parse."""
+    """Parses a source file. Returns None if this Python cannot read or parse it."""
     try:
         with tokenize.open(path) as file, warnings.catch_warnings():
             warnings.simplefilter("ignore")
@@ -103,7 +103,7 @@ def _docstrings(tree: ast.Module) -> Iterator[str]:
 
 
 def _documented(node: ast.AST) -> Iterator[_Documented]:
-    """Yields what can have a docstring, in the order of the source; expressions are not entered."""
+    """Yields the nodes that can have a docstring, in source order. Skips expressions."""
     if isinstance(node, _Documented):
         yield node
     for name in ("body", "handlers", "orelse", "finalbody", "cases"):

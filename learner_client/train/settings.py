@@ -1,4 +1,4 @@
-"""Settings of the trainer: they belong to the run, and the synchronizer serves them to all."""
+"""The built-in trainer's settings. The synchronizer serves them to every learner of a run."""
 
 from __future__ import annotations
 
@@ -16,16 +16,16 @@ from learner_client.train.tokenizer import BYTES
 PRECISIONS: Final = ("fp32", "bf16")
 INNER_OPTIMIZERS: Final = ("adamw", "muon")
 _ADDED_LATER: Final = ("inner_optimizer", "load_balancing_weight")
-"""Trainers of protocol 1 refuse these names, so they are served only where they are set."""
+"""Trainers of protocol 1 reject these names, so they are served only if not at their defaults."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class TrainSettings:
-    """What every learner of a run does alike. The defaults fit CPU cores shared by a few.
+    """Training settings that all learners of a run share. The defaults suit a few CPU cores.
 
     Attributes:
         preset: kind and size of the model, see ``presets.PRESETS``.
-        sequence_length: tokens per sequence; of no effect on images.
+        sequence_length: tokens per sequence. Ignored for images.
         batch_size: sequences, or images, per inner step.
         inner_optimizer: ``adamw``, or ``muon`` for the matrices of the blocks and AdamW for the
             rest.
@@ -33,19 +33,19 @@ class TrainSettings:
         warmup_steps: global steps of linear warm-up.
         min_learning_rate_ratio: learning rate at the end, as a share of the peak.
         weight_decay: decoupled, for matrices.
-        beta1: of AdamW.
-        beta2: of AdamW.
+        beta1: AdamW's first beta.
+        beta2: AdamW's second beta.
         gradient_clip: largest norm of an inner gradient; 0 for no clipping.
-        load_balancing_weight: of the auxiliary loss of a mixture of experts.
+        load_balancing_weight: weight of the auxiliary loss of a mixture of experts.
         precision: ``fp32``, or ``bf16`` for autocast over fp32 parameters.
-        seed: of initialisation and data order.
+        seed: seed for the initialization and the data order.
         tokenizer: ``bytes``, or the path of a Hugging Face tokenizer.json.
         total_global_steps: length of the schedule.
         num_shards: planned learners; each trains on a shard of its own.
         corpus_hash: hash of the run's corpus; empty until it is written.
 
     Raises:
-        UsageError: CONFIG_INVALID for one value, CONFIG_CONFLICT for values at odds.
+        UsageError: CONFIG_INVALID for an invalid value, CONFIG_CONFLICT for conflicting values.
     """
 
     preset: str = "tiny"
@@ -101,7 +101,7 @@ class TrainSettings:
             raise _invalid(name, value, "a finite number")
 
     def to_json(self) -> str:
-        """Returns a JSON object with every setting, but for newer ones at their defaults."""
+        """Returns the settings as a JSON object. Newer settings are omitted at their defaults."""
         values, usual = dataclasses.asdict(self), TrainSettings()
         for name in _ADDED_LATER:
             if values[name] == getattr(usual, name):
@@ -110,11 +110,11 @@ class TrainSettings:
 
     @classmethod
     def from_json(cls, text: str) -> TrainSettings:
-        """Reads what ``to_json`` wrote; a setting that is left out has its default.
+        """Parses the result of ``to_json``. Missing settings take their defaults.
 
         Raises:
-            UsageError: CONFIG_INVALID for what is no JSON object or a bad value,
-                CONFIG_UNKNOWN_KEY with the nearest name, CONFIG_CONFLICT.
+            UsageError: CONFIG_INVALID for a bad value or anything but a JSON object,
+                CONFIG_UNKNOWN_KEY with the nearest name, or CONFIG_CONFLICT.
         """
         try:
             values: Any = json.loads(text)
@@ -125,13 +125,13 @@ class TrainSettings:
         if not isinstance(values, dict):
             raise UsageError(
                 Reason.CONFIG_INVALID,
-                f"training settings are a JSON {type(values).__name__} where an object belongs",
+                f"training settings are a JSON {type(values).__name__}, not an object",
             )
         return cls.from_mapping(values)
 
     @classmethod
     def from_mapping(cls, values: Mapping[str, Any]) -> TrainSettings:
-        """Builds settings from names and values; what is left out has its default.
+        """Builds settings from a mapping. Missing settings take their defaults.
 
         Raises:
             UsageError: as ``from_json``.

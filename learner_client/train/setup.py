@@ -1,4 +1,4 @@
-"""What learner and evaluator build alike from the served settings: corpus and model."""
+"""Builds the corpus and model from a run's settings, for both learners and the evaluator."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from learner_client.transport.run_info import wait_for_settings
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Setup:
-    """A run as a process of the trainer sees it.
+    """A run's settings, corpus and model shape.
 
     Attributes:
         run: settings of the run, as served.
@@ -51,19 +51,19 @@ class Setup:
 
 
 def load_setup(address: str, run_dir: Path, *, timeout_s: float, security: Security) -> Setup:
-    """Asks the synchronizer for the settings and opens what they name.
+    """Fetches the run's settings from the synchronizer and opens its corpus.
 
     Raises:
-        UsageError: CONFIG_CONFLICT where the run is not for this trainer; DATA_MISSING or
+        UsageError: CONFIG_CONFLICT if the run is not for this trainer; DATA_MISSING or
             DATA_MISMATCH for the corpus.
-        DilocoError: UNAVAILABLE where nobody answered in time.
+        DilocoError: UNAVAILABLE if no synchronizer responded in time.
     """
     run = wait_for_settings(address, timeout_s=timeout_s, security=security)
     return setup_of(run, run_dir / "data")
 
 
 def setup_of(run: RunSettings, data: Path) -> Setup:
-    """Opens what the settings of a run name; ``data`` is the folder of its corpus.
+    """Builds the setup from a run's settings. ``data`` is the corpus folder.
 
     Raises:
         UsageError: as `load_setup`.
@@ -72,7 +72,7 @@ def setup_of(run: RunSettings, data: Path) -> Setup:
         raise UsageError(
             Reason.CONFIG_CONFLICT,
             f"run {run.run_id!r} serves no trainer settings: it is for a training loop of your "
-            "own; start the synchronizer with --trainer-json-file for the shipped trainer",
+            "own; start the synchronizer with --trainer-json-file for the built-in trainer",
         )
     trainer = TrainSettings.from_json(run.trainer_json)
     corpus = open_corpus(data, trainer.corpus_hash or None)

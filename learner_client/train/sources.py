@@ -29,7 +29,7 @@ TEXT_SUFFIXES: Final = JSONL_SUFFIXES | {
     ".text",
     ".txt",
 }
-"""What a folder is searched for; a file named outright is read whatever its suffix."""
+"""Suffixes that are read from a folder. A file given by name is read whatever its suffix."""
 
 _PIECE_CHARACTERS = 1 << 20
 
@@ -109,7 +109,7 @@ def _files_under(folder: Path) -> list[Path]:
         raise UsageError(
             Reason.DATA_EMPTY,
             f"folder {folder} holds no text file among {num_others} files (text is "
-            f"{' '.join(sorted(TEXT_SUFFIXES))}); name other files outright or by a pattern",
+            f"{' '.join(sorted(TEXT_SUFFIXES))}); give other files by name or by a pattern",
             path=folder,
         )
     if num_others:

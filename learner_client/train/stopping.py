@@ -1,4 +1,4 @@
-"""Being asked to stop: a training loop finishes its step, everything before it ends at once."""
+"""Handles stop signals. A training loop finishes its step, and start-up exits at once."""
 
 from __future__ import annotations
 
@@ -10,33 +10,33 @@ from decoupled_diloco.errors import EXIT_DRAINED
 
 
 class StopRequest(threading.Event):
-    """Set where the process is asked to stop.
+    """An event that is set when the process is asked to stop.
 
-    Until somebody heeds it, that is, while the process waits for a synchronizer, for the first
-    parameters or for its own start, there is nothing to finish: asked then, it ends at once.
+    Until `defer_exit` is called, the process is still starting or waiting for the synchronizer. It
+    has no work to finish, so a stop request exits immediately.
     """
 
     def __init__(self) -> None:
         super().__init__()
-        self._heeded = False
+        self._is_exit_deferred = False
 
     def heed(self) -> None:
-        """From now on somebody looks at it regularly."""
-        self._heeded = True
+        """Declares that the caller polls this event from now on."""
+        self._is_exit_deferred = True
 
     def ask(self) -> None:
-        """Asks to stop.
+        """Requests a stop.
 
         Raises:
-            SystemExit: with the exit code of a drained process, where nobody heeds it yet.
+            SystemExit: with the exit code of a drained process, unless `defer_exit` was called.
         """
         self.set()
-        if not self._heeded:
+        if not self._is_exit_deferred:
             raise SystemExit(EXIT_DRAINED)
 
 
 def stop_on_signals() -> StopRequest:
-    """Returns a request that SIGTERM and SIGINT make."""
+    """Returns a stop request that SIGTERM and SIGINT trigger."""
     stop = StopRequest()
 
     def handler(_number: int, _frame: FrameType | None) -> None:

@@ -1,7 +1,7 @@
-"""One of several certificates for a learner that is started like all others, as under ``--scale``.
+"""Assigns certificates from a pool to identically started learners, as under ``--scale``.
 
-Who has taken a certificate holds a lock on its folder for as long as it lives, whatever ends it;
-the files in it may be replaced meanwhile.
+A learner locks its certificate's folder until the process ends, however it ends. The files in the
+folder may be replaced in the meantime.
 """
 
 from __future__ import annotations
@@ -20,17 +20,18 @@ from learner_client.config.settings import LearnerSettings
 _FILES: Final = {"tls_cert": "tls.crt", "tls_key": "tls.key", "tls_ca": "ca.crt"}
 
 _taken: Final[list[int]] = []
-"""Descriptors of folders: closing one would give it back, and the end of the process does."""
+"""Descriptors of the locked folders. They stay open, because closing one releases its lock."""
 
 
 def with_certificate(settings: LearnerSettings) -> LearnerSettings:
-    """Returns the settings with the files of a certificate of ``tls_pool`` that nobody else uses.
+    """Returns the settings with the files of a free certificate from ``tls_pool``.
 
-    It is that of the learner that this one was before, where its file says so and it is free.
+    The certificate named by the learner's id file is preferred if it is free.
 
     Raises:
-        UsageError: CONFIG_INVALID where none is free, CONFIG_CONFLICT beside other files of TLS.
-        DilocoError: STORAGE_FAILED for the file of the id.
+        UsageError: CONFIG_INVALID if none is free, CONFIG_CONFLICT if TLS files or an id are also
+            given.
+        DilocoError: STORAGE_FAILED if the id file cannot be accessed.
     """
     if not settings.tls_pool:
         return settings
@@ -60,7 +61,7 @@ def with_certificate(settings: LearnerSettings) -> LearnerSettings:
 
 
 def _kept_id(path: Path) -> str:
-    """What the file of an id holds; empty without one."""
+    """Returns the contents of the id file, or an empty string if it is missing."""
     if not path.exists():
         return ""
     with storage_errors(path, "reading"):
@@ -68,12 +69,12 @@ def _kept_id(path: Path) -> str:
 
 
 def _by_number(path: str) -> tuple[int, str]:
-    """Ten comes after nine."""
+    """A sort key that puts ``learner-10`` after ``learner-9``."""
     return len(path), path
 
 
 def _take(folder: Path) -> bool:
-    """Whether the folder is ours now; not one that cannot be opened, or was removed meanwhile."""
+    """Locks a folder. Returns False if it is locked, unreadable or was removed meanwhile."""
     try:
         descriptor = os.open(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     except OSError:

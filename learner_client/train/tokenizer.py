@@ -22,7 +22,7 @@ TokenArray = npt.NDArray[np.uint32]
 
 
 class Tokenizer(Protocol):
-    """What the trainer needs of a tokenizer."""
+    """The tokenizer interface that the trainer uses."""
 
     @property
     def name(self) -> str:
@@ -74,8 +74,8 @@ class HFTokenizer:
         path: the file.
 
     Raises:
-        UsageError: CONFIG_INVALID when the ``tokenizers`` extra is not installed, or the file
-            is missing or is no tokenizer.
+        UsageError: CONFIG_INVALID if the ``tokenizers`` extra is not installed, or the file is
+            missing or invalid.
     """
 
     def __init__(self, path: Path) -> None:

@@ -1,4 +1,4 @@
-"""The seam between the library and the network."""
+"""The interface between the library and the network."""
 
 from __future__ import annotations
 
@@ -9,18 +9,18 @@ from decoupled_diloco.v1 import admin_pb2, synchronizer_pb2
 
 
 class Transport(Protocol):
-    """Calls of one synchronizer, in protobuf messages.
+    """The RPCs of one synchronizer, in protobuf messages.
 
-    Every method raises ``DilocoError`` and nothing else that comes from the network: errors are
-    mapped here, at this one border. An unreachable peer is ``UNAVAILABLE``. Used within one event
-    loop. Response streams are closed by ``aclose()``, which ends the call.
+    Implementations convert every network error to ``DilocoError``. An unreachable peer is
+    ``UNAVAILABLE``. Use a transport within one event loop. Calling ``aclose()`` on a response
+    stream ends its call.
     """
 
     async def get_run(self, request: admin_pb2.GetRunRequest) -> admin_pb2.GetRunResponse:
-        """Settings and layout of the run."""
+        """Returns the run's settings and layout."""
 
     async def join(self, request: synchronizer_pb2.JoinRequest) -> synchronizer_pb2.JoinResponse:
-        """Asks to take part."""
+        """Joins the run."""
 
     def report(
         self, requests: AsyncIterator[synchronizer_pb2.ReportRequest]
@@ -48,7 +48,7 @@ class Transport(Protocol):
         """Opens a recovery, as its recipient or as a donor."""
 
     async def leave(self, request: synchronizer_pb2.LeaveRequest) -> synchronizer_pb2.LeaveResponse:
-        """Says goodbye."""
+        """Leaves the run."""
 
     async def aclose(self) -> None:
         """Closes the connections; calls in flight end with ``UNAVAILABLE``."""

@@ -15,7 +15,7 @@ from decoupled_diloco.v1 import buffers_pb2 as pb
 
 @runtime_checkable
 class BufferTransport(Protocol):
-    """What a ``Transport`` may offer in addition. Without it, buffers are not shared."""
+    """Optional methods of a ``Transport``. Without them, buffers are not shared."""
 
     async def offer_buffers(
         self, requests: AsyncIterator[pb.OfferBuffersRequest]
@@ -53,7 +53,7 @@ async def upload_buffers(transport: object, offer: pb.BufferOffer, payload: byte
 async def download_buffers(
     transport: object, run_id: str, learner_id: str = ""
 ) -> BufferSet | None:
-    """Returns the run's buffers, verified by digest; None where it holds none."""
+    """Returns the run's buffers, verified by digest; None if it holds none."""
     request = pb.FetchBuffersRequest(run_id=run_id, learner_id=learner_id)
     receiver, buffers = None, None
     async with contextlib.aclosing(buffer_calls(transport).fetch_buffers(request)) as responses:

@@ -1,4 +1,4 @@
-"""Counts network calls by the thread that makes them: a training thread shall make none."""
+"""Counts network calls per thread, to verify that the training thread makes none."""
 
 from __future__ import annotations
 

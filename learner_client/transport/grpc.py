@@ -1,4 +1,4 @@
-"""Over gRPC: control on a connection of its own, so that bulk never delays it (design 5)."""
+"""The gRPC transport. Control calls have their own connection, so payloads never delay them."""
 
 from __future__ import annotations
 
@@ -28,11 +28,12 @@ class GrpcTransport:
 
     Args:
         address: ``host:port`` of the synchronizer.
-        security: how connections are protected.
+        security: TLS and authentication settings.
         opener: opens the gRPC channels.
 
     Raises:
-        UsageError: ``CONFIG_INVALID`` for no address, ``CONFIG_CONFLICT`` for plaintext elsewhere.
+        UsageError: ``CONFIG_INVALID`` for a malformed address, ``CONFIG_CONFLICT`` for plaintext
+            beyond loopback.
     """
 
     def __init__(
@@ -61,7 +62,7 @@ class GrpcTransport:
     async def push(
         self, requests: AsyncIterator[synchronizer_pb2.PushRequest]
     ) -> synchronizer_pb2.PushResponse:
-        """See ``Transport``. Deadlines are the caller's, who knows the size."""
+        """See ``Transport``. The caller sets the deadline, because it knows the size."""
         return await self._bulk.ask(lambda link: link.synchronizer.Push(requests))
 
     def watch(
@@ -108,7 +109,7 @@ class GrpcTransport:
         await self._bulk.aclose()
 
     async def _greet(self, call: Callable[[Link], Awaitable[T]]) -> T:
-        """Makes a call that every synchronizer knows, of whichever version or role."""
+        """Makes a call that synchronizers of every version and role implement."""
         try:
             return await self._control.ask(call)
         except DilocoError as error:
@@ -116,7 +117,7 @@ class GrpcTransport:
                 raise
         raise DilocoError(
             Reason.UNIMPLEMENTED,
-            f"what answers at {self._address} is no synchronizer, but perhaps an owner, a health "
+            f"the server at {self._address} is not a synchronizer; it may be an owner, a health "
             "port or a proxy without a route; give the --address of `diloco-synchronizer serve`",
             address=self._address,
         )

@@ -1,8 +1,8 @@
-"""The in-memory twin: the servicers of a synchronizer called directly, in one event loop.
+"""An in-memory transport that calls a synchronizer's servicers directly, in one event loop.
 
-No threads, no sockets and no time: what happens depends on nothing but the order of the loop's
-ready queue, so fleets that are scripted in one loop run the same every time. Errors take the same
-way as over gRPC: an aborted call becomes an ``AioRpcError`` and is mapped at the same border.
+It uses no threads, sockets or timers. Results depend only on the order of the loop's ready queue,
+so a scripted fleet is deterministic. As over gRPC, an aborted call becomes an ``AioRpcError`` and
+then a ``DilocoError``.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from decoupled_diloco.v1 import admin_pb2, buffers_pb2, synchronizer_pb2
 T = TypeVar("T")
 
 _MAX_WAITING: Final = 16
-"""Messages of one stream that wait to be taken, before the sender has to wait."""
+"""Messages that a stream buffers before its sender blocks."""
 
 _Context = Any
 _Requests = Any
@@ -32,7 +32,7 @@ Metadata = Sequence[tuple[str, str | bytes]]
 
 
 class SynchronizerService(Protocol):
-    """What is called of a synchronizer: method shapes of a ``grpc.aio`` servicer."""
+    """The synchronizer methods that the transport calls, as in a ``grpc.aio`` servicer."""
 
     async def Join(  # noqa: N802
         self,
@@ -99,7 +99,7 @@ class SynchronizerService(Protocol):
 
 
 class AdminService(Protocol):
-    """What is called of the admin service."""
+    """The admin service methods that the transport calls."""
 
     async def GetRun(  # noqa: N802
         self,
@@ -114,7 +114,7 @@ class _AbortedError(Exception):
 
 
 class MemoryContext:
-    """Twin of ``grpc.aio.ServicerContext`` for calls in memory; no deadline, no peer's identity."""
+    """An in-memory ``grpc.aio.ServicerContext``, without deadlines or peer identities."""
 
     def __init__(self, metadata: Metadata = ()) -> None:
         self._invocation_metadata = tuple(metadata)
@@ -141,15 +141,15 @@ class MemoryContext:
         """Has no effect in memory."""
 
     def set_trailing_metadata(self, trailing_metadata: Metadata) -> None:
-        """Sets what accompanies the status."""
+        """Sets the metadata sent with the status."""
         self._trailing_metadata = tuple(trailing_metadata)
 
     def trailing_metadata(self) -> Metadata:
-        """What accompanies the status."""
+        """Returns the metadata sent with the status."""
         return self._trailing_metadata
 
     def invocation_metadata(self) -> Metadata:
-        """What accompanies the request."""
+        """Returns the metadata sent with the request."""
         return self._invocation_metadata
 
     def set_code(self, code: grpc.StatusCode) -> None:
@@ -169,11 +169,11 @@ class MemoryContext:
         return self._details
 
     def peer(self) -> str:
-        """Where the call comes from."""
+        """Returns a fixed peer address."""
         return "memory:"
 
     def auth_context(self) -> Mapping[str, Sequence[bytes]]:
-        """Nobody is authenticated in memory."""
+        """Returns an empty context, because in-memory calls are not authenticated."""
         return {}
 
     def time_remaining(self) -> float | None:
@@ -181,7 +181,7 @@ class MemoryContext:
         return None
 
     def cancelled(self) -> bool:
-        """Whether the caller gave the call up."""
+        """Whether the caller cancelled the call."""
         return self._cancelled
 
     def done(self) -> bool:
@@ -193,7 +193,7 @@ class MemoryContext:
         self._callbacks.append(callback)
 
     def finish(self, *, cancelled: bool = False) -> None:
-        """The call is over."""
+        """Marks the call as done and runs its callbacks."""
         self._done, self._cancelled = True, cancelled
         for callback in self._callbacks:
             callback(self)
@@ -218,7 +218,7 @@ class InMemoryTransport:
 
     Args:
         service: the synchronizer's servicer.
-        admin: its admin servicer; None where ``get_run`` is not needed.
+        admin: its admin servicer; None if ``get_run`` is not needed.
     """
 
     def __init__(self, service: SynchronizerService, admin: AdminService | None = None) -> None:
@@ -342,20 +342,20 @@ class InMemoryTransport:
 
 
 async def _end(handler: asyncio.Task[Any], requests: AsyncIterator[Any] | None) -> None:
-    """Cancels a handler that still runs, and ends what it read from."""
+    """Cancels a handler that is still running and closes its request stream."""
     if not handler.done():
         handler.cancel()
         await asyncio.wait((handler,))
     if not handler.cancelled():
-        handler.exception()  # nobody else asks where the caller has given up
+        handler.exception()  # Mark the exception as retrieved, in case the caller has gone.
     if isinstance(requests, AsyncGenerator):
-        # A servicer that reads in a task of its own may still be about to end it.
+        # A servicer's reader task may still be running the generator.
         with contextlib.suppress(RuntimeError):
             await requests.aclose()
 
 
 def _raise_outcome(handler: asyncio.Task[Any], context: MemoryContext) -> None:
-    """Raises what the call ended with, if not with success."""
+    """Raises the call's error, if it failed."""
     if handler.cancelled():
         raise DilocoError(Reason.UNAVAILABLE, "the connection was closed")
     error = handler.exception()

@@ -1,4 +1,4 @@
-"""A connection to one address that takes up new certificates without dropping what is under way."""
+"""A connection that picks up new certificates without dropping calls in flight."""
 
 from __future__ import annotations
 
@@ -26,14 +26,14 @@ _CLOSED: Final = "the connection was closed"
 
 @dataclass(slots=True, eq=False)
 class Link:
-    """A channel with what is called over it.
+    """A gRPC channel and its stubs.
 
     Attributes:
-        credentials: with which it was opened; None in plaintext.
+        credentials: the credentials that the channel was opened with, or None for plaintext.
         channel: the channel.
         synchronizer: stub of the synchronizer's service.
         admin: stub of the admin service.
-        num_calls: calls under way.
+        num_calls: calls in flight.
     """
 
     credentials: grpc.ChannelCredentials | None
@@ -44,18 +44,18 @@ class Link:
 
 
 class RotatingConnection:
-    """Calls to one address, over a TCP connection of their own.
+    """Makes calls to one address over a dedicated TCP connection.
 
-    gRPC reads a client's certificates once per channel. So once the files have changed, the next
-    call opens another channel; the one before is closed when its last call has ended.
+    gRPC reads a client's certificates once per channel. After the files change, the next call
+    therefore opens a new channel. The old channel closes when its last call ends.
 
-    A channel that is closed goes on connecting for as long as a call of it is referred to: errors,
-    which are kept for a while, lead to none, neither by their context nor by their frames.
+    A closed channel keeps reconnecting while any of its calls is referenced. Errors are kept for a
+    while, so they must not reference a call through their context or their frames.
 
     Args:
         address: ``host:port`` of the synchronizer.
         purpose: see ``channel_options``.
-        security: how it is protected.
+        security: TLS and authentication settings.
         opener: opens the gRPC channels.
 
     Raises:
@@ -74,10 +74,10 @@ class RotatingConnection:
         self._link = self._opened()
 
     async def ask(self, call: Callable[[Link], Awaitable[T]]) -> T:
-        """Makes a call with one answer.
+        """Makes a call with a single response.
 
         Raises:
-            DilocoError: what the peer answered; UNAVAILABLE or TLS_FAILED where none did.
+            DilocoError: the peer's error, or UNAVAILABLE or TLS_FAILED if it did not respond.
         """
         try:
             async with self._calling() as link:
@@ -90,7 +90,7 @@ class RotatingConnection:
         raise await self._examiner.explain(failed)
 
     async def stream(self, call: Callable[[Link], Stream[T]]) -> AsyncGenerator[T, None]:
-        """Makes a call with a stream of answers.
+        """Makes a call with a stream of responses.
 
         Raises:
             DilocoError: as ``ask``.
@@ -98,14 +98,14 @@ class RotatingConnection:
         failed = None
         try:
             async with self._calling() as link:
-                under_way = call(link)
+                in_flight = call(link)
                 try:
-                    async for response in under_way:
+                    async for response in in_flight:
                         self._security.look()
                         yield response
                 finally:
-                    under_way.cancel()
-                    del under_way
+                    in_flight.cancel()
+                    del in_flight
         except grpc.aio.AioRpcError as error:
             failed = error_from_rpc(error)
         except asyncio.CancelledError:
@@ -115,13 +115,13 @@ class RotatingConnection:
             raise await self._examiner.explain(failed)
 
     async def aclose(self) -> None:
-        """Closes everything; calls under way end with UNAVAILABLE."""
+        """Closes all channels. Calls in flight end with UNAVAILABLE."""
         for link in (*self._left, self._link):
             await link.channel.close()
         self._left.clear()
 
     def _opened(self) -> Link:
-        # Before the channel: files that change in between make the next call open another one.
+        # Read the credentials first. If the files change in between, the next call reopens.
         credentials = self._security.channel_credentials()
         channel = self._opener(self._address, self._purpose, self._security)
         return Link(
@@ -133,7 +133,7 @@ class RotatingConnection:
 
     @asynccontextmanager
     async def _calling(self) -> AsyncGenerator[Link, None]:
-        """The channel for a call that begins, which counts there until it has ended."""
+        """Provides the channel for a new call, and counts the call until it ends."""
         count_call()
         link = self._begun()
         try:
@@ -158,7 +158,7 @@ class RotatingConnection:
 
 
 def _raise_closed() -> None:
-    """Raises ``UNAVAILABLE`` where the channel was closed and nobody cancelled this task."""
+    """Raises ``UNAVAILABLE`` if a closed channel caused the cancellation, not the caller."""
     task = asyncio.current_task()
     if task is not None and not task.cancelling():
         raise DilocoError(Reason.UNAVAILABLE, _CLOSED) from None

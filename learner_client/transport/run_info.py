@@ -1,4 +1,4 @@
-"""Asks a synchronizer for the run before there is a model: settings of run and trainer."""
+"""Fetches a run's settings without joining it, for example to build the model."""
 
 from __future__ import annotations
 
@@ -23,14 +23,14 @@ _LOG = logging.getLogger(__name__)
 
 
 async def fetch_settings(transport: Transport) -> RunSettings:
-    """Returns the settings of the run that is served.
+    """Returns the settings of the run that ``transport`` is connected to. It does not retry.
 
     Raises:
-        DilocoError: as the synchronizer says it, ``UNAVAILABLE`` where it does not answer.
+        DilocoError: the synchronizer's error, or ``UNAVAILABLE`` if it does not respond.
     """
-    spoken = ours()
+    supported = ours()
     request = admin_pb2.GetRunRequest(
-        protocol_version=spoken.oldest, newest_protocol_version=spoken.newest_on_wire
+        protocol_version=supported.oldest, newest_protocol_version=supported.newest_on_wire
     )
     response = await transport.get_run(request)
     return settings_from_proto(response.settings)
@@ -42,16 +42,16 @@ def wait_for_settings(
     timeout_s: float | None = 300.0,
     security: Security | None = None,
 ) -> RunSettings:
-    """The same, waiting for a synchronizer that is not there yet. Not within an event loop.
+    """Returns a run's settings, retrying until a leader responds. Do not call it in an event loop.
 
     Args:
-        address: ``host:port`` of the synchronizer; of several, as a sequence or separated by
-            commas: the one that leads is asked. ``DILOCO_ADDRESS`` by default.
-        timeout_s: longest wait; None waits without end.
-        security: how connections are protected; from the ``DILOCO_*`` variables by default.
+        address: ``host:port`` of the synchronizer, or several as a sequence or separated by commas.
+            Defaults to ``DILOCO_ADDRESS``.
+        timeout_s: seconds to keep trying. None waits forever.
+        security: TLS and authentication settings. Defaults to the ``DILOCO_*`` variables.
 
     Raises:
-        DilocoError: the last error once ``timeout_s`` has passed, or one that no waiting heals.
+        DilocoError: a permanent error, or the last error once ``timeout_s`` has passed.
     """
     defaults = read_environment(os.environ)
     address = address or defaults.required("address")

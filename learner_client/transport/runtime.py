@@ -1,4 +1,4 @@
-"""What the background work needs of the world, so that scripted fleets can do without it."""
+"""The clock, randomness and threading of the background work, replaceable in tests."""
 
 from __future__ import annotations
 
@@ -12,20 +12,20 @@ T = TypeVar("T")
 
 
 def _loop_time() -> float:
-    """The running loop's clock, which is virtual where its timers are."""
+    """Returns the running loop's time, which is virtual in a simulated loop."""
     return asyncio.get_running_loop().time()
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Runtime:
-    """Time, chance and threads.
+    """The clock, random generator and threading that a learner's background work uses.
 
     Attributes:
-        sleep: waits between two attempts.
-        rng: jitter and request ids.
-        clock: seconds; never goes back, and goes on as ``sleep`` does.
-        has_time: False where nothing may depend on time: no heartbeats and no time-outs.
-        has_threads: False where tensor work is done in the event loop itself.
+        sleep: waits for a number of seconds, for example between retries.
+        rng: the source of jitter and request ids.
+        clock: returns monotonic seconds, consistent with ``sleep``.
+        has_time: False disables heartbeats and timeouts.
+        has_threads: False runs tensor work in the event loop itself.
     """
 
     sleep: Callable[[float], Awaitable[None]] = asyncio.sleep
@@ -36,7 +36,7 @@ class Runtime:
 
     @classmethod
     def scripted(cls, seed: int) -> Runtime:
-        """For many learners in one event loop whose every run is the same."""
+        """Returns a deterministic runtime, for many learners in one event loop."""
 
         async def next_turn(_seconds: float) -> None:
             await asyncio.sleep(0)
@@ -45,11 +45,11 @@ class Runtime:
         return cls(sleep=next_turn, rng=rng, has_time=False, has_threads=False)
 
     async def offload(self, work: Callable[[], T]) -> T:
-        """Does tensor work where it does not hold up the event loop."""
+        """Runs blocking work in a thread, or inline if ``has_threads`` is False."""
         if self.has_threads:
             return await asyncio.to_thread(work)
         return work()
 
     def limit(self, seconds: float) -> asyncio.Timeout:
-        """A time limit for an ``async with`` block; none where there is no time."""
+        """Returns a timeout for ``async with``. It never fires if ``has_time`` is False."""
         return asyncio.timeout(seconds if self.has_time else None)

@@ -1,4 +1,4 @@
-"""A transport that leads to one synchronizer at a time and can be pointed at another."""
+"""A transport that can be redirected from one synchronizer to another."""
 
 from __future__ import annotations
 
@@ -10,11 +10,11 @@ from learner_client.transport.buffers import buffer_calls
 
 
 class SwitchingTransport:
-    """See ``Transport``. What leads to an address is opened at its first call, closed when left.
+    """A ``Transport`` that connects on its first call and disconnects when it is redirected.
 
     Args:
         connect: opens the transport to an address, within the event loop.
-        address: where calls go first.
+        address: the initial address.
     """
 
     def __init__(self, connect: Callable[[str], Transport], address: str) -> None:
@@ -24,19 +24,19 @@ class SwitchingTransport:
 
     @property
     def address(self) -> str:
-        """Where calls go now."""
+        """The current address."""
         return self._address
 
     def open(self, address: str) -> Transport:
-        """Opens a transport of the caller's own to an address."""
+        """Opens a separate transport to an address. The caller must close it."""
         return self._connect(address)
 
     async def switch(self, address: str, calls: Transport) -> None:
-        """Sends calls elsewhere; those under way end with ``UNAVAILABLE``.
+        """Redirects future calls. Calls in flight end with ``UNAVAILABLE``.
 
         Args:
-            address: where they go from now on.
-            calls: open transport to it; it is closed with this one.
+            address: the new address.
+            calls: an open transport to that address. This object takes ownership of it.
         """
         left, self._calls, self._address = self._calls, calls, address
         if left is not None:

@@ -1,4 +1,4 @@
-"""Tasks that end together."""
+"""Helpers for groups of asyncio tasks."""
 
 from __future__ import annotations
 
@@ -8,14 +8,14 @@ from typing import Any
 
 
 async def cancel(*tasks: asyncio.Task[Any]) -> None:
-    """Cancels tasks and waits for their end; what they raise is nobody's any more."""
+    """Cancels tasks, waits for them to end and discards their exceptions."""
     for task in tasks:
         task.cancel()
     await asyncio.gather(*tasks, return_exceptions=True)
 
 
 async def together(*streams: Coroutine[Any, Any, None]) -> None:
-    """Runs all; the first that fails ends the others, and is raised."""
+    """Runs coroutines concurrently. The first failure cancels the others and is raised."""
     tasks = [asyncio.get_running_loop().create_task(stream) for stream in streams]
     try:
         done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_EXCEPTION)

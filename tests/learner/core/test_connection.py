@@ -121,22 +121,22 @@ def test_only_what_no_waiting_heals_ends_a_learner(reason, fatal):
 def reach(*events: Event) -> Connection:
     connection = Connection()
     for event in events:
-        connection.happened(event)
+        connection.on_event(event)
     return connection
 
 
 def test_the_way_of_a_seeding_learner():
     connection = reach(Event.SEED_GRANTED)
     assert connection.state is State.SEEDING
-    connection.happened(Event.SEEDED)
-    connection.happened(Event.SYNCED)
+    connection.on_event(Event.SEEDED)
+    connection.on_event(Event.SYNCED)
     assert connection.state is State.TRAINING
 
 
 def test_a_learner_that_trains_trains_on_when_the_connection_is_lost():
     connection = reach(Event.JOINED, Event.SYNCED)
     connection.up()
-    assert connection.happened(Event.LOST) is None
+    assert connection.on_event(Event.LOST) is None
     change = connection.down(Reason.UNAVAILABLE, "refused")
     assert change is not None
     assert (change.state, change.online) == (State.TRAINING, False)
@@ -149,7 +149,7 @@ def test_a_learner_that_trains_trains_on_when_the_connection_is_lost():
 @pytest.mark.parametrize("events", [(), (Event.JOINED,), (Event.SEED_GRANTED,)])
 def test_a_learner_that_does_not_train_yet_joins_anew_when_the_connection_is_lost(events):
     connection = reach(*events)
-    connection.happened(Event.LOST)
+    connection.on_event(Event.LOST)
     assert connection.state is State.JOINING
 
 
@@ -163,7 +163,7 @@ def test_every_state_that_is_reached_is_in_the_table_and_a_change_is_said_iff_th
     connection = Connection()
     for event in events:
         before = connection.state
-        change = connection.happened(event)
+        change = connection.on_event(event)
         assert (change is not None) == (connection.state is not before)
         assert connection.state is TRANSITIONS.get((before, event), before)
 

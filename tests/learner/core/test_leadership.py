@@ -82,9 +82,9 @@ def test_left_is_whoever_leads_an_earlier_term_or_says_that_it_does_not_lead(ans
 
 def test_a_forged_claim_is_forgotten_down_to_who_was_joined():
     leadership = joined_at(A, 2)
-    leadership.heard(99)
+    leadership.observe(99)
     assert leadership.choose([leads(A, 2)]) is None
-    leadership.disowned()
+    leadership.drop_forged_claim()
     assert leadership.choose([leads(A, 2)]).address == A
 
 
@@ -125,7 +125,7 @@ def test_a_term_once_obeyed_or_heard_of_is_never_gone_below(rounds):
 def test_addresses_are_bounded_unique_and_those_of_the_settings_stay(batches, follow_at):
     leadership = Leadership((A, B, A))
     for index, batch in enumerate(batches):
-        leadership.learnt(f"h{n}:1" for n in batch)
+        leadership.add_addresses(f"h{n}:1" for n in batch)
         if index == follow_at:
             leadership.chosen(leads(leadership.addresses[-1], 1))
         known = leadership.addresses
@@ -144,7 +144,7 @@ def test_a_hostile_number_of_addresses_is_read_only_at_its_beginning():
             num_read += 1
             yield f"h{num_read}:1"
 
-    leadership.learnt(endless())
+    leadership.add_addresses(endless())
     assert len(leadership.addresses) == 1 + MAX_LEARNT
     assert num_read < 100
 

@@ -87,7 +87,7 @@ def test_a_reset_of_one_fragment_leaves_the_others():
 def test_without_a_schedule_the_next_ones_after_the_last_heard_are_due():
     due = DueFragments(4, 2)
     assert due.now() == (1, 2, 3)
-    due.heard(6)
+    due.observe(6)
     assert due.now() == (3, 0, 1)
 
 
@@ -95,15 +95,15 @@ def test_a_schedule_is_followed_until_a_newer_step_is_heard():
     due = DueFragments(8, 1)
     due.scheduled(3, [6, 2, 6, 99, -1])
     assert due.now() == (6, 2)
-    due.heard(3)
+    due.observe(3)
     assert due.now() == (6, 2)
-    due.heard(4)
+    due.observe(4)
     assert due.now() == (5, 6)
 
 
 def test_a_new_term_may_start_earlier():
     due = DueFragments(4, 1)
-    due.heard(9)
+    due.observe(9)
     due.rewound(5)
     assert due.now() == (2, 3)
 
@@ -111,7 +111,7 @@ def test_a_new_term_may_start_earlier():
 @given(st.integers(1, 12), st.integers(0, 20), st.integers(0, 1000))
 def test_due_fragments_exist_and_come_once(num_fragments, overlap, global_step):
     due = DueFragments(num_fragments, overlap)
-    due.heard(global_step)
+    due.observe(global_step)
     found = due.now()
     assert len(set(found)) == len(found) == min(overlap + 1, num_fragments)
     assert set(found) <= set(range(num_fragments))

@@ -23,39 +23,39 @@ def version(term: int, global_step: int) -> Version:
 
 def test_the_first_clock_with_a_newer_cut_is_the_marker_and_later_ones_are_none():
     m = marks()
-    m.heard(3, 0)
+    m.observe(3, 0)
     assert m.due == 0
-    m.heard(3, 40)
+    m.observe(3, 40)
     assert m.due == 40
     m.captured()
-    m.heard(3, 40)
-    m.heard(3, 30)
+    m.observe(3, 40)
+    m.observe(3, 30)
     assert m.due == 0
     assert m.recorded == 0, "captured is not written"
     m.written(3, 40)
     assert m.recorded == 40
-    m.heard(3, 50)
+    m.observe(3, 50)
     assert (m.due, m.recorded) == (50, 40)
 
 
 def test_a_cut_of_another_term_or_from_before_the_join_is_none_of_ours():
     m = marks(3, cut=40)
-    m.heard(3, 40)
-    m.heard(2, 90)
-    m.heard(4, 90)
+    m.observe(3, 40)
+    m.observe(2, 90)
+    m.observe(4, 90)
     assert m.due == 0
-    m.heard(3, 41)
+    m.observe(3, 41)
     assert m.due == 41
 
 
 def test_a_new_term_abandons_what_was_pending_and_counts_its_cuts_anew():
     m = marks()
-    m.heard(3, 40)
+    m.observe(3, 40)
     m.joined(4, 0)
     assert m.due == 0
     m.written(3, 40)
     assert m.recorded == 0
-    m.heard(4, 40)
+    m.observe(4, 40)
     assert m.due == 40, "the same step on another lineage"
     m.written(4, 40)
     m.joined(4, 40)
@@ -64,17 +64,17 @@ def test_a_new_term_abandons_what_was_pending_and_counts_its_cuts_anew():
 
 def test_what_is_over_is_not_recorded_any_more():
     m = marks()
-    m.heard(3, 40)
+    m.observe(3, 40)
     m.over(40)
     assert m.due == 0
     m.over(60)
-    m.heard(3, 60)
+    m.observe(3, 60)
     assert m.due == 0, "the notice was faster than the clock"
 
 
 def test_an_update_above_the_cut_ends_the_chance_to_record_it():
     m = marks()
-    m.heard(3, 40)
+    m.observe(3, 40)
     for below in (version(3, 40), version(3, 7), version(2, 900)):
         assert not m.is_beyond(below)
         m.applied(below)
