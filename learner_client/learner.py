@@ -25,7 +25,7 @@ from decoupled_diloco.security.credentials import Security
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.values.versions import Incarnation, Version
 from learner_client.checkpoint.saved_state import SavedState, saved_state_from
-from learner_client.checkpoint.snapshots import SnapshotExchange, SnapshotDirectory
+from learner_client.checkpoint.snapshots import SnapshotDirectory, SnapshotExchange
 from learner_client.checkpoint.training_state import SavedLearner, TrainingState
 from learner_client.config.environment import read_environment
 from learner_client.core.connection import Change, State

@@ -161,4 +161,4 @@ def left_out(reason: str, seconds: float) -> tuple[str, str]:
     """Returns the wait reason and detail of a quarantine. An empty ``reason`` ends it."""
     if not reason:
         return "", ""
-    return str(Reason.QUARANTINED), f"excluded from merges for {seconds:.0f} s: {reason}"
+    return str(Reason.QUARANTINED), f"excluded for {seconds:.0f} s, training continues: {reason}"

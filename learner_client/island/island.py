@@ -33,7 +33,6 @@ from learner_client.monitoring.status import LearnerStatus
 from learner_client.step.batching import Batching
 from learner_client.step.hooks import GlobalSchedule, StepHooks, optimizer_options
 
-
 T = TypeVar("T")
 
 _Step = tuple[int, float | None, int | None]

@@ -236,13 +236,13 @@ class Exchange:
             capture.num_readers -= 1
             self._recycle(capture)
 
-    def settled(self, stamp: Stamp, *, accepted: bool, word: str) -> None:
+    def settled(self, stamp: Stamp, *, accepted: bool, outcome: str) -> None:
         """Records the outcome of a push."""
         with self._lock:
-            self.counts.pushes[word] += 1
+            self.counts.pushes[outcome] += 1
             if accepted:
                 self.core.accepted(stamp)
-            elif word == Reason.NON_FINITE:
+            elif outcome == Reason.NON_FINITE:
                 self.non_finite_step = max(self.non_finite_step, stamp.local_step)
 
     def take_report(self) -> StepReport | None:

@@ -149,15 +149,15 @@ class Pusher:
             async with link.runtime.limit(grant.settings.push_timeout_s):
                 response = await self.deliver(header, payload, owner)
         except TimeoutError:
-            self._settled(stamp, accepted=False, word=str(Reason.TOO_LATE))
+            self._settled(stamp, accepted=False, outcome=str(Reason.TOO_LATE))
             return
         except DilocoError as error:
-            self._settled(stamp, accepted=False, word=str(error.reason))
+            self._settled(stamp, accepted=False, outcome=str(error.reason))
             self._check_session(error)
             return
         accepted = response.outcome == synchronizer_pb2.PUSH_OUTCOME_ACCEPTED
-        word = "ACCEPTED" if accepted else str(reason_of(response.reason))
-        self._settled(stamp, accepted=accepted, word=word)
+        outcome = "ACCEPTED" if accepted else str(reason_of(response.reason))
+        self._settled(stamp, accepted=accepted, outcome=outcome)
         if not accepted:
             self._explain(header, response)
         elif lost is not None and response.reason != Reason.DUPLICATE:
@@ -166,11 +166,11 @@ class Pusher:
                 pull.fragment, term=pull.term, global_step=pull.global_step, residual=lost
             )
 
-    def _settled(self, stamp: Stamp, *, accepted: bool, word: str) -> None:
+    def _settled(self, stamp: Stamp, *, accepted: bool, outcome: str) -> None:
         self._was_accepted = accepted
         if accepted:
             self._above_bound_at.pop(stamp.fragment, None)
-        self._link.exchange.settled(stamp, accepted=accepted, word=word)
+        self._link.exchange.settled(stamp, accepted=accepted, outcome=outcome)
 
     def _encode(
         self, work: PushWork, grant: Grant, owed: torch.Tensor | None

@@ -124,7 +124,7 @@ class Recoverer:
 
     def _log_recovered(self, donor: str, payload: Payload) -> None:
         _LOG.info(
-            "%s: recovered the inner state of %s, %d bytes",
+            "%s: has the inner state of %s, %d bytes",
             self._link.identity.learner_id,
             donor,
             len(payload),

@@ -158,7 +158,7 @@ async def _follow(observer: Observer, stop: StopRequest) -> AsyncGenerator[Publi
 async def _run(
     evaluator: Evaluator, settings: EvaluatorSettings, stop: StopRequest, *, seed_known: bool
 ) -> int:
-    stop.heed()
+    stop.defer_exit()
     search = search_for(
         settings.address,
         name="evaluator",

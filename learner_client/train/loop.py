@@ -199,7 +199,7 @@ class Trainer:
         def capture() -> TrainingState:
             return self._capture(learner)
 
-        self._stop.heed()
+        self._stop.defer_exit()
         while not (learner.finished or learner.draining or self._stop.is_set()):
             began = time.perf_counter()
             if learner.shard != shard:  # A new leader has reassigned the old shard.

@@ -20,7 +20,7 @@ class StopRequest(threading.Event):
         super().__init__()
         self._is_exit_deferred = False
 
-    def heed(self) -> None:
+    def defer_exit(self) -> None:
         """Declares that the caller polls this event from now on."""
         self._is_exit_deferred = True
 

@@ -26,7 +26,6 @@ from learner_client.transport.grpc import GrpcTransport
 from learner_client.transport.runtime import Runtime
 from learner_client.transport.switching import SwitchingTransport
 
-
 _LOG = logging.getLogger("learner_client")
 
 ASK_DEADLINE_S: Final = 3.0

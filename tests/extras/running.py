@@ -1,4 +1,4 @@
-"""A run as its synchronizer sees it, and programs that take part in it."""
+"""A running synchronizer, and helpers to start programs that join it."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ class Run:
         return next(x for x in self.operator.status().learners if x.learner_id == learner_id)
 
     def left(self, learner_id: str = "a"):
-        """The learner's row, once it has said goodbye."""
+        """The learner's status row, after it has left."""
         until(lambda: self.row(learner_id).state == "left")
         return self.row(learner_id)
 

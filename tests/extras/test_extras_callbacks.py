@@ -1,4 +1,4 @@
-"""Trainers count what they train, come back in phase with the fleet, and always say goodbye."""
+"""Trainers count their tokens, resume in phase with the fleet, and always leave cleanly."""
 
 from __future__ import annotations
 
@@ -48,13 +48,13 @@ def first_step_count(optimizer) -> int:
 def test_hugging_face_counts_steps_without_padding_and_resumes(serve, tmp_path, caplog):
     run = serve(num_learners=2, quorum=2)  # nothing is merged: the published copy stays the seed
     diloco = huggingface.DilocoCallback(address=run.address, learner_id="a")
-    with pytest.raises(UsageError, match="joins when training begins"):
+    with pytest.raises(UsageError, match="has not joined yet"):
         _ = diloco.learner
 
-    def heard(state):
+    def received(state):
         until(lambda: run.row().local_step == state.global_step)
 
-    trainer = hf_trainer(tmp_path, diloco, heard, max_steps=4)
+    trainer = hf_trainer(tmp_path, diloco, received, max_steps=4)
     seed = copy_of(trainer.model)
     trainer.train()
     assert run.left().tokens_processed == 4 * 3 * 2 * 5
@@ -62,7 +62,7 @@ def test_hugging_face_counts_steps_without_padding_and_resumes(serve, tmp_path, 
     assert trainer.state.log_history[0]["diloco/online"] == 1
     assert "train on the same batches" in caplog.text
 
-    trainer = hf_trainer(tmp_path, diloco, heard, max_steps=6)
+    trainer = hf_trainer(tmp_path, diloco, received, max_steps=6)
     trainer.train(resume_from_checkpoint=True)
     assert run.left().tokens_processed == 6 * 3 * 2 * 5
     assert first_step_count(trainer.optimizer) == 6
@@ -95,10 +95,10 @@ def test_lightning_counts_accumulated_batches_of_leases_and_resumes(serve, tmp_p
     run = serve(data_mode="leases", data_length=len(SAMPLES))
     diloco = lightning.DilocoCallback(address=run.address, learner_id="a", count_tokens=torch.numel)
 
-    def heard(trainer):
+    def received(trainer):
         until(lambda: run.row().local_step == trainer.global_step)
 
-    module, trainer = Module(diloco), pl_trainer(diloco, heard, max_steps=4)
+    module, trainer = Module(diloco), pl_trainer(diloco, received, max_steps=4)
     trainer.fit(module)
     row = run.left()
     assert row.tokens_processed == 4 * 3 * SAMPLES[:2].numel()
@@ -106,7 +106,7 @@ def test_lightning_counts_accumulated_batches_of_leases_and_resumes(serve, tmp_p
     assert diloco.learner.data.progress.position == 4 * 3 * 2, "not what was fetched ahead"
 
     trainer.save_checkpoint(tmp_path / "last.ckpt")
-    trainer = pl_trainer(diloco, heard, max_steps=6)
+    trainer = pl_trainer(diloco, received, max_steps=6)
     trainer.fit(Module(diloco), ckpt_path=tmp_path / "last.ckpt")
     assert run.left().local_step == first_step_count(trainer.optimizers[0]) == 6
 
@@ -127,7 +127,7 @@ def test_lightning_ends_with_the_published_copy_and_a_latecomer_is_in_phase(serv
     assert trainer.optimizers[0].param_groups[0]["lr"] == pytest.approx(1e-3 * 0.999 ** (2 * 8 + 1))
 
 
-def test_what_would_be_merged_wrongly_is_refused(serve, tmp_path):
+def test_setups_that_would_merge_wrongly_are_refused(serve, tmp_path):
     run = serve(data_mode="leases", data_length=48)
     diloco = huggingface.DilocoCallback(address=run.address, learner_id="a")
     trainer = hf_trainer(tmp_path, diloco)
@@ -182,7 +182,7 @@ def test_hugging_face_ends_with_the_published_copy_where_it_has_no_best(serve, t
     assert_same(trainer.model.state_dict(), seed)
 
 
-def test_what_hugging_face_saves_at_its_own_limit_is_the_model_it_ends_with(serve, tmp_path):
+def test_hugging_face_saves_the_final_model_at_max_steps(serve, tmp_path):
     run = serve(num_learners=2, quorum=2)
     diloco = huggingface.DilocoCallback(address=run.address, learner_id="a")
     trainer = hf_trainer(tmp_path, diloco, max_steps=2)
@@ -257,7 +257,7 @@ def test_a_latecomer_follows_chained_schedules_at_their_frequency(serve, frequen
 
 
 @pytest.mark.parametrize("least", [{"min_steps": 2}, {"min_epochs": 1}])
-def test_lightning_ends_with_the_run_whatever_its_minimum(least):
+def test_lightning_stops_with_the_run_despite_its_minimum(least):
     diloco = local(lightning, 4)
     trainer = pl_trainer(diloco, max_steps=20, **least)
     trainer.fit(Module(diloco))
@@ -286,7 +286,7 @@ def test_sharding_by_accelerate_launch_is_refused_before_joining(backend, tmp_pa
     monkeypatch.setenv(f"ACCELERATE_USE_{backend}", "true")
     with pytest.raises(UsageError, match="accelerate launch"):
         trainer.train()
-    with pytest.raises(UsageError, match="joins when training begins"):
+    with pytest.raises(UsageError, match="has not joined yet"):
         _ = diloco.learner
 
 
@@ -317,7 +317,7 @@ SCRIPTS = {
 
 @pytest.mark.parametrize("library", SCRIPTS)
 def test_sigterm_leaves_the_fleet_and_ends_the_process_as_terminated(library, serve, tmp_path):
-    """The callback has no arguments: the variables say all."""
+    """The callback has no arguments and reads only the environment."""
     run = serve()
     script = (
         f"from learner_client.integrations import {library}\n"

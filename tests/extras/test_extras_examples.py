@@ -63,22 +63,22 @@ def test_a_process_and_an_island_end_with_the_same_model(name, tokens_of_a_rank,
     assert_same(final_model(tmp_path / "a"), final_model(tmp_path / "b"))
 
 
-def test_the_titan_loop_goes_on_with_more_ranks_and_with_as_many(serve, tmp_path, capfd):
+def test_the_titan_loop_resumes_with_the_same_or_more_ranks(serve, tmp_path, capfd):
     run = serve()
     script = [EXAMPLES / "titan_loop.py", f"--address={run.address}", f"--output={tmp_path}"]
 
     def newest() -> str:
         return max((path.name for path in tmp_path.glob("step-*")), default="")
 
-    def life(command: list) -> None:
+    def attempt(command: list) -> None:
         before = newest()
         with python(command, env=os.environ | {"PYTHONUNBUFFERED": "1"}) as process:
             until(lambda: newest() != before or process.poll() is not None, timeout_s=200)
             assert process.poll() is None
-        assert not before or f"goes on from {before}" in capfd.readouterr().out
+        assert not before or f"resuming from {before}" in capfd.readouterr().out
 
     for launcher in ([], TORCHRUN, TORCHRUN):
-        life(launcher + script)
+        attempt(launcher + script)
 
 
 def test_islands_end_with_the_same_bits_after_a_rank_is_killed(serve, tmp_path, monkeypatch):
@@ -123,7 +123,7 @@ def test_both_trackers_get_the_curves(tmp_path):
     assert sum(repr(x.value).encode() in records for x in losses) > 0.9 * len(losses)
 
 
-def test_the_shipped_trainer_tracks_what_it_journals(tmp_path):
+def test_the_built_in_trainer_logs_the_journal_values_to_trackers(tmp_path):
     (tmp_path / "text.txt").write_text("all work and no play " * 5000)
     flags = "--learners 1 --global-steps 6 --batch-size 2 --sequence-length 16 --device cpu"
     where = ["--run-dir", tmp_path / "run", "--data", tmp_path / "text.txt"]

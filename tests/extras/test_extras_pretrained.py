@@ -62,7 +62,7 @@ def test_fleet_survives_a_kill_and_exports_the_weights_of_its_learners(tmp_path)
         assert not re.findall(r"(?m)^[\d:.]+ [WE] .*|.*Warning: .*", log.read_text()), log
 
     rates, later_rates = (history(output / f"learner-{i}", "learning_rate") for i in (0, 1))
-    assert max(rates) > 0.9 * PEAK > max(later_rates), "the second life has no second warm-up"
+    assert max(rates) > 0.9 * PEAK > max(later_rates), "the restart has no second warm-up"
     assert max(rates[-1], later_rates[-1]) < 0.1 * PEAK
     before, after = history(output / "learner-0", "eval_loss")
     assert after < before - 1

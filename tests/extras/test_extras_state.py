@@ -1,4 +1,4 @@
-"""Loaders share the data without overlap; with DCP, training goes on exactly and without pickle."""
+"""Loaders share the data without overlap, and DCP resumes exactly and without pickle."""
 
 from __future__ import annotations
 
@@ -57,7 +57,7 @@ def tied(width=8):
     return model, torch.optim.AdamW(model.parameters())
 
 
-def test_shards_are_disjoint_and_go_on_with_a_state_or_without(serve, lines, tmp_path):
+def test_shards_are_disjoint_and_resume_with_or_without_a_state(serve, lines, tmp_path):
     def streamed(learner, shuffle_buffer=0, **options):
         stream = ShardedStream(lines, learner, samples_per_step=2, shuffle_buffer=shuffle_buffer)
         return StatefulDataLoader(stream, 2, **options)
@@ -104,11 +104,11 @@ def test_a_loader_that_resumes_drops_no_leased_samples(serve, lines):
             next(iter(ShardedStream(lines, learner, samples_per_step=2)))
 
 
-def test_training_goes_on_from_a_checkpoint_bit_for_bit(serve, tmp_path, no_pickle):
+def test_training_resumes_from_a_checkpoint_bit_for_bit(serve, tmp_path, no_pickle):
     run = serve(num_learners=2, quorum=2)  # nothing is merged, so no timing decides
     folder = tmp_path / "checkpoint"
 
-    def life(steps: range):
+    def attempt(steps: range):
         model, optimizer = tied()
         learner = Learner(model, address=run.address, learner_id="a")
         loader = sampled(learner)
@@ -124,7 +124,7 @@ def test_training_goes_on_from_a_checkpoint_bit_for_bit(serve, tmp_path, no_pick
                     save_checkpoint(folder, model, optimizer, **states)
         return model.state_dict()
 
-    assert_same(life(range(8)), life(range(3, 8)))
+    assert_same(attempt(range(8)), attempt(range(3, 8)))
     assert {path.suffix for path in folder.iterdir()} == {".safetensors"}
 
 
@@ -147,7 +147,7 @@ def test_saving_an_optimizer_without_state_makes_no_step(kind, num_steps, tmp_pa
     assert_same(other.state_dict(), model.state_dict())
 
 
-def test_a_stream_refuses_what_it_could_not_split_or_skip(lines):
+def test_a_stream_refuses_data_it_cannot_split_or_skip(lines):
     learner = Learner(ByteModel(), learner_id="a", mode="local")
     for source in (datasets.IterableDatasetDict(train=lines), datasets.Dataset.from_dict({})):
         with pytest.raises(UsageError, match="streaming=True"):
@@ -157,16 +157,16 @@ def test_a_stream_refuses_what_it_could_not_split_or_skip(lines):
             ShardedStream(lines, learner, **sizes)
 
 
-def test_a_shuffled_stream_goes_on_from_checkpoint_after_checkpoint(lines, tmp_path):
+def test_a_shuffled_stream_resumes_from_successive_checkpoints(lines, tmp_path):
     taken = []
     with Learner(ByteModel(), learner_id="a", mode="local") as learner:
-        for life in range(3):
+        for attempt in range(3):
             stream = ShardedStream(lines, learner, samples_per_step=2, shuffle_buffer=2)
             loader = StatefulDataLoader(stream, 2)
-            if life:
-                load_checkpoint(tmp_path / f"life-{life - 1}", *tied(), loader=loader)
+            if attempt:
+                load_checkpoint(tmp_path / f"attempt-{attempt - 1}", *tied(), loader=loader)
             taken += numbers(loader, 2)
-            save_checkpoint(tmp_path / f"life-{life}", *tied(), loader=loader)
+            save_checkpoint(tmp_path / f"attempt-{attempt}", *tied(), loader=loader)
     assert len(set(taken)) == len(taken) == 12
 
 
@@ -176,7 +176,7 @@ def test_states_of_fewer_ranks_are_refused_also_on_a_rank_that_has_its_own(tmp_p
     save_checkpoint(tmp_path / "saved", model, optimizer, decay=decay)
     torch.distributed.init_process_group("fake", rank=0, world_size=2, store=FakeStore())
     try:
-        with pytest.raises(UsageError, match="decay of fewer than 2 ranks"):
+        with pytest.raises(UsageError, match="decay for fewer than 2 ranks"):
             load_checkpoint(tmp_path / "saved", model, optimizer, decay=decay)
     finally:
         torch.distributed.destroy_process_group()
@@ -191,7 +191,7 @@ def test_checkpoints_that_cannot_serve_are_refused(tmp_path, no_pickle):
     save_checkpoint(tmp_path / "ours", model, optimizer)
     with pytest.raises(UsageError, match="exists"):
         save_checkpoint(tmp_path / "ours", model, optimizer)
-    with pytest.raises(UsageError, match="of another model"):
+    with pytest.raises(UsageError, match="belongs to another model"):
         load_checkpoint(tmp_path / "ours", *tied(width=9))
     (file,) = (tmp_path / "ours").iterdir()
     file.write_bytes(file.read_bytes()[:-1])
@@ -214,7 +214,7 @@ def test_a_tracker_that_fails_does_not_end_the_training(tmp_path, monkeypatch, c
     ):
         trackers.log(loss=1.0)
         trackers.log(loss=1.0)
-    assert caplog.text.count("tensorboard is given up") == 1
+    assert caplog.text.count("tensorboard failed and is disabled") == 1
 
 
 @pytest.mark.parametrize(("ending", "exit_code"), [(lambda: None, 0), (lambda: 1 / 0, 1)])

@@ -69,7 +69,7 @@ def test_an_island_seeds_pushes_and_is_updated_like_the_plain_model(job, kind):
         job.run(cases.step)
         for ours, theirs in zip(model.parameters(), agreed(job.run(cases.parameters)), strict=True):
             ours.data = torch.tensor(theirs)
-        job.run(cases.spoil)  # a push is of the boundary, whatever was trained since
+        job.run(cases.spoil)  # a push uses the boundary's copy, not later training
         for p, fragment in enumerate(fragments):
             server.do(lambda p=p: service.pull("island", 5 + p, p))
             server.wait(lambda p=p: len(pushes_of(service)) > p, PATIENCE_S)
@@ -101,19 +101,19 @@ def test_one_rank_reports_the_tokens_of_all_and_their_weighted_loss(job):
 
 
 @pytest.mark.parametrize(
-    ("word", "expected"),
+    ("message", "expected"),
     [
         ({"stop": {"reason": "complete"}}, [True, False]),
         ({"drain": {"reason": "repairs"}}, [False, True]),
     ],
 )
-def test_all_ranks_leave_the_loop_at_the_same_step(job, word, expected):
+def test_all_ranks_leave_the_loop_at_the_same_step(job, message, expected):
     with joined(job, "fsdp") as server:
-        server.do(lambda: server.service.say("island", **word))
+        server.do(lambda: server.service.send_to("island", **message))
         assert agreed(job.run(cases.loop))[:2] == expected
 
 
-def test_all_ranks_train_on_without_a_synchronizer_and_hear_that_they_are_fenced(job):
+def test_all_ranks_keep_training_offline_and_raise_when_fenced(job):
     with joined(job, "fsdp") as server:
         server.away()
         job.run(cases.step)
@@ -157,7 +157,7 @@ def test_hooks_schedule_and_saved_state_of_a_local_run_change_no_bit(job):
     job.run(cases.hooked_and_resumed)
 
 
-def test_a_wait_for_the_synchronizer_is_no_silence_of_the_speaker(job):
+def test_waiting_for_the_synchronizer_does_not_time_out_other_ranks(job):
     assert agreed(job.run(cases.wait_long)) >= 2
 
 
@@ -183,7 +183,7 @@ def test_a_loader_whose_workers_would_be_killed_is_refused_on_all(job):
 
 
 def test_snapshots_and_a_missing_process_group_are_refused(tmp_path):
-    with pytest.raises(UsageError, match="no part of a snapshot"):
+    with pytest.raises(UsageError, match="cannot join snapshots"):
         Island(cases.plain_model(), learner_id="a", snapshots=SnapshotDirectory(tmp_path, keep=1))
     with pytest.raises(UsageError, match="init_process_group"):
         Island(cases.plain_model(), learner_id="a")

@@ -1,4 +1,4 @@
-"""What `learner_client` offers is there by name, though it is imported late."""
+"""Public names are imported lazily, and the command line's help does not need torch."""
 
 from __future__ import annotations
 
@@ -21,6 +21,14 @@ def test_another_name_is_refused_as_by_any_module() -> None:
         _ = learner_client.Lerner  # type: ignore[attr-defined]
 
 
-def test_a_file_of_it_is_read_without_torch() -> None:
+def test_trainer_settings_import_without_torch() -> None:
     script = "import sys; sys.modules['torch'] = None; import learner_client.train.settings"
     subprocess.run([sys.executable, "-c", script], check=True, timeout=60)
+
+
+@pytest.mark.parametrize("command", [[], ["train"], ["evaluate"]])
+def test_help_does_not_import_torch(command: list[str]) -> None:
+    script = "import sys; sys.modules['torch'] = None; from learner_client.cli import main; main()"
+    arguments = [sys.executable, "-c", script, *command, "--help"]
+    result = subprocess.run(arguments, check=True, timeout=60, capture_output=True, text=True)
+    assert result.stdout.startswith("Usage:")

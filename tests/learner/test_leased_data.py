@@ -1,4 +1,4 @@
-"""Leased data at the learner: what is handed out, what counts as trained, what is lost."""
+"""Leased data at the learner: handing out, counting and losing samples."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ SETTINGS = {"data_mode": "leases", "data_length": 20, "data_lease_length": 4}
 
 
 class Bench:
-    """Leased data, and what it says."""
+    """Leased data and the waits that it reports."""
 
     def __init__(self, **settings: object) -> None:
         self.said: list[str] = []
@@ -52,7 +52,7 @@ def test_samples_come_in_order_over_the_borders_of_leases_and_epochs():
     assert bench.data.take(2) == [(1, 2), (1, 3)]
 
 
-def test_what_was_handed_out_before_a_step_is_trained_in_it():
+def test_samples_handed_out_before_a_step_count_as_trained():
     bench = Bench()
     first, second = bench.lease(0, 4), bench.lease(8, 12)
     assert bench.data.trained() == Progress(lease_id=first.lease_id, position=0)
@@ -64,7 +64,7 @@ def test_what_was_handed_out_before_a_step_is_trained_in_it():
     assert bench.data.trained() == Progress(lease_id=second.lease_id, position=12)
 
 
-def test_a_loader_that_fetches_ahead_says_how_many_were_trained():
+def test_a_prefetching_loader_passes_the_trained_count():
     bench = Bench()
     first, second = bench.lease(0, 4), bench.lease(4, 8)
     bench.data.take(8)
@@ -98,7 +98,7 @@ def test_batches_longer_than_two_leases_get_as_many_as_they_need():
     assert num_leases == 3
 
 
-def test_a_wait_is_said_once_with_its_reason_and_counted():
+def test_a_wait_is_reported_once_with_its_reason_and_counted():
     bench = Bench()
     assert bench.data.take(1) is None
     assert bench.data.take(1) is None
@@ -112,7 +112,7 @@ def test_a_wait_is_said_once_with_its_reason_and_counted():
     assert bench.data.status.waits_for == "merges"
 
 
-def test_who_waits_goes_on_when_the_lease_comes_and_stops_when_the_run_is_over():
+def test_a_wait_ends_when_the_lease_arrives_or_the_run_ends():
     bench = Bench()
     got: list[object] = []
 
@@ -145,7 +145,7 @@ def test_shuffling_is_one_order_per_epoch_and_seed_and_skips_nothing():
     assert epoch_order(20, epoch=0, seed=6) != orders[0]
 
 
-def test_lost_leases_are_neither_handed_out_nor_claimed_and_what_is_trained_of_them_is_void():
+def test_lost_leases_are_not_handed_out_or_claimed_and_their_progress_is_void():
     bench = Bench()
     bench.lease(0, 4)
     bench.lease(4, 8)
@@ -162,7 +162,7 @@ def test_lost_leases_are_neither_handed_out_nor_claimed_and_what_is_trained_of_t
     assert bench.data.status.num_lost == 2
 
 
-def test_a_run_with_fixed_shards_and_data_without_an_end_say_what_to_do():
+def test_fixed_shards_and_endless_data_raise_errors_with_remedies():
     with pytest.raises(UsageError, match="data_mode = leases"):
         Bench(data_mode="shards").data.take(1)
     with pytest.raises(UsageError, match="cannot be shuffled"):
@@ -190,7 +190,7 @@ def test_a_lease_that_cannot_be_is_refused(lease):
 
 
 @pytest.mark.asyncio
-async def test_a_user_of_a_run_with_shards_is_told_at_the_first_sample():
+async def test_leased_data_raises_at_the_first_sample_in_a_sharded_run():
     service = ScriptedSynchronizer(make_settings())
     model = make_model()
     async with make_learner(service, model) as learner:
@@ -202,7 +202,7 @@ async def test_a_user_of_a_run_with_shards_is_told_at_the_first_sample():
             learner.step(num_tokens=1, num_samples=1)
 
 
-def test_a_part_of_a_snapshot_keeps_leases_and_goes_on_with_the_first_sample_not_trained():
+def test_a_snapshot_keeps_leases_and_resumes_at_the_first_untrained_sample():
     """Samples that were only fetched ahead are fetched again."""
     bench = Bench()
     for start in (0, 4, 8):
@@ -230,6 +230,6 @@ def test_a_part_of_a_snapshot_keeps_leases_and_goes_on_with_the_first_sample_not
     ],
     ids=["columns", "incarnation", "empty", "position", "order", "used"],
 )
-def test_leases_in_a_part_that_cannot_be_are_refused(rows):
+def test_invalid_saved_leases_are_refused(rows):
     with pytest.raises(ValueError):
         saved_leases_from(torch.tensor(rows))

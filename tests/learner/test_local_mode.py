@@ -26,7 +26,7 @@ def test_it_trains_as_without_a_learner_at_the_pace_of_a_fleet(dtype, interval, 
 
 
 @pytest.mark.asyncio
-async def test_it_goes_on_from_a_saved_state_with_its_progress():
+async def test_local_mode_resumes_from_a_saved_state_with_its_progress():
     model = make_model()
     optimizer = torch.optim.AdamW(model.parameters())
     async with alone(model, optimizer) as first:
@@ -44,15 +44,15 @@ async def test_it_goes_on_from_a_saved_state_with_its_progress():
     [
         ({"mode": "solo"}, "one of fleet, local"),
         ({"mode": "fleet"}, "to its synchronizer"),
-        ({"settings": make_settings(data_mode="leases")}, "nobody leases"),
+        ({"settings": make_settings(data_mode="leases")}, "cannot lease data"),
     ],
 )
-def test_what_a_mode_cannot_honour_is_refused(changes, why):
+def test_settings_that_conflict_with_the_mode_are_refused(changes, why):
     with pytest.raises(UsageError, match=why):
         alone(make_model(), **changes)
 
 
-def test_a_model_of_too_few_tensors_is_told_the_strategy_that_takes_it():
+def test_too_few_tensors_raise_an_error_that_names_a_working_strategy():
     model = torch.nn.Linear(8, 8)
     with pytest.raises(UsageError, match="sub-tensor"), alone(model, settings=None):
         pass
@@ -69,7 +69,7 @@ def seen(loader, total: int, start: int = 0) -> list[int]:
     return batches
 
 
-def test_every_pass_is_shuffled_anew_and_a_restart_goes_on_within_its_pass():
+def test_every_epoch_is_reshuffled_and_a_restart_resumes_mid_epoch():
     loader = DataLoader(range(10), sampler=DistributedSampler(range(10), 2, 1))
     whole = seen(loader, 15)
     assert whole[:5] != whole[5:10]

@@ -184,10 +184,12 @@ async def recovered(build, donor_state=OptimizerState):
 
 async def test_an_empty_state_from_a_trained_donor_is_an_error(caplog):
     async with recovered(lambda model: AdamW(model.parameters()), Forgetful):
-        assert "published parameters alone: LAYOUT_MISMATCH: the donor has trained" in caplog.text
+        assert (
+            "only the published parameters: LAYOUT_MISMATCH: the donor has trained" in caplog.text
+        )
 
 
-async def test_the_empty_state_of_plain_sgd_is_no_error(caplog):
+async def test_the_empty_state_of_plain_sgd_is_accepted(caplog):
     async with recovered(lambda model: SGD(model.parameters())):
         assert "alone" not in caplog.text
 

@@ -1,4 +1,4 @@
-"""What Prometheus scrapes of a learner agrees with what the learner says of itself."""
+"""A learner's Prometheus metrics agree with its status."""
 
 from __future__ import annotations
 
@@ -156,7 +156,7 @@ def test_a_wait_for_data_is_counted_while_it_lasts():
         assert Scrape(port)("sync_wait_seconds_total", reason="data") >= seen[-1]
 
 
-def test_time_without_the_synchronizer_never_goes_back_while_another_thread_reads_it(request):
+def test_offline_time_never_decreases_under_concurrent_reads(request):
     before = sys.getswitchinterval()
     request.addfinalizer(lambda: sys.setswitchinterval(before))
     sys.setswitchinterval(1e-6)
@@ -164,8 +164,8 @@ def test_time_without_the_synchronizer_never_goes_back_while_another_thread_read
 
     def tell():
         while not stop.is_set():
-            offline.heed(online=True)
-            offline.heed(online=False)
+            offline.update(online=True)
+            offline.update(online=False)
 
     thread = threading.Thread(target=tell)
     thread.start()
@@ -181,13 +181,13 @@ def test_time_without_the_synchronizer_never_goes_back_while_another_thread_read
 
 
 @pytest.mark.parametrize("address", ["nonsense", "127.0.0.1:99999", "127.0.0.1"])
-def test_what_is_no_address_is_refused_before_anything_starts(address):
+def test_an_invalid_address_is_refused_before_anything_starts(address):
     with pytest.raises(UsageError) as caught:
         LearnerSettings(metrics_address=address)
     assert caught.value.reason is Reason.CONFIG_INVALID
 
 
-def test_what_others_could_read_is_served_only_where_that_is_said_aloud():
+def test_metrics_beyond_loopback_require_insecure():
     collector = LearnerCollector(NAME, Exchange(NAME), OverheadMeter())
     with pytest.raises(UsageError, match="--insecure"), serve_metrics("0.0.0.0:0", collector):
         pass
@@ -195,7 +195,7 @@ def test_what_others_could_read_is_served_only_where_that_is_said_aloud():
         assert Scrape(port)("online") == 0
 
 
-def test_a_port_that_is_taken_is_refused_with_what_to_do():
+def test_a_port_in_use_is_refused_with_a_remedy():
     collector = LearnerCollector(NAME, Exchange(NAME), OverheadMeter())
     with socket.socket() as taken:
         taken.bind(("127.0.0.1", 0))
@@ -209,7 +209,7 @@ def test_a_port_that_is_taken_is_refused_with_what_to_do():
     assert caught.value.reason is Reason.PORT_IN_USE
 
 
-def test_who_only_holds_connections_takes_few_threads_and_gives_way():
+def test_idle_connections_use_few_threads_and_are_evicted():
     collector = LearnerCollector(NAME, Exchange(NAME), OverheadMeter())
     num_before = threading.active_count()
     with contextlib.ExitStack() as stack:
@@ -226,7 +226,7 @@ def test_who_only_holds_connections_takes_few_threads_and_gives_way():
         assert scrape("online") == 0
 
 
-def test_who_connects_again_and_again_keeps_nobody_from_scraping():
+def test_a_reconnecting_client_does_not_block_scrapes():
     collector = LearnerCollector(NAME, Exchange(NAME), OverheadMeter())
     over = threading.Event()
 
@@ -267,7 +267,7 @@ def test_a_name_from_elsewhere_that_leads_here_is_refused(host):
         Scrape(port)
 
 
-def test_who_says_nothing_is_cut_off(monkeypatch):
+def test_a_silent_connection_is_closed(monkeypatch):
     monkeypatch.setattr("learner_client.monitoring.metrics._Handler.timeout", 0.05)
     collector = LearnerCollector(NAME, Exchange(NAME), OverheadMeter())
     with (
@@ -277,7 +277,7 @@ def test_who_says_nothing_is_cut_off(monkeypatch):
         assert silent.recv(1) == b"", "the other side ends it"
 
 
-def test_what_is_wrong_with_a_request_is_not_said_on_the_terminal(capfd):
+def test_bad_requests_print_nothing_to_the_terminal(capfd):
     collector = LearnerCollector(NAME, Exchange(NAME), OverheadMeter())
     with serve_metrics("[::1]:0" if socket.has_ipv6 else "127.0.0.1:0", collector) as port:
         host = "::1" if socket.has_ipv6 else "127.0.0.1"

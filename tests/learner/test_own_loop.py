@@ -1,4 +1,4 @@
-"""What users' loops do with models and optimizers works, or is refused with a remedy."""
+"""Common uses of models and optimizers either work or are refused with a remedy."""
 
 from __future__ import annotations
 
@@ -149,7 +149,7 @@ def test_a_group_that_is_unfrozen_later_is_pushed_and_a_foreign_one_refused():
         running.wait(lambda: service.pushes)
         assert service.pushes[0].vector.any()
         optimizer.add_param_group({"params": nn.Linear(1, 1).parameters()})
-        with pytest.raises(UsageError, match="that the model has not"):
+        with pytest.raises(UsageError, match="that the model lacks"):
             optimizer.step()
 
 
@@ -162,7 +162,7 @@ def test_a_group_that_is_unfrozen_later_is_pushed_and_a_foreign_one_refused():
     ],
     ids=["unfrozen", "added", "replaced"],
 )
-def test_a_parameter_that_nobody_would_merge_is_refused(change):
+def test_a_parameter_that_would_never_be_merged_is_refused(change):
     model = make_model()
     model[1].bias.requires_grad_(False)
     with alone(model, frozen_weights="fixed") as learner:
@@ -275,7 +275,7 @@ def scheduled():
     return model, optimizer, lr_scheduler.SequentialLR(optimizer, stages, [2])
 
 
-def test_the_rate_follows_the_global_step_also_of_who_joins_late():
+def test_the_rate_follows_the_global_step_for_a_late_joiner():
     model, optimizer, scheduler = scheduled()
     with joined(model, optimizer, scheduler=scheduler) as (learner, running):
         for _ in range(3):

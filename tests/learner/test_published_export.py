@@ -234,7 +234,7 @@ def test_model_that_does_not_fit_is_refused_and_unchanged(run, tmp_path, change,
     assert bits(model[:2].state_dict()) == before
 
 
-def test_live_address_gives_what_the_learner_adopts_also_within_an_event_loop(tmp_path):
+def test_live_address_matches_the_adopted_model_also_within_an_event_loop(tmp_path):
     model, other = tied_model(dtype=torch.bfloat16), tied_model(1, torch.bfloat16)
 
     async def load(address):

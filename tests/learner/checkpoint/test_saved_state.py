@@ -20,7 +20,7 @@ from tests.support.learner.scripted_synchronizer import ScriptedSynchronizer, un
 
 
 @pytest.mark.asyncio
-async def test_a_saved_state_goes_on_with_its_local_progress_where_the_base_is_still_current():
+async def test_a_saved_state_keeps_local_progress_if_its_base_is_current():
     service = ScriptedSynchronizer(make_settings(codec_up="fp32"))
     model = make_model()
     async with make_learner(service, model) as learner:
@@ -45,7 +45,9 @@ async def test_a_saved_state_goes_on_with_its_local_progress_where_the_base_is_s
         learner.step(num_tokens=5)
         expected = old[1] - local_vector(learner, 1)
         service.pull(NAME, 5, 1)
-        service.say(NAME, schedule=synchronizer_pb2.Schedule(global_step=2, due_fragments=[1, 2]))
+        service.send_to(
+            NAME, schedule=synchronizer_pb2.Schedule(global_step=2, due_fragments=[1, 2])
+        )
         await until(lambda: service.declined or service.pushes)
         train(reborn, 0.0)
         learner.step(num_tokens=5)
@@ -59,8 +61,8 @@ async def test_a_saved_state_goes_on_with_its_local_progress_where_the_base_is_s
 
 
 @pytest.mark.asyncio
-async def test_the_published_copy_replaces_local_progress_for_whoever_saves_the_model():
-    """After the loop every learner's model differs; what is saved must be what all share."""
+async def test_adopt_published_replaces_local_progress():
+    """Local models differ after the loop, so the saved one must be the published copy."""
     service = ScriptedSynchronizer(make_settings())
     model = make_model()
     async with make_learner(service, model) as learner:
@@ -104,19 +106,21 @@ async def test_a_spoiled_state_is_refused_whole(spoil):
     async with make_learner(service, make_model()) as learner:
         state = learner.state_dict()
     spoil(state)
-    with pytest.raises(UsageError, match="no saved state") as caught:
+    with pytest.raises(UsageError, match="not a learner's saved state") as caught:
         make_learner(service, make_model()).load_state_dict(state)
     assert caught.value.reason is Reason.CONFIG_INVALID
 
 
-def test_misuse_is_told():
+def test_misuse_raises_a_usage_error():
     for name in ("global_step", "local_step", "shard", "settings", "incarnation", "finished"):
         with pytest.raises(UsageError, match="has not joined"):
             getattr(make_learner(ScriptedSynchronizer(make_settings()), make_model()), name)
     service = ScriptedSynchronizer(make_settings())
     with pytest.raises(UsageError, match="learner_id is empty"):
         make_learner(service, make_model(), learner_id="")
-    with pytest.raises(UsageError, match="address, or a transport"):
+    with pytest.raises(UsageError, match="the learner has no address"):
         make_learner(service, make_model(), transport=None)
+    with pytest.raises(UsageError, match="address, or a transport"):
+        make_learner(service, make_model(), address="127.0.0.1:1")
     with pytest.raises(UsageError, match="inside 'with learner:'"):
         make_learner(service, make_model()).step(num_tokens=1)

@@ -1,4 +1,4 @@
-"""A learner's part of a snapshot: when it is recorded, what is in it, and what keeps it out."""
+"""A learner's snapshot checkpoint: when it is captured, its contents, and failures."""
 
 from __future__ import annotations
 
@@ -62,13 +62,13 @@ async def reported_snapshot(service: ScriptedSynchronizer, model, learner: Learn
 
 
 async def notice(service: ScriptedSynchronizer, learner: Learner, cut: int, over: bool = False):
-    service.say(NAME, snapshot=pb.SnapshotNotice(global_step=cut, over=over))
-    # The schedule that follows on the same stream says when the notice has been read.
-    service.say(NAME, schedule=pb.Schedule(global_step=cut, due_fragments=[3]))
+    service.send_to(NAME, snapshot=pb.SnapshotNotice(global_step=cut, over=over))
+    # A schedule sent later on the same stream shows that the notice was read.
+    service.send_to(NAME, schedule=pb.Schedule(global_step=cut, due_fragments=[3]))
     await until(lambda: learner._exchange.core.due.now() == (3,))
 
 
-async def test_a_part_is_recorded_between_the_updates_up_to_the_cut_and_those_above(
+async def test_a_checkpoint_is_captured_between_updates_before_and_after_the_cut(
     tmp_path: Path,
 ) -> None:
     service, model = ScriptedSynchronizer(make_settings()), make_model()
@@ -103,34 +103,34 @@ async def test_a_part_is_recorded_between_the_updates_up_to_the_cut_and_those_ab
         assert await reported_snapshot(service, model, learner) == 10, "the return marker"
 
 
-async def test_a_notice_is_enough_and_the_marker_returns_only_once_the_part_is_written(
+async def test_a_notice_starts_a_capture_and_the_marker_returns_after_the_write(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     service, model = ScriptedSynchronizer(make_settings()), make_model()
     async with with_snapshots(service, model, tmp_path) as learner:
         await notice(service, learner, 4)
-        monkeypatch.setattr(learner._worker, "part_captured", lambda: None)
+        monkeypatch.setattr(learner._worker, "on_checkpoint_captured", lambda: None)
         assert await reported_snapshot(service, model, learner) == 0
         assert await reported_snapshot(service, model, learner) == 0, "captured is not written"
         monkeypatch.undo()
-        learner._worker.part_captured()  # type: ignore[union-attr]
+        learner._worker.on_checkpoint_captured()  # type: ignore[union-attr]
         await until(lambda: part(tmp_path, 4).exists())
         await until(lambda: learner._exchange.snapshots.recorded == 4)
         assert await reported_snapshot(service, model, learner) == 4
-        assert saved_at(tmp_path, 4).local_step == 1, "of the boundary after the notice"
+        assert saved_at(tmp_path, 4).local_step == 1, "of the boundary after the report"
 
 
-async def test_what_is_over_before_the_boundary_is_not_recorded(tmp_path: Path) -> None:
+async def test_a_snapshot_that_ends_before_the_boundary_is_not_captured(tmp_path: Path) -> None:
     service, model = ScriptedSynchronizer(make_settings()), make_model()
     async with with_snapshots(service, model, tmp_path) as learner:
         await notice(service, learner, 4)
-        service.say(NAME, snapshot=pb.SnapshotNotice(global_step=4, over=True))
+        service.send_to(NAME, snapshot=pb.SnapshotNotice(global_step=4, over=True))
         await until(lambda: learner._exchange.snapshots.due is None)
         assert await reported_snapshot(service, model, learner) == 0
     assert parts_in(tmp_path) == []
 
 
-async def test_a_join_says_whether_parts_are_recorded(tmp_path: Path) -> None:
+async def test_a_join_reports_whether_the_learner_writes_checkpoints(tmp_path: Path) -> None:
     service = ScriptedSynchronizer(make_settings())
     async with with_snapshots(service, make_model(), tmp_path):
         pass
@@ -139,7 +139,7 @@ async def test_a_join_says_whether_parts_are_recorded(tmp_path: Path) -> None:
     assert [request.records_parts for request in service.joins] == [True, False]
 
 
-async def test_who_joins_later_takes_no_part(tmp_path: Path) -> None:
+async def test_a_late_joiner_skips_the_running_snapshot(tmp_path: Path) -> None:
     service, model = ScriptedSynchronizer(make_settings(), snapshot=6), make_model()
     async with with_snapshots(service, model, tmp_path) as learner:
         service.publish(2, 10, torch.ones(service.published[2][1].numel()))
@@ -148,7 +148,7 @@ async def test_who_joins_later_takes_no_part(tmp_path: Path) -> None:
     assert parts_in(tmp_path) == []
 
 
-async def test_what_cannot_be_copied_keeps_the_learner_out_and_its_training_going(
+async def test_a_failed_capture_skips_the_snapshot_and_training_continues(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     service, model = ScriptedSynchronizer(make_settings()), make_model()
@@ -165,9 +165,11 @@ async def test_what_cannot_be_copied_keeps_the_learner_out_and_its_training_goin
             assert await reported_snapshot(service, model, learner) == 0
             assert await reported_snapshot(service, model, learner) == 0
             await until(lambda: service.parts_missing)
-    assert [record.message for record in caplog.records] == [f"{NAME}: no part of snapshot 1.4"]
-    [told] = service.parts_missing
-    assert (told.global_step, "could not be copied" in told.reason) == (4, True)
+    assert [record.message for record in caplog.records] == [
+        f"{NAME}: could not capture snapshot 1.4"
+    ]
+    [report] = service.parts_missing
+    assert (report.global_step, "could not be copied" in report.reason) == (4, True)
     assert parts_in(tmp_path) == []
 
 
@@ -185,8 +187,8 @@ async def test_a_disk_that_fails_keeps_the_learner_out_and_its_training_going(
             assert await reported_snapshot(service, model, learner) == 0
             await until(lambda: service.parts_missing)
     assert "STORAGE_FAILED" in caplog.records[0].message
-    [told] = service.parts_missing
-    assert (told.global_step, "STORAGE_FAILED" in told.reason) == (4, True)
+    [report] = service.parts_missing
+    assert (report.global_step, "STORAGE_FAILED" in report.reason) == (4, True)
 
 
 async def test_a_resumed_learner_finishes_the_boundary_in_which_it_was_recorded(
@@ -221,7 +223,7 @@ async def test_a_resumed_learner_finishes_the_boundary_in_which_it_was_recorded(
         assert torch.equal(pushed.vector, published[due][1] - local_vector(learner, due))
 
 
-async def test_parts_that_nobody_else_removes_are_removed_here(tmp_path: Path) -> None:
+async def test_a_private_snapshot_directory_prunes_old_checkpoints(tmp_path: Path) -> None:
     service, model = ScriptedSynchronizer(make_settings()), make_model()
     async with with_snapshots(service, model, tmp_path) as learner:
         await notice(service, learner, 1)

@@ -71,7 +71,7 @@ class Process:
         return TrainingState.capture(self.model, self.inner, self.learner, {"position": 12})
 
 
-def test_training_goes_on_from_a_file_as_if_it_had_never_stopped(tmp_path):
+def test_training_resumes_exactly_from_a_file(tmp_path):
     path = tmp_path / "state.safetensors"
     first = Process(1)
     first.train(3)
@@ -88,7 +88,7 @@ def test_training_goes_on_from_a_file_as_if_it_had_never_stopped(tmp_path):
     assert [p.name for p in tmp_path.iterdir()] == [path.name]
 
 
-def test_a_capture_stays_as_it_is_while_training_goes_on():
+def test_a_capture_is_unchanged_by_later_training():
     process = Process(1)
     process.train(1)
     state = process.capture().to_dict()
@@ -177,6 +177,6 @@ def test_a_state_that_does_not_fit_changes_nothing(how):
         {"data.position": torch.tensor(1.5)},
     ],
 )
-def test_other_tensors_are_no_training_state(state):
+def test_unrelated_tensors_are_refused_as_a_training_state(state):
     with pytest.raises(UsageError):
         training_state_from(state)

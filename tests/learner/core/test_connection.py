@@ -46,7 +46,7 @@ def test_pending_updates_keep_the_order_of_arrival():
         max_size=10,
     )
 )
-def test_a_merged_report_says_what_all_said(steps):
+def test_a_merged_report_summarizes_all_reports(steps):
     merged = None
     for index, (tokens, loss, tenths) in enumerate(steps, start=1):
         merged = merge_reports(
@@ -111,7 +111,7 @@ def test_backoff_stays_within_its_bounds_for_ever(num_failures, random):
         (Reason.NO_PROGRESS, False),
     ],
 )
-def test_only_what_no_waiting_heals_ends_a_learner(reason, fatal):
+def test_only_permanent_errors_are_fatal(reason, fatal):
     assert is_fatal(DilocoError(reason, "x")) is fatal
 
 
@@ -133,7 +133,7 @@ def test_the_way_of_a_seeding_learner():
     assert connection.state is State.TRAINING
 
 
-def test_a_learner_that_trains_trains_on_when_the_connection_is_lost():
+def test_a_learner_keeps_training_when_the_connection_is_lost():
     connection = reach(Event.JOINED, Event.SYNCED)
     connection.up()
     assert connection.on_event(Event.LOST) is None
@@ -159,7 +159,7 @@ def test_an_end_is_an_end(state):
 
 
 @given(st.lists(st.sampled_from(list(Event)), max_size=30))
-def test_every_state_that_is_reached_is_in_the_table_and_a_change_is_said_iff_there_is_one(events):
+def test_transitions_follow_the_table_and_report_exactly_the_changes(events):
     connection = Connection()
     for event in events:
         before = connection.state
@@ -168,7 +168,7 @@ def test_every_state_that_is_reached_is_in_the_table_and_a_change_is_said_iff_th
         assert connection.state is TRANSITIONS.get((before, event), before)
 
 
-def test_a_wait_is_said_once_per_reason():
+def test_a_wait_is_reported_once_per_reason():
     connection = reach(Event.JOINED)
     assert connection.waits("first_parameters", "waiting") is not None
     assert connection.waits("first_parameters", "waiting") is None

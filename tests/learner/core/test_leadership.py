@@ -1,4 +1,4 @@
-"""Who leads, as far as was heard, and when to ask: pure, fed by hand."""
+"""The pure logic that tracks the leader and decides when to probe."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def joined_at(address: str, term: int) -> Leadership:
     return leadership
 
 
-# -- whom to follow ------------------------------------------------------------------------
+# -- choosing a leader ---------------------------------------------------------------------
 
 
 def test_the_highest_term_counts_not_the_order_of_the_addresses():
@@ -39,7 +39,7 @@ def test_the_highest_term_counts_not_the_order_of_the_addresses():
     assert leadership.highest == 3
 
 
-def test_a_term_that_a_follower_has_heard_of_rules_out_earlier_ones():
+def test_a_term_seen_by_a_follower_rules_out_earlier_ones():
     leadership = Leadership((A, B))
     assert leadership.choose([leads(A, 1), follows(B, 2)]) is None
     assert leadership.choose([leads(A, 1), silent(B)]) is None, "it is remembered"
@@ -61,7 +61,7 @@ def test_one_that_declined_comes_after_another_that_claims_the_same_term():
     assert leadership.choose(answers).address == B
 
 
-def test_nothing_new_is_no_reason_to_leave():
+def test_a_stall_alone_does_not_cause_a_switch():
     leadership = joined_at(A, 2)
     assert leadership.stays([leads(A, 2), follows(B, 2), silent(C)])
     assert leadership.stays([silent(A), leads(B, 1), leads(C, 2)])
@@ -76,11 +76,11 @@ def test_nothing_new_is_no_reason_to_leave():
         [follows(A, 2), silent(B)],
     ],
 )
-def test_left_is_whoever_leads_an_earlier_term_or_says_that_it_does_not_lead(answers):
+def test_a_stale_or_declining_leader_is_left(answers):
     assert not joined_at(A, 2).stays(answers)
 
 
-def test_a_forged_claim_is_forgotten_down_to_who_was_joined():
+def test_a_forged_claim_falls_back_to_the_joined_term():
     leadership = joined_at(A, 2)
     leadership.observe(99)
     assert leadership.choose([leads(A, 2)]) is None
@@ -95,26 +95,26 @@ ANSWERS = st.fixed_dictionaries(
 
 
 @given(st.lists(st.tuples(ANSWERS, st.booleans()), max_size=12))
-def test_a_term_once_obeyed_or_heard_of_is_never_gone_below(rounds):
-    """Against a dumb reference: the maximum of everything said so far."""
+def test_the_followed_term_never_drops_below_a_seen_term(rounds):
+    """Compares with a simple reference: the highest term seen so far."""
     leadership, said = Leadership((A, B, C)), 0
     for answers, is_lost in rounds:
-        told = [
+        reported = [
             Answer(address=a, leads=kind == "L", follows=kind == "F", term=0 if kind == "S" else t)
             for a, (kind, t) in answers.items()
         ]
-        said = max([said, *(a.term for a in told)])
+        said = max([said, *(a.term for a in reported)])
         if is_lost:
-            best = leadership.choose(told)
-            able = [a for a in told if a.leads and a.term == said]
+            best = leadership.choose(reported)
+            able = [a for a in reported if a.leads and a.term == said]
             assert (best is not None) == bool(able)
             if best is not None:
                 assert best in able
                 leadership.chosen(best)
                 leadership.joined(best.term)
         else:
-            own = [a for a in told if a.address == leadership.current and a.follows]
-            assert leadership.stays(told) == (leadership.term == said and not own)
+            own = [a for a in reported if a.address == leadership.current and a.follows]
+            assert leadership.stays(reported) == (leadership.term == said and not own)
         assert leadership.highest == said
 
 

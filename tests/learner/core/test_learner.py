@@ -84,14 +84,14 @@ def test_a_reset_of_one_fragment_leaves_the_others():
 # -- due fragments -------------------------------------------------------------------------
 
 
-def test_without_a_schedule_the_next_ones_after_the_last_heard_are_due():
+def test_without_a_schedule_the_fragments_after_the_last_seen_step_are_due():
     due = DueFragments(4, 2)
     assert due.now() == (1, 2, 3)
     due.observe(6)
     assert due.now() == (3, 0, 1)
 
 
-def test_a_schedule_is_followed_until_a_newer_step_is_heard():
+def test_a_schedule_is_followed_until_a_newer_step_is_seen():
     due = DueFragments(8, 1)
     due.scheduled(3, [6, 2, 6, 99, -1])
     assert due.now() == (6, 2)
@@ -169,7 +169,7 @@ def test_an_update_makes_the_copy_before_it_useless():
     assert answer.stamp.base == version(1)
 
 
-def test_what_was_accepted_is_not_counted_again():
+def test_accepted_steps_are_not_counted_again():
     core = make_core()
     core.count(10)
     stamp = copy(core, 1)
@@ -241,7 +241,7 @@ def test_no_version_vector_before_all_fragments_have_one():
     assert core.known_global_steps == ()
 
 
-def test_the_local_step_goes_on_from_the_join_and_never_back():
+def test_the_local_step_resumes_from_the_join_and_never_decreases():
     core = LearnerCore(num_fragments=2, overlap=1)
     core.joined(term=1, local_step=40, global_step=3)
     core.count(1)
@@ -275,7 +275,7 @@ def test_a_report_that_could_not_be_sent_goes_with_the_next_one():
     assert core.take_report() == both
 
 
-def test_what_a_take_over_lost_does_not_hide_what_is_asked_for():
+def test_versions_lost_in_a_failover_do_not_hide_due_fragments():
     """Round 2 was published in term 1 and is lost: term 2 begins at round 1 and asks for it."""
     core = make_core()
     core.applied(1, version(1))

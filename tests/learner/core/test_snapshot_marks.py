@@ -1,4 +1,4 @@
-"""Which cut a learner records, and what of its counters belongs to it: by clocks alone."""
+"""Clocks alone determine which cut a learner captures, and with which counters."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ def test_a_cut_of_another_term_or_from_before_the_join_is_none_of_ours():
     assert m.due == 41
 
 
-def test_a_new_term_abandons_what_was_pending_and_counts_its_cuts_anew():
+def test_a_new_term_abandons_the_pending_snapshot_and_restarts_its_cuts():
     m = marks()
     m.observe(3, 40)
     m.joined(4, 0)
@@ -62,7 +62,7 @@ def test_a_new_term_abandons_what_was_pending_and_counts_its_cuts_anew():
     assert m.recorded == 40, "joining again in one term forgets nothing"
 
 
-def test_what_is_over_is_not_recorded_any_more():
+def test_an_ended_snapshot_is_not_captured():
     m = marks()
     m.observe(3, 40)
     m.over(40)
@@ -72,7 +72,7 @@ def test_what_is_over_is_not_recorded_any_more():
     assert m.due == 0, "the notice was faster than the clock"
 
 
-def test_an_update_above_the_cut_ends_the_chance_to_record_it():
+def test_an_update_after_the_cut_abandons_the_capture():
     m = marks()
     m.observe(3, 40)
     for below in (version(3, 40), version(3, 7), version(2, 900)):

@@ -71,7 +71,7 @@ def same(a: dict[str, torch.Tensor], b: dict[str, torch.Tensor]) -> bool:
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16], ids=["fp32", "bf16"])
 @pytest.mark.parametrize("kind", OPTIMIZERS)
 @pytest.mark.parametrize("trained_before", [0, 2])
-def test_training_goes_on_bit_for_bit_where_another_learner_left_off(kind, dtype, trained_before):
+def test_training_resumes_bit_for_bit_from_a_peer_state(kind, dtype, trained_before):
     donor, donor_optimizer, donor_state = build(kind, 0, dtype)
     train(donor, donor_optimizer, 0, 3)
     model, optimizer, state = build(kind, 1, dtype)
@@ -102,7 +102,7 @@ def test_a_capture_names_every_trained_parameter_once_and_shares_no_memory():
     assert all(value.is_contiguous() for value in captured.values())
 
 
-def test_hyper_parameters_stay_those_of_who_restores():
+def test_restoring_keeps_the_local_hyperparameters():
     donor, donor_optimizer, donor_state = build("adamw")
     train(donor, donor_optimizer, 0, 1)
     _, optimizer, state = build("adamw")
@@ -129,7 +129,7 @@ def test_finding_the_first_slots_steps_nothing_of_the_user():
     assert hooked == ["pre", "post"]
 
 
-def test_what_the_donor_never_trained_is_forgotten():
+def test_restoring_clears_state_that_the_donor_lacks():
     _, _, fresh = build("adamw")
     model, optimizer, state = build("adamw")
     train(model, optimizer, 0, 2)
@@ -187,14 +187,14 @@ def test_another_optimizer_or_other_options_are_refused_on_an_empty_state_too():
 
 def test_an_optimizer_of_another_model_is_refused():
     model, optimizer, _ = build("adamw")
-    with pytest.raises(UsageError, match="parameters that the model has not"):
+    with pytest.raises(UsageError, match="parameters that the model lacks"):
         OptimizerState(nn.Linear(2, 2), optimizer)
     optimizer.add_param_group({"params": [nn.Parameter(torch.zeros(2))]})
-    with pytest.raises(UsageError, match="1 parameters that the model has not"):
+    with pytest.raises(UsageError, match="1 parameters that the model lacks"):
         OptimizerState(model, optimizer)
 
 
-def test_state_that_is_no_tensor_is_named():
+def test_non_tensor_state_is_named_in_the_error():
     model = nn.Linear(2, 2)
     optimizer = torch.optim.SGD(model.parameters())
     optimizer.state[model.weight]["history"] = [torch.zeros(1)]
@@ -203,7 +203,7 @@ def test_state_that_is_no_tensor_is_named():
 
 
 @pytest.mark.parametrize("payload", [b"", b"garbage", b"\xff" * 64, encode_state({})[:4]])
-def test_bytes_that_are_no_safetensors_are_corrupt(payload):
+def test_invalid_safetensors_bytes_are_corrupt(payload):
     with pytest.raises(DilocoError) as refused:
         decode_state(payload)
     assert refused.value.reason is Reason.CORRUPT

@@ -125,7 +125,7 @@ def test_embeddings_by_name_replace_the_default_and_may_be_an_alias():
 
 
 @pytest.mark.parametrize("name", ["nothing", "frozen.weight", "seen"])
-def test_an_embedding_name_that_is_no_trainable_parameter_is_refused(name):
+def test_an_embedding_name_must_be_a_trainable_parameter(name):
     with pytest.raises(UsageError, match=name) as caught:
         ModuleParameters(Odd(), embedding_names=[name])
     assert caught.value.reason is Reason.CONFIG_INVALID
@@ -152,7 +152,7 @@ def test_a_parameter_that_cannot_be_merged_is_refused_by_name(model, words):
     assert caught.value.reason is Reason.LAYOUT_IMPOSSIBLE
 
 
-def test_an_optimizer_sees_what_was_written():
+def test_an_optimizer_sees_written_fragments():
     model = nn.Sequential(nn.Linear(3, 3), nn.Linear(3, 3))
     optimizer = torch.optim.SGD(model.parameters(), lr=1.0)
     parameters = ModuleParameters(model)
@@ -165,7 +165,7 @@ def test_an_optimizer_sees_what_was_written():
 
 
 @pytest.mark.skipif(not torch.cuda.is_available(), reason="needs a GPU")
-def test_on_a_gpu_a_capture_holds_what_was_written_whatever_the_next_step_does():
+def test_a_gpu_capture_is_unaffected_by_the_next_step():
     model = Odd().cuda()
     parameters = ModuleParameters(model)
     for fragment in next(layouts(parameters)).fragments:

@@ -174,7 +174,7 @@ async def test_other_copies_keep_their_distance_from_the_weights(key):
         torch.testing.assert_close(distances(), before, atol=1e-6, rtol=0)
 
 
-async def test_moments_of_an_unknown_optimizer_are_no_copies():
+async def test_moments_of_an_unknown_optimizer_are_not_weight_copies():
     class Derived(AdamW):
         pass
 

@@ -24,7 +24,7 @@ from tests.support.learner.scripted_synchronizer import ScriptedSynchronizer, un
 
 
 @pytest.mark.asyncio
-async def test_training_goes_on_while_the_synchronizer_is_away_and_it_is_said_once(caplog):
+async def test_training_continues_during_an_outage_that_is_logged_once(caplog):
     caplog.set_level(logging.INFO, logger="learner_client")
     service = ScriptedSynchronizer(make_settings())
     model = make_model()
@@ -81,7 +81,7 @@ async def test_after_a_restart_of_the_synchronizer_the_same_process_joins_again_
 
 
 @pytest.mark.asyncio
-async def test_what_was_missed_while_away_comes_with_the_watch():
+async def test_updates_missed_while_offline_arrive_with_the_watch():
     service = ScriptedSynchronizer(make_settings())
     model = make_model()
     async with make_learner(service, model) as learner:
@@ -96,7 +96,7 @@ async def test_what_was_missed_while_away_comes_with_the_watch():
 
 
 @pytest.mark.asyncio
-async def test_fenced_is_raised_at_the_next_boundary_and_nothing_is_said_to_the_successor():
+async def test_fenced_is_raised_at_the_next_boundary_without_sending_leave():
     service = ScriptedSynchronizer(make_settings())
     model = make_model()
 
@@ -117,7 +117,7 @@ async def test_fenced_is_raised_at_the_next_boundary_and_nothing_is_said_to_the_
 
 
 class Once(dict):
-    """Refusals that are said a single time."""
+    """Rejections that are returned only once."""
 
     def __getitem__(self, name):
         return self.pop(name)
@@ -146,7 +146,7 @@ async def test_a_push_that_may_not_come_now_comes_later(reason):
 
 @pytest.mark.parametrize("reason", [Reason.PERMISSION_DENIED, Reason.IDENTITY_MISMATCH])
 @pytest.mark.asyncio
-async def test_who_may_not_push_stops_at_the_next_boundary_and_says_why(reason):
+async def test_a_forbidden_push_raises_its_reason_at_the_next_boundary(reason):
     service = ScriptedSynchronizer(make_settings())
     model = make_model()
 
@@ -165,7 +165,7 @@ async def test_who_may_not_push_stops_at_the_next_boundary_and_says_why(reason):
 
 
 @pytest.mark.asyncio
-async def test_a_refused_join_is_raised_as_the_synchronizer_says_it():
+async def test_a_refused_join_raises_the_synchronizer_error():
     service = ScriptedSynchronizer(make_settings())
     service.refuse_join = DilocoError(Reason.LAYOUT_MISMATCH, "tensor 'x' has shape 1", tensor="x")
     with pytest.raises(DilocoError, match="tensor 'x' has shape 1") as caught:
@@ -208,10 +208,12 @@ async def test_drain_and_stop_are_seen_by_the_loop():
     async with make_learner(service, make_model()) as learner:
         await until(lambda: NAME in service._down)
         assert not learner.draining
-        service.say(NAME, drain=synchronizer_pb2.Drain(reason="maintenance"))
+        service.send_to(NAME, drain=synchronizer_pb2.Drain(reason="maintenance"))
         await until(lambda: learner.draining)
         assert not learner.finished
-        service.say(NAME, stop=synchronizer_pb2.Stop(global_step=8, reason="all steps are done"))
+        service.send_to(
+            NAME, stop=synchronizer_pb2.Stop(global_step=8, reason="all steps are done")
+        )
         await until(lambda: learner.finished)
         learner.step(num_tokens=1)
     assert learner.finished, "leaving does not undo it"
@@ -222,9 +224,9 @@ async def test_a_run_that_is_over_lets_a_learner_in_to_see_that(caplog):
     service = ScriptedSynchronizer(make_settings(total_global_steps=2))
     async with make_learner(service, make_model()):
         service.publish(2, 2, torch.ones(service.published[2][1].numel()))
-    assert "nothing is trained" not in caplog.text
+    assert "to train again" not in caplog.text
     async with make_learner(service, make_model(), learner_id="late") as late:
-        assert "nothing is trained" in caplog.text
+        assert "to train again" in caplog.text
         assert late.finished
         assert late.global_step == 2
 
@@ -241,7 +243,7 @@ async def test_the_last_global_step_finishes_the_loop_by_itself():
 
 
 @pytest.mark.asyncio
-async def test_reports_say_versions_steps_and_durations():
+async def test_reports_carry_versions_steps_and_durations():
     service = ScriptedSynchronizer(make_settings())
     async with make_learner(service, make_model()) as learner:
         service.publish(1, 1, torch.ones(service.published[1][1].numel()))

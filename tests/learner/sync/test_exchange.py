@@ -1,4 +1,4 @@
-"""What the two threads share: copies, bases and updates, without either thread."""
+"""The copies, bases and updates in the exchange, tested without threads."""
 
 from __future__ import annotations
 
@@ -84,7 +84,7 @@ def test_a_copy_that_is_being_read_is_never_written():
     assert newer.answer.counters.num_steps == 8
 
 
-def test_buffers_are_used_again_once_nobody_reads_them():
+def test_buffers_are_reused_once_they_have_no_readers():
     exchange = make_exchange()
     buffers = set()
     for value in range(20):
@@ -108,7 +108,7 @@ def test_two_readers_hold_a_buffer_until_both_are_done():
     assert second.capture.vector.tolist() == [1.0] * 4
 
 
-def test_the_base_is_what_was_applied_and_stays_while_a_push_is_made_of_it():
+def test_the_base_is_the_applied_copy_and_is_stable_during_a_push():
     exchange = make_exchange()
     step(exchange, 1.0)
     exchange.offer(update(1, 1, 50.0))
@@ -121,7 +121,7 @@ def test_the_base_is_what_was_applied_and_stays_while_a_push_is_made_of_it():
     assert isinstance(exchange.pull(pull(1)), AnswerDecline)
 
 
-def test_what_the_model_has_already_is_not_written_again():
+def test_an_applied_version_is_not_written_again():
     exchange = make_exchange()
     exchange.offer(update(1, 1, 7.0))
     exchange.offer(update(1, 1, 7.0))
@@ -141,7 +141,7 @@ def test_an_update_that_changes_nothing_still_moves_the_version():
     assert exchange.take_updates() == [again]
 
 
-def test_a_failure_reaches_whoever_waits_for_the_first_parameters():
+def test_a_failure_ends_the_wait_for_the_initial_parameters():
     exchange = Exchange("learner-0")
     exchange.failed(DilocoError(Reason.NO_SHARD_LEFT, "full"))
     with pytest.raises(DilocoError, match="full"):

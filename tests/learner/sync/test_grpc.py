@@ -86,7 +86,7 @@ def test_a_refusal_arrives_with_reason_message_and_details():
         assert caught.value.details["learner"] == "x"
 
 
-def test_nobody_there_is_unavailable_and_says_so():
+def test_an_unreachable_address_is_unavailable():
     with pytest.raises(DilocoError) as caught:
         wait_for_settings("127.0.0.1:1", timeout_s=0.5)
     assert caught.value.reason is Reason.UNAVAILABLE

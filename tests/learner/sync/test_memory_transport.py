@@ -21,7 +21,7 @@ def caught_up() -> synchronizer_pb2.WatchResponse:
 
 
 class Service:
-    """Does in each call what a test says."""
+    """Runs a test's handler in each call."""
 
     def __init__(self, behaviour) -> None:
         self._behaviour = behaviour

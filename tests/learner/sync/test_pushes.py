@@ -1,4 +1,4 @@
-"""What the answer to one push changes about the next."""
+"""How the response to one push affects the next."""
 
 from __future__ import annotations
 
@@ -67,7 +67,7 @@ async def test_a_residual_is_kept_only_of_the_very_push_that_was_merged(reason, 
     assert [x.header.has_feedback for x in service.pushes] == [False, not reason]
 
 
-async def test_a_push_waits_for_a_copy_that_is_under_way(monkeypatch):
+async def test_a_push_waits_for_a_copy_in_flight(monkeypatch):
     class Late:
         device = torch.device("cpu")
 

@@ -1,4 +1,4 @@
-"""What goes up and what comes down, against a scripted synchronizer, in real messages."""
+"""Pushes and updates against a scripted synchronizer, in real messages."""
 
 from __future__ import annotations
 
@@ -114,7 +114,7 @@ async def test_the_copy_that_is_pushed_is_of_the_boundary_not_of_the_moment():
 
 
 @pytest.mark.asyncio
-async def test_a_received_update_is_no_base_before_it_is_applied():
+async def test_a_received_update_becomes_the_base_only_once_applied():
     service = ScriptedSynchronizer(make_settings(codec_up="fp32"))
     model = make_model()
     async with make_learner(service, model) as learner:
@@ -169,8 +169,8 @@ async def test_an_update_with_a_wrong_digest_leaves_no_trace_and_the_fragment_co
         learner.step(num_tokens=1)
         assert torch.equal(local_vector(learner, 1), published)
         assert learner.status.num_digest_mismatches == (spoil == "result")
-    word = "DIGEST_MISMATCH" if spoil == "result" else "BASE_MISMATCH"
-    assert word in caplog.text
+    outcome = "DIGEST_MISMATCH" if spoil == "result" else "BASE_MISMATCH"
+    assert outcome in caplog.text
 
 
 @pytest.mark.asyncio

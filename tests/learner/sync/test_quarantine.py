@@ -1,4 +1,4 @@
-"""A learner that is left out trains on, says so once, and shows it."""
+"""A quarantined learner keeps training, logs it once and shows it in its status."""
 
 from __future__ import annotations
 
@@ -15,24 +15,24 @@ from tests.support.learner.scripted_synchronizer import ScriptedSynchronizer, un
 
 
 @pytest.mark.asyncio
-async def test_being_left_out_is_said_once_shown_and_over_when_it_is_over(caplog):
+async def test_quarantine_is_logged_once_shown_in_the_status_and_cleared(caplog):
     caplog.set_level(logging.INFO, logger="learner_client")
     service = ScriptedSynchronizer(make_settings())
     model = make_model()
     async with make_learner(service, model) as learner:
         learner.step(num_tokens=1)
         await until(lambda: service.steps)
-        told = synchronizer_pb2.Quarantine(reason="NON_FINITE was the last of 5", seconds=10.0)
+        notice = synchronizer_pb2.Quarantine(reason="NON_FINITE was the last of 5", seconds=10.0)
         for _ in range(3):
-            service.say(NAME, quarantine=told)
+            service.send_to(NAME, quarantine=notice)
         await until(lambda: learner.status.reason == "QUARANTINED")
-        assert "training on: NON_FINITE was the last of 5" in learner.status.detail
+        assert "training continues: NON_FINITE was the last of 5" in learner.status.detail
         assert learner.status.online
         assert learner.status.state is State.TRAINING
         train(model)
         learner.step(num_tokens=1)
         await until(lambda: len(service.steps) == 2)
-        service.say(NAME, quarantine=synchronizer_pb2.Quarantine())
+        service.send_to(NAME, quarantine=synchronizer_pb2.Quarantine())
         await until(lambda: not learner.status.reason)
         warnings = [r for r in caplog.records if "QUARANTINED" in r.getMessage()]
         assert len(warnings) == 1

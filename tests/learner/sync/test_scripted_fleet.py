@@ -83,7 +83,7 @@ async def fleet(dtype: torch.dtype, periods: tuple[int, ...], num_ticks: int):
                     trainee.step()
             for _ in range(TURNS):
                 await asyncio.sleep(0)
-            # The last moment before the next tick: whatever waits for time, gets it.
+            # Runs just before the next tick, so pending timers can fire.
             engine.handle(ev.Tick())
             for _ in range(TURNS):
                 await asyncio.sleep(0)
@@ -101,7 +101,7 @@ async def fleet(dtype: torch.dtype, periods: tuple[int, ...], num_ticks: int):
 @pytest.mark.integration
 @pytest.mark.asyncio
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
-async def test_a_fleet_learns_and_every_learner_holds_what_is_published(dtype):
+async def test_a_fleet_learns_and_every_learner_holds_the_published_copy(dtype):
     published, held, statuses, losses, engine = await fleet(dtype, (1, 1, 2), 150)
     assert engine.core.state.committed > 20
     assert held == [published] * 3

@@ -114,7 +114,7 @@ def test_chunks_out_of_place_are_refused():
         assert caught.value.reason is reason
     stager = UpdateStager(LAYOUT)
     stager.header(header)
-    with pytest.raises(DilocoError, match="before the one before it"):
+    with pytest.raises(DilocoError, match="before the previous one"):
         stager.header(header)
 
 
@@ -155,7 +155,7 @@ def test_nonsense_raises_our_errors_only(messages):
 
 
 @given(st.sampled_from(["fp32", "bf16", "bf16+zstd", "int4+zstd"]), st.integers(0, 100))
-def test_a_delta_is_decoded_and_added_to_what_is_held_which_stays_as_it_is(codec, seed):
+def test_a_delta_is_added_without_modifying_the_held_copy(codec, seed):
     generator = torch.Generator().manual_seed(seed)
     held, delta = torch.randn(9, generator=generator), torch.randn(9, generator=generator)
     kept = held.clone()

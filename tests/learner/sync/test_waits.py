@@ -1,4 +1,4 @@
-"""A learner that waits says why, and `wait_synced` says whether it has caught up."""
+"""A waiting learner reports why, and `wait_synced` returns whether it has caught up."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from tests.support.learner.scripted_synchronizer import until
 from tests.support.learner.served_synchronizer import served
 
 
-def test_wait_synced_brings_what_an_outage_held_back_and_keeps_other_progress():
+def test_wait_synced_applies_missed_updates_and_keeps_other_progress():
     model = make_model()
     with served() as running, Learner(model, address=running.address, learner_id=NAME) as learner:
         service = running.service
@@ -36,7 +36,7 @@ def test_wait_synced_brings_what_an_outage_held_back_and_keeps_other_progress():
         assert torch.equal(local_vector(learner, 2), progress)
 
 
-def test_wait_synced_raises_what_no_waiting_heals():
+def test_wait_synced_raises_permanent_errors():
     model = make_model()
     with served() as running, Learner(model, address=running.address, learner_id=NAME) as learner:
         running.away()
@@ -53,7 +53,7 @@ async def test_a_port_of_something_else_is_named_in_a_warning_with_the_remedy(nu
     server = grpc.aio.server()
     addresses = [f"127.0.0.1:{server.add_insecure_port('127.0.0.1:0')}" for _ in range(num_ports)]
     await server.start()
-    why = f"{addresses[0]} is no synchronizer"
+    why = f"{addresses[0]} is not a synchronizer"
     joining = asyncio.create_task(
         Learner(make_model(), address=addresses, learner_id=NAME).__aenter__()
     )

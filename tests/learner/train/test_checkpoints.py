@@ -74,7 +74,7 @@ def test_the_training_thread_never_waits_for_the_disk(made, monkeypatch):
     checkpoints.close()
 
 
-def test_without_a_checkpoint_or_with_a_damaged_one_it_says_so(made, caplog):
+def test_a_missing_or_damaged_checkpoint_is_logged(made, caplog):
     caplog.set_level(logging.INFO)
     checkpoints, _, path = made
     assert checkpoints.load() is None
@@ -85,7 +85,7 @@ def test_without_a_checkpoint_or_with_a_damaged_one_it_says_so(made, caplog):
     assert "the checkpoint is not used: CORRUPT" in caplog.text
 
 
-def test_a_disk_that_fails_is_said_once_and_training_goes_on(made, caplog, monkeypatch):
+def test_a_disk_failure_is_logged_once_and_training_continues(made, caplog, monkeypatch):
     caplog.set_level(logging.INFO)
     checkpoints, clock, path = made
     path.parent.write_text("in the way")

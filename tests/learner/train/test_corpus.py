@@ -186,7 +186,7 @@ def test_a_corpus_is_written_once(tmp_path: Path, text_file: Path) -> None:
     assert open_corpus(tmp_path / "corpus").info == info
 
 
-def test_a_full_disk_is_said_and_leaves_nothing(
+def test_a_full_disk_is_reported_and_leaves_no_files(
     tmp_path: Path, text_file: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def full(path: Path) -> None:
@@ -246,7 +246,9 @@ def test_a_damaged_corpus_is_refused(tmp_path: Path, text_file: Path, damage: An
 
 
 @pytest.mark.parametrize("name", ["train.bin", "held_out.bin", "corpus.json"])
-def test_a_folder_without_a_file_is_no_corpus(tmp_path: Path, text_file: Path, name: str) -> None:
+def test_a_corpus_with_a_missing_file_is_refused(
+    tmp_path: Path, text_file: Path, name: str
+) -> None:
     write([str(text_file)], tmp_path / "corpus")
     (tmp_path / "corpus" / name).unlink()
     with pytest.raises(UsageError, match=name) as caught:
@@ -300,7 +302,7 @@ def test_a_corpus_with_another_tokenizer_file_is_refused(
     assert caught.value.reason == Reason.DATA_MISMATCH
 
 
-def test_a_bad_tokenizer_setting_says_what_to_do(
+def test_a_bad_tokenizer_setting_names_the_remedy(
     tmp_path: Path, tokenizer_file: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     foreign = tmp_path / "foreign.json"

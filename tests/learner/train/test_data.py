@@ -148,7 +148,7 @@ def test_a_position_of_another_geometry_is_refused(change: dict[str, int]) -> No
 
 
 @pytest.mark.parametrize("position", [-1, 1.5, None, "3"])
-def test_a_position_that_is_no_count_is_refused(position: Any) -> None:
+def test_an_invalid_position_is_refused(position: Any) -> None:
     with pytest.raises(UsageError) as caught:
         batches().load_state_dict({**batches().state_dict(), "position": position})
     assert caught.value.reason == Reason.CONFIG_INVALID

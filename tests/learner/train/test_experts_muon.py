@@ -119,7 +119,7 @@ def test_muon_is_pytorchs_with_adamw_for_embedding_routers_and_norms():
 
 
 @needs_muon
-def test_a_peer_goes_on_from_muons_state_bit_for_bit():
+def test_a_peer_resumes_from_muons_state_bit_for_bit():
     donor, peer = trained(MUON, 2)[:2], trained(MUON, 0)[:2]
     peer[0].load_state_dict(donor[0].state_dict())
     OptimizerState(*peer).restore(decode_state(encode_state(OptimizerState(*donor).capture())))

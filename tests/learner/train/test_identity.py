@@ -20,7 +20,7 @@ def learner_id(given: str, file: Path | None) -> str:
     return identified(LearnerSettings(learner_id=given, learner_id_file=file)).learner_id
 
 
-def test_a_new_id_is_kept_for_the_next_life_and_no_two_are_alike(tmp_path: Path) -> None:
+def test_a_new_id_is_unique_and_survives_a_restart(tmp_path: Path) -> None:
     first = learner_id("", tmp_path / "a" / "learner-id")
     assert first.startswith("learner-")
     assert learner_id("", tmp_path / "a" / "learner-id") == first
@@ -58,7 +58,7 @@ def certified(root: Path, role: Role = Role.LEARNER, name: str = "learner-7", **
     return LearnerSettings(**files, **changes)
 
 
-def test_with_a_certificate_a_learner_is_who_stands_there(tmp_path):
+def test_a_learner_takes_its_id_from_its_certificate(tmp_path):
     assert identified(certified(tmp_path)).learner_id == "learner-7"
     path = tmp_path / "learner-id"
     assert identified(certified(tmp_path, learner_id_file=path)).learner_id == "learner-7"
@@ -66,13 +66,13 @@ def test_with_a_certificate_a_learner_is_who_stands_there(tmp_path):
     assert identified(certified(tmp_path, learner_id="learner-7")).learner_id == "learner-7"
 
 
-def test_nobody_trains_under_another_id_than_that_of_the_certificate(tmp_path):
+def test_an_id_that_differs_from_the_certificate_is_refused(tmp_path):
     path = tmp_path / "learner-id"
     path.write_text("learner-8\n")
     for settings, words in (
-        (certified(tmp_path, learner_id="learner-8"), "that of 'learner-7'"),
-        (certified(tmp_path, learner_id_file=path), "that of 'learner-7'"),
-        (certified(tmp_path, Role.OPERATOR), "no learner's"),
+        (certified(tmp_path, learner_id="learner-8"), "belongs to 'learner-7'"),
+        (certified(tmp_path, learner_id_file=path), "belongs to 'learner-7'"),
+        (certified(tmp_path, Role.OPERATOR), "not a learner certificate"),
     ):
         with pytest.raises(UsageError, match=words) as caught:
             identified(settings)
@@ -89,7 +89,7 @@ def pool(root: Path, number: int) -> str:
 
 
 def ends(number: int = 0) -> None:
-    """The end of a process closes what it has open: here of the one that began as that number."""
+    """Simulates the exit of the process with that number by closing its descriptor."""
     os.close(tls_pool._taken.pop(number))
 
 
@@ -103,7 +103,7 @@ def test_learners_that_are_started_alike_share_the_certificates_of_a_pool(tmp_pa
     assert first.learner_id == "a-0"
     assert first.security().material.certificate.uris == ("spiffe://diloco/learner/a-0",)
     assert starts().learner_id == "a-1"
-    # It is replaced under its owner, who has it still.
+    # The certificate is replaced while its learner keeps the lock.
     pool(tmp_path, 2)
     with pytest.raises(UsageError, match="all of its 2 certificates are taken") as caught:
         starts()
@@ -123,7 +123,7 @@ def test_learners_that_are_started_alike_share_the_certificates_of_a_pool(tmp_pa
 
 @pytest.mark.parametrize("how", ["removed", "replaced"])
 def test_a_folder_that_goes_while_it_is_taken_is_not_taken(tmp_path, monkeypatch, how):
-    """Neither who starts just then, nor its lock, is left with a folder that nobody finds."""
+    """A learner that starts just then must not keep or lock a removed folder."""
     pattern, lock = pool(tmp_path, 2), tls_pool.fcntl.flock
     first = Path(pattern).parent / "a-0"
 

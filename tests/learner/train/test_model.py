@@ -274,7 +274,7 @@ def test_parameters_of_another_model_are_not_exported(
     assert not (tmp_path / "x").exists()
 
 
-def test_a_folder_that_cannot_be_written_is_said(tmp_path: Path, model: Transformer) -> None:
+def test_an_unwritable_folder_is_reported(tmp_path: Path, model: Transformer) -> None:
     (tmp_path / "file").write_text("x")
     with pytest.raises(DilocoError) as caught:
         export(model, tmp_path / "file")

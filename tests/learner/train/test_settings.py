@@ -43,7 +43,7 @@ def test_settings_survive_json_exactly(settings: TrainSettings) -> None:
 
 
 def test_a_trainer_of_the_version_before_knows_every_setting_that_is_served_to_it() -> None:
-    """It refuses others (CONFIG_UNKNOWN_KEY): who adds one leaves it out while it is not set.
+    """It rejects unknown keys (CONFIG_UNKNOWN_KEY), so new settings are omitted unless set.
 
     And what that version served is taken by this one, as it was meant.
     """
@@ -103,7 +103,7 @@ def test_an_unknown_setting_is_refused_with_the_nearest_name() -> None:
 
 
 @pytest.mark.parametrize("text", ["", "[1]", "3", '{"seed": ', "[" * 100_000])
-def test_settings_that_are_no_json_object_are_refused(text: str) -> None:
+def test_settings_must_be_a_json_object(text: str) -> None:
     with pytest.raises(UsageError) as caught:
         TrainSettings.from_json(text)
     assert caught.value.reason == Reason.CONFIG_INVALID
@@ -145,7 +145,7 @@ def test_norms_do_not_decay_and_every_parameter_is_optimized_once() -> None:
 
 
 def train_by(optimizer: torch.optim.Optimizer, model: nn.Module) -> list[torch.Tensor]:
-    """A few steps; returns what became of the parameters."""
+    """Trains a few steps and returns the parameters."""
     inputs = torch.randint(0, 256, (2, 9), generator=torch.Generator().manual_seed(3))
     for _ in range(4):
         optimizer.zero_grad(set_to_none=True)
@@ -221,7 +221,7 @@ def test_tiny_has_tensors_for_23_body_fragments() -> None:
     assert len([name for name in names if "embed" not in name]) >= 23
 
 
-def test_devices_resolve_or_say_why_not(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_devices_resolve_or_raise_with_a_reason(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(torch.cuda, "is_available", lambda: False)
     assert resolve_device("auto") == resolve_device("cpu") == torch.device("cpu")
     for name, reason in [
@@ -260,7 +260,7 @@ def test_bf16_computes_in_bf16_over_fp32_parameters() -> None:
         assert model(tokens).dtype == torch.float32
 
 
-def test_the_schedule_goes_on_where_it_was_saved() -> None:
+def test_the_schedule_resumes_where_it_was_saved() -> None:
     clock, again = ScheduleClock(0.5, 8.0), ScheduleClock(0.5, 8.0)
     for global_step in (3, 3, 3, 4, 4):
         clock.read(global_step)

@@ -16,7 +16,7 @@ def test_an_unknown_tracker_is_refused():
 
 
 @pytest.mark.parametrize("folder", ["other", "wandb"])
-def test_a_missing_library_is_told_even_beside_a_folder_of_its_name(folder, tmp_path, monkeypatch):
+def test_a_missing_library_is_detected_despite_a_folder_of_its_name(folder, tmp_path, monkeypatch):
     (tmp_path / folder).mkdir()
     monkeypatch.setattr(sys, "path", [str(tmp_path)])
     with pytest.raises(UsageError, match="pip install wandb"):

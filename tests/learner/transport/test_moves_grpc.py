@@ -84,8 +84,8 @@ def test_a_learner_moves_over_the_network_and_its_steps_never_wait():
     assert [(m.left, m.address, m.term) for m in moves] == [(first.address, second.address, 2)]
 
 
-def test_a_push_under_way_to_a_leader_that_is_left_costs_nothing():
-    """Its call ends with the connection; what was pushed is asked for again by the new leader."""
+def test_a_push_in_flight_during_a_switch_loses_nothing():
+    """The call ends with the connection, and the new leader pulls the fragment again."""
     model = make_model()
     with contextlib.ExitStack() as stack:
         first, second = stack.enter_context(two_served())
@@ -100,8 +100,8 @@ def test_a_push_under_way_to_a_leader_that_is_left_costs_nothing():
         first.do(lambda: first.service.pull(NAME, 1, 1))
         first.wait(lambda: first.service.push_offsets)
         take_over(second, first, term=2)
-        told = synchronizer_pb2.NotLeading()
-        first.do(lambda: first.service.say(NAME, not_leading=told))
+        notice = synchronizer_pb2.NotLeading()
+        first.do(lambda: first.service.send_to(NAME, not_leading=notice))
         second.wait(lambda: NAME in second.service._down)
         assert learner.status.address == second.address
         second.do(lambda: second.service.pull(NAME, 2, 1))
@@ -110,7 +110,7 @@ def test_a_push_under_way_to_a_leader_that_is_left_costs_nothing():
 
 
 @pytest.mark.asyncio
-async def test_calls_under_way_end_as_unavailable_where_a_connection_is_left():
+async def test_calls_in_flight_end_as_unavailable_on_a_switch():
     with served() as running:
         running.service.is_frozen = True
         transport = GrpcTransport(running.address)
@@ -121,7 +121,7 @@ async def test_calls_under_way_end_as_unavailable_where_a_connection_is_left():
             await call
 
 
-def test_settings_come_from_the_leader_wherever_it_stands():
+def test_settings_come_from_the_leader_at_any_position():
     with two_served() as (first, second):
         follow(first)
         second.service.refuses = {}
@@ -130,7 +130,7 @@ def test_settings_come_from_the_leader_wherever_it_stands():
         assert wait_for_settings(addresses, timeout_s=20).run_id == "led"
 
 
-def test_with_several_addresses_and_nobody_there_it_says_which_were_asked():
+def test_the_error_lists_all_unreachable_addresses():
     with pytest.raises(DilocoError, match=r"127.0.0.1:1 UNAVAILABLE, 127.0.0.1:2 UNAVAILABLE"):
         wait_for_settings("127.0.0.1:1,127.0.0.1:2", timeout_s=0.5)
 
@@ -180,7 +180,7 @@ def test_addresses_are_read_in_order_and_once_each():
     assert read_addresses(" a:1,b:2 ,a:1") == ("a:1", "b:2")
     assert read_addresses(["[::1]:5", "b:2"]) == ("[::1]:5", "b:2")
     many = ",".join(f"h:{n + 1}" for n in range(MAX_ADDRESSES + 1))
-    with pytest.raises(UsageError, match=f"names {MAX_ADDRESSES + 1} synchronizers"):
+    with pytest.raises(UsageError, match=f"lists {MAX_ADDRESSES + 1} synchronizers"):
         read_addresses(many)
 
 

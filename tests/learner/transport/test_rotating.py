@@ -1,4 +1,4 @@
-"""What an error of a connection leads to: never to the call that failed."""
+"""A connection error never keeps a reference to the failed call."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from learner_client.transport.rotating import Link, RotatingConnection
 
 @pytest.fixture
 def _without_collector() -> Iterator[None]:
-    """What is freed is freed because nobody refers to it, not because of a collection."""
+    """Objects must be freed by reference counting, not by the garbage collector."""
     gc.disable()
     yield
     gc.enable()
@@ -36,7 +36,7 @@ def _watched(link: Link) -> Any:
 @pytest.mark.usefixtures("_without_collector")
 @pytest.mark.parametrize("is_stream", [False, True], ids=["one answer", "stream"])
 async def test_an_error_that_is_kept_keeps_no_call(is_stream: bool) -> None:
-    """gRPC goes on connecting a channel that was closed for as long as a call of it is there."""
+    """gRPC keeps reconnecting a closed channel while one of its calls exists."""
     connection = RotatingConnection(f"127.0.0.1:{free_ports(0)[0]}", "control", PLAINTEXT)
     calls: list[weakref.ref[Any]] = []
 
@@ -62,7 +62,7 @@ async def test_an_error_that_is_kept_keeps_no_call(is_stream: bool) -> None:
 @pytest.mark.asyncio
 @pytest.mark.parametrize("is_stream", [False, True], ids=["one answer", "stream"])
 async def test_a_call_that_cannot_even_begin_is_over(is_stream: bool) -> None:
-    """What counts as under way holds a channel open whose certificates were replaced."""
+    """A call counted as in flight keeps a channel with old certificates open."""
     connection = RotatingConnection(f"127.0.0.1:{free_ports(0)[0]}", "control", PLAINTEXT)
     links: list[Link] = []
 

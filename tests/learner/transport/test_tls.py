@@ -30,7 +30,7 @@ PATIENCE_S = 60.0
 
 
 class Careless(Security):
-    """Serves with whatever certificate it has; no synchronizer of ours does."""
+    """Serves with any certificate, which a real synchronizer would refuse to do."""
 
     @classmethod
     def of(cls, authority: Authority) -> Careless:
@@ -130,7 +130,7 @@ def token(root: Path) -> Path:
 
 
 async def refusal(address: str, security: Security, words: str) -> DilocoError:
-    """Why nothing is answered, in these words; under load it may take several attempts."""
+    """Expects this explanation of the failure. Under load it may take several attempts."""
     transport = GrpcTransport(address, security)
     request = admin_pb2.GetRunRequest(protocol_version=PROTOCOL_VERSION)
     try:
@@ -146,7 +146,7 @@ async def refusal(address: str, security: Security, words: str) -> DilocoError:
 
 
 @pytest.mark.parametrize("case", REFUSALS)
-def test_what_does_not_fit_is_refused_and_named(case: str, tmp_path: Path) -> None:
+def test_mismatched_tls_setups_are_refused_with_their_cause(case: str, tmp_path: Path) -> None:
     make, words = REFUSALS[case]
     server, client = make(Authority(tmp_path), tmp_path)
     with served(server) as running:
@@ -163,8 +163,8 @@ def is_refused(learner: Learner, words: str) -> bool:
     return status.reason == Reason.TLS_FAILED and words in status.detail
 
 
-def test_where_no_synchronizer_takes_its_certificate_a_learner_says_why(tmp_path: Path) -> None:
-    """Of several addresses, too, where else it would only be told that nobody leads."""
+def test_a_learner_reports_that_all_synchronizers_reject_its_certificate(tmp_path: Path) -> None:
+    """With several addresses, the error is still the TLS failure and not "no leader"."""
     authority = Authority(tmp_path)
     stranger = other(tmp_path).learner(trusts=authority)
     with served(authority.server()) as first, served(authority.server()) as second:
@@ -185,10 +185,10 @@ def test_where_no_synchronizer_takes_its_certificate_a_learner_says_why(tmp_path
                     entering.result(PATIENCE_S)
 
 
-def test_a_learner_at_work_says_why_it_is_cut_off_and_trains_on(
+def test_a_training_learner_reports_a_tls_failure_and_keeps_training(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """The synchronizer comes back with certificates of an authority that nobody knows."""
+    """The synchronizer restarts with certificates from an unknown authority."""
     caplog.set_level(logging.INFO)
     authority = Authority(tmp_path)
     good = authority.server()
@@ -218,7 +218,7 @@ def test_a_learner_at_work_says_why_it_is_cut_off_and_trains_on(
 
 
 def test_certificates_change_under_load_and_nothing_is_dropped(tmp_path: Path) -> None:
-    """Both ends, again and again: the streams of the first connection stay what they are."""
+    """Both ends rotate repeatedly, and the first connection's streams stay open."""
     changes = []
     authority = Authority(tmp_path)
     with (
@@ -248,7 +248,7 @@ def test_certificates_change_under_load_and_nothing_is_dropped(tmp_path: Path) -
         watched, pushed = wires(running, "watch"), wires(running, "push")
         assert pushed[:2] == watched * 2
         assert len(set(pushed)) == 3, "one more connection for each set of certificates"
-        # Who is not under way any more is closed: the first one, and the newest.
+        # Channels without calls in flight are closed. The first and the newest remain.
         bulk = learner._search.transport._calls._bulk
         running.wait(lambda: len(bulk._left) == 1)
 

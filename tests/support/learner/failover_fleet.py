@@ -20,8 +20,8 @@ def no_leader(term: int = 1, **details: object) -> DilocoError:
     return DilocoError(Reason.NOT_LEADING, "it follows", term=term, **details)
 
 
-class World:
-    """Synchronizers by address, in memory, and what a learner did about them."""
+class Cluster:
+    """In-memory synchronizers by address, with a record of a learner's connections."""
 
     def __init__(self, num: int = 2, **settings: object) -> None:
         defaults = {"codec_up": "fp32", "lease_timeout_s": 1.0}
@@ -47,11 +47,11 @@ class World:
     def connect(self, address: str) -> InMemoryTransport:
         if address not in self.at:
             raise AssertionError(f"nobody knows {address}")
-        world = self
+        cluster = self
 
         class Counted(InMemoryTransport):
             async def aclose(self) -> None:
-                world.open -= 1
+                cluster.open -= 1
                 await super().aclose()
 
         self.open += 1

@@ -1,4 +1,4 @@
-"""What the four ranks do in test_island.py. Every function runs on all of them."""
+"""The cases that the four ranks run in test_island.py. Every function runs on all ranks."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ from learner_client.model.tensors import local_tensor
 
 TOKENS = torch.arange(7)
 now = SimpleNamespace()
-"""Model and island of the test under way."""
+"""Model and island of the current test."""
 
 
 def plain_model(seed: int = 0) -> nn.Module:
@@ -280,22 +280,22 @@ def overwrite_master_weights_and_nan(kind: str) -> None:
 
 
 def wait_long() -> int:
-    """The speaker waits until the others were reassured twice; how often this rank was."""
-    ranks, heard = Ranks(240), []
-    ranks._timeout_s = 0.08  # how often it reassures; that of the groups stays generous
+    """Rank 0 waits for two keep-alives. Returns how many this rank received."""
+    ranks, received = Ranks(240), []
+    ranks._timeout_s = 0.08  # shortens keep-alives; the groups keep their long timeout
     broadcast = ranks._broadcast
 
     def listen(message: list) -> list:
-        heard.append(broadcast(message))
-        return heard[-1]
+        received.append(broadcast(message))
+        return received[-1]
 
     def wait() -> None:
-        while len(heard) < 2:
+        while len(received) < 2:
             time.sleep(0.01)
 
     ranks._broadcast = listen
     ranks.on_root(wait, may_wait=True)
-    return heard.count(["wait"])
+    return received.count(["wait"])
 
 
 def join_with_buffers(kind: str, address: str) -> list:

@@ -39,7 +39,7 @@ class Job:
         self.is_usable = True
 
     def run(self, function, *arguments) -> list:
-        """What the function returns on each rank; "dead" for one that died in it."""
+        """Returns the function's result on each rank, or "dead" for a rank that died."""
         self.is_usable = False
         for line in self._lines:
             print(json.dumps([function.__name__, *arguments]), file=line, flush=True)

@@ -1,4 +1,4 @@
-"""A small synchronizer that does what a test tells it: real messages, no merging of its own."""
+"""A small synchronizer that a test controls. It uses real messages and does not merge."""
 
 # ruff: noqa: N802 - method names are those of the protos
 from __future__ import annotations
@@ -74,9 +74,9 @@ class ScriptedSynchronizer(
     _watchers: list[asyncio.Queue] = field(default_factory=list)
     _handlers: set[asyncio.Task] = field(default_factory=set)
 
-    # -- what a test does ----------------------------------------------------------------
+    # -- test controls -------------------------------------------------------------------
 
-    def say(self, learner_id: str, **kind: object) -> None:
+    def send_to(self, learner_id: str, **kind: object) -> None:
         self._down[learner_id].put_nowait(synchronizer_pb2.ReportResponse(**kind))
 
     def clock(self) -> types_pb2.Clock:
@@ -86,7 +86,7 @@ class ScriptedSynchronizer(
         pull = synchronizer_pb2.Pull(
             term=self.term, group=group, global_step=global_step, fragment=fragment
         )
-        self.say(learner_id, pull=pull)
+        self.send_to(learner_id, pull=pull)
 
     def publish(
         self, fragment: int, global_step: int, delta: torch.Tensor, *, spoil: str = ""
@@ -128,7 +128,7 @@ class ScriptedSynchronizer(
         self.is_away = False
 
     def restart(self) -> None:
-        """A new term: what is published stays, incarnations are granted anew."""
+        """Starts a new term, which keeps the published copy and grants new incarnations."""
         self.term += 1
         self._stagers.clear()
         self.go_away()
