@@ -1,4 +1,4 @@
-"""Feeds a live tape to the synchronizer's core in virtual time, and compares what it decides."""
+"""Feeds a recorded tape to the synchronizer's core in virtual time and compares its effects."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ import math
 from collections.abc import Iterable
 from dataclasses import dataclass
 from itertools import zip_longest
+from typing import Any, Final
 
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.v1.tape_pb2 import TapeRecord, TapeTerm
@@ -17,10 +18,24 @@ from synchronizer_server.core.synchronizer import SynchronizerCore
 from synchronizer_server.tape.inputs import from_json, to_json
 from synchronizer_server.tape.reader import settings_in
 
+_TEXT_FIELDS: Final = {
+    "AnswerPush": ("message",),
+    "CountersCut": ("detail",),
+    "DropDonor": ("message",),
+    "EndRecovery": ("message",),
+    "EndSnapshot": ("left_out", "failure"),
+    "KeepSnapshot": ("left_out",),
+    "LearnerChanged": ("reason",),
+    "QuarantineChanged": ("reason",),
+    "RollBackFailed": ("message",),
+    "WaitChanged": ("detail",),
+}
+"""By effect, the fields that hold human-readable text, or a map with such text as its values."""
+
 
 @dataclass(slots=True)
 class Decided:
-    """What came out the same: terms, their events, effects and rounds, and their seconds."""
+    """Totals of a matching replay: terms, events, effects, rounds and virtual seconds."""
 
     num_terms: int = 0
     num_events: int = 0
@@ -30,11 +45,13 @@ class Decided:
 
 
 def replay_decisions(tape: Iterable[TapeRecord]) -> Decided:
-    """Gives every recorded event to a new core at its time; all effects must be those recorded.
+    """Feeds each recorded event to a new core and checks that the effects match the tape.
+
+    The wording of human-readable messages is ignored, because it may change between versions.
 
     Raises:
-        DilocoError: REPLAY_DIVERGED at the first effect that differs; NOT_REPLAYABLE where the tape
-            is not of level full, or has a hole; what reading raises.
+        DilocoError: REPLAY_DIVERGED at the first effect that differs; NOT_REPLAYABLE if the tape is
+            not of level full or has a gap; any error from reading the tape.
     """
     decided = Decided()
     _feed(tape, decided)
@@ -70,7 +87,7 @@ def _feed(tape: Iterable[TapeRecord], decided: Decided) -> None:
         decided.virtual_s += record.at - core.state.now
         if record.input.num_fragments != core.state.num_fragments:
             core.fix_layout(record.input.num_fragments)
-        # The recorded time itself: a sum of delays would differ from it in the last bit.
+        # Use the recorded time, because a sum of delays would differ in the last bit.
         effects = core.handle(given, record.at)
         _compare(core, record, effects)
         decided.num_events += 1
@@ -81,8 +98,8 @@ def _feed(tape: Iterable[TapeRecord], decided: Decided) -> None:
 def _given(record: TapeRecord, term: TapeTerm, number: int) -> Event | Restored | None:
     refusal = DilocoError(
         Reason.NOT_REPLAYABLE,
-        f"input {number} of term {term.term} is missing or of another version; give all files of "
-        "the term to the version that wrote them",
+        f"input {number} of term {term.term} is missing or from another version; replay all files "
+        "of the term with the version that wrote them",
     )
     try:
         given = from_json(record.input.event_json)
@@ -101,11 +118,36 @@ def _compare(core: SynchronizerCore, record: TapeRecord, effects: list[Effect]) 
     if ours == theirs:
         return
     pairs = zip_longest(json.loads(ours), json.loads(theirs), fillvalue="nothing")
-    here, there = next((pair for pair in pairs if pair[0] != pair[1]), (ours, theirs))
-    raise DilocoError(
-        Reason.REPLAY_DIVERGED,
-        f"input {record.input.number} of term {core.state.term}, after round "
-        f"{core.state.committed}, is the first that is decided otherwise: {here}, on the tape "
-        f"{there}; replay with the version that recorded it",
-        global_step=core.state.committed,
-    )
+    for here, there in pairs:
+        if _without_wording(here) != _without_wording(there):
+            raise DilocoError(
+                Reason.REPLAY_DIVERGED,
+                f"input {record.input.number} of term {core.state.term}, after round "
+                f"{core.state.committed}, is the first with a different effect: {here}, on the "
+                f"tape {there}; replay with the version that recorded it",
+                global_step=core.state.committed,
+            )
+
+
+def _without_wording(effect: Any) -> str:  # noqa: ANN401 - any JSON value
+    """An effect as JSON, with each human-readable text reduced to whether it is empty.
+
+    Emptiness has a meaning: an empty ``failure``, for example, marks a complete snapshot.
+    """
+
+    def reduce(text: object) -> object:
+        match text:
+            case str():
+                return "text" if text else ""
+            case {"map": list(items)}:
+                return [[x[0], reduce(x[1])] if isinstance(x, list) and x[1:] else x for x in items]
+        return text
+
+    if isinstance(effect, dict):
+        effect = {
+            kind: {k: reduce(v) if k in _TEXT_FIELDS[kind] else v for k, v in fields.items()}
+            if kind in _TEXT_FIELDS and isinstance(fields, dict)
+            else fields
+            for kind, fields in effect.items()
+        }
+    return json.dumps(effect)
