@@ -1,1 +1,1 @@
-"""Exact replay: trains a fleet again as its tape says (paper 7.4)."""
+"""Exact replay: retrains a fleet from its tape (paper 7.4)."""

@@ -1,4 +1,4 @@
-"""The learners of a replay: they do what the script says, one action at a time."""
+"""The learners of a replay, which execute the script one action at a time."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from learner_client.model.parameters import Parameters
 from learner_client.sync.push_messages import outer_gradient
 
 VECTOR: Final = "vector"
-"""Name of a published copy or an outer gradient, fp32 [n], among tensors."""
+"""Tensor name of a published copy or an outer gradient, fp32 [n]."""
 
 _INNER: Final = "inner."
 _MOST_THREADS: Final = 1024
@@ -30,37 +30,37 @@ class Trainee(Protocol):
 
     @property
     def parameters(self) -> Parameters:
-        """The model; the seed of the run at first."""
+        """The model's parameters, initially the seed of the run."""
 
     @property
     def inner_state(self) -> InnerState:
-        """Whatever else a peer gives, or a checkpoint keeps."""
+        """The state besides the parameters that a donor sends or a checkpoint stores."""
 
     def follow(self, entry: TraceEntry) -> None:
-        """Takes an entry of kind begin, shard, lease, batch_share or trainer."""
+        """Applies a trace entry of kind begin, shard, lease, batch_share or trainer."""
 
     def step(self, global_step: int) -> int:
-        """One inner step, with the global step of the newest update; returns its tokens."""
+        """Trains one inner step and returns its tokens. ``global_step`` is the newest update."""
 
 
 Trainer = Callable[[], Trainee]
-"""Makes a new learner process, the same one at every call."""
+"""Creates a learner process, with the same initial state on every call."""
 
 
 class Host(Protocol):
-    """Where the learners of a replay compute."""
+    """Runs the learners of a replay."""
 
     def follow(self, who: Who, entry: TraceEntry, brought: Tensors) -> None:
-        """Follows an entry, with the published copy or state that it brings in."""
+        """Applies a trace entry, given the published copy or state that it needs."""
 
     def train(self, train: Train) -> None:
-        """Trains."""
+        """Trains the given number of inner steps."""
 
     def copy(self, copy: Copy) -> None:
         """Makes a copy and keeps it."""
 
     def take(self, copy: Copy) -> Tensors:
-        """Hands over a copy that was made, once."""
+        """Returns and releases a copy made earlier."""
 
     def end(self, who: Who) -> None:
         """Forgets a process, but not its copies."""
@@ -77,7 +77,7 @@ def vector_of(parameters: Parameters, layout: Layout, fragment: int) -> torch.Te
 
 
 def use_threads(threads: int) -> None:
-    """Computes with as many threads as were recorded (0: none were): they order the sums."""
+    """Sets the recorded thread count (0: none recorded), which affects summation order."""
     if threads and threads != torch.get_num_threads():
         torch.set_num_threads(min(threads, _MOST_THREADS))
 
@@ -90,7 +90,7 @@ class _Process:
 
 
 class LocalHost:
-    """A `Host` in this process: the learners take turns."""
+    """A `Host` that runs all learners in this process, one at a time."""
 
     def __init__(self, trainer: Trainer, layout: Layout) -> None:
         self._trainer = trainer

@@ -1,4 +1,4 @@
-"""The records of a tape as lines for people."""
+"""Formats tape records as human-readable lines."""
 
 from __future__ import annotations
 
@@ -18,12 +18,12 @@ _MOST_APPLIES: Final = 3
 
 
 def printable(text: str) -> str:
-    """Text that learners had a say in, without what would steer a terminal."""
+    """Escapes terminal control characters in text that may come from a learner."""
     return text if text.isprintable() else ascii(text)[1:-1]
 
 
 def line_of(record: TapeRecord) -> str:
-    """One line that says what a record holds."""
+    """Describes a record in one line."""
     match record.WhichOneof("kind"):
         case "term":
             text = _term(record.term)
@@ -59,9 +59,9 @@ def _round(round_: TapeRound) -> str:
         f"weight {x.weight:g})"
         for x in round_.contributions
     ]
-    parts += [f"without {who} ({why})" for who, why in sorted(round_.dropped.items())]
+    parts += [f"without {learner_id} ({why})" for learner_id, why in sorted(round_.dropped.items())]
     if round_.HasField("rolled_back_to"):
-        parts.append(f"put back to round {round_.rolled_back_to.global_step}")
+        parts.append(f"rolled back to round {round_.rolled_back_to.global_step}")
     head = f"round {round_.global_step} fragment {round_.fragment} #{round_.digest[:4].hex()}"
     return f"{head}: {', '.join(parts)}"
 
@@ -78,8 +78,8 @@ def _entry(entry: TraceEntry) -> str:
     if entry.HasField("trainer"):
         return f"the shipped trainer starts on {entry.trainer.device}"
     if entry.HasField("apply"):
-        told = entry.apply
-        return f"applies {told.term}/{told.global_step} to fragment {told.fragment}"
+        applied = entry.apply
+        return f"applies {applied.term}/{applied.global_step} to fragment {applied.fragment}"
     if entry.HasField("begin"):
         begin = entry.begin
         origin = {

@@ -21,19 +21,19 @@ from synchronizer_server.tape.reader import Tape
 def setup_for(
     tape: Tape, script: Script, chosen: Mapping[str, object], data: Sequence[str], scratch: Path
 ) -> Setup:
-    """The run of a tape as the shipped trainer sees it.
+    """Returns the shipped trainer's setup for the run on a tape.
 
     Args:
         tape: the tape.
         script: its script.
         chosen: settings of the trainer by name, for a synthetic tape.
-        data: a corpus folder, a run directory, or sources of text; without any, the corpus of the
-            run directory in which the tape lies, else the default one.
+        data: a corpus folder, a run directory, or text sources. If empty, the corpus of the tape's
+            run directory is used, or else the default corpus.
         scratch: an empty folder for a corpus that has to be written.
 
     Raises:
-        UsageError: NOT_REPLAYABLE where another loop has trained; CONFIG_CONFLICT; what settings
-            and corpus raise.
+        UsageError: NOT_REPLAYABLE if a custom training loop was used; CONFIG_CONFLICT; any error
+            from the settings or the corpus.
     """
     run = tape.settings
     if not script.synthetic:
@@ -42,7 +42,7 @@ def setup_for(
             flags = ", ".join(f"--{name.replace('_', '-')}" for name in chosen)
             raise UsageError(
                 Reason.CONFIG_CONFLICT,
-                f"{flags} of a recorded run is on its tape; leave it out",
+                f"a recorded run takes {flags} from its tape; remove that from the command",
             )
     if run.trainer_json:
         values = dataclasses.asdict(TrainSettings.from_json(run.trainer_json))
@@ -76,13 +76,13 @@ def _check_shipped(script: Script, trainer_json: str) -> None:
     if others or not trainer_json:
         raise UsageError(
             Reason.NOT_REPLAYABLE,
-            f"{min(others) if others else 'the run'} trained in a loop of its own, which is not "
-            "on the tape; replay it from Python with a trainer of yours (docs/tapes.md)",
+            f"{min(others) if others else 'the run'} used a custom training loop, which is not "
+            "on the tape; replay it from Python with your own trainer (docs/tapes.md)",
         )
 
 
 def differences(script: Script, device: str) -> list[str]:
-    """Platforms and kinds of device of a recorded run on which bits may differ from those here."""
+    """Lists recorded platforms and devices whose results may differ bitwise from ours."""
     entries = [x.entry for x in script.actions if isinstance(x, Follow)]
     platforms = [x.begin.platform for x in entries if x.HasField("begin")]
     platforms += [x.term.platform for x in script.actions if isinstance(x, Merge)]

@@ -1,7 +1,7 @@
-"""A replay with real processes: one for every learner process of the tape, beside each other.
+"""Replays each learner process of a tape in its own operating-system process.
 
-Orders go down a socket pair as JSON with safetensors. Only `take` and `end` are answered, so the
-learners of a round train at the same time.
+Commands are sent over a socket pair as JSON plus safetensors. Only `take` and `end` are answered,
+so the learners of a round train in parallel.
 """
 
 from __future__ import annotations
@@ -31,14 +31,14 @@ from learner_client.model.inner_state import decode_state, encode_state
 from learner_client.train.setup import setup_of
 
 
-def _send(connection: Connection, words: list[object], tensors: Tensors | None = None) -> None:
-    connection.send_bytes(json.dumps(words).encode())
+def _send(connection: Connection, message: list[object], tensors: Tensors | None = None) -> None:
+    connection.send_bytes(json.dumps(message).encode())
     connection.send_bytes(encode_state(tensors) if tensors else b"")
 
 
 def _receive(connection: Connection) -> tuple[list[Any], Tensors]:
-    words, payload = json.loads(connection.recv_bytes()), connection.recv_bytes()
-    return words, decode_state(payload) if payload else {}
+    message, payload = json.loads(connection.recv_bytes()), connection.recv_bytes()
+    return message, decode_state(payload) if payload else {}
 
 
 class _Child:
@@ -53,24 +53,24 @@ class _Child:
             )
         self._connection = Connection(ours.detach())
 
-    def order(self, words: list[object], tensors: Tensors | None = None) -> None:
+    def order(self, message: list[object], tensors: Tensors | None = None) -> None:
         try:
-            _send(self._connection, words, tensors)
+            _send(self._connection, message, tensors)
         except OSError:
-            self.answer()  # raises its last words
+            self.answer()  # raises the child's error
 
     def answer(self) -> tuple[list[Any], Tensors]:
         try:
-            words, tensors = _receive(self._connection)
+            message, tensors = _receive(self._connection)
         except (OSError, EOFError):
             raise DilocoError(
                 Reason.UNAVAILABLE,
                 f"learner process {self._popen.pid} ended with {self._popen.wait()}; a replay "
                 "needs every learner: start it again",
             ) from None
-        if words[0] == "error":
-            raise DilocoError(Reason(words[1]), words[2])
-        return words, tensors
+        if message[0] == "error":
+            raise DilocoError(Reason(message[1]), message[2])
+        return message, tensors
 
     def close(self) -> None:
         self._popen.kill()
@@ -79,13 +79,13 @@ class _Child:
 
 
 class ProcessHost:
-    """A `Host` whose learners are processes of the shipped trainer; to be closed.
+    """A `Host` that runs the shipped trainer in child processes. Call `close` when done.
 
     Args:
         run: settings of the run, with those of the trainer.
         data: folder of the corpus.
         device: where the learners compute.
-        num_ahead: processes that start at once, before they are needed: a start takes seconds.
+        num_ahead: processes to start in advance, because each start takes seconds.
     """
 
     def __init__(self, run: RunSettings, data: Path, device: str, num_ahead: int) -> None:
@@ -97,7 +97,7 @@ class ProcessHost:
         ]
         self._children: dict[Who, _Child] = {}
         self._holds: Counter[Who] = Counter()
-        """Why a child is kept: once until its end, and once for every copy that it has."""
+        """References to each child: one until its end, and one per copy that it holds."""
         self._num_tokens = 0
         self._spare = [_Child() for _ in range(num_ahead)]
 
@@ -136,7 +136,7 @@ class ProcessHost:
             self._children.pop(who).close()
 
     def num_tokens(self) -> int:
-        """See `Host`; of the processes that have ended."""
+        """See `Host`. Only processes that have ended are counted."""
         return self._num_tokens
 
     def close(self) -> None:
@@ -154,8 +154,8 @@ def _serve(connection: Connection) -> None:
     layout = layout_in(trainer.setup.run, trainer().parameters.tensors)
     host, who = LocalHost(trainer, layout), Who("", 0)
     while True:
-        words, tensors = _receive(connection)
-        match words:
+        message, tensors = _receive(connection)
+        match message:
             case ["follow", entry]:
                 host.follow(who, TraceEntry.FromString(bytes.fromhex(entry)), tensors)
             case ["train", *numbers]:

@@ -1,4 +1,4 @@
-"""Carries out a script: merges with the synchronizer's own code, and compares every round."""
+"""Executes a script with the synchronizer's merge code, and checks every round."""
 
 from __future__ import annotations
 
@@ -44,15 +44,15 @@ from synchronizer_server.tape.reader import Tape, settings_in
 
 @dataclass(frozen=True, slots=True, kw_only=True, eq=False)
 class Replayed:
-    """The end of a replay.
+    """The result of a replay.
 
     Attributes:
         layout: layout of the model.
         published: published copy of every fragment, fp32 [n].
         hash: `hash_of` their digests.
-        recorded_hash: the same as the tape has it; None where it is synthetic.
+        recorded_hash: the hash according to the tape; None for a synthetic tape.
         global_step: global step reached.
-        num_rounds: rounds merged, those that a later term did not take over included.
+        num_rounds: rounds merged, including those that a later term discarded.
         num_steps: inner steps trained, by all learners.
         num_tokens: tokens trained in them.
     """
@@ -81,20 +81,20 @@ def replay(
     on_round: Callable[[TapeRound], None] | None = None,
     host: Host | None = None,
 ) -> Replayed:
-    """Trains a fleet as its tape says.
+    """Retrains a fleet from its tape.
 
     Args:
         tape: recorded or synthetic.
         trainer: makes the learners.
-        settings: layout, merge, codecs and outer optimizer, instead of those on the tape; or a
-            schedule of them by global step, with one layout throughout.
+        settings: overrides the tape's layout, merge, codecs and outer optimizer. It may be a
+            function of the global step, as long as the layout stays the same.
         until: global step at which to stop; the end of the tape by default.
         on_round: called after every round.
         host: where the learners compute; in this process by default.
 
     Raises:
         DilocoError: NOT_REPLAYABLE or LAYOUT_MISMATCH before anything is trained; REPLAY_DIVERGED
-            at the first round whose result is not the recorded one; what reading raises.
+            at the first round that differs from the tape; any error from reading the tape.
     """
     script, threads = script_of(tape, until), torch.get_num_threads()
     instead = (lambda _: settings) if isinstance(settings, RunSettings) else settings
@@ -127,7 +127,7 @@ class _Stage:
                 Reason.LAYOUT_MISMATCH,
                 f"the tape has {len(script.final)} fragments, but this model has "
                 f"{layout.num_fragments} with strategy {first.strategy!r}; take another model or "
-                "strategy, or a tape with as many",
+                "strategy, or a tape with the same number",
             )
         self._script = script
         self._instead = instead
@@ -180,16 +180,16 @@ class _Stage:
             self._settings[term] = settings_in(merge.term)
         settings, before = self._settings[term], self._states[merge.before]
         use_threads(merge.term.platform.threads)
-        book = FragmentStates(self._layout, settings, term)
-        book.start([before] * self._layout.num_fragments)  # a round reads its own fragment alone
+        states = FragmentStates(self._layout, settings, term)
+        states.start([before] * self._layout.num_fragments)  # a round reads only its own fragment
         for item, (copy, base) in zip(merge.round.contributions, merge.pushes, strict=True):
             vector = self._received(merge, item, copy)
-            book.accumulate(step, p, vector, item.weight, self._tensors(base).get(VECTOR))
+            states.accumulate(step, p, vector, item.weight, self._tensors(base).get(VECTOR))
         if merge.round.HasField("rolled_back_to"):
-            merged = book.roll_back(step, p, before.published)
+            merged = states.roll_back(step, p, before.published)
         else:
             version = Version(*merge.before[1:], self._script.digests[merge.before])
-            merged = book.merge(step, p, version, merge.round.codec)
+            merged = states.merge(step, p, version, merge.round.codec)
         names = ", ".join(f"{x.who.learner_id} at step {x.local_step}" for x, _ in merge.pushes)
         what = f"term {term}, from {names or 'a roll-back'}"
         self._keep(name_of(p, term, step), merged.state, merged.update.result.digest, what)
@@ -199,7 +199,7 @@ class _Stage:
         term, p, sent = merge.term.term, merge.round.fragment, self._tensors(copy)[VECTOR]
         settings, feedback = self._settings[term], self._feedback[item.learner_id]
         owed = feedback.owed(p, term=term, base_step=item.base_step)
-        # A real learner has no residual where it has not heard that its push was accepted.
+        # A real learner has no residual if it never learned that its push was accepted.
         if owed is not None and (item.has_feedback or self._script.synthetic):
             sent = sent + owed
         payload = (up := get_codec(codec_in_force(settings.codec_up, item.codec))).encode(sent)

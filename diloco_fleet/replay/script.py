@@ -1,8 +1,8 @@
-"""From a tape to a script: everything that a replay does, in an order in which it can be done.
+"""Compiles a tape into a script: the actions of a replay, in dependency order.
 
-No tensors are needed, so that what cannot be replayed is refused before anything is trained. A
-process is moved on only when a round or another process needs something of it: steps that never
-reached a merge are not trained.
+This needs no tensors, so a tape that cannot be replayed is refused before any training. A process
+advances only when a round or another process needs its state. Steps that never reached a merge are
+not trained.
 """
 
 from __future__ import annotations
@@ -29,12 +29,12 @@ class Name(NamedTuple):
 
 
 def name_of(fragment: int, term: int, global_step: int) -> Name:
-    """Names a version; the seed is one, whichever term made it."""
+    """Names a version. The seed has the same name in every term."""
     return Name(fragment, term if global_step else 0, global_step)
 
 
 class Kind(StrEnum):
-    """What is copied of a process: an outer gradient, its inner state, or all of it."""
+    """The kind of a copy: an outer gradient, the inner state, or the whole state."""
 
     PUSH = "push"
     INNER = "inner"
@@ -42,10 +42,10 @@ class Kind(StrEnum):
 
 
 class Copy(NamedTuple):
-    """Copy something of a process, and keep it until it is needed.
+    """Copy state from a process, and keep it until it is needed.
 
     Attributes:
-        number: the fragment of a push; of a whole state, the entries of the trace before it.
+        number: for a push, its fragment; for a whole state, the number of earlier trace entries.
     """
 
     who: Who
@@ -55,7 +55,7 @@ class Copy(NamedTuple):
 
 
 class Train(NamedTuple):
-    """Train so many inner steps, the newest update being that of ``global_step``."""
+    """Train ``num_steps`` inner steps; ``global_step`` is that of the newest update."""
 
     who: Who
     num_steps: int
@@ -63,7 +63,7 @@ class Train(NamedTuple):
 
 
 class Follow(NamedTuple):
-    """Follow an entry of a trace, with the version or the state that it brings in."""
+    """Apply a trace entry, with the version or state that it needs."""
 
     who: Who
     entry: TraceEntry
@@ -74,8 +74,8 @@ class Merge(NamedTuple):
     """Merge a round.
 
     Attributes:
-        before: version that it builds on, or puts back.
-        pushes: of each contribution its outer gradient, and its base where it is rebased.
+        before: the version that it builds on or rolls back to.
+        pushes: each contribution's outer gradient, and its base if it is rebased.
     """
 
     term: TapeTerm
@@ -98,14 +98,14 @@ def needs_of(action: Action) -> list[Name | Copy | Who]:
 
 @dataclass(slots=True)
 class Script:
-    """What a replay does.
+    """The actions of a replay.
 
     Attributes:
-        synthetic: True where digests mean nothing.
+        synthetic: True for a synthetic tape, whose digests are placeholders.
         actions: in order.
-        digests: of every version, as recorded.
+        digests: the recorded digest of every version.
         final: version of every fragment at the end.
-        is_closed: whether the last term on the tape says that the run is complete, or stopped.
+        is_closed: whether the last term on the tape records a completion or a stop.
     """
 
     synthetic: bool
@@ -127,10 +127,10 @@ class Script:
 
 @dataclass(slots=True)
 class _Place:
-    """Where a process stands.
+    """The progress of one process through its trace.
 
     Attributes:
-        due: copies still to be made of it, the next one last.
+        due: copies still to make, in reverse order.
         held: version applied of each fragment.
         newest: highest (term, global step) applied: the clock of its learning rate.
     """
@@ -146,8 +146,8 @@ def script_of(tape: Iterable[TapeRecord], until: int | None = None) -> Script:
     """The script of a tape, or of its beginning up to the first round of global step ``until``.
 
     Raises:
-        DilocoError: NOT_REPLAYABLE, with what is missing and how far a replay gets; what reading
-            raises.
+        DilocoError: NOT_REPLAYABLE, naming the missing data and the last replayable step; any error
+            from reading the tape.
     """
     records, stretches, is_over, is_closed = [], [], False, False
     for record in tape:
@@ -176,7 +176,7 @@ def _origin_of(who: Who, begin: Begin) -> Copy | None:
 
 
 def _moment(copy: Copy) -> tuple[int, int]:
-    """Local step and entries before a copy; no entry of its step changes a push or inner state."""
+    """Sort key of a copy. Entries at the same step do not affect a push or inner state."""
     return copy.local_step, copy.number if copy.kind is Kind.WHOLE else 0
 
 
@@ -204,9 +204,9 @@ class _Writer:
         for record in self._records:
             if record.HasField("term"):
                 term = record.term
-                self._take_over(term, term.versions)
+                self._adopt_versions(term, term.versions)
             elif record.HasField("seed"):
-                self._take_over(term, record.seed.versions)
+                self._adopt_versions(term, record.seed.versions)
             else:
                 self._round(term, record.round)
         if not self._script.final:
@@ -232,7 +232,7 @@ class _Writer:
             )
         return name
 
-    def _take_over(self, term: TapeTerm, versions: Sequence[types_pb2.Version]) -> None:
+    def _adopt_versions(self, term: TapeTerm, versions: Sequence[types_pb2.Version]) -> None:
         script = self._script
         if not versions:
             return
@@ -246,7 +246,7 @@ class _Writer:
     def _round(self, term: TapeTerm, round_: TapeRound) -> None:
         script, fragment, by = self._script, round_.fragment, f"round {round_.global_step}"
         if round_.global_step != script.global_step + 1 or fragment >= len(script.final):
-            raise self._refusal(f"what comes before {by} in term {term.term} is not on the tape")
+            raise self._refusal(f"the rounds before {by} in term {term.term} are not on the tape")
         before, pushes = script.final[fragment], []
         if round_.HasField("rolled_back_to"):
             target = round_.rolled_back_to
@@ -264,7 +264,7 @@ class _Writer:
         script.digests[script.final[fragment]] = round_.digest
 
     def _provide(self, wanted: Copy) -> None:
-        """Has a copy made; before it those from which its process, and theirs, began."""
+        """Schedules a copy, after the copies from which its process was recovered."""
         chain = [wanted]
         while (who := chain[-1].who) not in self._places and who in self._origins:
             if self._origins[who] in chain:
@@ -277,7 +277,7 @@ class _Writer:
 
     def _begin(self, who: Who) -> _Place:
         if not who.process:
-            raise self._refusal(f"{who.learner_id} was of an earlier version, which has no trace")
+            raise self._refusal(f"{who.learner_id} ran an older version that sent no trace")
         entries = self._traces.get(who, Known()).entries
         if not entries or not entries[0].HasField("begin"):
             raise self._refusal(f"how {who} began is not on the tape")
@@ -322,8 +322,10 @@ class _Writer:
         place.num_entries += 1
         kind, name = entry.WhichOneof("kind"), None
         if kind == "apply":
-            told = entry.apply
-            name = self._made(name_of(told.fragment, told.term, told.global_step), str(who))
+            applied = entry.apply
+            name = self._made(
+                name_of(applied.fragment, applied.term, applied.global_step), str(who)
+            )
             place.held[name.fragment] = name
             place.newest = max(place.newest, (name.term, name.global_step))
         elif kind == "renumber":

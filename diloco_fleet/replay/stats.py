@@ -1,4 +1,4 @@
-"""Figures of a tape."""
+"""Statistics of a tape."""
 
 from __future__ import annotations
 
@@ -13,20 +13,20 @@ from synchronizer_server.tape.reader import Tape, settings_in
 
 @dataclass(slots=True, kw_only=True)
 class TapeStats:
-    """What a tape holds.
+    """A summary of a tape's contents.
 
     Attributes:
-        global_step: that of its last round.
+        global_step: the global step of its last round.
         participation: contributors over live learners; None without rounds.
-        measured_h: inner steps between two merges of a fragment, mean; None where none is known.
+        measured_h: mean inner steps between two merges of a fragment; None if unknown.
         rounds_by_contributors: rounds by their number of contributors.
         contributions: accepted pushes by learner.
         dropped: pushes left out, by reason.
-        recoveries: learner processes by what they began with.
+        recoveries: learner processes by the source of their initial state.
         notes: other decisions by kind.
-        platforms: terms and learner processes by where they computed.
+        platforms: terms and learner processes by platform.
         codecs: terms by their codecs.
-        chosen_codecs: pushes and updates by what ``auto`` stood for.
+        chosen_codecs: pushes and updates by the codec that ``auto`` chose.
         num_inputs: inputs of the core, at level full.
     """
 
@@ -52,14 +52,14 @@ class TapeStats:
 
 
 def platform_text(platform: Platform) -> str:
-    """A platform for people."""
+    """Formats a platform for display."""
     if not platform.torch_version:
         return "simulated"
     return f"torch {platform.torch_version} {platform.cpu_capability} threads={platform.threads}"
 
 
 def stats_of(tape: Tape) -> TapeStats:
-    """Reads a whole tape; raises what reading raises."""
+    """Reads a whole tape and summarizes it. Errors from reading propagate."""
     stats = TapeStats(
         run_id=tape.settings.run_id,
         synthetic=tape.first_term.synthetic,
@@ -107,8 +107,8 @@ def _round(stats: TapeStats, round_: TapeRound) -> None:
         stats.chosen_codecs[f"{round_.codec} down"] += 1
 
 
-def _trace(stats: TapeStats, told: TapeTrace, begun: set[Who]) -> None:
-    who, entries = Who(told.learner_id, told.trace.process), told.trace.entries
+def _trace(stats: TapeStats, segment: TapeTrace, begun: set[Who]) -> None:
+    who, entries = Who(segment.learner_id, segment.trace.process), segment.trace.entries
     if entries and entries[0].HasField("begin") and who not in begun:
         begun.add(who)
         stats.recoveries[recovery_mode(entries[0].begin)] += 1

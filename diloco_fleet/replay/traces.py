@@ -1,4 +1,4 @@
-"""The trace of every learner process, put together from its stretches on a tape."""
+"""Reassembles each learner process's trace from its segments on a tape."""
 
 from __future__ import annotations
 
@@ -22,11 +22,11 @@ class Who(NamedTuple):
 
 @dataclass(slots=True)
 class Known:
-    """A trace, up to its first hole.
+    """A trace up to its first gap.
 
     Attributes:
-        entries: from the first on.
-        local_step: they hold everything that happened before this step.
+        entries: the entries, from the first.
+        local_step: the entries cover everything before this step.
     """
 
     entries: list[TraceEntry] = field(default_factory=list)
@@ -34,7 +34,7 @@ class Known:
 
 
 def saved_trace(begin: Begin) -> Trace:
-    """The trace within a saved state; of process 0 where there is none that can be read."""
+    """Returns the trace in a saved state, or an empty one (process 0) if it is unreadable."""
     try:
         return Trace.FromString(begin.saved)
     except DecodeError:
@@ -42,14 +42,14 @@ def saved_trace(begin: Begin) -> Trace:
 
 
 def recovery_mode(begin: Begin) -> str:
-    """What a process began with: ``checkpoint`` (any saved state), ``peer``, ``params``."""
+    """How a process started: ``checkpoint`` (any saved state), ``peer`` or ``params``."""
     if begin.HasField("saved"):
         return "checkpoint"
     return "peer" if begin.donor_id else "params"
 
 
 def put_together(stretches: list[tuple[str, Trace]]) -> dict[Who, Known]:
-    """Joins stretches, each with its learner id; they may overlap and come in any order."""
+    """Joins (learner id, segment) pairs, which may overlap and come in any order."""
     found, waiting = [], list(stretches)
     while waiting:
         learner_id, trace = waiting.pop()

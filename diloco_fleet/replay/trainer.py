@@ -60,7 +60,7 @@ class ShippedTrainee:
                 self._clock.restore(entry.trainer.clock)
 
     def _adopt(self, run: RunSettings) -> None:
-        """Before the first step: goes on with the settings that this process was served."""
+        """Adopts the settings that this process was served, before its first step."""
         trainer = TrainSettings.from_json(run.trainer_json)
         config = replace(self._setup.config, sequence_length=trainer.sequence_length)
         weights, inner = self._model.state_dict(), self.inner_state.capture()
@@ -69,7 +69,7 @@ class ShippedTrainee:
         self.inner_state.restore(inner)
 
     def step(self, global_step: int) -> int:
-        """See `Trainee`. A share of a batch is whole sequences, at least one, right on average."""
+        """See `Trainee`. A partial batch is rounded to whole sequences, exact on average."""
         inputs, targets = (self._shard or self._leased).next_batch()
         wanted = self._share * len(inputs) + self._owed
         size = min(max(round(wanted), 1), len(inputs))
@@ -81,7 +81,7 @@ class ShippedTrainee:
 
 
 class _LeasedWindows:
-    """Batches of leased data; ``places`` has epoch and position by the samples before them."""
+    """Batches of leased data. ``places`` maps a sample count to its epoch and position."""
 
     def __init__(self, setup: Setup) -> None:
         self.places: dict[int, tuple[int, int]] = {}
@@ -103,8 +103,8 @@ class _LeasedWindows:
         if position >= len(self._order):
             raise DilocoError(
                 Reason.NOT_REPLAYABLE,
-                "a learner trained on data that the tape does not name: it was a training loop of "
-                "its own; replay it from Python with a trainer of yours (docs/tapes.md)",
+                "a learner trained on data that the tape does not name, so it used a custom "
+                "training loop; replay it from Python with your own trainer (docs/tapes.md)",
             )
         self._next = epoch, position + 1
         self._num_samples += 1
@@ -136,7 +136,7 @@ class ShippedTrainer:
         return model
 
     def evaluate(self, replayed: Replayed, max_tokens: int | None = None) -> EvaluationResult:
-        """Its loss on at most so many held-out tokens."""
+        """Evaluates the replayed model on at most ``max_tokens`` held-out tokens."""
         return evaluate(
             self.model_of(replayed),
             self.setup.corpus.held_out,

@@ -1,4 +1,4 @@
-"""The codec ``auto``: the most exact one that a link carries in time (design section 5)."""
+"""The ``auto`` codec: picks the most exact codec that a link can carry in time."""
 
 from __future__ import annotations
 
@@ -8,19 +8,19 @@ from dataclasses import dataclass
 from typing import Final
 
 RECENT_PUSHES: Final = 8
-"""A link is judged by so many: their seconds over their bytes."""
+"""Number of recent pushes from which a link's speed is estimated."""
 
 _SHARE_OF_INTERVAL: Final = 0.5  # the other half is for the other direction
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class CodecCost:
-    """What one element costs.
+    """The cost of sending one tensor element with a codec.
 
     Attributes:
         codec: name of the codec.
-        num_bytes: on the wire.
-        cpu_s: to encode and to decode it, seconds.
+        num_bytes: bytes on the wire.
+        cpu_s: time to encode and decode it, seconds.
     """
 
     codec: str
@@ -29,10 +29,10 @@ class CodecCost:
 
 
 class CodecChoice:
-    """Learns the speed of every learner's link from its pushes.
+    """Estimates the speed of each learner's link from its pushes.
 
     Args:
-        costs: of the codecs to choose from, from the most exact to the smallest.
+        costs: the codecs to choose from, ordered from most exact to smallest.
     """
 
     def __init__(self, costs: Sequence[CodecCost]) -> None:
@@ -43,20 +43,19 @@ class CodecChoice:
         self._byte_s: dict[str, float] = {}
 
     def observe(self, learner_id: str, num_bytes: int, seconds: float) -> None:
-        """Takes what came of a push, whole or not, in the time since its header.
+        """Records the bytes of a push, complete or not, and the time since its header.
 
-        Latency delays header and bytes alike, so it does not count: no codec would shorten it.
+        Latency is not counted. It delays header and bytes alike, and no codec would shorten it.
         """
         recent = self._recent[learner_id]
         recent.append((num_bytes, seconds))
         self._byte_s[learner_id] = sum(s for _, s in recent) / max(sum(n for n, _ in recent), 1)
 
     def choose(self, learner_ids: Iterable[str], num_elements: int, interval_s: float) -> str:
-        """The codec for the slowest measured link of these learners.
+        """Returns the codec for the slowest measured link among these learners.
 
-        It is the most exact one that takes at most half of ``interval_s``, the time between two
-        rounds; else the fastest. Without a measurement it is the smallest, which gets through
-        where any does.
+        This is the most exact codec that takes at most half of ``interval_s``, the time between two
+        rounds. If none does, it is the fastest. Without a measurement it is the smallest.
         """
         byte_s = max((self._byte_s[x] for x in learner_ids if x in self._byte_s), default=None)
         if byte_s is None:

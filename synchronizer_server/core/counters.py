@@ -1,8 +1,7 @@
-"""What a push claims, bounded by what its learner has reported.
+"""Clamps the counters of a push to what its learner's step reports make plausible.
 
-A claim beyond the bounds is cut down and never refused: reports ride on a connection of their own
-and may be behind the push, or lost with a broken stream, so an honest learner can be ahead of what
-is known of it, but never by much.
+Implausible counters are clamped, never refused. Reports use a separate connection and can arrive
+late or be lost, so an honest learner can be slightly ahead of its reports.
 """
 
 from __future__ import annotations
@@ -27,20 +26,20 @@ def credible(
     header: PushOpened, learner: Learner, others: Sequence[Learner], *, step_s: float | None,
     now: float,
 ) -> PushOpened:  # fmt: skip
-    """The header with counters that its learner can have; an equal header where they are so.
+    """Returns the header with clamped counters; plausible counters are unchanged.
 
     - The local step is at most the last reported one, plus the steps that fit twice into the time
-      since, plus 8 for reports under way.
+      since, plus 8 for reports in flight.
     - Steps are at most those since the learner's last contribution to the fragment: counters run
       from there, or from an update applied after it. Tokens shrink with them.
-    - Tokens per step are at most twice the most that the learner ever reported, and where two or
-      more others are there, at most 16 times their median.
+    - Tokens per step are at most twice the most that the learner ever reported, and with two or
+      more other learners, at most 16 times their median.
 
     Args:
         header: header of an acceptable push: at least one step and one token.
-        learner: who sent it.
-        others: the learners that take part.
-        step_s: pace of the fleet, where this learner's own is not known yet.
+        learner: the sender.
+        others: the participating learners.
+        step_s: the fleet's step time in seconds, used while this learner's is unknown.
         now: time, seconds.
     """
     pace = learner.step_s or step_s
@@ -50,7 +49,7 @@ def credible(
     num_steps = min(header.num_steps, max(local_step, 1))
     merged_step = learner.merged_steps.get(header.key.fragment)
     if merged_step is not None and merged_step < local_step:
-        # Not below: its user may have gone back to an older state.
+        # A lower local step means that the user may have loaded an older checkpoint.
         num_steps = min(num_steps, local_step - merged_step)
     num_tokens = header.num_tokens * num_steps // header.num_steps
     most = math.floor(_most_tokens_per_step(learner, others) * num_steps)
@@ -61,11 +60,11 @@ def credible(
 
 
 def is_plainly_credible(header: PushOpened, learner: Learner, least_rate: float) -> bool:
-    """The usual case, in which `credible` would change nothing; it costs the same for any M.
+    """A constant-time test for the usual case, in which `credible` would change nothing.
 
     Args:
         header: as for `credible`.
-        learner: who sent it.
+        learner: the sender.
         least_rate: `Roster.least_tokens_per_step`.
     """
     merged_step = learner.merged_steps.get(header.key.fragment, 0)

@@ -1,7 +1,10 @@
-"""What a synchronizer does. The shell carries these out **in the order given**.
+"""Effects: the actions that the core requests. The shell executes them **in order**.
 
-Duties of order: an accepted push is accumulated before its round is merged; a round is persisted
-before it is published; a published round is complete for everybody who asks afterwards.
+The order guarantees that an accepted push is accumulated before its round is merged, and that a
+round is persisted before it is published. Every later request sees the whole published round.
+
+Tapes of level ``full`` store the class and field names, so they must not change. A new field with
+human-readable text must be listed in `diloco_fleet.replay.decisions`.
 """
 
 from __future__ import annotations
@@ -19,7 +22,7 @@ from synchronizer_server.core.records import ContributionRecord, DropRecord
 
 
 class Outcome(StrEnum):
-    """What became of a push."""
+    """The outcome of a push."""
 
     ACCEPTED = "accepted"
     DROPPED = "dropped"
@@ -28,7 +31,7 @@ class Outcome(StrEnum):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class GrantSeed:
-    """Tell this incarnation that it is to push the first parameters."""
+    """Ask this incarnation to upload the initial weights."""
 
     learner_id: str
     incarnation: Incarnation
@@ -46,7 +49,7 @@ class SendPull:
 
 @frequent
 class SendSchedule:
-    """Tell every live learner which fragments to copy at its next inner-step boundary."""
+    """Notify every live learner of the fragments to copy at its next inner-step boundary."""
 
     global_step: int
     due_fragments: tuple[int, ...]
@@ -63,14 +66,14 @@ class SendDrain:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SendStop:
-    """Tell every learner that the run is complete."""
+    """Notify every learner that the run is complete."""
 
     global_step: int
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Fence:
-    """End everything that this earlier incarnation has open, with FENCED."""
+    """Close all open calls of this earlier incarnation with FENCED."""
 
     learner_id: str
     incarnation: Incarnation
@@ -78,7 +81,7 @@ class Fence:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class CloseStream:
-    """End the report stream of a learner that went silent; it may come back."""
+    """Close the report stream of a learner, which may then reconnect."""
 
     learner_id: str
     incarnation: Incarnation
@@ -87,7 +90,7 @@ class CloseStream:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class GrantData:
-    """Tell this incarnation which range of the data it has; None: nothing before more is merged."""
+    """Send a data lease to this incarnation, or None if it cannot have another one yet."""
 
     learner_id: str
     incarnation: Incarnation
@@ -107,8 +110,8 @@ class AcceptPush:
 
     Attributes:
         weight: weight of the contribution.
-        rebase: True where its base is older than the published copy and the vector must have
-            (published_now - published_base) added first.
+        rebase: True if its base is older than the published copy. The shell must then add
+            (published_now - published_base) to the vector first.
     """
 
     key: PushKey
@@ -118,7 +121,7 @@ class AcceptPush:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class AnswerPush:
-    """Answer a push that is not accepted; whatever was staged of it is thrown away."""
+    """Answer a push that is not accepted, and discard its staged bytes."""
 
     key: PushKey
     outcome: Outcome
@@ -128,13 +131,13 @@ class AnswerPush:
 
 @frequent
 class MergeRound:
-    """Compute the outer step of a full round from what was accumulated.
+    """Compute the outer step of a round from the accumulated pushes.
 
     Attributes:
         global_step: the round.
         fragment: its fragment.
-        roll_back_to: where an operator puts the fragment back: the retained version whose copy is
-            published anew, with residual and momentum zero; nothing was accumulated then.
+        roll_back_to: in a rollback, the retained version to publish again with zero residual and
+            momentum. Nothing was accumulated in such a round.
     """
 
     global_step: int
@@ -154,20 +157,20 @@ class PublishSeed:
 
 @frequent
 class RoundSummary:
-    """What happened in a round; becomes its record and a line of the metrics.
+    """The result of a round, from which its record and its metrics are written.
 
     Attributes:
         contributions: in order of accumulation.
-        dropped: who was asked and left out, and why.
+        dropped: learners that were pulled but did not contribute, with reasons.
         live: learners that were live when the grace window ended.
         step_s: xi_step, seconds.
-        quorum_s: opening of the round to its K-th fresh report, seconds.
+        quorum_s: time from the round's opening to its K-th fresh report, seconds.
         grace_s: grace window granted, seconds.
-        measured_h: inner steps of the median live learner since this fragment's merge before;
-            None where there was none.
-        merged_data: ranges of leased data that are in every fragment from this round on.
-        data_totals: where leased data stands with this round; None where shards are fixed.
-        rolled_back: why an operator put the fragment back in this round; empty in all others.
+        measured_h: inner steps of the median live learner since this fragment's previous merge;
+            None if there was none.
+        merged_data: ranges of leased data that this round finishes merging into every fragment.
+        data_totals: totals of leased data after this round; None with fixed shards.
+        rolled_back: the operator's reason if this round is a rollback, otherwise empty.
     """
 
     global_step: int
@@ -205,12 +208,12 @@ class PublishRound:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class WaitChanged:
-    """Something waits for another reason than before, or (reason empty) no longer.
+    """The reason for a wait changed. An empty reason means that the wait ended.
 
     Attributes:
-        subject: what waits, such as ``round 17``.
-        reason: stable word for what it waits for.
-        detail: the same for people, with names and numbers.
+        subject: the thing that is waiting, such as ``round 17``.
+        reason: stable code for the cause.
+        detail: human-readable cause, with names and numbers.
     """
 
     subject: str
@@ -220,11 +223,11 @@ class WaitChanged:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LearnerChanged:
-    """A learner is live, disconnected, gone or left.
+    """A learner's membership state changed.
 
     Attributes:
         state: the new state.
-        reason: why.
+        reason: human-readable cause.
     """
 
     learner_id: str
@@ -235,11 +238,11 @@ class LearnerChanged:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class BeginSnapshot:
-    """Pin the newest record and what it names; tell all learners of the cut.
+    """Pin the newest record and its fragments, and announce the snapshot to all learners.
 
     Attributes:
         global_step: the cut, S: the round that was just published.
-        awaited: learners whose parts are to come.
+        awaited: learners whose checkpoints are expected.
     """
 
     global_step: int
@@ -248,12 +251,12 @@ class BeginSnapshot:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class KeepSnapshot:
-    """All parts are there: write the manifest, which makes the snapshot complete.
+    """Write the manifest, which completes the snapshot. No more checkpoints are awaited.
 
     Attributes:
         global_step: its cut.
-        recorded: incarnation of every learner that is in it.
-        left_out: why the others are not.
+        recorded: incarnation of every learner in the snapshot.
+        left_out: the reason why each other learner is missing.
     """
 
     global_step: int
@@ -263,13 +266,13 @@ class KeepSnapshot:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class EndSnapshot:
-    """The snapshot is over; where it failed, what there is of it goes.
+    """The snapshot ended. If it failed, delete its partial files.
 
     Attributes:
         global_step: its cut.
-        participants: learners that recorded their part.
-        left_out: why the others did not.
-        failure: why it failed; empty where it is complete.
+        participants: learners that wrote their checkpoint.
+        left_out: the reason why each other learner is missing.
+        failure: why it failed; empty on success.
     """
 
     global_step: int
@@ -280,11 +283,11 @@ class EndSnapshot:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class QuarantineChanged:
-    """A learner is left out for a while, or (reason empty) is tried again.
+    """A learner entered or left quarantine.
 
     Attributes:
-        reason: why, for people; empty where it is over.
-        seconds: for how long.
+        reason: human-readable cause; empty when the quarantine ends.
+        seconds: duration of the quarantine.
     """
 
     learner_id: str
@@ -295,10 +298,10 @@ class QuarantineChanged:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class CountersCut:
-    """A learner claims counters that it cannot have; its weight is cut down. Said once in a row.
+    """A learner's implausible counters were clamped. Emitted once per run of such pushes.
 
     Attributes:
-        detail: what was claimed and what counts.
+        detail: the claimed and the clamped values.
     """
 
     learner_id: str
@@ -308,7 +311,7 @@ class CountersCut:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RollBackFailed:
-    """A fragment could not be put back after all."""
+    """A rollback that had been accepted could not be carried out."""
 
     fragment: int
     message: str
@@ -320,9 +323,10 @@ class AskDonor:
 
     Attributes:
         learner_id: the donor.
-        incarnation: under which life.
-        recipient_id: who is to get it.
-        known_global_steps: global step by fragment that it must have applied before it copies.
+        incarnation: the donor's incarnation.
+        recipient_id: the recovering learner.
+        known_global_steps: per fragment, the global step that the donor must have applied before it
+            copies its state.
     """
 
     recovery_id: str
@@ -334,7 +338,7 @@ class AskDonor:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class DropDonor:
-    """Take nothing more from this donor of a recovery."""
+    """Stop reading from this donor of a recovery."""
 
     recovery_id: str
     learner_id: str
@@ -344,7 +348,7 @@ class DropDonor:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class EndRecovery:
-    """Tell the recipient that this recovery came to nothing."""
+    """Notify the recipient that this recovery failed."""
 
     recovery_id: str
     reason: Reason

@@ -1,6 +1,7 @@
-"""What can happen to a synchronizer. The shell feeds these to `SynchronizerCore.handle`.
+"""Events: the inputs that the shell passes to `SynchronizerCore.handle`.
 
-Every event about a learner names its incarnation: what an earlier life still sends is fenced.
+Events from a learner name its incarnation, so that messages from earlier incarnations are fenced.
+Tapes of level ``full`` store the class and field names, so they must not change.
 """
 
 from __future__ import annotations
@@ -15,10 +16,10 @@ from synchronizer_server.core.data.records import DataLease
 
 
 class PushKey(NamedTuple):
-    """Names a push; a repeated push of one key gets the first answer.
+    """Identifies a push. A repeated push with the same key gets the first answer.
 
     Attributes:
-        global_step: round that asked; 0 when seeding.
+        global_step: the round that pulled it; 0 for the seed.
     """
 
     learner_id: str
@@ -29,13 +30,14 @@ class PushKey(NamedTuple):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LearnerJoined:
-    """Membership granted an incarnation; every earlier one of this learner is fenced.
+    """A learner was granted an incarnation, which fences all its earlier ones.
 
     Attributes:
-        shard: its number, and data shard.
-        records_parts: True where it records its part of snapshots.
-        previous: incarnation of the same process before; claims: data leases held since then.
-        protocol: version of the protocol that is spoken with it.
+        shard: its index, which is also its data shard.
+        records_parts: True if it writes a checkpoint for each snapshot.
+        previous: the same process's previous incarnation, if any.
+        claims: the data leases that it held in that incarnation.
+        protocol: the protocol version negotiated with it.
     """
 
     learner_id: str
@@ -49,7 +51,7 @@ class LearnerJoined:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class StreamOpened:
-    """The learner's report stream is open: from now on it can be asked."""
+    """A learner's report stream opened, so the learner can be pulled."""
 
     learner_id: str
     incarnation: Incarnation
@@ -57,7 +59,7 @@ class StreamOpened:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class StreamClosed:
-    """The learner's report stream broke: it is out until it is back."""
+    """A learner's report stream broke. The learner is excluded until it reconnects."""
 
     learner_id: str
     incarnation: Incarnation
@@ -65,7 +67,7 @@ class StreamClosed:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LearnerLeft:
-    """The learner said goodbye."""
+    """A learner left the run cleanly."""
 
     learner_id: str
     incarnation: Incarnation
@@ -82,7 +84,7 @@ class LearnerDrained:
 
 @frequent
 class Heard:
-    """A heartbeat: the learner lives, though perhaps it does not progress."""
+    """A heartbeat arrived from a learner. It proves liveness, not training progress."""
 
     learner_id: str
     incarnation: Incarnation
@@ -90,16 +92,16 @@ class Heard:
 
 @frequent
 class StepReported:
-    """A report: the learner's metadata after an inner step.
+    """A learner reported its progress after an inner step.
 
     Attributes:
-        local_step: its step now.
-        num_steps: inner steps since its report before.
+        local_step: its current local step.
+        num_steps: inner steps since its previous report.
         num_tokens: tokens trained in them.
         known_global_steps: global step of the version it has applied, by fragment.
-        loss: training loss in nats per token, where it told.
+        loss: training loss in nats per token, if reported.
         data_lease_id: data lease in use; 0 without one.
-        data_position: first position of it that is not trained.
+        data_position: first untrained position in that lease.
     """
 
     learner_id: str
@@ -115,7 +117,7 @@ class StepReported:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class DataRequested:
-    """The learner asks for a range of the data; a repeated request is one."""
+    """A learner requested a data lease. Requests with the same id get the same lease."""
 
     learner_id: str
     incarnation: Incarnation
@@ -124,7 +126,7 @@ class DataRequested:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class PullDeclined:
-    """The learner cannot meet a pull now; it counts with weight 0."""
+    """A learner cannot answer a pull now. It has weight 0 in that round."""
 
     learner_id: str
     incarnation: Incarnation
@@ -134,16 +136,16 @@ class PullDeclined:
 
 @frequent
 class PushOpened:
-    """The header of an outer gradient came. Nothing is staged before the core agrees.
+    """The header of a push arrived. No bytes are staged until the core allows it.
 
     Attributes:
-        key: names the push.
+        key: identifies the push.
         term: term of the round that it answers.
         base: published copy against which it was computed.
         local_step: local step at which the parameters were copied.
         num_tokens: tokens since the learner's counters of this fragment were reset.
         num_steps: inner steps since then.
-        has_feedback: it includes the residual of the push before; for the tape.
+        has_feedback: whether it includes the previous push's residual; recorded on the tape.
     """
 
     key: PushKey
@@ -165,11 +167,11 @@ class PushProgressed:
 
 @frequent
 class PushStaged:
-    """A push is whole and valid: digest, size and finiteness are checked.
+    """A push is complete and has passed the digest, size and finiteness checks.
 
     Attributes:
-        key: names the push.
-        norm: L2 norm of the outer gradient; its bound is checked here.
+        key: identifies the push.
+        norm: L2 norm of the outer gradient; the core checks it against the bound.
     """
 
     key: PushKey
@@ -178,10 +180,10 @@ class PushStaged:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class PushFailed:
-    """A push was found wrong, or its stream broke for good.
+    """A push failed validation, or its stream broke permanently.
 
     Attributes:
-        refused: True where the content is wrong; False where it merely did not come.
+        refused: True if the content is invalid; False if it did not arrive.
     """
 
     key: PushKey
@@ -192,7 +194,7 @@ class PushFailed:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SeedStaged:
-    """The first parameters of a fragment are whole and valid."""
+    """The initial weights of a fragment are complete and valid."""
 
     learner_id: str
     incarnation: Incarnation
@@ -208,7 +210,7 @@ class SeedPersisted:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SumLost:
-    """The owner that summed a round is gone, before any learner has heard of its acceptance."""
+    """The owner that held a round's sum was lost before any acceptance reached a learner."""
 
     global_step: int
 
@@ -223,17 +225,17 @@ class RoundMerged:
 
 @frequent
 class RoundPersisted:
-    """The record of a round is persisted, in the sense of the durability setting."""
+    """The record of a round is persisted, as the durability setting requires."""
 
     global_step: int
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class PersistFailed:
-    """The record of a round (0: the seed) could not be persisted; it is tried again.
+    """The record of a round (0: the seed) could not be persisted and will be retried.
 
     Attributes:
-        retry_after_s: how long to wait first.
+        retry_after_s: delay before the retry, seconds.
     """
 
     global_step: int
@@ -244,11 +246,11 @@ class PersistFailed:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RoundHeld:
-    """The record of a round is persisted, but may not be published yet (design section 6).
+    """The record of a round is persisted, but the commit barrier holds it back.
 
     Attributes:
-        reason: ``replica`` or ``lease``; empty where it is held back no longer.
-        detail: the same for people.
+        reason: ``replica`` or ``lease``; empty when the hold ends.
+        detail: human-readable cause.
     """
 
     reason: str
@@ -264,11 +266,11 @@ class QuorumSet:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RollBack:
-    """An operator puts a fragment back; `SynchronizerCore.roll_back_refusal` was asked before.
+    """An operator rolls a fragment back. Check `SynchronizerCore.roll_back_refusal` first.
 
     Attributes:
         fragment: the fragment.
-        reason: why, in the operator's words.
+        reason: the operator's reason.
     """
 
     fragment: int
@@ -277,14 +279,14 @@ class RollBack:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SeedForbidden:
-    """A joiner holds merged versions of this run: it must not be seeded again."""
+    """A joining learner holds merged versions of this run, so it must not be seeded again."""
 
     learner_id: str
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class DrainStarted:
-    """The synchronizer is to stop: no round opens any more, those in flight are finished."""
+    """The synchronizer is stopping. Rounds in flight finish, and no new round opens."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -292,7 +294,7 @@ class RecoveryAsked:
     """A learner asks for the inner state of a peer.
 
     Attributes:
-        recovery_id: names the recovery.
+        recovery_id: identifies the recovery.
         known_global_steps: global step of the version that it has, by fragment.
     """
 
@@ -304,12 +306,12 @@ class RecoveryAsked:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class DonationProgressed:
-    """More of a donor's inner state is here.
+    """More of a donor's inner state arrived.
 
     Attributes:
         learner_id: the donor.
-        is_blocked: True where the rest waits for the recipient to read.
-        is_whole: True where the donor has sent everything.
+        is_blocked: True if the transfer is waiting for the recipient to read.
+        is_whole: True if the donor has sent everything.
     """
 
     recovery_id: str
@@ -320,7 +322,7 @@ class DonationProgressed:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class DonationFailed:
-    """A donor declined, broke off or sent what cannot be."""
+    """A donor declined, disconnected or sent invalid data."""
 
     recovery_id: str
     learner_id: str
@@ -335,7 +337,7 @@ class SnapshotWanted:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SnapshotRecorded:
-    """The learner's clock shows that its part is written; or it says why there will be none."""
+    """A learner wrote its checkpoint for a snapshot, or ``missing`` explains why not."""
 
     learner_id: str
     incarnation: Incarnation
@@ -352,7 +354,7 @@ class SnapshotKept:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SnapshotFailed:
-    """The synchronizer's own part, or the manifest, could not be written."""
+    """The synchronizer's share of a snapshot, or the manifest, could not be written."""
 
     global_step: int
     message: str
@@ -360,7 +362,7 @@ class SnapshotFailed:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RecoveryEnded:
-    """The recipient has everything, or is gone."""
+    """The recipient received everything or disconnected."""
 
     recovery_id: str
 

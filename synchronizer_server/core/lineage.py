@@ -1,4 +1,4 @@
-"""Lineage: which versions of a fragment follow one another, and who is merged into them."""
+"""The recent versions of each fragment, and the learners merged into them."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from decoupled_diloco.values.versions import Version
 
 
 class Place(StrEnum):
-    """Where somebody's version stands on our lineage."""
+    """The position of a version relative to our lineage."""
 
     CURRENT = "current"
     RETAINED = "retained"
@@ -36,7 +36,7 @@ class Lineage:
         self.start(versions)
 
     def start(self, versions: Sequence[Version]) -> None:
-        """Begins with these versions; nothing older is retained."""
+        """Starts from these versions, with nothing older retained."""
         self._chains = [deque([v], maxlen=self._num_retained + 1) for v in versions]
         self._contributed = [{} for _ in versions]
         self.num_fragments = len(versions)
@@ -50,11 +50,11 @@ class Lineage:
         return tuple(chain[-1] for chain in self._chains)
 
     def advance(self, fragment: int, version: Version) -> None:
-        """A new version is published."""
+        """Appends a newly published version."""
         self._chains[fragment].append(version)
 
     def before(self, fragment: int) -> Version | None:
-        """The newest retained version with another content than the current one, or None."""
+        """The newest retained version whose content differs from the current one, or None."""
         chain = self._chains[fragment]
         return next((v for v in reversed(chain) if v.digest != chain[-1].digest), None)
 
@@ -63,20 +63,20 @@ class Lineage:
         return version in self._chains[fragment]
 
     def restart(self, fragment: int, version: Version) -> None:
-        """A version is published that replaces those before instead of building on them.
+        """Replaces the fragment's whole history with one version, after a rollback.
 
-        Nothing older is a base any more: carried over to the new copy, an outer gradient against
-        a replaced one would bring it back.
+        Older versions stop being valid bases. Rebasing an outer gradient from one of them would
+        bring the discarded content back.
         """
         chain = self._chains[fragment]
         chain.clear()
         chain.append(version)
 
     def place(self, fragment: int, version: Version) -> Place:
-        """Where ``version`` stands. The digest decides; a number alone proves nothing.
+        """Classifies ``version``, primarily by its digest.
 
-        An older number that is no longer retained is stale even with the current digest: rounds
-        that left the copy as it was may have merged what its holder trained since.
+        An older version that is no longer retained is stale even if it has the current digest.
+        Rounds that left the content unchanged may have merged the learner's later work.
         """
         chain = self._chains[fragment]
         older = version.global_step < chain[-1].global_step and version not in chain
@@ -90,19 +90,19 @@ class Lineage:
         return Place.FOREIGN if foreign or newer else Place.STALE
 
     def contribute(self, fragment: int, learner_id: str, global_step: int) -> None:
-        """A contribution of this learner is accumulated for the round of ``global_step``."""
+        """Records that the learner contributed to the round ``global_step``."""
         self._contributed[fragment][learner_id] = global_step
 
     def contributed_since(self, fragment: int, learner_id: str, base: Version) -> bool:
-        """True where local work since ``base`` is already merged, wholly or in part.
+        """Whether the learner's work since ``base`` is already merged, wholly or in part.
 
-        The base of an accepted contribution is always older than the version that it makes, so
-        a base below the round contributed to means that its difference holds merged work.
+        An accepted contribution's base is always older than the version it produces. A base older
+        than the learner's last contribution therefore includes merged work.
         """
         accepted = self._contributed[fragment].get(learner_id)
         if accepted is None:
             return False
-        # A copy that an update left as it was has two numbers and one digest: the lower counts.
+        # After an update that changed nothing, two versions share a digest. Use the older one.
         known = self._match(fragment, base) or base
         return base.global_step < accepted or known.global_step < accepted
 

@@ -1,6 +1,6 @@
 """Pace of the fleet: three moving averages, the grace window, and when rounds open.
 
-Paper section 2, Eq. 3; design section 4, steps 1 and 3.
+The grace window is Eq. 3 in section 2 of the paper.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from typing import Final
 from decoupled_diloco.settings import RunSettings
 
 RECENT_STEPS: Final = 5
-"""A learner's own step time is the median of so many intervals between its reports."""
+"""Number of report intervals whose median is a learner's step time."""
 
 _MOST_ABOVE_LOW: Final = 1.1
 _FEWEST_TO_COMPARE: Final = 3
@@ -20,17 +20,17 @@ _FASTEST: Final = 32.0
 
 
 def fleet_step_s(own_steps_s: Iterable[float]) -> float | None:
-    """Median of the learners' own step times, seconds; None without any.
+    """The median of the learners' step times, seconds; None if there are none.
 
-    Of an even number the mean of the two in the middle, but hardly above the faster one: else one
-    slow learner of two would set the pace of the fleet. Of three and more each counts with no less
-    than 1/32 of the median: nobody steps that much faster, and who says so must not set the pace.
+    For an even count it is the mean of the middle two, capped at 1.1 times the faster one, so that
+    one slow learner of two does not set the pace. With three or more, the faster one counts as at
+    least 1/32 of that mean, so that implausibly fast reports do not set it either.
     """
     return sorted_fleet_step_s(sorted(own_steps_s))
 
 
 def sorted_fleet_step_s(steps: Sequence[float]) -> float | None:
-    """`fleet_step_s` of step times in ascending order, at a cost that does not grow with them."""
+    """`fleet_step_s` for step times in ascending order, in constant time."""
     if not steps:
         return None
     low, high = steps[(len(steps) - 1) // 2], steps[len(steps) // 2]
@@ -47,7 +47,7 @@ class Pace:
 
     Attributes:
         settings: settings of the run.
-        num_fragments: fragments of the layout, P; the model may allow fewer than were asked for.
+        num_fragments: fragments in the layout, P; it can be fewer than the settings ask for.
         step_s: xi_step, inner step of the median live learner.
         quorum_s: xi_quorum, opening of a round to its K-th fresh report.
         sync_s: xi_sync, end of the grace window to published.
@@ -61,26 +61,26 @@ class Pace:
 
     @property
     def known(self) -> bool:
-        """True once there are estimates; before, the first round waits for all learners."""
+        """True once estimates exist. Until then the first round waits for all learners."""
         return self.step_s is not None and self.sync_s is not None
 
     def observe_step(self, seconds: float) -> None:
-        """Takes the median step time of the live learners."""
+        """Records the median step time of the live learners."""
         self.step_s = self._average(self.step_s, seconds)
 
     def observe_quorum(self, seconds: float) -> None:
-        """Takes the time that a round waited for its quorum."""
+        """Records how long a round waited for its quorum."""
         self.quorum_s = self._average(self.quorum_s, seconds)
 
     def observe_sync(self, seconds: float) -> None:
-        """Takes the time that a round took from the end of its grace window to published."""
+        """Records the time from the end of a round's grace window to its publication."""
         self.sync_s = self._average(self.sync_s, seconds)
 
     def grace_s(self) -> float:
         """Grace window: clip(gamma * (tau*step - quorum - sync), grace_min*step, step), seconds.
 
-        The floor deviates from Eq. 3 where the slack is negative: no learner waits for it, the
-        update only comes later, and a round with one member harms the model.
+        The floor deviates from Eq. 3 when the slack is negative. It only delays the update and
+        blocks no learner, whereas a round with a single contributor harms the model.
         """
         if not self.settings.grace or self.step_s is None:
             return 0.0
@@ -98,22 +98,22 @@ class Pace:
         """Grace window while there is no estimate, at ``committed`` global steps, seconds."""
         if not self.settings.grace:
             return 0.0
-        # After a restart the learners are at work already: they are back soon, or not at all.
+        # After a restart the learners are already running, so they return soon or not at all.
         return self.settings.heartbeat_timeout_s if committed else self.settings.startup_wait_s
 
     def next_opening(self, planned_at: float, now: float) -> float:
-        """When the next round may open, where the one planned for ``planned_at`` opens now.
+        """When the next round may open, given that the one due at ``planned_at`` opens now.
 
-        Against the plan rather than against this opening: a round that opened late because it
-        waited for a learner must not put off all later ones, or H would drift upwards.
+        The interval counts from the planned time. Otherwise one late round would delay all later
+        ones, and H would drift upwards.
         """
         interval = self.opening_interval_s()
         return max(planned_at, now - 0.5 * interval) + interval
 
     def push_limit_s(self, usual_transfer_s: float | None) -> float:
-        """How long a push may make no progress, and how long it may take at all, seconds.
+        """The time within which a push must complete, seconds.
 
-        Until a step is measured nothing says what is late: it gets as long as a silent learner.
+        Until a step time is measured, the heartbeat timeout stands in for it.
         """
         settings = self.settings
         if self.step_s is None:

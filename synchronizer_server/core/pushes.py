@@ -1,7 +1,7 @@
-"""Pushes: which are staged, accepted, dropped or refused, and why (design section 4, steps 4-5).
+"""Decides which pushes are staged, accepted, dropped or refused.
 
-A refused push leaves no trace in any sum: nothing is accumulated before it is staged, validated
-whole and accepted here.
+A refused push never affects a sum, because a push is accumulated only after it has been staged,
+validated and accepted.
 """
 
 from __future__ import annotations
@@ -45,7 +45,7 @@ _Key = tuple[str, Incarnation, int, int]
 
 @dataclass(frozen=True, slots=True)
 class Verdict:
-    """Why a push is not accepted."""
+    """The answer to a push that is not accepted now."""
 
     outcome: Outcome
     reason: Reason
@@ -58,12 +58,12 @@ _ACCEPTED_BEFORE: Final = Verdict(
 
 
 SUM_LOST: Final = Verdict(
-    Outcome.DROPPED, Reason.UNAVAILABLE, "the owner of the fragment is gone; the round asks again"
+    Outcome.DROPPED, Reason.UNAVAILABLE, "the fragment's owner was lost; the round will pull again"
 )
 
 
 def dropped(reason: Reason, message: str) -> Verdict:
-    """The verdict on a push that is left out, nothing being wrong with it."""
+    """Returns the verdict for a push that is valid but not merged."""
     return Verdict(Outcome.DROPPED, reason, message)
 
 
@@ -73,13 +73,13 @@ def _refused(reason: Reason, message: str) -> Verdict:
 
 @dataclass(slots=True)
 class PushHandler:
-    """Handles every event about a push; remembers the first answer of each key."""
+    """Handles all push events, and remembers the first answer for each key."""
 
     state: CoreState
     _answers: OrderedDict[_Key, Verdict] = field(default_factory=OrderedDict)
 
-    def opened(self, event: PushOpened) -> bool:
-        """A header came: stage it (True), or answer at once (False)."""
+    def on_opened(self, event: PushOpened) -> bool:
+        """Handles a header. Returns True if the push is staged, False if it is answered."""
         key = event.key
         if (first := self._answers.get(key)) is not None:
             self.settle(key, first)
@@ -93,7 +93,7 @@ class PushHandler:
             self.drop(round_, key.learner_id, verdict)
             return False
         if pending.header is not None and pending.header != event:
-            # Which of the two were staged could not be told: neither is merged.
+            # The staged bytes could belong to either push, so neither is merged.
             message = "another push of the same round is open; send one and wait for its answer"
             self.drop(round_, key.learner_id, _refused(Reason.MALFORMED, message))
             return False
@@ -102,16 +102,16 @@ class PushHandler:
         self.state.effects.append(StagePush(key))
         return True
 
-    def progressed(self, event: PushProgressed) -> None:
-        """More bytes are staged."""
+    def on_progressed(self, event: PushProgressed) -> None:
+        """Records that more bytes are staged."""
         _, pending = self._asked(event.key)
         if pending is not None and pending.header is not None:
             pending.staged_bytes = max(pending.staged_bytes, event.staged_bytes)
 
-    def staged(self, event: PushStaged, sender: Learner | None, now: float) -> bool:
-        """A push is whole and valid: this is the instant that decides.
+    def on_staged(self, event: PushStaged, sender: Learner | None, now: float) -> bool:
+        """Accepts or refuses a push that is complete and valid.
 
-        Returns True where it is accepted and its round still waits for others.
+        Returns True if it is accepted and its round still waits for other pushes.
         """
         key = event.key
         if key in self._answers:
@@ -121,25 +121,25 @@ class PushHandler:
             self.settle(key, self._not_wanted(key))
             return False
         if pending.header is None:
-            return False  # an earlier push of this round, answered before it was asked for again
+            return False  # an earlier push, answered before the learner was pulled again
         scale, num_steps = self.state.scale, pending.header.num_steps
         scale.note_latest(key.fragment, key.learner_id, event.norm, num_steps)
         bound = scale.bound(key.fragment, num_steps)
         if bound is not None and event.norm > bound and not self._is_shared(round_, key.learner_id):
             message = (
                 f"norm {event.norm:.6g} of the outer gradient is above {bound:.6g}, "
-                f"{self.state.settings.norm_bound_factor:g} times what is usual for fragment "
+                f"{self.state.settings.norm_bound_factor:g} times the usual norm for fragment "
                 f"{key.fragment}; look at the learner's loss and inner learning rate, or raise "
                 "norm_bound_factor"
             )
             if self.state.norm_bound_follows:
-                # The others may be about to move alike: `review_norms` decides whether it failed.
+                # The others may be about to jump too. `review_norms` decides if this is a failure.
                 round_.above_bound.add(key.learner_id)
                 self._take_out(round_, key.learner_id, _refused(Reason.NORM_BOUND, message))
             else:
                 self.drop(round_, key.learner_id, _refused(Reason.NORM_BOUND, message))
             return False
-        # Checked with its header; a fragment changes by its own round alone, so it still holds.
+        # The base check still holds, because only this round can change the fragment.
         self._accept(round_, sender, pending.header, event.norm, now)
         return bool(round_.pending)
 
@@ -177,7 +177,7 @@ class PushHandler:
         return state.scale.is_shared(round_.fragment, learner_id, voters)
 
     def _voters(self) -> list[str]:
-        """Learners that take part and train; a stalled one must not hold the bound down."""
+        """Participating learners that still step. A stalled one must not hold the bound down."""
         state = self.state
         return [
             x.learner_id
@@ -187,8 +187,8 @@ class PushHandler:
             <= max(state.settings.push_timeout_s, _STALLED_STEPS * (x.step_s or 0.0))
         ]
 
-    def failed(self, event: PushFailed) -> None:
-        """A push was found wrong, or did not come."""
+    def on_failed(self, event: PushFailed) -> None:
+        """Handles a push that was invalid or did not arrive."""
         if event.key in self._answers:
             return
         make = _refused if event.refused else dropped
@@ -199,15 +199,15 @@ class PushHandler:
         else:
             self.drop(round_, event.key.learner_id, verdict)
 
-    def declined(self, event: PullDeclined) -> None:
-        """The learner has nothing to push in this round."""
+    def on_declined(self, event: PullDeclined) -> None:
+        """Handles a learner that has nothing to push in this round."""
         round_ = self.state.round(event.global_step)
         pending = round_.pending.get(event.learner_id) if round_ else None
         if round_ is not None and pending is not None and pending.incarnation == event.incarnation:
             self.drop(round_, event.learner_id, dropped(event.reason, "the learner declined"))
 
     def drop_late(self, now: float) -> None:
-        """Drops every contributor that is too late."""
+        """Drops every pending push that has missed its deadline."""
         for round_ in self.state.rounds:
             if not round_.pending:
                 continue
@@ -217,38 +217,38 @@ class PushHandler:
                 reason = Reason.TOO_LATE if pending.staged_bytes else Reason.NO_PROGRESS
                 learner = self.state.roster.current(learner_id, pending.incarnation)
                 if learner is not None and pending.staged_bytes:
-                    # It does progress: the transfer takes at least that long, so next time it
-                    # gets more. Without this a slow link could never show its usual time.
+                    # The transfer is slow but progressing, so allow more time in the next round.
+                    # Otherwise a slow link could never complete a push and be measured.
                     learner.transfer_s = max(learner.transfer_s or 0.0, pending.limit_s)
                 message = f"not complete within {pending.limit_s:.2f} s of being asked"
                 self.drop(round_, learner_id, dropped(reason, message))
 
     def drop_learner(self, learner_id: str, reason: Reason, message: str) -> None:
-        """A learner is gone or fenced: drops it from every round at once."""
+        """Drops a learner from every round in which it is pending."""
         for round_ in self.state.rounds:
             if learner_id in round_.pending:
                 self.drop(round_, learner_id, dropped(reason, message))
 
     def take_back(self, round_: Round) -> None:
-        """Drops everybody from a round whose sum is lost, so that their work can come again."""
+        """Drops all learners from a round whose sum is lost, so they can push again."""
         step, fragment = round_.global_step, round_.fragment
         for learner_id in list(round_.pending):
             self.drop(round_, learner_id, SUM_LOST)
         published = self.state.lineage.current(fragment).global_step
         for learner_id, x in round_.accepted.items():
             learner = self.state.roster.find(learner_id)
-            assert learner is not None, "nobody is forgotten"
+            assert learner is not None, "the roster forgets no learner"
             learner.num_accepted = max(learner.num_accepted - 1, 0)
             learner.num_tokens_merged = max(learner.num_tokens_merged - x.num_tokens, 0)
             learner.merged_steps[fragment] = x.local_step - x.num_steps
-            # All that it contributed before is in its base, or it would not have been accepted.
+            # Its base includes all its earlier contributions, or it would have been refused.
             self.state.lineage.contribute(fragment, learner_id, min(x.base.global_step, published))
             round_.dropped[learner_id] = SUM_LOST.reason
             self._remember(PushKey(learner_id, x.incarnation, step, fragment), SUM_LOST)
         round_.accepted.clear()
 
     def drop(self, round_: Round, learner_id: str, verdict: Verdict) -> None:
-        """Takes a learner out of a round and answers its push, if it has one or sends one yet."""
+        """Removes a learner from a round and answers its current or future push."""
         pending = self._take_out(round_, learner_id, verdict)
         learner = self.state.roster.current(learner_id, pending.incarnation)
         if learner is not None and self.state.quarantine.counts(verdict.reason, pending.limit_s):
@@ -266,9 +266,9 @@ class PushHandler:
             self._leave_out(learner, reason, seconds)
 
     def _leave_out(self, learner: Learner, reason: Reason, seconds: float) -> None:
-        """It failed to deliver too often in a row: nobody asks it, or waits for it, for a while."""
+        """Quarantines a learner: it is neither pulled nor waited for during ``seconds``."""
         num_failures = self.state.quarantine.num_failures(learner.learner_id)
-        detail = f"{reason} was the last of {num_failures} pushes in a row that did not come right"
+        detail = f"{num_failures} pushes in a row failed, the last with {reason}"
         self.state.roster.leave_out(learner, detail)
         self.state.effects.append(
             QuarantineChanged(
@@ -281,10 +281,10 @@ class PushHandler:
         self.drop_learner(learner.learner_id, Reason.QUARANTINED, detail)
 
     def release(self, now: float) -> None:
-        """Ends every quarantine whose time is over."""
+        """Ends every quarantine that has expired."""
         for learner_id in self.state.quarantine.release(now):
             learner = self.state.roster.find(learner_id)
-            assert learner is not None, "only learners are left out"
+            assert learner is not None, "only known learners are quarantined"
             self.state.roster.leave_out(learner, "")
             self.state.effects.append(
                 QuarantineChanged(
@@ -296,7 +296,7 @@ class PushHandler:
             )
 
     def settle(self, key: PushKey, verdict: Verdict) -> None:
-        """Answers a push that is not accepted, counts it, remembers the answer."""
+        """Answers a push that is not accepted, counts it and remembers the answer."""
         first = key not in self._answers
         learner = self.state.roster.current(key.learner_id, key.incarnation)
         if first and learner is not None:
@@ -307,7 +307,7 @@ class PushHandler:
                 learner.num_dropped += 1
         known = self.state.roster.find(key.learner_id) is not None
         if first and known and verdict.reason is not Reason.STALE_TERM:
-            # Of learners only: what strangers send must not fill the memory.
+            # Only for known learners, so that unknown senders cannot fill the cache.
             self._remember(key, verdict)
         self.state.effects.append(
             AnswerPush(
@@ -316,7 +316,7 @@ class PushHandler:
         )
 
     def _asked(self, key: PushKey) -> tuple[Round | None, Pending | None]:
-        """The round of this push and what is known of it there, if it still waits for it."""
+        """Returns the push's round, and its entry there if the round still waits for it."""
         round_ = self.state.round(key.global_step)
         if round_ is None or (pending := round_.pending.get(key.learner_id)) is None:
             return round_, None
@@ -324,7 +324,7 @@ class PushHandler:
         return round_, pending if wanted else None
 
     def forget(self, key: _Key) -> None:
-        """The learner is asked again in the same round: its next push is a new one."""
+        """Forgets an answer, because the learner is pulled again in the same round."""
         self._answers.pop(key, None)
 
     def _remember(self, key: PushKey, verdict: Verdict) -> None:
@@ -336,12 +336,18 @@ class PushHandler:
         self, round_: Round, learner: Learner, claimed: PushOpened, norm: float, now: float
     ) -> None:
         key, state = claimed.key, self.state
-        name, life, global_step, fragment = key
+        name, incarnation, global_step, fragment = key
         pending = round_.pending.pop(name)
         header = self._bounded(claimed, learner, now)
         weight = contribution_weight(header.num_tokens, header.num_steps)
         round_.accepted[name] = ContributionRecord(
-            name, life, header.base, header.local_step, header.num_tokens, header.num_steps, weight
+            name,
+            incarnation,
+            header.base,
+            header.local_step,
+            header.num_tokens,
+            header.num_steps,
+            weight,
         )
         learner.observe_transfer(now - pending.asked_at)
         learner.num_accepted += 1
@@ -355,7 +361,7 @@ class PushHandler:
         state.effects.append(AcceptPush(key, weight, rebase))
 
     def _bounded(self, claimed: PushOpened, learner: Learner, now: float) -> PushOpened:
-        """The header with counters that can be; tells once where its learner claims others."""
+        """Returns the header with clamped counters, and reports when clamping starts."""
         state = self.state
         if is_plainly_credible(claimed, learner, state.roster.least_tokens_per_step()):
             learner.counters_cut = False
@@ -368,8 +374,8 @@ class PushHandler:
             learner.last_reason = str(Reason.BAD_COUNTERS)
             detail = (
                 f"{Reason.BAD_COUNTERS}: claims {claimed.num_tokens} tokens in "
-                f"{claimed.num_steps} steps at local step {claimed.local_step}; by its reports "
-                f"{header.num_tokens} in {header.num_steps} at {header.local_step} count"
+                f"{claimed.num_steps} steps at local step {claimed.local_step}; its reports allow "
+                f"{header.num_tokens} in {header.num_steps} at {header.local_step}"
             )
             state.effects.append(
                 CountersCut(
@@ -382,12 +388,13 @@ class PushHandler:
     def _check(self, event: PushOpened, round_: Round | None) -> Verdict | None:
         """Returns why this push cannot be accepted, or None."""
         key, state = event.key, self.state
-        stranger = state.roster.why_not_current(key.learner_id, key.incarnation, state.term)
-        if stranger is not None:
-            return _refused(*stranger)
+        refusal = state.roster.why_not_current(key.learner_id, key.incarnation, state.term)
+        if refusal is not None:
+            return _refused(*refusal)
         if event.term != state.term:
             return _refused(
-                Reason.STALE_TERM, f"term {event.term} is over, {state.term} leads; join again"
+                Reason.STALE_TERM,
+                f"term {event.term} is over, the current term is {state.term}; join again",
             )
         if not 0 <= key.fragment < state.lineage.num_fragments:
             return _refused(
@@ -399,7 +406,7 @@ class PushHandler:
         if round_.fragment != key.fragment:
             return _refused(
                 Reason.UNKNOWN_FRAGMENT,
-                f"round {key.global_step} is of fragment {round_.fragment}, not {key.fragment}",
+                f"round {key.global_step} is for fragment {round_.fragment}, not {key.fragment}",
             )
         return _check_counters(event) or self._check_base(event)
 
@@ -410,11 +417,13 @@ class PushHandler:
             place = lineage.place(key.fragment, event.base)
             if place is Place.FOREIGN:
                 return dropped(
-                    Reason.BASE_MISMATCH, f"base {event.base} is not on our lineage ({ours}); watch"
+                    Reason.BASE_MISMATCH,
+                    f"base {event.base} is not an ancestor of the current version {ours}",
                 )
             if place is Place.STALE:
                 return dropped(
-                    Reason.STALE_BASE, f"base {event.base} is no longer retained, now {ours}; watch"
+                    Reason.STALE_BASE,
+                    f"base {event.base} is no longer retained; the current version is {ours}",
                 )
         if lineage.contributed_since(key.fragment, key.learner_id, event.base):
             return _refused(
@@ -428,7 +437,9 @@ class PushHandler:
         asked = round_ is None or not round_.collecting
         if asked and 0 < key.global_step <= self.state.last_opened:
             return dropped(Reason.TOO_LATE, f"round {key.global_step} no longer waits for it")
-        return _refused(Reason.NOT_ASKED, f"nobody asked for round {key.global_step}")
+        return _refused(
+            Reason.NOT_ASKED, f"this push was not requested for round {key.global_step}"
+        )
 
 
 def _check_counters(event: PushOpened) -> Verdict | None:
@@ -437,7 +448,7 @@ def _check_counters(event: PushOpened) -> Verdict | None:
         return dropped(Reason.NOT_READY, "no tokens trained since the last update")
     if steps > event.local_step:
         return _refused(
-            Reason.BAD_COUNTERS, f"{steps} steps at local step {event.local_step} cannot be"
+            Reason.BAD_COUNTERS, f"{steps} steps are impossible at local step {event.local_step}"
         )
     try:
         contribution_weight(tokens, steps)

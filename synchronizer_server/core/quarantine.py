@@ -1,8 +1,7 @@
-"""Quarantine: a learner that keeps failing to deliver is left out for a while, then tried again.
+"""Quarantine: temporarily excludes a learner whose pushes keep failing.
 
-Only failures in a row count, and only those that are the learner's own: wrong content, and
-answers that never come. Being late once, having nothing to push, or standing on an older base is
-part of a healthy fleet.
+Only consecutive failures count, and only those caused by the learner: invalid content and pushes
+that never arrive. A late push, a declined pull or an older base is normal in a healthy fleet.
 """
 
 from __future__ import annotations
@@ -28,26 +27,26 @@ FAILURES: Final = frozenset(
         Reason.NO_PROGRESS,
     }
 )
-"""What counts by itself; ``TOO_LATE`` counts where nobody could be given more time."""
+"""Reasons that always count. ``TOO_LATE`` counts only once the time limit is at its cap."""
 
 _FIRST_TIMEOUTS: Final = 2.0
 _MOST_TIMEOUTS: Final = 120.0
 
 
 @dataclass(slots=True)
-class _Standing:
+class _History:
     num_failures: int = 0
-    num_sentences: int = 0
+    num_quarantines: int = 0
     until: float | None = None
     probing: bool = False
 
 
 class Quarantine:
-    """Who is out, until when, and who is tried again.
+    """Tracks each learner's consecutive failures and its quarantine.
 
-    The first time lasts two heartbeat time-outs (10 s by default), each further one twice as long,
-    at most 120 of them (10 min); an accepted push wipes the slate. It belongs to the learner id,
-    so that joining again does not end it.
+    The first quarantine lasts two heartbeat timeouts (10 s by default). Each further one lasts
+    twice as long, up to 120 timeouts (10 min). An accepted push resets the count. The state belongs
+    to the learner id, so rejoining does not end a quarantine.
 
     Args:
         settings: settings of the run.
@@ -55,71 +54,71 @@ class Quarantine:
 
     def __init__(self, settings: RunSettings) -> None:
         self._settings = settings
-        self._standings: dict[str, _Standing] = {}
+        self._histories: dict[str, _History] = {}
 
     @property
     def is_empty(self) -> bool:
-        """True where nobody is out, on trial, or has failed since its last contribution."""
-        return not self._standings
+        """True if no learner has failed since its last accepted push."""
+        return not self._histories
 
     def counts(self, reason: Reason, limit_s: float) -> bool:
-        """Whether a push that was asked for and ended so is a failure to deliver.
+        """Whether a pulled push that ended for this reason counts as a failure.
 
         Args:
             reason: why it was not accepted.
-            limit_s: how long it was given; bytes that come too slowly get more time at first.
+            limit_s: its time limit, seconds. A slow transfer first gets a longer limit.
         """
         if reason is Reason.TOO_LATE:
             return limit_s >= self._settings.push_timeout_s
         return reason in FAILURES
 
     def failed(self, learner_id: str, now: float) -> float | None:
-        """Takes a failure; returns for how long the learner is out now, None where it is not."""
+        """Counts a failure. Returns the duration in seconds if a quarantine starts now."""
         after = self._settings.quarantine_after
         if after == 0:
             return None
-        standing = self._standings.setdefault(learner_id, _Standing())
-        standing.num_failures += 1
-        if standing.until is not None or (standing.num_failures < after and not standing.probing):
+        history = self._histories.setdefault(learner_id, _History())
+        history.num_failures += 1
+        if history.until is not None or (history.num_failures < after and not history.probing):
             return None
         timeout_s = self._settings.heartbeat_timeout_s
-        seconds = timeout_s * min(_FIRST_TIMEOUTS * 2.0**standing.num_sentences, _MOST_TIMEOUTS)
-        standing.num_sentences = min(standing.num_sentences + 1, 16)
-        standing.until = now + seconds
-        standing.probing = False
+        seconds = timeout_s * min(_FIRST_TIMEOUTS * 2.0**history.num_quarantines, _MOST_TIMEOUTS)
+        history.num_quarantines = min(history.num_quarantines + 1, 16)
+        history.until = now + seconds
+        history.probing = False
         return seconds
 
     def accepted(self, learner_id: str) -> None:
-        """An accepted push clears everything."""
-        self._standings.pop(learner_id, None)
+        """Clears the learner's failures after an accepted push."""
+        self._histories.pop(learner_id, None)
 
     def num_failures(self, learner_id: str) -> int:
-        """Failures in a row."""
-        standing = self._standings.get(learner_id)
-        return standing.num_failures if standing is not None else 0
+        """The learner's number of consecutive failures."""
+        history = self._histories.get(learner_id)
+        return history.num_failures if history is not None else 0
 
     def probing(self, learner_id: str) -> bool:
-        """True once its time is over, until one pull has shown whether it delivers."""
-        standing = self._standings.get(learner_id)
-        return standing is not None and standing.probing
+        """True from the end of a quarantine until the next push succeeds or fails."""
+        history = self._histories.get(learner_id)
+        return history is not None and history.probing
 
     def until(self, learner_id: str) -> float | None:
-        """When its time is over, seconds; None where it is not out."""
-        standing = self._standings.get(learner_id)
-        return standing.until if standing is not None else None
+        """When the learner's quarantine ends, seconds; None if it is not quarantined."""
+        history = self._histories.get(learner_id)
+        return history.until if history is not None else None
 
     def release(self, now: float) -> list[str]:
-        """Learners whose time is over now: they are tried again, one pull at a time."""
-        if not self._standings:
+        """Ends expired quarantines and returns those learners, to be probed with one pull."""
+        if not self._histories:
             return []
-        over = [k for k, x in self._standings.items() if x.until is not None and now >= x.until]
+        over = [k for k, x in self._histories.items() if x.until is not None and now >= x.until]
         for learner_id in over:
-            self._standings[learner_id].until = None
-            self._standings[learner_id].probing = True
+            self._histories[learner_id].until = None
+            self._histories[learner_id].probing = True
         return over
 
     def next_at(self) -> float | None:
-        """When the next learner's time is over, seconds; None where nobody is out."""
-        if not self._standings:
+        """When the next quarantine ends, seconds; None if there is none."""
+        if not self._histories:
             return None
-        return min((x.until for x in self._standings.values() if x.until is not None), default=None)
+        return min((x.until for x in self._histories.values() if x.until is not None), default=None)

@@ -1,11 +1,10 @@
-"""Round records: what the synchronizer persists once per round (design sections 3, 5 and 6).
+"""Round records: the state that the synchronizer persists once per round.
 
-A record is one complete statement about the run after a round: the version vector, who
-contributed, and the counters, shards and leases that a restart needs. It holds no tensors and no
-file names; where the tensors are is the store's business.
+A record fully describes the run after a round: the version vector, the contributors, and the
+counters, shards and data leases that a restart needs. It holds no tensors and no file names.
 
-As JSON a record is strict in both directions: every key present, no other key, every type exact.
-Whatever is read back is checked as if a stranger had written it.
+The JSON form is strict: every key must be present, no other key is allowed, and types must match
+exactly. Records are validated as untrusted input when read.
 """
 
 from __future__ import annotations
@@ -38,8 +37,11 @@ from synchronizer_server.core.strict_json import (
 )
 
 RECORD_FORMAT: Final = 3
-"""Version of the JSON form; another number is refused. A version of the protocol goes with it: what
-is written here is read by the version before, since a fleet is upgraded process by process."""
+"""Version of the JSON form; any other number is refused.
+
+It is tied to the protocol version. Fleets are upgraded one process at a time, so the previous
+version must be able to read what this one writes.
+"""
 
 
 @frequent
@@ -47,7 +49,7 @@ class ContributionRecord:
     """One accepted push.
 
     Attributes:
-        learner_id: who sent it.
+        learner_id: the sender.
         incarnation: the sender's incarnation.
         base: version of the published copy against which the outer gradient was computed.
         local_step: the learner's inner step at the copy.
@@ -67,7 +69,7 @@ class ContributionRecord:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class DropRecord:
-    """One learner that was asked and left out, with the reason code."""
+    """A learner that was pulled but did not contribute, with the reason code."""
 
     learner_id: str
     reason: str
@@ -79,8 +81,8 @@ class DrainRecord:
 
     Attributes:
         learner_id: the learner.
-        reason: why, in the operator's words.
-        has_left: True once it did.
+        reason: the operator's reason.
+        has_left: True once the learner has left.
     """
 
     learner_id: str
@@ -90,28 +92,28 @@ class DrainRecord:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RoundRecord:
-    """What a run is after a round.
+    """The state of a run after a round.
 
     Attributes:
         run_id: the run.
-        group: group of fragments, 0 alone today.
+        group: fragment group; always 0.
         term: term of leadership that wrote the record.
-        global_step: t of the round; 0 is the seed; at the start of a term the t that it took over.
+        global_step: t of the round; 0 for the seed; at the start of a term, the last t before it.
         fragment: the fragment that the round merged; None for the seed and the start of a term.
         versions: the version vector after the round, one version per fragment.
         contributions: accepted pushes in order of accumulation.
-        dropped: who was asked and left out.
+        dropped: learners that were pulled but did not contribute.
         incarnations: latest incarnation by learner id.
         shards: data shard by learner id.
-        local_steps: highest local step heard of each learner id: where its data goes on.
-        quorum: K as an operator set it; 0 where it is that of the settings.
-        leases: ranges of data on lease and not merged yet.
-        data: all the rest that is known of the training data.
+        local_steps: highest local step reported by each learner id; its data resumes there.
+        quorum: K as set by an operator; 0 if the settings apply.
+        leases: leased data ranges that are not merged yet.
+        data: the remaining state of the training data.
         num_tokens_merged: tokens merged since the seed, of all learners and fragments' rounds.
         tokens_merged_by_learner: the same by learner id.
-        tokens_processed_by_learner: tokens reported in all lives, by learner id.
+        tokens_processed_by_learner: tokens reported over all incarnations, by learner id.
         layout_fingerprint: fingerprint of the layout that the versions belong to.
-        rolled_back: why an operator put the fragment back in this round; empty in all others.
+        rolled_back: the operator's reason if this round is a rollback, otherwise empty.
         drains: learners that operators asked to leave, and that have not joined again since.
     """
 
@@ -225,7 +227,7 @@ def _version_from(value: object, where: str) -> Version:
     term, step = reader.integer("term"), reader.integer("global_step")
     digest = reader.text("digest")
     reader.done()
-    # bytes.fromhex forgives white space and capitals; a digest has one spelling
+    # bytes.fromhex accepts white space and capitals, but a digest has only one spelling.
     if len(digest) != 2 * DIGEST_BYTES or not set(digest) <= set("0123456789abcdef"):
         raise corrupt(f"{where}.digest", f"expected {2 * DIGEST_BYTES} lower-case hex digits")
     return Version(term, step, bytes.fromhex(digest))
@@ -291,4 +293,4 @@ def _check_consistent(record: RoundRecord) -> None:
         raise corrupt("record.fragment", f"there are only {len(record.versions)} fragments")
     made = record.versions[record.fragment]
     if (made.term, made.global_step) != here:
-        raise corrupt("record.fragment", f"its version {made} is not the one of this round")
+        raise corrupt("record.fragment", f"its version {made} was not produced by this round")

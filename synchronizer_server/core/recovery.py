@@ -1,8 +1,8 @@
-"""Learner recovery: who gives its inner state to whom, and when that is given up (paper 7.2).
+"""Learner recovery: copying inner state from a donor to a recipient (paper 7.2).
 
-The bytes pass through the shell. Here it is decided which live learner is asked, that each gives to
-one at a time, that one which fails is replaced by the next, and that an attempt is void once more
-global steps have passed than a learner may be behind.
+The shell relays the bytes. This module chooses the donor, limits each donor to one recipient at a
+time, and replaces a donor that fails. It cancels a recovery once more than ``sync_interval`` global
+steps have passed.
 """
 
 from __future__ import annotations
@@ -22,11 +22,11 @@ from synchronizer_server.core.state import CoreState
 from synchronizer_server.core.waits import Waiting
 
 MAX_DONORS: Final = 3
-"""Learners asked for one recovery, one after the other."""
+"""Maximum number of donors tried for one recovery."""
 
 
 class Phase(StrEnum):
-    """Where a recovery stands; the values are the reasons for which it waits."""
+    """The phase of a recovery. The values double as wait reasons."""
 
     CHOOSING = "donor"
     ASKED = "donor_copy"
@@ -36,19 +36,19 @@ class Phase(StrEnum):
 
 @dataclass(slots=True, kw_only=True)
 class Recovery:
-    """One learner that is to get inner state.
+    """One recovery in progress.
 
     Attributes:
-        recovery_id: its name.
-        learner_id: who gets it.
-        incarnation: under which life.
+        recovery_id: its id.
+        learner_id: the recipient.
+        incarnation: the recipient's incarnation.
         known: global step by fragment that the recipient has: the donor must have them too.
-        committed: t when it began.
-        began_at: when, seconds.
-        phase: where it stands.
-        donor: who was asked, and under which life.
-        tried: who was asked before.
-        due_at: when somebody must have got further, seconds.
+        committed: the committed global step when it began.
+        began_at: start time, seconds.
+        phase: its current phase.
+        donor: id and incarnation of the current donor.
+        tried: ids of all donors asked so far.
+        due_at: deadline for the next progress, seconds.
         is_blocked: True while the bytes wait for the recipient.
     """
 
@@ -66,7 +66,7 @@ class Recovery:
 
 
 class RecoveryTracker:
-    """All recoveries under way, in the order in which they were asked for.
+    """Tracks all recoveries in progress, in order of request.
 
     Args:
         state: state of the core.
@@ -79,11 +79,11 @@ class RecoveryTracker:
 
     @property
     def is_idle(self) -> bool:
-        """True where no recovery is under way."""
+        """True if no recovery is in progress."""
         return not self._recoveries
 
     def take(self, event: ev.RecoveryEvent, now: float) -> None:
-        """Takes an event; `advance` draws the conclusions."""
+        """Records an event; `advance` acts on it."""
         match event:
             case ev.RecoveryAsked():
                 self._asked(event, now)
@@ -97,22 +97,22 @@ class RecoveryTracker:
                 self._recoveries.pop(event.recovery_id, None)
 
     def advance(self, now: float) -> None:
-        """Ends what is void, replaces donors that are gone, asks donors that are free."""
+        """Ends void recoveries, replaces failed donors and asks free ones."""
         for recovery in list(self._recoveries.values()):
-            if self._why_over(recovery, now):
+            if self._end_if_void(recovery, now):
                 continue
             self._check_donor(recovery, now)
             if recovery.phase is Phase.CHOOSING:
                 self._choose(recovery, now)
 
     def deadlines(self) -> Iterator[float]:
-        """When somebody must have got further, seconds."""
+        """Yields each recovery's deadline for progress, seconds."""
         for recovery in self._recoveries.values():
             if recovery.phase is not Phase.CHOOSING:
                 yield recovery.due_at
 
     def waits(self, now: float) -> list[tuple[Waiting, float]]:
-        """What each recovery waits for, and since when it is under way, seconds."""
+        """Returns each recovery's wait, with the seconds since the recovery began."""
         return [
             (
                 Waiting(f"recovery of {r.learner_id}", str(r.phase), _detail(r)),
@@ -137,7 +137,7 @@ class RecoveryTracker:
         )
         self._recoveries[event.recovery_id] = recovery
         if self._state.committed == 0:
-            self._end(recovery, Reason.NO_DONOR, "nothing is merged yet: nobody has more to give")
+            self._end(recovery, Reason.NO_DONOR, "no round is merged yet, so there is no donor")
 
     def _progressed(self, event: ev.DonationProgressed, now: float) -> None:
         recovery = self._recoveries.get(event.recovery_id)
@@ -148,26 +148,26 @@ class RecoveryTracker:
         recovery.is_blocked = event.is_blocked or is_whole
         recovery.due_at = now + self._limit_s(event.learner_id)
 
-    # -- conclusions ---------------------------------------------------------------------------
+    # -- decisions ---------------------------------------------------------------------------------
 
-    def _why_over(self, recovery: Recovery, now: float) -> bool:
-        """Ends a recovery that can lead to nothing any more; returns whether it did."""
+    def _end_if_void(self, recovery: Recovery, now: float) -> bool:
+        """Ends a recovery that can no longer succeed; returns whether it did."""
         state = self._state
-        stranger = state.roster.why_not_current(
+        refusal = state.roster.why_not_current(
             recovery.learner_id, recovery.incarnation, state.term
         )
         num_passed = state.committed - recovery.committed
-        if stranger is not None:
-            self._end(recovery, *stranger)
+        if refusal is not None:
+            self._end(recovery, *refusal)
         elif num_passed > state.settings.sync_interval:
             self._end(
                 recovery,
                 Reason.RECOVERY_VOID,
-                f"{num_passed} global steps have passed, at most {state.settings.sync_interval} "
-                "may; ask again",
+                f"{num_passed} global steps have passed, and the limit is "
+                f"{state.settings.sync_interval}; ask again",
             )
         elif recovery.donor is not None and recovery.is_blocked and now >= recovery.due_at:
-            self._end(recovery, Reason.NO_PROGRESS, f"{recovery.learner_id} does not read")
+            self._end(recovery, Reason.NO_PROGRESS, f"{recovery.learner_id} stopped reading")
         else:
             return False
         return True
@@ -177,9 +177,9 @@ class RecoveryTracker:
             return
         learner = self._state.roster.current(*recovery.donor)
         if learner is None or not learner.live:
-            self._drop_donor(recovery, Reason.LEARNER_GONE, "it is no longer live")
+            self._drop_donor(recovery, Reason.LEARNER_GONE, "the donor is no longer live")
         elif now >= recovery.due_at:
-            self._drop_donor(recovery, Reason.NO_PROGRESS, "it got no further in time")
+            self._drop_donor(recovery, Reason.NO_PROGRESS, "the donor made no progress in time")
 
     def _choose(self, recovery: Recovery, now: float) -> None:
         able = [x for x in self._state.roster.live() if self._may_give(x, recovery)]
@@ -207,13 +207,13 @@ class RecoveryTracker:
         )
 
     def _rank(self, learner: Learner, recovery: Recovery) -> tuple[int, int, int, str]:
-        """Who has every version already, then who gave least, then who is furthest."""
+        """Prefers the fewest missing versions, then the fewest donations, then the newest."""
         known = learner.known_global_steps
         num_missing = sum(a < b for a, b in zip(known, recovery.known, strict=True))
         return num_missing, self._num_given[learner.learner_id], -sum(known), learner.learner_id
 
     def _may_give(self, learner: Learner, recovery: Recovery) -> bool:
-        """A donor has trained in this life, has every fragment, and is not left out itself."""
+        """A donor has stepped, has every fragment, and is not quarantined or recovering."""
         return (
             learner.stepped
             and not learner.quarantine
@@ -226,11 +226,11 @@ class RecoveryTracker:
         return any(self._gives_to(r, learner_id) for r in self._recoveries.values())
 
     def _gives_to(self, recovery: Recovery, learner_id: str) -> bool:
-        """Whether this donor is not done yet."""
+        """Whether this learner is still sending for this recovery."""
         return _is_donor(recovery, learner_id) and recovery.phase is not Phase.DELIVERING
 
     def _limit_s(self, donor_id: str) -> float:
-        """How long nothing may move: as for a push, and a donor ends its inner step first."""
+        """Time allowed without progress: a push's limit plus time to finish the inner step."""
         donor = self._state.roster.find(donor_id)
         transfer_s = donor.transfer_s if donor is not None else None
         step_s = (donor.step_s if donor is not None else None) or 0.0
@@ -238,7 +238,7 @@ class RecoveryTracker:
 
     def _why_none(self, recovery: Recovery) -> str:
         if recovery.tried:
-            return f"none of {', '.join(recovery.tried)} could give its inner state"
+            return f"none of {', '.join(recovery.tried)} could send its inner state"
         return "no other live learner has trained"
 
     def _drop_donor(self, recovery: Recovery, reason: Reason, message: str) -> None:
@@ -268,10 +268,10 @@ def _is_donor(recovery: Recovery, learner_id: str) -> bool:
 
 def _detail(recovery: Recovery) -> str:
     if recovery.donor is None:
-        return "every learner that could give its inner state gives to another one now"
+        return "every possible donor is busy with another recovery"
     donor = recovery.donor[0]
     if recovery.phase is Phase.ASKED:
         return f"{donor} copies its inner state at its next inner step"
     if recovery.phase is Phase.DELIVERING or recovery.is_blocked:
-        return f"{recovery.learner_id} reads the inner state of {donor}"
-    return f"{donor} sends its inner state"
+        return f"{recovery.learner_id} is reading the inner state of {donor}"
+    return f"{donor} is sending its inner state"

@@ -1,17 +1,16 @@
-"""When a persisted round may be published: acknowledgements, standbys in sync, and the lease.
+"""The leader's side of replication: decides when a persisted round may be published.
 
-The leader's side of replication (design section 6). A store in ``in_sync`` may take over by
-itself, so whoever may be in it must have every round before anybody sees it. To publish without
-its acknowledgement, the keeper of the lease is told first that it is in sync no longer.
+A store in the in-sync set may take over automatically, so it must have every round before any
+learner sees that round. To publish without a store's acknowledgement, the leader first removes that
+store from the set in the lease store.
 
-`may_be_in_sync` is the heart: every store that the keeper may still name. An id enters it before
-the keeper is asked to add it, and leaves it only once the keeper has confirmed a set without it,
-so an answer that was lost on the way never lets a stale standby lead.
+`may_be_in_sync` holds every store that the lease store might still list. An id is added before the
+write that adds it, and removed only after a set without it is confirmed. A lost answer therefore
+never lets a stale standby lead.
 
-A term begins with the list of the one before. Our store may hold a round that nobody published and
-that others in the list lack, so nothing of it is served before the keeper has confirmed a list of
-this term; and the keeper is told only once our store has begun the term: where it cannot, the
-others may still lead.
+A term inherits the previous term's set. Our store may hold an unpublished round that the other
+listed stores lack, so nothing is served until the lease store confirms a set for this term. That
+set is written only after our store has begun the term, so the others can still lead if it fails to.
 """
 
 from __future__ import annotations
@@ -27,7 +26,7 @@ class Standby:
     Attributes:
         standby_id: id of its store.
         connected: True while its stream is open.
-        acked: last global step of this term that it has persisted; -1 for none.
+        acked: since when an acknowledgement is outstanding, seconds; None if none is.
         owes_since: since when it owes an acknowledgement, seconds; None where it owes none.
     """
 
@@ -39,11 +38,11 @@ class Standby:
 
 @dataclass(frozen=True, slots=True)
 class WriteInSync:
-    """Tell the keeper which stores are in sync; answer with `ReplicationCore.written`.
+    """Write the in-sync set to the lease store. Answer with `ReplicationCore.on_written`.
 
     Attributes:
         standby_ids: the stores.
-        revision: goes up: a write that was held up on its way must not undo a later one.
+        revision: increases with each write, so that a delayed write cannot undo a later one.
     """
 
     standby_ids: frozenset[str]
@@ -52,7 +51,7 @@ class WriteInSync:
 
 @dataclass(frozen=True, slots=True)
 class NotifyStandby:
-    """Tell a standby whether it is in sync."""
+    """Notify a standby whether it is in sync."""
 
     standby_id: str
     in_sync: bool
@@ -64,8 +63,8 @@ class Release:
 
     Attributes:
         global_step: the round.
-        safe: False where a take-over could lose it.
-        acked: True where another process has persisted it.
+        safe: False if a failover could lose it.
+        acked: True if another process has persisted it.
     """
 
     global_step: int
@@ -75,11 +74,11 @@ class Release:
 
 @dataclass(frozen=True, slots=True)
 class Hold:
-    """The waiting round is held back, or (reason empty) no longer.
+    """The waiting round is held back. An empty reason ends the hold.
 
     Attributes:
         reason: ``replica`` or ``lease``.
-        detail: the same for people.
+        detail: human-readable cause.
     """
 
     reason: str
@@ -91,22 +90,22 @@ Effect = WriteInSync | NotifyStandby | Release | Hold
 
 @dataclass(slots=True, kw_only=True)
 class ReplicationCore:
-    """Decides what is published.
+    """Tracks the standbys' acknowledgements and releases rounds for publication.
 
     Attributes:
         mode: ``off``, ``one`` or ``one-or-degrade``.
         store_id: id of our own store, which is always in sync.
-        expects_standby: True where a standby is configured, or has ever connected.
-        ack_timeout_s: time after which a standby that owes an acknowledgement is left out.
+        expects_standby: True if a standby is configured or has ever connected.
+        ack_timeout_s: time after which a standby that has not acknowledged leaves the in-sync set.
         position: last global step that is persisted here.
         published: last global step that was released.
         standbys: by id.
-        may_be_in_sync: see the module; our own id is never in it.
-        num_unsafe: rounds released that a take-over could lose.
-        told: what each standby was last told: whether it is in sync.
-        begun: whether what our store holds may be served.
-        by_word: True while we lead on an operator's word that the hub is lost: no keeper can be
-            told who is in sync, and nobody else is: another one leads on another word alone.
+        may_be_in_sync: stores that the lease store might list, excluding our own.
+        num_unsafe: released rounds that a failover could lose.
+        notified: the in-sync status last sent to each standby.
+        begun: whether our store's contents may be served.
+        is_forced: True while we lead by a forced promotion. The in-sync set cannot be written then,
+            so no standby is in sync, and only another forced promotion can replace us.
     """
 
     mode: str
@@ -132,24 +131,24 @@ class ReplicationCore:
 
     @property
     def why_not_begun(self) -> str:
-        """What the begun term waits for before it is served; empty where that is under way."""
+        """Why the term is not served yet; empty if it is served or a write is in flight."""
         if self.begun or self.is_writing:
             return ""
-        return "begins once the keeper of the lease confirms who is in sync"
+        return "begins once Redis confirms the in-sync set"
 
     def makes_way(self, *, lease_held: bool) -> bool:
-        """Whether a process that waits so lets others lead: without a lease it would in vain."""
+        """Whether to step down, because the term cannot begin without the lease."""
         return bool(self.why_not_begun) and self.mode == "one" and not lease_held
 
     # -- events ----------------------------------------------------------------------------------
 
     def begin(self, *, lease_held: bool, now: float) -> list[Effect]:
-        """Our store has begun the term; it is served from `begun` on."""
+        """Records that our store has begun the term. It is served once `begun` is True."""
         self._begins_since = now
         return self.advance(lease_held=lease_held, now=now)
 
     def connected(self, standby_id: str, *, lease_held: bool, now: float) -> list[Effect]:
-        """A standby's stream is open; what it lacks is on its way."""
+        """Registers a standby whose stream opened and that is now catching up."""
         self.expects_standby = True
         self._forget_lost()
         self.standbys[standby_id] = Standby(standby_id=standby_id)
@@ -159,21 +158,21 @@ class ReplicationCore:
     def acked(
         self, standby_id: str, global_step: int, *, lease_held: bool, now: float
     ) -> list[Effect]:
-        """A standby has persisted everything up to ``global_step``, in this term."""
+        """Records that a standby has persisted this term up to ``global_step``."""
         standby = self.standbys.get(standby_id)
         if standby is not None and standby.connected and global_step <= self.position:
             standby.acked = max(standby.acked, global_step)
         return self.advance(lease_held=lease_held, now=now)
 
     def lost(self, standby_id: str, *, lease_held: bool, now: float) -> list[Effect]:
-        """A standby's stream is over."""
+        """Records that a standby's stream closed."""
         standby = self.standbys.get(standby_id)
         if standby is not None:
             standby.connected = False
         return self.advance(lease_held=lease_held, now=now)
 
     def persisted(self, global_step: int, *, lease_held: bool, now: float) -> list[Effect]:
-        """A round is persisted here, sent to the standbys, and waits to be published."""
+        """Queues a round for release. It is persisted here and sent to the standbys."""
         assert self._waiting is None, "rounds commit one after the other"
         assert global_step >= self.position, "rounds commit in order"
         self.position = global_step
@@ -183,7 +182,7 @@ class ReplicationCore:
     def written(
         self, standby_ids: Collection[str], answer: bool | None, *, lease_held: bool, now: float
     ) -> list[Effect]:
-        """The keeper answered a `WriteInSync`: True done, False refused, None not known."""
+        """Handles the answer to `WriteInSync`: True done, False refused, None unknown."""
         self._writing = None
         if answer:
             self._stored_in_sync = frozenset(standby_ids)
@@ -194,10 +193,10 @@ class ReplicationCore:
         return self.advance(lease_held=lease_held, now=now)
 
     def on_stored_in_sync(self, in_sync: Collection[str] | None) -> None:
-        """What the keeper had when it was last read, under our lease; None: it was emptied.
+        """Takes the in-sync set last read under our lease; None if the lease store lost it.
 
-        It may be older than what was written since, so it never shrinks `may_be_in_sync`; where
-        it differs from what was confirmed, the keeper is told again.
+        The read may predate a later write, so it never shrinks `may_be_in_sync`. If it differs from
+        the confirmed set, the set is written again.
         """
         if self._writing is not None or in_sync == self._stored_in_sync:
             return
@@ -205,7 +204,7 @@ class ReplicationCore:
         self.may_be_in_sync |= frozenset(in_sync or ()) - {self.store_id}
 
     def advance(self, *, lease_held: bool, now: float) -> list[Effect]:
-        """Moves on as far as it goes; call it also at `wake_at` and when the lease changes."""
+        """Makes all possible progress. Also call it at `wake_at` and when the lease changes."""
         if self._begins_since is None:
             return []
         effects: list[Effect] = []
@@ -218,11 +217,11 @@ class ReplicationCore:
             effects.append(WriteInSync(wanted, self._revision))
         self.begun = self.begun or self._may_begin(self._begins_since, now)
         effects += self._release(lease_held=lease_held, now=now)
-        effects += self._tell()
+        effects += self._notify_changes()
         return effects
 
     def wake_at(self, now: float) -> float | None:
-        """When time alone may move something, seconds; None where it cannot."""
+        """The next deadline, seconds; None if there is none."""
         times = [
             s.owes_since + self.ack_timeout_s
             for s in self.standbys.values()
@@ -243,28 +242,28 @@ class ReplicationCore:
 
     @property
     def is_writing(self) -> bool:
-        """Whether the keeper has been told something and has not answered."""
+        """Whether a write to the lease store is in flight."""
         return self._writing is not None
 
     @property
     def has_successor(self) -> bool:
-        """Whether a standby follows that may take over at once."""
+        """Whether a connected standby could take over immediately."""
         return any(s.connected and self.told.get(s.standby_id) for s in self.standbys.values())
 
     @property
     def lag(self) -> int:
-        """Published rounds that the standby nearest to us does not have."""
+        """Number of published rounds that the most current standby lacks."""
         acked = [s.acked for s in self.standbys.values() if s.connected]
         return max(self.published - max(acked), 0) if acked else 0
 
     def _forget_lost(self) -> None:
-        """Drops standbys that are gone and may not take over: ids may come and never return."""
+        """Drops disconnected standbys that cannot take over, since their ids may not return."""
         for standby in list(self.standbys.values()):
             if not standby.connected and standby.standby_id not in self.may_be_in_sync:
                 del self.standbys[standby.standby_id]
                 self.told.pop(standby.standby_id, None)
 
-    # -- who is in sync --------------------------------------------------------------------------
+    # -- the in-sync set ---------------------------------------------------------------------------
 
     def _note_debts(self, now: float) -> None:
         for standby in self.standbys.values():
@@ -275,7 +274,7 @@ class ReplicationCore:
                 standby.owes_since = now
 
     def _wanted(self, now: float) -> frozenset[str]:
-        """Stores that the keeper should name: those that keep up."""
+        """The stores that keep up and therefore belong in the in-sync set."""
         return frozenset(
             {self.store_id} | {s.standby_id for s in self.standbys.values() if self._fits(s, now)}
         )
@@ -287,7 +286,7 @@ class ReplicationCore:
             return standby.acked >= 0
         if standby.owes_since is None:
             return True
-        # Who is in it already gets time; who is not must have everything first.
+        # A member gets time to acknowledge. Any other standby must catch up completely first.
         is_in = standby.standby_id in self.may_be_in_sync
         return is_in and now < standby.owes_since + self.ack_timeout_s
 
@@ -298,8 +297,8 @@ class ReplicationCore:
             return wanted != self._stored_in_sync
         return True
 
-    def _tell(self) -> list[Effect]:
-        """Whoever may be named counts as in sync; it hears so once per change."""
+    def _notify_changes(self) -> list[Effect]:
+        """Notifies each connected standby once whenever its in-sync status changes."""
         effects: list[Effect] = []
         for standby in self.standbys.values():
             is_in = (
@@ -313,8 +312,8 @@ class ReplicationCore:
         return effects
 
     def _may_begin(self, since: float, now: float) -> bool:
-        is_told = self._stored_in_sync is not None or self.by_word
-        if is_told or self.mode == "off" or not self.expects_standby:
+        is_confirmed = self._stored_in_sync is not None or self.by_word
+        if is_confirmed or self.mode == "off" or not self.expects_standby:
             return True
         return self.mode == "one-or-degrade" and now >= since + self.ack_timeout_s
 
@@ -340,7 +339,7 @@ class ReplicationCore:
         return [*effects, release]
 
     def _why_held(self, missing: list[str], *, acked: bool, lease_held: bool) -> Hold | None:
-        """Why a round may not be published safely; None where it may."""
+        """Returns why the round cannot be published safely, or None if it can."""
         if self.mode == "off" or not self.expects_standby:
             return None
         if missing:
@@ -348,4 +347,4 @@ class ReplicationCore:
             return Hold("replica", f"{names} may take over and has not acknowledged")
         if lease_held or acked:
             return None
-        return Hold("lease", "the lease is not held, and no standby acknowledges")
+        return Hold("lease", "the lease is not held, and no standby has acknowledged")

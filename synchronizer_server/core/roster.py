@@ -1,7 +1,7 @@
-"""The membership view: which learners there are, which are live, which are fresh.
+"""The roster: which learners exist, which are live, and which are fresh.
 
-Live and progressing are separate states: heartbeats keep a learner live, only reports make it
-fresh. Time is the synchronizer's monotonic clock, given in (design section 6).
+Heartbeats keep a learner live, but only step reports make it fresh. All times come from the
+synchronizer's monotonic clock and are passed in.
 """
 
 from __future__ import annotations
@@ -24,21 +24,22 @@ from synchronizer_server.core.records import DrainRecord
 _RATE_SMOOTHING: Final = 0.2
 
 MOST_TOKENS: Final = MAX_COUNT
-"""Tokens of one learner, reported or merged, are counted up to here: who reports absurd numbers
-must not bring a sum into a record that no record can hold."""
+"""Cap on a learner's token counts, so that absurd reports cannot overflow a record."""
 
 MOST_STEPS_AHEAD: Final = 2**24
-"""Local steps by which a report may be ahead of what is known and be believed: reports are lost
-with a broken stream, and a process may have trained alone for days."""
+"""How far a reported local step may jump ahead and still be trusted.
+
+Reports are lost when a stream breaks, and a process may have trained alone for days.
+"""
 
 
 def countable(num_tokens: int) -> int:
-    """Tokens up to `MOST_TOKENS`."""
+    """Clamps a token count to `MOST_TOKENS`."""
     return num_tokens if num_tokens < MOST_TOKENS else MOST_TOKENS  # noqa: FURB136 - cheaper
 
 
 class LearnerState(StrEnum):
-    """Where a learner stands."""
+    """The membership state of a learner."""
 
     EXPECTED = "expected"
     JOINED = "joined"
@@ -50,45 +51,45 @@ class LearnerState(StrEnum):
 
     @property
     def has_left(self) -> bool:
-        """True where it said goodbye: nobody waits for it, and nothing of this life comes."""
+        """True if it left cleanly. This incarnation sends nothing more and is not awaited."""
         return self in {LearnerState.LEFT, LearnerState.DRAINED}
 
 
 @dataclass(slots=True, kw_only=True)
 class Learner:
-    """What the synchronizer knows of one learner.
+    """The synchronizer's view of one learner.
 
     Attributes:
         learner_id: its id.
-        incarnation: newest life.
+        incarnation: its newest incarnation.
         shard: its data shard.
-        state: where it stands.
-        last_seen_at: when it was last heard, seconds.
+        state: its membership state.
+        last_seen_at: time of its last message, seconds.
         local_step: last reported local step.
-        asked_step: local step at which it was last asked; it is fresh above it.
+        asked_step: local step at its last pull; it is fresh above that step.
         reported_at: when the last report of this stream came, seconds.
         intervals: durations of its last inner steps as seen here, seconds.
         step_s: their median; None before the first.
         stepped: True once it has reported a step in this incarnation.
         known_global_steps: global step of the version it has applied, by fragment.
         loss: last reported training loss, nats per token.
-        num_tokens: tokens reported in all lives.
+        num_tokens: tokens reported over all incarnations.
         tokens_per_second: moving average.
-        transfer_s: usual time from being asked to being staged, seconds; None before the first.
+        transfer_s: usual time from a pull to the staged push, seconds; None before the first.
         num_accepted: pushes accepted.
         num_dropped: pushes dropped.
         num_refused: pushes refused.
-        last_reason: why the last push that was not accepted was not.
+        last_reason: reason code of its last push that was not accepted.
         num_tokens_merged: sum of the tokens of its contributions, over all fragments.
-        lease_lost: True once its data is handed out to others: nothing of this life is merged.
-        most_tokens_per_step: the most that it ever reported.
+        lease_lost: True once its data was reclaimed; this incarnation can no longer contribute.
+        most_tokens_per_step: the highest value that it ever reported.
         merged_steps: by fragment, its local step at its last contribution.
-        counters_cut: True while its pushes claim more than it can have.
-        quarantine: why it is left out for a while; empty where it is not.
-        drain: why an operator asked it to leave; empty where nobody did. It holds until it has
-            left: a process that died first, and was started again, is asked anew.
-        records_parts: True where it records its part of snapshots.
-        protocol: version of the protocol that is spoken with it; 0 until it has joined this leader.
+        counters_cut: True while its pushes claim implausible counters.
+        quarantine: why it is quarantined; empty if it is not.
+        drain: the operator's reason for draining it; empty if there is none. It persists until the
+            learner has left, so a process that crashes and restarts is asked again.
+        records_parts: True if it writes a checkpoint for each snapshot.
+        protocol: negotiated protocol version; 0 until it has joined this leader.
     """
 
     learner_id: str
@@ -123,17 +124,17 @@ class Learner:
 
     @property
     def live(self) -> bool:
-        """True while its report stream is open and it was heard in time."""
+        """True while its report stream is open and its heartbeats arrive in time."""
         return self.state is LearnerState.LIVE
 
     @property
     def takes_part(self) -> bool:
-        """True while it is live and not left out."""
+        """True while it is live and not quarantined."""
         return self.live and not self.quarantine
 
     @property
     def fresh(self) -> bool:
-        """True where it has stepped since it was last asked: one local step serves one round."""
+        """True if it has stepped since its last pull. One local step serves one round."""
         return self.local_step > self.asked_step and self.takes_part
 
     def observe_transfer(self, seconds: float) -> None:
@@ -176,47 +177,47 @@ class Roster:
     def why_not_current(
         self, learner_id: str, incarnation: Incarnation, term: int
     ) -> tuple[Reason, str] | None:
-        """Why this incarnation may not act now; None where it may.
+        """Returns why this incarnation may not act now, or None if it may.
 
-        FENCED where a later one has joined, and that process must stop; STALE_TERM and
-        UNKNOWN_LEARNER where the same process is to join again; LEASE_LOST where it is to do so
-        without what it has trained and is not merged.
+        FENCED means that a later incarnation has joined and the process must stop. STALE_TERM and
+        UNKNOWN_LEARNER mean that it should rejoin. LEASE_LOST means that it should discard its
+        unmerged work and rejoin.
         """
         known = self._learners.get(learner_id)
         if known is None or known.incarnation < incarnation:
             return Reason.UNKNOWN_LEARNER, f"{learner_id[:40]} has not joined; join again"
         if known.incarnation > incarnation:
             return Reason.FENCED, (
-                f"{learner_id} lives on as incarnation {known.incarnation}; this one "
+                f"{learner_id} has rejoined as incarnation {known.incarnation}; this one "
                 f"({incarnation}) is fenced and must stop"
             )
         if incarnation.term != term:
             return Reason.STALE_TERM, (
-                f"incarnation {incarnation} is of an earlier term, {term} leads; join again"
+                f"incarnation {incarnation} predates the current term {term}; join again"
             )
         if known.lease_lost:
             return Reason.LEASE_LOST, (
-                f"{learner_id} was silent for too long, or held too much that was not merged, and "
-                "its data is handed out again; join again, without what is not merged"
+                f"{learner_id} was silent for too long or held too much unmerged data, so its "
+                "data was reassigned; discard unmerged work and join again"
             )
         return None
 
     def next_incarnation(self, learner_id: str, term: int) -> Incarnation:
-        """The life that this learner begins next.
+        """Returns the incarnation to grant to this learner next.
 
-        The same again until it has joined: whatever copy of it is entered elsewhere, and however
-        late, is what this leader grants.
+        The result does not change until the learner joins. A late or repeated write to the
+        membership store therefore always names the incarnation that this leader grants.
         """
         learner = self._learners.get(learner_id)
         number = learner.incarnation.number if learner is not None else 0
         return Incarnation(term, 1 + max(number, self._taken.get(learner_id, 0)))
 
     def is_taken(self, learner_id: str, number: int) -> None:
-        """The membership knows a life of that number, of a time that the record does not know."""
+        """Reserves an incarnation number that the membership store knows but no record does."""
         self._taken[learner_id] = max(number, self._taken.get(learner_id, 0))
 
     def num_around(self) -> int:
-        """Learners that are here, or may be at once: all but those that have left or are gone."""
+        """The number of learners that have neither left nor timed out."""
         if self._num_around is None:
             away = sum(x.state.has_left or x.state is LearnerState.GONE for x in self)
             self._num_around = len(self) - away
@@ -229,7 +230,7 @@ class Roster:
         return self._live
 
     def taking_part(self) -> Sequence[Learner]:
-        """Live learners that are not left out, by id: they are asked, and waited for."""
+        """Live learners outside quarantine, by id. Rounds pull and wait for these."""
         if self._taking_part is None:
             self._taking_part = [x for x in self.live() if x.takes_part]
             self._steps_s = self._least_rate = None
@@ -240,22 +241,22 @@ class Roster:
         return [x for x in self.taking_part() if x.local_step > x.asked_step]
 
     def move(self, learner: Learner, state: LearnerState) -> None:
-        """Changes where a learner stands."""
+        """Changes a learner's state."""
         learner.state = state
         self._live = self._taking_part = self._num_around = None
 
     def leave_out(self, learner: Learner, reason: str) -> None:
-        """Leaves a learner out, or (reason empty) no longer."""
+        """Quarantines a learner, or releases it if the reason is empty."""
         learner.quarantine = reason
         self._taking_part = None
 
     def restore(self, learner_id: str, *, incarnation: Incarnation, shard: int, local_step: int,
                 num_tokens: int, num_tokens_merged: int, last_seen_at: float,
                 expected: bool, drain: DrainRecord | None) -> None:  # fmt: skip
-        """Puts a learner back that a record knows.
+        """Restores a learner from a round record.
 
-        Drained, where it was; expected, where the membership heard it not long ago, else
-        disconnected, until it joins again. A local step without room above it is nobody's.
+        A drained learner stays drained. Any other is expected if it sent a heartbeat recently, and
+        otherwise disconnected. A local step too large to continue from is reset to 0.
         """
         known_step = local_step if local_step <= MOST_STEPS else 0
         state = LearnerState.EXPECTED if expected else LearnerState.DISCONNECTED
@@ -277,10 +278,9 @@ class Roster:
         )
 
     def join(self, event: LearnerJoined, now: float) -> Learner:
-        """Enters a new life, which fences every earlier one.
+        """Registers a new incarnation, which fences every earlier one.
 
-        The new incarnation is fresh at its first step: local steps count over all lives, so the
-        step at which it was last asked becomes the one at which it joins.
+        Local steps continue across incarnations. The new one becomes fresh at its first step.
         """
         before = self._learners.get(event.learner_id)
         learner = Learner(
@@ -312,16 +312,16 @@ class Roster:
         return learner
 
     def opened(self, learner: Learner, now: float) -> None:
-        """Its report stream is open."""
+        """Marks a learner live because its report stream opened."""
         self.move(learner, LearnerState.LIVE)
         learner.last_seen_at = now
         learner.reported_at = None
 
     def reported(self, learner: Learner, event: StepReported, now: float) -> StepReported | None:
-        """Takes a report; returns what is believed of it, None where it is not newer.
+        """Records a report. Returns it with any correction, or None if it is not newer.
 
-        A local step that is too far ahead is not believed: the next Join hands it back, and who
-        goes on from there could say no later one. The steps since the report before count instead.
+        A local step too far ahead is replaced by the known step plus the reported step count.
+        Otherwise the next Join would return a step from which the learner could not continue.
         """
         learner.last_seen_at = now
         if event.local_step <= 0 or event.num_steps <= 0:
@@ -330,7 +330,7 @@ class Roster:
             steps = min(event.num_steps, MOST_STEPS_AHEAD)
             event = dataclasses.replace(event, local_step=learner.local_step + steps)
         if not learner.stepped:
-            # Its user may have gone back to an older state: the first step of a life counts.
+            # The user may have loaded an older checkpoint. An incarnation's first step counts.
             learner.asked_step = min(learner.asked_step, event.local_step - 1)
         elif event.local_step <= learner.local_step:
             return None
@@ -357,7 +357,7 @@ class Roster:
         return event
 
     def _set_step(self, learner: Learner, step_s: float) -> None:
-        """Keeps the step times in order: sorting them at every report would cost M^2 a step."""
+        """Keeps the step times sorted. Sorting on every report would cost M^2 per step."""
         if self._taking_part is not None and self._steps_s is not None and learner.takes_part:
             if learner.step_s is not None:
                 del self._steps_s[bisect.bisect_left(self._steps_s, learner.step_s)]
@@ -366,23 +366,23 @@ class Roster:
         learner.step_s = step_s
 
     def expected(self) -> list[Learner]:
-        """Learners that the membership heard under the leader before, and that are not back yet."""
+        """Learners that were live under the previous leader and have not rejoined yet."""
         return [x for x in self if x.state is LearnerState.EXPECTED] if self._has_expected else []
 
     def _here(self) -> Sequence[Learner]:
         return [*self.live(), *self.expected()] if self._has_expected else self.live()
 
     def silent(self, now: float, timeout_s: float) -> list[Learner]:
-        """Live and expected learners that were not heard for ``timeout_s`` or longer."""
+        """Live and expected learners that have been silent for at least ``timeout_s``."""
         return [x for x in self._here() if now >= x.last_seen_at + timeout_s]
 
     def silent_at(self, timeout_s: float) -> float | None:
-        """When the next one counts as silent, seconds; None where nobody is there."""
+        """When the next learner times out, seconds; None if none is live or expected."""
         here = self._here()
         return min([x.last_seen_at for x in here]) + timeout_s if here else None
 
     def least_tokens_per_step(self) -> float:
-        """The lowest `Learner.most_tokens_per_step` of those that take part."""
+        """The lowest `Learner.most_tokens_per_step` among the participating learners."""
         learners = self.taking_part()
         if self._least_rate is None:
             self._least_rate = min((x.most_tokens_per_step for x in learners), default=0.0)

@@ -1,7 +1,6 @@
-"""A round: the work for one global step, and the table of its states.
+"""A round, which is the work for one global step, and its state transitions.
 
-The table is the specification: a pair that is absent is illegal. ``docs/architecture.md`` shows
-the diagram drawn from it.
+The transition table is the specification: any pair that it lacks is illegal.
 """
 
 from __future__ import annotations
@@ -19,7 +18,7 @@ from synchronizer_server.core.records import ContributionRecord, DropRecord
 
 
 class RoundState(StrEnum):
-    """Where a round stands (design section 4, steps 2 to 6)."""
+    """The state of a round."""
 
     COLLECTING = "collecting"
     SUSPENDED = "suspended"
@@ -33,7 +32,7 @@ class RoundState(StrEnum):
 
 
 class RoundInput(StrEnum):
-    """What moves a round on."""
+    """An input that changes a round's state."""
 
     QUORUM_REACHED = "quorum_reached"
     QUORUM_LOST = "quorum_lost"
@@ -75,20 +74,23 @@ TRANSITIONS: Final[dict[tuple[RoundState, RoundInput], RoundState]] = {
 }
 
 OPEN_STATES: Final = frozenset({RoundState.COLLECTING, RoundState.SUSPENDED, RoundState.GRACE})
-"""The learners are still to be asked. At most one round collects at a time: where a round falls
-back to collecting while a later one does, the later one is suspended until it is its turn."""
+"""States in which the learners have not been pulled yet.
+
+At most one round collects at a time. If an earlier round returns to collecting, the later one is
+suspended until its turn.
+"""
 
 
 @dataclass(slots=True)
 class Pending:
-    """A learner that was asked and is neither in nor dropped.
+    """A learner that was pulled and whose push is not yet accepted or dropped.
 
     Attributes:
-        incarnation: life that was asked.
-        asked_at: when, seconds.
-        limit_s: how long it may take.
-        late_at: complete by then, or dropped.
-        header: its push, once that is open.
+        incarnation: the incarnation that was pulled.
+        asked_at: time of the pull, seconds.
+        limit_s: time allowed for the push, seconds.
+        late_at: deadline after which the push is dropped.
+        header: the push's header, once it has arrived.
         staged_bytes: bytes received.
     """
 
@@ -108,26 +110,26 @@ class Round:
         global_step: its t, fixed when it opens.
         fragment: its fragment, t mod P.
         opened_at: when it opened, seconds.
-        startup: True where its grace window is that of a start: it is the first round of this
-            synchronizer, or there was no estimate of the pace yet.
-        state: where it stands; changed by `move` alone.
+        startup: True if it uses the startup grace window, because it is this synchronizer's first
+            round or the pace is still unknown.
+        state: its state; only `move` changes it.
         collecting: True until the learners are asked.
         quorum_at: when the K-th fresh report came.
-        quorum_s: opening to then.
+        quorum_s: time from the opening to the quorum, seconds.
         grace_s: grace window granted.
         grace_ended_at: when the learners were asked.
-        pending: who was asked and is neither in nor dropped.
+        pending: pulled learners whose pushes are undecided.
         accepted: contributions in order of accumulation.
-        dropped: who was asked and is out, and why.
+        dropped: pulled learners that did not contribute, with reasons.
         above_bound: learners refused for their norm since the learners were last asked.
         live: learners live when the grace window ended.
         version: result, once merged.
-        persisted_as: what is being persisted; the same is published.
-        retry_at: no attempt to persist before that, seconds.
-        measured_h: inner steps since the fragment's merge before, of the median learner.
-        merged_data: ranges of leased data that are in every fragment from this round on.
-        data_totals: where leased data stands with this round.
-        rolled_back: why an operator put the fragment back in this round; empty in all others.
+        persisted_as: the summary being persisted, which is later published unchanged.
+        retry_at: earliest time for the next attempt to persist, seconds.
+        measured_h: inner steps of the median learner since the fragment's previous merge.
+        merged_data: ranges of leased data that this round finishes merging into every fragment.
+        data_totals: totals of leased data after this round.
+        rolled_back: the operator's reason if this round is a rollback, otherwise empty.
     """
 
     global_step: int
@@ -157,7 +159,7 @@ class Round:
         self.collecting = self.state in OPEN_STATES
 
     def move(self, what: RoundInput) -> None:
-        """Takes a transition of the table."""
+        """Applies a transition from the table."""
         key = (self.state, what)
         assert key in TRANSITIONS, f"round {self.global_step}: {what} in {self.state}"
         self.state = TRANSITIONS[key]
@@ -170,12 +172,12 @@ class Round:
         return self.quorum_at + self.grace_s
 
     def drop(self, learner_id: str, reason: Reason) -> Pending:
-        """Takes a learner that was asked out of this round: weight 0."""
+        """Removes a pulled learner from this round, giving it weight 0."""
         self.dropped[learner_id] = reason
         return self.pending.pop(learner_id)
 
     def summary(self, step_s: float) -> RoundSummary:
-        """What happened, for the record and the metrics."""
+        """Summarizes the round for the record and the metrics."""
         return RoundSummary(
             global_step=self.global_step,
             fragment=self.fragment,

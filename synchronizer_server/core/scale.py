@@ -1,7 +1,7 @@
 """The usual norm of a fragment's outer gradients, and the bound that follows from it.
 
-An outer gradient of n inner steps is as long as a walk of n steps: about sqrt(n) where the steps
-differ, at most n where they agree. Norms are therefore compared after division by sqrt(n).
+The norm after n inner steps grows like a walk: about sqrt(n) if the steps are independent, and at
+most n if they agree. Norms are therefore compared after division by sqrt(n).
 """
 
 from __future__ import annotations
@@ -21,18 +21,17 @@ _OUTLIER_ROUNDS: Final = 5
 class NormScale:
     """Running scale per fragment, and the test of a norm against it.
 
-    The scale is the median over learners of each learner's own median of accepted contributions, of
-    two the higher: one learner has one vote, however often it contributes and however long its
-    outer gradients are, so among three or more a hostile one moves the scale no further than to its
-    honest neighbour.
+    The scale is the upper median, over learners, of each learner's median accepted norm. Every
+    learner thus has one vote. Among three or more, a hostile learner can move the scale no further
+    than to its honest neighbour's value.
 
     Accepted contributions alone could never show a jump of the whole fleet, such as a restart of
     the learning rate. The latest norm of each learner, accepted or not, is therefore kept as well:
     see `is_shared`.
 
-    It acts from the eighth contribution on, and only where two learners contributed: a learner
-    that is alone has nobody to protect, and no update of others would ever put it right again. It
-    is no part of the record: after a restart it is learned anew.
+    The bound applies after eight contributions from at least two learners. A lone learner has no
+    peers to protect and would get no update that corrects it. The scale is not persisted and is
+    learned again after a restart.
 
     Args:
         factor: an outer gradient may be this many times the scale.
@@ -45,7 +44,7 @@ class NormScale:
         self._rounds_refused: dict[str, int] = {}
 
     def bound(self, fragment: int, num_steps: int) -> float | None:
-        """Largest L2 norm that an outer gradient of ``num_steps`` may have; None before it acts."""
+        """The largest allowed L2 norm after ``num_steps``; None until the bound applies."""
         accepted = self._accepted.get(fragment, ())
         if len(accepted) < _FEWEST:
             return None
@@ -58,14 +57,14 @@ class NormScale:
         return self._factor * scale * math.sqrt(num_steps)
 
     def observe(self, fragment: int, learner_id: str, norm: float, num_steps: int) -> None:
-        """Takes the norm of an accepted contribution; a zero vector says nothing of the usual."""
+        """Records the norm of an accepted push. Zero vectors do not affect the scale."""
         self._rounds_refused.pop(learner_id, None)
         if norm > 0.0:
             window = self._accepted.setdefault(fragment, deque(maxlen=_WINDOW))
             window.append((learner_id, norm / math.sqrt(num_steps)))
 
     def note_latest(self, fragment: int, learner_id: str, norm: float, num_steps: int) -> None:
-        """Takes the norm of a valid push, before it is accepted or refused."""
+        """Records the norm of a valid push, before it is accepted or refused."""
         self._latest.setdefault(fragment, {})[learner_id] = norm / math.sqrt(num_steps)
 
     def is_shared(self, fragment: int, learner_id: str, voters: Collection[str]) -> bool:
@@ -77,7 +76,7 @@ class NormScale:
         bound is not cut in two. A sole voter sets the level itself, unless it `is_outlier`.
 
         Args:
-            fragment: a fragment whose `bound` acts.
+            fragment: a fragment whose `bound` applies.
             learner_id: the learner whose latest push is above that bound.
             voters: ids of the learners that train now; the learner itself always votes.
         """

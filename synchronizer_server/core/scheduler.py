@@ -1,4 +1,4 @@
-"""Moves rounds on: opening, quorum, grace window, pulling, commit order (design section 4)."""
+"""Advances rounds through opening, quorum, grace window, pulling and commit."""
 
 from __future__ import annotations
 
@@ -29,17 +29,17 @@ class Scheduler:
     """Decides what every round does next."""
 
     state: CoreState
-    desk: PushHandler
+    pushes: PushHandler
     _absent_at: int = 0
 
     def advance(self, now: float) -> None:
-        """Moves everything on as far as it goes at ``now``."""
+        """Takes every transition that is possible at ``now``."""
         while self._advance_one(now):
             pass
         self._complete()
 
     def _advance_one(self, now: float) -> bool:
-        """Takes one transition, oldest round first; False where nothing can move."""
+        """Takes one transition, oldest round first. Returns False if none is possible."""
         state = self.state
         for round_ in state.rounds:
             if state.roll_backs and self._roll_back(round_, now):
@@ -64,7 +64,7 @@ class Scheduler:
         return self._try_end_grace(active, now)
 
     def _summary(self, round_: Round) -> RoundSummary:
-        """What is persisted; from here on its contributions count for the data that they hold."""
+        """Builds the summary to persist, and marks the contributors' data as merged."""
         state = self.state
         if state.data is not None:
             round_.merged_data += state.data.committed(
@@ -74,7 +74,7 @@ class Scheduler:
         return round_.summary(state.pace.step_s or 0.0)
 
     def _collecting_round(self) -> Round | None:
-        """The one round that collects: the oldest; later ones are suspended meanwhile."""
+        """Returns the oldest collecting round, and suspends the later ones."""
         oldest = None
         for round_ in self.state.rounds:
             if not round_.collecting:
@@ -90,7 +90,7 @@ class Scheduler:
     # -- opening ---------------------------------------------------------------------------------
 
     def why_not_open(self, now: float) -> str | None:
-        """Why the next round does not open, as a stable word; None where it may."""
+        """Returns the wait reason that blocks the next round, or None if it may open."""
         state = self.state
         if not state.seeded:
             return "seed"
@@ -135,14 +135,16 @@ class Scheduler:
     def candidates(self, round_: Round) -> list[Learner]:
         """Fresh learners that this round has not accepted yet.
 
-        One that is tried again after a quarantine is asked for one push at a time.
+        A learner that has just left quarantine is pulled by only one round at a time.
         """
         fresh = self.state.roster.fresh()
         if not round_.accepted and self.state.quarantine.is_empty:
             return fresh
-        return [x for x in fresh if x.learner_id not in round_.accepted and not self._on_trial(x)]
+        return [
+            x for x in fresh if x.learner_id not in round_.accepted and not self._is_being_probed(x)
+        ]
 
-    def _on_trial(self, learner: Learner) -> bool:
+    def _is_being_probed(self, learner: Learner) -> bool:
         return self.state.quarantine.probing(learner.learner_id) and any(
             learner.learner_id in r.pending for r in self.state.rounds
         )
@@ -155,8 +157,8 @@ class Scheduler:
             if not x.fresh and x.learner_id not in round_.accepted
         ]
 
-    def _anybody_is_absent(self, round_: Round) -> bool:
-        # Asked after every report. The search goes on where it ended, so a round costs M, not M^2.
+    def _is_any_absent(self, round_: Round) -> bool:
+        # Called after every report. Resuming the search makes a round cost M instead of M^2.
         learners = self.state.roster.taking_part()
         at, count = self._absent_at, len(learners)
         for _ in learners:
@@ -168,12 +170,12 @@ class Scheduler:
         return False
 
     def has_enough_reports(self) -> bool:
-        """Whether the round that collects has its quorum or, in its grace window, everybody."""
+        """Whether the collecting round has its quorum or, in its grace window, all reports."""
         for round_ in self.state.rounds:
             if not round_.collecting:
                 continue
             if round_.state is RoundState.GRACE:
-                return not self._anybody_is_absent(round_)
+                return not self._is_any_absent(round_)
             return self._quorum_is_there(round_)
         return False
 
@@ -199,12 +201,12 @@ class Scheduler:
         return pace.startup_grace_s(self.state.committed) if round_.startup else pace.grace_s()
 
     def _try_end_grace(self, round_: Round, now: float) -> bool:
-        everybody = not self._anybody_is_absent(round_) and not self.missing_at_start(round_)
+        everybody = not self._is_any_absent(round_) and not self.missing_at_start(round_)
         if not everybody and now < round_.grace_until:
             return False
         candidates = self.candidates(round_)
         if len(round_.accepted) + len(candidates) < self.state.quorum:
-            # Somebody died in the grace window; nobody is asked before there is a quorum again.
+            # A learner was lost in the grace window. Pull only once there is a quorum again.
             round_.move(RoundInput.QUORUM_LOST)
             return True
         self._ask(round_, candidates, now)
@@ -213,7 +215,7 @@ class Scheduler:
     def missing_at_start(self, round_: Round) -> int:
         """How many learners the very first round still waits for; 0 in all others.
 
-        Those that were alive under the leader before, where that is known, else the planned ones.
+        It waits for the previous leader's live learners if known, otherwise for the planned number.
         """
         state = self.state
         if not round_.startup or round_.global_step != state.first_step:
@@ -227,24 +229,24 @@ class Scheduler:
         state = self.state
         round_.move(RoundInput.GRACE_OVER)
         round_.grace_ended_at = now
-        if not round_.live:  # not when asking again after falling back
+        if not round_.live:  # not when a round pulls for a second time
             round_.measured_h = self._measure_h(round_)
         round_.live = tuple([x.learner_id for x in state.roster.taking_part()])
         step, fragment = round_.global_step, round_.fragment
         limits_s = {s: state.pace.push_limit_s(s) for s in {x.transfer_s for x in candidates}}
         for learner in candidates:
-            name, life = learner.learner_id, learner.incarnation
+            name, incarnation = learner.learner_id, learner.incarnation
             learner.asked_step = learner.local_step
             round_.dropped.pop(name, None)
             limit_s = limits_s[learner.transfer_s]
-            round_.pending[name] = Pending(life, now, limit_s, now + limit_s)
-            self.desk.forget((name, life, step, fragment))
-            state.effects.append(SendPull(name, life, step, fragment))
+            round_.pending[name] = Pending(incarnation, now, limit_s, now + limit_s)
+            self.pushes.forget((name, incarnation, step, fragment))
+            state.effects.append(SendPull(name, incarnation, step, fragment))
 
     def _measure_h(self, round_: Round) -> float | None:
-        """Inner steps of the median live learner since this fragment was merged before.
+        """Inner steps of the median live learner since this fragment's previous merge.
 
-        Of an even number the faster one, as for the pace.
+        For an even count, the faster of the middle two is used, as for the pace.
         """
         state = self.state
         before = state.steps_at_merge.get(round_.fragment, {})
@@ -257,13 +259,13 @@ class Scheduler:
         state.steps_at_merge[round_.fragment] = now
         return float(statistics.median_high(steps)) if steps else None
 
-    # -- an operator's round -----------------------------------------------------------------------
+    # -- rollback ----------------------------------------------------------------------------------
 
     def _roll_back(self, round_: Round, now: float) -> bool:
-        """Turns a round into one that puts its fragment back; False where nobody wants that.
+        """Turns a round into a rollback of its fragment. Returns False if none applies.
 
-        One that has accepted somebody stays what it is: acceptance is never undone. The next round
-        of its fragment puts it back then, further behind.
+        Acceptance is never undone, so a round that has accepted a push proceeds normally. The
+        fragment's next round then does the rollback.
         """
         state = self.state
         order = state.roll_backs.get(round_.fragment)
@@ -276,8 +278,8 @@ class Scheduler:
             state.effects.append(RollBackFailed(fragment=round_.fragment, message=message))
             return True
         for learner_id in list(round_.pending):
-            why = f"an operator puts fragment {round_.fragment} back: {order.reason}"
-            self.desk.drop(round_, learner_id, dropped(Reason.ROLLED_BACK, why))
+            why = f"an operator is rolling back fragment {round_.fragment}: {order.reason}"
+            self.pushes.drop(round_, learner_id, dropped(Reason.ROLLED_BACK, why))
         self._measure_h(round_)
         round_.move(RoundInput.ROLL_BACK)
         round_.rolled_back = order.reason
@@ -294,7 +296,7 @@ class Scheduler:
     # -- pulling, merging, committing ------------------------------------------------------------
 
     def _settle_pulling(self, round_: Round) -> None:
-        num_excused = self.desk.review_norms(round_)
+        num_excused = self.pushes.review_norms(round_)
         if len(round_.accepted) + num_excused >= self.state.quorum:
             round_.move(RoundInput.FULL)
             self.state.effects.append(
@@ -304,21 +306,21 @@ class Scheduler:
             round_.move(RoundInput.TOO_FEW_ACCEPTED)
             self._send_schedule()
 
-    def sum_lost(self, global_step: int) -> None:
-        """Empties a round, which therefore collects again; one that was abandoned stays so."""
+    def on_sum_lost(self, global_step: int) -> None:
+        """Empties a round so that it collects again. An abandoned round stays abandoned."""
         if (round_ := self.state.round(global_step)) is not None:
-            self.desk.take_back(round_)
+            self.pushes.take_back(round_)
             if round_.state is RoundState.MERGING:
                 round_.move(RoundInput.SUM_LOST)
 
-    def merged(self, event: RoundMerged) -> None:
-        """The outer step of a round is computed."""
+    def on_merged(self, event: RoundMerged) -> None:
+        """Records the result of a round's outer step."""
         round_ = self._in_flight(event.global_step)
         round_.version = event.version
         round_.move(RoundInput.MERGED)
 
-    def persisted(self, event: RoundPersisted, now: float) -> None:
-        """A round is persisted: publish it."""
+    def on_persisted(self, event: RoundPersisted, now: float) -> None:
+        """Publishes a round that has been persisted."""
         state = self.state
         state.held = ("", "")
         round_ = self._in_flight(event.global_step)
@@ -336,8 +338,8 @@ class Scheduler:
         state.effects.append(PublishRound(summary=round_.persisted_as, sync_s=sync_s))
         self._send_schedule()
 
-    def persist_failed(self, event: PersistFailed, now: float) -> None:
-        """A round could not be persisted: it is tried again, and nothing is published."""
+    def on_persist_failed(self, event: PersistFailed, now: float) -> None:
+        """Schedules a retry for a round that could not be persisted."""
         round_ = self._in_flight(event.global_step)
         round_.retry_at = now + event.retry_after_s
         round_.move(RoundInput.PERSIST_FAILED)
@@ -355,7 +357,7 @@ class Scheduler:
             and now >= round_.retry_at
         )
 
-    # -- the end ---------------------------------------------------------------------------------
+    # -- completion --------------------------------------------------------------------------------
 
     def _abandon_collecting(self) -> None:
         # Only the newest: abandoning an older one would leave a gap below what is committed.
@@ -374,7 +376,7 @@ class Scheduler:
         state.effects.append(Completed(global_step=state.committed))
 
     def deadlines(self, now: float) -> list[float]:
-        """Times at which something may move without an event, seconds."""
+        """Times at which a round may advance without an event, seconds."""
         state = self.state
         times = []
         if now < state.opens_at and self.why_not_open(now) == "pace":

@@ -1,4 +1,4 @@
-"""The seed: the first parameters of a run, pushed by one incarnation (design section 5)."""
+"""Seeding: one learner uploads the initial weights of a run."""
 
 from __future__ import annotations
 
@@ -20,12 +20,12 @@ from synchronizer_server.core.state import CoreState
 
 @dataclass(slots=True)
 class Seeding:
-    """Grants the seeding to one incarnation, and to another where that one is lost."""
+    """Chooses the incarnation that seeds the run, and replaces it if it is lost."""
 
     state: CoreState
 
-    def joined(self, learner_id: str, incarnation: Incarnation, now: float) -> None:
-        """A learner joined: it seeds where nobody does."""
+    def on_joined(self, learner_id: str, incarnation: Incarnation, now: float) -> None:
+        """Makes a joining learner the seeder, unless another learner is seeding."""
         state = self.state
         if state.seeded or state.seed_persisting or state.seed_forbidden:
             return
@@ -36,8 +36,8 @@ class Seeding:
         state.seed_progress_at = now
         state.effects.append(GrantSeed(learner_id=learner_id, incarnation=incarnation))
 
-    def forbidden(self, event: SeedForbidden) -> None:
-        """The run was merged before: nobody seeds it, and who was about to is stopped."""
+    def on_forbidden(self, event: SeedForbidden) -> None:
+        """Cancels and forbids seeding, because the run already has merged rounds."""
         state = self.state
         if state.seeded or state.seed_persisting:
             return
@@ -45,8 +45,8 @@ class Seeding:
         state.seeded_fragments.clear()
         state.seeder = None
 
-    def lost(self, learner_id: str, incarnation: Incarnation) -> None:
-        """A learner is out. If it was the seeder, another one seeds anew."""
+    def on_lost(self, learner_id: str, incarnation: Incarnation) -> None:
+        """Discards the partial seed if the lost learner was the seeder."""
         state = self.state
         if state.seeder != (learner_id, incarnation) or state.seed_persisting:
             return
@@ -54,10 +54,10 @@ class Seeding:
         state.seeded_fragments.clear()
 
     def advance(self, now: float) -> None:
-        """Replaces a seeder that brings nothing, and persists again after a failure.
+        """Replaces a stalled seeder, and retries a failed write of the seed.
 
-        The seeding is granted at Join: where nobody has it, all live learners are told to join
-        again, and the first that does seeds.
+        The seeder is chosen at Join. If there is none, all live learners are asked to rejoin, and
+        the first to do so seeds.
         """
         state = self.state
         if state.seeded or state.complete:
@@ -67,7 +67,7 @@ class Seeding:
             state.effects.append(PersistSeed())
         at = self.deadline()
         if state.seeder is not None and not state.seed_persisting and at is not None and now >= at:
-            self.lost(*state.seeder)
+            self.on_lost(*state.seeder)
         if state.seeder is not None or state.draining or state.seed_forbidden:
             return
         for learner in list(state.roster.live()):
@@ -77,7 +77,7 @@ class Seeding:
                     learner_id=learner.learner_id,
                     incarnation=learner.incarnation,
                     state=str(learner.state),
-                    reason="told to join again: somebody must push the first parameters",
+                    reason="asked to join again, so that a learner can upload the initial weights",
                 ),
                 CloseStream(
                     learner_id=learner.learner_id,
@@ -87,7 +87,7 @@ class Seeding:
             ]
 
     def deadline(self) -> float | None:
-        """When something must happen to the seed without an event; None where nothing."""
+        """The next retry or seeder timeout, seconds; None if there is none."""
         state = self.state
         if state.seeded or state.complete:
             return None
@@ -103,7 +103,7 @@ class Seeding:
         return any(seeder != (x.learner_id, x.incarnation) for x in live)
 
     def refusal(self, learner_id: str, incarnation: Incarnation, fragment: int) -> Reason | None:
-        """Why this learner may not push the seed of this fragment; None where it may."""
+        """Returns why this learner may not seed this fragment, or None if it may."""
         state = self.state
         if state.seeded or state.seed_persisting:
             return Reason.ALREADY_MERGED
@@ -115,8 +115,8 @@ class Seeding:
             return Reason.UNKNOWN_FRAGMENT
         return None
 
-    def staged(self, event: SeedStaged, now: float) -> None:
-        """A fragment of the seed is whole; with the last one the seed is persisted."""
+    def on_staged(self, event: SeedStaged, now: float) -> None:
+        """Records a staged fragment, and persists the seed after the last one."""
         state = self.state
         if self.refusal(event.learner_id, event.incarnation, event.fragment) is not None:
             return
@@ -126,8 +126,8 @@ class Seeding:
             state.seed_persisting = True
             state.effects.append(PersistSeed())
 
-    def persisted(self, event: SeedPersisted) -> None:
-        """The seed is durable: publish it, and the rounds begin."""
+    def on_persisted(self, event: SeedPersisted) -> None:
+        """Publishes the persisted seed, after which rounds can open."""
         state = self.state
         state.seed_persisting = False
         state.held = ("", "")

@@ -1,9 +1,8 @@
-"""Snapshots of the whole fleet: when one begins, who is awaited, when it is complete (paper 7.3).
+"""Decides when a fleet snapshot begins and when it is complete (paper 7.3).
 
-A snapshot is named by its cut S, a committed global step. What belongs to it is decided by clocks:
-the round record S with the fragments that it names is the synchronizer's part, and a learner's is
-its state before any update above S. Contributions to rounds above S are not part of it, so nothing
-is in flight across the cut that would have to be stored.
+A snapshot is named by its cut S, a committed global step. It consists of round record S, the
+fragments that this record names, and each learner's checkpoint from before any update above S.
+Contributions to later rounds are excluded, so no in-flight messages need to be stored.
 """
 
 from __future__ import annotations
@@ -18,21 +17,21 @@ from synchronizer_server.core.state import CoreState
 
 _LONGEST_FACTOR = 4.0
 
-NO_DIRECTORY = "it has no directory for its part"
-"""Why a learner is left out that said so at Join."""
+NO_DIRECTORY = "it has no checkpoint directory"
+"""Why a learner that joined without a checkpoint directory is left out of snapshots."""
 
 
 @dataclass(slots=True, kw_only=True)
 class PendingSnapshot:
-    """The snapshot under way.
+    """The snapshot in progress.
 
     Attributes:
         global_step: its cut, S.
         begun_at: when record S was published, seconds.
-        deadline: who has not returned the marker by then is left out, seconds.
-        awaited: incarnation of every learner whose part is still to come.
-        recorded: incarnation of every learner that has recorded its part.
-        left_out: why the others are not in it.
+        deadline: learners that have not confirmed a checkpoint by then are left out, seconds.
+        awaited: incarnation of every learner whose checkpoint is outstanding.
+        recorded: incarnation of every learner that has written its checkpoint.
+        left_out: the reason why each other learner is missing.
         keeping: True once its manifest is being written.
     """
 
@@ -46,15 +45,15 @@ class PendingSnapshot:
 
 
 class Snapshots:
-    """Decides about snapshots; one at a time.
+    """Runs one snapshot at a time.
 
     Args:
         state: the core's state.
 
     Attributes:
-        pending: the snapshot under way.
+        pending: the snapshot in progress.
         cut: S of the newest snapshot that was begun in this term; 0 before the first.
-        wanted: True where one was asked for and has not begun yet.
+        wanted: True if a snapshot was requested and has not begun yet.
     """
 
     def __init__(self, state: CoreState) -> None:
@@ -67,11 +66,11 @@ class Snapshots:
 
     # -- events ------------------------------------------------------------------------------------
 
-    def published(self, now: float) -> None:
-        """A round was published: its record may be the cut of a snapshot."""
+    def on_published(self, now: float) -> None:
+        """Begins a snapshot at the round just published, if one is due or requested."""
         state, step = self._state, self._state.committed
         due = self._next_due is not None and step >= self._next_due
-        # A run that is complete needs no snapshot: its learners leave, and its store is durable.
+        # A complete run needs no snapshot, because its learners leave and its store is durable.
         if self.pending is not None or state.finished or not (due or self.wanted):
             return
         self._next_due = self._due_after(step)
@@ -89,7 +88,7 @@ class Snapshots:
         state.effects.append(BeginSnapshot(global_step=step, awaited=tuple(awaited)))
 
     def take(self, event: ev.SnapshotEvent, now: float) -> None:
-        """Takes an event of its own."""
+        """Handles a snapshot event."""
         match event:
             case ev.SnapshotWanted():
                 self.wanted = True
@@ -101,7 +100,7 @@ class Snapshots:
                 self._end(event.global_step, event.message)
 
     def advance(self, now: float) -> None:
-        """Leaves out who does not come any more; keeps the snapshot once all others are in."""
+        """Leaves out lost and late learners, and writes the manifest once none is awaited."""
         pending = self.pending
         if pending is None or pending.keeping:
             return
@@ -113,7 +112,7 @@ class Snapshots:
         for learner_id, incarnation in list(pending.recorded.items()):
             if self._has_given_back(learner_id, incarnation):
                 del pending.recorded[learner_id]
-                pending.left_out[learner_id] = "its data was given back before all were in"
+                pending.left_out[learner_id] = "its data was reclaimed before the snapshot ended"
         if pending.awaited:
             return
         if not pending.recorded:
@@ -130,7 +129,7 @@ class Snapshots:
         )
 
     def deadlines(self) -> list[float]:
-        """When somebody may have to be left out, seconds."""
+        """Times at which a learner may have to be left out, seconds."""
         pending = self.pending
         if pending is None or pending.keeping:
             return []
@@ -140,7 +139,7 @@ class Snapshots:
         ]
         return [pending.deadline, *silent]
 
-    # -- what follows ------------------------------------------------------------------------------
+    # -- helpers -----------------------------------------------------------------------------------
 
     @property
     def _silence_s(self) -> float:
@@ -151,7 +150,7 @@ class Snapshots:
         return (global_step // every + 1) * every if every else None
 
     def _bound_s(self) -> float:
-        """How long parts are awaited: as measured, from the second snapshot on."""
+        """Time allowed for checkpoints; based on measurements after the first snapshot."""
         settings = self._state.settings
         if self._longest_s is None:
             return settings.snapshot_timeout_s
@@ -187,11 +186,11 @@ class Snapshots:
             return str(learner.state)
         assert self.pending is not None, "asked while one is pending"
         if now >= self.pending.deadline:
-            return f"no part within {self.pending.deadline - self.pending.begun_at:.1f} s"
+            return f"no checkpoint within {self.pending.deadline - self.pending.begun_at:.1f} s"
         return None
 
     def _has_given_back(self, learner_id: str, incarnation: Incarnation) -> bool:
-        """Whether data in a learner's part may be in the part of another one, too, by now."""
+        """Whether the learner's data was reclaimed, and so may be in another checkpoint too."""
         if self._state.data is None:
             return False
         learner = self._state.roster.current(learner_id, incarnation)

@@ -1,4 +1,4 @@
-"""Everything that the core knows, in one place; its parts act on it."""
+"""The shared state on which all components of the core act."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from synchronizer_server.core.scale import NormScale
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Restored:
-    """What a store brings back at a restart.
+    """The state loaded from a store at the start of a term.
 
     Attributes:
         global_step: last persisted t.
@@ -33,13 +33,13 @@ class Restored:
         tokens_merged: tokens of accepted contributions by learner id.
         tokens_processed: tokens reported by learner id.
         quorum: K in force.
-        ages_s: seconds since the membership last heard each learner that it counts as a member;
-            None where it did not answer.
-        data: where the leased data stands.
-        leases: the data on lease.
-        has_just_gone_back: True where the record is the one with which the run went back to a
-            snapshot: nothing was leased since.
-        drains: who was asked to leave.
+        ages_s: seconds since each member's last heartbeat, according to the membership store; None
+            if it did not answer.
+        data: the state of the leased data.
+        leases: the open data leases.
+        has_just_gone_back: True if the record was written by a snapshot restore, so that no data
+            has been leased since.
+        drains: learners that were asked to leave.
     """
 
     global_step: int
@@ -59,11 +59,11 @@ class Restored:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RollBackOrder:
-    """An operator's wish that waits for the next round of its fragment.
+    """A requested rollback that waits for the next round of its fragment.
 
     Attributes:
-        target: version whose content comes back.
-        reason: why, in the operator's words.
+        target: the version whose content is restored.
+        reason: the operator's reason.
     """
 
     target: Version
@@ -83,33 +83,34 @@ class CoreState:
         lineage: versions of the fragments.
         pace: moving averages.
         scale: usual norms of outer gradients.
-        quarantine: who is left out for a while.
+        quarantine: failure counts and quarantines.
         norm_bound_follows: False only in the replay of a tape from a version whose bound on norms
             did not follow the fleet.
-        now: time of the event under way, seconds.
+        now: time of the current event, seconds.
         rounds: rounds in flight, oldest first.
         last_opened: t of the newest round.
         committed: t of the newest published round.
-        opens_at: no round opens before, seconds.
+        opens_at: earliest time for the next round to open, seconds.
         steps_at_merge: per fragment, (incarnation, local step) of each live learner at its merge.
-        seeder: who is to push the seed.
+        seeder: id and incarnation of the learner that uploads the seed.
         seeded_fragments: fragments of the seed that are staged.
         seed_persisting: True while the seed is being persisted.
-        seed_progress_at: when the seeder was granted, or brought its last fragment, seconds.
+        seed_progress_at: when the seeder was chosen or last staged a fragment, seconds.
         seed_retry_at: when to persist the seed again after a failure, seconds; None: no failure.
-        held: why the round that is persisted is not published yet, as reason and detail.
+        held: reason and detail of the commit barrier's hold on the persisted round.
         seed_forbidden: a learner that holds a merged version of this run; empty without one.
-        roll_backs: fragments that an operator puts back, until the round that does it.
-        draining: no round opens any more.
+        roll_backs: pending rollbacks by fragment.
+        draining: True once no new round may open.
         complete: the last round is published, or the drain is done.
         first_step: t of the first round that this synchronizer opens.
         started: True once that round has opened.
-        knows_members: True where the membership said who was alive before the first re-join.
-        data: the book of data leases; None where shards are fixed.
-        claims_until: until then leases of before the start are claimed, and none is handed out.
-        claimants: who may have something to claim and is not back; None where that is not known.
+        knows_members: True if the membership store listed the live learners at the start.
+        data: the data leases; None with fixed shards.
+        claims_until: end of the claim period, in which learners reclaim their data leases from
+            before this term and no new lease is granted.
+        claimants: learners that may have leases to claim and have not rejoined; None if unknown.
         committed_term: highest term that had committed a round at the start.
-        effects: what the event under way leads to, in order.
+        effects: the effects of the current event, in order.
     """
 
     settings: RunSettings
@@ -159,7 +160,7 @@ class CoreState:
 
     @property
     def last_step(self) -> int | None:
-        """T, or None where the run has no end."""
+        """The last global step T, or None if the run has no end."""
         return self.settings.total_global_steps or None
 
     def round(self, global_step: int) -> Round | None:
@@ -185,7 +186,7 @@ class CoreState:
 def new_state(
     settings: RunSettings, *, term: int, num_fragments: int, restored: Restored | None, now: float
 ) -> CoreState:
-    """Returns the state of a synchronizer that begins, or goes on from a store."""
+    """Returns the initial state, for a new run or one restored from a store."""
     state = CoreState(
         settings=settings,
         term=term,
@@ -232,17 +233,17 @@ def new_state(
 
 
 def _claims_s(restored: Restored, settings: RunSettings) -> float:
-    """How long leases of before are claimed, at most; processes that start anew take longer."""
+    """The longest claim period, seconds. It allows for process startup after a restore."""
     went_back = restored.data.went_back
     is_resumed = went_back is not None and bool(went_back.awaited)
     return max(settings.heartbeat_timeout_s, settings.startup_wait_s if is_resumed else 0.0)
 
 
 def _claimants(restored: Restored, settings: RunSettings) -> set[str] | None:
-    """Who may hold data of before the start; None where that cannot be known.
+    """Learners that may hold data leases from an earlier term; None if unknown.
 
-    Whoever was granted anything is a member. The leader before heard nobody after its own end, so
-    the age of the latest heartbeat is nobody's silence.
+    Every lease holder is a member. No heartbeats were recorded after the previous leader stopped,
+    so silence is measured from the newest heartbeat.
     """
     went_back = restored.data.went_back
     resumed = set(went_back.awaited) if went_back is not None else set()

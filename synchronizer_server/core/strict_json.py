@@ -1,6 +1,6 @@
 """Strict JSON: every key present, no other key, every type exact.
 
-Whatever is read back is checked as if a stranger had written it.
+Everything that is read is validated as untrusted input.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ def strict_json(text: str | bytes, where: str) -> object:
     def refuse_repeats(pairs: list[tuple[str, object]]) -> dict[str, object]:
         result = dict(pairs)
         if len(result) != len(pairs):
-            raise ValueError("a key stands twice")
+            raise ValueError("a key appears twice")
         return result
 
     def refuse_constant(name: str) -> object:
@@ -53,22 +53,21 @@ def strict_json(text: str | bytes, where: str) -> object:
 
 
 def corrupt(where: str, what: str) -> DilocoError:
-    """The error for what cannot be; ``where`` names the place."""
+    """Returns a ``STORE_CORRUPT`` error for the value at ``where``."""
     return DilocoError(Reason.STORE_CORRUPT, f"{where}: {what}", field=where)
 
 
 def check_format(found: object, known: int, where: str) -> None:
-    """Refuses what was written in a format that is not read here.
+    """Refuses a format version that this software does not read.
 
     Raises:
-        DilocoError: ``STORE_TOO_NEW`` for one of a later version of this software, which is no
-            damage; ``STORE_CORRUPT`` for any other.
+        DilocoError: ``STORE_TOO_NEW`` for a later format; ``STORE_CORRUPT`` for any other.
     """
     if type(found) is int and found > known:
         raise DilocoError(
             Reason.STORE_TOO_NEW,
             f"{where} is {found}, and this version reads {known}: a newer version wrote it; start "
-            "that version again, or go back to a snapshot that this one wrote",
+            "that version again, or restore a snapshot that this version wrote",
             field=where,
         )
     if found != known:
@@ -76,14 +75,14 @@ def check_format(found: object, known: int, where: str) -> None:
 
 
 class Reader:
-    """Takes the keys of one JSON object, each exactly once.
+    """Reads the keys of one JSON object, each exactly once.
 
     Args:
         value: the object.
-        where: its place, for errors.
+        where: its path, for error messages.
 
     Raises:
-        DilocoError: ``STORE_CORRUPT`` from every method, naming the place.
+        DilocoError: ``STORE_CORRUPT`` from every method, naming the path.
     """
 
     def __init__(self, value: object, where: str) -> None:
@@ -102,7 +101,7 @@ class Reader:
         return read_integer(*self._take(key))
 
     def optional_integer(self, key: str) -> int | None:
-        """The same, or null."""
+        """An integer from 0 to 2^63 - 1, or null."""
         value, where = self._take(key)
         return None if value is None else read_integer(value, where)
 
@@ -116,7 +115,7 @@ class Reader:
         return float(value)
 
     def text(self, key: str) -> str:
-        """A text."""
+        """A string."""
         value, where = self._take(key)
         if not isinstance(value, str):
             raise corrupt(where, f"expected text, found {type(value).__name__}")
@@ -130,7 +129,7 @@ class Reader:
         return value
 
     def nested(self, key: str, read: Callable[[object, str], _T]) -> _T:
-        """Whatever ``read`` makes of it."""
+        """A value parsed by ``read``."""
         return read(*self._take(key))
 
     def sequence(self, key: str, read: Callable[[object, str], _T]) -> tuple[_T, ...]:
@@ -148,7 +147,7 @@ class Reader:
         return {name: read(item, f"{where}.{name}") for name, item in value.items()}
 
     def done(self) -> None:
-        """Refuses keys that nobody took."""
+        """Refuses any key that was not read."""
         if self._left:
             raise corrupt(self._where, f"unknown key {min(self._left)!r}")
 

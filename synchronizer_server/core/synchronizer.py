@@ -31,12 +31,12 @@ class SynchronizerCore:
     Args:
         settings: settings of the run.
         term: term of leadership.
-        num_fragments: P of the layout; 0 where no learner has brought a model yet.
-        restored: what the store brought back; None for a new run.
+        num_fragments: fragments in the layout, P; 0 until the first learner joins.
+        restored: the state loaded from the store; None for a new run.
         now: time, seconds of the shell's monotonic clock.
 
     Attributes:
-        calm_until: no `Tick` is due before, seconds: `wake_at` or earlier, at no cost.
+        calm_until: no `Tick` is due before this time, seconds. A cheap lower bound on `wake_at`.
     """
 
     def __init__(
@@ -62,34 +62,36 @@ class SynchronizerCore:
         self._is_plain = False
 
     def fix_layout(self, num_fragments: int) -> None:
-        """The first learner brought the model: the layout has P fragments from now on."""
+        """Sets the number of fragments, P, once the first learner has supplied the model."""
         assert self.state.num_fragments in {0, num_fragments}, "the layout of a run is fixed once"
         self.state.num_fragments = num_fragments
         self.state.pace.num_fragments = num_fragments
 
     def handle(self, event: ev.Event, now: float) -> list[Effect]:
-        """Takes an event at time ``now`` and returns what is to be done, in order.
+        """Handles an event at time ``now`` and returns its effects, in order.
 
-        Of the 3 M reports and pushes of a round, three decide something: the K-th report, the last
-        one, and the last push. Looking at everything after each would cost M^2 per round.
+        Only three of a round's 3 M reports and pushes decide anything: the K-th report, the last
+        report and the last push. The others skip the full scan, which would cost M^2 per round.
         """
         state = self.state
         assert not state.effects, "handle is not re-entrant"
         state.now = now
         if type(event) is ev.StepReported:
-            self._reported(event, now)
+            self._on_reported(event, now)
             is_calm = self._is_plain and not self._scheduler.has_enough_reports()
         elif type(event) is ev.PushOpened:
-            self._heard(event.key, now)
-            is_calm = self._desk.opened(event) and self._is_plain
+            self._mark_seen(event.key, now)
+            is_calm = self._desk.on_opened(event) and self._is_plain
         elif type(event) is ev.PushStaged:
-            is_calm = self._desk.staged(event, self._heard(event.key, now), now) and self._is_plain
+            is_calm = (
+                self._desk.on_staged(event, self._mark_seen(event.key, now), now) and self._is_plain
+            )
         elif type(event) is ev.PushProgressed:
-            self._heard(event.key, now)
-            self._desk.progressed(event)
+            self._mark_seen(event.key, now)
+            self._desk.on_progressed(event)
             is_calm = self._is_plain
-        elif type(event) is ev.Heard:  # also in a long wait, when a fleet sends nothing else
-            self._heard(event, now)
+        elif type(event) is ev.Heard:  # also the only traffic during a long wait
+            self._mark_seen(event, now)
             is_calm = self.snapshots.pending is None
         else:
             self._take_rare(event, now)
@@ -100,7 +102,7 @@ class SynchronizerCore:
         return effects
 
     def _advance(self, now: float) -> None:
-        is_due = now >= self.calm_until  # nobody's time runs out before
+        is_due = now >= self.calm_until  # no deadline expires earlier
         if is_due:
             self._expire_silent(now)
         if self.state.data is not None:
@@ -115,13 +117,13 @@ class SynchronizerCore:
         self.snapshots.advance(now)
         self.state.effects += self._wait_log.observe(now)
         is_idle = self._recoveries.is_idle and self.snapshots.pending is None
-        is_well = not self._wait_log.tells_names and self.state.quarantine.is_empty
+        is_well = not self._wait_log.has_logged_quorum_wait and self.state.quarantine.is_empty
         self._is_plain = self.state.seeded and is_idle and is_well
         wake_at = self.wake_at(now)
         self.calm_until = math.inf if wake_at is None else wake_at
 
     def wake_at(self, now: float) -> float | None:
-        """When a `Tick` is due at the latest; None where only events can move anything."""
+        """The latest time for the next `Tick`; None if there is no deadline."""
         state = self.state
         times: list[float | None] = [
             state.roster.silent_at(state.settings.heartbeat_timeout_s),
@@ -137,13 +139,13 @@ class SynchronizerCore:
         return min(known) if known else None
 
     def waits(self, now: float) -> list[tuple[Waiting, float]]:
-        """Everything that waits, with for how long, seconds."""
+        """Returns every current wait with its duration in seconds."""
         return self._wait_log.current(now) + self._recoveries.waits(now)
 
     def seed_refusal(
         self, learner_id: str, incarnation: Incarnation, fragment: int
     ) -> Reason | None:
-        """Why this learner may not push the seed of this fragment; None where it may."""
+        """Returns why this learner may not seed this fragment, or None if it may."""
         return self._seeding.refusal(learner_id, incarnation, fragment)
 
     def lease_refusal(
@@ -155,37 +157,43 @@ class SynchronizerCore:
         *,
         snapshot: str = "",
     ) -> str | None:
-        """Why a process that joins again has lost the data leases it claims; None: it has not."""
+        """Returns why a rejoining process has lost the data leases it claims, or None."""
         return self._data.why_lost(learner_id, previous, claims, snapshot, now)
 
     def roll_back_refusal(self, fragment: int) -> tuple[Reason, str] | None:
-        """Why an operator may not put this fragment back now; None where it may be."""
+        """Returns why this fragment cannot be rolled back now, or None if it can."""
         state = self.state
         if not state.seeded:
-            return Reason.STARTING, "the run has no parameters yet; nothing can be put back"
+            return (
+                Reason.STARTING,
+                "the run has no parameters yet, so there is nothing to roll back",
+            )
         if not 0 <= fragment < state.num_fragments:
             last = state.num_fragments - 1
             return Reason.UNKNOWN_FRAGMENT, (
                 f"there is no fragment {fragment}; fragments are 0 to {last}"
             )
         if state.draining or state.complete:
-            return Reason.DRAINING, "no round opens any more, so no fragment can be put back"
+            return (
+                Reason.DRAINING,
+                "the run is stopping or complete, so no fragment can be rolled back",
+            )
         if state.lineage.before(fragment) is None:
             return Reason.STALE_BASE, (
-                f"nothing older of fragment {fragment} is retained: it was not updated since this "
-                "synchronizer started, or since it was put back"
+                f"no older version of fragment {fragment} is retained: it has not changed since "
+                "this synchronizer started or since its last rollback"
             )
         return None
 
     def shard_for(self, learner_id: str, claimed: int | None = None) -> int | None:
-        """Data shard of a learner id: the one it always had, or a free one; None where none is.
+        """Returns the learner's data shard, or a free one if it is new; None if none is free.
 
-        With leased data it is a number of its own and nothing more: there is always one.
+        With data leases the shard is only an index, and one is always free.
 
         Args:
             learner_id: the learner.
-            claimed: the one on which its process trains already, as it says: it joined under a
-                leader that died before its record could tell of it.
+            claimed: the shard that the process already trains on. It may have joined a leader that
+                died before recording the assignment.
         """
         known = self.state.roster.find(learner_id)
         if known is not None:
@@ -200,35 +208,35 @@ class SynchronizerCore:
             case ev.Tick():
                 pass
             case ev.RoundMerged():
-                self._scheduler.merged(event)
+                self._scheduler.on_merged(event)
             case ev.RoundPersisted():
-                self._scheduler.persisted(event, now)
-                self.snapshots.published(now)
+                self._scheduler.on_persisted(event, now)
+                self.snapshots.on_published(now)
             case ev.DataRequested():
-                self._data.requested(event, now)
+                self._data.on_requested(event, now)
             case ev.PushFailed():
-                self._desk.failed(event)
+                self._desk.on_failed(event)
             case ev.PullDeclined():
-                self._desk.declined(event)
+                self._desk.on_declined(event)
             case ev.PersistFailed():
                 self._persist_failed(event, now)
             case ev.SumLost():
-                self._scheduler.sum_lost(event.global_step)
+                self._scheduler.on_sum_lost(event.global_step)
             case ev.RoundHeld():
                 self.state.held = (event.reason, event.detail)
             case ev.SeedStaged():
-                self._seeding.staged(event, now)
+                self._seeding.on_staged(event, now)
             case ev.SeedPersisted():
-                self._seeding.persisted(event)
+                self._seeding.on_persisted(event)
             case ev.QuorumSet():
                 assert event.quorum >= 1, "checked where it was set"
                 self.state.quorum = event.quorum
             case ev.RollBack():
                 self._roll_back(event)
             case ev.LearnerDrained():
-                self._drained(event)
+                self._on_drained(event)
             case ev.SeedForbidden():
-                self._seeding.forbidden(event)
+                self._seeding.on_forbidden(event)
             case ev.DrainStarted():
                 self.state.draining = True
             case (
@@ -251,7 +259,7 @@ class SynchronizerCore:
     def _membership(self, event: ev.MembershipEvent, now: float) -> None:
         match event:
             case ev.LearnerJoined():
-                self._joined(event, now)
+                self._on_joined(event, now)
             case ev.StreamOpened():
                 learner = self.state.roster.current(event.learner_id, event.incarnation)
                 may_open = learner is not None and not learner.lease_lost
@@ -264,35 +272,35 @@ class SynchronizerCore:
             case _:
                 self._out(event, LearnerState.LEFT, event.reason)
 
-    def _joined(self, event: ev.LearnerJoined, now: float) -> None:
+    def _on_joined(self, event: ev.LearnerJoined, now: float) -> None:
         before = self.state.roster.find(event.learner_id)
         if before is not None and before.incarnation >= event.incarnation:
             return
         learner = self.state.roster.join(event, now)
         if before is not None:
             self._desk.drop_learner(event.learner_id, Reason.FENCED, "a later incarnation joined")
-            self._seeding.lost(event.learner_id, before.incarnation)
+            self._seeding.on_lost(event.learner_id, before.incarnation)
             self.state.effects.append(
                 Fence(learner_id=event.learner_id, incarnation=before.incarnation)
             )
-        self._data.joined(event, now)
+        self._data.on_joined(event, now)
         self._changed(learner, "joined")
-        self._seeding.joined(event.learner_id, event.incarnation, now)
+        self._seeding.on_joined(event.learner_id, event.incarnation, now)
 
-    def _reported(self, event: ev.StepReported, now: float) -> None:
+    def _on_reported(self, event: ev.StepReported, now: float) -> None:
         learner = self.state.roster.current(event.learner_id, event.incarnation)
         if learner is None:
             return
-        believed = self.state.roster.reported(learner, event, now)
-        if believed is None:
+        trusted = self.state.roster.reported(learner, event, now)
+        if trusted is None:
             return
-        self._data.reported(believed)
+        self._data.on_reported(trusted)
         median = self.state.roster.median_step_s()
         if median is not None and median != self.state.pace.step_s:
             self.state.pace.observe_step(median)
             self.calm_until = min(self.calm_until, self._wait_log.first_news_at(now))
 
-    def _drained(self, event: ev.LearnerDrained) -> None:
+    def _on_drained(self, event: ev.LearnerDrained) -> None:
         learner = self.state.roster.find(event.learner_id)
         assert learner is not None, "checked where it was asked for"
         learner.drain = event.reason
@@ -308,8 +316,8 @@ class SynchronizerCore:
                 )
             )
 
-    def _heard(self, who: ev.PushKey | ev.Heard, now: float) -> Learner | None:
-        learner = self.state.roster.current(who.learner_id, who.incarnation)
+    def _mark_seen(self, sender: ev.PushKey | ev.Heard, now: float) -> Learner | None:
+        learner = self.state.roster.current(sender.learner_id, sender.incarnation)
         if learner is not None:
             learner.last_seen_at = now
         return learner
@@ -332,8 +340,8 @@ class SynchronizerCore:
     def _expire_silent(self, now: float) -> None:
         for learner in self.state.roster.silent(now, self.state.settings.heartbeat_timeout_s):
             if learner.state is LearnerState.EXPECTED:
-                # For most of its silence nobody led who could have heard it: it is not waited for
-                # any longer, and stands where a take-over a moment later would have put it.
+                # No leader was listening for most of this silence, so the learner is not declared
+                # gone. It gets the state that a slightly later failover would have given it.
                 self.state.roster.move(learner, LearnerState.DISCONNECTED)
                 self._changed(learner, "not back yet")
                 continue
@@ -350,10 +358,10 @@ class SynchronizerCore:
     def _expire_data(self, now: float) -> None:
         for learner, why in self._data.expired(now):
             was_live = learner.live
-            if not learner.state.has_left:  # by a record that still had leases of it
+            if not learner.state.has_left:  # a restored record may list leases of one that left
                 self.state.roster.move(learner, LearnerState.GONE)
             self._data.give_back(learner)
-            reason = f"{why}; its data is handed out again"
+            reason = f"{why}; its data is reassigned"
             if was_live:
                 self._drop_out(learner, reason)
             else:
@@ -369,7 +377,7 @@ class SynchronizerCore:
         message = f"{learner.learner_id} is out: {reason}"
         self._desk.drop_learner(learner.learner_id, Reason.LEARNER_GONE, message)
         self._changed(learner, reason)
-        self._seeding.lost(learner.learner_id, learner.incarnation)
+        self._seeding.on_lost(learner.learner_id, learner.incarnation)
 
     def _changed(self, learner: Learner, reason: str) -> None:
         self.state.effects.append(
@@ -385,4 +393,4 @@ class SynchronizerCore:
         if event.global_step == 0:
             self.state.seed_retry_at = now + event.retry_after_s
         else:
-            self._scheduler.persist_failed(event, now)
+            self._scheduler.on_persist_failed(event, now)

@@ -1,4 +1,4 @@
-"""What waits, and for what: the reason that log, status page and metric show."""
+"""Describes the core's current waits for the log, the status page and the metrics."""
 
 from __future__ import annotations
 
@@ -25,18 +25,18 @@ _SNAPSHOT: Final = "snapshot"
 _CLAIMS: Final = "claims"
 _NO_ROUND: Final = -1
 _SHORTEST_PATIENCE_S: Final = 1.0
-_NO_NEWS: Final = frozenset({"pace", "in_flight"})
-"""Reasons that no log line is worth: the settings want it so, or an earlier round says more."""
+_NEVER_LOGGED: Final = frozenset({"pace", "in_flight"})
+"""Wait reasons that are never logged: they are by design, or an earlier round explains them."""
 
 
 @dataclass(frozen=True, slots=True)
 class Waiting:
-    """Something that waits.
+    """One wait.
 
     Attributes:
-        subject: what waits.
-        reason: stable word for what it waits for.
-        detail: the same for people, with names and numbers.
+        subject: the thing that is waiting, such as ``round 17``.
+        reason: stable code for the cause.
+        detail: human-readable cause, with names and numbers.
     """
 
     subject: str
@@ -50,14 +50,14 @@ WaitKey = tuple[int, str]
 
 @dataclass(frozen=True, slots=True)
 class Waits:
-    """Reads off the state what waits; the words only where somebody wants them."""
+    """Derives the current waits from the state. Descriptions are built only on request."""
 
     state: CoreState
     scheduler: Scheduler
     snapshots: Snapshots
 
     def keys(self, now: float) -> list[WaitKey]:
-        """Everything that waits at ``now``; empty where the run is complete."""
+        """Returns all waits at ``now``; empty if the run is complete."""
         state = self.state
         if state.complete:
             return []
@@ -79,12 +79,12 @@ class Waits:
         return found
 
     def describe(self, key: WaitKey, now: float) -> Waiting:
-        """Puts one of `keys` into words."""
+        """Describes one of `keys`."""
         global_step, reason = key
         if reason == _SNAPSHOT:
             return Waiting(subject_of(key), reason, self._snapshot_detail())
         if reason == _CLAIMS:
-            detail = f"until {claimants_text(self.state)} claimed the leases of before the start"
+            detail = f"waiting until {claimants_text(self.state)} reclaimed earlier data leases"
             return Waiting(subject_of(key), reason, detail)
         if global_step == 0:
             return Waiting("seed", reason, self._seed_detail(reason))
@@ -98,7 +98,7 @@ class Waits:
         pending = self.snapshots.pending
         if pending is None or pending.keeping:
             return "the manifest is being written"
-        return "for the parts of " + ", ".join(sorted(pending.awaited))
+        return "waiting for the checkpoints of " + ", ".join(sorted(pending.awaited))
 
     def _seed_reason(self) -> str:
         if self.state.seed_persisting:
@@ -113,17 +113,17 @@ class Waits:
             return state.held[1]
         if reason == "persist":
             if state.seed_retry_at is not None:
-                return "the store failed; it is tried again"
-            return "the first parameters are being persisted"
+                return "writing to the store failed; retrying"
+            return "the initial weights are being persisted"
         if reason == "store_lost":
             return (
                 f"{state.seed_forbidden} holds merged versions of this run, and the store is "
-                "empty: start with the store of the run"
+                "empty: restart the synchronizer with the run's store"
             )
         if state.seeder is None:
-            return "no learner is there to push the first parameters"
+            return "waiting for a learner to upload the initial weights"
         done, total = len(state.seeded_fragments), state.num_fragments
-        return f"{state.seeder[0]} has pushed {done} of {total} fragments"
+        return f"{state.seeder[0]} is uploading the initial weights ({done}/{total})"
 
     def _round_reason(self, round_: Round) -> str:
         if round_ is not self.state.rounds[0] and round_.state is RoundState.MERGED:
@@ -140,7 +140,7 @@ class Waits:
         if reason in {"grace", "startup"}:
             return self._grace_detail(round_)
         if reason == "pulling":
-            return "for " + ", ".join(sorted(round_.pending))
+            return "waiting for pushes from " + ", ".join(sorted(round_.pending))
         if reason == self.state.held[0]:
             return self.state.held[1]
         if reason == "merging":
@@ -150,28 +150,28 @@ class Waits:
             what = "collects" if round_.state is RoundState.SUSPENDED else "commits"
             return f"round {first} {what} first"
         if round_.state is RoundState.MERGED:
-            return "the store failed; it is tried again"
+            return "writing to the store failed; retrying"
         return "the record is being persisted"
 
     def _grace_detail(self, round_: Round) -> str:
         names = [x.learner_id for x in self.scheduler.absent(round_)]
         missing = self.scheduler.missing_at_start(round_)
         if missing:
-            names.append(self._missing_words(missing))
-        return f"for {', '.join(names)}, at most {round_.grace_s:.2f} s"
+            names.append(self._missing_text(missing))
+        return f"waiting for {', '.join(names)}, at most {round_.grace_s:.2f} s"
 
-    def _missing_words(self, missing: int) -> str:
+    def _missing_text(self, missing: int) -> str:
         if self.state.knows_members:
             names = sorted(x.learner_id for x in self.state.roster.expected())
-            return ", ".join(names) + " (alive under the leader before, not back yet)"
+            return ", ".join(names) + " (live under the previous leader, not back yet)"
         return f"{missing} planned learners that are not live"
 
     def _quorum_detail(self, round_: Round) -> str:
         have = len(round_.accepted) + len(self.scheduler.candidates(round_))
-        parts = [f"{have} of {self.state.quorum} learners have stepped"]
         absent = [x.learner_id for x in self.scheduler.absent(round_)]
-        if absent:
-            parts.append("no step yet: " + ", ".join(absent))
+        # `WaitLog` logs whenever this text changes, so it must show every count and name.
+        counts = f"quorum {self.state.quorum}" + (f", {have} ready" if have else "")
+        parts = [f"waiting for {_awaited_text(absent, self.state.quorum - have)} ({counts})"]
         if have + len(absent) < self.state.quorum:
             # Named only where the quorum cannot be met without them.
             out = [
@@ -195,18 +195,29 @@ class Waits:
             return f"{len(state.rounds)} rounds are in flight, overlap allows no more"
         if reason == "pace":
             return f"opens in {state.opens_at - now:.2f} s"
-        return "no round opens any more"
+        return "the synchronizer is draining, so no new round opens"
+
+
+def _awaited_text(names: list[str], num_needed: int) -> str:
+    """Describes the steps that a quorum lacks: ``num_needed`` of them, from these learners."""
+    if not names:
+        return "more learners"
+    if 1 < num_needed < len(names):
+        return f"{num_needed} of {', '.join(names)} to finish a step"
+    conjunction = " or " if num_needed <= 1 else " and "
+    listed = conjunction.join(filter(None, [", ".join(names[:-1]), names[-1]]))
+    return f"{listed} to finish a step"
 
 
 def claimants_text(state: CoreState) -> str:
-    """Who may still claim data that was leased before the start, in words."""
+    """Names the learners that may still claim data leases, followed by "has" or "have"."""
     if not state.claimants:
-        return "learners of before the start have"
+        return "the previous term's learners have"
     return ", ".join(sorted(state.claimants)) + (" has" if len(state.claimants) == 1 else " have")
 
 
 def subject_of(key: WaitKey) -> str:
-    """What waits, in words."""
+    """Names the thing that is waiting."""
     global_step, reason = key
     if reason == _CLAIMS:
         return "data"
@@ -216,76 +227,79 @@ def subject_of(key: WaitKey) -> str:
 
 
 class WaitLog:
-    """Turns waits into effects: once per change, and only for what lasts.
+    """Emits `WaitChanged` once per change, and only for long waits.
 
-    A round of a healthy fleet waits for its quorum, its grace window and its pushes many times a
-    second; that is no news. What waits longer than 4 tau steps, and a second, is.
+    A healthy fleet waits for quorums, grace windows and pushes many times a second. A wait is
+    logged only after it has lasted both 4 tau steps and one second.
     """
 
     def __init__(self, waits: Waits) -> None:
         self._waits = waits
         self._since: dict[WaitKey, float] = {}
-        self._told: dict[int, str] = {}
+        self._logged: dict[int, str] = {}
         self._subjects: dict[int, str] = {}
 
     @property
-    def tells_names(self) -> bool:
-        """True where a round that was told of waits for its quorum: any report may be news."""
-        return bool(self._told) and any((t, "quorum") in self._since for t in self._told)
+    def has_logged_quorum_wait(self) -> bool:
+        """True if a logged wait is for a quorum, so that any report may change its text."""
+        return bool(self._logged) and any((t, "quorum") in self._since for t in self._logged)
 
     def observe(self, now: float) -> list[WaitChanged]:
-        """Returns what is to be told."""
+        """Returns the changes to log."""
         before, patience_s = self._since, self._patience_s()
         self._since = {}
         changes: list[WaitChanged] = []
         for key in self._waits.keys(now):
             since = self._since[key] = before.get(key, now)
-            if now < since + patience_s or key[1] in _NO_NEWS:
+            if now < since + patience_s or key[1] in _NEVER_LOGGED:
                 continue
-            if self._told.get(key[0]) == key[1]:
+            if self._logged.get(key[0]) == key[1]:
                 continue
             wait = self._waits.describe(key, now)
-            # "startup" counts seconds and "seeder" fragments: the reason is the change, except
-            # for a quorum, where it matters who is missing.
+            # The details of "startup" and "seeder" change constantly, so only a new reason is
+            # logged. For a quorum, a change in the missing learners is logged too.
             news = wait.detail if wait.reason == "quorum" else wait.reason
-            if self._told.get(key[0]) != news:
-                self._told[key[0]] = news
+            if self._logged.get(key[0]) != news:
+                self._logged[key[0]] = news
                 self._subjects[key[0]] = wait.subject
                 changes.append(
                     WaitChanged(subject=wait.subject, reason=wait.reason, detail=wait.detail)
                 )
-        return self._ended() + changes if self._told else changes
+        return self._ended() + changes if self._logged else changes
 
     def _ended(self) -> list[WaitChanged]:
         waiting = {global_step for global_step, _ in self._since}
-        ended = [global_step for global_step in self._told if global_step not in waiting]
+        ended = [global_step for global_step in self._logged if global_step not in waiting]
         for global_step in ended:
-            del self._told[global_step]
+            del self._logged[global_step]
         return [
-            WaitChanged(subject=self._subjects.pop(t), reason="", detail="goes on") for t in ended
+            WaitChanged(subject=self._subjects.pop(t), reason="", detail="no longer waiting")
+            for t in ended
         ]
 
     def current(self, now: float) -> list[tuple[Waiting, float]]:
-        """Everything that waits, with for how long, seconds."""
+        """Returns every current wait with its duration in seconds."""
         return [
             (self._waits.describe(key, now), now - self._since.get(key, now))
             for key in self._waits.keys(now)
         ]
 
     def next_at(self, now: float) -> float | None:
-        """When something that waits becomes news; None where nothing does."""
+        """When the next wait becomes long enough to log; None if none will."""
         patience_s, first = self._patience_s(), math.inf
         for (_, reason), since in self._since.items():
-            if now < since + patience_s < first and reason not in _NO_NEWS:
+            if now < since + patience_s < first and reason not in _NEVER_LOGGED:
                 first = since + patience_s
         return first if first < math.inf else None
 
     def first_news_at(self, now: float) -> float:
-        """`next_at`, or when a wait that is not told became news at the present pace; seconds."""
+        """Like `next_at`, but includes unlogged waits that are overdue at the current pace."""
         patience_s, first = self._patience_s(), math.inf
         for (global_step, reason), since in self._since.items():
             at = since + patience_s
-            if reason not in _NO_NEWS and (now < at or self._told.get(global_step) != reason):
+            if reason not in _NEVER_LOGGED and (
+                now < at or self._logged.get(global_step) != reason
+            ):
                 first = min(first, at)
         return first
 

@@ -14,7 +14,7 @@ MAX_STEPS: Final = 2**31
 """Most inner steps that one contribution may claim."""
 
 
-@lru_cache(typed=True)  # asked for twice: to check a header, and to accept its push
+@lru_cache(typed=True)  # called twice per push: for its header and on acceptance
 def contribution_weight(num_tokens: int, num_steps: int) -> float:
     """Weighs a contribution by its counters: ``tokens * (tokens / steps) = tokens^2 / steps``.
 

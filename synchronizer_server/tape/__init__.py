@@ -1,1 +1,1 @@
-"""Event tapes: their files, and what is recorded on them (paper 7.4). Nothing here needs torch."""
+"""Tapes: the event logs from which a run is replayed (paper 7.4). Torch is not needed here."""

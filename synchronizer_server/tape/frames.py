@@ -1,8 +1,8 @@
-"""The bytes of a tape file: a preamble, then frames whose checksums form a chain.
+"""The tape file format: a preamble, then frames with chained checksums.
 
-A frame is the length of its payload, the CRC-32 of all payloads of the file up to its own, the
-CRC-32 of these eight bytes, and the payload, a `TapeFrame`. The length has a checksum of its own so
-that a damaged one is never taken for the torn end that a crash leaves.
+A frame consists of the payload length, the CRC-32 of all payloads in the file so far, the CRC-32 of
+these eight bytes, and the payload, a `TapeFrame`. The header has its own checksum so that a damaged
+length is never mistaken for a write torn by a crash.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.v1.tape_pb2 import TapeFrame, TapeRecord
 
 FORMAT: Final = 1
-"""Raised only by a change that a reader of the format before would misread."""
+"""Increase this only for a change that older readers would misread."""
 
 SUFFIX: Final = ".tape"
 
@@ -58,7 +58,7 @@ def read_file(path: Path, on_torn: Callable[[int], None]) -> Iterator[TapeRecord
 
     Args:
         path: the file.
-        on_torn: told the offset in bytes of an incomplete last frame, which is left out.
+        on_torn: called with the byte offset of an incomplete last frame, which is skipped.
 
     Raises:
         DilocoError: TAPE_CORRUPT with the place, TAPE_TOO_NEW, STORAGE_FAILED.
@@ -73,7 +73,7 @@ def read_file(path: Path, on_torn: Callable[[int], None]) -> Iterator[TapeRecord
             elif preamble.startswith(_MAGIC) and _is_sealed(preamble):
                 raise DilocoError(
                     Reason.TAPE_TOO_NEW,
-                    f"{path} is of a later format than {FORMAT}; read it with the version that "
+                    f"{path} has a newer format than {FORMAT}; read it with the version that "
                     "wrote it",
                 )
             else:
@@ -118,15 +118,15 @@ def _records(path: Path, file: BinaryIO, on_torn: Callable[[int], None]) -> Iter
 
 
 def _is_blank(begun: bytes, file: BinaryIO) -> bool:
-    """Whether only zeros are left, as after a power cut that kept the size but not the bytes."""
+    """Whether only zeros remain, as when a power cut kept the file size but not the data."""
     return not any(begun) and not any(any(x) for x in iter(lambda: file.read(1 << 16), b""))
 
 
 def _corrupt(path: Path, offset: int, why: str) -> DilocoError:
     return DilocoError(
         Reason.TAPE_CORRUPT,
-        f"{path} is damaged from byte {offset} on: {why}; take another copy, or keep what comes "
-        f"before with `truncate -s {offset}` on a copy",
+        f"{path} is damaged from byte {offset} on: {why}; take another copy, or keep the part "
+        f"before it with `truncate -s {offset}` on a copy",
         path=path,
         offset=offset,
     )

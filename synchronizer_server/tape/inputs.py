@@ -19,7 +19,7 @@ _VALUES: Final[dict[str, type]] = {
     for name, value in vars(module).items()
     if isinstance(value, type) and (dataclasses.is_dataclass(value) or issubclass(value, tuple))
 } | {"Restored": Restored}
-"""All that reading ever constructs."""
+"""The only classes that `from_json` may construct."""
 
 
 def to_json(value: object) -> str:
@@ -31,7 +31,7 @@ def from_json(text: str) -> object:
     """Reads an event or a `Restored`.
 
     Raises:
-        ValueError, KeyError, TypeError: where it is neither.
+        ValueError, KeyError, TypeError: if the text is neither.
     """
     return _value(json.loads(text))
 

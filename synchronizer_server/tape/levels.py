@@ -6,6 +6,6 @@ from typing import Final
 
 TAPE_LEVELS: Final = ("off", "on", "full")
 TAPE_HELP: Final = (
-    "on: record what an exact replay needs; full: every input of the core too, which is many "
-    "times as much; off: no tape"
+    "on: record what an exact replay needs; full: also record every input of the core, which "
+    "is many times larger; off: record no tape"
 )

@@ -1,4 +1,4 @@
-"""Reads a tape: the files of all terms of a run, whichever synchronizer wrote them."""
+"""Reads a tape: the files of all terms of a run, from any of its synchronizers."""
 
 from __future__ import annotations
 
@@ -16,14 +16,14 @@ from synchronizer_server.tape.frames import SUFFIX, read_file
 
 
 class Tape:
-    """The records of a run, by term; read from the files anew at every iteration.
+    """The records of a run in term order. Each iteration reads the files again.
 
     Args:
-        paths: tape files, or folders that hold some at any depth.
+        paths: tape files, or folders to search recursively.
 
     Attributes:
-        files: in order, which is that of their names.
-        torn: offset in bytes of an incomplete last frame, by file; known once it was read.
+        files: the files, sorted by name.
+        torn: byte offset of an incomplete last frame, by file; set once the file has been read.
 
     Raises:
         UsageError: TAPE_NOT_FOUND, RUN_MISMATCH.
@@ -38,7 +38,7 @@ class Tape:
         self.torn: dict[Path, int] = {}
 
     def __iter__(self) -> Iterator[TapeRecord]:
-        """Yields every record; that of a term once, before all others of the term.
+        """Yields every record. Each term's header is yielded once, before its other records.
 
         Raises:
             DilocoError: as `read_file`; RUN_MISMATCH for files of several runs.
@@ -64,7 +64,7 @@ class Tape:
         if term is None:
             raise UsageError(
                 Reason.TAPE_NOT_FOUND,
-                f"{self.files[0]} holds no whole record: it is new, or cut off; give another tape",
+                f"{self.files[0]} has no complete record: it is new or cut off; give another tape",
             )
 
     def _read(self, path: Path) -> Iterator[TapeRecord]:
@@ -98,13 +98,13 @@ def _files_at(path: Path) -> list[Path]:
 def _twice(one: Path, other: Path) -> UsageError:
     return UsageError(
         Reason.RUN_MISMATCH,
-        f"{one} and {other} are copies, or of two runs; give the files of one run once, under "
+        f"{one} and {other} are copies or from two runs; give the files of one run once, under "
         "their own names",
     )
 
 
 def settings_in(term: TapeTerm) -> RunSettings:
-    """Settings of the run in a term; those of a later version are passed over.
+    """Returns the run's settings in a term, ignoring those unknown to this version.
 
     Raises:
         DilocoError: TAPE_CORRUPT.

@@ -1,4 +1,4 @@
-"""Turns what the core decides into records. Pure: no file, no clock, no tensors."""
+"""Converts the core's decisions into tape records, without files, clocks or tensors."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ _MAX_DETAIL: Final = 200
 
 
 def term_record(state: CoreState) -> TapeRecord:
-    """The record with which a term begins, of a core that has handled nothing yet."""
+    """Returns the header record of a term. The core must not have handled an event yet."""
     term = TapeTerm(
         term=state.term,
         settings_json=json.dumps(dataclasses.asdict(state.settings)),
@@ -32,12 +32,12 @@ def term_record(state: CoreState) -> TapeRecord:
 
 @dataclass(slots=True)
 class _InFlight:
-    """What the summary of a round does not say.
+    """Details of a round that its summary lacks.
 
     Attributes:
         copies: process and header of each learner's push, as claimed.
-        rebased: whether each learner's push was carried over from an older base.
-        target: version that an operator puts back.
+        rebased: whether each learner's push was rebased from an older version.
+        target: the version that a rollback restores.
         codecs: see `Recorder.encoded`.
     """
 
@@ -52,11 +52,11 @@ class Recorder:
 
     Args:
         state: state of its core; only read.
-        admits: whether a note of so many bytes about a learner is recorded.
+        admits: decides whether to record a note about a learner, given its id and size in bytes.
 
     Attributes:
-        frame: the records that nobody has taken yet.
-        processes: by learner id, the process whose pushes come now; kept by the caller.
+        frame: the records since the last `take`.
+        processes: the current process of each learner id; the caller keeps it up to date.
     """
 
     def __init__(
@@ -81,24 +81,24 @@ class Recorder:
         }
 
     def observe(self, event: ev.Event, effects: Sequence[fx.Effect]) -> None:
-        """Takes an event that the core has just handled, with the effects that it returned."""
+        """Records an event that the core has just handled, with the effects it returned."""
         for effect in effects:
             if (taker := self._takers.get(type(effect))) is not None:
                 taker(effect)
             elif type(effect) is fx.StagePush and type(event) is ev.PushOpened:
-                who = event.key.learner_id
-                copy = self.processes.get(who, 0), event
-                self._in_flight(event.key.global_step).copies[who] = copy
+                learner = event.key.learner_id
+                copy = self.processes.get(learner, 0), event
+                self._in_flight(event.key.global_step).copies[learner] = copy
             elif type(effect) is fx.PublishSeed and type(event) is ev.SeedPersisted:
                 seed = TapeSeed(versions=[version_to(x) for x in event.versions])
                 self.frame.records.add(at=self._state.now, seed=seed)
 
     def encoded(self, global_step: int, learner_id: str | None, codec: str) -> None:
-        """Takes what ``auto`` stood for in a learner's contribution, or (None) in the update."""
+        """Records the codec that ``auto`` chose for a push, or for the update if None."""
         self._in_flight(global_step).codecs[learner_id] = codec
 
     def take(self) -> bytes:
-        """Takes the records so far, as the payload of a frame; empty without any."""
+        """Removes and returns the records so far as a frame payload; empty if there are none."""
         frame, self.frame = self.frame, TapeFrame()
         return frame.SerializeToString()
 
@@ -130,7 +130,7 @@ class Recorder:
     def _round(self, effect: fx.PersistRound) -> None:
         summary = effect.summary
         if summary.global_step <= self._recorded:
-            return  # the store tries again
+            return  # a retry of the same round
         self._recorded = summary.global_step
         known, version = self._rounds.pop(summary.global_step), self._state.rounds[0].version
         assert version is not None, "the oldest round is persisted, once it is merged"
@@ -172,9 +172,9 @@ class Recorder:
 
     def _lease(self, effect: fx.GrantData) -> None:
         if (lease := effect.lease) is not None:
-            who, x = (effect.learner_id, effect.incarnation), lease.where
+            learner, x = (effect.learner_id, effect.incarnation), lease.where
             self.note(
-                "lease", "", who, id=lease.lease_id, epoch=x.epoch, start=x.start, stop=x.stop
+                "lease", "", learner, id=lease.lease_id, epoch=x.epoch, start=x.start, stop=x.stop
             )
 
     def _donor(self, effect: fx.AskDonor) -> None:

@@ -1,8 +1,8 @@
-"""Records the tape of a synchronizer at work.
+"""Records the tape of a running synchronizer.
 
-Records gather in memory. They are written by the job that persists a round, before the round, so
-that the store never holds one that the tape lacks; and every few seconds, when they are also forced
-to the disk and the learners' traces are acknowledged.
+Records are buffered in memory. The job that persists a round writes them first, so the store never
+holds a round that the tape lacks. Every few seconds they are also synced to disk, and the learners'
+traces are then acknowledged.
 """
 
 from __future__ import annotations
@@ -31,18 +31,18 @@ from synchronizer_server.tape.writer import TapeWriter
 logger = logging.getLogger(__name__)
 
 SYNC_S: Final = 10.0
-"""Seconds between two times that the tape is forced to the disk."""
+"""Seconds between two syncs of the tape to disk."""
 
 BURST_BYTES: Final = 1 << 18
 ROUND_BYTES: Final = 1 << 10
-"""What one learner may bring onto the tape, at once and per round; of trace and notes each."""
+"""Each learner's burst and per-round byte budget, for traces and notes separately."""
 
 _RECORD_BYTES: Final = 16
 _PASSING: Final = frozenset({fx.SendPull, fx.SendSchedule, fx.PublishRound, fx.WaitChanged})
-"""Frequent effects of which nothing is recorded."""
+"""Frequent effects that are not recorded."""
 
-Tell = Callable[[str, Incarnation, pb.ReportResponse], None]
-"""Says something to a learner."""
+Send = Callable[[str, Incarnation, pb.ReportResponse], None]
+"""Sends a message on a learner's report stream."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -50,10 +50,10 @@ class TapeOptions:
     """How a tape is recorded.
 
     Attributes:
-        folder: takes its files.
-        max_bytes: bound on that folder.
+        folder: the folder for its files.
+        max_bytes: size limit of that folder.
         is_full: True to record every input of the core, too.
-        platform: where this process computes.
+        platform: the platform of this process.
     """
 
     folder: Path
@@ -63,7 +63,7 @@ class TapeOptions:
 
 
 class _Allowance:
-    """Bytes by learner. They come back with rounds, of which no learner can make more."""
+    """A byte budget per learner. It refills per round, a rate that no learner controls."""
 
     def __init__(self, state: CoreState) -> None:
         self.num_refused = 0
@@ -81,16 +81,16 @@ class _Allowance:
 
 
 class TapeSession:
-    """The tape of one term; belongs to the event loop.
+    """Records the tape of one term. Use it only from the event loop.
 
     Args:
         options: how it is recorded.
-        state: of a core that has handled nothing yet.
+        state: the state of a core that has not handled an event yet.
         restored: what that core was started with.
         runner: runs the store.
 
     Attributes:
-        is_full: whether events without effects, half of all, are to be observed too.
+        is_full: whether `observe` must also be called for events without effects.
     """
 
     def __init__(
@@ -109,7 +109,7 @@ class TapeSession:
         self._num_inputs = 0
         self._is_over = False
         self._reports: dict[str, tuple[Incarnation, pb.InnerStep]] = {}
-        self._told: dict[str, tuple[Incarnation, Trace]] = {}
+        self._buffered: dict[str, tuple[Incarnation, Trace]] = {}
         self._known: dict[str, tuple[int, int, int]] = {}
         """Process, entries and local step of each learner's trace, as recorded."""
         self._owed: dict[str, Incarnation] = {}
@@ -117,7 +117,7 @@ class TapeSession:
             self._input(restored, ())
 
     def observe(self, event: ev.Event, effects: Sequence[fx.Effect]) -> None:
-        """Takes an event that the core has just handled, with its effects; raises nothing."""
+        """Records an event that the core has just handled, with its effects. Never raises."""
         if self._is_over:
             return
         try:
@@ -128,7 +128,7 @@ class TapeSession:
                     self._recorder.observe(event, effects)
                     break
         except Exception:
-            logger.exception("the tape of this term ends here, training goes on")
+            logger.exception("recording failed; this term's tape ends here, and training continues")
             self._is_over = True
 
     def _input(self, event: ev.Event | Restored | None, effects: Sequence[fx.Effect]) -> None:
@@ -142,20 +142,20 @@ class TapeSession:
         self._num_inputs += 1
 
     def reported(self, learner_id: str, incarnation: Incarnation, step: pb.InnerStep) -> None:
-        """Takes the trace of a report. It repeats those before, so only the newest is looked at."""
+        """Buffers a report's trace. Each repeats the earlier ones, so only the newest is kept."""
         before = self._reports.get(learner_id)
         if before is not None and before[0] is not incarnation:
             self._trace(learner_id, before[0], before[1].trace)
         self._reports[learner_id] = incarnation, step
 
     def told(self, learner_id: str, incarnation: Incarnation, trace: Trace) -> None:
-        """Takes the trace of a push or a donation, before the core hears of that."""
+        """Buffers the trace of a push or a donation. Call it before the core gets the event."""
         if self._state.roster.current(learner_id, incarnation) is not None:
             self._recorder.processes[learner_id] = trace.process
-            # Recorded with the next cut: all at once is cheaper than each among other work.
-            if learner_id in self._told:
-                self._trace(learner_id, *self._told[learner_id])
-            self._told[learner_id] = incarnation, trace
+            # Recording all traces together at the next `cut` is cheaper than one at a time.
+            if learner_id in self._buffered:
+                self._trace(learner_id, *self._buffered[learner_id])
+            self._buffered[learner_id] = incarnation, trace
 
     def encoded(self, global_step: int, learner_id: str | None, codec: str) -> None:
         """See `Recorder.encoded`."""
@@ -167,10 +167,10 @@ class TapeSession:
         if not self._is_over:
             self._recorder.note(kind, detail, None, **numbers)
 
-    def _record_told(self) -> None:
-        for learner_id, (incarnation, trace) in self._told.items():
+    def _record_buffered(self) -> None:
+        for learner_id, (incarnation, trace) in self._buffered.items():
             self._trace(learner_id, incarnation, trace)
-        self._told.clear()
+        self._buffered.clear()
 
     def _trace(self, learner_id: str, incarnation: Incarnation, trace: Trace) -> None:
         process, first, entries = trace.process, trace.first, trace.entries
@@ -193,36 +193,36 @@ class TapeSession:
             self._known[learner_id], self._owed[learner_id] = now, incarnation
 
     def cut(self, *, sync: bool = False) -> Callable[[], bool]:
-        """Takes the records so far; returns the job that writes them, for the store's runner."""
-        self._record_told()
+        """Takes the records so far and returns a job that writes them on the store's runner."""
+        self._record_buffered()
         payload = self._recorder.take()
         return lambda: self._writer.write(payload, sync=sync)
 
-    async def run(self, tell: Tell) -> None:
-        """Syncs until it is cancelled."""
+    async def run(self, send: Send) -> None:
+        """Syncs periodically until cancelled."""
         while True:
-            await self.sync(tell)
+            await self.sync(send)
             await asyncio.sleep(SYNC_S)
 
-    async def sync(self, tell: Tell) -> None:
-        """Forces everything to the disk; then tells the learners what they may forget."""
+    async def sync(self, send: Send) -> None:
+        """Syncs everything to disk, then acknowledges the traces that learners may discard."""
         self._gather()
         owed, known, self._owed = self._owed, dict(self._known), {}
-        # Shielded: a job that is cancelled before its turn would take its records with it.
+        # Shielded, because cancelling a queued job would lose its records.
         if await asyncio.shield(self._runner.submit(self.cut(sync=True))):
             for learner_id, incarnation in owed.items():
                 traced = Traced(process=known[learner_id][0], num_entries=known[learner_id][1])
-                tell(learner_id, incarnation, pb.ReportResponse(traced=traced))
+                send(learner_id, incarnation, pb.ReportResponse(traced=traced))
 
     def close(self) -> None:
-        """Has the rest written, without waiting for a disk that may hang."""
+        """Queues the remaining records for writing, without waiting for a disk that may hang."""
         self._gather()
         self._is_over = True
         self._runner.submit(self.cut(sync=True))
         self._runner.submit(self._writer.close)
 
     def _gather(self) -> None:
-        self._record_told()
+        self._record_buffered()
         reports, self._reports = self._reports, {}
         for learner_id, (incarnation, step) in reports.items():
             self._trace(learner_id, incarnation, step.trace)

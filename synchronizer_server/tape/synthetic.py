@@ -1,4 +1,4 @@
-"""Synthetic tapes: a simulation says what happened, and a replay trains it (paper 6.1)."""
+"""Synthetic tapes: a simulation writes the schedule, and a replay trains it (paper 6.1)."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ class SyntheticTape:
         self._processes: dict[str, int] = {}
 
     def term(self, core: SynchronizerCore) -> None:
-        """A term begins with this core, which has handled nothing yet."""
+        """Begins a term. The core must not have handled an event yet."""
         recorder, record = Recorder(core.state), term_record(core.state)
         record.term.synthetic = True
         recorder.frame.records.append(record)
@@ -33,20 +33,20 @@ class SyntheticTape:
         self._recorders.append(recorder)
 
     def observe(self, event: ev.Event, effects: Sequence[fx.Effect]) -> None:
-        """The newest core has just handled an event, with these effects."""
+        """Records an event that the newest core has just handled, with its effects."""
         self._recorders[-1].observe(event, effects)
 
     def begin(
         self, learner_id: str, local_step: int, *, shard: int, donor: tuple[str, int] | None = None
     ) -> None:
-        """A new process of a learner begins, with the seed as its parameters.
+        """Begins a new process of a learner, with the seed as its parameters.
 
         Args:
-            learner_id: the learner; its process before is over.
-            local_step: where it goes on; also the position in its shard, in batches.
+            learner_id: the learner; its previous process has ended.
+            local_step: the step at which it resumes; also its position in the shard, in batches.
             shard: its data shard.
-            donor: learner and local step whose inner state it gets, of that learner's newest
-                process that had begun by that step; without one its inner optimizer is new.
+            donor: the learner and local step whose inner state it copies, from that learner's
+                newest process at that step. Without a donor its inner optimizer is new.
         """
         begin = Begin()
         if donor is not None:
@@ -63,7 +63,7 @@ class SyntheticTape:
         self._processes[learner_id] = trace.process
 
     def applied(self, learner_id: str, local_step: int, fragment: int, version: Version) -> None:
-        """At this local step the learner overwrote a fragment with a published copy."""
+        """Records that the learner applied a published fragment at this local step."""
         apply = Apply(fragment=fragment, term=version.term, global_step=version.global_step)
         self._trace(learner_id).entries.add(local_step=local_step, apply=apply)
 
@@ -86,7 +86,8 @@ class SyntheticTape:
             path.write_bytes(PREAMBLE + data)
         except OSError as error:
             raise DilocoError(
-                Reason.STORAGE_FAILED, f"{path} cannot be written: {error.strerror}; give another"
+                Reason.STORAGE_FAILED,
+                f"{path} cannot be written: {error.strerror}; give another path",
             ) from error
 
     def _trace(self, learner_id: str) -> Trace:

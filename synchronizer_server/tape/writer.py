@@ -1,4 +1,4 @@
-"""Appends to the files of a tape, within a bound; no failure of the disk gets out of here."""
+"""Appends to a tape's files within a size limit. Disk errors are logged, never raised."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from synchronizer_server.tape.frames import PREAMBLE, SUFFIX, Framer
 logger = logging.getLogger(__name__)
 
 MOST_WAITING_BYTES: Final = 16 << 20
-"""What waits in memory for a disk that fails; what comes beyond it is lost."""
+"""Bytes buffered in memory while the disk fails. Anything beyond that is lost."""
 
 _VOLUME_SHARE: Final = 20
 _NUM_FILES: Final = 16
@@ -24,16 +24,16 @@ _BLOCK_BYTES: Final = 4096
 
 
 class TapeWriter:
-    """Writes one term; for one thread at a time.
+    """Writes the tape of one term. It is not thread-safe.
 
-    At its bound a folder keeps the beginning of the run, which can still be replayed, and the
-    newest files, which explain what has just happened: half of the room each.
+    At the size limit, half of the space keeps the beginning of the run, which can still be
+    replayed. The other half keeps the newest files, which explain recent events.
 
     Args:
-        folder: takes the files; its parent exists.
+        folder: the folder for the files; its parent must exist.
         term: the term.
-        header: payload with the record of the term, with which every file begins.
-        max_bytes: bound on the folder; a twentieth of its volume where that is less.
+        header: payload with the term's header record, which begins every file.
+        max_bytes: size limit of the folder, capped at a twentieth of its volume.
     """
 
     def __init__(self, folder: Path, term: int, header: bytes, max_bytes: int) -> None:
@@ -46,13 +46,13 @@ class TapeWriter:
         self._number = self._size = self._waiting_bytes = self._lost_bytes = 0
         self._waiting: deque[bytes] = deque()
         self._rest = self._begun = b""
-        """What is still to be written of a frame, and the payload of that frame."""
+        """The unwritten bytes of the current frame, and that frame's payload."""
         self._is_failing = self._is_dirty = self._was_synced = False
 
     def write(self, payload: bytes, *, sync: bool = False) -> bool:
-        """Appends a frame (none if empty) after whatever waits; returns whether all is written.
+        """Appends a frame, unless the payload is empty. Returns whether all data is written.
 
-        What is written outlives this process; with ``sync`` also a power cut.
+        Written data survives a crash of this process, and with ``sync`` also a power cut.
         """
         if self._waiting_bytes > MOST_WAITING_BYTES:
             self._lost_bytes += len(payload)
@@ -66,15 +66,15 @@ class TapeWriter:
         except OSError as error:
             if not self._is_failing:
                 logger.warning(
-                    "no tape is written in %s, training goes on: %s", self._folder, error
+                    "cannot write the tape in %s, training continues: %s", self._folder, error
                 )
             self._is_failing = True
-            # Only a file that has worked is given up: a dead disk gets no new one every round.
+            # Abandon only a file that once worked, so a dead disk gets no new file every round.
             if self._was_synced and error.errno not in {errno.ENOSPC, errno.EDQUOT}:
                 self._give_up_file()
             return False
         if self._is_failing and sync:
-            logger.warning("the tape is written again; %d bytes of it are lost", self._lost_bytes)
+            logger.warning("the tape is being written again; %d bytes were lost", self._lost_bytes)
             self._is_failing, self._lost_bytes = False, 0
         return True
 
@@ -86,7 +86,7 @@ class TapeWriter:
                 os.close(file)
 
     def _give_up_file(self) -> None:
-        """A descriptor may stay bad when its volume is back: go on in another file."""
+        """Switches to a new file, because a descriptor can stay bad after its volume returns."""
         self.close()
         if self._rest:
             self._waiting.appendleft(self._begun)
@@ -120,7 +120,7 @@ class TapeWriter:
             _sync_names(self._folder)
             _sync_names(self._folder.parent)
         self._is_dirty, self._was_synced = False, True
-        if not os.fstat(self._file).st_nlink:  # somebody has deleted it
+        if not os.fstat(self._file).st_nlink:  # the file was deleted
             self.close()
 
     def _open(self) -> int:
@@ -144,8 +144,8 @@ class TapeWriter:
             before += size
             if before > self._max_bytes // 2 and excess > 0:
                 logger.warning(
-                    "the tape is at its bound of %d bytes (--tape-max-mb, or a twentieth of the "
-                    "volume): %s goes, and what follows it cannot be replayed",
+                    "the tape reached its limit of %d bytes (--tape-max-mb, or a twentieth of the "
+                    "volume): deleting %s, so later rounds cannot be replayed",
                     self._max_bytes,
                     path,
                 )
@@ -154,7 +154,7 @@ class TapeWriter:
 
 
 def _sync_names(folder: Path) -> None:
-    """Lets what is new in a folder outlive a power cut, where its file system can."""
+    """Syncs a folder's entries to disk, if its file system supports that."""
     with contextlib.suppress(OSError):
         descriptor = os.open(folder, os.O_RDONLY)
         try:

@@ -1,4 +1,4 @@
-"""Faults of design section 7, re-introduced into a copy of the core, are caught by its tests."""
+"""The core's tests catch every known fault that is injected into a copy of the core."""
 
 from __future__ import annotations
 

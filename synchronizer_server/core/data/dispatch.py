@@ -1,4 +1,4 @@
-"""What happens to learners, as far as their data leases are concerned."""
+"""Applies learner events to the data leases."""
 
 from __future__ import annotations
 
@@ -18,29 +18,29 @@ _HERE = frozenset({LearnerState.LIVE, LearnerState.LEFT})
 
 @dataclass(slots=True)
 class DataDispatcher:
-    """Keeps the book of data leases in step with the roster; idle where shards are fixed."""
+    """Keeps the data leases consistent with the roster. It does nothing with fixed shards."""
 
     state: CoreState
     _full: dict[str, Incarnation] = field(default_factory=dict)
 
-    def requested(self, event: DataRequested, now: float) -> None:
+    def on_requested(self, event: DataRequested, now: float) -> None:
         """Leases a range to a learner that asks."""
         learner = self.state.roster.current(event.learner_id, event.incarnation)
-        book = self.state.data
-        if book is None or learner is None:
+        leases = self.state.data
+        if leases is None or learner is None:
             return
         learner.last_seen_at = now
-        lease = book.grant(event.learner_id, event.incarnation, event.request_id)
-        if lease is None and book.is_full(event.learner_id, event.incarnation):
+        lease = leases.grant(event.learner_id, event.incarnation, event.request_id)
+        if lease is None and leases.is_full(event.learner_id, event.incarnation):
             self._full[event.learner_id] = event.incarnation
         self.state.effects.append(
             GrantData(learner_id=event.learner_id, incarnation=event.incarnation, lease=lease)
         )
 
-    def joined(self, event: LearnerJoined, now: float) -> None:
-        """A new incarnation goes on with what it claims; the rest of its id is given back.
+    def on_joined(self, event: LearnerJoined, now: float) -> None:
+        """Gives a new incarnation the leases it claims, and reclaims the learner's others.
 
-        Once everybody is back who may have something to claim, others may have the rest.
+        The claim period ends early once every possible claimant has rejoined.
         """
         state = self.state
         if state.data is None:
@@ -51,8 +51,8 @@ class DataDispatcher:
             if not state.claimants:
                 state.claims_until = min(state.claims_until, now)
 
-    def reported(self, event: StepReported) -> None:
-        """A learner says how far it is."""
+    def on_reported(self, event: StepReported) -> None:
+        """Records a learner's position in its data."""
         if self.state.data is not None:
             self.state.data.reported(
                 event.learner_id,
@@ -63,16 +63,15 @@ class DataDispatcher:
             )
 
     def give_back(self, learner: Learner) -> None:
-        """A learner is gone for good, or for too long."""
-        book = self.state.data
-        if book is not None and book.give_back(learner.learner_id, learner.incarnation):
+        """Reclaims the unmerged data of a learner that left or timed out."""
+        leases = self.state.data
+        if leases is not None and leases.give_back(learner.learner_id, learner.incarnation):
             learner.lease_lost = True
 
     def expired(self, now: float) -> list[tuple[Learner, str]]:
-        """Learners whose data is to be given back, and why.
+        """Returns the learners whose data must be reclaimed, with reasons.
 
-        They were away for too long; or they hold so much that is not merged that it is better
-        trained by somebody whose work is merged.
+        These have been away for too long or hold the maximum number of unmerged leases.
         """
         assert self.state.data is not None, "only leased data expires"
         if now >= self.state.claims_until:
@@ -80,28 +79,28 @@ class DataDispatcher:
         found = [(x, "silent") for x in self._away() if now >= self._until(x)]
         full = [self.state.roster.current(k, v) for k, v in self._full.items()]
         self._full.clear()
-        found += [(x, "too much is not merged") for x in full if x is not None]
+        found += [(x, "too much unmerged data") for x in full if x is not None]
         return found
 
     def claims_end(self, now: float) -> float | None:
-        """When the time of claims is over, seconds; None where it is."""
+        """When the claim period ends, seconds; None if it has ended."""
         until = self.state.claims_until
         return until if self.state.data is not None and now < until < math.inf else None
 
     def expires_at(self) -> float | None:
-        """When the next of them is, seconds; None where none can be."""
+        """When the next absent learner's leases expire, seconds; None if there are none."""
         if self.state.data is None:
             return None
         return min((self._until(x) for x in self._away()), default=None)
 
     def _away(self) -> Iterator[Learner]:
-        book = self.state.data
-        if book is not None:
-            holders = (self.state.roster.find(x) for x in book.holders())
+        leases = self.state.data
+        if leases is not None:
+            holders = (self.state.roster.find(x) for x in leases.holders())
             yield from (x for x in holders if x is not None and x.state not in _HERE)
 
     def _until(self, learner: Learner) -> float:
-        # Before the first re-joins nobody could be heard: that is nobody's silence.
+        # Silence does not count during the claim period, while learners are still rejoining.
         silent_at = learner.last_seen_at + self.state.settings.heartbeat_timeout_s
         return max(silent_at, self.state.claims_until)
 
@@ -113,7 +112,7 @@ class DataDispatcher:
         snapshot: str,
         now: float,
     ) -> str | None:
-        """Why a process that joins again has lost the leases it claims; None where it has not."""
+        """Returns why a rejoining process has lost the leases it claims, or None."""
         if self.state.data is None:
             return None
         known = self.state.roster.find(learner_id)
@@ -128,9 +127,9 @@ class DataDispatcher:
         )
 
     def _has_missed(self, previous: Incarnation, now: float) -> bool:
-        """Whether data was leased again that only this incarnation's own term knew it to have.
+        """Whether leases known only to this incarnation's term may have been granted again.
 
-        So it is once a later term has committed rounds, or the time of claims is over in this one.
+        This is so once a later term has committed rounds or this term's claim period has ended.
         """
         state = self.state
         if previous.term >= state.term:

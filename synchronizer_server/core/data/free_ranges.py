@@ -1,4 +1,4 @@
-"""Positions of the data that nobody has: what was given back, and what was never handed out."""
+"""The unleased data: ranges that were returned, and data that was never leased."""
 
 from __future__ import annotations
 
@@ -9,13 +9,13 @@ from synchronizer_server.core.data.records import DataRange
 
 
 class FreeRanges:
-    """Hands out what was given back first (lowest epoch and position first), then fresh data.
+    """Hands out returned ranges first, lowest epoch and position first, then fresh data.
 
     Args:
-        length: samples of one pass; 0 for data without an end.
-        epoch: pass of the next fresh position.
+        length: samples per epoch; 0 for endless data.
+        epoch: epoch of the next fresh position.
         position: the next fresh position.
-        returned: what was given back.
+        returned: the returned ranges.
     """
 
     def __init__(
@@ -30,12 +30,12 @@ class FreeRanges:
 
     @property
     def fresh(self) -> tuple[int, int]:
-        """Epoch and position that were never handed out, first of all."""
+        """The first epoch and position that were never handed out."""
         return self._epoch, self._position
 
     @property
     def returned(self) -> tuple[DataRange, ...]:
-        """What was given back and is still here, in order; neighbours are one range."""
+        """The returned ranges in order, with adjacent ones joined."""
         return tuple(self._returned)
 
     def take(self, most: int) -> DataRange:
@@ -57,7 +57,7 @@ class FreeRanges:
         self._epoch, self._position = (epoch + 1, 0) if is_over else (epoch, position)
 
     def give(self, given: DataRange) -> None:
-        """Takes a range back; nobody may have a part of it."""
+        """Takes a range back. No part of it may be leased or already free."""
         at = bisect_right(self._returned, given)
         first, last = at, at
         start, stop = given.start, given.stop
@@ -68,7 +68,7 @@ class FreeRanges:
         self._returned[first:last] = [DataRange(given.epoch, start, stop)]
 
     def common(self, wanted: DataRange) -> list[DataRange]:
-        """The parts of a range that are free, in order; fresh data counts up to any position."""
+        """Returns the free parts of a range, in order. All fresh data counts as free."""
         first, last = overlapping(self._returned, wanted)
         parts = [x for found in self._returned[first:last] if (x := wanted.common(found))]
         if wanted.epoch == self._epoch:
@@ -77,16 +77,16 @@ class FreeRanges:
             parts += [fresh] if fresh.num_samples > 0 else []
         elif wanted.epoch > self._epoch:
             parts.append(wanted)
-        if len(parts) == 2 and parts[0].stop == parts[1].start:  # given back up to the fresh ones
+        if len(parts) == 2 and parts[0].stop == parts[1].start:  # returned data adjoins fresh data
             parts = [DataRange(wanted.epoch, parts[0].start, parts[1].stop)]
         return parts
 
     def ahead(self, wanted: DataRange) -> int:
-        """How many fresh positions come before the end of a range; below 0 where it is behind."""
+        """Distance from the first fresh position to the range's end; negative if behind."""
         return (wanted.epoch - self._epoch) * self._length + wanted.stop - self._position
 
     def carve(self, wanted: DataRange) -> None:
-        """Takes out a range that is free; fresh data before it counts as given back."""
+        """Removes a free range. Any fresh data before it becomes a returned range."""
         first, last = overlapping(self._returned, wanted)
         kept: list[DataRange] = []
         for found in self._returned[first:last]:
@@ -107,12 +107,12 @@ class FreeRanges:
 
 
 def overlapping(ranges: Sequence[DataRange], wanted: DataRange) -> tuple[int, int]:
-    """First index, and the one behind the last, of what has a part of a range.
+    """Returns the slice bounds of the ranges that overlap ``wanted``.
 
-    A search, not a walk: there may be thousands, and who joins may ask about a thousand.
+    It uses binary search, because a rejoining learner may claim a thousand ranges among thousands.
 
     Args:
-        ranges: in order; no two have a common position.
+        ranges: sorted and disjoint.
         wanted: the range.
     """
     first = bisect_right(ranges, (wanted.epoch, wanted.start), key=lambda x: (x.epoch, x.stop))

@@ -1,4 +1,4 @@
-"""What one incarnation has on lease, how far it is in it, and what of it is merged."""
+"""One incarnation's data leases, its position in them, and how much is merged."""
 
 from __future__ import annotations
 
@@ -15,14 +15,14 @@ _MAX_REQUESTS: Final = 8
 
 @dataclass(slots=True, kw_only=True)
 class OpenLease:
-    """A lease that is not merged as a whole."""
+    """A lease that is not completely merged."""
 
     lease: DataLease
     merged_to: int
 
     @property
     def rest(self) -> DataRange:
-        """What of it is not merged."""
+        """The unmerged remainder."""
         where = self.lease.where
         return DataRange(where.epoch, self.merged_to, where.stop)
 
@@ -32,13 +32,14 @@ class Holder:
     """One incarnation that has, or had, leases.
 
     Attributes:
-        incarnation: who.
+        incarnation: the holder's incarnation.
         leases: its leases that are not merged, in order of their ids.
-        in_use: the lease in which it trains, as reported last; what it claimed as it joined counts
-            as trained, until its first report says more.
+        in_use: id of the lease that it last reported training on. Until its first report, the
+            leases that it claimed at Join count as trained.
         marks: (local step, lease in use, position in it) as reported, in order.
         contributed: highest local step of a committed contribution, by fragment.
         requests: the newest requests and what they got.
+    the newest request ids and the leases granted for them.
     """
 
     incarnation: Incarnation
@@ -50,17 +51,17 @@ class Holder:
 
     @property
     def num_untrained(self) -> int:
-        """Leases that it has not used up, as far as it has said."""
+        """The number of leases that it has not started, according to its reports."""
         return sum(lease_id > self.in_use for lease_id in self.leases)
 
     def answered(self, request_id: str, lease: DataLease) -> None:
-        """Remembers what a request got."""
+        """Remembers the lease granted for a request."""
         self.requests[request_id] = lease
         while len(self.requests) > _MAX_REQUESTS:
             self.requests.popitem(last=False)
 
     def mark(self, local_step: int, lease_id: int, position: int) -> None:
-        """Takes how far it is; what cannot be is left out."""
+        """Records the position at a local step, ignoring impossible values."""
         if not self.leases or lease_id > next(reversed(self.leases)):
             return
         mark = (local_step, lease_id, position)
@@ -69,11 +70,11 @@ class Holder:
         self.in_use = max(self.in_use, lease_id)
         self.marks.append(mark)
         if len(self.marks) > _MAX_MARKS:
-            # A mark that is missing puts a merge off; it never makes one too many.
+            # Dropping a mark only delays merging; it never counts untrained data as merged.
             del self.marks[1 : _MAX_MARKS // 2 : 2]
 
     def roll(self) -> list[DataRange]:
-        """Merges what was trained up to the lowest local step contributed to any fragment."""
+        """Marks as merged, and returns, the data that has now reached every fragment."""
         floor = min(self.contributed.values())
         reached = None
         while self.marks and self.marks[0][0] <= floor:

@@ -1,19 +1,17 @@
-"""Data leases: ranges of the training data, handed out to incarnations (design section 6).
+"""Data leases: ranges of the training data that are assigned to incarnations.
 
-Every pass over the data (epoch) is handed out once, in ranges. A range is merged up to the
-position that its holder had at the lowest, over all fragments, local step of an accepted
-contribution: everything before is in every fragment. The rest of a holder that dies is given back
-and handed out again. So nothing is merged twice into every fragment and nothing is left out; what
-is repeated is at most the unmerged rest of what a dead learner held.
+Each epoch is handed out once, in ranges. A range counts as merged up to the position that its
+holder has contributed to every fragment. When a holder dies, the remainder is returned and leased
+again. No sample is skipped or fully merged twice; at most a dead learner's unmerged remainder is
+trained again.
 
-The book moves with committed rounds alone, so that a round record and the book agree. Leases that
-were handed out after the last record are claimed back by their holders after a restart; until that
-time is over, nothing new is handed out.
+Merged positions advance only with committed rounds, so they agree with the round records. After a
+restart, holders claim the leases granted since the last record. No new lease is granted during this
+claim period.
 
-Who trains is never made to wait for merges, since a merge may need a step of it: what it has
-trained, and said so, is in nobody's way. What it holds stays bounded all the same: of the leases
-that are not merged, those beyond a usual number are longer and longer, and where that is not enough
-all of them are taken back, so that it goes on with others.
+A training learner never waits for merges, because a merge may need its next step. Its number of
+leases is still bounded. Beyond 512 unmerged leases, new ones grow longer. At `MAX_OPEN_LEASES`, all
+are reclaimed and the learner continues with new ones.
 """
 
 from __future__ import annotations
@@ -35,13 +33,13 @@ from synchronizer_server.core.data.returning import Returning
 from synchronizer_server.core.records import ContributionRecord
 
 MAX_UNTRAINED_LEASES: Final = 512
-"""Leases of one incarnation that it has not used up; one that has more trains on them first."""
+"""Limit on an incarnation's unstarted leases. It must train on them to get more."""
 
 MAX_OPEN_LEASES: Final = 1024
-"""Leases of one incarnation that are not merged; at so many they are taken back."""
+"""Limit on an incarnation's unmerged leases. At this number all are reclaimed."""
 
 MAX_CLAIM_AHEAD: Final = 4096
-"""So many leases at most are taken to have been handed out after the last record."""
+"""Limit on the leases assumed to have been granted after the last record."""
 
 _USUAL_LEASES: Final = 512
 _DOUBLED_EVERY: Final = 64
@@ -49,16 +47,16 @@ _MOST_DOUBLED: Final = (MAX_OPEN_LEASES - _USUAL_LEASES) // _DOUBLED_EVERY
 
 
 class DataLeases:
-    """The book of all leases of a run.
+    """All data leases of a run.
 
     Args:
-        length: samples of one pass; 0 for data without an end.
-        lease_length: most samples of one lease.
-        record: where a restart goes on; a new run by default.
+        length: samples per epoch; 0 for endless data.
+        lease_length: the usual number of samples in a lease.
+        record: the state to resume from; a new run by default.
         leases: the leases of that record.
 
     Attributes:
-        returning: who goes on from a part of a snapshot.
+        returning: learners expected to resume from a restored snapshot.
     """
 
     def __init__(
@@ -97,7 +95,7 @@ class DataLeases:
         """Leases the next range; a repeated request gets the same lease again.
 
         Returns:
-            None where this incarnation has so many ranges that it is to train on them first.
+            None if this incarnation has reached a limit on its leases.
         """
         holder = self._holder(learner_id, incarnation)
         known = holder.requests.get(request_id)
@@ -114,7 +112,7 @@ class DataLeases:
         return lease
 
     def is_full(self, learner_id: str, incarnation: Incarnation) -> bool:
-        """Whether an incarnation gets nothing more, however much it trains."""
+        """Whether an incarnation has reached `MAX_OPEN_LEASES`."""
         holder = self._holders.get(learner_id)
         if holder is None or holder.incarnation != incarnation:
             return False
@@ -127,7 +125,7 @@ class DataLeases:
     def _holder(self, learner_id: str, incarnation: Incarnation) -> Holder:
         holder = self._holders.get(learner_id)
         if holder is None or holder.incarnation != incarnation:
-            assert holder is None or not holder.leases, "moved or given back at the join"
+            assert holder is None or not holder.leases, "leases are moved or returned at Join"
             holder = self._holders[learner_id] = Holder(incarnation=incarnation)
         return holder
 
@@ -142,7 +140,7 @@ class DataLeases:
         lease_id: int,
         position: int,
     ) -> None:
-        """A holder says how far it has trained at a local step; what cannot be is left out."""
+        """Records a holder's position at a local step, ignoring impossible values."""
         holder = self._holders.get(learner_id)
         if holder is not None and holder.incarnation == incarnation:
             holder.mark(local_step, lease_id, position)
@@ -150,7 +148,7 @@ class DataLeases:
     def committed(
         self, contributions: Iterable[ContributionRecord], fragment: int, num_fragments: int
     ) -> tuple[DataRange, ...]:
-        """A round is being committed with these contributions.
+        """Records the contributions of a round that is being committed.
 
         Returns:
             The ranges that are merged into every fragment from now on.
@@ -167,12 +165,12 @@ class DataLeases:
         self._num_merged += sum(x.num_samples for x in merged)
         return tuple(merged)
 
-    # -- going back ------------------------------------------------------------------------------
+    # -- restoring a snapshot ----------------------------------------------------------------------
 
     def went_back(self, snapshot: str, term: int, participants: Mapping[str, Incarnation]) -> None:
-        """The run goes back to a snapshot whose record this book is made of.
+        """Restores a snapshot. This object must have been built from the snapshot's record.
 
-        What others had on lease at the cut is free again.
+        Leases of learners that are not in the snapshot are freed.
 
         Args:
             snapshot: its name.
@@ -184,16 +182,16 @@ class DataLeases:
                 self._return(holder, list(holder.leases))
         self.returning.begin(snapshot, term, participants)
 
-    # -- the end of a holder ---------------------------------------------------------------------
+    # -- losing and reclaiming leases --------------------------------------------------------------
 
     def holders(self) -> list[str]:
         """Ids of learners that have leases that are not merged."""
         return [learner_id for learner_id, holder in self._holders.items() if holder.leases]
 
     def give_back(self, learner_id: str, incarnation: Incarnation) -> int:
-        """Takes back what an incarnation has not merged; returns how many samples that was.
+        """Reclaims an incarnation's unmerged data, and returns the number of samples.
 
-        From then on this incarnation has lost its leases: nothing of it may be merged any more.
+        The incarnation has then lost its leases, and none of its work may be merged any more.
         """
         holder = self._holders.get(learner_id)
         if holder is None or holder.incarnation != incarnation or not holder.leases:
@@ -222,35 +220,35 @@ class DataLeases:
         has_missed: bool = False,
         snapshot: str = "",
     ) -> str | None:
-        """Why a process that joins again has lost the leases it claims; None where it has not.
+        """Returns why a rejoining process has lost the leases it claims, or None.
 
         Args:
             learner_id: its id.
             previous: the incarnation under which it got them.
-            current: newest incarnation known of this id; None where it is unknown.
-            claims: the leases; all that are not known to be merged, and the one in use.
-            may_claim: True while leases that were handed out after the last record are claimed.
-            has_missed: True where what it got after the last record of its term may have gone to
-                another one, and be merged.
-            snapshot: the snapshot whose part the process goes on from; empty where from none.
+            current: newest known incarnation of this id; None if the id is unknown.
+            claims: the lease in use, and all others that are not known to be merged.
+            may_claim: True during the claim period.
+            has_missed: True if leases granted after its term's last record may since have been
+                granted to another learner and merged.
+            snapshot: the snapshot that the process resumes from; empty for none.
         """
         if not claims:
             return None
         is_older = previous is not None and current is not None and previous < current
         if previous is None or (is_older and not snapshot):
-            return "another process has this learner id since"
+            return "another process has taken over this learner id"
         why = self.returning.why_not(learner_id, previous, snapshot)
         if why is not None:
             return why
         if self._lost.get(learner_id) == previous:
-            return "it was silent for too long, or held too much that was not merged"
+            return "it was silent for too long or held too much unmerged data"
         own = self._holders.get(learner_id)
         own_leases = own.leases if own is not None and own.incarnation <= previous else {}
         others = self._rests_of_others(learner_id, previous)
         for claim in claims:
             known = own_leases.get(claim.lease_id)
             if known is not None and known.lease.where != claim.where:
-                return f"lease {claim.lease_id} is of another range"
+                return f"lease {claim.lease_id} covers a different range"
             if known is None:
                 why = self._why_not(others, claim, may_claim, has_missed)
                 if why is not None:
@@ -258,7 +256,7 @@ class DataLeases:
         return None
 
     def _rests_of_others(self, learner_id: str, previous: Incarnation) -> list[DataRange]:
-        """What is on lease to others and not merged, in order."""
+        """The unmerged ranges that others hold, in order."""
         return sorted(
             x.rest
             for name, holder in self._holders.items()
@@ -269,10 +267,10 @@ class DataLeases:
     def _why_not(
         self, rests: Sequence[DataRange], claim: DataLease, may_claim: bool, has_missed: bool
     ) -> str | None:
-        """Why a lease that the book does not have cannot be claimed; None where it can.
+        """Returns why an unknown lease cannot be claimed, or None if it can.
 
-        What is neither free nor on lease is merged: its holder need not know, where none but the
-        holder can have had it.
+        A range that is neither free nor leased is merged. Claiming it is harmless if no other
+        learner can have held it.
         """
         first, last = overlapping(rests, claim.where)
         if first < last:
@@ -299,13 +297,13 @@ class DataLeases:
         previous: Incarnation | None,
         claims: Sequence[DataLease],
     ) -> int:
-        """A new incarnation joins: it goes on with the leases that it claims (see ``why_lost``).
+        """Gives a new incarnation the leases that it claims. Check ``why_lost`` first.
 
-        Every other lease of its id is given back. Leases that it has used up need not be claimed:
-        those before the newest claim stay with it.
+        The learner's other leases are reclaimed. Used-up leases older than the newest claim stay
+        with it and need not be claimed.
 
         Returns:
-            How many samples were given back.
+            The number of samples reclaimed.
         """
         before = self._holders.pop(learner_id, None)
         self._lost.pop(learner_id, None)
@@ -314,7 +312,7 @@ class DataLeases:
         num_returned = 0
         holder = Holder(incarnation=incarnation, in_use=newest)
         if before is not None:
-            # Of a life before the previous one only what is claimed is known to be its own.
+            # From an incarnation older than `previous`, keep only the leases that are claimed.
             claimed = {x.lease_id for x in claims} if previous is not None else set()
             kept = before.incarnation == previous
             is_older = previous is not None and before.incarnation < previous
@@ -334,11 +332,11 @@ class DataLeases:
             self._holders[learner_id] = holder
         return num_returned
 
-    # -- what there is ---------------------------------------------------------------------------
+    # -- queries -----------------------------------------------------------------------------------
 
     @property
     def record(self) -> DataRecord:
-        """Where the data stands, for a round record."""
+        """The state of the data, for a round record."""
         epoch, position = self._free.fresh
         return DataRecord(
             length=self._length,
@@ -371,7 +369,7 @@ class DataLeases:
 
     @property
     def totals(self) -> DataTotals:
-        """Where the data stands, in samples."""
+        """The totals, in samples."""
         epoch, position = self._free.fresh
         holders = self._holders.values()
         return DataTotals(
@@ -384,7 +382,7 @@ class DataLeases:
         )
 
     def positions(self) -> Mapping[str, tuple[int, int]]:
-        """By learner id: position reported last in the lease in use, and where that ends."""
+        """By learner id: the last reported position in the current lease, and its end."""
         found = {}
         for learner_id, holder in self._holders.items():
             if not holder.leases:

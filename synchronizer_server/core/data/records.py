@@ -1,4 +1,4 @@
-"""What a round record says of the training data: leases, and where the rest of it stands."""
+"""The data leases and data totals that a round record stores."""
 
 from __future__ import annotations
 
@@ -12,12 +12,12 @@ from synchronizer_server.core.strict_json import Reader, corrupt, incarnation_fr
 
 @dataclass(frozen=True, slots=True, order=True)
 class DataRange:
-    """Positions ``start`` to ``stop`` (not included) of one pass over the data.
+    """Positions ``start`` to ``stop`` (exclusive) in one epoch of the data.
 
     Attributes:
-        epoch: the pass, from 0.
+        epoch: the epoch, from 0.
         start: first position.
-        stop: position behind the last one.
+        stop: one past the last position.
     """
 
     epoch: int
@@ -26,11 +26,11 @@ class DataRange:
 
     @property
     def num_samples(self) -> int:
-        """How many positions it has."""
+        """The number of positions in the range."""
         return self.stop - self.start
 
     def common(self, other: DataRange) -> DataRange | None:
-        """What both have; None where that is nothing."""
+        """Returns the intersection, or None if it is empty."""
         start, stop = max(self.start, other.start), min(self.stop, other.stop)
         if self.epoch != other.epoch or start >= stop:
             return None
@@ -39,10 +39,10 @@ class DataRange:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class DataLease:
-    """A range as it was leased, or as its holder claims it back.
+    """A range as it was leased, or as its holder claims it after rejoining.
 
     Attributes:
-        lease_id: names it within the incarnation; goes up.
+        lease_id: increasing id of the lease.
         where: the range.
     """
 
@@ -52,15 +52,15 @@ class DataLease:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LeaseRecord:
-    """A range of data leased to one incarnation (design section 6).
+    """A range of data leased to one incarnation.
 
     Attributes:
-        learner_id: who holds it.
+        learner_id: the holder.
         incarnation: the holder's incarnation.
-        lease_id: names it within the incarnation.
+        lease_id: id of the lease.
         epoch: pass over the data.
         start: first position of the range.
-        stop: position behind the range.
+        stop: one past the last position.
         merged_to: position up to which the range is merged into every fragment.
     """
 
@@ -75,12 +75,12 @@ class LeaseRecord:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class WentBack:
-    """That the run went back to a snapshot, for the leases of learners that lived before.
+    """The most recent snapshot restore, which invalidates earlier data leases.
 
     Attributes:
         snapshot: its name.
-        term: the first term after it; what was leased in an earlier one is claimed by nobody but
-            by who goes on from its part of that snapshot.
+        term: the first term after the restore. Leases from earlier terms can be claimed only by
+            learners that resume from this snapshot.
         awaited: incarnation at the cut of every learner in the snapshot that is not back yet.
     """
 
@@ -91,18 +91,18 @@ class WentBack:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class DataRecord:
-    """Where the leased data stands; all zero where shards are fixed.
+    """The state of the leased data; all zero with fixed shards.
 
     Attributes:
-        length: samples of one pass; 0 for data without an end.
-        epoch: pass of the next sample that was never leased.
+        length: samples per epoch; 0 for endless data.
+        epoch: epoch of the first sample that was never leased.
         position: its position.
         next_lease_id: id of the next lease.
-        num_merged: samples merged into every fragment, over all passes.
-        num_returned: samples that were given back, over all passes.
-        returned: ranges that were given back and wait for a new holder, in order.
+        num_merged: samples merged into every fragment, over all epochs.
+        num_returned: samples that were reclaimed, over all epochs.
+        returned: reclaimed ranges that wait for a new holder, in order.
         lost: incarnations whose leases were taken back, by learner id.
-        went_back: the last time that the run went back to a snapshot; None where it never did.
+        went_back: the most recent snapshot restore; None if there was none.
     """
 
     length: int = 0
@@ -117,21 +117,21 @@ class DataRecord:
 
     @property
     def num_issued(self) -> int:
-        """Samples that were ever leased, each counted once per pass."""
+        """Samples that were ever leased, each counted once per epoch."""
         return self.epoch * self.length + self.position
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class DataTotals:
-    """Where the leased data stands, in samples.
+    """Totals of the leased data, in samples.
 
     Attributes:
-        length: samples of one pass; 0 for data without an end.
-        issued: samples that were ever leased, each once per pass: the sum of the next three.
+        length: samples per epoch; 0 for endless data.
+        issued: samples ever leased, each once per epoch; the sum of the next three.
         merged: samples merged into every fragment.
         leased: samples on lease and not merged.
-        free: samples that were given back and wait for a new holder.
-        returned: samples that were ever given back.
+        free: reclaimed samples that wait for a new holder.
+        returned: samples that were ever reclaimed.
     """
 
     length: int
@@ -245,19 +245,19 @@ def _range_from(value: object, where: str) -> DataRange:
 
 
 def check_data(data: DataRecord, leases: Iterable[LeaseRecord]) -> None:
-    """Refuses data that does not add up: every sample issued is merged, on lease or given back.
+    """Checks that every issued sample is merged, leased or free, and only one of these.
 
     Raises:
         DilocoError: ``STORE_CORRUPT``.
     """
     where = "record.data"
     if (data.length and data.position >= data.length) or (not data.length and data.epoch):
-        raise corrupt(where, f"position {data.position} of epoch {data.epoch} cannot be")
+        raise corrupt(where, f"position {data.position} of epoch {data.epoch} is out of range")
     open_ranges = [DataRange(x.epoch, x.merged_to, x.stop) for x in leases]
     ranges = sorted([*open_ranges, *data.returned])
     for before, after in pairwise(ranges):
         if before.epoch == after.epoch and before.stop > after.start:
-            raise corrupt(where, f"two have {after}")
+            raise corrupt(where, f"{after} overlaps another range")
     for found in ranges:
         whole = found.epoch < data.epoch and found.stop <= data.length
         if not whole and not (found.epoch == data.epoch and found.stop <= data.position):

@@ -1,4 +1,4 @@
-"""A fleet of real learners with a loop of their own, in one event loop: recorded, and replayed."""
+"""Records and replays real learners that run a custom training loop in one event loop."""
 
 from __future__ import annotations
 
@@ -86,9 +86,9 @@ class Bench:
         )  # fmt: skip
         settings = RunSettings(num_learners=3, num_fragments=4, sync_interval=4, **run)
         made = await assemble(settings, outside, max_staged_bytes=1 << 24)
-        self.engine, self.desk = made.engine, made.engine.parts.tape
+        self.engine, self.session = made.engine, made.engine.parts.tape
         self.service = SynchronizerService(made.engine, made.joins)
-        self.stack.callback(self.desk.close)
+        self.stack.callback(self.session.close)
         for seed, name in enumerate("abc"):
             await self.join(name, seed)
 
@@ -127,7 +127,7 @@ async def bench_in(folder, *, is_full=False, **run):
 async def disturbed(folder, **run):
     async with bench_in(folder, is_full=True, **run) as bench:
         await bench.run(8)
-        await bench.desk.sync(bench.engine.tell)
+        await bench.session.sync(bench.engine.tell)
         await bench.run(8, "ab")
         assert bench.learners["c"].trace.to_send().first > 0, "acknowledged"
         exchange = bench.learners["c"]._exchange
@@ -194,7 +194,7 @@ def test_a_disturbed_fleet_is_replayed_bit_for_bit(recorded):
     assert any(entry.renumber for x in tape for entry in x.trace.trace.entries)
 
 
-def test_error_feedback_is_replayed_and_brings_nothing_back_that_was_undone(tmp_path):
+def test_error_feedback_is_replayed_across_a_rollback(tmp_path):
     run = {"codec_up": "int4/16+zstd", "codec_down": "int4", "error_feedback": True}
     published, tape = asyncio.run(disturbed(tmp_path, **run)), Tape(tmp_path)
     assert replay(tape, Toy).hash == published
@@ -233,8 +233,8 @@ def test_the_first_round_that_differs_is_named(records, tmp_path):
     assert replay(Tape(path), Toy, until=5).global_step == 5
 
 
-def test_what_cannot_be_replayed_is_refused_with_the_reason(recorded, records, tmp_path):
-    with pytest.raises(DilocoError, match="a loop of its own"):
+def test_unreplayable_tape_is_refused_with_the_reason(recorded, records, tmp_path):
+    with pytest.raises(DilocoError, match="a custom training loop"):
         setup_for(recorded[0], script_of(records), {}, (), tmp_path)
     with pytest.raises(DilocoError, match=r"before round 7 .* --until 5"):
         script_of(x for x in records if x.round.global_step != 6)
@@ -249,7 +249,7 @@ def test_what_cannot_be_replayed_is_refused_with_the_reason(recorded, records, t
         script_of(records)
 
 
-def test_the_core_decides_alike_in_virtual_time_and_another_core_does_not(records, monkeypatch):
+def test_decisions_match_in_virtual_time_and_a_changed_core_diverges(records, monkeypatch):
     assert replay_decisions(records).num_rounds == script_of(records).global_step > 20
     with pytest.raises(DilocoError, match="--tape full"):
         replay_decisions(x for x in records if not x.HasField("input"))
@@ -264,7 +264,7 @@ def test_the_core_decides_alike_in_virtual_time_and_another_core_does_not(record
 async def test_training_goes_on_without_a_disk_and_the_tape_catches_up(tmp_path):
     async with bench_in(tmp_path / "away/tape") as bench:
         await bench.run(4)
-        await bench.desk.sync(bench.engine.tell)
+        await bench.session.sync(bench.engine.tell)
         await bench.run(2)
         assert bench.learners["a"].trace.to_send().first == 0, "not acknowledged"
         (tmp_path / "away").mkdir()
@@ -275,13 +275,13 @@ async def test_training_goes_on_without_a_disk_and_the_tape_catches_up(tmp_path)
 async def test_a_hostile_learner_neither_bloats_the_tape_nor_spoils_it_for_others(tmp_path):
     async with bench_in(tmp_path) as bench:
         await bench.run(2, "ab")
-        life = bench.learners["c"].incarnation
+        incarnation = bench.learners["c"].incarnation
         for number in range(200):
             process = bench.learners["a"].trace.process ^ number
             junk = Trace(process=process, entries=[TraceEntry(begin=Begin(saved=b"x" * 50_000))])
-            bench.desk.told("c", life, junk)
-            bench.desk.told(f"stranger-{number}", life, junk)
-            bench.desk.reported("c", Incarnation(1, number), InnerStep(trace=junk))
+            bench.session.told("c", incarnation, junk)
+            bench.session.told(f"stranger-{number}", incarnation, junk)
+            bench.session.reported("c", Incarnation(1, number), InnerStep(trace=junk))
         await bench.learners["c"].aclose()
         await bench.run(6, "ab")
     stats = stats_of(Tape(tmp_path))
@@ -306,7 +306,7 @@ def test_a_schedule_of_settings_takes_effect_at_its_round(recorded):
         replay(tape, Toy, settings=lambda step: tape.settings if step < 6 else other)
 
 
-def test_a_saved_state_brings_what_its_process_never_got_onto_the_tape():
+def test_saved_state_supplies_trace_entries_missing_from_the_tape():
     first, second = Tracer(), Tracer()
     first.is_wanted = second.is_wanted = True
     first.begin(None)
@@ -320,7 +320,7 @@ def test_a_saved_state_brings_what_its_process_never_got_onto_the_tape():
     assert ([x.discard for x in known.entries], known.local_step) == ([False, True], 1)
 
 
-def test_a_trace_that_nobody_wants_is_not_sent_and_stays_bounded():
+def test_unwanted_trace_is_not_sent_and_stays_bounded():
     tracer = Tracer()
     for _ in range(2 * MOST_ENTRIES):
         tracer.discarded()

@@ -65,33 +65,35 @@ def write_tape(path, donor):
     return path
 
 
-def said(*arguments):
+def output_of(*arguments):
     done = CliRunner().invoke(diloco, list(map(str, arguments)), catch_exceptions=False)
     assert done.exit_code == 0, done.output
     return done.stdout
 
 
 @pytest.mark.integration
-def test_it_trains_alike_in_one_process_and_in_many(tmp_path):
+def test_synthetic_tape_trains_the_same_in_one_process_and_in_many(tmp_path):
     path, text = write_tape(tmp_path / "peer.tape", ("a", 5)), tmp_path / "text.txt"
     text.write_text("nobody waits for anybody. " * 200)
     flags = ("--data", text, "--batch-size", 3, "--sequence-length", 8)
-    alone = said("replay", path, *flags)
+    alone = output_of("replay", path, *flags)
     assert f"18 inner steps, {12 * 24 + 6 * 12} tokens" in alone
     assert float(re.search(r"evaluation loss (\S+)", alone)[1]) < 4.5, "5.5 at the seed"
-    assert said("replay", path, *flags, "--processes") == alone
-    assert said("replay", write_tape(tmp_path / "new.tape", None), *flags) != alone
+    assert output_of("replay", path, *flags, "--processes") == alone
+    assert output_of("replay", write_tape(tmp_path / "new.tape", None), *flags) != alone
 
 
-def test_it_is_shown_verified_and_summed_up(tmp_path):
+def test_tape_commands_show_verify_and_summarize_a_synthetic_tape(tmp_path):
     path = write_tape(tmp_path / "x.tape", ("a", 5))
-    assert "begins with the inner state of a at its step 5" in said("tape", "show", path)
-    lines = said("tape", "show", path, "--json", "--kind", "round", "--learner", "b", "--until", 8)
+    assert "begins with the inner state of a at its step 5" in output_of("tape", "show", path)
+    lines = output_of(
+        "tape", "show", path, "--json", "--kind", "round", "--learner", "b", "--until", 8
+    )
     assert [json.loads(x)["record"]["global_step"] for x in lines.splitlines()] == [7, 8]
-    stats = json.loads(said("tape", "stats", path, "--json"))
+    stats = json.loads(output_of("tape", "stats", path, "--json"))
     assert (stats["contributions"], stats["participation"]) == ({"a": 12, "b": 6}, 1.0)
-    assert "params: 1, peer: 1" in said("tape", "stats", path)
-    assert "to global step 12" in said("tape", "verify", path)
+    assert "params: 1, peer: 1" in output_of("tape", "stats", path)
+    assert "to global step 12" in output_of("tape", "verify", path)
     path.write_bytes(path.read_bytes().replace(b"bf16", b"fp32"))
     with pytest.raises(DilocoError, match="TAPE_CORRUPT"):
-        said("tape", "verify", path)
+        output_of("tape", "verify", path)

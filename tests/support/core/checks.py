@@ -1,4 +1,4 @@
-"""What must never happen (design section 7), checked in the random world after every event."""
+"""Safety invariants that the random simulation checks after every event."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from tests.support.core.models import Model, Staged, weight_of
 
 
 class Checks:
-    """A mixin of `core_world.World`."""
+    """A mixin of `simulation.World`."""
 
     core: SynchronizerCore
     settings: RunSettings
@@ -31,7 +31,7 @@ class Checks:
         learner = self.core.state.roster.find(pull.learner_id)
         assert learner is not None
         assert learner.live
-        assert not learner.quarantine, "asked while it is left out"
+        assert not learner.quarantine, "pulled while quarantined"
         assert pull.incarnation == self.granted[pull.learner_id]
         key = (pull.learner_id, pull.incarnation)
         assert self.reported.get(key, 0) > self.asked.get(key, 0), "asked twice for one local step"
@@ -44,7 +44,9 @@ class Checks:
         assert summary.global_step == len(self.records) + 1
         self.persisting = summary.global_step
         accepted = self.sums.get(summary.global_step, [])
-        assert bool(accepted) != bool(summary.rolled_back), "merged, or put back"
+        assert bool(accepted) != bool(summary.rolled_back), (
+            "a round is either a merge or a rollback"
+        )
         assert [c.learner_id for c in summary.contributions] == [
             p.header.key.learner_id for p in accepted
         ], "contributions are recorded in the order of accumulation"
@@ -68,12 +70,12 @@ class Checks:
         live = {x.learner_id for x in state.roster if x.live}
         taking_part = {x.learner_id for x in state.roster if x.live and not x.quarantine}
         for round_ in state.rounds:
-            assert set(round_.pending) <= taking_part, "somebody who is out is waited for"
+            assert set(round_.pending) <= taking_part, "a round waits for an excluded learner"
             for pending in round_.pending.values():
                 assert pending.limit_s <= self.settings.push_timeout_s
                 assert now < pending.late_at, "waits beyond the limit"
             if round_.state is RoundState.GRACE:
-                assert now < round_.grace_until, "grace goes on for too long"
+                assert now < round_.grace_until, "the grace window lasts too long"
                 assert round_.grace_s <= self.settings.startup_wait_s
             if round_.state is not RoundState.PULLING:
                 assert not round_.pending
@@ -95,5 +97,5 @@ class Checks:
             assert since >= 0.0
             if wait.reason in {"grace", "startup", "pulling"}:
                 named = set(wait.detail.replace(",", " ").split()) & set(self.models)
-                assert named <= live, f"names somebody who is out: {wait}"
+                assert named <= live, f"names a learner that is not live: {wait}"
                 assert "for ," not in wait.detail

@@ -1,4 +1,4 @@
-"""The learners of the random world: dumb, but they train, copy, push and watch as real ones do."""
+"""Simple model learners for the random simulation. They train, copy, push and watch."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from tests.support.core.models import STEP_TOKENS, Faults, Model, Staged
 
 
 class Learners:
-    """A mixin of `core_world.World`: everything that learners do, and what they suffer."""
+    """A mixin of `simulation.World` with the learners' actions and faults."""
 
     core: SynchronizerCore
     faults: Faults
@@ -39,7 +39,7 @@ class Learners:
     send_updates: Callable[..., None]
 
     def start(self, model: Model) -> None:
-        """A fresh process: nothing of the old one's parameters is left."""
+        """Starts a new process, without any of the old one's parameters."""
         if model.alive:
             return
         model.alive = True
@@ -259,7 +259,7 @@ class Learners:
     def whole(self, attempt: int, header: ev.PushOpened, work: frozenset[int]) -> None:
         key = header.key
         if self.open_pushes.get(key) != attempt:
-            return  # answered before, or sent anew: what was staged is thrown away
+            return  # already answered or resent, so the staged data is discarded
         self.staged[key] = Staged(header, work)
         norm = header.num_steps**0.5 * self.rng.uniform(0.5, 2.0)
         self.feed(ev.PushStaged(key=key, norm=norm))
@@ -269,7 +269,7 @@ class Learners:
             self.feed(ev.PushFailed(key=key, reason=Reason.TRUNCATED, message="", refused=False))
 
     def garbage(self, model: Model) -> ev.Event:
-        """Something that no honest learner sends, or sends that late."""
+        """Returns an invalid or very late event."""
         rng = self.rng
         incarnation = rng.choice(
             [

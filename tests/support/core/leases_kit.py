@@ -1,4 +1,4 @@
-"""What the tests of the book of data leases share."""
+"""Helpers for the data lease tests."""
 
 from __future__ import annotations
 
@@ -15,16 +15,16 @@ from synchronizer_server.core.data.records import (
 ONE, TWO = Incarnation(1, 1), Incarnation(1, 2)
 
 
-def reloaded(book: DataLeases, *, length: int, lease_length: int) -> DataLeases:
-    """A book that goes on from what the records of this one say, through JSON."""
-    data = data_from(data_to(book.record), "data")
-    leases = [lease_from(lease_to(x), "lease") for x in book.leases]
+def reloaded(data_leases: DataLeases, *, length: int, lease_length: int) -> DataLeases:
+    """Returns the leases as restored from their own records, through JSON."""
+    data = data_from(data_to(data_leases.record), "data")
+    leases = [lease_from(lease_to(x), "lease") for x in data_leases.leases]
     check_data(data, leases)
     return DataLeases(length=length, lease_length=lease_length, record=data, leases=leases)
 
 
-def grant(book: DataLeases, who: str) -> DataLease:
-    """The next range for the first life of a learner."""
-    lease = book.grant(who, ONE, f"r{book.record.next_lease_id}")
+def grant(data_leases: DataLeases, who: str) -> DataLease:
+    """Grants the next range to a learner's first incarnation."""
+    lease = data_leases.grant(who, ONE, f"r{data_leases.record.next_lease_id}")
     assert lease is not None
     return lease

@@ -1,4 +1,4 @@
-"""What the random world round the core is made of: faults, dumb learners, what a push carried."""
+"""Data types of the core's random simulation: faults, model learners and staged pushes."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ STEP_TOKENS = 64
 
 @dataclass(slots=True, kw_only=True)
 class Faults:
-    """Probabilities of what goes wrong, per occasion; all 0 is a healthy world."""
+    """Probability of each fault per opportunity; all 0 means a healthy fleet."""
 
     kill: float = 0.0
     cut: float = 0.0
@@ -32,7 +32,7 @@ class Faults:
 
 @dataclass(slots=True, eq=False)
 class Model:
-    """A learner as dumb as can be."""
+    """A minimal model of a learner."""
 
     name: str
     step_s: float
@@ -56,19 +56,19 @@ class Model:
 
 @dataclass(slots=True)
 class Staged:
-    """What a push carried."""
+    """The contents of a push."""
 
     header: ev.PushOpened
     work: frozenset[int]
 
 
 def weight_of(header: ev.PushOpened) -> float:
-    """Quantity times quality, written down once more."""
+    """An independent implementation of the contribution weight."""
     return header.num_tokens * (header.num_tokens / header.num_steps)
 
 
 def small_settings(**changes: object) -> RunSettings:
-    """Settings with short times, for worlds of 0.1 s per inner step."""
+    """Settings with short timeouts, for fleets with 0.1 s per inner step."""
     values: dict[str, object] = {
         "num_learners": 4,
         "num_fragments": 4,

@@ -1,4 +1,4 @@
-"""Drives a `SynchronizerCore` by hand, in words: the bench of the unit tests and of the traces."""
+"""Drives a `SynchronizerCore` step by step, for the unit tests and the golden traces."""
 
 from __future__ import annotations
 
@@ -30,8 +30,8 @@ def settings(**changes: object) -> RunSettings:
 class Script:
     """One synchronizer; every method feeds events and returns the effects, in order.
 
-    What is in ``auto`` happens by itself and at once: pushes of asked learners (unless they are
-    in ``mute``), merges, persisting.
+    The actions in ``auto`` happen immediately: pushes of pulled learners (unless they are in
+    ``mute``), merges and persisting.
     """
 
     def __init__(
@@ -287,12 +287,12 @@ def only(effects: Iterable[ef.Effect], kind: type[E]) -> list[E]:
 
 
 def pulls(effects: Iterable[ef.Effect]) -> list[tuple[str, int]]:
-    """Who is asked, for which round."""
+    """Returns the learner and round of each pull."""
     return [(e.learner_id, e.global_step) for e in only(effects, ef.SendPull)]
 
 
 def answers(effects: Iterable[ef.Effect]) -> list[str]:
-    """What pushes are answered, in words."""
+    """Returns the answers to pushes as text."""
     found = []
     for e in effects:
         if isinstance(e, ef.AcceptPush):
@@ -302,7 +302,7 @@ def answers(effects: Iterable[ef.Effect]) -> list[str]:
     return found
 
 
-def words(effect: ef.Effect) -> str:
+def trace_line(effect: ef.Effect) -> str:
     """One effect as a line of a trace."""
     match effect:
         case ef.GrantSeed():

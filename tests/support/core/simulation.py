@@ -1,7 +1,7 @@
-"""A small random world round `SynchronizerCore`: dumb learners, a dumb store, a network that fails.
+"""A small random simulation of `SynchronizerCore` with model learners, store and network.
 
-Everything that a learner trains is a set of numbered inner steps per fragment, so that "merged
-twice" is an intersection of sets. After every event the world checks what must never happen.
+A learner's work is a set of numbered inner steps per fragment, so merging work twice shows up as an
+intersection of sets. The invariants are checked after every event.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ class World(Learners, Checks):
         self.term = 1
         self.queue: list[tuple[float, int, int, Callable[[], None]]] = []
         self.serial = 0
-        self.era = 0  # of the synchronizer process; what it had in flight dies with it
+        self.era = 0  # counts synchronizer processes; in-flight work dies with each
         steps = step_s or {f"l{i}": 0.1 for i in range(settings.num_learners)}
         self.models = {name: Model(name, s) for name, s in steps.items()}
         self.lives: dict[str, int] = {}
@@ -60,7 +60,7 @@ class World(Learners, Checks):
         self.reported: dict[tuple[str, Incarnation], int] = {}
         self.open_pushes: dict[ev.PushKey, int] = {}  # the newest stream of each
         self.accepted_bases: set[tuple[str, int, Version]] = set()
-        self.rolled_back: dict[int, int] = {}  # newest round that put a fragment back
+        self.rolled_back: dict[int, int] = {}  # newest rollback round by fragment
         self.quarantined: list[str] = []
         self.stops = 0
         self.completed = 0
@@ -106,7 +106,7 @@ class World(Learners, Checks):
                     self.restart()
 
     def heal(self) -> None:
-        """Faults stop: everybody is there again."""
+        """Stops all faults and brings every learner back."""
         self.faults = Faults()
         for model in self.models.values():
             model.frozen_until = 0.0
@@ -198,7 +198,7 @@ class World(Learners, Checks):
         key = effect.key
         push = self.staged.pop(key)
         header = push.header
-        assert self.granted[key.learner_id] == key.incarnation, "accepted from a fenced life"
+        assert self.granted[key.learner_id] == key.incarnation, "accepted from a fenced incarnation"
         assert header.term == self.term, "accepted from an old term"
         accepted = self.sums.setdefault(key.global_step, [])
         assert key.learner_id not in {p.header.key.learner_id for p in accepted}, "twice in a round"
@@ -266,7 +266,7 @@ class World(Learners, Checks):
             self.rolled_back[summary.fragment] = summary.global_step
         for push in self.sums.pop(summary.global_step, []):
             older = push.header.base.global_step < self.rolled_back.get(summary.fragment, 0)
-            assert not older, "merged against what was put back"
+            assert not older, "merged against a rolled-back version"
             twice = self.merged[summary.fragment] & push.work
             assert not twice, f"merged twice in round {summary.global_step}: {twice}"
             self.merged[summary.fragment] |= push.work
@@ -303,7 +303,7 @@ class World(Learners, Checks):
             )
 
     def restart(self) -> None:
-        """The synchronizer dies; what it had in flight is lost, what is persisted is not."""
+        """Restarts the synchronizer, which loses everything that is not persisted."""
         self.era += 1
         self.term += 1
         self.staged.clear()
@@ -332,7 +332,7 @@ class World(Learners, Checks):
         )
         self.completed = 0
         if restored is None:
-            self.shards.clear()  # no record yet, and nobody has trained
+            self.shards.clear()  # no record yet, and no learner has trained
         for model in self.models.values():
             if model.alive:
                 model.stream = None

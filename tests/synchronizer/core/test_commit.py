@@ -31,7 +31,7 @@ def test_rounds_commit_in_order_of_t_and_persist_before_they_publish():
     assert s.core.state.committed == 8
 
 
-def test_what_is_published_is_what_was_persisted():
+def test_published_summary_equals_the_persisted_one():
     s = Script().warm("a", "b", "c")
     s.report("a", "b", "c")
     for name in "abc":
@@ -52,7 +52,7 @@ def test_a_failed_persist_is_retried_and_nothing_is_published_in_between():
     s.merged(7)
     for _ in range(3):
         effects = s.persist_failed(7, retry_after_s=1.0)
-        assert "round 7: persist: the store failed; it is tried again" in s.details()
+        assert "round 7: persist: writing to the store failed; retrying" in s.details()
         s.heard("a", "b", "c")
         effects += s.advance(0.99)
         assert not only(effects, ef.PublishRound | ef.PersistRound)  # type: ignore[arg-type]

@@ -1,4 +1,4 @@
-"""What a push claims is bounded by what its learner reported; nobody honest is ever cut down."""
+"""A push's counters are clamped to its learner's reports; honest counters are never changed."""
 
 from __future__ import annotations
 
@@ -48,15 +48,15 @@ def test_honest_claims_stand_however_batches_vary_and_reports_lag(rates, ahead, 
     who.merged_steps[FRAGMENT] = len(rates) - since
     tokens = sum(rates[-since:])
     if tokens / since > 2 * who.most_tokens_per_step:
-        return  # batches of the steps under way are far above all that was ever reported
+        return  # the unreported batches are far larger than any reported one
     fleet = [learner(f"o{i}", rate=float(x)) for i, x in enumerate(others)]
     header = claim(tokens=tokens, steps=since, local_step=len(rates))
     assert credible(header, who, [who, *fleet], step_s=0.1, now=10.0) == header
 
 
 @given(since=st.lists(st.integers(1, 50), min_size=1, max_size=20))
-def test_whoever_goes_on_further_ahead_than_is_believed_loses_no_weight(since):
-    """A state from elsewhere, or days of training alone in tiny steps: its steps are counted."""
+def test_learner_with_an_untrusted_local_step_loses_no_weight(since):
+    """Its steps count even after loading a foreign state or training alone for days."""
     roster = Roster()
     who = roster.join(ev.LearnerJoined(learner_id="a", incarnation=LIFE, shard=0), 0.0)
     roster.opened(who, 0.0)
@@ -85,7 +85,7 @@ def test_whoever_goes_on_further_ahead_than_is_believed_loses_no_weight(since):
         (1, 2**20, 2**53, (1, 28, 108)),
     ],
 )
-def test_absurd_claims_are_cut_down(tokens, steps, local_step, expected):
+def test_absurd_claims_are_clamped(tokens, steps, local_step, expected):
     who = learner("a", merged_steps={FRAGMENT: 80})
     assert counted(claim(tokens=tokens, steps=steps, local_step=local_step), who) == expected
 
@@ -97,7 +97,7 @@ def test_reports_that_are_held_up_give_more_slack():
     assert counted(header, who, now=30.0)[2] == 400, "200 steps fit into 20 s, twice"
 
 
-def test_a_learner_that_went_back_to_an_older_state_is_not_measured_by_what_it_gave_up():
+def test_learner_that_loaded_an_older_state_is_not_clamped_by_discarded_steps():
     who = learner("a", local_step=50, merged_steps={FRAGMENT: 80})
     assert counted(claim(tokens=64 * 5, steps=5, local_step=50), who) == (320, 5, 50)
 
@@ -110,7 +110,7 @@ def test_reports_of_absurd_tokens_are_bounded_by_the_others():
     assert counted(header, evil, b)[0] == 2**44, "of two nobody can say who is right"
 
 
-def test_the_weight_the_record_and_the_log_show_what_counts():
+def test_weight_record_and_log_show_the_clamped_counters():
     s = Script().warm("a", "b", "c")
     s.report("a", "b", "c")
     effects = s.push("a", tokens=2**40, num_steps=4, local_step=2**50)

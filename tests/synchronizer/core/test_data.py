@@ -1,4 +1,4 @@
-"""Data leases in the core: whose are kept, whose are taken back, and when a contribution counts."""
+"""Data leases in the core: keeping them, reclaiming them, and counting data as merged."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ def trained(s: Script, name: str, held: DataLease, position: int) -> list[ef.Eff
     )  # fmt: skip
 
 
-def test_who_is_back_in_time_keeps_its_leases():
+def test_learner_that_returns_in_time_keeps_its_leases():
     s = leased()
     s.up("a", "b")
     lease(s, "a")
@@ -58,7 +58,7 @@ def test_who_is_back_in_time_keeps_its_leases():
 
 
 @pytest.mark.parametrize("away", ["close", "stay"])
-def test_who_is_silent_for_too_long_gives_back_its_leases_and_nothing_of_it_is_merged(away):
+def test_silent_learner_loses_its_leases_and_its_pushes_are_refused(away):
     s = leased()
     s.up("a", "b")
     s.seed("b")
@@ -87,7 +87,7 @@ def test_a_learner_without_leases_that_was_silent_comes_back_as_before():
     assert s.core.state.roster.find("a").live
 
 
-def test_a_goodbye_and_a_later_incarnation_give_back_at_once():
+def test_leaving_or_a_later_incarnation_returns_leases_at_once():
     s = leased()
     s.up("a", "b")
     first, second = lease(s, "a"), lease(s, "b")
@@ -121,7 +121,7 @@ def test_a_contribution_counts_once_its_round_is_persisted_and_not_before():
     assert seen[3][1] == (DataRange(0, 2, 4),)
 
 
-def test_a_round_that_is_persisted_again_says_again_what_it_merges():
+def test_retried_persist_reports_the_same_merged_data():
     s = leased(num_learners=1, num_fragments=3, overlap=1)
     s.up("a")
     s.seed("a")
@@ -143,11 +143,11 @@ def test_after_a_restart_leases_stay_until_they_expire():
     s.up("a", "b")
     s.seed("b")
     held = lease(s, "a")
-    book = s.core.state.data
+    data_leases = s.core.state.data
     restored = Restored(
         global_step=0, versions=s.seed_versions(), incarnations=dict(s.lives),
         shards={"a": 0, "b": 1}, local_steps={}, tokens_merged={}, tokens_processed={"a": 7},
-        quorum=1, data=book.record, leases=book.leases,
+        quorum=1, data=data_leases.record, leases=data_leases.leases,
     )  # fmt: skip
     again = Script(s.settings, restored=restored, term=2)
     assert again.core.state.roster.find("a").num_tokens == 7
@@ -169,7 +169,7 @@ def test_more_learners_than_planned_take_part_in_rounds():
     assert asked == {"a", "b", "c", "d"}
 
 
-def test_with_fixed_shards_there_is_no_book_and_nobody_more():
+def test_fixed_shards_have_no_leases_and_admit_no_extra_learner():
     s = Script(settings(num_learners=1))
     s.up("a")
     assert s.core.state.data is None
@@ -178,12 +178,12 @@ def test_with_fixed_shards_there_is_no_book_and_nobody_more():
 
 
 def restored(s: Script, **changes: object) -> Restored:
-    """What a record says in which ``a`` has a lease and ``b`` none."""
-    book = s.core.state.data
+    """Returns a restored state in which ``a`` has a lease and ``b`` has none."""
+    data_leases = s.core.state.data
     values: dict[str, object] = {
         "global_step": 0, "versions": s.seed_versions(), "incarnations": dict(s.lives),
         "shards": {"a": 0, "b": 1}, "local_steps": {}, "tokens_merged": {}, "quorum": 1,
-        "data": book.record, "leases": book.leases,
+        "data": data_leases.record, "leases": data_leases.leases,
     }  # fmt: skip
     return Restored(**(values | changes))  # type: ignore[arg-type]
 
@@ -200,14 +200,14 @@ def held_for(s: Script) -> list[str]:
     return [wait.detail for wait, _ in s.core.waits(s.now) if wait.reason == "claims"]
 
 
-def test_data_is_leased_once_everybody_is_back_that_the_membership_knew():
-    """The latest heartbeat is as old as the leader's own end; who was silent then is gone."""
+def test_leasing_resumes_once_all_known_members_have_rejoined():
+    """Silence is measured from the newest heartbeat, which marks the previous leader's end."""
     s = with_a_lease()
     ages = {"a": 7.0, "b": 7.5, "late": 7.2, "dead": 7.0 + TIMEOUT_S}
     again = Script(s.settings, restored=restored(s, ages_s=ages), term=2)
-    assert held_for(again) == ["until a, b, late have claimed the leases of before the start"]
+    assert held_for(again) == ["waiting until a, b, late have reclaimed earlier data leases"]
     again.up("a", "b")
-    assert held_for(again) == ["until late has claimed the leases of before the start"]
+    assert held_for(again) == ["waiting until late has reclaimed earlier data leases"]
     again.up("late")
     assert held_for(again) == []
     assert again.core.state.claims_until <= again.now
@@ -218,13 +218,13 @@ def test_a_holder_that_the_membership_does_not_know_is_waited_for():
     s = with_a_lease()
     again = Script(s.settings, restored=restored(s, ages_s={"b": 1.0}), term=2)
     again.up("b")
-    assert held_for(again) == ["until a has claimed the leases of before the start"]
+    assert held_for(again) == ["waiting until a has reclaimed earlier data leases"]
     again.advance(TIMEOUT_S)
     assert held_for(again) == [], "at most so long"
     assert "a" not in again.core.state.data.holders()
 
 
-def test_without_a_membership_nobody_knows_who_may_have_data_and_it_is_waited_for():
+def test_claim_period_runs_in_full_without_the_membership_store():
     s = with_a_lease()
     again = Script(s.settings, restored=restored(s), term=2)
     again.up("a", "b")
@@ -234,10 +234,10 @@ def test_without_a_membership_nobody_knows_who_may_have_data_and_it_is_waited_fo
 
 
 @pytest.mark.parametrize("takes_over_again", [False, True], ids=["later", "a term later"])
-def test_who_was_away_while_others_had_what_it_got_after_the_last_record_has_lost_it(
+def test_unrecorded_lease_is_lost_once_others_could_have_taken_it(
     takes_over_again,
 ):
-    """Nobody but the leader that died knew of its lease: it is merged by now, by another one."""
+    """Only the dead leader knew of the lease, and another learner may have merged its data."""
     s = leased()
     s.up("a", "b")
     s.seed("b")
@@ -267,14 +267,14 @@ def test_who_was_away_while_others_had_what_it_got_after_the_last_record_has_los
 
 
 @pytest.mark.parametrize("just", [True, False], ids=["just", "since"])
-def test_who_is_in_a_snapshot_has_as_long_as_at_the_start_of_a_run_and_no_longer(just):
+def test_snapshot_learners_get_the_startup_wait_to_claim_leases(just):
     s = with_a_lease()
-    book = s.core.state.data
-    book.went_back("1.7", 2, {"a": s.lives["a"], "b": s.lives["b"]})
+    data_leases = s.core.state.data
+    data_leases.went_back("1.7", 2, {"a": s.lives["a"], "b": s.lives["b"]})
     ages = {"b": 1.0}
     again = Script(s.settings, restored=restored(s, has_just_gone_back=just, ages_s=ages), term=3)
     again.advance(TIMEOUT_S + 1.0)
-    assert held_for(again) == ["until a, b have claimed the leases of before the start"]
+    assert held_for(again) == ["waiting until a, b have reclaimed earlier data leases"]
     again.up("b")
     assert "a" in again.core.state.data.holders()
     again.advance(s.settings.startup_wait_s)
@@ -283,7 +283,7 @@ def test_who_is_in_a_snapshot_has_as_long_as_at_the_start_of_a_run_and_no_longer
     assert again.core.state.data.returning.awaited == ()
 
 
-def test_who_holds_as_much_as_can_be_gives_it_up_and_goes_on(monkeypatch):
+def test_learner_at_the_lease_limit_loses_its_leases_and_continues(monkeypatch):
     monkeypatch.setattr(leases, "MAX_OPEN_LEASES", 3)
     s = leased()
     s.up("a", "b")

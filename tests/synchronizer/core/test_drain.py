@@ -1,4 +1,4 @@
-"""A learner that an operator drains: it is asked until it has left, and every leader knows it."""
+"""A drained learner is asked to leave until it does, across restarts and failovers."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def test_a_learner_that_is_asked_to_leave_and_does_is_drained_until_it_joins_aga
     assert state_of(s, "a") == "left"
 
 
-def test_who_dies_before_it_has_left_is_asked_again_in_its_next_life():
+def test_drain_is_repeated_to_the_next_incarnation():
     s = Script().warm("a", "b", "c")
     s.drain("a")
     s.close("a")
@@ -46,7 +46,7 @@ def test_who_dies_before_it_has_left_is_asked_again_in_its_next_life():
     assert state_of(s, "a") == "drained"
 
 
-def test_the_next_leader_knows_who_is_drained_and_who_was_asked():
+def test_next_leader_restores_finished_and_pending_drains():
     old = Script().warm("a", "b", "c")
     old.drain("a")
     old.leave("a")

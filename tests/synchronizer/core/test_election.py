@@ -1,4 +1,4 @@
-"""Who leads: when a process bids, when it leads, when it steps down."""
+"""Leader election: when a process acquires the lease, leads and steps down."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ def leading(term: int = 3, at: float = 0.0) -> LeaseCore:
     return core
 
 
-def test_a_store_in_sync_bids_at_once_above_every_term_it_knows():
+def test_in_sync_store_acquires_at_once_above_every_known_term():
     core = make()
     assert core.tick(0.0) == [ReadLease()]
     core.replica.position = (7, 120)
@@ -55,7 +55,7 @@ def test_a_store_in_sync_bids_at_once_above_every_term_it_knows():
     assert core.seen(seen(term=4, in_sync={"mine", "x"}), TIMEOUT_S) == [AcquireLease(10)]
 
 
-def test_a_term_that_began_in_our_empty_store_is_never_bid_for_again():
+def test_term_begun_in_an_empty_store_is_never_requested_again():
     core = make(num_peers=0)
     core.replica.begun_term = 3
     core.seen(seen(), 0.0)
@@ -64,22 +64,22 @@ def test_a_term_that_began_in_our_empty_store_is_never_bid_for_again():
     assert core.seen(seen(Holder(term=3, leader_id=ME), term=3), TIMEOUT_S) == []
 
 
-def test_a_store_that_misses_rounds_never_bids():
+def test_store_missing_rounds_never_acquires():
     core = make()
     for at in range(100):
         assert core.seen(seen(term=4, in_sync={"other-store"}), float(at)) == []
-    assert "misses published rounds" in core.why_waiting
+    assert "is missing published rounds" in core.why_waiting
     assert core.role is Role.FOLLOWING
 
 
-def test_who_holds_the_lease_is_followed_and_known():
+def test_lease_holder_is_followed():
     core = make()
     holder = Holder(term=5, leader_id=OTHER, address="a:1")
     assert core.seen(seen(holder, term=5, in_sync={"mine"}), 0.0) == []
     assert core.leader == holder
 
 
-def test_a_keeper_that_knows_nothing_is_given_one_whole_time_out():
+def test_empty_lease_store_is_given_one_full_timeout():
     core = make(num_peers=0)
     assert core.seen(seen(), 10.0) == [AskPeers()]
     core.peers([], 10.0)
@@ -87,7 +87,7 @@ def test_a_keeper_that_knows_nothing_is_given_one_whole_time_out():
     assert core.seen(seen(), 10.0 + TIMEOUT_S) == [AcquireLease(1)]
 
 
-def test_a_leader_that_tells_an_emptied_keeper_in_time_stays():
+def test_leader_that_refills_an_emptied_lease_store_in_time_stays():
     core = make()
     core.seen(seen(), 0.0)
     core.seen(seen(Holder(term=5, leader_id=OTHER), term=5, in_sync={"mine"}), 1.0)
@@ -96,7 +96,7 @@ def test_a_leader_that_tells_an_emptied_keeper_in_time_stays():
     assert core.seen(seen(), 2.0 + TIMEOUT_S - 0.01) == []
 
 
-def test_on_an_emptied_keeper_the_one_with_more_rounds_goes_first():
+def test_store_with_more_rounds_goes_first_on_an_emptied_lease_store():
     core = make()
     core.replica.position = (2, 10)
     core.seen(seen(), 0.0)
@@ -107,7 +107,7 @@ def test_on_an_emptied_keeper_the_one_with_more_rounds_goes_first():
 
 
 @pytest.mark.parametrize("answers", [False, True])
-def test_on_an_emptied_keeper_a_store_known_to_lack_rounds_waits_for_every_peer(answers: bool):
+def test_lagging_store_waits_for_every_peer_on_an_emptied_lease_store(answers: bool):
     core = make()
     core.replica.in_sync = False
     core.replica.position = (2, 10)
@@ -117,14 +117,14 @@ def test_on_an_emptied_keeper_a_store_known_to_lack_rounds_waits_for_every_peer(
     assert core.seen(seen(), TIMEOUT_S) == expected
 
 
-def test_no_bid_while_the_leaders_records_still_come():
+def test_standby_does_not_acquire_while_the_leader_replicates():
     core = make()
     core.replica.leader_seen_at = 9.0
     assert core.seen(seen(term=1, in_sync={"mine"}), 10.0) == []
     assert core.seen(seen(term=1, in_sync={"mine"}), 9.0 + TIMEOUT_S) == [AcquireLease(2)]
 
 
-def test_a_bid_whose_answer_was_lost_is_found_granted_at_the_next_look():
+def test_grant_with_a_lost_answer_is_found_at_the_next_poll():
     core = make()
     assert core.seen(seen(term=1, in_sync={"mine"}), 0.0) == [AcquireLease(2)]
     core.unanswered(1.0)
@@ -134,7 +134,7 @@ def test_a_bid_whose_answer_was_lost_is_found_granted_at_the_next_look():
     assert not core.holds(1.5 + TIMEOUT_S), "it counts from when the keeper was asked"
 
 
-def test_a_bid_that_was_overtaken_is_not_led():
+def test_overtaken_grant_is_not_led():
     core = make()
     core.seen(seen(term=1, in_sync={"mine"}), 0.0)
     core.replica.position = (2, 50)
@@ -151,7 +151,7 @@ def test_a_term_that_was_given_up_is_not_led_again():
     assert core.seen(seen(None, term=3, in_sync={"mine"}), 1.0 + TIMEOUT_S) == [AcquireLease(4)]
 
 
-def test_a_renewal_prolongs_and_silence_of_the_keeper_ends_the_hold_but_not_the_lead():
+def test_renewal_extends_the_lease_and_an_outage_ends_it_without_a_step_down():
     core = leading(3)
     ours = Holder(term=3, leader_id=ME)
     assert core.tick(core.wake_at()) == [RenewLease()]
@@ -171,7 +171,7 @@ def test_a_renewal_prolongs_and_silence_of_the_keeper_ends_the_hold_but_not_the_
         seen(Holder(term=3, leader_id=OTHER), term=3, in_sync=set()),
     ],
 )
-def test_a_leader_steps_down_where_the_keeper_knows_another(view: Seen):
+def test_leader_steps_down_when_the_lease_store_names_another(view: Seen):
     core = leading(3)
     (effect,) = core.seen(view, 5.0)
     assert isinstance(effect, StepDown)
@@ -188,7 +188,7 @@ def test_a_higher_claim_deposes_and_a_lower_one_or_our_own_does_nothing():
     assert isinstance(effect, StepDown)
 
 
-def test_one_question_at_a_time_and_a_lost_one_is_asked_again():
+def test_one_request_is_in_flight_and_a_lost_one_is_retried():
     core = make()
     assert core.tick(0.0) == [ReadLease()]
     assert core.tick(TIMEOUT_S - 0.01) == []
@@ -214,14 +214,14 @@ def test_a_standby_looks_again_when_the_lease_runs_out():
 
 
 def test_two_leaders_of_one_term_end_in_a_higher_one():
-    """A keeper that was emptied may grant a term twice; nobody could tell the two apart."""
+    """An emptied lease store may grant the same term twice."""
     core = leading(term=3)
     effects = core.hear(Holder(term=3, leader_id=OTHER))
     assert [type(effect) for effect in effects] == [StepDown]
     assert core.seen(seen(term=3, in_sync={"mine"}, at=1.0), 1.0) == [AcquireLease(4)]
 
 
-def test_who_was_granted_a_term_that_it_gave_up_follows_whoever_leads_it_now():
+def test_former_leader_follows_the_new_holder_of_its_term():
     core = leading(term=3)
     core.step_down("the store cannot serve")
     other = Holder(term=3, leader_id=OTHER, address="b:1")
@@ -229,7 +229,7 @@ def test_who_was_granted_a_term_that_it_gave_up_follows_whoever_leads_it_now():
     assert core.leader == other
 
 
-def test_that_a_term_has_begun_rivals_nobody_who_leads_it_and_deposes_who_leads_an_earlier_one():
+def test_claim_without_a_leader_id_deposes_only_earlier_terms():
     begun = Holder(term=3, leader_id="")
     leader = leading(term=3)
     assert leader.hear(begun) == []
@@ -244,8 +244,8 @@ def test_that_a_term_has_begun_rivals_nobody_who_leads_it_and_deposes_who_leads_
         assert earlier.leader == named, "who leads is not forgotten for less"
 
 
-def test_a_leader_of_an_earlier_term_that_an_emptied_keeper_believes_is_told_not_ignored():
-    """Whoever was deposed by it asks it, not itself; it then hears of the later term."""
+def test_earlier_leader_on_an_emptied_lease_store_is_not_ignored():
+    """The deposed process contacts that leader, which then learns of the later term."""
     core = leading(term=3)
     earlier = Holder(term=2, leader_id=OTHER, address="b:1")
     (effect,) = core.seen(seen(earlier, term=2, in_sync={"other-store"}), 5.0)
@@ -257,20 +257,20 @@ def test_a_leader_of_an_earlier_term_that_an_emptied_keeper_believes_is_told_not
     )
 
 
-def test_who_cannot_begin_lets_others_in_sync_go_first_for_one_time_out():
+def test_process_that_cannot_begin_defers_to_peers_for_one_timeout():
     core = leading(3)
     core.stand_back("DISK_FULL: no room", 10.0)
     core.step_down("no room")
     view = seen(term=3, in_sync={"mine", "other-store"})
     assert core.seen(view, 10.0) == []
     assert core.seen(view, 10.0 + TIMEOUT_S - 0.01) == []
-    assert "lets another store in sync lead: DISK_FULL" in core.why_waiting
+    assert "letting another in-sync store lead first: DISK_FULL" in core.why_waiting
     assert core.wake_at() == 10.0 + TIMEOUT_S
     assert core.seen(view, 10.0 + TIMEOUT_S) == [AcquireLease(4)], "the others do not lead"
 
 
-def test_a_leader_that_is_started_again_lets_who_followed_it_go_first():
-    """It starts within its own lease, and would else bid before who still waits for its records."""
+def test_restarted_leader_lets_its_standby_go_first():
+    """It restarts within its own lease, and would otherwise acquire before the standby."""
     follower, restarted = make(), make()
     dead = Holder(term=3, leader_id=OTHER)
     view = seen(dead, term=3, in_sync={"mine", "other-store"})
@@ -285,8 +285,8 @@ def test_a_leader_that_is_started_again_lets_who_followed_it_go_first():
     assert restarted.seen(free, 11.0 + TIMEOUT_S) == [AcquireLease(4)], "nobody followed"
 
 
-def first_bid_at(core: LeaseCore, lease_ends_at: float) -> float:
-    """When a core bids that asks whenever it wants to, while a dead leader's lease runs out."""
+def first_acquire_at(core: LeaseCore, lease_ends_at: float) -> float:
+    """Returns when a core first tries to acquire the lease as a dead leader's lease expires."""
     while True:
         now = core.wake_at()
         assert core.tick(now) == [ReadLease()]
@@ -300,24 +300,26 @@ def first_bid_at(core: LeaseCore, lease_ends_at: float) -> float:
 
 
 @pytest.mark.parametrize("stream_stays_open", [False, True])
-def test_who_followed_bids_first_whenever_the_leader_is_back(stream_stays_open: bool):
-    """By as long as the restart took: before the lease runs out, just after, or much later."""
+def test_standby_acquires_first_however_long_the_leader_takes_to_restart(stream_stays_open: bool):
+    """The leader may return before its lease expires, just after, or much later."""
     died_at = 10.0
     for renewed_at, follows_from, tenths in product((9.0, 9.5, 9.9), (0.0, 9.9), range(1, 60)):
         follower, restarted = make(now=follows_from), make(now=died_at + tenths / 10)
         follower.replica.leader_seen_at = died_at if stream_stays_open else None
-        assert first_bid_at(follower, renewed_at + TIMEOUT_S) <= died_at + TIMEOUT_S
-        assert first_bid_at(restarted, renewed_at + TIMEOUT_S) == died_at + tenths / 10 + TIMEOUT_S
+        assert first_acquire_at(follower, renewed_at + TIMEOUT_S) <= died_at + TIMEOUT_S
+        assert (
+            first_acquire_at(restarted, renewed_at + TIMEOUT_S) == died_at + tenths / 10 + TIMEOUT_S
+        )
 
 
 @pytest.mark.parametrize(("num_peers", "others"), [(0, {"other-store"}), (1, set())])
-def test_who_cannot_begin_bids_again_where_nobody_else_could(num_peers: int, others: set[str]):
+def test_process_that_cannot_begin_retries_if_no_other_can_lead(num_peers: int, others: set[str]):
     core = make(num_peers=num_peers)
     core.stand_back("no room", 10.0)
     assert core.seen(seen(term=3, in_sync={"mine", *others}), 10.0) == [AcquireLease(4)]
 
 
-def test_the_keeper_said_at_the_grant_whether_nobody_else_was_in_sync():
+def test_grant_records_whether_only_our_store_was_in_sync():
     for others in (set(), {"other-store"}):
         core = make()
         ours = Holder(term=3, leader_id=ME)
@@ -325,8 +327,8 @@ def test_the_keeper_said_at_the_grant_whether_nobody_else_was_in_sync():
         assert core.is_alone is not bool(others)
 
 
-def test_a_keeper_that_names_a_store_without_the_run_alone_is_told_again_until_it_forgets():
-    """Where the first word was lost nobody could ever lead: the others are not in sync."""
+def test_clearing_the_in_sync_set_is_retried_until_confirmed():
+    """If the first request is lost, no other store is in sync and none could ever lead."""
     core = leading(term=3)
     core.replica.may_lead = False
     assert core.step_down("the store lost the run", forget=True) == [
@@ -341,7 +343,7 @@ def test_a_keeper_that_names_a_store_without_the_run_alone_is_told_again_until_i
     assert core.seen(seen(term=3, in_sync={"mine"}), 5.0) == []
 
 
-def test_what_a_later_leader_told_the_keeper_is_not_forgotten():
+def test_in_sync_set_of_a_later_leader_is_not_cleared():
     core = leading(term=3)
     core.step_down("the store lost the run", forget=True)
     assert core.seen(seen(Holder(term=4, leader_id=OTHER), term=4, in_sync={"x"}), 1.0) == []
@@ -349,7 +351,7 @@ def test_what_a_later_leader_told_the_keeper_is_not_forgotten():
     assert core.seen(seen(term=3, in_sync={"mine"}), 2.0) == [], "it is over"
 
 
-def test_a_lease_that_is_given_back_forgets_nothing():
+def test_releasing_the_lease_does_not_clear_the_in_sync_set():
     core = leading(term=3)
     core.step_down("the process stops")
     core.replica.may_lead = False

@@ -1,4 +1,4 @@
-"""What a new leader makes of learners that the one before it has heard."""
+"""How a new leader treats the learners of the previous leader."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from tests.synchronizer.core.test_membership import restored_from, state_of
 
 
 def taken_over(after_s: float) -> Script:
-    """The leader of term 2, so long after its predecessor has last heard a, b and c."""
+    """Returns the leader of term 2, ``after_s`` after the last heartbeats of a, b and c."""
     old = Script().warm("a", "b", "c")
     before = dataclasses.replace(restored_from(old), ages_s=dict.fromkeys("abc", after_s))
     new = Script(restored=before, term=2)
@@ -24,7 +24,7 @@ def taken_over(after_s: float) -> Script:
 
 
 @pytest.mark.parametrize("after_s", [3.0, 4.5, 4.99, 5.0, 9.0])
-def test_the_time_without_a_leader_makes_nobody_gone(after_s: float) -> None:
+def test_time_without_a_leader_does_not_mark_learners_gone(after_s: float) -> None:
     s = taken_over(after_s)
     assert only(s.advance(2.5), ef.CloseStream) == []
     assert [state_of(s, x) for x in "abc"] == ["disconnected"] * 3
@@ -41,7 +41,7 @@ def test_the_first_round_waits_no_longer_than_a_learner_may_be_silent() -> None:
     assert {name for name, _ in pulls(s.advance(0.02))} == {"a", "b"}
 
 
-def test_who_holds_data_is_gone_once_the_new_leader_has_listened_in_vain() -> None:
+def test_data_holder_is_gone_after_a_full_timeout_under_the_new_leader() -> None:
     old = with_a_lease()
     s = Script(old.settings, restored=restored(old, ages_s={"a": 4.5, "b": 4.5}), term=2)
     s.advance(TIMEOUT_S - 0.01)

@@ -1,4 +1,4 @@
-"""An operator's word that the hub is lost: when it is taken, when it holds, and when it is over."""
+"""Forced promotion: when it is allowed, how long it holds, and when it ends."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ def promoted(draw: int = 7) -> LeaseCore:
     return core
 
 
-def test_a_word_begins_a_gap_above_every_term_known_and_leads_only_once_it_is_kept():
+def test_forced_term_skips_a_gap_and_is_led_only_once_persisted():
     core = make()
     core.hear(Holder(term=5, leader_id=HUB))
     assert core.force_promotion(SPREAD - 1) == [PersistPromotion(5 + TERM_GAP + SPREAD - 1)]
@@ -66,11 +66,11 @@ def test_a_word_begins_a_gap_above_every_term_known_and_leads_only_once_it_is_ke
     assert not core.holds(1.0), "it is no lease"
 
 
-def test_two_words_given_apart_get_different_terms():
+def test_independent_promotions_get_different_terms():
     assert promoted(1).term != promoted(2).term
 
 
-def test_it_leads_on_while_the_keeper_is_silent_or_names_the_hub_and_tells_peers():
+def test_forced_leader_stays_and_asks_peers_while_the_lease_is_not_granted():
     core = promoted()
     assert core.unanswered(1.0) == [AskPeers()]
     assert core.unanswered(2.0) == [], "one question at a time"
@@ -80,7 +80,7 @@ def test_it_leads_on_while_the_keeper_is_silent_or_names_the_hub_and_tells_peers
     assert core.tick(core.wake_at()) == [RenewLease()]
 
 
-def test_the_word_is_over_once_the_keeper_grants_the_lease_and_that_is_kept():
+def test_promotion_ends_once_the_lease_is_granted_and_that_is_persisted():
     core = promoted()
     ours = Holder(term=core.term, leader_id=ME)
     assert core.seen(seen(ours, term=core.term, in_sync={"mine"}), 9.0) == [PersistPromotion(0)]
@@ -92,7 +92,7 @@ def test_the_word_is_over_once_the_keeper_grants_the_lease_and_that_is_kept():
 
 
 @pytest.mark.parametrize("more", [0, 1])
-def test_a_claim_of_the_same_term_or_a_higher_one_ends_it(more: int):
+def test_claim_of_the_same_or_a_higher_term_ends_the_promotion(more: int):
     core = promoted()
     other = Holder(term=core.term + more, leader_id="elsewhere")
     down, keep = core.hear(other)
@@ -101,14 +101,14 @@ def test_a_claim_of_the_same_term_or_a_higher_one_ends_it(more: int):
     assert core.role is Role.FOLLOWING
 
 
-def test_a_keeper_that_knows_a_higher_term_ends_it():
+def test_higher_term_in_the_lease_store_ends_the_promotion():
     core = promoted()
     down, keep = core.seen(seen(term=core.term + 1, in_sync={"hub"}), 9.0)
     assert isinstance(down, StepDown)
     assert keep == PersistPromotion(0)
 
 
-def test_a_claim_that_comes_while_it_is_being_kept_makes_it_void():
+def test_claim_received_while_persisting_voids_the_promotion():
     core = make()
     (keep,) = core.force_promotion(0)
     assert isinstance(keep, PersistPromotion)
@@ -129,7 +129,7 @@ def test_the_next_process_on_the_store_leads_again_in_a_later_term_while_the_hub
 @pytest.mark.parametrize(
     "what", ["confirmed", "a later term in the keeper", "a later claim", "a later term followed"]
 )
-def test_the_next_process_is_led_by_no_word_that_is_over(what: str):
+def test_restarted_process_ignores_a_promotion_that_has_ended(what: str):
     core = make(forced_term=WORD)
     view = seen(term=2, in_sync={"hub"})
     expected = [PersistPromotion(0)]
@@ -146,11 +146,11 @@ def test_the_next_process_is_led_by_no_word_that_is_over(what: str):
     assert core.role is Role.FOLLOWING
 
 
-def test_no_word_leads_over_a_store_without_a_cut_or_one_that_could_not_begin():
+def test_promotion_waits_for_a_complete_store_that_can_begin():
     core = make(forced_term=TERM_GAP)
     core.replica.position = (0, 0)
     assert core.unanswered(1.0) == []
-    assert "complete cut" in core.why_waiting
+    assert "complete copy" in core.why_waiting
     core.replica.position = (2, 10)
     core.stand_back("DISK_FULL", 1.0)
     assert core.unanswered(2.0) == []
@@ -158,7 +158,7 @@ def test_no_word_leads_over_a_store_without_a_cut_or_one_that_could_not_begin():
     assert core.unanswered(1.0 + TIMEOUT_S) == [PersistPromotion(TERM_GAP + 1)]
 
 
-def test_nobody_hears_of_a_term_before_our_store_has_begun_it():
+def test_forced_term_is_not_announced_before_the_store_begins_it():
     core = make()
     (keep,) = core.force_promotion(0)
     assert isinstance(keep, PersistPromotion)
@@ -185,7 +185,7 @@ def test_a_term_that_could_not_begin_leaves_nothing():
     assert core.seen(seen(term=2, in_sync={"hub", "mine"}), 9.0) == [AcquireLease(3)]
 
 
-def test_a_word_that_cannot_be_kept_leaves_the_one_of_before():
+def test_failed_write_keeps_the_earlier_promotion():
     core = make(forced_term=WORD)
     assert core.unanswered(1.0) == [PersistPromotion(WORD + 1)]
     core.on_promotion_not_persisted("no room")
@@ -193,7 +193,7 @@ def test_a_word_that_cannot_be_kept_leaves_the_one_of_before():
     assert core.on_promotion_persisted(WORD + 1) == [Lead(WORD + 1)]
 
 
-def test_a_word_that_cannot_be_kept_is_not_led_by():
+def test_promotion_that_cannot_be_persisted_is_not_led():
     core = make()
     core.force_promotion(0)
     assert core.on_promotion_not_persisted("no room") == []
@@ -202,12 +202,12 @@ def test_a_word_that_cannot_be_kept_is_not_led_by():
     assert not core.by_word
 
 
-def test_who_was_in_sync_before_a_word_bids_no_more_but_asks_who_leads():
-    """It would give up all that was merged since, though its keeper still names it."""
+def test_store_in_sync_before_a_promotion_asks_peers_instead_of_acquiring():
+    """The lease store still lists it, but leading would discard all rounds merged since."""
     core = make()
     core.hear(Holder(term=WORD, leader_id="promoted"))
     assert core.seen(seen(term=2, in_sync={"mine"}), 1.0) == [AskPeers()]
-    assert "operator's word" in core.why_waiting
+    assert "began by a forced promotion" in core.why_waiting
     leads = Holder(term=WORD, leader_id="promoted", address="far:1")
     core.peers([Peer(position=(WORD, 12), leads=leads)], 2.0)
     assert core.leader == leads
@@ -215,7 +215,7 @@ def test_who_was_in_sync_before_a_word_bids_no_more_but_asks_who_leads():
     assert core.seen(told, 9.0) == [AcquireLease(WORD + 1)], "the keeper knows it, and us in sync"
 
 
-def test_an_emptied_keeper_is_not_bid_for_where_a_word_was_heard_of_and_not_everybody_answers():
+def test_emptied_lease_store_is_not_acquired_after_a_promotion_until_all_peers_answer():
     core = make()
     core.hear(Holder(term=WORD, leader_id="promoted"))
     core.seen(seen(term=0), 0.0)
@@ -223,8 +223,8 @@ def test_an_emptied_keeper_is_not_bid_for_where_a_word_was_heard_of_and_not_ever
     assert core.seen(seen(term=0), TIMEOUT_S) == [AskPeers()]
 
 
-def test_on_an_emptied_keeper_a_store_known_to_lack_rounds_asks_a_peer_that_leads_again():
-    """It may have been cut off since its answer, and have merged more."""
+def test_lagging_store_asks_a_leading_peer_again_on_an_emptied_lease_store():
+    """The peer may have been partitioned since its answer, and have merged more."""
     core = make()
     core.replica.in_sync = False
     core.replica.position = (WORD, 10)
@@ -241,7 +241,7 @@ def test_on_an_emptied_keeper_a_store_known_to_lack_rounds_asks_a_peer_that_lead
     )
 
 
-def test_a_leader_whose_address_is_unknown_is_asked_for_where_the_keeper_is_silent():
+def test_peers_are_asked_for_the_leader_address_while_the_lease_store_is_down():
     core = make()
     assert core.unanswered(0.0) == []
     core.hear(Holder(term=9, leader_id="promoted"))
@@ -260,14 +260,14 @@ def test_a_leader_whose_address_is_unknown_is_asked_for_where_the_keeper_is_sile
         (seen(term=2, in_sync={"hub"}), [], True, None),
     ],
 )
-def test_a_word_is_refused_where_it_is_wrong_or_pointless(
+def test_promotion_is_refused_when_unsafe_or_unnecessary(
     view: Seen | None, peers: list[Peer], has_cut: bool, reason: Reason | None
 ):
     why = why_not(make(), view, peers, 1.0, has_cut=has_cut)
     assert (None if why is None else why[0]) == reason
 
 
-def test_a_word_is_refused_while_the_leader_is_heard_and_where_we_lead():
+def test_promotion_is_refused_while_a_leader_replicates_or_we_lead():
     core = make()
     core.replica.leader_seen_at = 1.0
     for at, reason in ((4.9, Reason.HUB_ANSWERS), (5.0, None)):
@@ -278,8 +278,8 @@ def test_a_word_is_refused_while_the_leader_is_heard_and_where_we_lead():
     assert why[0] is Reason.LEADS_ALREADY
 
 
-def test_who_leads_without_the_lease_may_be_given_a_word():
-    """Nobody else can let it merge again, where Redis and the standby that is in sync are lost."""
+def test_leader_without_the_lease_may_be_force_promoted():
+    """This is its only way to merge again when Redis and the in-sync standby are both lost."""
     core = make()
     core.seen(seen(term=2, in_sync={"mine"}), 0.0)
     core.seen(seen(Holder(term=3, leader_id=ME), term=3, in_sync={"mine"}), 0.0)

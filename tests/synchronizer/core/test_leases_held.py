@@ -1,4 +1,4 @@
-"""Data leases of who trains on without merges, and of a run that went back: nobody is stuck."""
+"""Learners get data even if nothing is merged, and after a snapshot restore."""
 
 from __future__ import annotations
 
@@ -15,62 +15,66 @@ from synchronizer_server.core.data.records import (
 from tests.support.core.leases_kit import ONE, TWO, grant, reloaded
 
 
-def test_who_has_much_to_train_on_gets_more_once_it_says_that_it_has_trained():
-    book = DataLeases(length=0, lease_length=1)
+def test_learner_at_the_untrained_limit_gets_more_after_reporting_progress():
+    data_leases = DataLeases(length=0, lease_length=1)
     for _ in range(MAX_UNTRAINED_LEASES):
-        newest = grant(book, "a")
-    assert book.grant("a", ONE, "more") is None
-    assert not book.is_full("a", ONE), "it waits for its own steps, not for merges"
-    assert book.grant("b", ONE, "more") is not None
-    book.reported("a", ONE, local_step=1, lease_id=newest.lease_id, position=newest.where.stop)
-    assert book.grant("a", ONE, "more") is not None
+        newest = grant(data_leases, "a")
+    assert data_leases.grant("a", ONE, "more") is None
+    assert not data_leases.is_full("a", ONE), "it waits for its own steps, not for merges"
+    assert data_leases.grant("b", ONE, "more") is not None
+    data_leases.reported(
+        "a", ONE, local_step=1, lease_id=newest.lease_id, position=newest.where.stop
+    )
+    assert data_leases.grant("a", ONE, "more") is not None
 
 
-def train_alone(book: DataLeases, num_leases: int) -> list[DataLease]:
-    """A learner that trains, and of which nothing is merged."""
+def train_alone(data_leases: DataLeases, num_leases: int) -> list[DataLease]:
+    """Trains a learner without merging any of its work."""
     held = []
     for step in range(1, num_leases + 1):
-        lease = grant(book, "a")
+        lease = grant(data_leases, "a")
         held.append(lease)
-        book.reported("a", ONE, local_step=step, lease_id=lease.lease_id, position=lease.where.stop)
+        data_leases.reported(
+            "a", ONE, local_step=step, lease_id=lease.lease_id, position=lease.where.stop
+        )
     return held
 
 
-def test_a_learner_of_which_nothing_is_merged_gets_longer_leases_and_goes_on():
-    book = DataLeases(length=0, lease_length=2)
-    held = train_alone(book, MAX_OPEN_LEASES)
+def test_learner_without_merges_gets_longer_leases():
+    data_leases = DataLeases(length=0, lease_length=2)
+    held = train_alone(data_leases, MAX_OPEN_LEASES)
     lengths = [x.where.num_samples for x in held]
     assert set(lengths[:MAX_UNTRAINED_LEASES]) == {2}, "as set, for what a cycle of merges needs"
     assert lengths == sorted(lengths)
     assert sum(lengths) > 64 * MAX_OPEN_LEASES, "a bounded number is enough for very long"
-    assert book.grant("a", ONE, "more") is None
-    assert book.is_full("a", ONE)
-    assert not book.is_full("a", TWO)
+    assert data_leases.grant("a", ONE, "more") is None
+    assert data_leases.is_full("a", ONE)
+    assert not data_leases.is_full("a", TWO)
 
 
 def test_a_process_that_joins_again_with_all_leases_used_up_gets_more():
-    """Nothing of it is merged before it has taken another step."""
-    book = DataLeases(length=0, lease_length=1)
-    claims = train_alone(book, MAX_UNTRAINED_LEASES + 10)
-    again = reloaded(book, length=0, lease_length=1)
+    """None of its work can be merged until it takes another step."""
+    data_leases = DataLeases(length=0, lease_length=1)
+    claims = train_alone(data_leases, MAX_UNTRAINED_LEASES + 10)
+    again = reloaded(data_leases, length=0, lease_length=1)
     assert again.why_lost("a", ONE, ONE, claims, may_claim=True) is None
     again.joined("a", TWO, ONE, claims)
     assert again.grant("a", TWO, "more") is not None
 
 
-def test_a_long_lease_of_after_the_last_record_is_claimed_as_any():
-    book = DataLeases(length=0, lease_length=1)
-    train_alone(book, MAX_UNTRAINED_LEASES + 200)
-    again = reloaded(book, length=0, lease_length=1)
-    late = grant(book, "a")
+def test_long_lease_granted_after_the_last_record_can_be_claimed():
+    data_leases = DataLeases(length=0, lease_length=1)
+    train_alone(data_leases, MAX_UNTRAINED_LEASES + 200)
+    again = reloaded(data_leases, length=0, lease_length=1)
+    late = grant(data_leases, "a")
     assert late.where.num_samples > 1
     assert again.why_lost("a", ONE, ONE, [late], may_claim=True) is None
 
 
 def test_a_process_that_joined_again_since_the_last_record_keeps_what_it_claims():
-    book = DataLeases(length=40, lease_length=4)
-    first, second = grant(book, "a"), grant(book, "a")
-    again = reloaded(book, length=40, lease_length=4)
+    data_leases = DataLeases(length=40, lease_length=4)
+    first, second = grant(data_leases, "a"), grant(data_leases, "a")
+    again = reloaded(data_leases, length=40, lease_length=4)
     assert again.why_lost("a", TWO, TWO, [first], may_claim=True) is None
     again.joined("a", Incarnation(2, 3), TWO, [first])
     assert [x.lease_id for x in again.leases] == [first.lease_id]
@@ -78,46 +82,46 @@ def test_a_process_that_joined_again_since_the_last_record_keeps_what_it_claims(
 
 
 def back_at_the_cut(**participants: Incarnation) -> tuple[DataLeases, DataLease, DataLease]:
-    """A run that went back to a snapshot; ``a`` and ``b`` had a lease each at the cut."""
-    book = DataLeases(length=40, lease_length=4)
-    leases = grant(book, "a"), grant(book, "b")
-    book.went_back("1.7", 2, participants)
-    return reloaded(book, length=40, lease_length=4), *leases
+    """Returns a restored run in which ``a`` and ``b`` each had a lease at the cut."""
+    data_leases = DataLeases(length=40, lease_length=4)
+    leases = grant(data_leases, "a"), grant(data_leases, "b")
+    data_leases.went_back("1.7", 2, participants)
+    return reloaded(data_leases, length=40, lease_length=4), *leases
 
 
-def why_lost(book: DataLeases, held: DataLease, previous: Incarnation, snapshot: str = "",
+def why_lost(data_leases: DataLeases, held: DataLease, previous: Incarnation, snapshot: str = "",
              current: Incarnation = ONE) -> str:  # fmt: skip
-    why = book.why_lost("a", previous, current, [held], may_claim=True, snapshot=snapshot)
+    why = data_leases.why_lost("a", previous, current, [held], may_claim=True, snapshot=snapshot)
     return why or ""
 
 
-def test_after_going_back_a_learner_goes_on_from_its_part_alone():
-    book, held, _ = back_at_the_cut(a=ONE, b=ONE)
+def test_after_a_restore_leases_are_claimed_only_from_the_snapshot():
+    data_leases, held, _ = back_at_the_cut(a=ONE, b=ONE)
     later = Incarnation(1, 9)
-    assert why_lost(book, held, ONE, "1.7") == ""
-    assert why_lost(book, held, ONE, "1.7", current=later) == "", "that life is undone"
-    assert "went back" in why_lost(book, held, ONE)
-    assert "went back" in why_lost(book, held, later, current=later)
-    assert "has not gone back" in why_lost(book, held, ONE, "1.8")
-    assert "has served" in why_lost(book, held, later, "1.7")
-    book.joined("a", Incarnation(2, 2), ONE, [held])
-    assert "has served" in why_lost(book, held, ONE, "1.7")
-    assert book.returning.awaited == ("b",)
+    assert why_lost(data_leases, held, ONE, "1.7") == ""
+    assert why_lost(data_leases, held, ONE, "1.7", current=later) == "", "that life is undone"
+    assert "went back" in why_lost(data_leases, held, ONE)
+    assert "went back" in why_lost(data_leases, held, later, current=later)
+    assert "has not gone back" in why_lost(data_leases, held, ONE, "1.8")
+    assert "has served" in why_lost(data_leases, held, later, "1.7")
+    data_leases.joined("a", Incarnation(2, 2), ONE, [held])
+    assert "has served" in why_lost(data_leases, held, ONE, "1.7")
+    assert data_leases.returning.awaited == ("b",)
 
 
-def test_after_going_back_what_others_had_is_free_and_may_be_in_a_part():
-    """It died, and its lease went to one who had not recorded its part yet."""
-    book, held, of_dead = back_at_the_cut(a=ONE)
-    assert book.record.returned == (of_dead.where,)
+def test_after_a_restore_other_leases_are_free_and_can_be_claimed():
+    """The holder died, and its lease went to a learner that had not checkpointed yet."""
+    data_leases, held, of_dead = back_at_the_cut(a=ONE)
+    assert data_leases.record.returned == (of_dead.where,)
     again = DataLease(lease_id=3, where=of_dead.where)
-    assert why_lost(book, again, ONE, "1.7") == ""
-    assert book.joined("a", Incarnation(2, 2), ONE, [held, again]) == 0
-    assert [x.lease_id for x in book.leases] == [held.lease_id, 3]
-    assert book.record.returned == ()
+    assert why_lost(data_leases, again, ONE, "1.7") == ""
+    assert data_leases.joined("a", Incarnation(2, 2), ONE, [held, again]) == 0
+    assert [x.lease_id for x in data_leases.leases] == [held.lease_id, 3]
+    assert data_leases.record.returned == ()
 
 
-def test_a_part_that_comes_after_its_leases_were_given_back_has_lost_them():
-    book, held, _ = back_at_the_cut(a=ONE, b=ONE)
-    assert book.give_back("a", ONE) == held.where.num_samples
-    assert "too late" in why_lost(book, held, ONE, "1.7")
-    assert book.record.returned == (DataRange(0, 0, 4),)
+def test_checkpoint_that_returns_after_its_leases_were_reclaimed_loses_them():
+    data_leases, held, _ = back_at_the_cut(a=ONE, b=ONE)
+    assert data_leases.give_back("a", ONE) == held.where.num_samples
+    assert "too late" in why_lost(data_leases, held, ONE, "1.7")
+    assert data_leases.record.returned == (DataRange(0, 0, 4),)

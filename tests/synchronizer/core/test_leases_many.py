@@ -1,4 +1,4 @@
-"""Thousands of leases, and joiners that ask about a thousand: searched, never walked through."""
+"""Claims among thousands of leases use binary search instead of a linear scan."""
 
 from __future__ import annotations
 
@@ -20,13 +20,13 @@ NUM_MERGED = 10_000
 def test_a_joiner_with_a_thousand_claims_costs_no_walk_through_all_leases(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """Claims of what is merged already are let pass, so all of them are looked at, on the loop."""
+    """Claims of merged ranges are allowed, so the event loop has to check every one."""
     merged = DataRecord(position=NUM_MERGED, next_lease_id=2, num_merged=NUM_MERGED)
-    book = DataLeases(length=0, lease_length=10, record=merged)
+    data_leases = DataLeases(length=0, lease_length=10, record=merged)
     for i in range(8 * MAX_UNTRAINED_LEASES):
-        assert book.grant(f"learner-{i % 8}", LIFE, f"request-{i}") is not None
+        assert data_leases.grant(f"learner-{i % 8}", LIFE, f"request-{i}") is not None
     for i in range(0, 8, 2):
-        assert book.give_back(f"learner-{i}", LIFE)
+        assert data_leases.give_back(f"learner-{i}", LIFE)
     num_compared = 0
     common = DataRange.common
 
@@ -37,19 +37,19 @@ def test_a_joiner_with_a_thousand_claims_costs_no_walk_through_all_leases(
 
     monkeypatch.setattr(DataRange, "common", counted)
     claims = [DataLease(lease_id=i, where=DataRange(0, i, i + 1)) for i in range(1, 1025)]
-    assert book.why_lost("late", LIFE, None, claims, may_claim=True) is None
-    assert book.joined("late", Incarnation(1, 2), LIFE, claims) == 0
+    assert data_leases.why_lost("late", LIFE, None, claims, may_claim=True) is None
+    assert data_leases.joined("late", Incarnation(1, 2), LIFE, claims) == 0
     assert num_compared < 10 * len(claims)
 
 
 def test_one_of_many_leases_of_others_is_found() -> None:
     """Wherever a claim touches what another learner has, it is refused."""
-    book = DataLeases(length=0, lease_length=10)
+    data_leases = DataLeases(length=0, lease_length=10)
     for i in range(100):
-        book.grant(f"learner-{i % 4}", LIFE, f"request-{i}")
+        data_leases.grant(f"learner-{i % 4}", LIFE, f"request-{i}")
     for start in (0, 5, 9, 495, 989, 999):
         claim = DataLease(lease_id=7, where=DataRange(0, start, start + 1))
-        why = book.why_lost("late", LIFE, None, [claim], may_claim=True)
+        why = data_leases.why_lost("late", LIFE, None, [claim], may_claim=True)
         assert why == "another learner has a part of lease 7", start
 
 
@@ -58,7 +58,7 @@ def test_one_of_many_leases_of_others_is_found() -> None:
     st.lists(st.tuples(st.integers(0, 1), st.integers(0, 29), st.integers(1, 12)), max_size=8),
 )
 def test_free_positions_agree_with_a_set(given_back: list[int], wanted: list[tuple[int, int, int]]):
-    """What is given back, found and carved out is what a set of positions says."""
+    """Returning, finding and carving ranges agrees with a plain set of positions."""
     free = FreeRanges(30, epoch=2, position=0, returned=())
     positions = {divmod(x, 30) for x in given_back}
     for epoch, start in (divmod(x, 30) for x in given_back):

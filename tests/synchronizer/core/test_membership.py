@@ -1,4 +1,4 @@
-"""Who is there: incarnations, streams, silence, seeding, shards, drain, end, restart."""
+"""Membership: incarnations, streams, timeouts, seeding, shards, drains and restarts."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def test_a_later_incarnation_fences_the_earlier_one():
     assert s.lives["a"] > old
 
 
-def test_whatever_an_earlier_life_still_sends_changes_nothing():
+def test_messages_from_an_earlier_incarnation_change_nothing():
     s = Script().warm("a", "b", "c")
     old = s.lives["a"]
     s.up("a")
@@ -51,7 +51,7 @@ def test_whatever_an_earlier_life_still_sends_changes_nothing():
         assert s.core.state.roster.find("a") is learner
 
 
-def test_a_new_life_keeps_the_counts_of_the_learner():
+def test_new_incarnation_keeps_the_learner_counts():
     s = Script().warm("a", "b", "c")
     before = s.core.state.roster.find("a")
     s.up("a")
@@ -65,7 +65,7 @@ def test_a_new_life_keeps_the_counts_of_the_learner():
 # -- live and progressing are separate ---------------------------------------------------------
 
 
-def test_a_learner_is_gone_after_the_heartbeat_timeout_and_may_come_back_in_the_same_life():
+def test_learner_is_gone_after_the_heartbeat_timeout_and_may_reconnect():
     s = Script().warm("a", "b", "c")
     s.heard("a", "b", "c")
     s.advance(4.99)
@@ -97,7 +97,7 @@ def test_the_time_that_a_stream_was_broken_is_no_step_time():
     assert s.core.state.roster.find("a").step_s == pytest.approx(0.1)
 
 
-def test_who_left_does_not_come_back_in_the_same_life():
+def test_learner_that_left_cannot_reconnect_in_the_same_incarnation():
     s = Script().warm("a", "b", "c")
     s.leave("a")
     assert state_of(s, "a") == "left"
@@ -106,7 +106,7 @@ def test_who_left_does_not_come_back_in_the_same_life():
     assert pulls(s.up("a") + s.report("a") + s.report("b", "c")) != []
 
 
-def test_nobody_there_then_all_back():
+def test_rounds_resume_when_all_learners_return():
     s = Script().warm("a", "b", "c")
     s.auto = set(ACTIONS)
     for name in "abc":
@@ -123,7 +123,7 @@ def test_nobody_there_then_all_back():
 # -- seeding ------------------------------------------------------------------------------------
 
 
-def test_the_first_to_join_seeds_and_nobody_else():
+def test_only_the_first_learner_to_join_seeds():
     s = Script()
     assert [(e.learner_id, e.incarnation) for e in only(s.up("a"), ef.GrantSeed)] == [
         ("a", s.lives["a"])
@@ -156,14 +156,14 @@ def test_a_seed_that_cannot_be_persisted_is_tried_again_after_a_while():
     s.up("a")
     s.stage_seed("a")
     assert s.persist_failed(0, retry_after_s=2.0) == []
-    assert "tried again" in s.details()
+    assert "retrying" in s.details()
     s.heard("a")
     assert not only(s.advance(1.99), ef.PersistSeed)
     assert only(s.advance(0.02), ef.PersistSeed)
     assert not only(s.advance(3.0), ef.PersistSeed), "once per failure"
 
 
-def test_a_lost_seeder_is_replaced_by_whoever_joins_next():
+def test_lost_seeder_is_replaced_by_the_next_learner_to_join():
     s = Script()
     s.up("a")
     s.stage_seed("a", 0, 1)
@@ -198,7 +198,7 @@ def test_the_seeder_itself_may_come_back_and_seeds_anew():
     assert s.core.state.seeded_fragments == set()
 
 
-def test_a_stream_that_opens_when_nobody_seeds_is_told_to_join_again():
+def test_stream_opened_without_a_seeder_is_asked_to_rejoin():
     s = Script()
     s.up("a")
     s.join("b")
@@ -209,7 +209,7 @@ def test_a_stream_that_opens_when_nobody_seeds_is_told_to_join_again():
 
 
 @pytest.mark.parametrize("opened", [True, False])
-def test_a_seeder_that_brings_nothing_does_not_hold_the_others_for_ever(opened):
+def test_stalled_seeder_does_not_block_the_others(opened):
     s = Script(settings(push_timeout_s=10.0, heartbeat_timeout_s=100.0))
     s.join("a")
     if opened:
@@ -233,7 +233,7 @@ def test_alone_a_slow_seeder_gets_all_the_time_it_needs():
 # -- shards -------------------------------------------------------------------------------------
 
 
-def test_a_shard_belongs_to_a_learner_id_in_every_life_and_there_are_as_many_as_planned():
+def test_shards_are_stable_across_incarnations_and_limited_to_the_planned_number():
     s = Script()
     s.up("a", "b", "c")
     assert [s.core.shard_for(x) for x in "abcd"] == [0, 1, 2, None]
@@ -367,7 +367,7 @@ def restored_from(old: Script) -> Restored:
     )
 
 
-def test_a_restart_goes_on_from_what_is_persisted_and_fences_what_was_before():
+def test_restart_resumes_from_persisted_state_and_fences_old_incarnations():
     old = Script().warm("a", "b", "c")
     old.feed(ev.QuorumSet(quorum=2))
     s = Script(restored=restored_from(old), term=2)

@@ -113,7 +113,7 @@ def test_a_report_of_several_steps_counts_as_several():
     assert learner.intervals[-1] == pytest.approx(0.1)
 
 
-def test_a_report_tells_versions_and_loss_and_keeps_them_where_the_next_one_does_not():
+def test_report_without_versions_or_loss_keeps_the_previous_values():
     roster = roster_of(a=0.1)
     learner = roster.find("a")
     common = {"learner_id": "a", "incarnation": Incarnation(1, 1), "num_tokens": 10}
@@ -124,7 +124,7 @@ def test_a_report_tells_versions_and_loss_and_keeps_them_where_the_next_one_does
 
 
 @pytest.mark.parametrize(("local_step", "num_steps"), [(0, 1), (-1, 1), (9, 0), (9, -1), (5, 1)])
-def test_a_report_that_cannot_be_or_is_old_is_a_sign_of_life_and_no_more(local_step, num_steps):
+def test_invalid_or_old_report_only_proves_liveness(local_step, num_steps):
     roster = roster_of(a=0.1)
     learner = roster.find("a")
     event = StepReported(

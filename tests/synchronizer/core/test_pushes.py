@@ -1,4 +1,4 @@
-"""Pushes: which are accepted, dropped, refused, and why (design section 4, steps 4 and 5)."""
+"""Pushes: which are accepted, dropped or refused, and why."""
 
 from __future__ import annotations
 
@@ -55,7 +55,7 @@ def test_every_push_gets_the_answer_that_its_header_deserves(asked, how, answer)
     assert answers(asked.push("a", **how)) == [answer]
 
 
-def test_who_was_not_asked_is_too_late_and_who_never_joined_is_unknown(asked):
+def test_unpulled_push_is_too_late_and_an_unjoined_sender_is_unknown(asked):
     assert answers(asked.push("c", t=7)) == ["c dropped TOO_LATE"]
     assert answers(asked.push("stranger", t=7)) == ["stranger refused UNKNOWN_LEARNER"]
 
@@ -93,7 +93,7 @@ def test_an_older_base_is_rebased_where_its_holder_contributed_nothing_since():
     assert accept.rebase is True
 
 
-def test_whoever_pushes_twice_on_one_base_is_refused_the_second_time():
+def test_second_push_on_the_same_base_is_refused():
     s = Script().warm("a", "b", "c")
     s.auto = {"merge", "persist"}
     base = s.core.state.lineage.current(3)
@@ -112,7 +112,7 @@ def test_whoever_pushes_twice_on_one_base_is_refused_the_second_time():
     assert accept.rebase is False
 
 
-def test_a_push_of_a_life_that_is_fenced_meanwhile_is_not_accepted():
+def test_push_of_an_incarnation_fenced_meanwhile_is_not_accepted():
     s = Script().warm("a", "b", "c")
     s.report("a", "b", "c")
     s.push_open("a")
@@ -137,7 +137,7 @@ def test_a_repeated_push_gets_the_first_answer(asked):
     assert len(asked.core.state.rounds[0].accepted) == 1
 
 
-def test_a_repeated_header_goes_on_with_the_same_push(asked):
+def test_repeated_header_continues_the_same_push(asked):
     assert only(asked.push_open("a"), ef.StagePush)
     asked.advance(0.05)
     assert only(asked.push_open("a"), ef.StagePush)
@@ -161,7 +161,7 @@ def test_after_being_asked_again_in_the_same_round_a_new_push_counts():
     assert answers(s.push("a")) == ["a accepted"]
 
 
-def test_staged_without_a_header_or_of_another_life_accepts_nothing(asked):
+def test_staging_without_a_header_or_from_another_incarnation_accepts_nothing(asked):
     asked.headers["a"] = asked.header("a")
     assert answers(asked.stage("a")) == []
     old = asked.headers["a"].key
@@ -198,7 +198,7 @@ def test_a_push_that_is_not_complete_in_time_is_too_late_and_gets_more_time_next
 
 
 def test_progress_does_not_extend_the_limit(asked):
-    """A hostile learner that trickles bytes holds nobody beyond its limit."""
+    """A hostile learner that trickles bytes cannot delay the round beyond its limit."""
     asked.push("b")
     asked.push_open("a")
     effects = []
@@ -249,7 +249,7 @@ def test_a_silent_learner_is_dropped_when_the_heartbeat_timeout_is_over():
     assert only(effects, ef.MergeRound)
 
 
-def test_bytes_are_a_sign_of_life():
+def test_pushed_bytes_prove_liveness():
     s = Script(settings(push_floor_s=30.0)).warm("a", "b", "c")
     s.report("a", "b", "c")
     s.push_open("a")
@@ -281,7 +281,7 @@ def test_a_new_incarnation_is_not_asked_for_a_round_that_has_it_already():
     assert {e.learner_id for e in only(s.report("b"), ef.SendPull)} == {"b"}
 
 
-def test_what_comes_of_a_push_that_nobody_waits_for_changes_nothing(asked):
+def test_events_of_an_unawaited_push_change_nothing(asked):
     asked.headers["c"] = asked.header("c", t=7)
     assert asked.progress("c") == []
     assert answers(asked.fail("c", Reason.TRUNCATED, refused=False)) == ["c dropped TRUNCATED"]
@@ -317,7 +317,7 @@ def v(t: int, term: int = 1, mark: str = "") -> Version:
         (v(0, mark="12"), Place.STALE),
     ],
 )
-def test_where_a_version_stands(version, place):
+def test_version_is_classified_against_the_lineage(version, place):
     lineage = Lineage([v(0)], 2)
     for t in (4, 8, 12):
         lineage.advance(0, v(t))

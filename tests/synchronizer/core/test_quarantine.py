@@ -1,4 +1,4 @@
-"""Quarantine: who fails to deliver too often in a row is left out for a while, and tried again."""
+"""Quarantine: a learner whose pushes keep failing is excluded for a while, then probed."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import pytest
 from decoupled_diloco.errors import Reason
 from synchronizer_server.core import effects as ef
 from synchronizer_server.core.quarantine import Quarantine
-from tests.support.core.script import ACTIONS, Script, answers, only, pulls, settings, words
+from tests.support.core.script import ACTIONS, Script, answers, only, pulls, settings, trace_line
 
 NAMES = ("a", "b", "c")
 AFTER = 3
@@ -21,7 +21,7 @@ def fleet(**changes: object) -> Script:
 
 
 def turn(s: Script, reason: Reason | None, *, refused: bool = True) -> list[ef.Effect]:
-    """A step of all; b and c push, a fails with a reason (None: it says nothing at all)."""
+    """Steps all learners. b and c push; a fails with ``reason``, or stays silent if None."""
     effects = s.report(*NAMES)
     if reason is not None:
         for round_ in list(s.core.state.rounds):
@@ -32,7 +32,7 @@ def turn(s: Script, reason: Reason | None, *, refused: bool = True) -> list[ef.E
 
 
 def until_out(s: Script, reason: Reason | None, limit: int = 40) -> list[ef.Effect]:
-    """Turns until a is left out; returns what led there."""
+    """Steps until a is quarantined, and returns the effects."""
     effects: list[ef.Effect] = []
     for _ in range(limit):
         effects += turn(s, reason)
@@ -62,14 +62,14 @@ def test_failures_in_a_row_leave_a_learner_out_and_the_others_go_on_without_it(r
     assert s.core.state.roster.find("a").live, "its stream stays open, updates go on"
 
 
-def test_it_is_tried_again_with_one_pull_and_an_accepted_push_wipes_the_slate():
+def test_accepted_probe_resets_the_failure_count():
     s = fleet()
     until_out(s, Reason.NON_FINITE)
     s.mute = set()
     effects: list[ef.Effect] = []
     while s.core.state.roster.find("a").quarantine:
         effects += turn(s, None)
-    assert [words(e) for e in only(effects, ef.QuarantineChanged)] == ["a is tried again"]
+    assert [trace_line(e) for e in only(effects, ef.QuarantineChanged)] == ["a is tried again"]
     while "a accepted" not in answers(effects):
         effects += turn(s, None)
     assert s.core.state.quarantine.num_failures("a") == 0
@@ -79,7 +79,7 @@ def test_it_is_tried_again_with_one_pull_and_an_accepted_push_wipes_the_slate():
     assert only(effects, ef.QuarantineChanged)[0].seconds == 4.0, "it starts over"
 
 
-def test_one_failure_on_trial_is_enough_and_it_is_out_for_twice_as_long():
+def test_failed_probe_doubles_the_quarantine():
     s = fleet()
     until_out(s, Reason.NON_FINITE)
     for expected in (8.0, 16.0):
@@ -91,7 +91,7 @@ def test_one_failure_on_trial_is_enough_and_it_is_out_for_twice_as_long():
         assert len(failed) == 1
 
 
-def test_on_trial_it_is_asked_for_one_push_at_a_time():
+def test_probed_learner_is_pulled_for_one_push_at_a_time():
     s = fleet(overlap=3, push_floor_s=5.0)
     until_out(s, Reason.NON_FINITE)
     while s.core.state.roster.find("a").quarantine:
@@ -101,7 +101,7 @@ def test_on_trial_it_is_asked_for_one_push_at_a_time():
         assert sum("a" in r.pending for r in s.core.state.rounds) <= 1
 
 
-def test_joining_again_does_not_end_it():
+def test_rejoining_does_not_end_a_quarantine():
     s = fleet()
     until_out(s, Reason.CORRUPT)
     s.up("a")
@@ -111,7 +111,7 @@ def test_joining_again_does_not_end_it():
 
 
 @pytest.mark.parametrize("reason", [Reason.STALE_BASE, Reason.ALREADY_MERGED, Reason.NOT_READY])
-def test_what_healthy_learners_are_told_too_never_counts(reason):
+def test_reasons_common_in_a_healthy_fleet_never_count(reason):
     s = fleet()
     for _ in range(30):
         turn(s, reason, refused=False)
@@ -125,7 +125,7 @@ def test_a_slow_link_gets_more_time_before_being_late_counts():
     assert quarantine.counts(Reason.NO_PROGRESS, 1.0)
 
 
-def test_it_doubles_up_to_a_bound_and_zero_switches_it_off():
+def test_quarantine_doubles_up_to_a_cap_and_zero_disables_it():
     quarantine = Quarantine(settings(quarantine_after=1, heartbeat_timeout_s=5.0))
     now, seen = 0.0, []
     for _ in range(9):
@@ -140,7 +140,7 @@ def test_it_doubles_up_to_a_bound_and_zero_switches_it_off():
     assert [off.failed("a", 0.0) for _ in range(99)] == [None] * 99
 
 
-def test_a_quorum_that_waits_names_who_is_left_out():
+def test_quorum_wait_names_quarantined_learners():
     s = fleet(quorum=3)
     s.core.state.quorum = 2
     until_out(s, Reason.NON_FINITE)

@@ -1,4 +1,4 @@
-"""The core under random event orders keeps what must never happen (design section 7).
+"""The core keeps its invariants under random event orders.
 
 ``DILOCO_WORLDS=500 pytest tests/synchronizer/core/test_random_fleets.py`` runs more worlds.
 """
@@ -45,7 +45,7 @@ def random_world(seed: int, kind: type[World] = World) -> World:
 
 
 @pytest.mark.parametrize("seed", range(NUM_WORLDS))
-def test_a_random_world_keeps_the_invariants_and_recovers(seed):
+def test_random_fleet_keeps_the_invariants_and_recovers(seed):
     world = random_world(seed)
     world.run(until=25.0)
     world.heal()
@@ -63,8 +63,8 @@ def test_a_random_world_keeps_the_invariants_and_recovers(seed):
             assert model.base == dict(enumerate(world.core.state.lineage.vector()))
 
 
-def test_the_random_worlds_reach_every_outcome():
-    """A world in which nothing goes wrong would prove nothing."""
+def test_random_fleets_reach_every_outcome():
+    """Simulations in which nothing goes wrong would prove nothing."""
     outcomes: set[str] = set()
     seeds = iter(range(1000, 1200))
     wanted = {
@@ -82,7 +82,7 @@ def test_the_random_worlds_reach_every_outcome():
         outcomes |= set(world.outcomes)
 
 
-def test_the_same_seed_gives_the_same_world():
+def test_same_seed_gives_the_same_simulation():
     def fingerprint() -> tuple[object, ...]:
         world = random_world(7)
         world.run(until=15.0)
@@ -92,7 +92,7 @@ def test_the_same_seed_gives_the_same_world():
 
 
 @pytest.mark.parametrize("seed", range(8))
-def test_passing_over_events_that_move_nothing_changes_no_effect(seed, monkeypatch):
+def test_skipping_the_full_scan_changes_no_effect(seed, monkeypatch):
     """The reference looks at everything after every event."""
     handle = SynchronizerCore.handle
 
@@ -132,7 +132,7 @@ def test_undisturbed_at_equal_speeds_all_take_part_and_h_is_as_set():
 
 
 @pytest.mark.parametrize(("slowness", "share"), [(2, 0.4), (20, 0.03)])
-def test_a_slow_learner_holds_nobody_and_still_contributes(slowness, share):
+def test_slow_learner_blocks_no_round_and_still_contributes(slowness, share):
     """Slower than 1/H it could not: every fragment would be overwritten within each step."""
     settings = small_settings(sync_interval=24, num_fragments=24)
     step_s = {"l0": 0.1, "l1": 0.1, "l2": 0.1}
@@ -150,7 +150,7 @@ def test_the_death_of_all_but_one_does_not_stop_the_fleet():
     world.run(until=10.0)
     for name in ("l1", "l2", "l3"):
         model = world.models[name]
-        model.alive, model.epoch, model.stream = False, model.epoch + 1, None  # without a goodbye
+        model.alive, model.epoch, model.stream = False, model.epoch + 1, None  # without leaving
     before = world.published
     world.run(until=20.0)
     assert world.published > before + 20

@@ -1,4 +1,4 @@
-"""Who gives its inner state to whom, and when that is given up."""
+"""Learner recovery: choosing a donor, replacing it, and giving up."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from decoupled_diloco.values.versions import Incarnation
 from synchronizer_server.core import effects as ef
 from synchronizer_server.core import events as ev
 from synchronizer_server.core.recovery import MAX_DONORS
-from tests.support.core.script import ACTIONS, Script, only, settings, words
+from tests.support.core.script import ACTIONS, Script, only, settings, trace_line
 
 P = 4
 
@@ -77,7 +77,7 @@ class Bench(Script):
         )
 
     def pass_steps(self, count: int, *names: str) -> list[str]:
-        """So many rounds are merged."""
+        """Merges ``count`` rounds."""
         found: list[str] = []
         until = self.core.state.committed + count
         while self.core.state.committed < until:
@@ -91,7 +91,7 @@ class Bench(Script):
 
 def news(effects: list[ef.Effect]) -> list[str]:
     kinds = (ef.AskDonor, ef.DropDonor, ef.EndRecovery)
-    return [words(e) for e in effects if isinstance(e, kinds)]
+    return [trace_line(e) for e in effects if isinstance(e, kinds)]
 
 
 def test_a_learner_gets_the_state_of_one_that_has_every_version() -> None:
@@ -118,7 +118,7 @@ def test_a_learner_gets_the_state_of_one_that_has_every_version() -> None:
     assert bench.waiting() == {}
 
 
-def test_nobody_gives_before_anything_is_merged() -> None:
+def test_there_is_no_donor_before_the_first_merge() -> None:
     bench = Script(settings())
     bench.up("a", "b")
     bench.seed("a")
@@ -128,7 +128,7 @@ def test_nobody_gives_before_anything_is_merged() -> None:
     assert news(bench.feed(event)) == ["end recovery r: NO_DONOR"]
 
 
-def test_who_has_every_version_comes_before_who_has_not_and_then_who_gave_least() -> None:
+def test_donors_are_ranked_by_versions_then_by_fewest_donations() -> None:
     bench = Bench("a", "b", "c")
     bench.auto.clear()
     for name in "abc":
@@ -141,7 +141,7 @@ def test_who_has_every_version_comes_before_who_has_not_and_then_who_gave_least(
     assert bench.ask("z") == ["ask b to give to z"]
 
 
-def test_who_recovers_itself_has_not_trained_or_is_not_live_gives_nothing() -> None:
+def test_recovering_untrained_or_disconnected_learner_is_no_donor() -> None:
     bench = Bench("a", "b")
     bench.up("new")
     bench.close("a")
@@ -185,12 +185,12 @@ def test_the_next_donor_is_asked_where_one_fails(how: str) -> None:
     assert found[:2] == [dropped, "ask b to give to x"]
     if how == "joins anew":
         return
-    # Whatever the first still says changes nothing.
+    # Further messages from the first donor change nothing.
     assert bench.fail("for x", "a") == []
     assert bench.progress("for x", "a", is_whole=True) == []
 
 
-def test_a_few_donors_are_asked_then_it_is_given_up() -> None:
+def test_recovery_fails_after_the_maximum_number_of_donors() -> None:
     names = "abcdefg"
     bench = Bench(*names)
     bench.up("x")
@@ -202,7 +202,7 @@ def test_a_few_donors_are_asked_then_it_is_given_up() -> None:
     assert bench.waiting() == {}
 
 
-def test_it_is_void_once_more_than_h_global_steps_have_passed() -> None:
+def test_recovery_is_void_after_more_than_h_global_steps() -> None:
     bench = Bench("a", "b")
     bench.up("x")
     bench.ask("x")
@@ -233,7 +233,7 @@ def test_a_recipient_that_joins_anew_or_asks_again_ends_the_recovery_before() ->
     assert news(bench.join("x")) == ["end recovery second: FENCED"]
 
 
-def test_what_is_over_or_was_never_asked_is_ignored() -> None:
+def test_events_of_ended_or_unknown_recoveries_are_ignored() -> None:
     bench = Bench("a", "b")
     bench.up("x")
     assert bench.fail("nothing", "a") == []
@@ -256,7 +256,7 @@ ACTS = st.lists(
 
 
 class Story:
-    """What a run of random acts has led to so far, checked at every effect."""
+    """The state after a sequence of random actions, checked at every effect."""
 
     NAMES = "abcde"
 
@@ -313,7 +313,7 @@ class Story:
                 self.act_on_one(act, index)
 
     def act_on_one(self, act: str, index: int) -> None:
-        """Something happens to one of the recoveries under way."""
+        """Applies an action to one of the recoveries in progress."""
         under_way = sorted(self.asked - self.ended)
         if not under_way:
             return
@@ -336,11 +336,11 @@ class Story:
 
 
 @given(ACTS)
-def test_every_recovery_ends_or_waits_for_somebody_whatever_happens(acts) -> None:
+def test_every_recovery_ends_or_has_a_wait_reason(acts) -> None:
     story = Story()
     for act, index in acts:
         story.act(act, index)
-    # With nobody acting any more, time alone ends what a donor or a recipient holds up.
+    # Without further events, timeouts end every recovery that a donor or recipient blocks.
     story.look(story.bench.advance(200.0))
     assert story.asked <= story.ended
     assert story.bench.waiting() == {}

@@ -31,7 +31,7 @@ def released(effects: list[Effect]) -> list[Release]:
 
 
 def alone(mode: str = "one") -> ReplicationCore:
-    """A leader whose keeper has confirmed that nobody else is in sync."""
+    """Returns a leader whose lease store has confirmed that no other store is in sync."""
     core = make(mode)
     assert writes(core.begin(lease_held=True, now=0.0)) == [{ME}]
     core.written({ME}, True, lease_held=True, now=0.0)
@@ -48,7 +48,7 @@ def backed(mode: str = "one") -> ReplicationCore:
     return core
 
 
-def test_a_standby_enters_once_it_has_everything_and_counts_from_before_the_keeper_is_told():
+def test_caught_up_standby_counts_as_in_sync_before_the_write_is_confirmed():
     core = alone()
     assert writes(core.connected(S, lease_held=True, now=0.0)) == []
     assert core.may_be_in_sync == set()
@@ -73,7 +73,7 @@ def test_nothing_is_published_before_every_store_that_may_take_over_has_it():
     assert core.published == 11
 
 
-def test_a_standby_that_is_lost_is_taken_out_before_the_round_goes_on():
+def test_lost_standby_is_removed_before_the_round_is_released():
     core = backed()
     core.persisted(11, lease_held=True, now=1.0)
     assert writes(core.lost(S, lease_held=True, now=1.0)) == [{ME}]
@@ -90,7 +90,7 @@ def test_a_standby_that_is_silent_for_too_long_is_taken_out():
     assert writes(core.advance(lease_held=True, now=1.0 + ACK_S)) == [{ME}]
 
 
-def test_one_pauses_where_neither_standby_nor_keeper_can_be_told_and_says_so():
+def test_mode_one_holds_the_round_when_standby_and_lease_store_are_down():
     core = backed("one")
     core.persisted(11, lease_held=True, now=1.0)
     core.lost(S, lease_held=False, now=1.0)
@@ -100,7 +100,7 @@ def test_one_pauses_where_neither_standby_nor_keeper_can_be_told_and_says_so():
     assert core.num_unsafe == 0
 
 
-def test_one_or_degrade_goes_on_unsafely_after_the_time_of_an_acknowledgement():
+def test_mode_one_or_degrade_releases_unsafely_after_the_ack_timeout():
     core = backed("one-or-degrade")
     core.persisted(11, lease_held=True, now=1.0)
     core.lost(S, lease_held=False, now=1.0)
@@ -131,7 +131,7 @@ def test_a_run_without_standbys_never_waits():
     assert released(core.persisted(11, lease_held=False, now=0.0)) == [Release(11, True, False)]
 
 
-def test_off_publishes_at_once_and_counts_what_a_take_over_would_lose():
+def test_mode_off_publishes_at_once_and_counts_unsafe_rounds():
     core = alone("off")
     core.connected(S, lease_held=True, now=0.0)
     core.acked(S, 10, lease_held=True, now=0.0)
@@ -142,20 +142,20 @@ def test_off_publishes_at_once_and_counts_what_a_take_over_would_lose():
     assert core.lag == 0
 
 
-def test_what_was_read_before_it_was_written_never_makes_a_store_forgotten():
+def test_stale_read_never_removes_a_store_from_the_in_sync_set():
     core = backed()
     core.on_stored_in_sync({ME})
     assert core.may_be_in_sync == {S}
     assert writes(core.advance(lease_held=True, now=1.0)) == [{ME, S}]
 
 
-def test_an_emptied_keeper_is_told_again():
+def test_in_sync_set_is_rewritten_to_an_emptied_lease_store():
     core = backed()
     core.on_stored_in_sync(None)
     assert writes(core.advance(lease_held=True, now=1.0)) == [{ME, S}]
 
 
-def test_numbers_of_writes_go_up():
+def test_write_revisions_increase():
     core = backed()
     first = core._revision
     core.on_stored_in_sync(None)
@@ -182,7 +182,7 @@ def test_a_standby_that_comes_back_must_catch_up_first():
 
 
 def test_standbys_that_come_and_never_return_are_forgotten():
-    """Ids may be new at every connection; who may still take over is kept, connected or not."""
+    """Ids may change with every connection. Only standbys that may take over are kept."""
     core = backed()
     core.lost(S, lease_held=True, now=0.0)
     for i in range(1000):
@@ -193,8 +193,8 @@ def test_standbys_that_come_and_never_return_are_forgotten():
     assert core.may_be_in_sync == {S}, "no keeper has confirmed that it is out"
 
 
-def test_the_keeper_is_told_nothing_before_the_store_has_begun_the_term():
-    """Whoever was in sync before may lead where our store cannot begin."""
+def test_in_sync_set_is_not_written_before_the_store_begins_the_term():
+    """The previous in-sync stores can still lead if our store cannot begin."""
     core = make()
     core.on_stored_in_sync({ME, S})
     assert core.advance(lease_held=True, now=0.0) == []
@@ -202,7 +202,7 @@ def test_the_keeper_is_told_nothing_before_the_store_has_begun_the_term():
     assert not core.begun
 
 
-def test_a_term_is_served_once_the_keeper_has_confirmed_a_list_of_it():
+def test_term_is_served_once_its_in_sync_set_is_confirmed():
     core = make()
     core.on_stored_in_sync({ME, S})
     (write,) = core.begin(lease_held=True, now=0.0)

@@ -1,4 +1,4 @@
-"""A fragment put back by an operator: an ordinary round, without contributions."""
+"""An operator's rollback of a fragment is an ordinary round without contributions."""
 
 from __future__ import annotations
 
@@ -58,8 +58,8 @@ def test_the_next_round_of_the_fragment_brings_its_older_content_as_a_new_versio
     assert not s.core.state.roll_backs
 
 
-def test_what_was_trained_against_the_replaced_content_is_no_longer_merged():
-    """Carried over to the older copy it would bring the replaced one back."""
+def test_push_based_on_rolled_back_content_is_not_merged():
+    """Rebasing it onto the restored copy would bring the discarded content back."""
     s = busy()
     fragment = s.core.state.rounds[0].fragment
     good = s.core.state.lineage.before(fragment)
@@ -93,7 +93,7 @@ def test_pushes_in_flight_of_that_round_are_dropped_with_the_reason():
     assert answers(s.stage("a")) == []
 
 
-def test_acceptance_is_not_undone_the_round_after_puts_the_fragment_back():
+def test_rollback_waits_for_the_next_round_if_a_push_was_accepted():
     s = busy()
     s.auto = {"merge", "persist"}
     s.report(*NAMES)
@@ -127,7 +127,7 @@ def test_an_order_whose_version_is_gone_meanwhile_fails_with_a_reason():
     assert not [x for x in published(effects) if x.rolled_back]
 
 
-def test_a_round_that_waits_for_a_quorum_is_put_back_without_one():
+def test_rollback_needs_no_quorum():
     s = busy()
     s.core.state.quorum = 9
     s.report(*NAMES)
@@ -135,7 +135,7 @@ def test_a_round_that_waits_for_a_quorum_is_put_back_without_one():
     assert [x.rolled_back for x in published(effects)] == [REASON]
 
 
-def test_what_cannot_be_put_back_is_refused():
+def test_impossible_rollback_is_refused():
     s = Script()
     assert s.core.roll_back_refusal(0)[0] is Reason.STARTING
     s.up("a")
@@ -147,7 +147,7 @@ def test_what_cannot_be_put_back_is_refused():
 
 
 @pytest.mark.parametrize("times", [1, 2])
-def test_a_repeated_order_is_one_order(times):
+def test_repeated_rollback_request_runs_once(times):
     s = busy()
     fragment = (s.core.state.rounds[0].fragment + 2) % s.P
     for _ in range(times):

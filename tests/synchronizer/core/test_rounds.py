@@ -1,4 +1,4 @@
-"""Rounds: opening, quorum, freshness, grace, pulling, commit order (design section 4)."""
+"""Rounds: opening, quorum, freshness, grace window, pulling and commit order."""
 
 from __future__ import annotations
 
@@ -85,7 +85,7 @@ def test_a_new_incarnation_is_fresh_at_its_first_step_and_not_before():
     assert pulls(s.report("a")) == [("a", 8)]
 
 
-def test_a_new_incarnation_that_went_back_is_fresh_at_its_first_step():
+def test_new_incarnation_with_an_older_state_is_fresh_at_its_first_step():
     s = Script(settings(grace=False)).warm("a", "b", "c")
     s.up("a")
     assert pulls(s.report("a", step=2)) == [("a", 7)]
@@ -121,7 +121,7 @@ def test_grace_ends_in_time_without_the_slow():
     assert pulls(s.report("c")) == [], "the next round waits for its time"
 
 
-def test_who_joins_in_the_grace_window_is_asked_too():
+def test_learner_that_joins_in_the_grace_window_is_pulled():
     s = Script().warm("a", "b", "c")
     s.report("a")
     s.up("b")
@@ -140,7 +140,7 @@ def test_no_grace_asks_at_the_quorum():
     assert pulls(s.report("a", "b")) == [("a", 7), ("b", 7)]
 
 
-def test_quorum_lost_in_the_grace_window_asks_nobody():
+def test_quorum_lost_in_the_grace_window_pulls_no_learner():
     s = Script(settings(quorum=2)).warm("a", "b", "c")
     s.report("a", "b")
     assert states(s) == [(7, "grace")]
@@ -243,7 +243,7 @@ def test_a_round_that_opened_late_does_not_put_off_the_later_ones_and_none_opens
     s.seed("a")
     opened = []
     for k in range(240):
-        if k % 24:  # every so often nobody steps in time
+        if k % 24:  # occasionally no learner steps in time
             s.report("a", "b", "c")
         t = s.t
         s.advance(0.1)
@@ -294,7 +294,7 @@ def test_with_too_few_accepted_a_round_collects_again_and_keeps_what_it_accepted
     assert [(d.learner_id, d.reason) for d in persist.summary.dropped] == [("b", "NOT_READY")]
 
 
-def test_who_was_dropped_may_be_asked_again_in_the_same_round_and_then_counts_as_in():
+def test_dropped_learner_can_be_pulled_again_in_the_same_round():
     s = Script(settings(grace=False)).warm("a", "b", "c")
     s.report("a")
     s.decline("a", 7)

@@ -1,4 +1,4 @@
-"""The usual norm of a fragment's outer gradients: what it refuses, and who can move it."""
+"""The norm bound on outer gradients: what it refuses, and how learners can move it."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def filled(norms: dict[str, list[float]], *, num_steps: int = 1) -> NormScale:
     return scale
 
 
-def test_it_acts_once_there_are_eight_contributions_of_two_learners():
+def test_bound_applies_after_eight_contributions_from_two_learners():
     scale = NormScale(FACTOR)
     for _ in range(3):
         scale.observe(0, "a", 2.0, 4)
@@ -42,7 +42,7 @@ def test_it_acts_once_there_are_eight_contributions_of_two_learners():
 
 
 @given(st.lists(honest, min_size=8, max_size=20), st.data())
-def test_one_hostile_learner_of_three_never_moves_it_beyond_an_honest_one(norms, data):
+def test_one_hostile_learner_of_three_cannot_move_the_bound_past_an_honest_one(norms, data):
     """Whatever it gets accepted, the bound stays between those of its neighbours."""
     hostile = data.draw(
         st.lists(st.floats(0.0, 1e30), min_size=len(norms), max_size=len(norms)), label="hostile"
@@ -67,7 +67,7 @@ def test_of_two_the_higher_counts_so_that_none_can_shut_the_other_out():
     assert bound == FACTOR
 
 
-def test_a_zero_vector_says_nothing_of_what_is_usual():
+def test_zero_vector_does_not_affect_the_scale():
     scale = filled({"a": [1.0] * 8, "b": [1.0] * 8})
     for _ in range(64):
         scale.observe(0, "b", 0.0, 1)
@@ -113,7 +113,7 @@ def test_the_norm_that_is_usual_depends_on_the_steps_behind_it():
     assert math.sqrt(2) * FACTOR > 60.0
 
 
-def test_what_is_refused_moves_nothing_however_often_it_comes():
+def test_refused_norms_never_move_the_scale():
     """Of two learners the higher median counts: only accepted norms may get into it."""
     s = Script(settings(norm_bound_factor=FACTOR, quarantine_after=0)).warm("a", "b", "c")
     s.leave("c")

@@ -1,4 +1,4 @@
-"""Snapshots in the core: when one begins, who is awaited, when it is complete or has failed."""
+"""Snapshots in the core: when one begins, which learners it awaits, and how it ends."""
 
 from __future__ import annotations
 
@@ -58,7 +58,7 @@ def test_the_next_round_after_the_request_is_the_cut_and_follows_its_publication
     assert s.core.snapshots.cut == begun.global_step
 
 
-def test_it_is_kept_once_everybody_returned_the_marker_and_over_once_it_is_durable():
+def test_manifest_is_written_after_all_markers_and_the_snapshot_ends_once_durable():
     s = fleet()
     cut = begin(s)
     assert only(recorded(s, "b", cut) + recorded(s, "a", cut), ef.KeepSnapshot) == []
@@ -78,7 +78,7 @@ def test_at_every_multiple_of_the_setting_one_begins_by_itself_and_a_missed_one_
     begun = []
     while s.core.state.committed < 61:
         begun += [e.global_step for e in only(commit(s), ef.BeginSnapshot)]
-        # The one of 20 takes until another multiple is over.
+        # The snapshot of step 20 lasts beyond the next multiple.
         if (pending := s.core.snapshots.pending) and s.core.state.committed >= 42:
             for name in NAMES:
                 recorded(s, name, pending.global_step)
@@ -97,7 +97,7 @@ def test_a_run_that_is_complete_begins_none():
 
 
 @pytest.mark.parametrize("how", ["leaves", "killed", "fenced"])
-def test_who_is_gone_before_its_marker_is_left_out_with_the_reason(how):
+def test_learner_lost_before_its_marker_is_left_out_with_the_reason(how):
     s = fleet()
     cut = begin(s)
     recorded(s, "a", cut)
@@ -135,7 +135,7 @@ def test_a_stream_that_comes_back_may_still_return_the_marker():
     assert sorted(keep.recorded) == list(NAMES)
 
 
-def test_who_joins_after_the_cut_is_not_awaited_and_cannot_get_in():
+def test_learner_that_joins_after_the_cut_is_excluded():
     s = fleet(num_learners=4, startup_wait_s=0.0)
     cut = begin(s)
     s.up("d")
@@ -146,7 +146,7 @@ def test_who_joins_after_the_cut_is_not_awaited_and_cannot_get_in():
     assert sorted(keep.recorded) == list(NAMES)
 
 
-def test_a_marker_of_another_cut_or_an_earlier_life_counts_for_nothing():
+def test_marker_of_another_cut_or_an_earlier_incarnation_is_ignored():
     s = fleet()
     cut = begin(s)
     recorded(s, "a", cut - 1)
@@ -184,7 +184,7 @@ def test_a_live_learner_that_never_returns_is_left_out_after_the_setting_then_as
     assert waited_s <= s.settings.heartbeat_timeout_s + 0.5, "learned from the one before"
 
 
-def test_without_any_part_it_fails_and_says_why():
+def test_snapshot_without_any_checkpoint_fails_with_the_reason():
     s = fleet()
     cut = begin(s)
     effects = s.leave("a") + s.leave("b") + s.leave("c")
@@ -194,7 +194,7 @@ def test_without_any_part_it_fails_and_says_why():
     assert only(effects, ef.KeepSnapshot) == []
 
 
-def test_what_the_store_cannot_keep_has_failed_and_the_next_request_begins_a_new_one():
+def test_store_failure_fails_the_snapshot_and_the_next_request_starts_a_new_one():
     s = fleet()
     cut = begin(s)
     (end,) = only(s.feed(ev.SnapshotFailed(global_step=cut, message="no room")), ef.EndSnapshot)
@@ -204,13 +204,13 @@ def test_what_the_store_cannot_keep_has_failed_and_the_next_request_begins_a_new
     assert begin(s) > cut
 
 
-def test_it_shows_as_a_wait_with_the_names_of_those_awaited():
+def test_snapshot_wait_names_the_awaited_learners():
     s = fleet()
     cut = begin(s)
     recorded(s, "a", cut)
     (wait,) = [w for w, _ in s.core.waits(s.now) if w.reason == "snapshot"]
     assert wait.subject == f"snapshot {cut}"
-    assert wait.detail == "for the parts of b, c"
+    assert wait.detail == "waiting for the checkpoints of b, c"
 
 
 STEPS = st.lists(
@@ -279,8 +279,8 @@ def test_whatever_happens_every_learner_live_at_the_cut_is_in_it_or_left_out_and
 
 
 @pytest.mark.parametrize(("mode", "is_out"), [("leases", True), ("shards", False)])
-def test_who_gave_back_its_data_before_all_were_in_is_left_out(mode, is_out):
-    """Somebody else may have got it, and have it in its own part."""
+def test_learner_whose_data_is_reclaimed_during_the_snapshot_is_left_out(mode, is_out):
+    """Another learner may have leased that data and have it in its own checkpoint."""
     s = fleet(data_mode=mode)
     cut = begin(s)
     recorded(s, "a", cut)
@@ -290,7 +290,7 @@ def test_who_gave_back_its_data_before_all_were_in_is_left_out(mode, is_out):
     assert ("a" in keep.left_out, "a" in keep.recorded) == (is_out, not is_out)
 
 
-def test_who_has_nowhere_to_write_its_part_is_left_out_at_once_with_the_reason():
+def test_learner_without_a_checkpoint_directory_is_left_out_at_once():
     s = Script(settings()).warm(*NAMES)
     s.auto |= set(ACTIONS)
     s.join("c", records_parts=False)
@@ -301,14 +301,14 @@ def test_who_has_nowhere_to_write_its_part_is_left_out_at_once_with_the_reason()
     assert begun.awaited == ("a", "b")
     (keep,) = only(recorded(s, "a", begun.global_step) + recorded(s, "b", begun.global_step),
                    ef.KeepSnapshot)  # fmt: skip
-    assert keep.left_out == {"c": "it has no directory for its part"}
+    assert keep.left_out == {"c": "it has no checkpoint directory"}
 
 
-def test_a_snapshot_that_nobody_can_be_in_is_over_at_once():
+def test_snapshot_without_eligible_learners_ends_at_once():
     s = Script(settings(num_learners=1)).warm("a")
     s.auto |= set(ACTIONS)
     s.join("a", records_parts=False)
     s.open("a")
     s.feed(ev.SnapshotWanted())
     (end,) = only(commit(s, "a"), ef.EndSnapshot)
-    assert end.failure == "no learner is in it (a: it has no directory for its part)"
+    assert end.failure == "no learner is in it (a: it has no checkpoint directory)"

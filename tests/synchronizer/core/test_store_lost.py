@@ -1,4 +1,4 @@
-"""A run that was merged before is never seeded again (design section 5, Seed)."""
+"""A run that has merged rounds is never seeded again."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from synchronizer_server.core import events as ev
 from tests.support.core.script import Script, only
 
 
-def test_a_run_that_a_joiner_knows_as_merged_is_not_seeded_by_anybody():
+def test_run_is_not_seeded_once_a_joiner_holds_merged_versions():
     s = Script()
     assert only(s.up("a"), ef.GrantSeed)
     s.stage_seed("a", 0)

@@ -40,11 +40,11 @@ class LosingWorld(World):
         self.feed(ev.SumLost(global_step=global_step))
 
     def credited(self, model: Model, epoch: int, fragment: int) -> None:
-        """An acceptance is held back; at worst, a learner hears of it by the update alone."""
+        """Delays an acceptance, so that a learner may learn of it only from the update."""
 
 
 @pytest.mark.parametrize("seed", range(NUM_WORLDS // 5))
-def test_a_random_world_that_loses_sums_keeps_the_invariants_and_recovers(seed):
+def test_random_fleet_that_loses_sums_keeps_the_invariants_and_recovers(seed):
     world = random_world(seed, LosingWorld)
     world.run(until=15.0)
     world.heal()

@@ -14,7 +14,7 @@ import pytest
 
 from decoupled_diloco.values.versions import Incarnation
 from synchronizer_server.core import events as ev
-from tests.support.core.script import ACTIONS, Script, settings, words
+from tests.support.core.script import ACTIONS, Script, settings, trace_line
 
 REWRITE = bool(os.environ.get("DILOCO_REWRITE_TRACES"))  # read before the tests' own environment
 TRACES = sorted((Path(__file__).parent / "traces").glob("*.txt"))
@@ -111,7 +111,7 @@ def replay(text: str) -> str:
         else:
             COMMANDS[command](script, *arguments)
         new = [] if silent else script.log[seen:]
-        out += [f"  {now:.3f} {words(effect)}" for now, effect in new]
+        out += [f"  {now:.3f} {trace_line(effect)}" for now, effect in new]
     return "\n".join(out) + "\n"
 
 

@@ -1,4 +1,4 @@
-"""Tape files: any damage is found, a crash loses only its own write, the disk is never a danger."""
+"""Tape files: damage is detected, a crash loses only its own write, disk errors are survived."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ def test_a_change_of_any_byte_is_refused(tmp_path):
     assert "after round 2" in caught.value.message
 
 
-def test_a_frame_that_is_taken_out_is_missed(tmp_path):
+def test_removed_frame_is_detected(tmp_path):
     path, size = written(tmp_path, [1, 2, 3]), 12 + len(payload(1))
     whole = path.read_bytes()
     path.write_bytes(whole[: -2 * size] + whole[-size:])
@@ -78,7 +78,7 @@ def test_terms_of_several_stores_are_one_tape_and_other_runs_are_not(tmp_path):
         list(Tape(tmp_path))
 
 
-def test_no_tape_and_a_later_format_are_told_apart_from_damage(tmp_path):
+def test_missing_tape_and_newer_format_are_distinguished_from_damage(tmp_path):
     with pytest.raises(DilocoError, match="TAPE_NOT_FOUND"):
         Tape(tmp_path)
     later = PREAMBLE[:8] + (2).to_bytes(4, "little")
@@ -107,10 +107,10 @@ def test_a_full_disk_is_waited_out_in_bounded_memory(tmp_path, monkeypatch, capl
     assert writer.write(payload(5), sync=True)
     writer.close()
     assert steps_of(Tape(tmp_path)) == kept
-    assert caplog.text.count("training goes on") == 1
+    assert caplog.text.count("training continues") == 1
 
 
-def test_a_tape_that_is_deleted_goes_on_in_a_new_file(tmp_path):
+def test_deleted_tape_continues_in_a_new_file(tmp_path):
     writer = writer_of(tmp_path / "tape")
     writer.write(payload(1))
     shutil.rmtree(tmp_path / "tape")
@@ -132,7 +132,7 @@ def test_at_its_bound_a_tape_keeps_its_beginning_and_its_end(tmp_path, caplog):
 
 
 @pytest.mark.parametrize("call", ["write", "fdatasync"])
-def test_a_file_that_goes_bad_is_left_for_one_other(tmp_path, monkeypatch, call):
+def test_failed_file_is_replaced_only_once(tmp_path, monkeypatch, call):
     writer, real = writer_of(tmp_path), getattr(os, call)
     assert writer.write(payload(1), sync=True)
 
