@@ -364,15 +364,15 @@ class LeaseCore:
         is_found = self.highest.address or self.highest.leader_id == self.leader_id
         return self._ask_peers() if self.highest.term and not is_found else []
 
-    def seen(self, seen: Seen, now: float) -> list[Effect]:
+    def seen(self, reading: Seen, now: float) -> list[Effect]:
         """Handles an answer from the lease store."""
         self._schedule_poll(now)
-        self._stored_term = seen.term
+        self._stored_term = reading.term
         if self.role is Role.LEADING:
-            return self._on_renewed(seen)
-        if (resumed := self._resume(seen.term, now)) is not None:
+            return self._on_renewed(reading)
+        if (resumed := self._resume(reading.term, now)) is not None:
             return resumed
-        return [*self._retry_clear_in_sync(seen), *self._follow(seen, now)]
+        return [*self._retry_clear_in_sync(reading), *self._follow(reading, now)]
 
     def peers(self, peers: Collection[Peer], now: float) -> list[Effect]:
         """Handles the states reported by the peers that answered."""
@@ -472,46 +472,46 @@ class LeaseCore:
             return []
         return self._request_promotion(1 + max(stored_term, self._used_term()))
 
-    def is_outdated(self, seen: Seen) -> bool:
+    def is_outdated(self, reading: Seen) -> bool:
         """Whether the lease store has missed a forced term.
 
         Its in-sync set is then stale: electing one of those stores would discard every round since
         the promotion.
         """
-        return seen.in_sync is not None and self._used_term() >= seen.term + TERM_GAP
+        return reading.in_sync is not None and self._used_term() >= reading.term + TERM_GAP
 
     # -- following -------------------------------------------------------------------------------
 
-    def _follow(self, seen: Seen, now: float) -> list[Effect]:
-        if seen.holder is not None and seen.holder.leader_id == self.leader_id:
-            return self._on_granted(seen)
-        self._empty_since = self._empty_since if seen.in_sync is None else None
+    def _follow(self, reading: Seen, now: float) -> list[Effect]:
+        if reading.holder is not None and reading.holder.leader_id == self.leader_id:
+            return self._on_granted(reading)
+        self._empty_since = self._empty_since if reading.in_sync is None else None
         if not self._has_polled:
             # Our previous process may have led, and this one may fail the same way. Let the
             # standbys go first.
             self._has_polled = True
             self.stand_back("this process has just started", now)
-        if seen.holder is not None:
-            effects = self.hear(seen.holder)
-            self.why_waiting = seen.holder.text
-            self._next_at = min(self._next_at, now + seen.remaining_s + _JUST_AFTER_S)
+        if reading.holder is not None:
+            effects = self.hear(reading.holder)
+            self.why_waiting = reading.holder.text
+            self._next_at = min(self._next_at, now + reading.remaining_s + _JUST_AFTER_S)
             return effects
-        return self._may_acquire(seen, now)
+        return self._may_acquire(reading, now)
 
-    def _retry_clear_in_sync(self, seen: Seen) -> list[Effect]:
+    def _retry_clear_in_sync(self, reading: Seen) -> list[Effect]:
         """Repeats the request to clear the in-sync set.
 
         If the lease store missed it, the set lists only our store and no other synchronizer can be
         elected.
         """
-        if seen.term != self._forget_term:
+        if reading.term != self._forget_term:
             self._forget_term = 0
-        is_free = seen.holder is None or seen.holder.leader_id == self.leader_id
-        if not self._forget_term or not is_free or seen.in_sync != frozenset({self.store_id}):
+        is_free = reading.holder is None or reading.holder.leader_id == self.leader_id
+        if not self._forget_term or not is_free or reading.in_sync != frozenset({self.store_id}):
             return []
         return [Forget(self._forget_term)]
 
-    def _may_acquire(self, seen: Seen, now: float) -> list[Effect]:
+    def _may_acquire(self, reading: Seen, now: float) -> list[Effect]:
         """Decides whether to acquire the free lease."""
         if not self.replica.may_lead:
             self.why_waiting = "this synchronizer may not lead now"
@@ -523,17 +523,17 @@ class LeaseCore:
             self.why_waiting = "the leader lost its lease, but is still replicating"
             self._next_at = min(self._next_at, last_seen_at + self.timeout_s)
             return []
-        if seen.in_sync is None:
+        if reading.in_sync is None:
             return self._acquire_on_empty(now)
-        if self.is_outdated(seen):
+        if self.is_outdated(reading):
             why = f"term {self._used_term()} began by a forced promotion unknown to Redis"
             self.why_waiting = f"{why}; waiting for its leader or another forced promotion"
             return self._ask_peers()
-        if self.store_id not in seen.in_sync:
-            names = ", ".join(sorted(seen.in_sync)) or "none"
+        if self.store_id not in reading.in_sync:
+            names = ", ".join(sorted(reading.in_sync)) or "none"
             self.why_waiting = f"this store is missing published rounds; in sync: {names}"
             return []
-        if now < self._defer_until and seen.in_sync != frozenset({self.store_id}):
+        if now < self._defer_until and reading.in_sync != frozenset({self.store_id}):
             self.why_waiting = f"letting another in-sync store lead first: {self._defer_reason}"
             self._next_at = min(self._next_at, self._defer_until)
             return []
@@ -571,18 +571,20 @@ class LeaseCore:
         self.why_waiting = f"requesting the lease for term {self._requested_term}"
         return [self._ask(AcquireLease(self._requested_term), now)]
 
-    def _on_granted(self, seen: Seen) -> list[Effect]:
-        assert seen.holder is not None, "granted to us"
-        if seen.holder.term <= self._used_term() or not self.replica.may_lead:
+    def _on_granted(self, reading: Seen) -> list[Effect]:
+        assert reading.holder is not None, "granted to us"
+        if reading.holder.term <= self._used_term() or not self.replica.may_lead:
             # The grant came too late: its term was already used or overtaken.
-            self.why_waiting = f"term {seen.holder.term} is over; waiting for its lease to expire"
+            self.why_waiting = (
+                f"term {reading.holder.term} is over; waiting for its lease to expire"
+            )
             return []
-        self.role, self.term = Role.LEADING, seen.holder.term
-        self.is_alone = seen.in_sync == frozenset({self.store_id})
+        self.role, self.term = Role.LEADING, reading.holder.term
+        self.is_alone = reading.in_sync == frozenset({self.store_id})
         self.why_waiting = f"starting term {self.term}"
         self._led_term = self.term
-        self.highest = seen.holder
-        self.held_until = seen.asked_at + self.timeout_s
+        self.highest = reading.holder
+        self.held_until = reading.asked_at + self.timeout_s
         self._empty_since = self._peers = None
         return [Lead(self.term)]
 
@@ -594,15 +596,15 @@ class LeaseCore:
 
     # -- leading ---------------------------------------------------------------------------------
 
-    def _on_renewed(self, seen: Seen) -> list[Effect]:
-        holder = seen.holder
+    def _on_renewed(self, reading: Seen) -> list[Effect]:
+        holder = reading.holder
         if holder is not None and self.leads(holder.term) and holder.leader_id == self.leader_id:
-            self.held_until = max(self.held_until, seen.asked_at + self.timeout_s)
+            self.held_until = max(self.held_until, reading.asked_at + self.timeout_s)
             return [PersistPromotion(0)] if self.by_word else []
         if holder is not None and holder.term > self.term:
             return self.hear(holder)
-        if seen.term > self.term:
-            return self._overtaken(f"term {seen.term} has begun")
+        if reading.term > self.term:
+            return self._overtaken(f"term {reading.term} has begun")
         if self.by_word:
             return self._ask_peers()  # the next renewal deposes the recorded holder
         if holder is not None:
@@ -635,7 +637,7 @@ class LeaseCore:
 
 
 def why_not(
-    core: LeaseCore, seen: Seen | None, peers: Collection[Peer], now: float, *, has_cut: bool
+    core: LeaseCore, reading: Seen | None, peers: Collection[Peer], now: float, *, has_cut: bool
 ) -> tuple[Reason, str] | None:
     """Returns why a forced promotion is refused, or None if it is allowed.
 
@@ -645,21 +647,21 @@ def why_not(
 
     Args:
         core: this process's election state.
-        seen: the lease store's current answer; None if it does not answer.
+        reading: the lease store's current answer; None if it does not answer.
         peers: the synchronizers that answer now.
         now: seconds.
         has_cut: whether our store holds a complete copy of the run's state.
     """
     if core.may_publish(now):
         return Reason.LEADS_ALREADY, f"this synchronizer already leads in term {core.term}"
-    alive = _live_leader_text(core, seen, peers, now)
+    alive = _live_leader_text(core, reading, peers, now)
     if alive:
         return Reason.HUB_ANSWERS, (
             f"{alive}: the hub is not lost. To lead here, stop that leader first; an in-sync "
             "standby then takes over without losing rounds"
         )
-    is_free = seen is not None and seen.holder is None and not core.is_outdated(seen)
-    if is_free and seen is not None and core.store_id in (seen.in_sync or ()):
+    is_free = reading is not None and reading.holder is None and not core.is_outdated(reading)
+    if is_free and reading is not None and core.store_id in (reading.in_sync or ()):
         return Reason.HUB_ANSWERS, (
             "Redis answers and this store is in sync, so this standby will take over shortly "
             "without losing rounds"
@@ -673,7 +675,7 @@ def why_not(
 
 
 def _live_leader_text(
-    core: LeaseCore, seen: Seen | None, peers: Collection[Peer], now: float
+    core: LeaseCore, reading: Seen | None, peers: Collection[Peer], now: float
 ) -> str:
     """Describes the evidence that a leader is alive; empty if there is none."""
     last_seen_at = core.replica.leader_seen_at
@@ -683,7 +685,7 @@ def _live_leader_text(
         if peer.leads is not None:
             where = f" at {peer.leads.address}" if peer.leads.address else ""
             return f"{peer.leads.leader_id} answers{where} and leads in term {peer.leads.term}"
-    holder = None if seen is None else seen.holder
+    holder = None if reading is None else reading.holder
     if holder is not None and holder.leader_id != core.leader_id:
         return (
             f"Redis answers, and {holder.leader_id} holds the lease there in term {holder.term} "

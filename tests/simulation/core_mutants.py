@@ -172,7 +172,7 @@ MUTANTS = (
     Mutant("forced_leader_yields_to_lower_term", "election",
            "            return self._ask_peers()  # the next", "            pass  # the next"),
     Mutant("forced_term_is_announced_early", "election",
-           "(not self.by_word or self.word.begun == self.term)", "True"),
+           "not self.by_word or self.word.begun == self.term", "True"),
     Mutant("a_term_that_never_began_is_remembered", "election",
            "        self.role, self.term, self.is_alone = Role.LEADING, term, False\n",
            "        self.role, self.term, self.is_alone = Role.LEADING, term, False\n"
@@ -182,7 +182,7 @@ MUTANTS = (
     Mutant("anonymous_claim_of_our_term_deposes", "election",
            "holder.term == self.term and holder.leader_id:", "holder.term == self.term:"),
     Mutant("outdated_in_sync_set_is_trusted", "election",
-           "        if self.is_outdated(seen):\n", "        if False:\n"),
+           "        if self.is_outdated(reading):\n", "        if False:\n"),
     Mutant("empty_lease_store_hides_promotion", "election",
            "may_miss = not replica.in_sync or self.highest.term >= own_term + TERM_GAP",
            "may_miss = not replica.in_sync"),
@@ -200,7 +200,8 @@ MUTANTS = (
            "        if False:\n"
            "            self.why_waiting = f\"the forced"),
     Mutant("lease_is_requested_while_promoting", "election",
-           "            return [] if self.word.wanted else None\n", "            return None\n"),
+           "            return [] if self.word.wanted else None\n",
+           "            return None\n"),
     Mutant("promotion_applies_before_persisted", "election",
            "        self.wanted = term\n", "        self.term = self.wanted = term\n"),
     Mutant("promotion_allows_incomplete_store", "election",
@@ -215,9 +216,11 @@ MUTANTS = (
            "        if peer.leads is not None:\n            where",
            "        if False:\n            where"),
     Mutant("failed_write_drops_promotion", "election",
-           "        self.word.wanted = 0\n", "        self.word.wanted = self.word.term = 0\n"),
+           "        self.word.wanted = 0\n",
+           "        self.word.wanted = self.word.term = 0\n"),
     Mutant("forced_leader_cannot_publish", "election",
-           "        return self.by_word or self.holds(now)\n", "        return self.holds(now)\n"),
+           "        return self.by_word or self.holds(now)\n",
+           "        return self.holds(now)\n"),
 )  # fmt: skip
 
 

@@ -31,7 +31,7 @@ def make(*, now: float = 0.0, num_peers: int = 1) -> LeaseCore:
     )
 
 
-def seen(
+def reading(
     holder: Holder | None = None, *, term: int = 0, in_sync: set[str] | None = None, at: float = 0.0
 ) -> Seen:
     ids = None if in_sync is None else frozenset(in_sync)
@@ -41,8 +41,8 @@ def seen(
 def leading(term: int = 3, at: float = 0.0) -> LeaseCore:
     core = make(now=at)
     core.tick(at)
-    core.seen(seen(term=term - 1, in_sync={"mine"}, at=at), at)
-    assert core.seen(seen(Holder(term=term, leader_id=ME), term=term, at=at), at) == [Lead(term)]
+    core.seen(reading(term=term - 1, in_sync={"mine"}, at=at), at)
+    assert core.seen(reading(Holder(term=term, leader_id=ME), term=term, at=at), at) == [Lead(term)]
     return core
 
 
@@ -51,23 +51,23 @@ def test_in_sync_store_acquires_at_once_above_every_known_term():
     assert core.tick(0.0) == [ReadLease()]
     core.replica.position = (7, 120)
     core.hear(Holder(term=9, leader_id=OTHER))
-    core.seen(seen(Holder(term=4, leader_id=OTHER), term=4, in_sync={"mine", "x"}), 0.0)
-    assert core.seen(seen(term=4, in_sync={"mine", "x"}), TIMEOUT_S) == [AcquireLease(10)]
+    core.seen(reading(Holder(term=4, leader_id=OTHER), term=4, in_sync={"mine", "x"}), 0.0)
+    assert core.seen(reading(term=4, in_sync={"mine", "x"}), TIMEOUT_S) == [AcquireLease(10)]
 
 
 def test_term_begun_in_an_empty_store_is_never_requested_again():
     core = make(num_peers=0)
     core.replica.begun_term = 3
-    core.seen(seen(), 0.0)
+    core.seen(reading(), 0.0)
     core.peers([], 0.0)
-    assert core.seen(seen(), TIMEOUT_S) == [AcquireLease(4)]
-    assert core.seen(seen(Holder(term=3, leader_id=ME), term=3), TIMEOUT_S) == []
+    assert core.seen(reading(), TIMEOUT_S) == [AcquireLease(4)]
+    assert core.seen(reading(Holder(term=3, leader_id=ME), term=3), TIMEOUT_S) == []
 
 
 def test_store_missing_rounds_never_acquires():
     core = make()
     for at in range(100):
-        assert core.seen(seen(term=4, in_sync={"other-store"}), float(at)) == []
+        assert core.seen(reading(term=4, in_sync={"other-store"}), float(at)) == []
     assert "is missing published rounds" in core.why_waiting
     assert core.role is Role.FOLLOWING
 
@@ -75,35 +75,35 @@ def test_store_missing_rounds_never_acquires():
 def test_lease_holder_is_followed():
     core = make()
     holder = Holder(term=5, leader_id=OTHER, address="a:1")
-    assert core.seen(seen(holder, term=5, in_sync={"mine"}), 0.0) == []
+    assert core.seen(reading(holder, term=5, in_sync={"mine"}), 0.0) == []
     assert core.leader == holder
 
 
 def test_empty_lease_store_is_given_one_full_timeout():
     core = make(num_peers=0)
-    assert core.seen(seen(), 10.0) == [AskPeers()]
+    assert core.seen(reading(), 10.0) == [AskPeers()]
     core.peers([], 10.0)
-    assert core.seen(seen(), 10.0 + TIMEOUT_S - 0.01) == []
-    assert core.seen(seen(), 10.0 + TIMEOUT_S) == [AcquireLease(1)]
+    assert core.seen(reading(), 10.0 + TIMEOUT_S - 0.01) == []
+    assert core.seen(reading(), 10.0 + TIMEOUT_S) == [AcquireLease(1)]
 
 
 def test_leader_that_refills_an_emptied_lease_store_in_time_stays():
     core = make()
-    core.seen(seen(), 0.0)
-    core.seen(seen(Holder(term=5, leader_id=OTHER), term=5, in_sync={"mine"}), 1.0)
-    assert core.seen(seen(), 2.0) == [AskPeers()], "emptied once more: the wait begins anew"
+    core.seen(reading(), 0.0)
+    core.seen(reading(Holder(term=5, leader_id=OTHER), term=5, in_sync={"mine"}), 1.0)
+    assert core.seen(reading(), 2.0) == [AskPeers()], "emptied once more: the wait begins anew"
     core.peers([], 2.0)
-    assert core.seen(seen(), 2.0 + TIMEOUT_S - 0.01) == []
+    assert core.seen(reading(), 2.0 + TIMEOUT_S - 0.01) == []
 
 
 def test_store_with_more_rounds_goes_first_on_an_emptied_lease_store():
     core = make()
     core.replica.position = (2, 10)
-    core.seen(seen(), 0.0)
+    core.seen(reading(), 0.0)
     core.peers([Peer(position=(2, 11))], 0.0)
-    assert core.seen(seen(), TIMEOUT_S) == [AskPeers()]
+    assert core.seen(reading(), TIMEOUT_S) == [AskPeers()]
     core.peers([Peer(position=(2, 10))], TIMEOUT_S)
-    assert core.seen(seen(), TIMEOUT_S) == [AcquireLease(3)]
+    assert core.seen(reading(), TIMEOUT_S) == [AcquireLease(3)]
 
 
 @pytest.mark.parametrize("answers", [False, True])
@@ -111,35 +111,35 @@ def test_lagging_store_waits_for_every_peer_on_an_emptied_lease_store(answers: b
     core = make()
     core.replica.in_sync = False
     core.replica.position = (2, 10)
-    core.seen(seen(), 0.0)
+    core.seen(reading(), 0.0)
     core.peers([Peer(position=(2, 9))] if answers else [], 0.0)
     expected = [AcquireLease(3)] if answers else [AskPeers()]
-    assert core.seen(seen(), TIMEOUT_S) == expected
+    assert core.seen(reading(), TIMEOUT_S) == expected
 
 
 def test_standby_does_not_acquire_while_the_leader_replicates():
     core = make()
     core.replica.leader_seen_at = 9.0
-    assert core.seen(seen(term=1, in_sync={"mine"}), 10.0) == []
-    assert core.seen(seen(term=1, in_sync={"mine"}), 9.0 + TIMEOUT_S) == [AcquireLease(2)]
+    assert core.seen(reading(term=1, in_sync={"mine"}), 10.0) == []
+    assert core.seen(reading(term=1, in_sync={"mine"}), 9.0 + TIMEOUT_S) == [AcquireLease(2)]
 
 
 def test_grant_with_a_lost_answer_is_found_at_the_next_poll():
     core = make()
-    assert core.seen(seen(term=1, in_sync={"mine"}), 0.0) == [AcquireLease(2)]
+    assert core.seen(reading(term=1, in_sync={"mine"}), 0.0) == [AcquireLease(2)]
     core.unanswered(1.0)
     ours = Holder(term=2, leader_id=ME)
-    assert core.seen(seen(ours, term=2, in_sync={"mine"}, at=1.5), 2.0) == [Lead(2)]
+    assert core.seen(reading(ours, term=2, in_sync={"mine"}, at=1.5), 2.0) == [Lead(2)]
     assert core.holds(1.5 + TIMEOUT_S - 0.01)
     assert not core.holds(1.5 + TIMEOUT_S), "it counts from when the keeper was asked"
 
 
 def test_overtaken_grant_is_not_led():
     core = make()
-    core.seen(seen(term=1, in_sync={"mine"}), 0.0)
+    core.seen(reading(term=1, in_sync={"mine"}), 0.0)
     core.replica.position = (2, 50)
     ours = Holder(term=2, leader_id=ME)
-    assert core.seen(seen(ours, term=2, in_sync={"mine"}), 1.0) == []
+    assert core.seen(reading(ours, term=2, in_sync={"mine"}), 1.0) == []
     assert core.role is Role.FOLLOWING
 
 
@@ -147,15 +147,15 @@ def test_a_term_that_was_given_up_is_not_led_again():
     core = leading(3)
     assert core.step_down("the store failed") == [StepDown("the store failed")]
     ours = Holder(term=3, leader_id=ME)
-    assert core.seen(seen(ours, term=3, in_sync={"mine"}), 1.0) == []
-    assert core.seen(seen(None, term=3, in_sync={"mine"}), 1.0 + TIMEOUT_S) == [AcquireLease(4)]
+    assert core.seen(reading(ours, term=3, in_sync={"mine"}), 1.0) == []
+    assert core.seen(reading(None, term=3, in_sync={"mine"}), 1.0 + TIMEOUT_S) == [AcquireLease(4)]
 
 
 def test_renewal_extends_the_lease_and_an_outage_ends_it_without_a_step_down():
     core = leading(3)
     ours = Holder(term=3, leader_id=ME)
     assert core.tick(core.wake_at()) == [RenewLease()]
-    core.seen(seen(ours, term=3, in_sync={"mine"}, at=2.0), 2.1)
+    core.seen(reading(ours, term=3, in_sync={"mine"}, at=2.0), 2.1)
     assert core.holds(2.0 + TIMEOUT_S - 0.01)
     for at in (3.0, 4.0, 5.0, 9.0):
         assert core.unanswered(at) == []
@@ -166,9 +166,9 @@ def test_renewal_extends_the_lease_and_an_outage_ends_it_without_a_step_down():
 @pytest.mark.parametrize(
     "view",
     [
-        seen(Holder(term=4, leader_id=OTHER), term=4, in_sync={"other-store"}),
-        seen(None, term=4, in_sync={"other-store"}),
-        seen(Holder(term=3, leader_id=OTHER), term=3, in_sync=set()),
+        reading(Holder(term=4, leader_id=OTHER), term=4, in_sync={"other-store"}),
+        reading(None, term=4, in_sync={"other-store"}),
+        reading(Holder(term=3, leader_id=OTHER), term=3, in_sync=set()),
     ],
 )
 def test_leader_steps_down_when_the_lease_store_names_another(view: Seen):
@@ -198,9 +198,9 @@ def test_one_request_is_in_flight_and_a_lost_one_is_retried():
 def test_a_process_that_may_not_lead_waits():
     core = make()
     core.replica.may_lead = False
-    assert core.seen(seen(term=1, in_sync={"mine"}), 0.0) == []
+    assert core.seen(reading(term=1, in_sync={"mine"}), 0.0) == []
     core.replica.may_lead = True
-    assert core.seen(seen(term=1, in_sync={"mine"}), 1.0) == [AcquireLease(2)]
+    assert core.seen(reading(term=1, in_sync={"mine"}), 1.0) == [AcquireLease(2)]
 
 
 def test_a_standby_looks_again_when_the_lease_runs_out():
@@ -209,7 +209,7 @@ def test_a_standby_looks_again_when_the_lease_runs_out():
     view = Seen(holder=holder, term=5, in_sync=frozenset({"mine"}), asked_at=0.0, remaining_s=0.3)
     core.seen(view, 10.0)
     assert 10.3 < core.wake_at() < 10.4
-    core.seen(seen(holder, term=5, in_sync={"mine"}), 11.0)
+    core.seen(reading(holder, term=5, in_sync={"mine"}), 11.0)
     assert core.wake_at() == 11.0 + TIMEOUT_S / 4
 
 
@@ -218,14 +218,14 @@ def test_two_leaders_of_one_term_end_in_a_higher_one():
     core = leading(term=3)
     effects = core.hear(Holder(term=3, leader_id=OTHER))
     assert [type(effect) for effect in effects] == [StepDown]
-    assert core.seen(seen(term=3, in_sync={"mine"}, at=1.0), 1.0) == [AcquireLease(4)]
+    assert core.seen(reading(term=3, in_sync={"mine"}, at=1.0), 1.0) == [AcquireLease(4)]
 
 
 def test_former_leader_follows_the_new_holder_of_its_term():
     core = leading(term=3)
     core.step_down("the store cannot serve")
     other = Holder(term=3, leader_id=OTHER, address="b:1")
-    core.seen(seen(other, term=3, in_sync={"other-store"}, at=1.0), 1.0)
+    core.seen(reading(other, term=3, in_sync={"other-store"}, at=1.0), 1.0)
     assert core.leader == other
 
 
@@ -248,11 +248,11 @@ def test_earlier_leader_on_an_emptied_lease_store_is_not_ignored():
     """The deposed process contacts that leader, which then learns of the later term."""
     core = leading(term=3)
     earlier = Holder(term=2, leader_id=OTHER, address="b:1")
-    (effect,) = core.seen(seen(earlier, term=2, in_sync={"other-store"}), 5.0)
+    (effect,) = core.seen(reading(earlier, term=2, in_sync={"other-store"}), 5.0)
     assert isinstance(effect, StepDown)
-    core.seen(seen(earlier, term=2, in_sync={"other-store"}), 6.0)
+    core.seen(reading(earlier, term=2, in_sync={"other-store"}), 6.0)
     assert core.leader == earlier
-    assert core.seen(seen(None, term=2, in_sync={"mine"}), 9.0) == [AcquireLease(4)], (
+    assert core.seen(reading(None, term=2, in_sync={"mine"}), 9.0) == [AcquireLease(4)], (
         "no term is led twice"
     )
 
@@ -261,7 +261,7 @@ def test_process_that_cannot_begin_defers_to_peers_for_one_timeout():
     core = leading(3)
     core.stand_back("DISK_FULL: no room", 10.0)
     core.step_down("no room")
-    view = seen(term=3, in_sync={"mine", "other-store"})
+    view = reading(term=3, in_sync={"mine", "other-store"})
     assert core.seen(view, 10.0) == []
     assert core.seen(view, 10.0 + TIMEOUT_S - 0.01) == []
     assert "letting another in-sync store lead first: DISK_FULL" in core.why_waiting
@@ -273,11 +273,11 @@ def test_restarted_leader_lets_its_standby_go_first():
     """It restarts within its own lease, and would otherwise acquire before the standby."""
     follower, restarted = make(), make()
     dead = Holder(term=3, leader_id=OTHER)
-    view = seen(dead, term=3, in_sync={"mine", "other-store"})
+    view = reading(dead, term=3, in_sync={"mine", "other-store"})
     follower.seen(view, 0.0)
     follower.replica.leader_seen_at = 10.0
     restarted.seen(view, 11.0)
-    free = seen(term=3, in_sync={"mine", "other-store"})
+    free = reading(term=3, in_sync={"mine", "other-store"})
     at_end = 10.0 + TIMEOUT_S
     assert restarted.seen(free, at_end) == []
     assert "this process has just started" in restarted.why_waiting
@@ -316,14 +316,14 @@ def test_standby_acquires_first_however_long_the_leader_takes_to_restart(stream_
 def test_process_that_cannot_begin_retries_if_no_other_can_lead(num_peers: int, others: set[str]):
     core = make(num_peers=num_peers)
     core.stand_back("no room", 10.0)
-    assert core.seen(seen(term=3, in_sync={"mine", *others}), 10.0) == [AcquireLease(4)]
+    assert core.seen(reading(term=3, in_sync={"mine", *others}), 10.0) == [AcquireLease(4)]
 
 
 def test_grant_records_whether_only_our_store_was_in_sync():
     for others in (set(), {"other-store"}):
         core = make()
         ours = Holder(term=3, leader_id=ME)
-        core.seen(seen(ours, term=3, in_sync={"mine", *others}), 0.0)
+        core.seen(reading(ours, term=3, in_sync={"mine", *others}), 0.0)
         assert core.is_alone is not bool(others)
 
 
@@ -334,25 +334,25 @@ def test_clearing_the_in_sync_set_is_retried_until_confirmed():
     assert core.step_down("the store lost the run", forget=True) == [
         StepDown("the store lost the run")
     ]
-    ours = seen(Holder(term=3, leader_id=ME), term=3, in_sync={"mine"})
+    ours = reading(Holder(term=3, leader_id=ME), term=3, in_sync={"mine"})
     assert core.seen(ours, 1.0) == [Forget(3)]
-    assert core.seen(seen(term=3, in_sync={"mine"}), 2.0) == [Forget(3)]
-    assert core.seen(seen(term=3, in_sync={"mine", "x"}), 3.0) == [], "another one may lead"
-    assert core.seen(seen(term=3, in_sync={"mine"}), 4.0) == [Forget(3)]
+    assert core.seen(reading(term=3, in_sync={"mine"}), 2.0) == [Forget(3)]
+    assert core.seen(reading(term=3, in_sync={"mine", "x"}), 3.0) == [], "another one may lead"
+    assert core.seen(reading(term=3, in_sync={"mine"}), 4.0) == [Forget(3)]
     core.forgotten()
-    assert core.seen(seen(term=3, in_sync={"mine"}), 5.0) == []
+    assert core.seen(reading(term=3, in_sync={"mine"}), 5.0) == []
 
 
 def test_in_sync_set_of_a_later_leader_is_not_cleared():
     core = leading(term=3)
     core.step_down("the store lost the run", forget=True)
-    assert core.seen(seen(Holder(term=4, leader_id=OTHER), term=4, in_sync={"x"}), 1.0) == []
+    assert core.seen(reading(Holder(term=4, leader_id=OTHER), term=4, in_sync={"x"}), 1.0) == []
     core.replica.may_lead = False
-    assert core.seen(seen(term=3, in_sync={"mine"}), 2.0) == [], "it is over"
+    assert core.seen(reading(term=3, in_sync={"mine"}), 2.0) == [], "it is over"
 
 
 def test_releasing_the_lease_does_not_clear_the_in_sync_set():
     core = leading(term=3)
     core.step_down("the process stops")
     core.replica.may_lead = False
-    assert core.seen(seen(term=3, in_sync={"mine"}), 1.0) == []
+    assert core.seen(reading(term=3, in_sync={"mine"}), 1.0) == []

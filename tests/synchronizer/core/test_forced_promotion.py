@@ -38,7 +38,7 @@ def make(*, forced_term: int = 0) -> LeaseCore:
     return core
 
 
-def seen(holder: Holder | None = None, *, term: int, in_sync: set[str] | None = None) -> Seen:
+def reading(holder: Holder | None = None, *, term: int, in_sync: set[str] | None = None) -> Seen:
     ids = None if in_sync is None else frozenset(in_sync)
     return Seen(holder=holder, term=term, in_sync=ids, asked_at=9.0)
 
@@ -59,7 +59,7 @@ def test_forced_term_skips_a_gap_and_is_led_only_once_persisted():
     assert core.force_promotion(SPREAD - 1) == [PersistPromotion(5 + TERM_GAP + SPREAD - 1)]
     assert core.role is Role.FOLLOWING
     assert not core.may_publish(1.0)
-    assert core.seen(seen(term=5, in_sync={"mine"}), 1.0) == [], "no bid in between"
+    assert core.seen(reading(term=5, in_sync={"mine"}), 1.0) == [], "no bid in between"
     core.on_promotion_persisted(5 + TERM_GAP + SPREAD - 1)
     assert core.by_word
     assert core.may_publish(1000.0)
@@ -75,7 +75,7 @@ def test_forced_leader_stays_and_asks_peers_while_the_lease_is_not_granted():
     assert core.unanswered(1.0) == [AskPeers()]
     assert core.unanswered(2.0) == [], "one question at a time"
     core.peers([Peer(position=(2, 30), leads=HUB_LEADS)], 2.5)
-    assert core.seen(seen(HUB_LEADS, term=2, in_sync={"hub"}), 3.0) == [AskPeers()]
+    assert core.seen(reading(HUB_LEADS, term=2, in_sync={"hub"}), 3.0) == [AskPeers()]
     assert core.by_word
     assert core.tick(core.wake_at()) == [RenewLease()]
 
@@ -83,7 +83,7 @@ def test_forced_leader_stays_and_asks_peers_while_the_lease_is_not_granted():
 def test_promotion_ends_once_the_lease_is_granted_and_that_is_persisted():
     core = promoted()
     ours = Holder(term=core.term, leader_id=ME)
-    assert core.seen(seen(ours, term=core.term, in_sync={"mine"}), 9.0) == [PersistPromotion(0)]
+    assert core.seen(reading(ours, term=core.term, in_sync={"mine"}), 9.0) == [PersistPromotion(0)]
     assert core.by_word, "until it is kept, nobody else may get in sync"
     assert core.on_promotion_persisted(0) == []
     assert not core.by_word
@@ -103,7 +103,7 @@ def test_claim_of_the_same_or_a_higher_term_ends_the_promotion(more: int):
 
 def test_higher_term_in_the_lease_store_ends_the_promotion():
     core = promoted()
-    down, keep = core.seen(seen(term=core.term + 1, in_sync={"hub"}), 9.0)
+    down, keep = core.seen(reading(term=core.term + 1, in_sync={"hub"}), 9.0)
     assert isinstance(down, StepDown)
     assert keep == PersistPromotion(0)
 
@@ -123,7 +123,9 @@ def test_the_next_process_on_the_store_leads_again_in_a_later_term_while_the_hub
     assert core.unanswered(1.0) == [PersistPromotion(WORD + 1)]
     assert core.on_promotion_persisted(WORD + 1) == [Lead(WORD + 1)]
     core = make(forced_term=WORD)
-    assert core.seen(seen(HUB_LEADS, term=2, in_sync={"hub"}), 1.0) == [PersistPromotion(WORD + 1)]
+    assert core.seen(reading(HUB_LEADS, term=2, in_sync={"hub"}), 1.0) == [
+        PersistPromotion(WORD + 1)
+    ]
 
 
 @pytest.mark.parametrize(
@@ -131,12 +133,12 @@ def test_the_next_process_on_the_store_leads_again_in_a_later_term_while_the_hub
 )
 def test_restarted_process_ignores_a_promotion_that_has_ended(what: str):
     core = make(forced_term=WORD)
-    view = seen(term=2, in_sync={"hub"})
+    view = reading(term=2, in_sync={"hub"})
     expected = [PersistPromotion(0)]
     if what == "confirmed":
-        view = seen(term=WORD, in_sync={"mine"})
+        view = reading(term=WORD, in_sync={"mine"})
     elif what == "a later term in the keeper":
-        view = seen(term=WORD + 1, in_sync={"hub"})
+        view = reading(term=WORD + 1, in_sync={"hub"})
     elif what == "a later claim":
         assert core.hear(Holder(term=WORD + 1, leader_id=HUB)) == [PersistPromotion(0)]
         expected = [AskPeers()]
@@ -166,7 +168,7 @@ def test_forced_term_is_not_announced_before_the_store_begins_it():
     assert core.by_word
     assert not core.may_announce
     assert core.tick(0.0) == [ReadLease()], "a renewal would tell the keeper"
-    core.seen(seen(HUB_LEADS, term=2, in_sync={"hub"}), 0.5)
+    core.seen(reading(HUB_LEADS, term=2, in_sync={"hub"}), 0.5)
     core.on_promoted_term_begun()
     assert core.may_announce
     assert core.tick(core.wake_at()) == [RenewLease()]
@@ -180,9 +182,9 @@ def test_a_term_that_could_not_begin_leaves_nothing():
     core.on_promotion_persisted(keep.term)
     core.step_down("DISK_FULL")
     assert core.word.void() == [PersistPromotion(0)]
-    core.seen(seen(HUB_LEADS, term=2, in_sync={"hub", "mine"}), 1.0)
+    core.seen(reading(HUB_LEADS, term=2, in_sync={"hub", "mine"}), 1.0)
     assert core.leader == HUB_LEADS
-    assert core.seen(seen(term=2, in_sync={"hub", "mine"}), 9.0) == [AcquireLease(3)]
+    assert core.seen(reading(term=2, in_sync={"hub", "mine"}), 9.0) == [AcquireLease(3)]
 
 
 def test_failed_write_keeps_the_earlier_promotion():
@@ -206,21 +208,21 @@ def test_store_in_sync_before_a_promotion_asks_peers_instead_of_acquiring():
     """The lease store still lists it, but leading would discard all rounds merged since."""
     core = make()
     core.hear(Holder(term=WORD, leader_id="promoted"))
-    assert core.seen(seen(term=2, in_sync={"mine"}), 1.0) == [AskPeers()]
+    assert core.seen(reading(term=2, in_sync={"mine"}), 1.0) == [AskPeers()]
     assert "began by a forced promotion" in core.why_waiting
     leads = Holder(term=WORD, leader_id="promoted", address="far:1")
     core.peers([Peer(position=(WORD, 12), leads=leads)], 2.0)
     assert core.leader == leads
-    told = seen(term=WORD, in_sync={"mine"})
+    told = reading(term=WORD, in_sync={"mine"})
     assert core.seen(told, 9.0) == [AcquireLease(WORD + 1)], "the keeper knows it, and us in sync"
 
 
 def test_emptied_lease_store_is_not_acquired_after_a_promotion_until_all_peers_answer():
     core = make()
     core.hear(Holder(term=WORD, leader_id="promoted"))
-    core.seen(seen(term=0), 0.0)
+    core.seen(reading(term=0), 0.0)
     core.peers([], 0.0)
-    assert core.seen(seen(term=0), TIMEOUT_S) == [AskPeers()]
+    assert core.seen(reading(term=0), TIMEOUT_S) == [AskPeers()]
 
 
 def test_lagging_store_asks_a_leading_peer_again_on_an_emptied_lease_store():
@@ -228,15 +230,15 @@ def test_lagging_store_asks_a_leading_peer_again_on_an_emptied_lease_store():
     core = make()
     core.replica.in_sync = False
     core.replica.position = (WORD, 10)
-    core.seen(seen(term=0), 0.0)
+    core.seen(reading(term=0), 0.0)
     leads = Holder(term=WORD, leader_id="promoted", address="far:1")
     core.peers([Peer(position=(WORD, 10), leads=leads)], 0.0)
-    assert core.seen(seen(term=0), TIMEOUT_S) == [AskPeers()]
+    assert core.seen(reading(term=0), TIMEOUT_S) == [AskPeers()]
     assert "a peer leads" in core.why_waiting
     core.peers([], TIMEOUT_S)
-    assert core.seen(seen(term=0), TIMEOUT_S + 1.0) == [AskPeers()], "it cannot be asked"
+    assert core.seen(reading(term=0), TIMEOUT_S + 1.0) == [AskPeers()], "it cannot be asked"
     core.peers([Peer(position=(WORD, 10))], TIMEOUT_S + 1.0)
-    assert core.seen(seen(term=0), TIMEOUT_S + 2.0) == [AcquireLease(WORD + 1)], (
+    assert core.seen(reading(term=0), TIMEOUT_S + 2.0) == [AcquireLease(WORD + 1)], (
         "it leads no more, and has no more"
     )
 
@@ -255,9 +257,9 @@ def test_peers_are_asked_for_the_leader_address_while_the_lease_store_is_down():
         (None, [], False, Reason.STORE_LOST),
         (None, [Peer(position=(2, 12))], True, None),
         (None, [Peer(position=(2, 12), leads=HUB_LEADS)], True, Reason.HUB_ANSWERS),
-        (seen(HUB_LEADS, term=2, in_sync={"hub", "mine"}), [], True, Reason.HUB_ANSWERS),
-        (seen(term=2, in_sync={"hub", "mine"}), [], True, Reason.HUB_ANSWERS),
-        (seen(term=2, in_sync={"hub"}), [], True, None),
+        (reading(HUB_LEADS, term=2, in_sync={"hub", "mine"}), [], True, Reason.HUB_ANSWERS),
+        (reading(term=2, in_sync={"hub", "mine"}), [], True, Reason.HUB_ANSWERS),
+        (reading(term=2, in_sync={"hub"}), [], True, None),
     ],
 )
 def test_promotion_is_refused_when_unsafe_or_unnecessary(
@@ -281,7 +283,7 @@ def test_promotion_is_refused_while_a_leader_replicates_or_we_lead():
 def test_leader_without_the_lease_may_be_force_promoted():
     """This is its only way to merge again when Redis and the in-sync standby are both lost."""
     core = make()
-    core.seen(seen(term=2, in_sync={"mine"}), 0.0)
-    core.seen(seen(Holder(term=3, leader_id=ME), term=3, in_sync={"mine"}), 0.0)
+    core.seen(reading(term=2, in_sync={"mine"}), 0.0)
+    core.seen(reading(Holder(term=3, leader_id=ME), term=3, in_sync={"mine"}), 0.0)
     assert why_not(core, None, [], 9.0 + TIMEOUT_S - 0.1, has_cut=True) is not None
     assert why_not(core, None, [], 9.0 + TIMEOUT_S, has_cut=True) is None
