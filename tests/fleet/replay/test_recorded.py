@@ -86,7 +86,7 @@ class Bench:
         )  # fmt: skip
         settings = RunSettings(num_learners=3, num_fragments=4, sync_interval=4, **run)
         made = await assemble(settings, outside, max_staged_bytes=1 << 24)
-        self.engine, self.session = made.engine, made.engine.parts.tape
+        self.engine, self.session = made.engine, made.engine.deps.tape
         self.service = SynchronizerService(made.engine, made.joins)
         self.stack.callback(self.session.close)
         for seed, name in enumerate("abc"):
@@ -245,7 +245,7 @@ def test_unreplayable_tape_is_refused_with_the_reason(recorded, records, tmp_pat
     with pytest.raises(DilocoError, match="contradicts its trace"):
         script_of(records)
     item.process = 0
-    with pytest.raises(DilocoError, match="earlier version"):
+    with pytest.raises(DilocoError, match="older version"):
         script_of(records)
 
 

@@ -13,20 +13,20 @@ from synchronizer_server.core.counters import credible
 from synchronizer_server.core.roster import MOST_STEPS_AHEAD, Learner, Roster
 from tests.support.core.script import ACTIONS, TOKENS, Script, only
 
-LIFE = Incarnation(1, 1)
+FIRST = Incarnation(1, 1)
 FRAGMENT = 2
 
 
 def learner(name: str, *, local_step: int = 100, rate: float = 64.0, **more: object) -> Learner:
     return Learner(
-        learner_id=name, incarnation=LIFE, shard=0, last_seen_at=0.0, local_step=local_step,
+        learner_id=name, incarnation=FIRST, shard=0, last_seen_at=0.0, local_step=local_step,
         most_tokens_per_step=rate, step_s=0.1, reported_at=10.0, **more,  # type: ignore[arg-type]
     )  # fmt: skip
 
 
 def claim(*, tokens: int, steps: int, local_step: int) -> ev.PushOpened:
     return ev.PushOpened(
-        key=ev.PushKey("a", LIFE, 6, FRAGMENT), term=1, base=Version(1, 2, b"b" * 32),
+        key=ev.PushKey("a", FIRST, 6, FRAGMENT), term=1, base=Version(1, 2, b"b" * 32),
         local_step=local_step, num_tokens=tokens, num_steps=steps,
     )  # fmt: skip
 
@@ -58,14 +58,14 @@ def test_honest_claims_stand_however_batches_vary_and_reports_lag(rates, ahead, 
 def test_learner_with_an_untrusted_local_step_loses_no_weight(since):
     """Its steps count even after loading a foreign state or training alone for days."""
     roster = Roster()
-    who = roster.join(ev.LearnerJoined(learner_id="a", incarnation=LIFE, shard=0), 0.0)
+    who = roster.join(ev.LearnerJoined(learner_id="a", incarnation=FIRST, shard=0), 0.0)
     roster.opened(who, 0.0)
     at = 3 * MOST_STEPS_AHEAD
     for steps in since:
         for _ in range(steps):
             at += 1
             said = ev.StepReported(
-                learner_id="a", incarnation=LIFE, local_step=at, num_steps=1, num_tokens=64
+                learner_id="a", incarnation=FIRST, local_step=at, num_steps=1, num_tokens=64
             )
             assert roster.reported(who, said, 0.1 * at) is not None
         header = claim(tokens=64 * steps, steps=steps, local_step=at)
@@ -107,7 +107,7 @@ def test_reports_of_absurd_tokens_are_bounded_by_the_others():
     header = claim(tokens=2**44, steps=1, local_step=100)
     b, c = learner("b"), learner("c")
     assert counted(header, evil, b, c) == (64 * 16, 1, 100)
-    assert counted(header, evil, b)[0] == 2**44, "of two nobody can say who is right"
+    assert counted(header, evil, b)[0] == 2**44, "two learners cannot outvote each other"
 
 
 def test_weight_record_and_log_show_the_clamped_counters():
@@ -131,14 +131,14 @@ def test_weight_record_and_log_show_the_clamped_counters():
         for round_ in list(s.core.state.rounds):
             if "a" in round_.pending:
                 again = s.push("a", t=round_.global_step, tokens=2**40)
-                assert not only(again, ef.CountersCut), "said once in a row"
+                assert not only(again, ef.CountersCut), "reported only once"
         s.advance(0.1)
 
 
 def roster_of(**step_s: float) -> Roster:
     roster = Roster()
     for name, seconds in step_s.items():
-        who = roster.join(ev.LearnerJoined(learner_id=name, incarnation=LIFE, shard=0), 0.0)
+        who = roster.join(ev.LearnerJoined(learner_id=name, incarnation=FIRST, shard=0), 0.0)
         roster.opened(who, 0.0)
         who.step_s = seconds
     return roster

@@ -30,7 +30,7 @@ def test_a_learner_that_is_asked_to_leave_and_does_is_drained_until_it_joins_aga
     s.close("a")
     s.advance(100)
     assert state_of(s, "a") == "drained", "its silence is no news"
-    assert drain_asked(s.up("a")) == [], "somebody started it again: that is the operators' word"
+    assert drain_asked(s.up("a")) == [], "an operator restarted it on purpose"
     s.leave("a")
     assert state_of(s, "a") == "left"
 
@@ -40,7 +40,7 @@ def test_drain_is_repeated_to_the_next_incarnation():
     s.drain("a")
     s.close("a")
     assert state_of(s, "a") == "disconnected"
-    assert drain_asked(s.open("a")) == [("a", "new disk")], "the same life, a new stream"
+    assert drain_asked(s.open("a")) == [("a", "new disk")], "the same incarnation, a new stream"
     assert drain_asked(s.up("a")) == [("a", "new disk")]
     s.leave("a")
     assert state_of(s, "a") == "drained"
@@ -59,7 +59,7 @@ def test_next_leader_restores_finished_and_pending_drains():
     assert drain_asked(s.up("b", "c")) == [("b", "new disk")]
     later = [Member(learner_id="a", incarnation=Incarnation(1, 9), age_s=0.1)]
     s = Script(restored=restored_with(record, later), term=2)
-    assert state_of(s, "a") == "expected", "the membership knows a later life: it was let in"
+    assert state_of(s, "a") == "expected", "the membership knows a later incarnation: it was let in"
     assert drain_asked(s.up("a")) == []
 
 

@@ -131,7 +131,7 @@ def test_grant_with_a_lost_answer_is_found_at_the_next_poll():
     ours = Holder(term=2, leader_id=ME)
     assert core.seen(reading(ours, term=2, in_sync={"mine"}, at=1.5), 2.0) == [Lead(2)]
     assert core.holds(1.5 + TIMEOUT_S - 0.01)
-    assert not core.holds(1.5 + TIMEOUT_S), "it counts from when the keeper was asked"
+    assert not core.holds(1.5 + TIMEOUT_S), "it counts from when the lease store was asked"
 
 
 def test_overtaken_grant_is_not_led():
@@ -241,7 +241,7 @@ def test_claim_without_a_leader_id_deposes_only_earlier_terms():
     named = Holder(term=3, leader_id=OTHER)
     for holder in (named, begun):
         earlier.hear(holder)
-        assert earlier.leader == named, "who leads is not forgotten for less"
+        assert earlier.leader == named, "an anonymous claim does not replace the leader"
 
 
 def test_earlier_leader_on_an_emptied_lease_store_is_not_ignored():
@@ -282,7 +282,7 @@ def test_restarted_leader_lets_its_standby_go_first():
     assert restarted.seen(free, at_end) == []
     assert "this process has just started" in restarted.why_waiting
     assert follower.seen(free, at_end) == [AcquireLease(4)]
-    assert restarted.seen(free, 11.0 + TIMEOUT_S) == [AcquireLease(4)], "nobody followed"
+    assert restarted.seen(free, 11.0 + TIMEOUT_S) == [AcquireLease(4)], "no standby took over"
 
 
 def first_acquire_at(core: LeaseCore, lease_ends_at: float) -> float:

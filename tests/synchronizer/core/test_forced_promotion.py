@@ -25,7 +25,7 @@ from synchronizer_server.core.election import (
 
 TIMEOUT_S = 4.0
 ME, HUB = "me", "hub"
-WORD = 2 + TERM_GAP
+FORCED = 2 + TERM_GAP
 HUB_LEADS = Holder(term=2, leader_id=HUB, address="hub:1")
 
 
@@ -59,7 +59,7 @@ def test_forced_term_skips_a_gap_and_is_led_only_once_persisted():
     assert core.force_promotion(SPREAD - 1) == [PersistPromotion(5 + TERM_GAP + SPREAD - 1)]
     assert core.role is Role.FOLLOWING
     assert not core.may_publish(1.0)
-    assert core.seen(reading(term=5, in_sync={"mine"}), 1.0) == [], "no bid in between"
+    assert core.seen(reading(term=5, in_sync={"mine"}), 1.0) == [], "no lease request meanwhile"
     core.on_promotion_persisted(5 + TERM_GAP + SPREAD - 1)
     assert core.by_word
     assert core.may_publish(1000.0)
@@ -84,7 +84,7 @@ def test_promotion_ends_once_the_lease_is_granted_and_that_is_persisted():
     core = promoted()
     ours = Holder(term=core.term, leader_id=ME)
     assert core.seen(reading(ours, term=core.term, in_sync={"mine"}), 9.0) == [PersistPromotion(0)]
-    assert core.by_word, "until it is kept, nobody else may get in sync"
+    assert core.by_word, "it holds until its end is persisted"
     assert core.on_promotion_persisted(0) == []
     assert not core.by_word
     assert core.holds(9.0)
@@ -118,32 +118,33 @@ def test_claim_received_while_persisting_voids_the_promotion():
 
 
 def test_the_next_process_on_the_store_leads_again_in_a_later_term_while_the_hub_is_away():
-    core = make(forced_term=WORD)
-    core.replica.begun_term = WORD
-    assert core.unanswered(1.0) == [PersistPromotion(WORD + 1)]
-    assert core.on_promotion_persisted(WORD + 1) == [Lead(WORD + 1)]
-    core = make(forced_term=WORD)
+    core = make(forced_term=FORCED)
+    core.replica.begun_term = FORCED
+    assert core.unanswered(1.0) == [PersistPromotion(FORCED + 1)]
+    assert core.on_promotion_persisted(FORCED + 1) == [Lead(FORCED + 1)]
+    core = make(forced_term=FORCED)
     assert core.seen(reading(HUB_LEADS, term=2, in_sync={"hub"}), 1.0) == [
-        PersistPromotion(WORD + 1)
+        PersistPromotion(FORCED + 1)
     ]
 
 
 @pytest.mark.parametrize(
-    "what", ["confirmed", "a later term in the keeper", "a later claim", "a later term followed"]
+    "what",
+    ["confirmed", "a later term in the lease store", "a later claim", "a later term followed"],
 )
 def test_restarted_process_ignores_a_promotion_that_has_ended(what: str):
-    core = make(forced_term=WORD)
+    core = make(forced_term=FORCED)
     view = reading(term=2, in_sync={"hub"})
     expected = [PersistPromotion(0)]
     if what == "confirmed":
-        view = reading(term=WORD, in_sync={"mine"})
-    elif what == "a later term in the keeper":
-        view = reading(term=WORD + 1, in_sync={"hub"})
+        view = reading(term=FORCED, in_sync={"mine"})
+    elif what == "a later term in the lease store":
+        view = reading(term=FORCED + 1, in_sync={"hub"})
     elif what == "a later claim":
-        assert core.hear(Holder(term=WORD + 1, leader_id=HUB)) == [PersistPromotion(0)]
+        assert core.hear(Holder(term=FORCED + 1, leader_id=HUB)) == [PersistPromotion(0)]
         expected = [AskPeers()]
     else:
-        core.replica.begun_term = WORD + 1
+        core.replica.begun_term = FORCED + 1
     assert core.seen(view, 1.0) == expected
     assert core.role is Role.FOLLOWING
 
@@ -167,7 +168,7 @@ def test_forced_term_is_not_announced_before_the_store_begins_it():
     core.on_promotion_persisted(keep.term)
     assert core.by_word
     assert not core.may_announce
-    assert core.tick(0.0) == [ReadLease()], "a renewal would tell the keeper"
+    assert core.tick(0.0) == [ReadLease()], "a renewal would announce the term"
     core.seen(reading(HUB_LEADS, term=2, in_sync={"hub"}), 0.5)
     core.on_promoted_term_begun()
     assert core.may_announce
@@ -188,11 +189,11 @@ def test_a_term_that_could_not_begin_leaves_nothing():
 
 
 def test_failed_write_keeps_the_earlier_promotion():
-    core = make(forced_term=WORD)
-    assert core.unanswered(1.0) == [PersistPromotion(WORD + 1)]
+    core = make(forced_term=FORCED)
+    assert core.unanswered(1.0) == [PersistPromotion(FORCED + 1)]
     core.on_promotion_not_persisted("no room")
-    assert core.unanswered(2.0) == [PersistPromotion(WORD + 1)], "tried again"
-    assert core.on_promotion_persisted(WORD + 1) == [Lead(WORD + 1)]
+    assert core.unanswered(2.0) == [PersistPromotion(FORCED + 1)], "tried again"
+    assert core.on_promotion_persisted(FORCED + 1) == [Lead(FORCED + 1)]
 
 
 def test_promotion_that_cannot_be_persisted_is_not_led():
@@ -207,19 +208,19 @@ def test_promotion_that_cannot_be_persisted_is_not_led():
 def test_store_in_sync_before_a_promotion_asks_peers_instead_of_acquiring():
     """The lease store still lists it, but leading would discard all rounds merged since."""
     core = make()
-    core.hear(Holder(term=WORD, leader_id="promoted"))
+    core.hear(Holder(term=FORCED, leader_id="promoted"))
     assert core.seen(reading(term=2, in_sync={"mine"}), 1.0) == [AskPeers()]
     assert "began by a forced promotion" in core.why_waiting
-    leads = Holder(term=WORD, leader_id="promoted", address="far:1")
-    core.peers([Peer(position=(WORD, 12), leads=leads)], 2.0)
+    leads = Holder(term=FORCED, leader_id="promoted", address="far:1")
+    core.peers([Peer(position=(FORCED, 12), leads=leads)], 2.0)
     assert core.leader == leads
-    told = reading(term=WORD, in_sync={"mine"})
-    assert core.seen(told, 9.0) == [AcquireLease(WORD + 1)], "the keeper knows it, and us in sync"
+    told = reading(term=FORCED, in_sync={"mine"})
+    assert core.seen(told, 9.0) == [AcquireLease(FORCED + 1)], "Redis knows the term"
 
 
 def test_emptied_lease_store_is_not_acquired_after_a_promotion_until_all_peers_answer():
     core = make()
-    core.hear(Holder(term=WORD, leader_id="promoted"))
+    core.hear(Holder(term=FORCED, leader_id="promoted"))
     core.seen(reading(term=0), 0.0)
     core.peers([], 0.0)
     assert core.seen(reading(term=0), TIMEOUT_S) == [AskPeers()]
@@ -229,16 +230,16 @@ def test_lagging_store_asks_a_leading_peer_again_on_an_emptied_lease_store():
     """The peer may have been partitioned since its answer, and have merged more."""
     core = make()
     core.replica.in_sync = False
-    core.replica.position = (WORD, 10)
+    core.replica.position = (FORCED, 10)
     core.seen(reading(term=0), 0.0)
-    leads = Holder(term=WORD, leader_id="promoted", address="far:1")
-    core.peers([Peer(position=(WORD, 10), leads=leads)], 0.0)
+    leads = Holder(term=FORCED, leader_id="promoted", address="far:1")
+    core.peers([Peer(position=(FORCED, 10), leads=leads)], 0.0)
     assert core.seen(reading(term=0), TIMEOUT_S) == [AskPeers()]
     assert "a peer leads" in core.why_waiting
     core.peers([], TIMEOUT_S)
     assert core.seen(reading(term=0), TIMEOUT_S + 1.0) == [AskPeers()], "it cannot be asked"
-    core.peers([Peer(position=(WORD, 10))], TIMEOUT_S + 1.0)
-    assert core.seen(reading(term=0), TIMEOUT_S + 2.0) == [AcquireLease(WORD + 1)], (
+    core.peers([Peer(position=(FORCED, 10))], TIMEOUT_S + 1.0)
+    assert core.seen(reading(term=0), TIMEOUT_S + 2.0) == [AcquireLease(FORCED + 1)], (
         "it leads no more, and has no more"
     )
 

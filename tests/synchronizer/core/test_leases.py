@@ -116,7 +116,7 @@ def test_a_lease_handed_out_after_the_last_record_is_claimed_in_time_or_lost():
     assert "not known" in (again.why_lost("a", ONE, None, [late], may_claim=False) or "")
     assert again.why_lost("a", ONE, None, [late], may_claim=True) is None
     again.joined("a", TWO, ONE, [late])
-    assert again.record.returned == (skipped.where,), "nobody claims it: it is handed out again"
+    assert again.record.returned == (skipped.where,), "unclaimed, so it is leased again"
     assert "another learner" in (again.why_lost("c", ONE, None, [late], may_claim=True) or "")
     assert again.record.next_lease_id == late.lease_id + 1
 

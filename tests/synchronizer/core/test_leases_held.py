@@ -99,13 +99,13 @@ def test_after_a_restore_leases_are_claimed_only_from_the_snapshot():
     data_leases, held, _ = back_at_the_cut(a=ONE, b=ONE)
     later = Incarnation(1, 9)
     assert why_lost(data_leases, held, ONE, "1.7") == ""
-    assert why_lost(data_leases, held, ONE, "1.7", current=later) == "", "that life is undone"
-    assert "went back" in why_lost(data_leases, held, ONE)
-    assert "went back" in why_lost(data_leases, held, later, current=later)
-    assert "has not gone back" in why_lost(data_leases, held, ONE, "1.8")
-    assert "has served" in why_lost(data_leases, held, later, "1.7")
+    assert why_lost(data_leases, held, ONE, "1.7", current=later) == "", "it was undone"
+    assert "was restored to" in why_lost(data_leases, held, ONE)
+    assert "was restored to" in why_lost(data_leases, held, later, current=later)
+    assert "was not restored" in why_lost(data_leases, held, ONE, "1.8")
+    assert "already used" in why_lost(data_leases, held, later, "1.7")
     data_leases.joined("a", Incarnation(2, 2), ONE, [held])
-    assert "has served" in why_lost(data_leases, held, ONE, "1.7")
+    assert "already used" in why_lost(data_leases, held, ONE, "1.7")
     assert data_leases.returning.awaited == ("b",)
 
 

@@ -13,7 +13,7 @@ from synchronizer_server.core.data.free_ranges import FreeRanges
 from synchronizer_server.core.data.leases import MAX_UNTRAINED_LEASES, DataLeases
 from synchronizer_server.core.data.records import DataLease, DataRange, DataRecord
 
-LIFE = Incarnation(1, 1)
+FIRST = Incarnation(1, 1)
 NUM_MERGED = 10_000
 
 
@@ -24,9 +24,9 @@ def test_a_joiner_with_a_thousand_claims_costs_no_walk_through_all_leases(
     merged = DataRecord(position=NUM_MERGED, next_lease_id=2, num_merged=NUM_MERGED)
     data_leases = DataLeases(length=0, lease_length=10, record=merged)
     for i in range(8 * MAX_UNTRAINED_LEASES):
-        assert data_leases.grant(f"learner-{i % 8}", LIFE, f"request-{i}") is not None
+        assert data_leases.grant(f"learner-{i % 8}", FIRST, f"request-{i}") is not None
     for i in range(0, 8, 2):
-        assert data_leases.give_back(f"learner-{i}", LIFE)
+        assert data_leases.give_back(f"learner-{i}", FIRST)
     num_compared = 0
     common = DataRange.common
 
@@ -37,8 +37,8 @@ def test_a_joiner_with_a_thousand_claims_costs_no_walk_through_all_leases(
 
     monkeypatch.setattr(DataRange, "common", counted)
     claims = [DataLease(lease_id=i, where=DataRange(0, i, i + 1)) for i in range(1, 1025)]
-    assert data_leases.why_lost("late", LIFE, None, claims, may_claim=True) is None
-    assert data_leases.joined("late", Incarnation(1, 2), LIFE, claims) == 0
+    assert data_leases.why_lost("late", FIRST, None, claims, may_claim=True) is None
+    assert data_leases.joined("late", Incarnation(1, 2), FIRST, claims) == 0
     assert num_compared < 10 * len(claims)
 
 
@@ -46,10 +46,10 @@ def test_one_of_many_leases_of_others_is_found() -> None:
     """Wherever a claim touches what another learner has, it is refused."""
     data_leases = DataLeases(length=0, lease_length=10)
     for i in range(100):
-        data_leases.grant(f"learner-{i % 4}", LIFE, f"request-{i}")
+        data_leases.grant(f"learner-{i % 4}", FIRST, f"request-{i}")
     for start in (0, 5, 9, 495, 989, 999):
         claim = DataLease(lease_id=7, where=DataRange(0, start, start + 1))
-        why = data_leases.why_lost("late", LIFE, None, [claim], may_claim=True)
+        why = data_leases.why_lost("late", FIRST, None, [claim], may_claim=True)
         assert why == "another learner has a part of lease 7", start
 
 

@@ -117,7 +117,7 @@ def test_push_of_an_incarnation_fenced_meanwhile_is_not_accepted():
     s.report("a", "b", "c")
     s.push_open("a")
     assert "a dropped FENCED" in answers(s.up("a"))
-    assert answers(s.stage("a")) == [], "answered when the new life joined"
+    assert answers(s.stage("a")) == [], "answered when the new incarnation joined"
     assert answers(s.push("a", t=7, life=Incarnation(1, 1))) == ["a dropped FENCED"]
     assert answers(s.push("a", t=6, life=Incarnation(1, 1))) == ["a accepted DUPLICATE"]
     assert answers(s.push("a", t=8, life=Incarnation(1, 1))) == ["a refused FENCED"]
@@ -220,7 +220,7 @@ def test_a_failed_push_is_answered_with_its_reason_and_the_others_go_on(asked, r
 def test_a_learner_that_declines_counts_with_weight_0(asked):
     assert answers(asked.decline("a", 7)) == ["a dropped NOT_READY"]
     assert answers(asked.decline("a", 7)) == [], "once is enough"
-    assert answers(asked.decline("c", 7)) == [], "nobody asked it"
+    assert answers(asked.decline("c", 7)) == [], "it was not pulled"
     assert only(asked.push("b"), ef.MergeRound)
 
 

@@ -55,8 +55,8 @@ def test_failures_in_a_row_leave_a_learner_out_and_the_others_go_on_without_it(r
     assert len(failed) == AFTER
     before = s.core.state.committed
     later = [e for _ in range(10) for e in turn(s, reason)]
-    assert "a" not in {name for name, _ in pulls(later)}, "nobody asks it"
-    assert s.core.state.committed >= before + 8, "nobody waits for it"
+    assert "a" not in {name for name, _ in pulls(later)}, "it is not pulled"
+    assert s.core.state.committed >= before + 8, "rounds do not wait for it"
     for persist in only(later, ef.PersistRound)[1:]:
         assert persist.summary.live == ("b", "c"), "it does not count as live"
     assert s.core.state.roster.find("a").live, "its stream stays open, updates go on"

@@ -54,7 +54,7 @@ def test_caught_up_standby_counts_as_in_sync_before_the_write_is_confirmed():
     assert core.may_be_in_sync == set()
     assert writes(core.acked(S, 9, lease_held=True, now=0.0)) == []
     assert writes(core.acked(S, 10, lease_held=True, now=0.0)) == [{ME, S}]
-    assert core.may_be_in_sync == {S}, "the keeper may have it before it answers"
+    assert core.may_be_in_sync == {S}, "the lease store may have it before it answers"
     assert released(core.persisted(11, lease_held=True, now=0.0)) == []
     core.written({ME, S}, None, lease_held=True, now=0.0)
     assert core.may_be_in_sync == {S}, "a lost answer proves nothing"
@@ -190,7 +190,7 @@ def test_standbys_that_come_and_never_return_are_forgotten():
         core.lost(f"stranger-{i}", lease_held=True, now=0.0)
     assert set(core.standbys) == {S, "stranger-999"}
     assert len(core.told) <= len(core.standbys)
-    assert core.may_be_in_sync == {S}, "no keeper has confirmed that it is out"
+    assert core.may_be_in_sync == {S}, "no lease store has confirmed that it is out"
 
 
 def test_in_sync_set_is_not_written_before_the_store_begins_the_term():
@@ -198,7 +198,7 @@ def test_in_sync_set_is_not_written_before_the_store_begins_the_term():
     core = make()
     core.on_stored_in_sync({ME, S})
     assert core.advance(lease_held=True, now=0.0) == []
-    assert core.may_be_in_sync == {S}, "the keeper names it still"
+    assert core.may_be_in_sync == {S}, "the lease store names it still"
     assert not core.begun
 
 
@@ -215,7 +215,7 @@ def test_term_is_served_once_its_in_sync_set_is_confirmed():
         assert core.wake_at(at) == at + ACK_S / 4
         assert writes(core.advance(lease_held=True, now=at + ACK_S / 4)) == [{ME}]
     core.written({ME}, True, lease_held=False, now=100.0)
-    assert core.begun, "with the lease or without: nobody else may take over"
+    assert core.begun, "with the lease or without: no other store may take over"
     assert core.may_be_in_sync == set()
     core.on_stored_in_sync(None)
     core.advance(lease_held=True, now=101.0)

@@ -51,7 +51,7 @@ def test_the_next_round_of_the_fragment_brings_its_older_content_as_a_new_versio
     assert (back.fragment, back.rolled_back, back.contributions) == (fragment, REASON, ())
     assert all(len(x.contributions) == 3 for x in summaries if x is not back)
     asked = [t for _, t in pulls(effects)]
-    assert back.global_step not in asked, "nobody is asked for it"
+    assert back.global_step not in asked, "no learner is pulled for it"
     now = s.core.state.lineage.current(fragment)
     assert now.digest == good.digest
     assert (now.term, now.global_step) == (1, back.global_step)
