@@ -257,6 +257,30 @@ class Engine:
             # After the effects under way: what follows from this is no part of them.
             asyncio.get_running_loop().call_soon(self.stream_ended, stream)
 
+    def open_stream(self, learner_id: str, incarnation: Incarnation) -> ReportStream:
+        """Opens a learner's report stream in place of any earlier one, and queues the run's state."""
+        before = self.streams.pop(learner_id, None)
+        if before is not None:
+            before.close()
+        stream = ReportStream(learner_id, incarnation)
+        self.streams[learner_id] = stream
+        state = self.core.state
+        self.handle(ev.StreamOpened(learner_id=learner_id, incarnation=incarnation))
+        if state.seeded:
+            schedule = pb.Schedule(global_step=state.committed, due_fragments=state.due_fragments())
+            stream.send(pb.ReportResponse(schedule=schedule))
+        until = state.quarantine.until(learner_id)
+        if until is not None:
+            learner = state.roster.find(learner_id)
+            assert learner is not None, "current"
+            seconds = max(until - self.deps.clock(), 0.0)
+            told = pb.Quarantine(reason=learner.quarantine, seconds=seconds)
+            stream.send(pb.ReportResponse(quarantine=told))
+        if state.finished:
+            stop = pb.Stop(global_step=state.committed, reason="the run is complete")
+            stream.send(pb.ReportResponse(stop=stop))
+        return stream
+
     def stream_ended(self, stream: ReportStream) -> None:
         """A report stream is over; does nothing where it was replaced or ended before."""
         if self.streams.get(stream.learner_id) is stream:

@@ -13,7 +13,7 @@ from decoupled_diloco.protocol import PROTOCOL_VERSION, agree, spoken_from
 from decoupled_diloco.rpc.claims import Claim, claim_from
 from decoupled_diloco.rpc.frozen import FrozenTensor, frozen_from
 from decoupled_diloco.rpc.settings_proto import settings_to_proto
-from decoupled_diloco.rpc.wire import incarnation_to, malformed, tensors_from
+from decoupled_diloco.rpc.wire import incarnation_from, incarnation_to, malformed, tensors_from
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from decoupled_diloco.values.versions import Incarnation
 from synchronizer_server.core import events as ev
@@ -27,6 +27,7 @@ from synchronizer_server.rpc.convert import (
     check_id,
     check_tensors,
     leases_from,
+    one_line,
     previous_from,
     snapshot_from,
 )
@@ -87,6 +88,25 @@ class JoinHandler:
             response = self._response(learner_id, known, protocol)
             response.shared_frozen.extend(spec.name for spec in shared)
             return response
+
+    async def leave(self, request: pb.LeaveRequest) -> pb.LeaveResponse:
+        """Removes a learner that leaves the run."""
+        incarnation = incarnation_from(request.incarnation)
+        require_current(self._engine, request.learner_id, incarnation)
+        self._engine.handle(
+            ev.LearnerLeft(
+                learner_id=request.learner_id,
+                incarnation=incarnation,
+                reason=one_line(request.reason) or "goodbye",
+            )
+        )
+        try:
+            await self._engine.deps.membership.remove(
+                request.learner_id, incarnation, self._engine.core.state.term
+            )
+        except DilocoError as error:
+            logger.warning("the membership keeps %s a while: %s", request.learner_id, error)
+        return pb.LeaveResponse(clock=self._engine.clock_message())
 
     def _needs_new_life(self, learner_id: str, incarnation: Incarnation) -> bool:
         """Whether a process gets another incarnation: it has left or lost its data, or it seeds.

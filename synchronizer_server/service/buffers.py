@@ -2,22 +2,16 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import AsyncIterator
-from typing import Final
 
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.rpc.wire import incarnation_from, malformed
-from decoupled_diloco.storage.buffer_sets import MAX_PAYLOAD_BYTES, BufferReceiver, BufferSet
 from decoupled_diloco.v1 import buffers_pb2 as pb
+from synchronizer_server.leader.buffer_offers import handle_offer
 from synchronizer_server.leader.buffers import Offer
 from synchronizer_server.leader.engine import Engine
-from synchronizer_server.leader.incarnations import require_current
 from synchronizer_server.rpc.convert import check_id
 from synchronizer_server.rpc.limits import MAX_OBSERVERS, MAX_PER_PEER
-
-MAX_UPLOAD_BYTES: Final = 2 * MAX_PAYLOAD_BYTES
-"""Of all offers that arrive at one time. One learner sends one at a time, so it cannot fill it."""
 
 
 async def offer_buffers(
@@ -32,56 +26,14 @@ async def offer_buffers(
     first = await engine.limits.first("offer", requests)
     if first is None or first.WhichOneof("kind") != "header":
         raise malformed("an offer of buffers does not begin with its header")
-    header, buffers = first.header, engine.buffers
+    header = first.header
     offer = Offer(
         learner_id=check_id(header.learner_id, "learner_id"),
         incarnation=incarnation_from(header.incarnation),
         global_step=header.buffers.global_step,
         is_last=header.is_last,
     )
-    require_current(engine, offer.learner_id, offer.incarnation)
-    digest, current = header.buffers.digest, buffers.current
-    if not digest or (current is not None and digest == current.digest):
-        if offer.is_last:
-            await buffers.accept(offer, None)
-        return pb.OfferBuffersResponse()
-    # A seed or a last offer is not repeated, so it cannot rely on an upload that may yet fail.
-    may_skip = engine.core.state.seeded and not offer.is_last
-    if not buffers.wants(offer) or (may_skip and buffers.is_arriving(offer)):
-        return pb.OfferBuffersResponse()
-    if not header.has_payload:
-        return pb.OfferBuffersResponse(needs_payload=True)
-    receiver, upload = BufferReceiver(header.buffers), (offer, header.buffers.payload_bytes)
-    with engine.limits.hold("offer", offer.learner_id, 1):
-        if sum(num_bytes for _, num_bytes in (*buffers.uploads, upload)) > MAX_UPLOAD_BYTES:
-            raise DilocoError(
-                Reason.OUT_OF_MEMORY_BUDGET, "other learners are sending their buffers; try again"
-            )
-        buffers.uploads.append(upload)
-        try:
-            offered = await _receive(receiver, requests, engine.deps.settings.push_timeout_s)
-            require_current(engine, offer.learner_id, offer.incarnation)
-            await buffers.accept(offer, offered)
-        finally:
-            buffers.uploads.remove(upload)
-    return pb.OfferBuffersResponse()
-
-
-async def _receive(
-    receiver: BufferReceiver, requests: AsyncIterator[pb.OfferBuffersRequest], timeout_s: float
-) -> BufferSet:
-    while True:
-        try:
-            async with asyncio.timeout(timeout_s):
-                request = await anext(aiter(requests), None)
-        except TimeoutError:
-            raise DilocoError(
-                Reason.NO_PROGRESS, f"no part of the buffers came for {timeout_s:g} s; try again"
-            ) from None
-        if request is None:
-            raise DilocoError(Reason.TRUNCATED, "the buffers ended early; send them again")
-        if (offered := receiver.add(request.chunk)) is not None:
-            return offered
+    return await handle_offer(engine, offer, header, requests)
 
 
 async def fetch_buffers(

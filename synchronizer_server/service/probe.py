@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import time
-from collections import Counter
 from collections.abc import AsyncIterator, Callable
 from functools import cached_property
 from typing import Final
@@ -19,16 +18,11 @@ from decoupled_diloco.v1 import probe_pb2_grpc as rpc
 from synchronizer_server.rpc.answers import Context, refuse
 from synchronizer_server.rpc.guard import Identify
 from synchronizer_server.rpc.limits import StreamLimits
+from synchronizer_server.rpc.probe_budget import ProbeBudget
 from synchronizer_server.rpc.refusals import Refusals
 
 PEER_STREAMS: Final = 8
 TOTAL_STREAMS: Final = 64
-
-WINDOW_S: Final = 60.0
-PEER_BYTES: Final = 512 << 20
-TOTAL_BYTES: Final = 2048 << 20
-"""Padding per window, both ways together. More is refused: held back, it would look like a slow
-link."""
 
 
 class ProbeService(rpc.ProbeServiceServicer):
@@ -43,10 +37,9 @@ class ProbeService(rpc.ProbeServiceServicer):
     def __init__(
         self, identify: Identify, refusals: Refusals, clock: Callable[[], float] = time.monotonic
     ) -> None:
-        self._identify, self._refusals, self._clock = identify, refusals, clock
+        self._identify = identify
         self._streams = StreamLimits(refusals)
-        self._spent: Counter[str] = Counter()
-        self._window_ends = clock()
+        self._budget = ProbeBudget(refusals, clock)
 
     async def Probe(
         self, request_iterator: AsyncIterator[pb.ProbeRequest], context: Context
@@ -74,22 +67,8 @@ class ProbeService(rpc.ProbeServiceServicer):
         wanted = request.wanted_bytes
         if wanted > CHUNK_BYTES:
             raise DilocoError(Reason.OVERSIZED, f"{wanted} bytes are wanted; {CHUNK_BYTES} at most")
-        self._spend(who, wanted + request.ByteSize())
+        self._budget.spend(who, wanted + request.ByteSize())
         return pb.ProbeResponse(padding=self._padding[:wanted])
-
-    def _spend(self, who: str, num_bytes: int) -> None:
-        now = self._clock()
-        if now >= self._window_ends:
-            self._spent.clear()
-            self._window_ends = now + WINDOW_S
-        if num_bytes > min(PEER_BYTES - self._spent[who], TOTAL_BYTES - self._spent.total()):
-            error = DilocoError(
-                Reason.OUT_OF_MEMORY_BUDGET,
-                f"probes have used their share of the link; try again in {WINDOW_S:g} s",
-            )
-            self._refusals.refused("Probe", error, who)
-            raise error
-        self._spent[who] += num_bytes
 
 
 def _pong(caller: str) -> pb.ProbeResponse:

@@ -28,7 +28,7 @@ async def report(
     incarnation = incarnation_from(hello.incarnation)
     require_current(engine, hello.learner_id, incarnation)
     with engine.limits.hold("report", hello.learner_id):
-        stream = _open(engine, hello.learner_id, incarnation)
+        stream = engine.open_stream(hello.learner_id, incarnation)
         engine.snapshots.heard(hello.learner_id, incarnation, hello.clock)
         reader = asyncio.ensure_future(_read(engine, stream, requests))
         try:
@@ -44,30 +44,6 @@ async def _hello(engine: Engine, requests: AsyncIterator[pb.ReportRequest]) -> p
     if first is None or first.WhichOneof("kind") != "hello":
         raise malformed("a report stream does not begin with a hello")
     return first.hello
-
-
-def _open(engine: Engine, learner_id: str, incarnation: Incarnation) -> ReportStream:
-    before = engine.streams.pop(learner_id, None)
-    if before is not None:
-        before.close()
-    stream = ReportStream(learner_id, incarnation)
-    engine.streams[learner_id] = stream
-    state = engine.core.state
-    engine.handle(ev.StreamOpened(learner_id=learner_id, incarnation=incarnation))
-    if state.seeded:
-        schedule = pb.Schedule(global_step=state.committed, due_fragments=state.due_fragments())
-        stream.send(pb.ReportResponse(schedule=schedule))
-    until = state.quarantine.until(learner_id)
-    if until is not None:
-        learner = state.roster.find(learner_id)
-        assert learner is not None, "current"
-        seconds = max(until - engine.deps.clock(), 0.0)
-        told = pb.Quarantine(reason=learner.quarantine, seconds=seconds)
-        stream.send(pb.ReportResponse(quarantine=told))
-    if state.finished:
-        stop = pb.Stop(global_step=state.committed, reason="the run is complete")
-        stream.send(pb.ReportResponse(stop=stop))
-    return stream
 
 
 async def _read(

@@ -2,28 +2,20 @@
 
 from __future__ import annotations
 
-import logging
 from collections.abc import AsyncIterator
 
-from decoupled_diloco.errors import DilocoError
-from decoupled_diloco.rpc.wire import incarnation_from
 from decoupled_diloco.v1 import buffers_pb2
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from decoupled_diloco.v1 import synchronizer_pb2_grpc as rpc
-from synchronizer_server.core import events as ev
+from synchronizer_server.leader.data_leases import lease_data
 from synchronizer_server.leader.engine import Engine
-from synchronizer_server.leader.incarnations import require_current
 from synchronizer_server.leader.joining import JoinHandler
+from synchronizer_server.leader.watching import watch
 from synchronizer_server.rpc.answers import Context, answer, answers
-from synchronizer_server.rpc.convert import one_line
 from synchronizer_server.service.buffers import fetch_buffers, offer_buffers
-from synchronizer_server.service.data import lease_data
 from synchronizer_server.service.push import push
 from synchronizer_server.service.recover import recover
 from synchronizer_server.service.report import report
-from synchronizer_server.service.watch import watch
-
-logger = logging.getLogger(__name__)
 
 
 class SynchronizerService(rpc.SynchronizerServiceServicer):
@@ -64,7 +56,7 @@ class SynchronizerService(rpc.SynchronizerServiceServicer):
 
     async def Leave(self, request: pb.LeaveRequest, context: Context) -> pb.LeaveResponse:
         """Says goodbye."""
-        return await answer(context, self._leave(request))
+        return await answer(context, self._joins.leave(request))
 
     async def Recover(
         self, request_iterator: AsyncIterator[pb.RecoverRequest], context: Context
@@ -94,21 +86,3 @@ class SynchronizerService(rpc.SynchronizerServiceServicer):
 
     async def _lease_data(self, request: pb.LeaseDataRequest) -> pb.LeaseDataResponse:
         return lease_data(self._engine, request)
-
-    async def _leave(self, request: pb.LeaveRequest) -> pb.LeaveResponse:
-        incarnation = incarnation_from(request.incarnation)
-        require_current(self._engine, request.learner_id, incarnation)
-        self._engine.handle(
-            ev.LearnerLeft(
-                learner_id=request.learner_id,
-                incarnation=incarnation,
-                reason=one_line(request.reason) or "goodbye",
-            )
-        )
-        try:
-            await self._engine.deps.membership.remove(
-                request.learner_id, incarnation, self._engine.core.state.term
-            )
-        except DilocoError as error:
-            logger.warning("the membership keeps %s a while: %s", request.learner_id, error)
-        return pb.LeaveResponse(clock=self._engine.clock_message())

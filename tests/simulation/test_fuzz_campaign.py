@@ -16,10 +16,10 @@ from decoupled_diloco.protocol import PROTOCOL_VERSION
 from decoupled_diloco.security.identity import Role
 from decoupled_diloco.v1 import admin_pb2, types_pb2
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
+from synchronizer_server.leader import data_leases
 from synchronizer_server.rpc import guard
 from synchronizer_server.rpc.guard import _Call
 from synchronizer_server.rpc.limits import PeerLimits
-from synchronizer_server.service import data
 from synchronizer_server.service.admin import AdminService
 from synchronizer_server.service.synchronizer import SynchronizerService
 from tests.simulation import fuzz_campaign as proof
@@ -115,7 +115,7 @@ async def test_an_exception_of_ours_is_found_with_what_brought_it_about(
     def careless(text: str, _: str) -> str:
         return text if 0 < len(text) <= 64 and text.isascii() else text[int(text)]
 
-    monkeypatch.setattr(data, "check_id", careless)
+    monkeypatch.setattr(data_leases, "check_id", careless)
     told = await found()
     assert "seed 2, batch" in told
     assert re.search("LeaseData .* -> INTERNAL", told)

@@ -22,6 +22,7 @@ from diloco_fleet.doctor.findings import Check
 from learner_client.train.corpus import TRAIN_FILE, write_corpus
 from learner_client.train.settings import TrainSettings
 from learner_client.train.tokenizer import build_tokenizer
+from synchronizer_server.rpc import probe_budget
 from synchronizer_server.service import probe
 from synchronizer_server.service.admin import AdminService
 from tests.support.synchronizer import fake_learner
@@ -164,7 +165,7 @@ async def test_a_server_without_probes_is_checked_as_far_as_it_goes(monkeypatch)
 
 
 async def test_a_budget_that_is_spent_is_not_taken_for_a_bad_link(monkeypatch):
-    monkeypatch.setattr(probe, "PEER_BYTES", 0)
+    monkeypatch.setattr(probe_budget, "PEER_BYTES", 0)
     async with serving() as fleet:
         found = await doctor(fleet.address, "--role", "synchronizer")
     assert having("skip", found) == {"upload", "download", "data", "layout"}

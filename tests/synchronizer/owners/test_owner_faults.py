@@ -18,9 +18,9 @@ from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from learner_client.sync import routes
 from learner_client.transport.tasks import cancel
 from synchronizer_server.core.events import PushFailed
+from synchronizer_server.leader.watching import watch
 from synchronizer_server.owners.pipe import Outbox
 from synchronizer_server.rpc.limits import PeerBounds
-from synchronizer_server.service.watch import watch
 from tests.support.synchronizer import fake_learner
 from tests.support.synchronizer.fake_learner import ACCEPTED, PATIENCE_S, RESUME, until
 from tests.support.synchronizer.owner_kit import Spread, StuckRunner, alone, spread, watched

@@ -12,7 +12,7 @@ from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from decoupled_diloco.v1 import types_pb2
 from decoupled_diloco.values.versions import Version
-from synchronizer_server.service.watch import watch
+from synchronizer_server.leader.watching import watch
 from synchronizer_server.store.memory import MemoryStore
 from tests.support.synchronizer.fake_learner import (
     FakeLearner,

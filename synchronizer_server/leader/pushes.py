@@ -1,0 +1,224 @@
+"""Stages a push, passes it to the core and waits for the core's decision."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+
+import torch
+
+from decoupled_diloco.codecs import Stager
+from decoupled_diloco.errors import DilocoError, Reason
+from decoupled_diloco.rpc.wire import check_count, malformed, version_from
+from decoupled_diloco.v1 import synchronizer_pb2 as pb
+from decoupled_diloco.v1 import types_pb2
+from synchronizer_server.core import events as ev
+from synchronizer_server.core.events import PushKey
+from synchronizer_server.core.pushes import SUM_LOST
+from synchronizer_server.fragments.pending_pushes import PendingPush
+from synchronizer_server.fragments.staging import (
+    chunk_of,
+    new_stager,
+    read_within,
+    receive,
+    resumption,
+)
+from synchronizer_server.fragments.tensors import Staged
+from synchronizer_server.fragments.updates import FULL_CODEC
+from synchronizer_server.leader.engine import Engine
+from synchronizer_server.leader.owners import RemoteSum
+
+
+async def handle_push(
+    engine: Engine, key: PushKey, header: pb.PushHeader, requests: AsyncIterator[pb.PushRequest]
+) -> pb.PushResponse:
+    """Handles the chunks that follow a push's header, and returns the push's outcome."""
+    if header.kind == pb.PUSH_KIND_SEED:
+        return await _push_seed(engine, key, header, requests)
+    remote = engine.owners.sum_of(key.global_step)
+    response = await _push_outer_gradient(engine, key, header, requests)
+    return response if remote is None else await _once_safe(response, remote)
+
+
+async def _once_safe(response: pb.PushResponse, remote: RemoteSum) -> pb.PushResponse:
+    """Holds an acceptance back until the sum has left its owner: a learner cannot take one back."""
+    is_accepted = response.outcome == pb.PUSH_OUTCOME_ACCEPTED
+    if not is_accepted or await asyncio.shield(remote.result) is not None:
+        return response
+    return pb.PushResponse(
+        outcome=pb.PUSH_OUTCOME_DROPPED,
+        reason=SUM_LOST.reason,
+        message=SUM_LOST.message,
+        clock=response.clock,
+    )
+
+
+async def _push_outer_gradient(
+    engine: Engine, key: PushKey, header: pb.PushHeader, requests: AsyncIterator[pb.PushRequest]
+) -> pb.PushResponse:
+    try:
+        opened = _opened(key, header)
+    except DilocoError as error:
+        if engine.core.state.roster.current(key.learner_id, key.incarnation) is not None:
+            engine.handle(_failed(key, error))  # its round does not wait for it
+        raise
+    transfer = engine.pending_pushes.take(key, header.encoding)
+    if engine.deps.tape is not None:
+        engine.deps.tape.told(key.learner_id, key.incarnation, header.trace)
+    engine.handle(opened)
+    engine.snapshots.heard(key.learner_id, key.incarnation, header.clock)
+    if transfer.answer.done():
+        return await _answer_of(transfer)
+    try:
+        if not await _staged(engine, transfer, header, requests):
+            return resumption(transfer, engine.clock_message())
+    except DilocoError as error:
+        if error.reason is Reason.OUT_OF_MEMORY_BUDGET:
+            raise
+        if error.reason is Reason.OFFSET_MISMATCH:
+            return resumption(transfer, engine.clock_message())
+        if not transfer.answer.done():
+            engine.handle(_failed(key, error))
+    return await _answer_of(transfer)
+
+
+async def _answer_of(transfer: PendingPush) -> pb.PushResponse:
+    # Shielded: a caller that is cancelled must not cancel the answer of other streams.
+    return await asyncio.shield(transfer.answer)
+
+
+def _opened(key: PushKey, header: pb.PushHeader) -> ev.PushOpened:
+    return ev.PushOpened(
+        key=key,
+        term=header.term,
+        base=version_from(header.base),
+        local_step=check_count(header.local_step, "a local step"),
+        num_tokens=header.num_tokens,
+        num_steps=header.num_steps,
+        has_feedback=header.has_feedback,
+    )
+
+
+def _failed(key: PushKey, error: DilocoError) -> ev.PushFailed:
+    return ev.PushFailed(key=key, reason=error.reason, message=error.message, refused=True)
+
+
+async def _staged(
+    engine: Engine,
+    transfer: PendingPush,
+    header: pb.PushHeader,
+    requests: AsyncIterator[pb.PushRequest],
+) -> bool:
+    """Receives, decodes and hands over; False where the rest is to be sent again.
+
+    A stream that ends short proves nothing, since a broken connection may look the same.
+
+    Raises:
+        DilocoError: what is wrong with the push.
+    """
+    if header.encoding != transfer.encoding:
+        raise malformed("a push goes on with other bytes than it began with")
+
+    def progressed(num_bytes: int) -> None:
+        engine.handle(ev.PushProgressed(key=transfer.key, staged_bytes=num_bytes))
+
+    if (remote := engine.owners.sum_of(transfer.key.global_step)) is not None:
+        remote.owner.expect(transfer)
+        if header.payload_at_owner:
+            progressed(1)  # an owner that stands still must not get its learners quarantined
+            return True
+    if transfer.stager is None:
+        stager = _stager(engine, transfer.key, header.encoding, engine.deps.settings.codec_up)
+        engine.pending_pushes.stage(transfer, stager)
+    assert transfer.stager is not None, "there until it is answered"
+    if header.offset_bytes != transfer.stager.num_bytes:
+        return False
+    stager, began = transfer.stager, engine.deps.clock()
+    try:
+        is_newest = await receive(transfer, requests, progressed)
+    finally:  # of a push that is given up, too: that is how a link shows that it has become slow
+        num_bytes, seconds = stager.num_bytes - header.offset_bytes, engine.deps.clock() - began
+        engine.rounds.codecs.observe(transfer.key.learner_id, num_bytes, seconds)
+    if transfer.answer.done():
+        return True
+    if not is_newest or transfer.stager.num_bytes < transfer.encoding.payload_bytes:
+        return False
+    payload, codec, fragment = (
+        transfer.stager.finish(),
+        transfer.encoding.codec,
+        transfer.key.fragment,
+    )
+    if remote is not None:
+        remote.owner.relay(transfer, payload)
+        return True
+    decoded: tuple[Staged, float] = await engine.deps.tensors_runner.submit(
+        lambda: engine.tensors.decode(codec, payload, fragment)
+    )
+    # Answered meanwhile: the key may name a later push by now, which is not ours to speak for.
+    if not transfer.answer.done():
+        transfer.vector, norm = decoded
+        engine.handle(ev.PushStaged(key=transfer.key, norm=norm))
+    return True
+
+
+def _stager(engine: Engine, key: PushKey, encoding: types_pb2.Encoding, codec_name: str) -> Stager:
+    assert engine.layout is not None, "the core checked the fragment"
+    try:
+        return new_stager(engine.pending_pushes, engine.layout, key, encoding, codec_name)
+    except DilocoError as error:
+        if error.reason is Reason.OUT_OF_MEMORY_BUDGET:
+            engine.deps.refusals.refused("Push", error, key.learner_id)
+        raise
+
+
+async def _push_seed(
+    engine: Engine, key: PushKey, header: pb.PushHeader, requests: AsyncIterator[pb.PushRequest]
+) -> pb.PushResponse:
+    refusal = engine.core.seed_refusal(key.learner_id, key.incarnation, key.fragment)
+    if refusal is not None:
+        return _seed_answer(engine, refusal, "the seed is not asked of this learner")
+    try:
+        stager = _stager(engine, key, header.encoding, FULL_CODEC)
+        with engine.pending_pushes.set_aside(key.learner_id, header.encoding.payload_bytes):
+            vector = await _seed_vector(engine, key, stager, requests)
+    except DilocoError as error:
+        if error.reason is Reason.OUT_OF_MEMORY_BUDGET:
+            raise
+        return _seed_answer(engine, error.reason, error.message)
+    refusal = engine.core.seed_refusal(key.learner_id, key.incarnation, key.fragment)
+    if refusal is not None:
+        return _seed_answer(engine, refusal, "another learner seeds now")
+    engine.deps.committer.stage_seed(key.fragment, vector)
+    engine.handle(
+        ev.SeedStaged(learner_id=key.learner_id, incarnation=key.incarnation, fragment=key.fragment)
+    )
+    return pb.PushResponse(outcome=pb.PUSH_OUTCOME_ACCEPTED, clock=engine.clock_message())
+
+
+async def _seed_vector(
+    engine: Engine, key: PushKey, stager: Stager, requests: AsyncIterator[pb.PushRequest]
+) -> torch.Tensor:
+    """Receives and decodes a fragment of the seed.
+
+    Raises:
+        DilocoError: what is wrong with it.
+    """
+    iterator, limit_s = aiter(requests), engine.deps.settings.push_timeout_s
+    while (request := await read_within(iterator, limit_s)) is not None:
+        chunk = chunk_of(request)
+        stager.add(chunk.offset_bytes, chunk.data)
+        engine.handle(ev.Heard(learner_id=key.learner_id, incarnation=key.incarnation))
+    payload = stager.finish()
+    vector: torch.Tensor = await engine.deps.tensors_runner.submit(
+        lambda: engine.tensors.decode_seed(FULL_CODEC, payload, key.fragment)
+    )
+    return vector
+
+
+def _seed_answer(engine: Engine, reason: Reason, message: str) -> pb.PushResponse:
+    return pb.PushResponse(
+        outcome=pb.PUSH_OUTCOME_REFUSED,
+        reason=str(reason),
+        message=message,
+        clock=engine.clock_message(),
+    )
