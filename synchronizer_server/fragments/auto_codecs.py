@@ -1,4 +1,4 @@
-"""Names the codec of each push and each update, where the settings say ``auto``."""
+"""Chooses the codec of each push and update when the setting is ``auto``."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ _PROBE_ELEMENTS: Final = 1 << 17
 
 @cache
 def measure_cost(name: str) -> CodecCost:
-    """What a codec costs on this processor; takes a few milliseconds, once."""
+    """Measures a codec's size and CPU time per element. Takes a few milliseconds, once."""
     codec = get_codec(name)
     probe = torch.randn(_PROBE_ELEMENTS, generator=torch.Generator().manual_seed(0))
     timer = timeit.Timer(
@@ -34,11 +34,11 @@ def measure_cost(name: str) -> CodecCost:
 
 
 class AutoCodecs:
-    """The choices of one term; the empty name stands for the codec of the settings.
+    """Chooses codecs during one term. An empty name means the codec in the settings.
 
     Args:
         state: state of the core; only read.
-        updates: knows the sizes of the fragments.
+        updates: provides the sizes of the fragments.
     """
 
     def __init__(self, state: CoreState, updates: UpdateHistory) -> None:
@@ -52,11 +52,11 @@ class AutoCodecs:
             self._choice.observe(learner_id, num_bytes, seconds)
 
     def up(self, learner_id: str, fragment: int) -> str:
-        """For a push: each learner has its own."""
+        """Returns the codec for a push, chosen for that learner's link."""
         return self._choose(self._state.settings.codec_up, [learner_id], fragment)
 
     def down(self, fragment: int) -> str:
-        """For an update: all apply the same bits, so the slowest link decides."""
+        """Returns the codec for an update. All learners share it, so the slowest link decides."""
         learner_ids = (x.learner_id for x in self._state.roster.taking_part())
         return self._choose(self._state.settings.codec_down, learner_ids, fragment)
 

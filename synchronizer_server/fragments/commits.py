@@ -1,4 +1,4 @@
-"""Merge, persist, publish: the three steps of a round, on the runners."""
+"""Merges, persists and publishes rounds, using the tensor and store runners."""
 
 from __future__ import annotations
 
@@ -28,11 +28,11 @@ RecordMaker = Callable[[int, tuple[Version, ...], RoundSummary | None], RoundRec
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Persisted:
-    """What was made durable.
+    """A record and its tensors, after they were made durable.
 
     Attributes:
         record: the round record.
-        fragments: tensors of the fragments that it brings.
+        fragments: state of the fragments that the record changes.
     """
 
     record: RoundRecord
@@ -41,16 +41,16 @@ class Persisted:
 
 @dataclass(slots=True)
 class Committer:
-    """Carries rounds from a full sum to what watchers see.
+    """Takes a round from its complete sum to its published update.
 
     Attributes:
         store: durable records and fragments.
         tensors_runner: runs tensor work, in order.
         store_runner: runs the store, in order.
-        updates: what watchers get.
+        updates: the published versions and their retained updates.
         term: term of leadership.
         make_record: builds a round record.
-        published: set and replaced at every publication: watchers wait on it.
+        published: the event that watchers wait on; set and replaced at every publication.
     """
 
     store: RoundStore
@@ -70,18 +70,18 @@ class Committer:
         """The tensors of the run.
 
         Raises:
-            DilocoError: STARTING before a learner has brought the layout.
+            DilocoError: STARTING until the first learner has fixed the layout.
         """
         if self._tensors is None:
-            raise DilocoError(Reason.STARTING, "no learner has brought a model yet; try again")
+            raise DilocoError(Reason.STARTING, "no learner has joined with a model yet; try again")
         return self._tensors
 
     def begin(self, tensors: FragmentStates) -> None:
-        """The layout is known."""
+        """Sets the tensors, once the layout is known."""
         self._tensors = tensors
 
     def start(self, versions: tuple[Version, ...], states: list[FragmentState]) -> None:
-        """Begins with restored states."""
+        """Initializes from seeded or restored states."""
         self.tensors.start(states)
         self.updates.start(versions, [s.published for s in states])
 
@@ -130,9 +130,9 @@ class Committer:
         return Persisted(record=record, fragments=tensors)
 
     async def flush(self) -> None:
-        """Forces the newest record out where no other process has it.
+        """Syncs the newest record to disk, for when no standby has acknowledged it.
 
-        A disk that fails here has kept the record where a crash of the process cannot reach it.
+        A failure is only logged: the record is written, and survives a crash of the process.
         """
         try:
             await self.store_runner.submit(self.store.flush)
@@ -140,7 +140,7 @@ class Committer:
             logger.warning("the newest rounds would not survive a power cut: %s", error)
 
     def publish(self, summary: RoundSummary) -> None:
-        """Puts a persisted round before every watcher."""
+        """Publishes a persisted round to the watchers."""
         merged = self._merged.pop(summary.global_step)
         self.tensors.publish(merged)
         oldest = self._oldest.pop(summary.global_step, None)
@@ -148,7 +148,7 @@ class Committer:
         self.wake_watchers()
 
     def stage_seed(self, fragment: int, vector: torch.Tensor) -> None:
-        """Keeps the first parameters of a fragment until all are there."""
+        """Holds a fragment's initial weights until all fragments have arrived."""
         self._seed[fragment] = vector
 
     async def persist_seed(self) -> Persisted:
@@ -171,18 +171,18 @@ class Committer:
         return states, tuple(Version(self.term, 0, s.digest()) for s in states.values())
 
     def publish_seed(self) -> None:
-        """Puts the seed before every watcher."""
+        """Publishes the seed to the watchers."""
         self._seed.clear()
         self.wake_watchers()
 
     def wake_watchers(self) -> None:
-        """Lets every watcher look again."""
+        """Wakes every watcher to check for new versions."""
         self.published.set()
         self.published = asyncio.Event()
 
 
 def layout_description(layout: Layout) -> dict[str, object]:
-    """The layout as JSON values, for the store."""
+    """Returns the layout as JSON values, for the store."""
     return {
         "strategy": str(layout.strategy),
         "num_fragments": layout.num_fragments,

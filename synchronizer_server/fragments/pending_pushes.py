@@ -1,4 +1,4 @@
-"""Pushes under way: staged bytes and answers, by key."""
+"""Tracks the pushes in flight, with their staged bytes and their answers."""
 
 from __future__ import annotations
 
@@ -17,16 +17,16 @@ from synchronizer_server.fragments.tensors import Staged
 
 @dataclass(slots=True, eq=False)
 class PendingPush:
-    """One push, over all the streams that carry it.
+    """One push, which may span several streams if it is resumed.
 
     Attributes:
-        key: its name.
-        encoding: what its header claims.
-        stager: bytes received, in wire format; None before the core agreed.
-        vector: the same bytes, validated; None before it is whole.
+        key: identifies the push.
+        encoding: the encoding that its header announces.
+        stager: the received bytes in wire format; None until the core admits the push.
+        vector: the validated payload; None until it is complete.
         streams: counts the streams that carried it; only the newest may add bytes.
-        number: its name between leader and owner; 0 where the leader sums it.
-        is_whole: between those two, whether its payload is dealt with: no more bytes count.
+        number: its id between leader and owner; 0 if the leader sums it.
+        is_whole: with an owner, whether the payload is complete and further bytes are ignored.
         answer: the response, once there is one.
     """
 
@@ -42,14 +42,14 @@ class PendingPush:
     )
 
     def settle(self, response: pb.PushResponse) -> None:
-        """Answers it; the first answer stands."""
+        """Answers the push and frees its payload. The first answer is kept."""
         if not self.answer.done():
             self.answer.set_result(response)
         self.stager = self.vector = None
 
 
 class PendingPushes:
-    """Tickets by key. What is staged is bounded, in total and of each learner: admission by bytes.
+    """The pushes in flight by key, with bounds on staged bytes in total and per learner.
 
     Args:
         max_staged_bytes: bound over all pushes.
@@ -67,23 +67,23 @@ class PendingPushes:
         return iter(list(self._pending_pushes.values()))
 
     def find(self, key: PushKey) -> PendingPush | None:
-        """The ticket of a key, if it is under way."""
+        """Returns the push with this key, if it is in flight."""
         return self._pending_pushes.get(key)
 
     def take(self, key: PushKey, encoding: types_pb2.Encoding) -> PendingPush:
-        """The ticket of a key; a new one where none is under way."""
+        """Returns the push with this key, creating it if necessary."""
         if key not in self._pending_pushes:
             self._pending_pushes[key] = PendingPush(key, encoding)
         return self._pending_pushes[key]
 
     def stage(self, transfer: PendingPush, stager: Stager) -> None:
-        """Gives a ticket its buffer, whose bytes count until it is dropped."""
-        assert self.find(transfer.key) is transfer, "under way"
+        """Gives a push its buffer, whose bytes count until the push is dropped."""
+        assert self.find(transfer.key) is transfer, "the push is in flight"
         transfer.stager = stager
         self._count(transfer.key.learner_id, transfer.encoding.payload_bytes)
 
     def drop(self, key: PushKey) -> PendingPush | None:
-        """Removes a ticket; it is settled after that."""
+        """Removes a push. The caller settles it afterwards."""
         transfer = self._pending_pushes.pop(key, None)
         if transfer is not None and transfer.stager is not None:
             self._count(key.learner_id, -transfer.encoding.payload_bytes)
@@ -91,7 +91,7 @@ class PendingPushes:
 
     @contextmanager
     def set_aside(self, learner_id: str, num_bytes: int) -> Iterator[None]:
-        """Counts the bytes of a seed, which has no ticket, while it is under way."""
+        """Counts the bytes of a seed, which has no `PendingPush`, while it is in flight."""
         self._count(learner_id, num_bytes)
         try:
             yield
@@ -106,11 +106,11 @@ class PendingPushes:
 
     @property
     def staged_bytes(self) -> int:
-        """Bytes set aside for pushes under way."""
+        """Bytes reserved for pushes in flight."""
         return self._staged_bytes
 
     def has_room(self, learner_id: str, num_bytes: int) -> bool:
-        """Whether a push of this size may be staged now; one above a bound goes alone."""
+        """Whether a push of this size fits now. One that exceeds a bound is admitted alone."""
         return all(
             not staged or staged + num_bytes <= most
             for staged, most in (

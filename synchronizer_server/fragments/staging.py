@@ -1,4 +1,4 @@
-"""From the messages of a push to its payload, at the leader and at an owner alike."""
+"""Assembles the payload of a push from its messages, on the leader or on an owner."""
 
 from __future__ import annotations
 
@@ -20,14 +20,14 @@ from synchronizer_server.rpc.limits import MAX_PER_PEER, StreamLimits
 
 
 def most_pushes(overlap: int) -> int:
-    """Push streams that one learner may have open."""
+    """Returns the number of push streams that one learner may have open."""
     return max(MAX_PER_PEER, 4 * overlap + 8)
 
 
 async def read_header(
     limits: StreamLimits, requests: AsyncIterator[pb.PushRequest]
 ) -> tuple[PushKey, pb.PushHeader]:
-    """The first message of a push.
+    """Reads and validates the first message of a push.
 
     Raises:
         DilocoError: MALFORMED; as `StreamLimits.first`.
@@ -41,14 +41,14 @@ async def read_header(
         header.learner_id, incarnation_from(header.incarnation), header.global_step, header.fragment
     )
     if header.group != 0:
-        raise malformed(f"a push to group {header.group}, which is not here")
+        raise malformed(f"a push to unknown group {header.group}")
     if header.kind not in {pb.PUSH_KIND_SEED, pb.PUSH_KIND_OUTER_GRADIENT}:
-        raise malformed(f"a push of kind {header.kind}")
+        raise malformed(f"a push of unknown kind {header.kind}")
     return key, header
 
 
 def resumption(transfer: PendingPush, clock: types_pb2.Clock | None = None) -> pb.PushResponse:
-    """Asks for the rest; what is staged stays until the core drops the push."""
+    """Returns a request to resume. Staged bytes are kept until the core drops the push."""
     return pb.PushResponse(
         outcome=pb.PUSH_OUTCOME_RESUME,
         reason=str(Reason.OFFSET_MISMATCH),
@@ -64,10 +64,10 @@ def new_stager(
     encoding: types_pb2.Encoding,
     codec_name: str,
 ) -> Stager:
-    """Sets aside room for a payload that can be what its header claims.
+    """Validates an announced encoding, and allocates a buffer for the payload.
 
     Raises:
-        DilocoError: why it cannot, before anything is allocated.
+        DilocoError: the encoding is invalid, or there is no room. Nothing was allocated.
     """
     num_elements = layout.fragments[key.fragment].num_elements
     if encoding.codec != codec_in_force(codec_name, encoding.codec):
@@ -98,19 +98,21 @@ async def receive(
     requests: AsyncIterator[pb.PushRequest],
     progressed: Callable[[int], object],
 ) -> bool:
-    """Stages chunks until the stream ends or the push is answered; tells the bytes so far.
+    """Stages chunks until the stream ends or the push is answered.
+
+    Calls ``progressed`` with the number of staged bytes after each chunk.
 
     Returns:
-        False where another stream of the same push took over.
+        False if another stream of the same push took over.
 
     Raises:
-        DilocoError: what is wrong with the bytes.
+        DilocoError: a chunk is invalid.
     """
     transfer.streams += 1
     stream = transfer.streams
     iterator = aiter(requests)
     while (request := await _next(transfer, iterator)) is not None and transfer.streams == stream:
-        assert transfer.stager is not None, "there until it is answered"
+        assert transfer.stager is not None, "the stager exists until the push is answered"
         chunk = chunk_of(request)
         data = chunk.data  # every access copies
         total = transfer.encoding.payload_bytes
@@ -124,7 +126,7 @@ async def receive(
 async def _next(
     transfer: PendingPush, iterator: AsyncIterator[pb.PushRequest]
 ) -> pb.PushRequest | None:
-    """The next message; None at the end, or once the push is answered: stalled senders too."""
+    """Returns the next message, or None once the stream ends or the push is answered."""
     if transfer.answer.done():
         return None
     reading = asyncio.ensure_future(_read(iterator))
@@ -143,26 +145,26 @@ async def _read(iterator: AsyncIterator[pb.PushRequest]) -> pb.PushRequest | Non
 async def read_within(
     iterator: AsyncIterator[pb.PushRequest], limit_s: float
 ) -> pb.PushRequest | None:
-    """The next message; None at the end.
+    """Returns the next message, or None at the end of the stream.
 
     Raises:
-        DilocoError: NO_PROGRESS where none comes within ``limit_s`` seconds.
+        DilocoError: NO_PROGRESS if none arrives within ``limit_s`` seconds.
     """
     try:
         async with asyncio.timeout(limit_s):
             return await _read(iterator)
     except TimeoutError:
         raise DilocoError(
-            Reason.NO_PROGRESS, f"nothing more of the push came within {limit_s:g} s"
+            Reason.NO_PROGRESS, f"no chunk of the push arrived within {limit_s:g} s"
         ) from None
 
 
 def chunk_of(request: pb.PushRequest) -> types_pb2.Chunk:
-    """The chunk in a message.
+    """Returns the chunk in a message.
 
     Raises:
-        DilocoError: MALFORMED where it is none.
+        DilocoError: MALFORMED if the message is not a chunk.
     """
     if request.WhichOneof("kind") != "chunk":
-        raise malformed("a push of more than one header")
+        raise malformed("a push has more than one header")
     return request.chunk

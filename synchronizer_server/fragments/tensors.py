@@ -1,4 +1,4 @@
-"""The tensors of a run: fragment states, sums under way, results that wait for their commit.
+"""The tensors of a run: fragment states, running sums, and results that await their commit.
 
 Everything here runs on the tensor runner, one job at a time in the order of the core's effects;
 that order is the order of the fp32 sums.
@@ -32,15 +32,15 @@ from synchronizer_server.merge.validate import check_norm, check_outer_gradient
 logger = logging.getLogger(__name__)
 
 _SMALL_ELEMENTS: Final = 1 << 14
-"""A push up to this size is kept decoded: it takes little memory, and calls are all its cost."""
+"""A push up to this size is kept decoded: it takes little memory, and call overhead dominates."""
 
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Staged:
-    """An outer gradient that is validated whole, and still in wire format.
+    """A fully validated outer gradient that is still in wire format.
 
     Attributes:
-        read: gives it as a vector, fp32 [n].
+        read: returns it as a vector, fp32 [n].
         lengths: the norms of its units, fp64 [units].
     """
 
@@ -54,7 +54,7 @@ class Merged:
 
     Attributes:
         state: the fragment's new state.
-        update: what watchers get.
+        update: the update for watchers.
     """
 
     state: FragmentState
@@ -79,22 +79,22 @@ class FragmentStates:
         self._sums: dict[int, Accumulator] = {}
 
     def start(self, states: list[FragmentState]) -> None:
-        """Begins with these states, one per fragment."""
+        """Initializes from one state per fragment."""
         assert len(states) == self._layout.num_fragments, "one state per fragment"
         self._states = states
 
     def state(self, fragment: int) -> FragmentState:
-        """State of a fragment after its last published round."""
+        """Returns a fragment's state after its last published round."""
         return self._states[fragment]
 
     def decode(self, codec: str, payload: Payload, fragment: int) -> tuple[Staged, float]:
-        """Checks all of an outer gradient, decoding it slab by slab; changes nothing.
+        """Validates an outer gradient by decoding it slab by slab. Changes no state.
 
         Returns:
-            What `accumulate` and `add` take (it keeps ``payload``), and the L2 norm.
+            The input for `accumulate` or `add`, which references ``payload``, and the L2 norm.
 
         Raises:
-            DilocoError: why it cannot be merged.
+            DilocoError: the outer gradient cannot be merged.
         """
         num_elements = self._layout.fragments[fragment].num_elements
         read: Callable[[], Vector] = partial(get_codec(codec).view, payload, num_elements)
@@ -105,10 +105,10 @@ class FragmentStates:
         return Staged(read, lengths), norm
 
     def decode_seed(self, codec: str, payload: Payload, fragment: int) -> torch.Tensor:
-        """Decodes the first parameters of a fragment, fp32 [n].
+        """Decodes a fragment's initial weights, fp32 [n].
 
         Raises:
-            DilocoError: why they cannot be.
+            DilocoError: the payload is invalid.
         """
         num_elements = self._layout.fragments[fragment].num_elements
         vector = get_codec(codec).decode(payload, num_elements)
@@ -119,15 +119,15 @@ class FragmentStates:
         self, global_step: int, fragment: int, staged: Staged | torch.Tensor, weight: float,
         older_base: torch.Tensor | None,
     ) -> None:  # fmt: skip
-        """Adds an accepted contribution: this is the instant of acceptance.
+        """Adds an accepted contribution to the sum of its round.
 
         Args:
             global_step: its round.
             fragment: the round's fragment.
             staged: outer gradient, from `decode` or as fp32 [n].
             weight: its weight.
-            older_base: published copy against which it was computed where that is not the
-                newest one; the difference is added first.
+            older_base: the published copy that it was computed against, if that is not the newest
+                one. The difference is added first.
         """
         shift = None
         if older_base is not None:
@@ -138,10 +138,11 @@ class FragmentStates:
         self, global_step: int, fragment: int, staged: Staged | torch.Tensor, weight: float,
         shift: Vector | None,
     ) -> None:  # fmt: skip
-        """`accumulate` without the states: ``shift`` is ``published_now - published_base``.
+        """Like `accumulate`, for owners, which hold no fragment states.
 
-        A learner sends ``base - local``; with the shift, fp32 [n], it is ``published_now - local``.
-        HeLoCo needs the states all the same: see `RunSettings.check_owners`.
+        ``shift``, fp32 [n], is ``published_now - published_base``. A learner sends ``base -
+        local``, so adding the shift gives ``published_now - local``. HeLoCo does need the states;
+        see `RunSettings.check_owners`.
         """
         vector = staged.read() if isinstance(staged, Staged) else staged
         lengths = staged.lengths if isinstance(staged, Staged) and shift is None else None
@@ -158,17 +159,17 @@ class FragmentStates:
         self._sums[global_step].add(vector, weight, lengths)
 
     def take_sum(self, global_step: int) -> torch.Tensor:
-        """Ends the sum of a round that has one; returns its merged outer gradient, fp32 [n]."""
+        """Removes the sum of a round, and returns its merged outer gradient, fp32 [n]."""
         return self._sums.pop(global_step).result()
 
     def merge(
         self, global_step: int, fragment: int, base: Version, chosen: str = "",
         gradient: torch.Tensor | None = None,
     ) -> Merged:  # fmt: skip
-        """Computes the outer step of a full round; the state before stays until `publish`.
+        """Computes the outer step of a full round. The state is unchanged until `publish`.
 
-        ``chosen`` is the codec of the update, where that of the settings is ``auto``.
-        ``gradient``, fp32 [n], stands in for `take_sum` where the round was summed elsewhere.
+        ``chosen`` is the codec of the update if the setting is ``auto``. ``gradient``, fp32 [n],
+        replaces `take_sum` if an owner summed the round.
         """
         down = get_codec(codec_in_force(self._settings.codec_down, chosen))
         gradient = self.take_sum(global_step) if gradient is None else gradient
@@ -194,7 +195,7 @@ class FragmentStates:
         return Merged(state=after, update=update)
 
     def roll_back(self, global_step: int, fragment: int, copy: torch.Tensor) -> Merged:
-        """Puts a fragment back: ``copy`` (fp32 [n]) anew, with nothing owed and no momentum."""
+        """Computes a rollback to ``copy``, fp32 [n], with zero residual and momentum."""
         state = FragmentState.seeded(copy)
         update = make_update(
             fragment,
@@ -207,7 +208,7 @@ class FragmentStates:
         return Merged(state=state, update=update)
 
     def publish(self, merged: Merged) -> None:
-        """The round is persisted: its result is the state."""
+        """Makes a persisted result the fragment's state."""
         self._states[merged.update.fragment] = merged.state
 
     def _merging(self, fragment: int) -> tuple[Sequence[Piece], MergeMethod, Granularity]:

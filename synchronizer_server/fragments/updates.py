@@ -1,4 +1,4 @@
-"""Updates for watchers: encoded once, kept for those that lag (design section 5, Watch)."""
+"""Updates for watchers, encoded once and retained for watchers that lag behind."""
 
 from __future__ import annotations
 
@@ -21,12 +21,12 @@ FULL_CODEC = "fp32"
 """Full fragments are lossless."""
 
 MakeCopy = Callable[[], torch.Tensor]
-"""Gives a published copy, fp32 [n], whatever is published meanwhile. Not for the event loop."""
+"""Returns a published copy, fp32 [n], unaffected by later rounds. Call it off the event loop."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True, eq=False)
 class Update:
-    """One update of a fragment, as every watcher gets it.
+    """One update of a fragment, shared by all watchers.
 
     Attributes:
         fragment: the fragment.
@@ -46,11 +46,11 @@ class Update:
 
     @property
     def digest(self) -> bytes:
-        """Of the payload."""
+        """The digest of the payload."""
         return self.messages[0].header.encoding.digest
 
     def payload(self) -> bytes:
-        """A copy of the payload."""
+        """Returns a copy of the payload."""
         return b"".join(message.chunk.data for message in self.messages[1:])
 
 
@@ -87,7 +87,7 @@ def make_update(
 
 
 @dataclass(slots=True)
-class _Shelf:
+class _FragmentHistory:
     version: Version
     published: torch.Tensor
     chain: deque[Update]
@@ -98,8 +98,8 @@ class _Shelf:
 class UpdateHistory:
     """Published copies and retained updates of every fragment.
 
-    Of the retained versions only the oldest is kept as a copy. The others are seldom asked for, and
-    follow from it by the updates, bit for bit.
+    Of the retained versions only the oldest is kept as a copy. The others are rarely needed,
+    and are rebuilt from it bit for bit by applying the updates.
 
     Args:
         num_retained: updates kept per fragment.
@@ -107,103 +107,104 @@ class UpdateHistory:
 
     def __init__(self, num_retained: int) -> None:
         self._num_retained = num_retained
-        self._shelves: list[_Shelf] = []
+        self._histories: list[_FragmentHistory] = []
 
     def start(self, versions: Sequence[Version], published: Sequence[torch.Tensor]) -> None:
-        """Begins with these published copies (fp32, one vector per fragment)."""
-        self._shelves = [
-            _Shelf(v, copy, deque(maxlen=self._num_retained), copy)
+        """Initializes from the published copies (fp32, one vector per fragment)."""
+        self._histories = [
+            _FragmentHistory(v, copy, deque(maxlen=self._num_retained), copy)
             for v, copy in zip(versions, published, strict=True)
         ]
 
     @property
     def num_fragments(self) -> int:
         """Fragments that are published; 0 before the seed."""
-        return len(self._shelves)
+        return len(self._histories)
 
     def version(self, fragment: int) -> Version:
         """The published version."""
-        return self._shelves[fragment].version
+        return self._histories[fragment].version
 
     def versions(self) -> tuple[Version, ...]:
         """The published version of every fragment."""
-        return tuple(s.version for s in self._shelves)
+        return tuple(s.version for s in self._histories)
 
     def published(self, fragment: int) -> torch.Tensor:
         """The published copy, fp32 [n]; never changed in place."""
-        return self._shelves[fragment].published
+        return self._histories[fragment].published
 
     def copy_at(self, fragment: int, version: Version) -> MakeCopy:
-        """The published copy at a retained version, for outer gradients on an older base."""
-        shelf = self._shelves[fragment]
-        if version.digest == shelf.version.digest:
-            return partial(_rebuild, shelf.published, ())
-        bases = [update.base and update.base.digest for update in shelf.chain]
+        """Returns a builder of the copy at a retained version, for pushes on an older base."""
+        history = self._histories[fragment]
+        if version.digest == history.version.digest:
+            return partial(_rebuild, history.published, ())
+        bases = [update.base and update.base.digest for update in history.chain]
         assert version.digest in bases, "retained by core and shell alike"
-        return partial(_rebuild, shelf.oldest, list(shelf.chain)[: bases.index(version.digest)])
+        return partial(_rebuild, history.oldest, list(history.chain)[: bases.index(version.digest)])
 
     def next_oldest(self, fragment: int) -> MakeCopy:
-        """The oldest copy that is retained after one more update; `publish` takes it."""
-        shelf = self._shelves[fragment]
-        if len(shelf.chain) < self._num_retained:
-            return partial(_rebuild, shelf.oldest, ())
-        return self.copy_at(fragment, shelf.chain[0].result)
+        """Returns a builder of the oldest copy that is retained after the next update."""
+        history = self._histories[fragment]
+        if len(history.chain) < self._num_retained:
+            return partial(_rebuild, history.oldest, ())
+        return self.copy_at(fragment, history.chain[0].result)
 
     def publish(
         self, update: Update, published: torch.Tensor, oldest: torch.Tensor | None = None
     ) -> None:
-        """Puts out a new version; a full one replaces all before it: no chain leads to it.
+        """Publishes a new version. A full update clears the chain of earlier updates.
 
         Args:
-            update: what leads to it.
+            update: the update that produces the version.
             published: its copy, fp32 [n].
-            oldest: `next_oldest`, where that was made beforehand.
+            oldest: the result of `next_oldest`, if it was computed in advance.
         """
-        shelf = self._shelves[update.fragment]
+        history = self._histories[update.fragment]
         if update.base is None:
-            shelf.chain.clear()
-            shelf.oldest, shelf.full = published, update
+            history.chain.clear()
+            history.oldest, history.full = published, update
         else:
-            assert update.base == shelf.version, "updates follow one another"
-            shelf.oldest = self.next_oldest(update.fragment)() if oldest is None else oldest
-            shelf.chain.append(update)
-            shelf.full = None
-        shelf.version, shelf.published = update.result, published
+            assert update.base == history.version, "updates follow one another"
+            history.oldest = self.next_oldest(update.fragment)() if oldest is None else oldest
+            history.chain.append(update)
+            history.full = None
+        history.version, history.published = update.result, published
 
     def plan(self, fragment: int, held: Version | None) -> list[Update]:
-        """What brings a watcher that holds ``held`` to the published version.
+        """Returns the updates that bring a watcher from ``held`` to the published version.
 
-        The chain of retained updates where there is one and it is smaller, else the full
-        fragment. A version that is not on our lineage is replaced, even if its number is higher.
+        This is the chain of retained updates if it exists and is smaller than the full fragment,
+        and the full fragment otherwise. A version outside this lineage is replaced, even if its
+        number is higher.
         """
-        shelf = self._shelves[fragment]
-        if held == shelf.version:
+        history = self._histories[fragment]
+        if held == history.version:
             # The whole version, not its digest alone: an update that changes nothing still moves
             # the base that the next outer gradient names.
             return []
-        chain = _chain_from(shelf, held) if held is not None else []
+        chain = _chain_from(history, held) if held is not None else []
         if chain and saves_bytes(chain):
             return chain
         return [self._full(fragment)]
 
     def chunks_of(self, name: types_pb2.UpdateName) -> Sequence[pb.WatchResponse]:
-        """The payload of a retained update; nothing for any other."""
-        chain = self._shelves[name.fragment].chain if name.fragment < self.num_fragments else ()
+        """Returns the chunks of a retained update, or nothing if it is not retained."""
+        chain = self._histories[name.fragment].chain if name.fragment < self.num_fragments else ()
         return next((x.messages[1:] for x in chain if x.digest == name.digest), ())
 
     def _full(self, fragment: int) -> Update:
-        shelf = self._shelves[fragment]
-        if shelf.full is None:
-            payload = bytes_of(shelf.published)  # fp32 as it lies; the messages copy it
-            shelf.full = make_update(
+        history = self._histories[fragment]
+        if history.full is None:
+            payload = bytes_of(history.published)  # a view; the messages copy it
+            history.full = make_update(
                 fragment,
                 base=None,
-                result=shelf.version,
+                result=history.version,
                 codec=FULL_CODEC,
                 payload=payload,
-                num_elements=shelf.published.numel(),
+                num_elements=history.published.numel(),
             )
-        return shelf.full
+        return history.full
 
 
 def saves_bytes(chain: Sequence[Update]) -> bool:
@@ -218,9 +219,9 @@ def _rebuild(copy: torch.Tensor, updates: Sequence[Update]) -> torch.Tensor:
     return copy
 
 
-def _chain_from(shelf: _Shelf, held: Version) -> list[Update]:
-    """Retained updates that build on what is held; empty where there are none."""
-    chain = list(shelf.chain)
+def _chain_from(history: _FragmentHistory, held: Version) -> list[Update]:
+    """Returns the retained updates that build on ``held``; empty if there are none."""
+    chain = list(history.chain)
     starts = [i for i, update in enumerate(chain) if update.base == held]
     if not starts:
         starts = [

@@ -14,7 +14,7 @@ from synchronizer_server.leader.engine import Engine
 from synchronizer_server.leader.incarnations import require_current
 
 MAX_UPLOAD_BYTES: Final = 2 * MAX_PAYLOAD_BYTES
-"""Of all offers that arrive at one time. One learner sends one at a time, so it cannot fill it."""
+"""Bound on all concurrent uploads. A learner sends one at a time, so it cannot fill this."""
 
 
 async def handle_offer(
@@ -62,7 +62,8 @@ async def _receive(
                 request = await anext(aiter(requests), None)
         except TimeoutError:
             raise DilocoError(
-                Reason.NO_PROGRESS, f"no part of the buffers came for {timeout_s:g} s; try again"
+                Reason.NO_PROGRESS,
+                f"no chunk of the buffers arrived for {timeout_s:g} s; try again",
             ) from None
         if request is None:
             raise DilocoError(Reason.TRUNCATED, "the buffers ended early; send them again")

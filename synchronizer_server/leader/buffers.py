@@ -1,4 +1,4 @@
-"""The run's persistent buffers: which offers are taken, and their way to store and standbys."""
+"""Selects, stores and replicates the run's persistent buffers."""
 
 from __future__ import annotations
 
@@ -30,8 +30,8 @@ class PublishedBuffers:
     """Keeps the newest set of buffers. A set is served only after it is durable.
 
     Args:
-        parts: the engine's dependencies.
-        is_closed: whether the engine has stopped; its store may belong to a follower by then.
+        deps: the engine's dependencies.
+        is_closed: whether the engine has stopped; a follower may own the store by then.
 
     Attributes:
         current: the set that is served; None before the first.
@@ -54,7 +54,7 @@ class PublishedBuffers:
         try:
             stored = await committer.store_runner.submit(committer.store.read_buffers)
         except DilocoError as error:
-            logger.error("%s; the next offer of a learner replaces it", error.message)
+            logger.error("%s; the next set that a learner offers will replace it", error.message)
             return
         if stored is not None:
             self._publish(stored)
@@ -66,7 +66,7 @@ class PublishedBuffers:
             return state.seeder == (offer.learner_id, offer.incarnation)
         if offer.global_step > state.committed:
             return False
-        # A set from beyond the committed step belongs to rounds that were given up.
+        # A set from beyond the committed step belongs to rounds that were discarded.
         if current is None or current.global_step > state.committed:
             return True
         if offer.is_last:
@@ -89,7 +89,7 @@ class PublishedBuffers:
             DilocoError: MALFORMED; NON_FINITE where finite values would be replaced by NaN or
                 infinity; UNAVAILABLE where the store fails.
         """
-        # If the learner hangs up during the write, what is served must still follow the store.
+        # The served set must match the store even if the learner disconnects during the write.
         work = asyncio.ensure_future(self._accept(offer, offered))
         work.add_done_callback(lambda done: done.cancelled() or done.exception())
         await asyncio.shield(work)

@@ -1,4 +1,4 @@
-"""The LeaseData RPC, which hands out ranges of the training data."""
+"""Leases ranges of the training data to learners."""
 
 from __future__ import annotations
 
@@ -14,19 +14,20 @@ from synchronizer_server.rpc.convert import check_id
 
 
 def lease_data(engine: Engine, request: pb.LeaseDataRequest) -> pb.LeaseDataResponse:
-    """Leases the next range; a repeated request gets the same one again.
+    """Leases the next range. A repeated request gets the same range again.
 
-    The range is empty where the learner is to train first on what it has.
+    The range is empty if the learner must first train on the data that it holds.
 
     Raises:
-        DilocoError: CONFIG_CONFLICT where shards are fixed; STARTING while leases of before a
-            restart are claimed; UNKNOWN_LEARNER, STALE_TERM, FENCED or LEASE_LOST; MALFORMED.
+        DilocoError: CONFIG_CONFLICT if the run uses fixed shards; STARTING while learners reclaim
+            their data leases after a restart; UNKNOWN_LEARNER, STALE_TERM, FENCED, LEASE_LOST or
+            MALFORMED.
     """
     state = engine.core.state
     if state.data is None:
         raise DilocoError(
             Reason.CONFIG_CONFLICT,
-            "this run does not lease its data: train on the shard of the Join, or start the "
+            "this run does not lease its data: train on the shard assigned at Join, or start the "
             "synchronizer with data_mode = leases",
         )
     check_id(request.request_id, "request_id")
@@ -36,8 +37,8 @@ def lease_data(engine: Engine, request: pb.LeaseDataRequest) -> pb.LeaseDataResp
     if wait_s > 0:
         raise DilocoError(
             Reason.STARTING,
-            f"data is leased once {claimants_text(state)} claimed what was leased before the "
-            f"synchronizer started, in {wait_s:.1f} s at most",
+            f"data is leased once {claimants_text(state)} reclaimed the data leases from before "
+            f"the restart, in at most {wait_s:.1f} s",
         )
     effects = engine.handle(
         ev.DataRequested(
@@ -45,7 +46,7 @@ def lease_data(engine: Engine, request: pb.LeaseDataRequest) -> pb.LeaseDataResp
         )
     )
     (lease,) = (x.lease for x in effects if isinstance(x, fx.GrantData))
-    require_current(engine, request.learner_id, incarnation)  # it may have held too much
+    require_current(engine, request.learner_id, incarnation)  # it may have lost its leases
     if lease is None:
         return pb.LeaseDataResponse(clock=engine.clock_message())
     return pb.LeaseDataResponse(

@@ -1,4 +1,4 @@
-"""What an engine is made of."""
+"""The components that an engine is built from."""
 
 from __future__ import annotations
 
@@ -19,24 +19,25 @@ from synchronizer_server.tape.recording import TapeSession
 
 @dataclass(slots=True, kw_only=True)
 class Dependencies:
-    """What an engine is made of; each part is a seam with more than one implementation.
+    """The components of an engine, passed in so that tests can replace them.
 
     Attributes:
         settings: settings of the run.
         core: the state machine.
-        membership: who is alive, and under which incarnation.
+        membership: records the live learners and their incarnations.
         committer: persists and publishes.
         tensors_runner: runs tensor work.
         clock: monotonic seconds.
-        journal: events worth a figure later.
-        max_staged_bytes: bound on pushes under way.
-        max_peer_bytes: the same of one learner, and on updates on their way to it.
-        refusals: hears of what is refused.
-        claim: our claim of leadership, for this term.
-        replicas: standbys, and who decides what may be published; None where nobody else can lead.
-        heard: takes a claim of leadership; returns whether it is signed. None as above.
-        addresses: of all synchronizers, ours first; empty as above.
-        tape: records the tape; None where there is none.
+        journal: event log for reports.
+        max_staged_bytes: bound on all pushes in flight.
+        max_peer_bytes: bound on one learner's pushes in flight, and on the updates being sent to
+            it.
+        refusals: records refused calls.
+        claim: this process's leadership claim for the term.
+        replicas: the standbys and the commit barrier; None without peers.
+        on_claim: receives a leadership claim and returns whether it is signed; None without peers.
+        addresses: addresses of all synchronizers, this one first; empty without peers.
+        tape: records the tape (the event log for replay); None if recording is off.
     """
 
     settings: RunSettings

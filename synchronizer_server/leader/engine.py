@@ -1,7 +1,7 @@
-"""The shell round the core: carries out its effects and feeds it what happens.
+"""Feeds events to the core and carries out its effects.
 
-One event loop owns everything here. Tensor work and storage run in order on runners of their own,
-so that reports and heartbeats are never behind a merge.
+All state here belongs to one event loop. Tensor work and storage each run in order on their own
+runner, so reports and heartbeats never wait for a merge.
 """
 
 from __future__ import annotations
@@ -44,11 +44,11 @@ _CLOSE_TRY_S: Final = 1.0
 
 
 class Engine:
-    """One synchronizer at work.
+    """Runs the leader for one term.
 
     Args:
-        parts: what it is made of.
-        layout: layout of the run, where it is known already.
+        deps: the engine's components.
+        layout: layout of the run; None until the first learner joins.
     """
 
     def __init__(self, deps: Dependencies, layout: Layout | None) -> None:
@@ -71,7 +71,7 @@ class Engine:
         )
         self.buffers = PublishedBuffers(deps, lambda: self.closed)
         self.quorum_owed = False
-        """Whether the membership may hold an older quorum, since it could not be told."""
+        """Whether a write of the quorum failed, so that the membership may hold an older one."""
         self.complete = asyncio.Event()
         self.started_at = deps.clock()
         self._tasks: set[asyncio.Task[None]] = set()
@@ -81,26 +81,26 @@ class Engine:
         self.fatal = asyncio.Event()
         self.store_lost = asyncio.Event()
         self.closed = False
-        self.farewell = DilocoError(Reason.DRAINING, "the synchronizer stops; train on")
+        self.farewell = DilocoError(Reason.DRAINING, "the synchronizer is stopping; keep training")
 
     # -- queries ---------------------------------------------------------------------------------
 
     @property
     def tensors(self) -> FragmentStates:
-        """The tensors of the run; there once the layout is known."""
+        """The tensors of the run, available once the layout is known."""
         return self.deps.committer.tensors
 
     @property
     def updates(self) -> UpdateHistory:
-        """What watchers get."""
+        """The published versions and their retained updates."""
         return self.deps.committer.updates
 
     def claim(self) -> types_pb2.LeadershipClaim:
-        """This process's claim of leadership."""
+        """Returns this process's leadership claim."""
         return self.deps.claim.to_proto()
 
     def clock_message(self) -> types_pb2.Clock:
-        """The synchronizer's clock: t, and the version vector."""
+        """Returns the leader's clock: the global step and the version vector."""
         return types_pb2.Clock(
             sender=self.deps.claim.leader_id,
             term=self.core.state.term,
@@ -111,15 +111,16 @@ class Engine:
 
     @property
     def failure(self) -> BaseException | None:
-        """What ended this engine, if anything did."""
+        """The error that stopped this engine, if any."""
         return self._failure
 
     # -- events in, effects out ------------------------------------------------------------------
 
     def handle(self, event: ev.Event) -> list[fx.Effect]:
-        """Feeds an event to the core and carries out what follows; returns the effects.
+        """Feeds an event to the core, carries out the effects and returns them.
 
-        A failure of ours leaves the core half-way: it ends the engine loudly, whoever called.
+        An exception may leave the core inconsistent, so it stops the engine even if the caller
+        catches it.
         """
         try:
             effects = self.core.handle(event, self.deps.clock())
@@ -135,7 +136,7 @@ class Engine:
         return effects
 
     async def run_timer(self) -> None:
-        """Ticks the core whenever it asks for it; runs until cancelled."""
+        """Ticks the core at each of its deadlines. Runs until cancelled."""
         while True:
             at = self._timer_at = self.core.calm_until
             self._timer.clear()
@@ -145,21 +146,21 @@ class Engine:
                 async with asyncio.timeout(delay):
                     await self._timer.wait()
             except TimeoutError:
-                if self.core.calm_until <= at:  # or it was put off meanwhile
+                if self.core.calm_until <= at:  # else the deadline has moved
                     self.handle(ev.Tick())
 
     def spawn(self, work: Coroutine[object, object, None]) -> asyncio.Task[None]:
-        """Runs something beside; a failure of ours ends the engine loudly."""
+        """Starts a background task. An exception in it stops the engine."""
         task = asyncio.get_running_loop().create_task(work)
         self._tasks.add(task)
         task.add_done_callback(self._finished)
         return task
 
     async def close(self, farewell: DilocoError | None = None) -> None:
-        """Cancels what runs beside and ends all streams, with ``farewell`` where one is given.
+        """Cancels the background tasks and ends all streams, with `farewell` if given.
 
-        A library may swallow a cancellation, so it is said again; whatever does not heed it keeps
-        nobody from the lease of this process for longer than a few seconds.
+        A library may swallow a cancellation, so tasks are cancelled repeatedly. A task that still
+        runs after a few seconds is abandoned, so that the leader lease can be released.
         """
         self.closed = True
         self.farewell = farewell or self.farewell
@@ -177,7 +178,7 @@ class Engine:
             if left:
                 _, left = await asyncio.wait(left, timeout=_CLOSE_TRY_S)
         for task in left:
-            logger.error("this is not waited for, though it does not end: %r", task)
+            logger.error("abandoning a task that ignores cancellation: %r", task)
 
     def _finished(self, task: asyncio.Task[None]) -> None:
         self._tasks.discard(task)
@@ -187,7 +188,7 @@ class Engine:
     def _fail(self, error: BaseException) -> None:
         if self._failure is None:
             ours = None if isinstance(error, DilocoError) else error
-            logger.critical("the synchronizer cannot go on: %s", error, exc_info=ours)
+            logger.critical("the synchronizer cannot continue: %s", error, exc_info=ours)
             self._failure = error
             self.fatal.set()
 
@@ -237,7 +238,7 @@ class Engine:
             case fx.QuarantineChanged():
                 self._quarantine(effect)
             case fx.WaitChanged() | fx.LearnerChanged():
-                self._tell(effect)
+                self._log_change(effect)
             case fx.CountersCut():
                 logger.warning("%s: %s", effect.learner_id, effect.detail)
             case fx.GrantSeed() | fx.GrantData() | fx.StagePush():
@@ -252,13 +253,13 @@ class Engine:
             self.send(stream, message)
 
     def send(self, stream: ReportStream, message: pb.ReportResponse) -> None:
-        """Says something to one learner."""
+        """Queues a message on a report stream."""
         if not stream.send(message):
-            # After the effects under way: what follows from this is no part of them.
+            # Deferred, so that the core does not get an event in the middle of its effects.
             asyncio.get_running_loop().call_soon(self.stream_ended, stream)
 
     def open_stream(self, learner_id: str, incarnation: Incarnation) -> ReportStream:
-        """Opens a learner's report stream in place of any earlier one, and queues the run's state."""
+        """Opens or replaces a learner's report stream, and queues the state of the run on it."""
         before = self.streams.pop(learner_id, None)
         if before is not None:
             before.close()
@@ -274,15 +275,15 @@ class Engine:
             learner = state.roster.find(learner_id)
             assert learner is not None, "current"
             seconds = max(until - self.deps.clock(), 0.0)
-            told = pb.Quarantine(reason=learner.quarantine, seconds=seconds)
-            stream.send(pb.ReportResponse(quarantine=told))
+            notice = pb.Quarantine(reason=learner.quarantine, seconds=seconds)
+            stream.send(pb.ReportResponse(quarantine=notice))
         if state.finished:
             stop = pb.Stop(global_step=state.committed, reason="the run is complete")
             stream.send(pb.ReportResponse(stop=stop))
         return stream
 
     def stream_ended(self, stream: ReportStream) -> None:
-        """A report stream is over; does nothing where it was replaced or ended before."""
+        """Notifies the core that a report stream ended, unless it was replaced or ended before."""
         if self.streams.get(stream.learner_id) is stream:
             del self.streams[stream.learner_id]
             if self.closed:
@@ -292,7 +293,7 @@ class Engine:
             )
 
     def tell(self, learner_id: str, incarnation: Incarnation, message: pb.ReportResponse) -> None:
-        """Says something to a learner in this life; nothing where it is not there."""
+        """Sends a message to one incarnation of a learner, if it is connected."""
         stream = self.streams.get(learner_id)
         if stream is not None and stream.incarnation == incarnation:
             self.send(stream, message)
@@ -308,10 +309,10 @@ class Engine:
     def _quarantine(self, effect: fx.QuarantineChanged) -> None:
         if effect.reason:
             logger.warning(
-                "%s is left out for %.0f s: %s", effect.learner_id, effect.seconds, effect.reason
+                "%s is quarantined for %.0f s: %s", effect.learner_id, effect.seconds, effect.reason
             )
         else:
-            logger.info("%s is asked again", effect.learner_id)
+            logger.info("%s is no longer quarantined", effect.learner_id)
         self.deps.journal.write(
             "quarantine",
             learner_id=effect.learner_id,
@@ -321,8 +322,8 @@ class Engine:
         )
         stream = self.streams.get(effect.learner_id)
         if stream is not None:
-            told = pb.Quarantine(reason=effect.reason, seconds=effect.seconds)
-            self.send(stream, pb.ReportResponse(quarantine=told))
+            notice = pb.Quarantine(reason=effect.reason, seconds=effect.seconds)
+            self.send(stream, pb.ReportResponse(quarantine=notice))
 
     def _end_stream(self, effect: fx.Fence | fx.CloseStream) -> None:
         reason = effect.reason if isinstance(effect, fx.CloseStream) else Reason.FENCED
@@ -332,7 +333,7 @@ class Engine:
         del self.streams[effect.learner_id]
         text = {
             Reason.FENCED: "a later incarnation of this learner has joined; this one must stop",
-            Reason.LEARNER_GONE: "nothing was heard in time; open the stream again",
+            Reason.LEARNER_GONE: "the leader received no heartbeat in time; open the stream again",
         }.get(reason, "join again")
         stream.close(DilocoError(reason, text, learner=effect.learner_id))
 
@@ -356,7 +357,7 @@ class Engine:
     def _accept(self, effect: fx.AcceptPush) -> None:
         key = effect.key
         transfer = self.pending_pushes.drop(key)
-        assert transfer is not None, "accepted what was staged"
+        assert transfer is not None, "only staged pushes are accepted"
         older = None
         if effect.rebase:
             header = self.core.state.round(key.global_step)
@@ -391,17 +392,17 @@ class Engine:
 
         self.spawn(finish())
 
-    # -- news and the end ----------------------------------------------------------------------
+    # -- logging and completion--------------------------------------------------------------------
 
     def _completed(self, effect: fx.Completed) -> None:
-        word = "complete" if self.core.state.finished else "drained"
-        logger.info("%s at global step %d", word, effect.global_step)
-        self.deps.journal.write(word, global_step=effect.global_step)
+        outcome = "complete" if self.core.state.finished else "drained"
+        logger.info("%s at global step %d", outcome, effect.global_step)
+        self.deps.journal.write(outcome, global_step=effect.global_step)
         self.snapshots.close()
         self.roll_backs.ended()
         self.complete.set()
 
-    def _tell(self, effect: fx.WaitChanged | fx.LearnerChanged) -> None:
+    def _log_change(self, effect: fx.WaitChanged | fx.LearnerChanged) -> None:
         if isinstance(effect, fx.WaitChanged):
             text = f"{effect.reason}: {effect.detail}" if effect.reason else effect.detail
             logger.info("%s: %s", effect.subject, text)
@@ -419,5 +420,5 @@ class Engine:
         )
 
     def live_incarnations(self) -> dict[str, Incarnation]:
-        """Live learners and their incarnations, for a heartbeat batch."""
+        """Returns the live learners and their incarnations, for a heartbeat batch."""
         return {x.learner_id: x.incarnation for x in self.core.state.roster.live()}

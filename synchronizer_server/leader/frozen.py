@@ -77,7 +77,7 @@ class FrozenWeights:
                 if digests[name] != entry.digest and not (entry.shared and has_merged):
                     raise _mismatch(
                         name,
-                        f"has other values at {learner_id} than at the run's first learner; load "
+                        f"differs between {learner_id} and the run's first learner; load "
                         "the same frozen weights, or seed their initialization alike. If they "
                         'are meant to differ, begin the run with frozen_weights="local"',
                     )

@@ -1,4 +1,4 @@
-"""Tells the membership who is alive, and again whatever a keeper that was emptied forgot."""
+"""Sends heartbeats to the membership, which also restores its state after Redis was emptied."""
 
 from __future__ import annotations
 
@@ -14,9 +14,9 @@ logger = logging.getLogger(__name__)
 
 
 async def run_heartbeats(engine: Engine, membership: Membership) -> None:
-    """Heartbeats for the live learners in one batch per interval, for ever; nothing waits for it.
+    """Sends one batch of heartbeats per interval until cancelled. No round waits for it.
 
-    A membership that fails is said once, and again when it is back.
+    A membership failure is logged once, and so is the recovery.
     """
     settings = engine.deps.settings
     changes = ChangeLogger(logger)
@@ -34,7 +34,7 @@ async def run_heartbeats(engine: Engine, membership: Membership) -> None:
 
 
 async def beat(engine: Engine, membership: Membership) -> None:
-    """One heartbeat for all, seeded mark and quorum, and the end of who is silent.
+    """Writes the heartbeats, the seeded mark and the quorum, and expires silent members.
 
     Raises:
         DilocoError: as ``Membership``.
@@ -50,7 +50,7 @@ async def beat(engine: Engine, membership: Membership) -> None:
     limit_s = engine.deps.settings.heartbeat_timeout_s
     for member in await membership.expire(limit_s, state.term):
         logger.info(
-            "%s (%s) is no member any more: unheard for %.1f s",
+            "%s (%s) was removed from the membership: no heartbeat for %.1f s",
             member.learner_id,
             member.incarnation,
             member.age_s,

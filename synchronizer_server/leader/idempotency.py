@@ -1,4 +1,4 @@
-"""What operators ask, each request once."""
+"""Makes operators' requests idempotent."""
 
 from __future__ import annotations
 
@@ -17,25 +17,25 @@ _MAX_REMEMBERED: Final = 256
 
 
 class Once:
-    """Does each request the first time; a repetition gets the same answer."""
+    """Runs each request once, and gives a repeated request the same response."""
 
     def __init__(self) -> None:
         self._answers: OrderedDict[tuple[str, str], asyncio.Task[Message]] = OrderedDict()
 
-    async def do(self, what: str, request_id: str, work: Callable[[], Awaitable[M]]) -> M:
-        """Does it, or answers as before. Failures are no answer.
+    async def do(self, kind: str, request_id: str, work: Callable[[], Awaitable[M]]) -> M:
+        """Runs a request, or returns its earlier response. Failures are not remembered.
 
-        The caller may hang up and ask again: the work goes on.
+        The work continues if the caller disconnects.
 
         Args:
-            what: kind of request.
-            request_id: chosen by who asks.
-            work: does it.
+            kind: kind of request.
+            request_id: chosen by the caller.
+            work: carries out the request.
 
         Raises:
-            DilocoError: MALFORMED for an id that cannot be; what the work raises.
+            DilocoError: MALFORMED for an invalid id; any error of ``work``.
         """
-        key = (what, check_id(request_id, "request_id"))
+        key = (kind, check_id(request_id, "request_id"))
         task = self._answers.get(key)
         if task is None:
 
@@ -51,7 +51,7 @@ class Once:
         return answer  # type: ignore[return-value]
 
     def _ended(self, key: tuple[str, str], task: asyncio.Task[Message]) -> None:
-        """Forgets a failure, also one that nobody waits for any more."""
+        """Forgets a failed request, even if its caller has disconnected."""
         has_failed = task.cancelled() or task.exception() is not None
         if has_failed and self._answers.get(key) is task:
             del self._answers[key]

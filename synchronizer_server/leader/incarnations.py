@@ -1,4 +1,4 @@
-"""Who calls: an incarnation that is current, or the reason why it is not."""
+"""Checks that a call comes from a learner's current incarnation."""
 
 from __future__ import annotations
 
@@ -9,16 +9,16 @@ from synchronizer_server.leader.engine import Engine
 
 
 def require_current(engine: Engine, learner_id: str, incarnation: Incarnation) -> Learner:
-    """Returns the learner whose newest incarnation this is.
+    """Returns the learner if this is its newest incarnation.
 
     Raises:
-        DilocoError: FENCED where a later incarnation has joined (that process must stop);
-            STALE_TERM or UNKNOWN_LEARNER where the same process is to join again.
+        DilocoError: FENCED if a later incarnation has joined, and the caller must stop; STALE_TERM
+            or UNKNOWN_LEARNER if the caller must join again.
     """
     state = engine.core.state
-    stranger = state.roster.why_not_current(learner_id, incarnation, state.term)
-    if stranger is not None:
-        raise DilocoError(*stranger)
+    refusal = state.roster.why_not_current(learner_id, incarnation, state.term)
+    if refusal is not None:
+        raise DilocoError(*refusal)
     learner = state.roster.find(learner_id)
     assert learner is not None, "current"
     return learner

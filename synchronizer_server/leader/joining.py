@@ -1,4 +1,4 @@
-"""Joining: layout, shard, incarnation, seeding. One join at a time."""
+"""Admits learners one at a time: checks the layout, and assigns a shard and an incarnation."""
 
 from __future__ import annotations
 
@@ -39,15 +39,15 @@ _MAX_REMEMBERED: Final = 1024
 _MAX_LABELS: Final = 32
 
 MAX_LEARNERS: Final = 10_000
-"""Learner ids of a run. Each is in every round record, for ever: about 200 bytes."""
+"""Limit on a run's learner ids. Each adds about 200 bytes to every later round record."""
 
 
 class JoinHandler:
-    """Grants incarnations.
+    """Handles Join and Leave.
 
     Args:
-        engine: the engine.
-        store: keeps the layout from the first join on.
+        engine: the leader's engine.
+        store: stores the layout at the first join.
     """
 
     def __init__(self, engine: Engine, store: RoundStore) -> None:
@@ -59,13 +59,13 @@ class JoinHandler:
         self.labels: dict[str, dict[str, str]] = {}
 
     async def join(self, request: pb.JoinRequest) -> pb.JoinResponse:
-        """Lets a learner in; a repeated request gets the same incarnation again.
+        """Admits a learner. A repeated request gets the same incarnation again.
 
-        While nobody seeds the run it gets a new one, and with it the seeding; also after it has
-        left, or lost its data leases. A process that was fenced cannot take its id back.
+        It gets a new incarnation if the learner has left or lost its data leases, or if the run
+        needs a seeder, which this learner then becomes. A fenced process cannot take its id back.
 
         Raises:
-            DilocoError: why it may not join.
+            DilocoError: the learner may not join.
         """
         learner_id = check_id(request.learner_id, "learner_id")
         check_id(request.request_id, "request_id")
@@ -75,13 +75,13 @@ class JoinHandler:
         protocol = self._agree(request)
         self._check_run(request)
         if request.relays_claim:
-            # A grant here would be a life that nobody lives: the learner asks, and lives elsewhere.
+            # The learner only relays a claim. A new incarnation would fence the one it uses.
             return pb.JoinResponse(claim=self._engine.claim())
         async with self._lock:
             self._check_not_lost(request)
             shared = await self._check_layout(request)
             known = self._granted.get((learner_id, request.request_id))
-            if known is None or self._needs_new_life(learner_id, known):
+            if known is None or self._needs_new_incarnation(learner_id, known):
                 known = await self._grant(learner_id, request, protocol)
                 self._remember((learner_id, request.request_id), known)
                 self.labels[learner_id] = {k[:64]: v[:256] for k, v in request.labels.items()}
@@ -105,22 +105,26 @@ class JoinHandler:
                 request.learner_id, incarnation, self._engine.core.state.term
             )
         except DilocoError as error:
-            logger.warning("the membership keeps %s a while: %s", request.learner_id, error)
+            logger.warning(
+                "could not remove %s from the membership, where it will expire: %s",
+                request.learner_id,
+                error,
+            )
         return pb.LeaveResponse(clock=self._engine.clock_message())
 
-    def _needs_new_life(self, learner_id: str, incarnation: Incarnation) -> bool:
-        """Whether a process gets another incarnation: it has left or lost its data, or it seeds.
+    def _needs_new_incarnation(self, learner_id: str, incarnation: Incarnation) -> bool:
+        """Whether a repeated join needs a new incarnation; see `join`.
 
         Raises:
-            DilocoError: FENCED where another process has taken the id.
+            DilocoError: FENCED if another process has taken the id.
         """
         state = self._engine.core.state
         known = state.roster.current(learner_id, incarnation)
         if known is not None and known.lease_lost:
             return True
         learner = require_current(self._engine, learner_id, incarnation)
-        nobody_seeds = not state.seeded and not state.seed_persisting and state.seeder is None
-        return nobody_seeds or learner.state.has_left
+        needs_seeder = not state.seeded and not state.seed_persisting and state.seeder is None
+        return needs_seeder or learner.state.has_left
 
     def _remember(self, request: tuple[str, str], incarnation: Incarnation) -> None:
         self._granted[request] = incarnation
@@ -128,7 +132,7 @@ class JoinHandler:
             self._granted.popitem(last=False)
 
     def _agree(self, request: pb.JoinRequest) -> int:
-        """The version of the protocol that is spoken with a learner from now on."""
+        """Returns the protocol version to use with a learner."""
         theirs = spoken_from(request.protocol_version, request.newest_protocol_version)
         return agree(theirs, us="the synchronizer", them="the learner")
 
@@ -141,7 +145,7 @@ class JoinHandler:
                 f"{request.run_id!r}; check the address",
             )
         if self._engine.core.state.draining:
-            raise DilocoError(Reason.DRAINING, "the synchronizer stops; try again later")
+            raise DilocoError(Reason.DRAINING, "the synchronizer is stopping; try again later")
 
     def _check_claim(self, claim: Claim) -> None:
         """Obeys a higher claim that a learner relays, if a synchronizer of this run signed it."""
@@ -159,10 +163,10 @@ class JoinHandler:
             )
 
     def _check_not_lost(self, request: pb.JoinRequest) -> None:
-        """Refuses to begin anew what a joiner knows as merged: never seeded twice.
+        """Refuses to seed a run again if a joining learner holds merged versions of it.
 
-        From the first such joiner on nobody is let in, or the run would start over without those
-        whose work it is; they train on.
+        All later joins are refused too, or the run would restart without the learners that hold its
+        progress. Those learners keep training.
         """
         state = self._engine.core.state
         if state.seeded or state.seed_persisting:
@@ -182,7 +186,8 @@ class JoinHandler:
         if state.seed_forbidden:
             raise DilocoError(
                 Reason.STORE_LOST,
-                f"run {state.settings.run_id!r} has merged before ({state.seed_forbidden} holds "
+                f"run {state.settings.run_id!r} already has merged rounds ({state.seed_forbidden} "
+                "holds "
                 "its versions), but the synchronizer's store is empty: start the synchronizer with "
                 "the store of that run, or begin another run under a new run_id",
             )
@@ -192,7 +197,7 @@ class JoinHandler:
         engine = self._engine
         settings = engine.deps.settings
         check_tensors([*request.tensors, *(tensor.spec for tensor in request.frozen)])
-        # Off the loop: a model of many tensors takes a while, and nothing may be behind a Join.
+        # Parsing many tensors is slow, so it must not block the event loop.
         runner = engine.deps.committer.store_runner
         trainable, frozen = await runner.submit(
             lambda: (tensors_from(request.tensors), frozen_from(request.frozen))
@@ -215,8 +220,8 @@ class JoinHandler:
         if difference is not None:
             raise DilocoError(
                 Reason.LAYOUT_MISMATCH,
-                f"the model of {request.learner_id} is not the fleet's: {difference} (here is the "
-                "fleet, there the learner); train the same model everywhere",
+                f"the model of {request.learner_id} differs from the run's: {difference} ('here' "
+                "is the run, 'there' the learner); train the same model everywhere",
             )
         self._check_fingerprint(request, engine.layout)
         return shared
@@ -225,7 +230,8 @@ class JoinHandler:
         if request.layout_fingerprint and request.layout_fingerprint != layout.fingerprint:
             raise DilocoError(
                 Reason.LAYOUT_MISMATCH,
-                "the same tensors gave another layout at the learner; install the same version "
+                "the learner computed a different layout from the same tensors; install the same "
+                "version "
                 "on both sides",
             )
 
@@ -251,11 +257,11 @@ class JoinHandler:
         engine = self._engine
         shard = self._shard(learner_id, request.shard if request.HasField("shard") else None)
         previous, claims = previous_from(request), leases_from(request)
-        self._check_leases(request, previous, claims)  # who is refused leaves no trace
+        self._check_leases(request, previous, claims)  # a refused join must change nothing
         incarnation = await self._grant_incarnation(learner_id)
         if protocol < PROTOCOL_VERSION:
-            logger.info("%s is of an earlier version: protocol %d is spoken", learner_id, protocol)
-        self._check_leases(request, previous, claims)  # they may be handed out meanwhile
+            logger.info("%s runs an earlier release; using protocol %d", learner_id, protocol)
+        self._check_leases(request, previous, claims)  # they may have been reassigned meanwhile
         engine.handle(
             ev.LearnerJoined(
                 learner_id=learner_id,
@@ -283,7 +289,7 @@ class JoinHandler:
             raise DilocoError(
                 Reason.LEASE_LOST,
                 f"{learner_id} has lost its data leases: {why}; join again without them, and "
-                "without what it has trained since its last updates",
+                "discard the training done since its last updates",
             )
 
     def _shard(self, learner_id: str, claimed: int | None) -> int:
@@ -294,13 +300,13 @@ class JoinHandler:
                 Reason.NO_SHARD_LEFT,
                 f"{learner_id} cannot join: all {state.settings.num_learners} data shards belong "
                 "to other learner ids; join under one of those, or begin a new run with more "
-                "num_learners, or with data_mode = leases, with which any number may join",
+                "num_learners, or with data_mode = leases, which admits any number of learners",
             )
         if state.roster.find(learner_id) is None and len(state.roster) >= MAX_LEARNERS:
             raise DilocoError(
                 Reason.NO_SHARD_LEFT,
-                f"{learner_id} cannot join: {MAX_LEARNERS} learner ids are known, and every one is "
-                "remembered for ever; let learners that come and go keep their ids",
+                f"{learner_id} cannot join: {MAX_LEARNERS} learner ids have been used, which is "
+                "the limit; reuse ids when learners restart",
             )
         return shard
 
@@ -327,11 +333,12 @@ class JoinHandler:
         )
 
     async def _grant_incarnation(self, learner_id: str) -> Incarnation:
-        """A new incarnation, entered in the membership where that answers.
+        """Returns a new incarnation, and records it in the membership if that is reachable.
 
-        Incarnations belong to the round record and the membership has a copy, so its failing
-        alone keeps nobody out. What is granted without its answer is what it was asked to enter:
-        were it another one, the next leader could believe in a life that nobody lives.
+        The round record is authoritative and the membership holds a copy, so a membership failure
+        does not block a join. The proposed incarnation is then granted as it is. A late write
+        therefore cannot record an unused incarnation, by which the next leader would fence a
+        healthy learner.
         """
         state = self._engine.core.state
         while True:
@@ -341,7 +348,11 @@ class JoinHandler:
             except DilocoError as error:
                 if error.reason not in {Reason.MEMBERSHIP_UNAVAILABLE, Reason.MALFORMED}:
                     raise
-                logger.warning("%s joins without the membership: %s", learner_id, error.message)
+                logger.warning(
+                    "%s joins, but could not be recorded in the membership: %s",
+                    learner_id,
+                    error.message,
+                )
                 return proposed
             if known == proposed:
                 return proposed

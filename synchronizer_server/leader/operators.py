@@ -1,4 +1,4 @@
-"""What operators ask of a running fleet: quorum, drain of a learner, a fragment put back."""
+"""Operators' commands: set the quorum, drain a learner, roll a fragment back."""
 
 from __future__ import annotations
 
@@ -22,10 +22,10 @@ MAX_QUORUM: Final = 100_000
 
 
 class OperatorHandler:
-    """Carries out operators' requests, each of them once.
+    """Carries out operators' requests, each at most once.
 
     Args:
-        engine: the engine.
+        engine: the leader's engine.
     """
 
     def __init__(self, engine: Engine) -> None:
@@ -36,13 +36,13 @@ class OperatorHandler:
         """Sets the minimum quorum.
 
         Raises:
-            UsageError: CONFIG_INVALID for a quorum that cannot be, QUORUM_ABOVE_LEARNERS for one
-                that the planned learners cannot meet where nobody else may join.
+            UsageError: CONFIG_INVALID if the quorum is out of range; QUORUM_ABOVE_LEARNERS if it
+                exceeds the number of fixed shards.
         """
         return await self._once.do("quorum", request.request_id, lambda: self._set_quorum(request))
 
     async def drain_learner(self, request: pb.DrainLearnerRequest) -> pb.DrainLearnerResponse:
-        """Asks a learner to finish its step and leave; one that is drained has done so.
+        """Asks a learner to finish its step and leave. Succeeds if it is already drained.
 
         Raises:
             DilocoError: UNKNOWN_LEARNER for one that never joined, UNAVAILABLE for one that is not
@@ -51,10 +51,10 @@ class OperatorHandler:
         return await self._once.do("drain", request.request_id, lambda: self._drain(request))
 
     async def roll_back(self, request: pb.RollBackFragmentRequest) -> pb.RollBackFragmentResponse:
-        """Puts a fragment back and answers once that is published.
+        """Rolls a fragment back, and responds once the result is published.
 
         Raises:
-            DilocoError: why it cannot be.
+            DilocoError: the fragment cannot be rolled back.
         """
         return await self._once.do("rollback", request.request_id, lambda: self._roll_back(request))
 
@@ -62,18 +62,21 @@ class OperatorHandler:
         engine, quorum = self._engine, request.quorum
         if not 1 <= quorum <= MAX_QUORUM:
             raise UsageError(
-                Reason.CONFIG_INVALID, f"quorum is {quorum}; between 1 and {MAX_QUORUM}"
+                Reason.CONFIG_INVALID,
+                f"quorum is {quorum}; give a value between 1 and {MAX_QUORUM}",
             )
         settings = engine.deps.settings
         if settings.data_mode == "shards" and quorum > settings.num_learners:
-            # Each planned learner has a shard; nobody else can ever join.
+            # Each planned learner has a shard, and no other learner can join.
             raise quorum_above_learners(quorum, settings.num_learners)
         try:
             await engine.deps.membership.set_quorum(quorum, engine.core.state.term)
         except DilocoError as error:
             if error.reason not in {Reason.MEMBERSHIP_UNAVAILABLE, Reason.MALFORMED}:
                 raise
-            logger.warning("the membership keeps another quorum for now: %s", error.message)
+            logger.warning(
+                "could not write the quorum to the membership, will retry: %s", error.message
+            )
             engine.quorum_owed = True
         before = engine.core.state.quorum
         if engine.deps.tape is not None and quorum != before:
@@ -83,7 +86,7 @@ class OperatorHandler:
         above = f"; only {num_live} learners are live: merging waits for more"
         logger.log(
             logging.WARNING if quorum > num_live else logging.INFO,
-            "quorum %d, was %d%s",
+            "quorum set to %d (was %d)%s",
             quorum,
             before,
             above if quorum > num_live else "",
@@ -120,7 +123,8 @@ class OperatorHandler:
         reason = one_line(request.reason)
         if not reason:
             raise UsageError(
-                Reason.CONFIG_INVALID, "say why the fragment is put back: the record keeps it"
+                Reason.CONFIG_INVALID,
+                "give a reason for the rollback; it is kept in the round record",
             )
         refusal = engine.core.roll_back_refusal(fragment)
         if refusal is not None:
@@ -128,7 +132,7 @@ class OperatorHandler:
         done = engine.roll_backs.wait(fragment)
         engine.handle(ev.RollBack(fragment=fragment, reason=reason))
         logger.warning(
-            "fragment %d is put back to before %s with its next round: %s",
+            "fragment %d will be rolled back to the version before %s in its next round: %s",
             fragment,
             engine.updates.version(fragment),
             reason,

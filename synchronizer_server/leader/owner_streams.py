@@ -35,28 +35,33 @@ async def serve_owner(
 ) -> AsyncGenerator[pb.OwnResponse, None]:
     """Yields the leader's messages to one owner, beginning with the HMAC challenge."""
     if not key:
-        why = "this synchronizer takes no owners; start it with the same --key-file"
+        why = "this synchronizer accepts no owners; start it with the owner's --key-file"
         raise DilocoError(Reason.CONFIG_CONFLICT, why)
     nonce = new_nonce()
     yield pb.OwnResponse(challenge=pb.OwnerChallenge(claim=engine.claim(), nonce=nonce))
     hello = (await engine.limits.first("own", requests) or pb.OwnRequest()).hello
     handshake = handshake_of(engine.deps.claim, nonce, hello)
     if not handshake.proves_standby(hello.proof, key):
-        error = DilocoError(Reason.BAD_CLAIM, "this owner has another key; check its --key-file")
+        error = DilocoError(
+            Reason.BAD_CLAIM, "this owner has a different key from the leader; check its --key-file"
+        )
         engine.deps.refusals.refused("Own", error, "an owner")
         raise error
     engine.deps.settings.check_owners()
     if engine.closed:
         raise engine.farewell
     if (layout := engine.layout) is None:
-        raise DilocoError(Reason.STARTING, "no learner has brought a model yet")
+        raise DilocoError(Reason.STARTING, "no learner has joined with a model yet")
     owner = engine.owners.admit(str(parse_address(check_id(hello.address, "address"))))
     if hello.platform != this_platform():
         logger.warning(
-            "owner %s has another PyTorch, processor or --threads: a replay may diverge",
+            "owner %s differs from the leader in PyTorch version, CPU or --threads: a replay may "
+            "diverge",
             owner.address,
         )
-    owner.outbox.send(pb.OwnResponse(run=_run(engine, layout, handshake.leader_signature(key))))
+    owner.outbox.send(
+        pb.OwnResponse(run=_run_message(engine, layout, handshake.leader_signature(key)))
+    )
     listening = engine.spawn(_listen(engine, layout, owner, requests))
     try:
         async for message in owner.outbox.messages(engine.deps.settings.lease_timeout_s):
@@ -66,7 +71,7 @@ async def serve_owner(
         engine.owners.lose(owner, DilocoError(Reason.UNAVAILABLE, "the stream has ended"))
 
 
-def _run(engine: Engine, layout: Layout, proof: bytes) -> pb.OwnerRun:
+def _run_message(engine: Engine, layout: Layout, proof: bytes) -> pb.OwnerRun:
     settings = engine.deps.settings
     return pb.OwnerRun(
         proof=proof,
@@ -80,52 +85,54 @@ def _run(engine: Engine, layout: Layout, proof: bytes) -> pb.OwnerRun:
 
 
 async def _listen(engine: Engine, layout: Layout, owner: Owner, requests: Requests) -> None:
-    """Takes what an owner says, until it is silent or says what cannot be."""
+    """Handles an owner's messages until it times out or sends an invalid one."""
     timeout_s = engine.deps.settings.lease_timeout_s
     try:
         while True:
-            await _take(engine, owner, *await read_whole(requests, timeout_s, layout))
+            await _on_message(engine, owner, *await read_whole(requests, timeout_s, layout))
     except DilocoError as error:
         engine.owners.lose(owner, error)
     except DecodeError:
-        engine.owners.lose(owner, malformed("a message that is no protobuf of this protocol"))
+        engine.owners.lose(owner, malformed("the message cannot be decoded as protobuf"))
 
 
-async def _take(engine: Engine, owner: Owner, message: pb.OwnRequest, payload: Payload) -> None:
+async def _on_message(
+    engine: Engine, owner: Owner, message: pb.OwnRequest, payload: Payload
+) -> None:
     match message.WhichOneof("kind"):
         case "checked":
-            _checked(engine, owner, message.checked)
+            _on_checked(engine, owner, message.checked)
         case "measured":
             x = message.measured
             if engine.core.state.roster.find(x.learner_id) and 0 < x.seconds < math.inf:
                 engine.rounds.codecs.observe(x.learner_id, x.num_bytes, x.seconds)
         case "sum_of":
-            await _summed(engine, owner, message.sum_of, payload)
+            await _on_sum(engine, owner, message.sum_of, payload)
         case "kept" if message.kept in owner.keeping:
             owner.keeping.pop(message.kept).set_result(None)
         case None:
             pass  # a heartbeat
         case kind:
-            raise malformed(f"an owner says {kind} unasked")
+            raise malformed(f"an owner sent an unexpected {kind} message")
 
 
-def _checked(engine: Engine, owner: Owner, checked: pb.PushChecked) -> None:
+def _on_checked(engine: Engine, owner: Owner, checked: pb.PushChecked) -> None:
     transfer = owner.pushes.get(checked.number)
     if transfer is None:
-        return  # left out meanwhile
+        return  # the push was dropped in the meantime
     if checked.reason:
         reason, text = reason_of(checked.reason), one_line(checked.message)
         engine.handle(ev.PushFailed(key=transfer.key, reason=reason, message=text, refused=True))
     elif 0 <= checked.norm < math.inf:
         engine.handle(ev.PushStaged(key=transfer.key, norm=checked.norm))
     else:
-        raise malformed(f"a norm of {checked.norm}")
+        raise malformed(f"an owner reported an invalid norm of {checked.norm}")
 
 
-async def _summed(engine: Engine, owner: Owner, global_step: int, payload: Payload) -> None:
+async def _on_sum(engine: Engine, owner: Owner, global_step: int, payload: Payload) -> None:
     remote = engine.owners.sum_of(global_step)
     if remote is None or remote.owner is not owner or not remote.is_full:
-        raise malformed(f"nobody asked for the sum of round {global_step}")
+        raise malformed(f"the leader did not request the sum of round {global_step}")
     gradient = await asyncio.to_thread(
         engine.tensors.decode_seed, FULL_CODEC, payload, remote.fragment
     )

@@ -1,7 +1,7 @@
-"""The leader's side: who owns which fragment, and where each round in flight is summed.
+"""Assigns fragments to owners (fragment servers), and tracks where each round is summed.
 
-An owner holds nothing but sums under way. What it takes with it is asked for again, and no learner
-hears "accepted" before the sum is here.
+An owner holds no durable state. If it is lost, the leader pulls the pushes of its rounds again. No
+learner is answered "accepted" before the leader has the sum.
 """
 
 from __future__ import annotations
@@ -34,14 +34,14 @@ MAX_OWNERS: Final = 32
 
 
 class Owner:
-    """An owner as its leader sees it, for the life of one stream.
+    """The leader's view of an owner, for the duration of one stream.
 
     Attributes:
         address: where learners reach it.
-        outbox: what it is told.
-        pushes: those that it expects, by number.
-        keeping: by fragment, done once it has the update that is on its way there.
-        kept: by fragment, digest of the update that it hands out.
+        outbox: messages to the owner.
+        pushes: the pushes that it expects, by number.
+        keeping: by fragment, a future that completes when the owner confirms an update.
+        kept: by fragment, the digest of the update that it serves.
         num_rounds: rounds that it has merged.
         num_relayed: pushes whose payload went through the leader.
     """
@@ -56,7 +56,7 @@ class Owner:
         self._numbers = itertools.count(1)
 
     def expect(self, transfer: PendingPush) -> None:
-        """Lets it stage a push, once."""
+        """Announces a push to the owner, at most once."""
         if transfer.number:
             return
         key, transfer.number = transfer.key, next(self._numbers)
@@ -72,7 +72,7 @@ class Owner:
         self.outbox.send(pb.OwnResponse(expect=expect))
 
     def relay(self, transfer: PendingPush, payload: Payload) -> None:
-        """Passes on, once, the payload of a learner that does not reach the owner."""
+        """Forwards the payload of a learner that cannot reach the owner, at most once."""
         if not transfer.is_whole:
             transfer.is_whole = True
             self.num_relayed += 1
@@ -81,7 +81,7 @@ class Owner:
     def add(
         self, transfer: PendingPush, weight: float, now: torch.Tensor, older: MakeCopy | None
     ) -> None:
-        """Has an accepted push summed; from an ``older`` base it is carried over to ``now``."""
+        """Orders an accepted push to be summed, rebased from ``older`` to ``now`` if given."""
         del self.pushes[transfer.number]
         shift = None if older is None else lambda: get_codec(FULL_CODEC).encode(now - older())
         self.outbox.send(
@@ -89,7 +89,7 @@ class Owner:
         )
 
     def forget(self, transfer: PendingPush) -> bool:
-        """Frees what is staged of a push that is left out; returns whether it was expected."""
+        """Frees a push that will not be summed, and returns whether it was expected."""
         if was_expected := self.pushes.pop(transfer.number, None) is not None:
             self.outbox.send(pb.OwnResponse(forget=transfer.number))
         return was_expected
@@ -97,13 +97,13 @@ class Owner:
 
 @dataclass(slots=True, eq=False)
 class RemoteSum:
-    """The sum of a round, while an owner has it.
+    """The sum of a round that an owner computes.
 
     Attributes:
-        owner: who.
+        owner: the owner.
         fragment: the round's fragment.
-        is_full: whether it was asked for.
-        has_missed: whether a push was given up that the owner never confirmed.
+        is_full: whether the round is closed and the leader has requested the sum.
+        has_missed: whether a push that the owner never confirmed was dropped.
         result: the merged outer gradient, fp32 [n]; None where it was lost.
     """
 
@@ -117,14 +117,14 @@ class RemoteSum:
 class OwnerPool:
     """The owners of one term. Of n processes, the leader first, number p mod n owns fragment p.
 
-    Neighbours in the schedule, which are in flight together, so lie in different processes.
+    Consecutive fragments are in flight together, and so go to different processes.
 
     Args:
-        parts: what the engine is made of.
-        handle: feeds the core.
+        deps: the engine's components.
+        handle: feeds an event to the core.
 
     Attributes:
-        num_sums_lost: rounds that had to collect again.
+        num_sums_lost: rounds whose pushes had to be collected again.
     """
 
     def __init__(self, deps: Dependencies, handle: Callable[[ev.Event], object]) -> None:
@@ -134,41 +134,43 @@ class OwnerPool:
         self._rounds: dict[int, RemoteSum | None] = {}
         self.num_sums_lost = 0
 
-    # -- who is there ----------------------------------------------------------------------------
+    # -- membership ------------------------------------------------------------------------------
 
     def admit(self, address: str) -> Owner:
-        """Takes an owner on; fragments move with their next round.
+        """Adds an owner. Fragments move at their next round.
 
         Raises:
             DilocoError: TOO_MANY_STREAMS.
         """
         if any(x.address == address for x in self._owners):
-            why = f"an owner at {address} is here already; give each its own --advertise"
+            why = f"an owner at {address} is already connected; give each its own --advertise"
             raise DilocoError(Reason.TOO_MANY_STREAMS, why)
         if len(self._owners) >= MAX_OWNERS:
-            raise DilocoError(Reason.TOO_MANY_STREAMS, f"{MAX_OWNERS} owners are here, no more fit")
+            raise DilocoError(
+                Reason.TOO_MANY_STREAMS, f"{MAX_OWNERS} owners are connected, which is the limit"
+            )
         owner = Owner(address)
         self._owners.append(owner)
-        self._tell(owner, "joined", logging.INFO)
+        self._log_change(owner, "joined", logging.INFO)
         return owner
 
     def lose(self, owner: Owner, error: DilocoError) -> None:
-        """Lets an owner go, if it is still here; the rounds that it summed collect again."""
+        """Removes an owner if it is still present. Its rounds collect their pushes again."""
         if owner not in self._owners:
             return
         self._dismiss(owner, error)
-        self._tell(owner, f"is lost ({error.message})", logging.WARNING)
+        self._log_change(owner, f"is lost ({error.message})", logging.WARNING)
         for global_step in sorted(self._rounds):
             remote = self._rounds.get(global_step)
             if remote is not None and remote.owner is owner:
-                # Here from now on: an owner that keeps coming back to fail cannot hold it up.
+                # The leader sums this round, so an owner that fails repeatedly cannot stall it.
                 self._rounds[global_step] = None
                 self.num_sums_lost += 1
                 remote.result.set_result(None)
                 self._handle(ev.SumLost(global_step=global_step))
 
     def close(self, farewell: DilocoError) -> None:
-        """The term is over."""
+        """Disconnects all owners at the end of the term."""
         for owner in list(self._owners):
             self._dismiss(owner, farewell)
         for remote in self._rounds.values():
@@ -176,7 +178,7 @@ class OwnerPool:
                 remote.result.set_result(None)
 
     def status(self) -> list[admin_pb2.OwnerStatus]:
-        """Every owner, with its fragments."""
+        """Returns the status of every owner."""
         fragments = range(self._deps.core.state.num_fragments)
         return [
             admin_pb2.OwnerStatus(
@@ -199,7 +201,7 @@ class OwnerPool:
         while owner.keeping:
             owner.keeping.popitem()[1].set_result(None)
 
-    def _tell(self, owner: Owner, what: str, level: int) -> None:
+    def _log_change(self, owner: Owner, what: str, level: int) -> None:
         groups = 1 + len(self._owners)
         logger.log(level, "owner %s %s; groups of fragments: %d", owner.address, what, groups)
         self._deps.journal.write("owner", address=owner.address, what=what, groups=groups)
@@ -209,9 +211,10 @@ class OwnerPool:
     # -- a round ---------------------------------------------------------------------------------
 
     def place(self, global_step: int, fragment: int) -> str:
-        """Where the pushes of a round go; empty for this process.
+        """Returns the address for a round's pushes; empty for the leader.
 
-        That is fixed at its first pull, unless it asks again because no push got through.
+        The address is fixed at the round's first pull. If no push reaches the owner, the leader
+        takes the round over.
         """
         if global_step not in self._rounds:
             owner = self._owner_of(fragment)
@@ -233,17 +236,17 @@ class OwnerPool:
         return round_ is not None and not round_.accepted and global_step not in expected
 
     def left_out(self, transfer: PendingPush, *, is_dropped: bool) -> None:
-        """A push will not be summed: refused for what it is, or dropped for not arriving."""
+        """Notes that a push will not be summed, because it was refused or dropped."""
         remote = self._rounds.get(transfer.key.global_step)
         if remote is not None and remote.owner.forget(transfer) and is_dropped:
             remote.has_missed = True
 
     def sum_of(self, global_step: int) -> RemoteSum | None:
-        """The sum of a round, where an owner has it."""
+        """Returns the sum of a round if an owner computes it."""
         return self._rounds.get(global_step)
 
     def finish(self, global_step: int, *, is_merged: bool) -> RemoteSum | None:
-        """A round takes no more pushes: asks its owner for the sum, where one is needed."""
+        """Closes a round to pushes, and requests the sum from its owner if it is needed."""
         remote = self._rounds.get(global_step)
         if remote is None or not is_merged:
             self._rounds.pop(global_step, None)
@@ -253,14 +256,14 @@ class OwnerPool:
         return remote
 
     def arrived(self, global_step: int, remote: RemoteSum, gradient: torch.Tensor) -> None:
-        """The sum is here, unless it was given up meanwhile: its owner's death costs no more."""
+        """Takes a sum from its owner, unless the leader has already given it up."""
         if not remote.result.done():
             del self._rounds[global_step]
             remote.owner.num_rounds += 1
             remote.result.set_result(gradient)
 
     async def hand_over(self, owner: Owner, update: Update) -> None:
-        """Gives an owner an update to hand out. Nobody can name it before it is published."""
+        """Gives an owner an update to serve. Learners cannot name it before it is published."""
         if owner not in self._owners or not saves_bytes([update]):
             return
         kept = owner.keeping[update.fragment] = asyncio.Future()
@@ -270,7 +273,7 @@ class OwnerPool:
         await self.answer_of(owner, kept)
 
     async def answer_of(self, owner: Owner, answer: asyncio.Future[T]) -> T:
-        """Waits as long as a push may take; then the owner is lost, which settles the future."""
+        """Waits up to `push_timeout_s`, then drops the owner, which completes the future."""
         limit_s = self._deps.settings.push_timeout_s
         if not (await asyncio.wait([answer], timeout=limit_s))[0]:
             late = f"no answer within push_timeout_s, {limit_s:g} s"
@@ -278,6 +281,6 @@ class OwnerPool:
         return answer.result()
 
     def source_of(self, update: Update) -> str:
-        """Address of the owner that hands an update out; empty where none does."""
+        """Returns the address of the owner that serves an update; empty if none does."""
         holders = (x for x in self._owners if x.kept.get(update.fragment) == update.digest)
         return next((x.address for x in holders), "")

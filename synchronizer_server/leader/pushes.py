@@ -37,11 +37,11 @@ async def handle_push(
         return await _push_seed(engine, key, header, requests)
     remote = engine.owners.sum_of(key.global_step)
     response = await _push_outer_gradient(engine, key, header, requests)
-    return response if remote is None else await _once_safe(response, remote)
+    return response if remote is None else await _await_remote_sum(response, remote)
 
 
-async def _once_safe(response: pb.PushResponse, remote: RemoteSum) -> pb.PushResponse:
-    """Holds an acceptance back until the sum has left its owner: a learner cannot take one back."""
+async def _await_remote_sum(response: pb.PushResponse, remote: RemoteSum) -> pb.PushResponse:
+    """Delays an acceptance until the owner has delivered the sum: a learner cannot undo one."""
     is_accepted = response.outcome == pb.PUSH_OUTCOME_ACCEPTED
     if not is_accepted or await asyncio.shield(remote.result) is not None:
         return response
@@ -60,17 +60,17 @@ async def _push_outer_gradient(
         opened = _opened(key, header)
     except DilocoError as error:
         if engine.core.state.roster.current(key.learner_id, key.incarnation) is not None:
-            engine.handle(_failed(key, error))  # its round does not wait for it
+            engine.handle(_failed(key, error))  # so that the round stops waiting for this push
         raise
     transfer = engine.pending_pushes.take(key, header.encoding)
     if engine.deps.tape is not None:
         engine.deps.tape.told(key.learner_id, key.incarnation, header.trace)
     engine.handle(opened)
-    engine.snapshots.heard(key.learner_id, key.incarnation, header.clock)
+    engine.snapshots.on_clock(key.learner_id, key.incarnation, header.clock)
     if transfer.answer.done():
         return await _answer_of(transfer)
     try:
-        if not await _staged(engine, transfer, header, requests):
+        if not await _stage(engine, transfer, header, requests):
             return resumption(transfer, engine.clock_message())
     except DilocoError as error:
         if error.reason is Reason.OUT_OF_MEMORY_BUDGET:
@@ -83,7 +83,7 @@ async def _push_outer_gradient(
 
 
 async def _answer_of(transfer: PendingPush) -> pb.PushResponse:
-    # Shielded: a caller that is cancelled must not cancel the answer of other streams.
+    # Shielded, because other streams of this push may wait for the same answer.
     return await asyncio.shield(transfer.answer)
 
 
@@ -103,21 +103,22 @@ def _failed(key: PushKey, error: DilocoError) -> ev.PushFailed:
     return ev.PushFailed(key=key, reason=error.reason, message=error.message, refused=True)
 
 
-async def _staged(
+async def _stage(
     engine: Engine,
     transfer: PendingPush,
     header: pb.PushHeader,
     requests: AsyncIterator[pb.PushRequest],
 ) -> bool:
-    """Receives, decodes and hands over; False where the rest is to be sent again.
+    """Receives and decodes a payload, and notifies the core.
 
-    A stream that ends short proves nothing, since a broken connection may look the same.
+    Returns False if the learner must send the rest again. A stream that ends early is not an error,
+    because a broken connection looks the same.
 
     Raises:
-        DilocoError: what is wrong with the push.
+        DilocoError: the push is invalid.
     """
     if header.encoding != transfer.encoding:
-        raise malformed("a push goes on with other bytes than it began with")
+        raise malformed("a push was resumed with a different payload")
 
     def progressed(num_bytes: int) -> None:
         engine.handle(ev.PushProgressed(key=transfer.key, staged_bytes=num_bytes))
@@ -125,18 +126,18 @@ async def _staged(
     if (remote := engine.owners.sum_of(transfer.key.global_step)) is not None:
         remote.owner.expect(transfer)
         if header.payload_at_owner:
-            progressed(1)  # an owner that stands still must not get its learners quarantined
+            progressed(1)  # a stalled owner must not get its learners quarantined
             return True
     if transfer.stager is None:
         stager = _stager(engine, transfer.key, header.encoding, engine.deps.settings.codec_up)
         engine.pending_pushes.stage(transfer, stager)
-    assert transfer.stager is not None, "there until it is answered"
+    assert transfer.stager is not None, "the stager exists until the push is answered"
     if header.offset_bytes != transfer.stager.num_bytes:
         return False
     stager, began = transfer.stager, engine.deps.clock()
     try:
         is_newest = await receive(transfer, requests, progressed)
-    finally:  # of a push that is given up, too: that is how a link shows that it has become slow
+    finally:  # abandoned pushes are measured too, since they reveal a link that became slow
         num_bytes, seconds = stager.num_bytes - header.offset_bytes, engine.deps.clock() - began
         engine.rounds.codecs.observe(transfer.key.learner_id, num_bytes, seconds)
     if transfer.answer.done():
@@ -154,7 +155,7 @@ async def _staged(
     decoded: tuple[Staged, float] = await engine.deps.tensors_runner.submit(
         lambda: engine.tensors.decode(codec, payload, fragment)
     )
-    # Answered meanwhile: the key may name a later push by now, which is not ours to speak for.
+    # If the push was answered during decoding, its key may already belong to a later push.
     if not transfer.answer.done():
         transfer.vector, norm = decoded
         engine.handle(ev.PushStaged(key=transfer.key, norm=norm))
@@ -176,7 +177,7 @@ async def _push_seed(
 ) -> pb.PushResponse:
     refusal = engine.core.seed_refusal(key.learner_id, key.incarnation, key.fragment)
     if refusal is not None:
-        return _seed_answer(engine, refusal, "the seed is not asked of this learner")
+        return _seed_answer(engine, refusal, "this learner was not asked for the initial weights")
     try:
         stager = _stager(engine, key, header.encoding, FULL_CODEC)
         with engine.pending_pushes.set_aside(key.learner_id, header.encoding.payload_bytes):
@@ -187,7 +188,7 @@ async def _push_seed(
         return _seed_answer(engine, error.reason, error.message)
     refusal = engine.core.seed_refusal(key.learner_id, key.incarnation, key.fragment)
     if refusal is not None:
-        return _seed_answer(engine, refusal, "another learner seeds now")
+        return _seed_answer(engine, refusal, "another learner is now uploading the initial weights")
     engine.deps.committer.stage_seed(key.fragment, vector)
     engine.handle(
         ev.SeedStaged(learner_id=key.learner_id, incarnation=key.incarnation, fragment=key.fragment)
@@ -201,7 +202,7 @@ async def _seed_vector(
     """Receives and decodes a fragment of the seed.
 
     Raises:
-        DilocoError: what is wrong with it.
+        DilocoError: the payload is invalid or stalls.
     """
     iterator, limit_s = aiter(requests), engine.deps.settings.push_timeout_s
     while (request := await read_within(iterator, limit_s)) is not None:

@@ -1,7 +1,6 @@
-"""The relay of inner state from a donor to a recovering learner: a bounded stream, nothing kept.
+"""Relays inner state from a donor to a recovering learner, without storing it.
 
-A few chunks per recovery wait here at most. Where the recipient reads slowly, the donor's stream is
-read slowly, and nobody else notices.
+Each recovery buffers at most a few chunks. A slow recipient slows only its donor's stream.
 """
 
 from __future__ import annotations
@@ -23,20 +22,20 @@ logger = logging.getLogger(__name__)
 T = TypeVar("T")
 
 MAX_WAITING: Final = 4
-"""Messages of one recovery that wait for its recipient; a chunk is 1 MiB at most."""
+"""Messages buffered for one recipient. A chunk is at most 1 MiB."""
 
-Tell = Callable[[str, Incarnation, pb.ReportResponse], None]
+SendTo = Callable[[str, Incarnation, pb.ReportResponse], None]
 
 
 class Donation:
-    """One donor's part in a recovery, from being asked until it is done or dropped.
+    """One donor's attempt, from the request until it completes or is dropped.
 
     Attributes:
         learner_id: the donor.
-        incarnation: under which life it was asked.
-        known: global step by fragment that it must have applied.
-        is_open: True once its stream is there; a second one is refused.
-        over: why nothing more is taken from it; set by the core.
+        incarnation: the donor's incarnation when it was asked.
+        known: by fragment, the global step that the donor must have applied.
+        is_open: whether its stream has opened. A second stream is refused.
+        over: completes with the reason when the donation ends.
     """
 
     def __init__(self, learner_id: str, incarnation: Incarnation, known: tuple[int, ...]) -> None:
@@ -47,23 +46,23 @@ class Donation:
         self.over: asyncio.Future[DilocoError] = asyncio.get_running_loop().create_future()
 
     def end(self, error: DilocoError) -> None:
-        """Takes nothing more from it; the first reason stands."""
+        """Ends the donation. The first reason is kept."""
         if not self.over.done():
             self.over.set_result(error)
 
 
 class Relay:
-    """One recovery: what is on its way to the recipient.
+    """The buffer between the donor and the recipient of one recovery.
 
     Args:
-        recovery_id: names it.
+        recovery_id: identifies the recovery.
         learner_id: the recipient.
 
     Attributes:
-        donation: the donor asked last.
-        num_bytes: bytes of inner state taken from it.
-        is_whole: True once that is all of it.
-        error: why it came to nothing; set by the core.
+        donation: the most recently asked donor.
+        num_bytes: bytes of inner state received from that donor.
+        is_whole: whether the donor has sent everything.
+        error: why the recovery failed; set by the core.
     """
 
     def __init__(self, recovery_id: str, learner_id: str) -> None:
@@ -82,10 +81,10 @@ class Relay:
     # -- the recipient's side --------------------------------------------------------------------
 
     async def messages(self) -> AsyncIterator[pb.RecoverResponse]:
-        """Yields headers and chunks until a donor's state is whole; a header starts anew.
+        """Yields headers and chunks until the state is complete. A new header restarts it.
 
         Raises:
-            DilocoError: why it came to nothing.
+            DilocoError: the recovery failed.
         """
         while True:
             if self.error is not None:
@@ -110,10 +109,10 @@ class Relay:
         return len(self._waiting) >= MAX_WAITING
 
     async def offer(self, donation: Donation, message: pb.RecoverResponse) -> None:
-        """Hands a message on, once there is room.
+        """Buffers a message, waiting for room if necessary.
 
         Raises:
-            DilocoError: why nothing more is taken from this donor.
+            DilocoError: the donation has ended.
         """
         while self.is_full and not donation.over.done():
             self._room.clear()
@@ -124,31 +123,31 @@ class Relay:
         self.num_bytes += len(message.chunk.data)
         self._news.set()
 
-    def whole(self) -> None:
-        """The donor has sent everything."""
+    def mark_whole(self) -> None:
+        """Records that the donor has sent everything."""
         self.is_whole = True
         self._news.set()
 
     # -- the core's side -------------------------------------------------------------------------
 
     def ask(self, donation: Donation) -> None:
-        """Another donor: what the one before sent is thrown away."""
+        """Switches to another donor, and discards the previous donor's messages."""
         self._waiting.clear()
         self._room.set()
         self.num_bytes = 0
         self.donation = donation
 
     def end(self, error: DilocoError) -> None:
-        """It came to nothing, for the donor and for the recipient."""
+        """Fails the recovery for both the donor and the recipient."""
         if self.error is None:
             self.error = error
         self.close(error)
         self._news.set()
         if self._is_writing and self._reader is not None:
-            self._reader.cancel()  # it does not read, so that no status would reach it either
+            self._reader.cancel()  # the recipient is not reading, so a status would not reach it
 
     def close(self, error: DilocoError) -> None:
-        """The recipient is served or gone: nothing more is taken."""
+        """Stops reading from the donor, because the recipient is done or gone."""
         if self.donation is not None:
             self.donation.end(error)
         self._waiting.clear()
@@ -158,38 +157,41 @@ class RecoveryRelay:
     """All recoveries of one synchronizer, by id.
 
     Args:
-        tell: says something on a learner's report stream.
-        journal: events worth a figure later.
+        send_to: sends a message on a learner's report stream.
+        journal: event log for reports.
     """
 
-    def __init__(self, tell: Tell, journal: Journal) -> None:
-        self._tell = tell
+    def __init__(self, send_to: SendTo, journal: Journal) -> None:
+        self._send_to = send_to
         self._journal = journal
         self._relays: dict[str, Relay] = {}
         self._num_opened = 0
 
     def open(self, learner_id: str, term: int) -> Relay:
-        """A new recovery; called in the task that serves the recipient."""
+        """Starts a recovery. Must be called in the task that serves the recipient."""
         self._num_opened += 1
         relay = Relay(f"{term}.{self._num_opened}", learner_id)
         self._relays[relay.recovery_id] = relay
         return relay
 
     def find(self, recovery_id: str) -> Relay | None:
-        """The recovery of an id, while it is under way."""
+        """Returns a recovery that is in progress."""
         return self._relays.get(recovery_id)
 
     def close(self, relay: Relay, error: DilocoError | None) -> None:
-        """The recipient has everything, or its stream is over for the reason given."""
+        """Logs and removes a recovery; ``error`` is None if it succeeded."""
         if self._relays.pop(relay.recovery_id, None) is None:
             return
         donor = relay.donation.learner_id if relay.donation is not None else ""
         if error is None:
             logger.info(
-                "%s has the inner state of %s, %d bytes", relay.learner_id, donor, relay.num_bytes
+                "%s has the inner state of %s, %d bytes",
+                relay.learner_id,
+                donor,
+                relay.num_bytes,
             )
         else:
-            logger.info("%s has no inner state: %s", relay.learner_id, error)
+            logger.info("%s did not receive inner state: %s", relay.learner_id, error)
         self._journal.write(
             "recovered" if error is None else "not_recovered",
             learner_id=relay.learner_id,
@@ -200,12 +202,12 @@ class RecoveryRelay:
         relay.close(error or DilocoError(Reason.RECOVERY_VOID, "the recovery is over"))
 
     def close_all(self, error: DilocoError) -> None:
-        """The synchronizer stops."""
+        """Fails all recoveries when the synchronizer stops."""
         for relay in list(self._relays.values()):
             relay.end(error)
 
     def carry_out(self, effect: fx.AskDonor | fx.DropDonor | fx.EndRecovery) -> None:
-        """What the core wants done."""
+        """Carries out a recovery effect of the core."""
         relay = self._relays.get(effect.recovery_id)
         if relay is None:
             return
@@ -224,11 +226,11 @@ class RecoveryRelay:
         donate = pb.Donate(
             recovery_id=effect.recovery_id, known_global_steps=effect.known_global_steps
         )
-        self._tell(effect.learner_id, effect.incarnation, pb.ReportResponse(donate=donate))
+        self._send_to(effect.learner_id, effect.incarnation, pb.ReportResponse(donate=donate))
 
     def _drop(self, relay: Relay, effect: fx.DropDonor) -> None:
         logger.info(
-            "%s gives no inner state to %s, %s: %s",
+            "%s failed to send its inner state to %s, %s: %s",
             effect.learner_id,
             relay.learner_id,
             effect.reason,
@@ -239,7 +241,7 @@ class RecoveryRelay:
 
 
 async def first_of(work: Awaitable[T], over: asyncio.Future[DilocoError]) -> T | None:
-    """Awaits ``work``; None where ``over`` comes first."""
+    """Awaits ``work``, or returns None if ``over`` completes first."""
     working: asyncio.Future[T] = asyncio.ensure_future(work)
     waiting: list[asyncio.Future[Any]] = [working, over]
     try:

@@ -26,7 +26,7 @@ async def serve_recipient(
 ) -> AsyncIterator[pb.RecoverResponse]:
     """Starts a recovery and yields the donor's inner state."""
     if engine.closed:
-        raise DilocoError(Reason.DRAINING, "the synchronizer stops; ask again later")
+        raise DilocoError(Reason.DRAINING, "the synchronizer is stopping; try again later")
     known = _known(engine, hello)
     relay = engine.relays.open(hello.learner_id, engine.core.state.term)
     outcome: DilocoError | None = DilocoError(Reason.LEARNER_GONE, "its stream broke")
@@ -50,14 +50,14 @@ async def serve_recipient(
 
 
 def _known(engine: Engine, hello: pb.RecoverHello) -> tuple[int, ...]:
-    """The version vector of a recipient: of every fragment, and none that is not published."""
+    """Returns a recipient's version vector, which must be complete and not ahead of the leader."""
     versions = engine.updates.versions()
     known = tuple(hello.clock.known_global_steps)
     if len(known) != len(versions) or any(
         k > v.global_step for k, v in zip(known, versions, strict=True)
     ):
         raise malformed(
-            "a learner recovers with versions that it cannot have; watch for the parameters first"
+            "the recovering learner claims versions that were not published; call Watch first"
         )
     return known
 
@@ -79,10 +79,11 @@ async def serve_donor(
         or (donation.learner_id, donation.incarnation) != caller
     ):
         raise DilocoError(
-            Reason.RECOVERY_VOID, f"recovery {hello.recovery_id[:40]!r} asks nothing of you (now)"
+            Reason.RECOVERY_VOID,
+            f"recovery {hello.recovery_id[:40]!r} is not waiting for this donor",
         )
     if donation.is_open:
-        raise DilocoError(Reason.DUPLICATE, "another stream gives to this recovery already")
+        raise DilocoError(Reason.DUPLICATE, "another stream is already donating to this recovery")
     donation.is_open = True
     error = DilocoError(Reason.LEARNER_GONE, "its stream broke")
     try:
@@ -91,7 +92,7 @@ async def serve_donor(
         error = wrong
         raise
     finally:
-        # Does nothing where everything was sent: then it is no longer asked for anything.
+        # A complete donation is already over, so it is not reported as failed.
         if not donation.over.done() and not engine.closed:
             engine.handle(
                 ev.DonationFailed(
@@ -129,22 +130,23 @@ async def _relay(
         await _offer(engine, relay, donation, pb.RecoverResponse(chunk=chunk))
         num_bytes += len(chunk.data)
     donation.end(DilocoError(Reason.RECOVERY_VOID, "everything was sent"))
-    relay.whole()
+    relay.mark_whole()
     _progressed(engine, relay)
 
 
 def _check(engine: Engine, donation: Donation, hello: pb.RecoverHello) -> None:
-    """Refuses a donor that has nothing to give, or not what was asked of it."""
+    """Refuses a donor that has no inner state, or not the requested one."""
     encoding, known = hello.encoding, tuple(hello.clock.known_global_steps)
     if not encoding.payload_bytes:
-        raise DilocoError(Reason.NO_DONOR, "it has no inner state to give")
+        raise DilocoError(Reason.NO_DONOR, "the donor has no inner state")
     if len(known) != len(donation.known) or any(
         a < b for a, b in zip(known, donation.known, strict=True)
     ):
-        raise malformed("inner state from before the versions that were asked for")
+        raise malformed("the inner state is older than the requested versions")
     if encoding.codec != INNER_STATE_CODEC:
         raise DilocoError(
-            Reason.CODEC_MISMATCH, f"encoded as {encoding.codec[:40]!r}; due is {INNER_STATE_CODEC}"
+            Reason.CODEC_MISMATCH,
+            f"encoded as {encoding.codec[:40]!r}; expected {INNER_STATE_CODEC}",
         )
     assert engine.layout is not None, "there are learners"
     limit = inner_state_limit(engine.layout)
@@ -156,14 +158,14 @@ def _check(engine: Engine, donation: Donation, hello: pb.RecoverHello) -> None:
 
 def _chunk(request: pb.RecoverRequest, offset: int, expected: int) -> types_pb2.Chunk:
     if request.WhichOneof("kind") != "chunk":
-        raise malformed("a recovery of more than one hello")
+        raise malformed("a recovery stream has more than one hello")
     chunk = request.chunk
     size = len(chunk.data)  # every access copies
     if not 0 < size <= CHUNK_BYTES or chunk.offset_bytes != offset:
         raise malformed(f"a chunk of {size} bytes at {chunk.offset_bytes}, not {offset}")
     if offset + size > expected:
         raise DilocoError(
-            Reason.OVERSIZED, f"more than the {expected} bytes of inner state claimed"
+            Reason.OVERSIZED, f"the inner state exceeds the announced {expected} bytes"
         )
     return chunk
 
@@ -171,7 +173,7 @@ def _chunk(request: pb.RecoverRequest, offset: int, expected: int) -> types_pb2.
 async def _offer(
     engine: Engine, relay: Relay, donation: Donation, message: pb.RecoverResponse
 ) -> None:
-    """Hands a message on and says that there is progress, or who holds it up."""
+    """Forwards a message, and reports progress or a blocked relay to the core."""
     if relay.is_full:
         _progressed(engine, relay)
     await relay.offer(donation, message)

@@ -1,4 +1,4 @@
-"""Carries out what the core decides about rounds: merge, persist, publish, seed."""
+"""Carries out the core's effects for rounds and the seed: merge, persist and publish."""
 
 from __future__ import annotations
 
@@ -27,17 +27,17 @@ PERSIST_RETRY_S: Final = 1.0
 
 
 class RoundWork:
-    """The rounds' work beside the event loop.
+    """Runs the slow steps of rounds off the event loop, and reports the results to the core.
 
     Args:
-        parts: what the engine is made of.
-        ledger: counts what is published.
-        vitals: told how long the work takes, and whether the store fails.
+        deps: the engine's components.
+        totals: counts published rounds.
+        timings: records durations and store failures.
         owners: other processes that sum rounds.
-        handle: feeds the core.
+        handle: feeds an event to the core.
 
     Attributes:
-        codecs: of the rounds' pushes and updates.
+        codecs: chooses the codecs of pushes and updates.
     """
 
     def __init__(
@@ -56,7 +56,7 @@ class RoundWork:
         self.codecs = AutoCodecs(deps.core.state, deps.committer.updates)
 
     async def merge(self, effect: fx.MergeRound, remote: RemoteSum | None) -> None:
-        """Computes the outer step of a full round; ``remote`` where an owner has its sum."""
+        """Computes the outer step of a full round. ``remote`` is set if an owner has the sum."""
         committer, step, target = self._deps.committer, effect.global_step, effect.roll_back_to
         self._timings.full(self._deps.core.state.round(step))
         began = self._deps.clock()
@@ -64,7 +64,7 @@ class RoundWork:
         if remote is not None:
             gradient = await self._owners.answer_of(remote.owner, remote.result)
             if gradient is None:
-                return  # the core knows, and collects again
+                return  # the core was notified and collects the pushes again
         if target is None:
             chosen = self.codecs.down(effect.fragment)
             if chosen and self._deps.tape is not None:
@@ -79,10 +79,10 @@ class RoundWork:
         self._handle(ev.RoundMerged(global_step=effect.global_step, version=version))
 
     async def persist(self, effect: fx.PersistRound) -> None:
-        """Persists a merged round; a failure is tried again.
+        """Persists and replicates a merged round. The core retries after a failure.
 
         Raises:
-            DilocoError: STORE_REMOVED where a standby has all that was published.
+            DilocoError: STORE_REMOVED if the store is gone and an in-sync standby can take over.
         """
         step, clock = effect.summary.global_step, self._deps.clock
         reach(FaultPoint.BEFORE_PERSIST)
@@ -91,7 +91,7 @@ class RoundWork:
         try:
             persisted = await self._deps.committer.persist(effect.summary, write_tape)
         except DilocoError as error:
-            if self._is_better_led_elsewhere(error):
+            if self._should_fail_over(error):
                 raise
             self._handle(self._persist_failed(step, error))
             return
@@ -105,15 +105,19 @@ class RoundWork:
         self._handle(ev.RoundPersisted(global_step=step))
 
     async def _replicate(self, persisted: Persisted) -> None:
-        """Waits until what is persisted may be published."""
+        """Waits until a persisted record may be published."""
         if self._deps.replicas is None:
             return
         acked = await self._deps.replicas.publishable(persisted.record, persisted.fragments)
         if not acked:
             await self._deps.committer.flush()
 
-    def _is_better_led_elsewhere(self, error: DilocoError) -> bool:
-        """What was taken away does not come back by waiting; alone, we keep what we hold."""
+    def _should_fail_over(self, error: DilocoError) -> bool:
+        """Whether the store was removed and a standby can take over.
+
+        Retrying does not bring a removed store back. Without a standby, the leader stays up because
+        its memory holds the only copy.
+        """
         replicas = self._deps.replicas
         removed = error.reason is Reason.STORE_REMOVED
         return removed and replicas is not None and replicas.core.has_successor
@@ -121,7 +125,7 @@ class RoundWork:
     def _persist_failed(self, global_step: int, error: DilocoError) -> ev.PersistFailed:
         self._timings.store_failure = error.reason
         subject = f"round {global_step}" if global_step else "the seed"
-        logger.error("%s is not persisted, merging waits: %s", subject, error)
+        logger.error("could not persist %s; merging is paused: %s", subject, error)
         self._deps.journal.write(
             "persist_failed", global_step=global_step, reason=str(error.reason)
         )
@@ -133,7 +137,7 @@ class RoundWork:
         )
 
     def publish(self, effect: fx.PublishRound) -> None:
-        """Puts a persisted round before every watcher."""
+        """Publishes a persisted round to the watchers, and records it in the journal."""
         summary = effect.summary
         self._deps.committer.publish(summary)
         reach(FaultPoint.AFTER_PUBLISH)
@@ -163,9 +167,9 @@ class RoundWork:
         )
 
     def _loss(self, summary: fx.RoundSummary) -> float | None:
-        """Median of the training losses that the contributors reported last; None without any.
+        """Returns the median of the contributors' latest losses, or None without any.
 
-        Not the mean, which one learner with an absurd loss would decide.
+        The mean would be dominated by one learner with an extreme loss.
         """
         roster = self._deps.core.state.roster
         learners = [roster.find(c.learner_id) for c in summary.contributions]
@@ -174,7 +178,7 @@ class RoundWork:
         return median if math.isfinite(median) else None
 
     async def persist_seed(self) -> None:
-        """Persists the seed; a failure is tried again."""
+        """Persists and replicates the seed. The core retries after a failure."""
         try:
             persisted = await self._deps.committer.persist_seed()
         except DilocoError as error:
@@ -182,26 +186,26 @@ class RoundWork:
             return
         self._timings.store_failure = None
         await self._replicate(persisted)
-        # Not before: a standby in sync that lacks the seed still must be free to lead a new run.
+        # Only now: until an in-sync standby has the seed, it must be able to lead an unseeded run.
         await self.mark_seeded()
         self._handle(ev.SeedPersisted(versions=persisted.record.versions))
 
     async def mark_seeded(self) -> None:
-        """Tells the membership that this run must never be seeded again."""
+        """Records in the membership that this run must never be seeded again."""
         try:
             await self._deps.membership.mark_seeded(self._deps.core.state.term)
         except DilocoError as error:
-            logger.warning("the membership does not know that the run is seeded: %s", error)
+            logger.warning("could not mark the run as seeded in the membership: %s", error)
 
     def publish_seed(self) -> None:
-        """Puts the seed before every watcher."""
+        """Publishes the seed to the watchers."""
         self._deps.committer.publish_seed()
         self._deps.journal.write("seeded")
         logger.info("the run is seeded")
 
 
 def _data(summary: fx.RoundSummary) -> dict[str, object]:
-    """What a line of the journal says of leased data: all there is, and what is new."""
+    """Returns a journal entry's fields for leased data: the totals and the newly merged ranges."""
     if summary.data_totals is None:
         return {}
     ranges = [(x.epoch, x.start, x.stop) for x in summary.merged_data]

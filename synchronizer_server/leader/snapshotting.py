@@ -1,4 +1,4 @@
-"""Carries out what the core decides about snapshots: pins, manifests, notices, answers."""
+"""Carries out the core's snapshot effects: pins files, writes manifests, notifies learners."""
 
 from __future__ import annotations
 
@@ -24,19 +24,19 @@ _MAX_REQUESTS: Final = 1024
 
 
 class SnapshotCoordinator:
-    """The snapshots' work beside the event loop, and who asks for them.
+    """Handles snapshot requests, and runs their storage work off the event loop.
 
     Args:
-        parts: what the engine is made of.
-        handle: feeds the core.
-        send_all: tells every connected learner.
-        spawn: runs something beside.
+        deps: the engine's components.
+        handle: feeds an event to the core.
+        send_all: sends a message to every connected learner.
+        spawn: starts a background task.
 
     Attributes:
         num_complete: snapshots completed in this term.
-        num_failed: snapshots that failed in it.
-        complete: the newest complete one; None before the first.
-        complete_since: since when there is that one, or this term, seconds.
+        num_failed: snapshots that failed in this term.
+        complete: the newest complete snapshot; None before the first.
+        complete_since: monotonic seconds at which it completed, or at which this term began.
     """
 
     def __init__(
@@ -60,10 +60,10 @@ class SnapshotCoordinator:
         self._last: fx.EndSnapshot | None = None
 
     def start(self, complete: Sequence[Manifest]) -> None:
-        """Takes the complete snapshots that the store has."""
+        """Initializes from the complete snapshots in the store."""
         self.complete = complete[-1].name if complete else None
 
-    # -- who asks and who answers ------------------------------------------------------------------
+    # -- requests and markers ----------------------------------------------------------------------
 
     async def take(self, request_id: str) -> SnapshotName:
         """Begins a snapshot with the next round that is committed; returns its name.
@@ -71,7 +71,7 @@ class SnapshotCoordinator:
         A repeated request names the same snapshot.
 
         Raises:
-            DilocoError: ``SNAPSHOT_FAILED`` where no round will be committed any more.
+            DilocoError: ``SNAPSHOT_FAILED`` if no further round will be committed.
         """
         future = self._requests.get(request_id)
         if future is None:
@@ -79,7 +79,7 @@ class SnapshotCoordinator:
             if state.finished or state.draining:
                 raise _no_more()
             future = asyncio.get_running_loop().create_future()
-            # Where nobody waits for the answer any more, nobody misses its failure.
+            # Marks a failure as retrieved, in case the caller has disconnected.
             future.add_done_callback(lambda done: done.exception())
             self._requests[request_id] = future
             while len(self._requests) > _MAX_REQUESTS:
@@ -89,8 +89,8 @@ class SnapshotCoordinator:
             self._handle(ev.SnapshotWanted())
         return await asyncio.shield(future)
 
-    def heard(self, learner_id: str, incarnation: Incarnation, clock: types_pb2.Clock) -> None:
-        """Reads a learner's clock: it may be the return marker."""
+    def on_clock(self, learner_id: str, incarnation: Incarnation, clock: types_pb2.Clock) -> None:
+        """Notifies the core if a learner's clock shows that it has recorded the snapshot."""
         core = self._deps.core
         pending = core.snapshots.pending
         if pending is None or clock.term != core.state.term:
@@ -103,13 +103,13 @@ class SnapshotCoordinator:
             )
 
     def close(self) -> None:
-        """No round is committed any more: whoever waits for a cut is told."""
+        """Fails the waiting requests, because no further round will be committed."""
         for future in self._requests.values():
             if not future.done():
                 future.set_exception(_no_more())
 
     def status(self) -> admin_pb2.SnapshotStatus:
-        """The newest snapshots as a message."""
+        """Returns the status of the newest snapshots."""
         pending, last = self._deps.core.snapshots.pending, self._last
         return admin_pb2.SnapshotStatus(
             complete=str(self.complete or ""),
@@ -147,7 +147,7 @@ class SnapshotCoordinator:
         for future in self._requests.values():
             if not future.done():
                 future.set_result(name)
-        logger.info("snapshot %s begins, for %s", name, ", ".join(effect.awaited) or "nobody")
+        logger.info("snapshot %s begins, for %s", name, ", ".join(effect.awaited) or "no learners")
         self._deps.journal.write("snapshot_begun", snapshot=str(name), awaited=list(effect.awaited))
 
     async def _watch_pin(self, global_step: int, pinned: asyncio.Future[None]) -> None:
@@ -218,7 +218,8 @@ class SnapshotCoordinator:
 def _too_many() -> DilocoError:
     return DilocoError(
         Reason.SNAPSHOT_FAILED,
-        f"more than {_MAX_REQUESTS} later requests wait for the next round, too; ask again once "
+        f"more than {_MAX_REQUESTS} newer snapshot requests are waiting for the next round; try "
+        "again once "
         "rounds are committed",
     )
 
@@ -226,6 +227,6 @@ def _too_many() -> DilocoError:
 def _no_more() -> DilocoError:
     return DilocoError(
         Reason.SNAPSHOT_FAILED,
-        "no round is committed any more, so there is no cut to take; the store is durable: "
-        "resume from it",
+        "no further round will be committed, so no snapshot can be taken; resume from the store "
+        "instead",
     )

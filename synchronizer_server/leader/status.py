@@ -1,4 +1,4 @@
-"""What the synchronizer sees now, as one message."""
+"""Builds the leader's status message."""
 
 from __future__ import annotations
 
@@ -19,8 +19,8 @@ def status_message(engine: Engine, labels: Mapping[str, Mapping[str, str]]) -> p
     """Returns the status of a synchronizer.
 
     Args:
-        engine: the engine.
-        labels: what each learner said of itself at Join.
+        engine: the leader's engine.
+        labels: the labels that each learner sent at Join.
     """
     state = engine.core.state
     now = engine.deps.clock()
@@ -40,7 +40,7 @@ def status_message(engine: Engine, labels: Mapping[str, Mapping[str, str]]) -> p
             pb.Wait(subject=w.subject, reason=w.reason, detail=w.detail, seconds=seconds)
             for w, seconds in engine.core.waits(now)
         ]
-        + _word(engine.deps.replicas, now - engine.started_at),
+        + _forced_promotion_waits(engine.deps.replicas, now - engine.started_at),
         rounds=[_round(r) for r in state.rounds],
         learners=[
             _learner(
@@ -72,11 +72,13 @@ def status_message(engine: Engine, labels: Mapping[str, Mapping[str, str]]) -> p
     )
 
 
-def _word(replicas: Replicas | None, seconds: float) -> list[pb.Wait]:
-    """An operator's word waits for Redis to confirm it."""
-    if replicas is None or not replicas.word:
+def _forced_promotion_waits(replicas: Replicas | None, seconds: float) -> list[pb.Wait]:
+    """Returns a wait while a forced promotion is not yet confirmed by Redis."""
+    if replicas is None or not replicas.forced_promotion:
         return []
-    wait = pb.Wait(subject="leadership", reason="by_word", detail=replicas.word, seconds=seconds)
+    wait = pb.Wait(
+        subject="leadership", reason="by_word", detail=replicas.forced_promotion, seconds=seconds
+    )
     return [wait]
 
 
@@ -97,7 +99,7 @@ def _replication(replicas: Replicas) -> pb.ReplicationStatus:
         unsafe_rounds=core.lag,
         lease_held=replicas.lease_seconds > 0,
         lease_seconds=replicas.lease_seconds,
-        by_word=bool(replicas.word),
+        by_word=bool(replicas.forced_promotion),
     )
 
 
@@ -114,11 +116,11 @@ def state_name(engine: Engine) -> str:
 
 
 def data_status(state: CoreState) -> pb.DataStatus:
-    """Where the training data stands."""
-    book = state.data
-    if book is None:
+    """Returns the progress through the training data."""
+    leases = state.data
+    if leases is None:
         return pb.DataStatus(mode=state.settings.data_mode)
-    epoch, totals = book.record.epoch, book.totals
+    epoch, totals = leases.record.epoch, leases.totals
     num_fresh = (epoch + 1) * totals.length - totals.issued if totals.length else 0
     return pb.DataStatus(
         mode=state.settings.data_mode,
@@ -178,7 +180,7 @@ def _learner(
 
 
 def _versions_behind(published: Sequence[int], learner: Learner) -> int:
-    """Fragments of which the learner has not applied the published version."""
+    """Counts the fragments whose published version the learner has not applied."""
     if len(published) != len(learner.known_global_steps):
         return len(published)
     return sum(a != b for a, b in zip(published, learner.known_global_steps, strict=True))

@@ -1,4 +1,4 @@
-"""Report streams: what is to be said to each connected learner."""
+"""The outgoing side of each learner's report stream."""
 
 from __future__ import annotations
 
@@ -13,11 +13,11 @@ _MAX_QUEUED = 1024
 
 
 class ReportStream:
-    """Messages to one learner, in order; a learner that does not read is cut off, never waited for.
+    """An ordered queue of messages to one learner. A learner that does not read is disconnected.
 
     Args:
-        learner_id: whose stream it is.
-        incarnation: under which life.
+        learner_id: the learner.
+        incarnation: the incarnation that opened the stream.
     """
 
     def __init__(self, learner_id: str, incarnation: Incarnation) -> None:
@@ -29,14 +29,14 @@ class ReportStream:
 
     @property
     def closed(self) -> bool:
-        """True once nothing more is said here, and nothing more is heard."""
+        """Whether the stream has stopped sending and receiving."""
         return self._closed
 
     def send(self, message: pb.ReportResponse) -> bool:
         """Queues a message; does nothing on a closed stream.
 
         Returns:
-            False where the stream was cut off just now, since the learner does not read.
+            False if this call closed the stream because its queue was full.
         """
         if self._closed:
             return True
@@ -45,21 +45,23 @@ class ReportStream:
             return True
         while not self._queue.empty():
             self._queue.get_nowait()
-        self.close(DilocoError(Reason.NO_PROGRESS, f"{self.learner_id} does not read"))
+        self.close(
+            DilocoError(Reason.NO_PROGRESS, f"{self.learner_id} does not read its report stream")
+        )
         return False
 
     def close(self, error: Exception | None = None) -> None:
-        """Ends the stream after what is queued, with a status where there is an error."""
+        """Ends the stream after the queued messages, with an error status if one is given."""
         if not self._closed:
             self._closed = True
             self._error = error
             self._queue.put_nowait(None)
 
     async def messages(self) -> AsyncIterator[pb.ReportResponse]:
-        """Yields what is to be said until the stream ends.
+        """Yields the queued messages until the stream ends.
 
         Raises:
-            Exception: why it was closed.
+            Exception: the error that the stream was closed with.
         """
         while (message := await self._queue.get()) is not None:
             yield message

@@ -1,4 +1,4 @@
-"""Watch: what differs from what the watcher holds, then every new version."""
+"""Sends a watcher the updates that it lacks, then every newly published version."""
 
 from __future__ import annotations
 
@@ -19,11 +19,11 @@ from synchronizer_server.rpc.limits import MAX_OBSERVERS, MAX_PER_PEER
 
 
 async def watch(engine: Engine, request: pb.WatchRequest) -> AsyncIterator[pb.WatchResponse]:
-    """Serves one watcher, at its own pace: it reads from what is retained, there is no queue.
+    """Serves one watcher at its own pace, from the retained updates and without a queue.
 
     Raises:
-        DilocoError: FENCED, UNKNOWN_LEARNER, RUN_MISMATCH or LAYOUT_MISMATCH;
-            the engine's farewell at the end.
+        DilocoError: FENCED, UNKNOWN_LEARNER, RUN_MISMATCH or LAYOUT_MISMATCH; the engine's
+            `close_error` when it stops.
     """
     check_id(request.watcher_id, "watcher_id")
     learner_id = _learner(engine, request)
@@ -33,11 +33,11 @@ async def watch(engine: Engine, request: pb.WatchRequest) -> AsyncIterator[pb.Wa
     )
     with peer:
         if request.HasField("fetch"):
-            # Counted apart: its watch may stand still until this fetch is over.
-            who = f"fetches of {learner_id or ''}"
-            await engine.outflow.room(who, _most_bytes(engine, learner_id))
+            # Counted separately, because the learner's watch may be blocked until this fetch ends.
+            budget_key = f"fetches of {learner_id or ''}"
+            await engine.outflow.room(budget_key, _most_bytes(engine, learner_id))
             chunks = engine.updates.chunks_of(request.fetch)
-            with engine.outflow.sending(who, len(chunks) * CHUNK_BYTES):
+            with engine.outflow.sending(budget_key, len(chunks) * CHUNK_BYTES):
                 for message in chunks:
                     yield message
             return
@@ -79,7 +79,7 @@ async def _update(
     *,
     fetches: bool,
 ) -> AsyncGenerator[pb.WatchResponse, None]:
-    """What is new of a fragment, once other streams of the same watcher leave room for it."""
+    """Yields a fragment's new updates, once the watcher is below its limit of bytes in flight."""
     watcher = learner_id or ""
     await engine.outflow.room(watcher, _most_bytes(engine, learner_id))
     updates = engine.updates.plan(fragment, held.get(fragment))
@@ -99,7 +99,7 @@ def _most_bytes(engine: Engine, learner_id: str | None) -> int:
 
 
 def _stale_first(engine: Engine, held: dict[int, Version]) -> list[int]:
-    """Fragments that differ, the longest behind first."""
+    """Returns the fragments that differ at the watcher, least recently updated first."""
     versions = engine.updates.versions()
     stale = [i for i, v in enumerate(versions) if held.get(i) != v]
     return sorted(stale, key=lambda i: versions[i].global_step)
@@ -114,7 +114,7 @@ def _messages(engine: Engine, update: Update, owner: str) -> list[pb.WatchRespon
 
 
 def _learner(engine: Engine, request: pb.WatchRequest) -> str | None:
-    """Id of the learner that watches; None for an observer, which never contributes."""
+    """Returns the id of the watching learner, or None for an observer."""
     if not request.HasField("incarnation"):
         return None
     require_current(engine, request.watcher_id, incarnation_from(request.incarnation))
@@ -131,5 +131,6 @@ def _check(engine: Engine, request: pb.WatchRequest) -> None:
     given = request.layout_fingerprint
     if given and layout is not None and given != layout.fingerprint:
         raise DilocoError(
-            Reason.LAYOUT_MISMATCH, "the watcher's layout is not the fleet's; use the same model"
+            Reason.LAYOUT_MISMATCH,
+            "the watcher's layout differs from the run's; use the same model",
         )

@@ -1,7 +1,6 @@
-"""Pure tensor mathematics of the merge (design section 4): torch in, torch out, no I/O.
+"""The tensor mathematics of the merge, without I/O.
 
-``validate`` looks at one contribution, ``accumulate`` merges contributions into one outer gradient,
-``heloco`` may correct them before, ``outer`` applies the outer optimizer, ``fragment_state`` keeps
-the three tensors of a fragment and makes its updates. Nothing here knows rounds, learners or the
-wire.
+``validate`` checks one contribution, ``heloco`` may correct it, and ``accumulate`` merges
+contributions into one outer gradient. ``outer`` applies the outer optimizer. ``fragment_state``
+holds the three tensors of a fragment and computes its updates.
 """

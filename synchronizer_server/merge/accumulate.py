@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from decoupled_diloco.layout import Piece
 
 MIN_DIRECTION: Final = 1e-6
-"""Mean direction below which contributors cancel and are averaged instead (design section 4)."""
+"""Mean direction below which contributors cancel and are averaged instead."""
 
 MIN_NORM: Final = 1e-30
 """Norm below which fp32 cannot resolve a direction: such a vector counts as zero for RDA."""

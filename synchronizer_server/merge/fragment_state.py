@@ -1,4 +1,4 @@
-"""The three fp32 tensors of a fragment, and the update that moves them (design section 4)."""
+"""The three fp32 tensors of a fragment, and the update that advances them."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
 """HeLoCo's correction of an outer gradient against the outer momentum (arXiv 2606.00271).
 
-What was computed on old parameters may point where the run no longer goes. Staleness is judged by
-that direction, not by age. docs/outer-optimizers.md tells the source's parts from ours.
+An outer gradient computed on old parameters may point against the run's current direction.
+Staleness is judged by that direction, not by age. See docs/outer-optimizers.md.
 """
 
 from __future__ import annotations

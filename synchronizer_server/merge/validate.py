@@ -1,4 +1,4 @@
-"""Checks of a decoded outer gradient before it may touch an accumulator (design section 4)."""
+"""Validates a decoded outer gradient before it is accumulated."""
 
 from __future__ import annotations
 

@@ -1,1 +1,1 @@
-"""Groups of fragments in processes of their own, beside the leader (docs/scale-out.md)."""
+"""Owners: fragment servers that run beside the leader (docs/scale-out.md)."""

@@ -1,4 +1,4 @@
-"""The owner's side: stages and validates pushes, sums them as ordered, hands updates out."""
+"""The owner's side: stages and validates pushes, sums them in order, and serves updates."""
 
 from __future__ import annotations
 
@@ -85,7 +85,9 @@ class Group:
             case None:
                 pass  # a heartbeat
             case kind:
-                raise malformed(f"the leader's order {kind} does not fit those before")
+                raise malformed(
+                    f"the leader's {kind} message is inconsistent with its earlier ones"
+                )
 
     def close(self) -> None:
         """Ends the pushes under way."""
@@ -103,7 +105,7 @@ class Group:
         transfer = self._pushes[add.number]
         key, staged = transfer.key, transfer.vector
         if staged is None:
-            raise malformed("the leader accepts a push that was not found valid")
+            raise malformed("the leader accepted a push that this owner has not validated")
 
         def work() -> None:
             size = self.layout.fragments[key.fragment].num_elements

@@ -1,4 +1,4 @@
-"""The stream between leader and owner, alike at both ends: attachments and heartbeats."""
+"""The stream between leader and owner, with attachments and heartbeats in both directions."""
 
 from __future__ import annotations
 
@@ -101,7 +101,7 @@ async def read(messages: AsyncIterator[Message], timeout_s: float) -> Message:
         async with asyncio.timeout(timeout_s):
             return await anext(messages)
     except TimeoutError:
-        raise DilocoError(Reason.UNAVAILABLE, f"nothing was heard for {timeout_s:g} s") from None
+        raise DilocoError(Reason.UNAVAILABLE, f"no message arrived for {timeout_s:g} s") from None
     except StopAsyncIteration:
         raise DilocoError(Reason.UNAVAILABLE, "the stream has ended") from None
 
@@ -123,6 +123,6 @@ async def read_whole(
     while stager.num_bytes < num_bytes:
         chunk = (await read(messages, timeout_s)).chunk
         if not (data := chunk.data):
-            raise malformed("an attachment that breaks off")
+            raise malformed("an attachment is incomplete")
         stager.add(chunk.offset_bytes, data)
     return message, stager.finish()

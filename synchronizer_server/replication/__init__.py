@@ -1,1 +1,1 @@
-"""Replication of round records to standbys (design sections 5 and 6)."""
+"""Replication of round records to standbys."""

@@ -1,4 +1,4 @@
-"""Holds a persisted round back until it may be published (design section 6)."""
+"""Holds a persisted round back until replication and the leader lease allow publishing it."""
 
 from __future__ import annotations
 
@@ -20,15 +20,15 @@ class CommitBarrier:
     """Drives a `ReplicationCore` for one term.
 
     Args:
-        core: decides.
-        leadership: knows whether the lease is held.
-        keeper: told which stores are in sync.
+        core: decides when a round may be published.
+        leadership: reports whether the leader lease is held.
+        lease_store: stores the in-sync set.
         clock: monotonic seconds.
-        tell: tells a standby whether it is in sync.
+        notify: notifies a standby whether it is in sync.
 
     Attributes:
-        on_hold: told why the waiting round is held back (reason and detail; empty: no longer).
-        is_ending: whether no round opens any more, so that a standby is not missed.
+        on_hold: called with the reason and detail of a hold, and with empty strings when it ends.
+        is_ending: whether the run is ending, in which case losing a standby is no warning.
     """
 
     def __init__(
@@ -38,14 +38,14 @@ class CommitBarrier:
         leadership: Leadership,
         lease_store: LeaseStore,
         clock: Callable[[], float],
-        tell: Callable[[str, bool], None],
+        notify: Callable[[str, bool], None],
     ) -> None:
         self.core = core
         self._leadership = leadership
         self._claim = leadership.claim()
         self._lease_store = lease_store
         self._clock = clock
-        self._tell = tell
+        self._notify = notify
         self.on_hold: Callable[[str, str], None] = lambda *_: None
         self.is_ending: Callable[[], bool] = lambda: False
         self._changed = asyncio.Event()
@@ -56,10 +56,10 @@ class CommitBarrier:
         leadership.on_lease = self._on_lease
 
     async def begin(self) -> None:
-        """Waits until what our store holds may be served in this term, which it has begun.
+        """Waits until the contents of the local store may be served in the new term.
 
         Raises:
-            DilocoError: NOT_LEADING where the lease was lost before.
+            DilocoError: NOT_LEADING if the leader lease is lost first.
         """
         self._do(self.core.begin(lease_held=self._held(), now=self._clock()))
         try:
@@ -72,7 +72,7 @@ class CommitBarrier:
             raise
 
     def _check_beginning(self) -> None:
-        """Nobody is kept waiting by a process that cannot reach the keeper."""
+        """Gives the term up if it cannot begin, so that another synchronizer can lead."""
         self._check_leads()
         why = f"term {self._claim.term} {self.core.why_not_begun}"
         if self.core.makes_way(lease_held=self._held()):
@@ -87,7 +87,7 @@ class CommitBarrier:
             )
 
     async def run(self) -> None:
-        """Lets time pass for the core; runs until cancelled."""
+        """Advances the core over time. Runs until cancelled."""
         try:
             while True:
                 await self._pass()
@@ -95,7 +95,7 @@ class CommitBarrier:
             self._cancel_writes()
 
     async def _pass(self) -> None:
-        """Until something has changed, or is due."""
+        """Advances the core, then waits for a change or for the next deadline."""
         self._advance()
         changed = self._changed
         with contextlib.suppress(TimeoutError):
@@ -113,9 +113,7 @@ class CommitBarrier:
         return min((max(at - now, 0.001) for at in times if at is not None), default=None)
 
     async def released(self, global_step: int) -> replication.Release:
-        """Waits until a round that is persisted here, and on its way to the standbys, may be
-        published.
-        """
+        """Waits until a round that was persisted and sent to the standbys may be published."""
         assert self._released is None, "rounds commit one after the other"
         future: asyncio.Future[replication.Release] = asyncio.get_running_loop().create_future()
         self._released = future
@@ -129,18 +127,18 @@ class CommitBarrier:
     # -- from the replication streams ------------------------------------------------------------
 
     def connected(self, standby_id: str) -> None:
-        """A standby's stream is open."""
+        """Records that a standby's stream opened."""
         held = self._held()
         self._do(self.core.connected(standby_id, lease_held=held, now=self._clock()))
 
     def acked(self, standby_id: str, term: int, global_step: int) -> None:
-        """A standby has persisted everything up to a round; acks of another term prove nothing."""
+        """Records that a standby has persisted up to a round. Acks of other terms are ignored."""
         if term == self._claim.term:
             held = self._held()
             self._do(self.core.acked(standby_id, global_step, lease_held=held, now=self._clock()))
 
     def lost(self, standby_id: str) -> None:
-        """A standby's stream is over."""
+        """Records that a standby's stream ended."""
         level = logging.INFO if self.is_ending() else logging.WARNING
         logger.log(level, "standby %s is gone", standby_id)
         held = self._held()
@@ -154,7 +152,7 @@ class CommitBarrier:
         self._advance()
 
     def _held(self) -> bool:
-        """Whether nobody else can lead; an operator's word is as good as a lease."""
+        """Whether this process may publish: it holds the leader lease or was promoted by force."""
         self.core.by_word = self._leadership.core.by_word
         return self._leadership.may_publish()
 
@@ -170,9 +168,9 @@ class CommitBarrier:
                     self._writes.add(task)
                     task.add_done_callback(self._writes.discard)
                 case replication.NotifyStandby():
-                    self._tell(effect.standby_id, effect.in_sync)
-                    word = "in sync" if effect.in_sync else "not in sync"
-                    logger.info("standby %s is %s", effect.standby_id, word)
+                    self._notify(effect.standby_id, effect.in_sync)
+                    state = "in sync" if effect.in_sync else "not in sync"
+                    logger.info("standby %s is %s", effect.standby_id, state)
                 case replication.Hold():
                     self.on_hold(effect.reason, effect.detail)
                 case replication.Release():
@@ -188,7 +186,7 @@ class CommitBarrier:
                 self._claim, effect.standby_ids, revision=effect.revision
             )
         except DilocoError as error:
-            logger.debug("the keeper was not told who is in sync: %s", error.message)
+            logger.debug("could not write the in-sync set to Redis: %s", error.message)
             answer = None
         held = self._held()
         now = self._clock()

@@ -178,7 +178,7 @@ class Follower:
         except TimeoutError:
             raise DilocoError(Reason.UNAVAILABLE, "the leader does not answer") from None
         if first.WhichOneof("kind") != "run":
-            raise malformed("a hello that is not answered with the run")
+            raise malformed("the leader did not answer the hello with the run")
         await self._begin(first.run, handshake, highest, leader)
         due: asyncio.Queue[Transfer | BufferSet] = asyncio.Queue(MAX_RECORDS)
         # A slow disk must not make the leader's word of where we stand come late.
@@ -219,12 +219,13 @@ class Follower:
         Only for a claim that is signed anything is signed in turn.
         """
         if first.WhichOneof("kind") != "challenge":
-            raise malformed("a replication stream that does not begin with a challenge")
+            raise malformed("the replication stream does not begin with a challenge")
         claim = claim_from(first.challenge.claim)
         if claim.run_id != self._settings.run_id:
             raise DilocoError(
                 Reason.RUN_MISMATCH,
-                f"run {claim.run_id[:80]!r} is led there, not {self._settings.run_id!r}; check the "
+                f"that synchronizer leads run {claim.run_id[:80]!r}, not "
+                f"{self._settings.run_id!r}; check the "
                 "addresses of the other synchronizers",
             )
         if not claim.term or not self._heard(claim):
@@ -270,7 +271,7 @@ class Follower:
             raise DilocoError(
                 Reason.BAD_CLAIM,
                 f"it repeats the claim of {claim.leader_id}, but does not prove that it holds the "
-                "key of this run; look who listens at that address",
+                "key of this run; check which process listens at that address",
             )
         known = max(self._highest_term, highest.term if highest is not None else 0)
         if claim.term < known:
@@ -284,7 +285,7 @@ class Follower:
         protocol = answered(run.protocol_version, us="the standby", them="the leader")
         check_settings(run.settings_json, self._settings, leader)
         self.claim, self.streaming, self.in_sync = claim, True, False
-        logger.info("follows %s, term %d, protocol %d", claim.leader_id, claim.term, protocol)
+        logger.info("following %s, term %d, protocol %d", claim.leader_id, claim.term, protocol)
         await self._describe(run)
 
     async def _describe(self, run: pb.ReplicateRun) -> None:
@@ -322,13 +323,13 @@ class Follower:
                 return None
             case "run":
                 if stager is not None and not stager.idle:
-                    raise malformed("the run is described in the middle of a record")
+                    raise malformed("the run's description arrived in the middle of a record")
                 await self._describe(response.run)
                 return None
             case None:
-                raise malformed("a message of a kind that is not known here")
+                raise malformed("unknown kind of replication message")
         if stager is None:
-            raise malformed("a record before the description of the run")
+            raise malformed("a record arrived before the run's description")
         match response.WhichOneof("kind"):
             case "record":
                 return stager.record(response.record)
@@ -373,8 +374,8 @@ def _check_same_leader(claim: Claim, highest: Claim) -> None:
     if highest.leader_id and claim.leader_id != highest.leader_id:
         raise DilocoError(
             Reason.BAD_CLAIM,
-            f"{claim.leader_id} and {highest.leader_id} both claim term {claim.term}; none is "
-            "followed before one of them leads in a higher term",
+            f"{claim.leader_id} and {highest.leader_id} both claim term {claim.term}; this standby "
+            "follows neither until one of them leads in a higher term",
             term=claim.term,
         )
 

@@ -1,4 +1,4 @@
-"""The leader's side of replication: every record to every standby, in order."""
+"""The leader's side of replication: sends every record to every standby, in order."""
 
 from __future__ import annotations
 
@@ -194,7 +194,7 @@ class ReplicationLeader:
             self._says.log(
                 "hello", "BAD_CLAIM",
                 f"standby {standby_id} does not prove that it holds the key of this run; it is "
-                "not served, nor is any other like it",
+                "refused, as is any other standby without the key",
                 level=logging.WARNING,
             )  # fmt: skip
             raise DilocoError(
@@ -227,7 +227,7 @@ class ReplicationLeader:
         elif len(self._outboxes) >= MAX_STANDBYS:
             raise DilocoError(
                 Reason.TOO_MANY_STREAMS,
-                f"{MAX_STANDBYS} standbys are connected, more are not served; stop one of them",
+                f"{MAX_STANDBYS} standbys are connected, which is the limit; stop one of them",
             )
         num_fragments = len(self._newest.record.versions) if self._newest is not None else 0
         held = held_from(hello.held, num_fragments)
@@ -261,7 +261,7 @@ class ReplicationLeader:
         try:
             async for request in requests:
                 if request.WhichOneof("kind") != "ack":
-                    raise malformed("something else than an acknowledgement")
+                    raise malformed("expected an acknowledgement")
                 if outbox.closed:
                     return
                 outbox.acked(request.ack)

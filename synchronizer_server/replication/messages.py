@@ -1,4 +1,4 @@
-"""Round records with their tensors as messages, and back, checked as if a stranger had sent them.
+"""Converts round records and their tensors to messages and back, validating all input.
 
 A record comes first; then its fragments, ascending, each as three tensors in the order of
 `TENSOR_NAMES`; each tensor is a header and chunks of at most 1 MiB. Every codec in use is lossless.
@@ -210,7 +210,7 @@ def _json_object(text: str, what: str) -> dict[str, object]:
     except DilocoError as error:
         raise malformed(error.message) from error
     if not isinstance(value, dict):
-        raise malformed(f"the {what} is no JSON object")
+        raise malformed(f"the {what} is not a JSON object")
     return value
 
 
@@ -257,7 +257,7 @@ class RecordStager:
             if error.reason is Reason.STORE_TOO_NEW:
                 raise DilocoError(
                     Reason.PROTOCOL_MISMATCH,
-                    f"the leader's record cannot be kept here: {error.message}; upgrade the "
+                    f"the leader's record cannot be stored here: {error.message}; upgrade the "
                     "standby first, the leader last",
                 ) from error
             raise malformed(f"a record that cannot be read: {error.message}") from error
@@ -302,7 +302,9 @@ class RecordStager:
             )
         due = self._due_name(fragment)
         if message.name != due:
-            raise malformed(f"tensor {message.name[:40]!r} of fragment {fragment}, {due!r} is due")
+            raise malformed(
+                f"tensor {message.name[:40]!r} of fragment {fragment}; expected {due!r}"
+            )
         num_elements = self._layout.fragments[fragment].num_elements
         if encoding.num_elements != num_elements:
             raise malformed(
@@ -317,7 +319,9 @@ class RecordStager:
             )
         least, most = get_codec(encoding.codec).payload_bounds(num_elements)
         if encoding.payload_bytes < least:
-            raise malformed(f"a tensor of {encoding.payload_bytes} bytes, at least {least} are due")
+            raise malformed(
+                f"a tensor of {encoding.payload_bytes} bytes; expected at least {least}"
+            )
         self._stager = Stager(encoding.payload_bytes, encoding.digest, most)
         self._header = message
 
@@ -341,7 +345,7 @@ class RecordStager:
             raise malformed("a chunk that belongs to no tensor")
         data = chunk.data  # every access copies
         if not 0 < len(data) <= CHUNK_BYTES:
-            raise malformed(f"a chunk of {len(data)} bytes; 1 to {CHUNK_BYTES} are due")
+            raise malformed(f"a chunk of {len(data)} bytes; expected 1 to {CHUNK_BYTES}")
         self._stager.add(chunk.offset_bytes, data)
         return self._stager.num_bytes == self._header.encoding.payload_bytes
 

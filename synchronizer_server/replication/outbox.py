@@ -1,4 +1,4 @@
-"""What is on its way to one standby: bounded, in order, with a shorter way for who falls behind."""
+"""The bounded, ordered queue to one standby. A standby that lags gets only the newest state."""
 
 from __future__ import annotations
 
@@ -108,7 +108,7 @@ class Outbox:
         if not self._unacked or self._unacked[0] != (ack.term, ack.global_step):
             due = self._unacked[0] if self._unacked else "none"
             raise malformed(
-                f"an acknowledgement of round {ack.global_step} of term {ack.term}; due is {due}"
+                f"an acknowledgement of round {ack.global_step} of term {ack.term}; expected {due}"
             )
         self._unacked.popleft()
         self.wake()

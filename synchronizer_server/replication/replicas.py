@@ -1,4 +1,4 @@
-"""The standbys of a leader: sends them every record, and waits until a round may be published."""
+"""Sends every record to the standbys, and waits until a round may be published."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from synchronizer_server.rpc.refusals import Refusals
 from synchronizer_server.runner import Runner
 from synchronizer_server.store.base import RunDescription
 
-_WORDS_PER_TIMEOUT = 4
+_NOTICES_PER_TIMEOUT = 4
 
 
 class Replicas:
@@ -26,13 +26,13 @@ class Replicas:
 
     Args:
         settings: settings of the run.
-        leadership: our part in the election, which we have won.
-        keeper: told which stores are in sync.
-        key: standbys prove that they hold it.
+        leadership: the election, which this process has won.
+        lease_store: stores the in-sync set.
+        key: the run's key, which standbys must hold.
         store_id: id of our own store.
         runner: encodes tensors.
         clock: monotonic seconds.
-        refusals: hears of what is refused.
+        refusals: records refused calls.
     """
 
     def __init__(
@@ -62,7 +62,7 @@ class Replicas:
             leadership=leadership,
             lease_store=lease_store,
             clock=clock,
-            tell=self._tell,
+            notify=self._notify,
         )
         self.leader = ReplicationLeader(
             leadership.claim(),
@@ -80,7 +80,7 @@ class Replicas:
         record: RoundRecord | None,
         states: Sequence[FragmentState],
     ) -> None:
-        """Begins where the store stands; the record is None where nothing is there yet."""
+        """Initializes from the store's contents. ``record`` is None if the store is empty."""
         if description is not None:
             self.leader.describe(description)
         if record is not None:
@@ -100,14 +100,14 @@ class Replicas:
         return release.acked
 
     async def run(self) -> None:
-        """Lets time pass; runs until cancelled."""
+        """Runs the commit barrier and sends periodic notices to standbys, until cancelled."""
         barrier = asyncio.ensure_future(self.barrier.run())
         try:
             while True:
-                # A standby that hears nothing takes the leader for dead once its lease is over.
+                # A standby that receives nothing for a lease timeout assumes that the leader died.
                 for standby_id, is_in in self.core.told.items():
                     self.leader.notify_state(standby_id, is_in)
-                await asyncio.sleep(self._settings.lease_timeout_s / _WORDS_PER_TIMEOUT)
+                await asyncio.sleep(self._settings.lease_timeout_s / _NOTICES_PER_TIMEOUT)
         finally:
             barrier.cancel()
 
@@ -117,17 +117,17 @@ class Replicas:
 
     @property
     def lease_seconds(self) -> float:
-        """How long the lease is ours still, seconds."""
+        """The remaining time of the leader lease, seconds."""
         return self._leadership.lease_seconds()
 
     @property
-    def word(self) -> str:
-        """That we lead on an operator's word, and why still; empty where we lead by the lease."""
+    def forced_promotion(self) -> str:
+        """Describes an unconfirmed forced promotion; empty if this process leads by the lease."""
         if not self._leadership.core.by_word:
             return ""
         answers = self._leadership.lease_store_answers
         waits = "has not confirmed it yet" if answers else "does not answer"
-        return f"leads on an operator's word that the hub is lost; Redis {waits}"
+        return f"leading by forced promotion; Redis {waits}"
 
-    def _tell(self, standby_id: str, is_in: bool) -> None:
+    def _notify(self, standby_id: str, is_in: bool) -> None:
         self.leader.notify_state(standby_id, is_in)

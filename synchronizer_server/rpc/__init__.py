@@ -1,1 +1,1 @@
-"""What every RPC passes through: access control, limits, decoding and error statuses."""
+"""Code shared by all RPCs: access control, limits, decoding and error statuses."""

@@ -1,4 +1,4 @@
-"""Who may call what: one table, of every method that a synchronizer serves."""
+"""The access rules of every method that a synchronizer serves."""
 
 from __future__ import annotations
 
@@ -15,29 +15,31 @@ _SYNCHRONIZER: Final = "/decoupled_diloco.v1.SynchronizerService/"
 _ADMIN: Final = "/decoupled_diloco.v1.AdminService/"
 _REPLICATION: Final = "/decoupled_diloco.v1.ReplicationService/"
 
-DEAR: Final = 20.0
+HEAVY: Final = 20.0
 """Weight of a call that compares layouts, begins a watch, lists learners or changes the run."""
 
 MAX_BYTES: Final = 512 * 1024
-"""Largest message that is decoded, chunks of bulk aside: it names every fragment of a run at most.
-In memory a message may be 30 times as large as on the wire."""
+"""Size limit of messages other than chunks, enough to name every fragment of a run.
+
+A decoded message may take 30 times its wire size in memory.
+"""
 
 LearnerIdOf = Callable[[Any], str | None]
-"""Gives the learner for whom a message speaks; None where it speaks for nobody."""
+"""Returns the learner id that a message claims, or None if it claims none."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Rule:
-    """What holds for a method.
+    """The access rule and limits of one method.
 
     Attributes:
-        roles: who may call it.
-        speaker: for which learner a message of it speaks: that one alone may send it.
-        weight: as how many messages a call counts where its peer is held back.
-        max_bytes: largest message of it that is decoded.
-        is_bulk: True where it carries chunks, which are as large as a message may be.
-        is_paced: False where its messages are read as fast as they come.
-        begins: True where a peer begins to take part: from where is logged whenever that changes.
+        roles: the roles that may call it.
+        learner_id_of: returns the learner that a message names; only that learner may send it.
+        weight: the number of messages that a call counts as in the rate limit.
+        max_bytes: size limit of its messages, other than chunks.
+        is_bulk: whether it carries chunks, which have a larger size limit.
+        is_paced: whether its messages are rate-limited.
+        begins: whether it starts a peer's session. The peer's address is logged when it changes.
     """
 
     roles: frozenset[Role]
@@ -73,53 +75,59 @@ def _fetcher(message: buffers_pb2.FetchBuffersRequest) -> str | None:
 _LEARNERS: Final = frozenset({Role.LEARNER})
 _READERS: Final = frozenset({Role.LEARNER, Role.VIEWER, Role.OPERATOR})
 OPERATORS: Final = frozenset({Role.OPERATOR})
-"""Who changes a run: every such call is logged."""
+"""The roles that may change a run. Every such call is logged."""
 
 RULES: Final[dict[str, Rule]] = {
     # It names every tensor of the model.
     _SYNCHRONIZER + "Join": Rule(
-        roles=_LEARNERS, learner_id_of=_field, weight=DEAR, max_bytes=MAX_MESSAGE_BYTES, begins=True
+        roles=_LEARNERS,
+        learner_id_of=_field,
+        weight=HEAVY,
+        max_bytes=MAX_MESSAGE_BYTES,
+        begins=True,
     ),
     _SYNCHRONIZER + "Report": Rule(roles=_LEARNERS, learner_id_of=_hello),
     _SYNCHRONIZER + "Push": Rule(roles=_LEARNERS, learner_id_of=_header, is_bulk=True),
     _SYNCHRONIZER + "Watch": Rule(
         roles=_READERS,
         learner_id_of=_watcher,
-        weight=DEAR,
+        weight=HEAVY,
         max_bytes=4 * MAX_BYTES,  # with a digest for every fragment
     ),
     _SYNCHRONIZER + "Recover": Rule(roles=_LEARNERS, learner_id_of=_hello, is_bulk=True),
     _SYNCHRONIZER + "LeaseData": Rule(roles=_LEARNERS, learner_id_of=_field),
     _SYNCHRONIZER + "Leave": Rule(roles=_LEARNERS, learner_id_of=_field),
     _SYNCHRONIZER + "OfferBuffers": Rule(roles=_LEARNERS, learner_id_of=_header, is_bulk=True),
-    _SYNCHRONIZER + "FetchBuffers": Rule(roles=_READERS, learner_id_of=_fetcher, weight=DEAR),
-    # Everybody asks who leads.
-    _ADMIN + "GetRun": Rule(roles=frozenset(Role), weight=DEAR),
+    _SYNCHRONIZER + "FetchBuffers": Rule(roles=_READERS, learner_id_of=_fetcher, weight=HEAVY),
+    # Every role uses it to find the leader.
+    _ADMIN + "GetRun": Rule(roles=frozenset(Role), weight=HEAVY),
     _ADMIN + "GetStatus": Rule(
-        roles=frozenset({Role.VIEWER, Role.OPERATOR, Role.SYNCHRONIZER}), weight=DEAR
+        roles=frozenset({Role.VIEWER, Role.OPERATOR, Role.SYNCHRONIZER}), weight=HEAVY
     ),
-    _ADMIN + "SetQuorum": Rule(roles=OPERATORS, weight=DEAR),
-    _ADMIN + "DrainLearner": Rule(roles=OPERATORS, weight=DEAR),
-    _ADMIN + "TakeSnapshot": Rule(roles=OPERATORS, weight=DEAR),
-    _ADMIN + "RollBackFragment": Rule(roles=OPERATORS, weight=DEAR),
-    _ADMIN + "Promote": Rule(roles=OPERATORS, weight=DEAR),
+    _ADMIN + "SetQuorum": Rule(roles=OPERATORS, weight=HEAVY),
+    _ADMIN + "DrainLearner": Rule(roles=OPERATORS, weight=HEAVY),
+    _ADMIN + "TakeSnapshot": Rule(roles=OPERATORS, weight=HEAVY),
+    _ADMIN + "RollBackFragment": Rule(roles=OPERATORS, weight=HEAVY),
+    _ADMIN + "Promote": Rule(roles=OPERATORS, weight=HEAVY),
     _REPLICATION + "Replicate": Rule(
         roles=frozenset({Role.SYNCHRONIZER}), max_bytes=MAX_MESSAGE_BYTES, begins=True
     ),
-    # Whoever may connect may measure the way here; the service bounds streams and bytes.
+    # Every role may measure its link. The service limits streams and bytes.
     "/decoupled_diloco.v1.ProbeService/Probe": Rule(
-        roles=frozenset(Role), weight=DEAR, max_bytes=1024, is_bulk=True
+        roles=frozenset(Role), weight=HEAVY, max_bytes=1024, is_bulk=True
     ),
-    # An owner tells of every push of every learner, and those are held back where they arrive.
+    # An owner reports every learner's pushes, which were already rate-limited at the owner.
     "/decoupled_diloco.v1.OwnerService/Own": Rule(
         roles=frozenset({Role.SYNCHRONIZER}), is_bulk=True, is_paced=False, begins=True
     ),
 }
-"""Every method of our protos."""
+"""The rule of every method in the project's protos."""
 
 PUBLIC: Final = "/grpc.health.v1.Health/"
-"""Methods that are served to everybody who can connect: they say whether a synchronizer serves, and
-nothing else. Probes of container engines have no certificate."""
+"""Prefix of the health methods, which need no identity.
+
+They reveal only whether the synchronizer is serving, and container probes have no certificate.
+"""
 
 DENY_ALL: Final = Rule(roles=frozenset())
-"""Of a method that the table does not have."""
+"""The rule of a method that is missing from the table."""

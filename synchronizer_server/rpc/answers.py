@@ -21,15 +21,15 @@ Context = grpc.aio.ServicerContext[Any, Any]
 
 
 async def refuse(context: Context, error: Exception) -> NoReturn:
-    """Ends an RPC with a status: ours as it is, any other as INTERNAL (the log says more)."""
+    """Ends an RPC with an error status. An unexpected exception is logged and sent as INTERNAL."""
     answer = error
     if isinstance(error, DecodeError):
-        answer = malformed("a message that is no protobuf of this protocol")
+        answer = malformed("the message cannot be decoded as protobuf")
     elif not isinstance(error, DilocoError):
         logger.error("an RPC failed", exc_info=error)
-        answer = DilocoError(Reason.INTERNAL, "the synchronizer failed; its log says more")
-    # What the failed call held (whole messages of strangers) would live on with the exception. One
-    # error may end many streams: frames of the others, which answer still, must not be among them.
+        answer = DilocoError(Reason.INTERNAL, "the synchronizer failed; see its log")
+    # The traceback would keep the failed call's messages in memory. It is detached first, because
+    # one error may end many streams, whose frames are still running and must not be cleared.
     frames, error.__traceback__ = error.__traceback__, None
     traceback.clear_frames(frames)
     assert isinstance(answer, DilocoError), "one of the three"
@@ -37,7 +37,7 @@ async def refuse(context: Context, error: Exception) -> NoReturn:
 
 
 async def answer(context: Context, work: Awaitable[T]) -> T:
-    """Awaits a unary answer; an error becomes a status."""
+    """Awaits a unary response, and turns an error into a status."""
     try:
         return await work
     except Exception as error:
@@ -45,7 +45,7 @@ async def answer(context: Context, work: Awaitable[T]) -> T:
 
 
 async def answers(context: Context, work: AsyncIterator[T]) -> AsyncIterator[T]:
-    """Yields a stream of answers; an error becomes a status."""
+    """Yields a stream of responses, and turns an error into a status."""
     try:
         async for message in work:
             yield message

@@ -1,4 +1,4 @@
-"""What only the synchronizer reads from messages, and how it answers."""
+"""Validates and converts the message fields that only the synchronizer reads."""
 
 from __future__ import annotations
 
@@ -45,41 +45,41 @@ def check_id(text: str, what: str) -> str:
 
 
 def one_line(text: str) -> str:
-    """A reason in somebody's words, as one line that is not too long."""
+    """Returns a peer's free text as one line of bounded length."""
     return " ".join(text[:_MAX_REASON_CHARS].split())
 
 
 def check_tensors(messages: Sequence[types_pb2.TensorSpec]) -> None:
-    """Refuses a list of tensors that no model has, before anything is done with it.
+    """Refuses an implausibly large list of tensors before it is processed.
 
     Raises:
         DilocoError: MALFORMED.
     """
     if len(messages) > MAX_TENSORS:
-        raise malformed(f"{len(messages)} tensors, at most {MAX_TENSORS} can be")
+        raise malformed(f"{len(messages)} tensors; the limit is {MAX_TENSORS}")
     for message in messages:
         if len(message.shape) > MAX_DIMENSIONS:
             raise malformed(
-                f"tensor {message.name[:40]!r} has {len(message.shape)} dimensions, at most "
-                f"{MAX_DIMENSIONS} can be"
+                f"tensor {message.name[:40]!r} has {len(message.shape)} dimensions; the limit is "
+                f"{MAX_DIMENSIONS}"
             )
 
 
 def loss_from(message: pb.InnerStep) -> float | None:
-    """The loss of a report, where it told one that is a number."""
+    """Returns the reported loss, or None if it is absent or not finite."""
     has_loss = message.HasField("loss") and math.isfinite(message.loss)
     return message.loss if has_loss else None
 
 
 def previous_from(request: pb.JoinRequest) -> Incarnation | None:
-    """Incarnation under which the process was known before; None where there was none."""
+    """Returns the incarnation that the joining process had before, if any."""
     if not request.HasField("previous_incarnation"):
         return None
     return incarnation_from(request.previous_incarnation)
 
 
 def snapshot_from(request: pb.JoinRequest) -> str:
-    """The snapshot whose part the process goes on from; empty where it does not.
+    """Returns the snapshot whose checkpoint the process resumes from; empty if none.
 
     Raises:
         DilocoError: MALFORMED.
@@ -93,13 +93,13 @@ def snapshot_from(request: pb.JoinRequest) -> str:
 
 
 def leases_from(request: pb.JoinRequest) -> tuple[DataLease, ...]:
-    """The data leases that a learner says it holds.
+    """Returns the data leases that a joining learner claims to hold.
 
     Raises:
         DilocoError: MALFORMED.
     """
     if len(request.leases) > MAX_CLAIMED_LEASES:
-        raise malformed(f"{len(request.leases)} data leases, at most {MAX_CLAIMED_LEASES} can be")
+        raise malformed(f"{len(request.leases)} data leases; the limit is {MAX_CLAIMED_LEASES}")
     claims = []
     for message in request.leases:
         stop = check_count(message.stop, "the end of a data lease")

@@ -1,4 +1,4 @@
-"""Requests that are no protobuf: refused with a reason, where gRPC by itself answers UNKNOWN."""
+"""Refuses undecodable requests with MALFORMED, where gRPC would answer UNKNOWN."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from synchronizer_server.rpc.answers import Context, refuse
 _OURS: Final = "/decoupled_diloco."
 
 _Handler = Any
-"""A `grpc.RpcMethodHandler`, whose fields the stubs do not know."""
+"""A `grpc.RpcMethodHandler`, whose fields are missing from the type stubs."""
 
 _Decode = Callable[[bytes], object]
 

@@ -1,4 +1,4 @@
-"""Peers that are refused whatever they show: what there is against a stolen certificate."""
+"""Refuses listed peers despite valid credentials, for example after a certificate is stolen."""
 
 from __future__ import annotations
 
@@ -13,15 +13,15 @@ _COMMENT: Final = "#"
 
 
 class DenyList:
-    """Reads a file with one ``role/name`` per line, again whenever it has changed.
+    """Reads a file with one ``role/name`` per line, and reloads it when it changes.
 
-    One that makes no sense any more changes nothing: whoever was denied stays so.
+    If the file becomes invalid, the previous list stays in force.
 
     Args:
         path: the file; ``#`` begins a comment.
 
     Raises:
-        UsageError: CONFIG_INVALID where it cannot be read, or a line names nobody.
+        UsageError: CONFIG_INVALID if the file cannot be read or has an invalid line.
     """
 
     def __init__(self, path: Path) -> None:
@@ -45,14 +45,14 @@ class DenyList:
 def _read(content: bytes, path: Path) -> frozenset[tuple[Role, str]]:
     denied = set()
     for number, line in enumerate(content.decode(errors="replace").splitlines(), start=1):
-        word = line.partition(_COMMENT)[0].strip()
-        if not word:
+        entry = line.partition(_COMMENT)[0].strip()
+        if not entry:
             continue
-        named = parse_principal(word)
+        named = parse_principal(entry)
         if named is None:
             raise UsageError(
                 Reason.CONFIG_INVALID,
-                f"denied_file {path}, line {number} is {word[:80]!r}: give role/name, as "
+                f"denied_file {path}, line {number} is {entry[:80]!r}: give role/name, as "
                 "learner/learner-3",
             )
         denied.add(named)

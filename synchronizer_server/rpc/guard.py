@@ -1,4 +1,4 @@
-"""The one place where it is decided who may call what, how much at once, and how fast."""
+"""The interceptor that enforces roles, identities, message sizes and per-peer limits."""
 
 from __future__ import annotations
 
@@ -32,21 +32,20 @@ from synchronizer_server.rpc.refusals import Refusals
 logger = logging.getLogger(__name__)
 
 FULL_BYTES: Final = 64 * 1024
-"""A chunk of so many bytes is bulk: the link and the budget of bytes hold it back, not its number.
-"""
+"""Chunks of at least this size are limited by the byte budget instead of the message rate."""
 
 _BYTES_PER_MESSAGE: Final = 1024
-"""Any other message counts as one for so many bytes of it: decoding takes its time."""
+"""Other messages count once per this many bytes, because decoding takes time."""
 
-_MOST_CHUNK_BYTES: Final = CHUNK_BYTES + FULL_BYTES
+_MAX_CHUNK_BYTES: Final = CHUNK_BYTES + FULL_BYTES
 
 Identify = Callable[[Context], Identity | None]
-"""Says who makes a call; see `identify`."""
+"""Returns the identity of a caller; see `identify`."""
 
 _Handler = Any
-"""A `grpc.RpcMethodHandler`, whose fields the stubs do not know."""
+"""A `grpc.RpcMethodHandler`, whose fields are missing from the type stubs."""
 
-_MOST_PLACES: Final = 10_000
+_MAX_ADDRESSES: Final = 10_000
 
 _PORT: Final = re.compile(r":\d+$")
 
@@ -57,14 +56,13 @@ class _Call:
 
     Attributes:
         method: its name, without the service.
-        rule: what holds for it.
-        peer: who calls; None where nobody is known.
-        name: the same for people.
-        throttle: how fast it may talk.
-        lasts: whether it may stay open for long, so that it is held against the time, too. A call
-            with one answer is about to end anyway, and a push would have to come again.
-        is_refused: whether it was refused already: it counts once, though who reads and who sends
-            may both notice.
+        rule: the method's rule.
+        peer: the caller; None in plaintext.
+        name: the caller as it appears in logs.
+        throttle: the caller's rate limit.
+        lasts: whether the call is long-lived, and so must end when its certificate expires. A call
+            with a single response ends soon anyway, and an interrupted push would be resent.
+        is_refused: whether a refusal was recorded. The reader and the sender may both detect one.
     """
 
     method: str
@@ -76,13 +74,13 @@ class _Call:
     is_refused: bool = False
 
     def check_role(self) -> None:
-        """Refuses who may not call this.
+        """Refuses a caller whose role may not use this method.
 
         Raises:
             DilocoError: PERMISSION_DENIED.
         """
         if self.peer is not None and self.peer.role not in self.rule.roles:
-            roles = " or ".join(sorted(self.rule.roles)) or "nobody"
+            roles = " or ".join(sorted(self.rule.roles)) or "no role"
             raise DilocoError(
                 Reason.PERMISSION_DENIED,
                 f"{self.peer} may not call {self.method}, which is for {roles}: call it with a "
@@ -91,7 +89,7 @@ class _Call:
             )
 
     def check_size(self, num_bytes: int, most: int) -> None:
-        """Refuses a message that is larger than any of its kind needs to be.
+        """Refuses a message that exceeds a size limit.
 
         Raises:
             DilocoError: OVERSIZED.
@@ -103,7 +101,7 @@ class _Call:
             )
 
     def check(self, message: object) -> None:
-        """Refuses a message that speaks for another learner than the one that sends it.
+        """Refuses a message that names a learner other than its sender.
 
         Raises:
             DilocoError: IDENTITY_MISMATCH.
@@ -115,17 +113,17 @@ class _Call:
 
 
 class Guard(grpc.aio.ServerInterceptor):
-    """Lets through what the table allows, within what one peer may take; the first interceptor.
+    """The first interceptor: applies the access rules and the per-peer limits.
 
-    Who calls in plaintext is nobody in particular and may do everything: that is a loopback
-    address, or what `--insecure` says aloud.
+    Plaintext callers are anonymous and may call everything. Plaintext is served only on loopback or
+    with `--insecure`.
 
     Args:
-        identify: says who calls.
-        limits: what every peer has open, and how fast it talks.
-        refusals: hears of what is refused.
-        denied: refuses who is not wanted any more; also in the middle of a stream.
-        now: time, UTC, by which certificates end.
+        identify: identifies the caller.
+        limits: counts each peer's open streams and message rate.
+        refusals: records refused calls.
+        denied: raises for a peer on the deny list; also checked during streams.
+        now: the current time in UTC, for certificate expiry.
     """
 
     def __init__(
@@ -141,7 +139,7 @@ class Guard(grpc.aio.ServerInterceptor):
         self._refusals = refusals
         self._denied = denied
         self._now = now
-        self._places: OrderedDict[str, str] = OrderedDict()
+        self._addresses: OrderedDict[str, str] = OrderedDict()
 
     async def intercept_service(
         self,
@@ -155,8 +153,8 @@ class Guard(grpc.aio.ServerInterceptor):
             return handler
         rule, name = RULES.get(method, DENY_ALL), method.rpartition("/")[2]
         encode = handler.response_serializer
-        # All are served as streams of bytes: of who may not call, nothing is read, and nothing is
-        # decoded that is too large.
+        # Every method is served as a stream of bytes, so that nothing is read from a refused caller
+        # and no oversized message is decoded.
         if handler.response_streaming:
             serve = self._streaming(name, rule, handler)
             return grpc.stream_stream_rpc_method_handler(serve, None, encode)
@@ -168,8 +166,8 @@ class Guard(grpc.aio.ServerInterceptor):
 
         async def answer(requests: AsyncIterator[bytes], context: Context) -> object:
             call = await self._admit(method, rule, context, lasts=False)
-            said = await self._said(call, handler, requests, context)
-            return await serve(said, context)
+            request = await self._read_request(call, handler, requests, context)
+            return await serve(request, context)
 
         return answer
 
@@ -178,19 +176,19 @@ class Guard(grpc.aio.ServerInterceptor):
 
         async def answer(requests: AsyncIterator[bytes], context: Context) -> None:
             call = await self._admit(method, rule, context, lasts=True)
-            said = await self._said(call, handler, requests, context)
-            await self._send(call, context, serve(said, context))
+            request = await self._read_request(call, handler, requests, context)
+            await self._send(call, context, serve(request, context))
 
         return answer
 
-    async def _said(
+    async def _read_request(
         self, call: _Call, handler: _Handler, requests: AsyncIterator[bytes], context: Context
     ) -> object:
-        """What a servicer is given: a stream of messages, or one message."""
+        """Returns the servicer's argument: a stream of messages, or a single message."""
         messages = self._requests(call, requests, handler.request_deserializer)
         if handler.request_streaming:
             return messages
-        # Without an end, a call could be opened now and used long after its certificate has ended.
+        # Without a timeout, a call could be opened now and used after its certificate expires.
         limit_s = max(self._limits.bounds.stream_timeout_s, HELLO_S)
         try:
             async with contextlib.aclosing(messages), asyncio.timeout(limit_s):
@@ -200,7 +198,7 @@ class Guard(grpc.aio.ServerInterceptor):
         except TimeoutError:
             silence = DilocoError(
                 Reason.NO_PROGRESS,
-                f"the message of a call to {call.method} did not come within {limit_s:g} s "
+                f"the request of a call to {call.method} did not arrive within {limit_s:g} s "
                 "(stream_timeout_s); call again",
             )
             self._refused(call, silence)
@@ -209,10 +207,10 @@ class Guard(grpc.aio.ServerInterceptor):
             await refuse(context, error)
         return message
 
-    # -- what is allowed ---------------------------------------------------------------------------
+    # -- admission ---------------------------------------------------------------------------------
 
     async def _admit(self, method: str, rule: Rule, context: Context, *, lasts: bool) -> _Call:
-        """Lets a call begin, once its peer has not talked too fast; or ends it."""
+        """Admits a call after any rate-limit delay, or aborts it."""
         name = address = _PORT.sub("", context.peer())
         try:
             peer = self._identify(context)
@@ -220,7 +218,7 @@ class Guard(grpc.aio.ServerInterceptor):
                 return _Call(method, rule, None, address, self._limits.new_throttle(), lasts)
             name = f"{peer} at {address}"
             throttle = self._limits.enter(str(peer))
-            # Not at the end of the handler: what it answers may still wait for its reader.
+            # The call counts until gRPC ends it: its response may outlast the handler.
             context.add_done_callback(
                 lambda _: self._limits.leave(str(peer))  # type: ignore[arg-type] # any callable does
             )
@@ -235,20 +233,22 @@ class Guard(grpc.aio.ServerInterceptor):
         self._note(call, str(peer), address)
         return call
 
-    def _note(self, call: _Call, who: str, address: str) -> None:
-        """What is worth a line though it is allowed: who changes a run, who joins from where."""
+    def _note(self, call: _Call, peer_id: str, address: str) -> None:
+        """Logs operators' calls, and peers that connect from a new address."""
         facts = {"method": call.method, "peer": call.name}
         if call.rule.roles == OPERATORS:
             logger.info("%s by %s", call.method, call.name, extra=facts)
-        elif call.rule.begins and self._places.get(who) != address:
-            before = f", before from {self._places[who]}" if who in self._places else ""
+        elif call.rule.begins and self._addresses.get(peer_id) != address:
+            before = (
+                f", before from {self._addresses[peer_id]}" if peer_id in self._addresses else ""
+            )
             logger.info("%s by %s%s", call.method, call.name, before, extra=facts)
-            self._places[who] = address
-            while len(self._places) > _MOST_PLACES:
-                self._places.popitem(last=False)
+            self._addresses[peer_id] = address
+            while len(self._addresses) > _MAX_ADDRESSES:
+                self._addresses.popitem(last=False)
 
     def _check_still(self, call: _Call) -> None:
-        """Refuses who was let in and is not wanted any more, or was who it says."""
+        """Refuses an admitted peer that has since been denied, or whose certificate has expired."""
         if call.peer is None:
             return
         if call.lasts:
@@ -262,13 +262,13 @@ class Guard(grpc.aio.ServerInterceptor):
             self._refusals.refused(call.method, error, call.name)
 
     def _left_s(self, call: _Call) -> float | None:
-        """For how long a stream may stay open still; None for good."""
+        """Returns the seconds until the caller's certificate expires; None if it does not."""
         if call.peer is None or call.peer.not_after is None:
             return None
         return max((call.peer.not_after - self._now()).total_seconds(), 0.0)
 
     async def _hold_back(self, call: _Call, weight: float = 1.0) -> None:
-        """Waits where a peer talks too fast."""
+        """Waits if the peer exceeds its message rate."""
         delay_s = call.throttle.delay_s(weight)
         if delay_s > 0.0:
             per_s = self._limits.bounds.peer_message_rate
@@ -278,22 +278,22 @@ class Guard(grpc.aio.ServerInterceptor):
     async def _requests(
         self, call: _Call, requests: AsyncIterator[bytes], decode: Callable[[bytes], object]
     ) -> AsyncGenerator[object, None]:
-        """What a stream says, each message once the one before was not too much.
+        """Yields a stream's requests, checked, decoded and rate-limited.
 
         Raises:
-            DilocoError: IDENTITY_MISMATCH, OVERSIZED; PERMISSION_DENIED for who is denied.
-            DecodeError: where it is none.
+            DilocoError: IDENTITY_MISMATCH, OVERSIZED; PERMISSION_DENIED for a denied peer.
+            DecodeError: a message is not valid protobuf.
         """
         rule, stream = call.rule, aiter(requests)
-        # gRPC never frees the message that comes for a read that was cancelled. So a read runs to
-        # its end, at the latest that of the call, also where nobody waits for it any more.
+        # gRPC never frees the message that comes for a read that was cancelled. The shield lets
+        # each read finish, at the latest when the call ends.
         while (data := await asyncio.shield(_next_bytes(stream))) is not None:
             num_bytes = len(data)
             weight = max(1.0, num_bytes / _BYTES_PER_MESSAGE)
             waits_as_bytes = weight > 1.0 and not rule.is_bulk
             try:
                 self._check_still(call)
-                call.check_size(num_bytes, _MOST_CHUNK_BYTES if rule.is_bulk else rule.max_bytes)
+                call.check_size(num_bytes, _MAX_CHUNK_BYTES if rule.is_bulk else rule.max_bytes)
                 if waits_as_bytes:
                     await self._hold_back(call, weight)
                 message = decode(data)
@@ -314,31 +314,34 @@ class Guard(grpc.aio.ServerInterceptor):
             elif not is_chunk and not waits_as_bytes:
                 await self._hold_back(call, weight)
 
-    # -- what is sent ------------------------------------------------------------------------------
+    # -- responses ---------------------------------------------------------------------------------
 
     async def _send(
         self, call: _Call, context: Context, messages: AsyncGenerator[object, None]
     ) -> None:
-        """Sends a stream, and ends it where its peer does not read, is denied, or was who it says.
+        """Sends responses until they end, or the peer stops reading, is denied or expires.
 
-        What was being sent is let go of at once, but the call counts as open until its peer has
-        read up to the end, or is gone.
+        The unsent message is released at once. The call counts as open until the peer has read to
+        the end or has disconnected.
         """
         error = None
         try:
-            async with contextlib.aclosing(messages), asyncio.timeout(self._left_s(call)) as life:
+            async with (
+                contextlib.aclosing(messages),
+                asyncio.timeout(self._left_s(call)) as deadline,
+            ):
                 async for message in messages:
                     error = await self._why_not_sent(call, context, message)
                     if error is not None:
                         break
                 message = None
         except TimeoutError:
-            if call.peer is None or not life.expired():
+            if call.peer is None or not deadline.expired():
                 raise
             error = call.peer.expired()
         if error is not None:
             self._refused(call, error)
-            with contextlib.suppress(grpc.aio.InternalError):  # it hung up without having read
+            with contextlib.suppress(grpc.aio.InternalError):  # the peer has disconnected
                 await refuse(context, error)
 
     async def _why_not_sent(
@@ -358,21 +361,24 @@ class Guard(grpc.aio.ServerInterceptor):
                 "again",
             )
         except grpc.aio.InternalError as error:
-            raise asyncio.CancelledError("the peer hung up while it was sent to") from error
+            raise asyncio.CancelledError("the peer disconnected during a write") from error
         return None
 
 
 def identify_by(tokens: TokenRegistry | None) -> Identify:
-    """Says who makes a call by its certificate, or by a bearer token where tokens are taken."""
+    """Returns a function that identifies callers by certificate, or by token if enabled."""
 
-    def who(context: Context) -> Identity | None:
+    def identify_caller(context: Context) -> Identity | None:
         return identify(context.auth_context(), context.invocation_metadata() or (), tokens)
 
-    return who
+    return identify_caller
 
 
 async def _next_bytes(stream: AsyncIterator[bytes]) -> bytes | None:
-    """The next message; None where the peer has no more. Nobody may be left to hear of an error."""
+    """Returns the next message, or None at the end of the stream.
+
+    A gRPC error becomes a cancellation, because this read may no longer be awaited.
+    """
     try:
         return await anext(stream, None)
     except grpc.aio.BaseError as error:

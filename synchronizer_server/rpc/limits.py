@@ -1,4 +1,4 @@
-"""Bounds on what strangers and hostile peers may hold open, and how fast anybody may talk."""
+"""Limits on open streams, message rates and outgoing bytes."""
 
 from __future__ import annotations
 
@@ -18,37 +18,39 @@ T = TypeVar("T")
 K = TypeVar("K")
 
 MAX_SILENT: Final = 64
-"""Streams that have not said yet who they are; more where learners are here, see below."""
+"""Base limit on streams that have not sent their first message."""
 
 SILENT_PER_LEARNER: Final = 4
-"""As many more for each of them: all are asked at once, and open their pushes at once."""
+"""Added to `MAX_SILENT` per learner, because all learners open their pushes at once."""
 
 HELLO_S: Final = 10.0
-"""How long they may take to say it, seconds."""
+"""Time allowed for a stream's first message, seconds."""
 
 MAX_PER_PEER: Final = 16
-"""Streams of one kind that one learner or observer has open; more than one only while an earlier
-connection of it is not yet known to be dead, or for pushes."""
+"""Limit on one peer's streams of one kind.
+
+Except for pushes, a peer needs more than one only until a broken connection is detected.
+"""
 
 MAX_OBSERVERS: Final = 64
-"""Watches of all observers together."""
+"""Limit on the watches of all observers together."""
 
 BURST_S: Final = 10.0
-"""A peer that was quiet may say at once what it may say in so many seconds."""
+"""An idle peer may send this many seconds' worth of messages in one burst."""
 
-_MOST_REMEMBERED: Final = 4096
-_MOST_BACKLOG: Final = 100_000
+_MAX_REMEMBERED: Final = 4096
+_MAX_BACKLOG: Final = 100_000
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class PeerBounds:
-    """What one peer may do; see the settings of the same names.
+    """The limits of one peer; see the settings of the same names.
 
     Attributes:
         max_peer_streams: calls and streams of one peer that are open at once.
         peer_message_rate: messages of one peer that are read per second.
-        stream_timeout_s: how long a peer may leave a message unread that is sent to it, or take
-            for the only message of a call, seconds.
+        stream_timeout_s: how long a peer may leave a response unread, or take to send the request
+            of a unary call, seconds.
     """
 
     max_peer_streams: int = 64
@@ -57,12 +59,12 @@ class PeerBounds:
 
 
 def backlog_options(num_learners: int, overlap: int) -> Options:
-    """Room in gRPC for calls that the event loop has not taken yet.
+    """Returns gRPC options that size the backlog of calls waiting for the event loop.
 
-    Beyond 1,000 of them gRPC cancels calls at random, beyond 3,000 all. The pushes of all rounds in
-    flight come on top of that, since all learners are asked at once.
+    By default gRPC cancels calls at random beyond 1,000, and all beyond 3,000. All learners push at
+    once, so the pushes of every round in flight are added to both limits.
     """
-    pushes = min(num_learners * overlap, _MOST_BACKLOG)
+    pushes = min(num_learners * overlap, _MAX_BACKLOG)
     return [
         ("grpc.server.max_pending_requests", 1000 + pushes),
         ("grpc.server.max_pending_requests_hard_limit", 3000 + pushes),
@@ -71,7 +73,7 @@ def backlog_options(num_learners: int, overlap: int) -> Options:
 
 @contextmanager
 def counted(counter: Counter[K], key: K, number: int = 1) -> Iterator[None]:
-    """Counts something while it lasts; a key that has none left is not kept."""
+    """Adds to a counter for the duration of the block. A key that reaches zero is removed."""
     counter[key] += number
     try:
         yield
@@ -85,10 +87,10 @@ class StreamLimits:
     """Counts the open streams of one synchronizer process.
 
     Args:
-        refusals: hears of what is refused here.
+        refusals: records refused calls.
 
     Attributes:
-        num_learners: counts the learners that are here, or about to be.
+        num_learners: returns the number of learners that are connected or expected.
     """
 
     def __init__(self, refusals: Refusals) -> None:
@@ -100,17 +102,17 @@ class StreamLimits:
 
     @property
     def num_silent(self) -> int:
-        """Streams that have not said yet who they are."""
+        """The number of streams that have not sent their first message."""
         return len(self._silent)
 
     async def first(self, kind: str, requests: AsyncIterator[T]) -> T | None:
-        """Reads the first message of a stream of some kind; None where it ends without one.
+        """Reads a stream's first message, or returns None if it ends without one.
 
-        Where too many streams are silent the one that has been so for longest is given up: whoever
-        has something to say says it at once, and a thousand silent streams keep nobody out.
+        If too many streams are silent, the oldest is closed. Real clients send at once, so a flood
+        of silent streams cannot lock them out.
 
         Raises:
-            DilocoError: TOO_MANY_STREAMS, or NO_PROGRESS where nothing came in time.
+            DilocoError: TOO_MANY_STREAMS, or NO_PROGRESS if no message arrives in time.
         """
         self._serial += 1
         key = self._serial
@@ -130,14 +132,14 @@ class StreamLimits:
         if given_up.done():
             error = DilocoError(
                 Reason.TOO_MANY_STREAMS,
-                f"{len(self._silent)} streams are open that say nothing; this one was silent for "
-                "longest: say hello at once",
+                f"{len(self._silent)} open streams have sent no message, and this one is the "
+                "oldest; send the first message at once",
             )
         else:
             error = DilocoError(
-                Reason.NO_PROGRESS, f"nothing was said within {HELLO_S:g} s of opening the stream"
+                Reason.NO_PROGRESS, f"no message arrived within {HELLO_S:g} s of opening the stream"
             )
-        self._refusals.refused(kind.capitalize(), error, "who has not said who it is")
+        self._refusals.refused(kind.capitalize(), error, "an unidentified peer")
         raise error
 
     def _are_too_many(self) -> bool:
@@ -147,25 +149,25 @@ class StreamLimits:
         return num_silent > MAX_SILENT + SILENT_PER_LEARNER * self.num_learners()
 
     @contextmanager
-    def hold(self, kind: str, who: str, most: int = MAX_PER_PEER) -> Iterator[None]:
+    def hold(self, kind: str, peer: str, most: int = MAX_PER_PEER) -> Iterator[None]:
         """Counts a stream while it is open.
 
         Args:
-            kind: word for the stream.
-            who: its peer.
-            most: streams of that kind that it may have open.
+            kind: kind of stream, as named in messages.
+            peer: the peer; empty for observers.
+            most: limit on the peer's open streams of that kind.
 
         Raises:
             DilocoError: TOO_MANY_STREAMS.
         """
-        key = (kind, who)
+        key = (kind, peer)
         if self._open[key] >= most:
             error = DilocoError(
                 Reason.TOO_MANY_STREAMS,
-                f"{most} {kind} streams of {who or 'observers'} are open, as many as there may be; "
-                "close some, or wait until the broken ones are noticed",
+                f"{most} {kind} streams of {peer or 'observers'} are open, which is the limit; "
+                "close some, or wait until broken ones are detected",
             )
-            self._refusals.refused(kind.capitalize(), error, who or "observers")
+            self._refusals.refused(kind.capitalize(), error, peer or "observers")
             raise error
         with counted(self._open, key):
             yield
@@ -176,9 +178,9 @@ async def _next(requests: AsyncIterator[T]) -> T | None:
 
 
 class Throttle:
-    """How fast somebody may talk: a burst at once, then so many messages per second.
+    """A token bucket that allows a burst and then a steady rate of messages.
 
-    Nothing is lost: what comes faster is read later, and the sender's own flow control holds it.
+    No message is dropped. Excess messages are read later, and flow control slows the sender.
 
     Args:
         per_s: messages per second.
@@ -193,12 +195,12 @@ class Throttle:
         self._left = self._most
 
     @property
-    def is_rested(self) -> bool:
-        """Whether a whole burst is left: it holds nothing that a new one would not."""
+    def is_full(self) -> bool:
+        """Whether the bucket is full, and so equal to a new one."""
         return self._refilled(self._clock()) >= self._most
 
     def delay_s(self, weight: float = 1.0) -> float:
-        """Takes a message; returns how long to wait before the next is read, seconds.
+        """Charges a message, and returns the seconds to wait before reading the next.
 
         Args:
             weight: how many messages it counts as.
@@ -213,10 +215,10 @@ class Throttle:
 
 
 class PeerLimits:
-    """What every peer that is known by name has open, and how fast it talks, over all connections.
+    """Tracks each authenticated peer's open streams and message rate over all its connections.
 
     Args:
-        bounds: what one peer may do.
+        bounds: the limits of one peer.
         clock: seconds.
     """
 
@@ -227,68 +229,68 @@ class PeerLimits:
         self._throttles: dict[str, Throttle] = {}
 
     def new_throttle(self) -> Throttle:
-        """The throttle of a stream whose peer nobody knows."""
+        """Returns a fresh throttle. Each anonymous stream gets its own."""
         return Throttle(self.bounds.peer_message_rate, self._clock)
 
-    def num_open(self, who: str) -> int:
-        """Calls and streams that a peer has open."""
-        return self._open[who]
+    def num_open(self, peer: str) -> int:
+        """Returns the number of calls and streams that a peer has open."""
+        return self._open[peer]
 
-    def enter(self, who: str) -> Throttle:
-        """Counts a call or stream that a peer opens; returns what holds its messages back.
+    def enter(self, peer: str) -> Throttle:
+        """Counts a call or stream that a peer opens, and returns the peer's throttle.
 
         Raises:
             DilocoError: TOO_MANY_STREAMS.
         """
         most = self.bounds.max_peer_streams
-        if self._open[who] >= most:
+        if self._open[peer] >= most:
             raise DilocoError(
                 Reason.TOO_MANY_STREAMS,
-                f"{most} calls and streams of {who} are open, as many as one peer may have "
-                "(max_peer_streams); wait until some are over",
+                f"{most} calls and streams of {peer} are open, which is the limit per peer "
+                "(max_peer_streams); wait until some end",
             )
-        self._open[who] += 1
-        if who not in self._throttles:
-            self._forget_the_rested()
-            self._throttles[who] = self.new_throttle()
-        return self._throttles[who]
+        self._open[peer] += 1
+        if peer not in self._throttles:
+            self._forget_idle_peers()
+            self._throttles[peer] = self.new_throttle()
+        return self._throttles[peer]
 
-    def leave(self, who: str) -> None:
-        """A call or stream of a peer is over."""
-        self._open[who] -= 1
-        if not self._open[who]:
-            del self._open[who]
+    def leave(self, peer: str) -> None:
+        """Stops counting a call or stream that has ended."""
+        self._open[peer] -= 1
+        if not self._open[peer]:
+            del self._open[peer]
 
-    def _forget_the_rested(self) -> None:
-        if len(self._throttles) >= _MOST_REMEMBERED:
+    def _forget_idle_peers(self) -> None:
+        if len(self._throttles) >= _MAX_REMEMBERED:
             self._throttles = {
-                who: throttle
-                for who, throttle in self._throttles.items()
-                if who in self._open or not throttle.is_rested
+                peer: throttle
+                for peer, throttle in self._throttles.items()
+                if peer in self._open or not throttle.is_full
             }
 
 
 class Outflow:
-    """Bytes of updates on their way, by watcher: who reads slowly keeps no end of old ones alive.
+    """Bounds the bytes of updates being sent to each watcher.
 
-    An update that was replaced stays in memory while somebody is being sent it. One watcher may
-    have many streams, and would hold as many; here they wait for one another, and for nobody else.
+    A superseded update stays in memory while it is being sent, so a slow watcher with many streams
+    could pin many of them. A watcher's streams wait for one another, never for other watchers.
     """
 
     def __init__(self) -> None:
         self._num_bytes: Counter[str] = Counter()
         self._freed = asyncio.Event()
 
-    async def room(self, who: str, most: int) -> None:
-        """Waits until less than ``most`` bytes are on their way to a watcher."""
-        while self._num_bytes[who] >= most:
+    async def room(self, peer: str, most: int) -> None:
+        """Waits until fewer than ``most`` bytes are in flight to a watcher."""
+        while self._num_bytes[peer] >= most:
             await self._freed.wait()
 
     @contextmanager
-    def sending(self, who: str, num_bytes: int) -> Iterator[None]:
-        """Counts bytes while they are sent; one update goes whatever its size."""
+    def sending(self, peer: str, num_bytes: int) -> Iterator[None]:
+        """Counts bytes while they are sent. A single update may exceed the bound."""
         try:
-            with counted(self._num_bytes, who, num_bytes):
+            with counted(self._num_bytes, peer, num_bytes):
                 yield
         finally:
             self._freed.set()

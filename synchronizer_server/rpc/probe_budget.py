@@ -12,8 +12,10 @@ from synchronizer_server.rpc.refusals import Refusals
 WINDOW_S: Final = 60.0
 PEER_BYTES: Final = 512 << 20
 TOTAL_BYTES: Final = 2048 << 20
-"""Padding per window, both ways together. More is refused: held back, it would look like a slow
-link."""
+"""Padding per window, both directions together.
+
+Excess is refused rather than delayed, because a delay would look like a slow link.
+"""
 
 
 class ProbeBudget:
@@ -29,7 +31,7 @@ class ProbeBudget:
         self._spent: Counter[str] = Counter()
         self._window_ends = clock()
 
-    def spend(self, who: str, num_bytes: int) -> None:
+    def spend(self, peer: str, num_bytes: int) -> None:
         """Charges bytes to a peer.
 
         Raises:
@@ -39,11 +41,11 @@ class ProbeBudget:
         if now >= self._window_ends:
             self._spent.clear()
             self._window_ends = now + WINDOW_S
-        if num_bytes > min(PEER_BYTES - self._spent[who], TOTAL_BYTES - self._spent.total()):
+        if num_bytes > min(PEER_BYTES - self._spent[peer], TOTAL_BYTES - self._spent.total()):
             error = DilocoError(
                 Reason.OUT_OF_MEMORY_BUDGET,
                 f"probes have used their share of the link; try again in {WINDOW_S:g} s",
             )
-            self._refusals.refused("Probe", error, who)
+            self._refusals.refused("Probe", error, peer)
             raise error
-        self._spent[who] += num_bytes
+        self._spent[peer] += num_bytes

@@ -1,4 +1,4 @@
-"""What is refused or slowed down on principle: counted all of it, and said, but seldom."""
+"""Counts refused and delayed calls, and logs them at a limited rate."""
 
 from __future__ import annotations
 
@@ -14,72 +14,78 @@ from decoupled_diloco.errors import DilocoError
 logger = logging.getLogger(__name__)
 
 SAME_S: Final = 60.0
-"""The same of one peer is said again after so long, seconds."""
+"""Minimum time between identical log lines about one peer, seconds."""
 
 MOST_LINES: Final = 30
-"""Lines within `SAME_S`, whoever they are about: nobody fills a disk by being refused."""
+"""Limit on all log lines per `SAME_S`, so that refused callers cannot fill the disk."""
 
-_MOST_KNOWN: Final = 1024
+_MAX_REMEMBERED: Final = 1024
 
 
 @dataclass(slots=True)
-class _Said:
+class _Logged:
     at: float
     since: int = 0
 
 
 class Refusals:
-    """Keeps count for the metrics, and writes the log.
+    """Counts refusals for the metrics, and logs them.
 
     Args:
         clock: monotonic seconds.
 
     Attributes:
         calls: calls and streams refused, by method (without its service) and reason.
-        num_delayed: messages and calls that were read later than they came.
+        num_delayed: messages and calls that the rate limit delayed.
     """
 
     def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
         self._clock = clock
-        self._said: OrderedDict[tuple[str, str, str], _Said] = OrderedDict()
+        self._logged: OrderedDict[tuple[str, str, str], _Logged] = OrderedDict()
         self._window_at = clock()
         self._num_lines = 0
-        self._num_unsaid = 0
+        self._num_suppressed = 0
         self.calls: Counter[tuple[str, str]] = Counter()
         self.num_delayed = 0
 
     def refused(self, method: str, error: DilocoError, peer: str) -> None:
-        """A call was refused.
+        """Records a refused call.
 
         Args:
             method: its name, without the service.
-            error: why.
-            peer: who called, without what changes from one connection to the next.
+            error: the reason for the refusal.
+            peer: the caller, without details such as the port that differ between connections.
         """
         self.calls[method, str(error.reason)] += 1
-        self._say(method, str(error.reason), peer, error.message)
+        self._log(method, str(error.reason), peer, error.message)
 
     def delayed(self, method: str, peer: str, per_s: float) -> None:
-        """A message is read later than it came."""
+        """Records a message that the rate limit delayed."""
         self.num_delayed += 1
-        self._say(method, "too fast", peer, f"its messages are read at {per_s:g} per second")
+        self._log(method, "too fast", peer, f"its messages are read at {per_s:g} per second")
 
-    def _say(self, method: str, reason: str, peer: str, detail: str) -> None:
+    def _log(self, method: str, reason: str, peer: str, detail: str) -> None:
         now, key = self._clock(), (method, reason, peer)
-        said = self._said.get(key)
-        if said is not None and now - said.at < SAME_S:
-            said.since += 1
+        logged = self._logged.get(key)
+        if logged is not None and now - logged.at < SAME_S:
+            logged.since += 1
             return
         if not self._has_room(now):
-            self._num_unsaid += 1
+            self._num_suppressed += 1
             return
-        more = f" ({said.since} more of these since)" if said is not None and said.since else ""
-        unsaid = f" ({self._num_unsaid} about others were not written)" if self._num_unsaid else ""
-        self._num_unsaid = 0
-        self._said[key] = _Said(now)
-        self._said.move_to_end(key)
-        if len(self._said) > _MOST_KNOWN:
-            self._said.popitem(last=False)
+        more = (
+            f" ({logged.since} more since the last such line)"
+            if logged is not None and logged.since
+            else ""
+        )
+        suppressed = (
+            f" ({self._num_suppressed} other lines were suppressed)" if self._num_suppressed else ""
+        )
+        self._num_suppressed = 0
+        self._logged[key] = _Logged(now)
+        self._logged.move_to_end(key)
+        if len(self._logged) > _MAX_REMEMBERED:
+            self._logged.popitem(last=False)
         logger.warning(
             "%s of %s: %s: %s%s%s",
             method,
@@ -87,7 +93,7 @@ class Refusals:
             reason,
             detail,
             more,
-            unsaid,
+            suppressed,
             extra={"method": method, "peer": peer, "reason": reason},
         )
 

@@ -1,4 +1,4 @@
-"""AdminService: what operators and people who look ask."""
+"""AdminService: the RPCs of operators and viewers."""
 
 from __future__ import annotations
 
@@ -20,11 +20,11 @@ from synchronizer_server.rpc.convert import check_id
 
 
 class AdminService(rpc.AdminServiceServicer):
-    """Serves settings and status. What it does not define answers UNIMPLEMENTED.
+    """Serves the run's settings and status, and operators' commands.
 
     Args:
-        engine: the engine.
-        joins: knows the learners' labels.
+        engine: the leader's engine.
+        joins: holds the learners' labels.
     """
 
     def __init__(self, engine: Engine, joins: JoinHandler) -> None:
@@ -33,13 +33,13 @@ class AdminService(rpc.AdminServiceServicer):
         self._operators = OperatorHandler(engine)
 
     async def GetRun(self, request: pb.GetRunRequest, context: Context) -> pb.GetRunResponse:
-        """Settings and layout of the run."""
+        """Returns the settings and the layout of the run."""
         return await answer(context, self._get_run(request))
 
     async def GetStatus(
         self, request: pb.GetStatusRequest, context: Context
     ) -> pb.GetStatusResponse:
-        """What the synchronizer sees now."""
+        """Returns the leader's current status."""
         return await answer(context, self._get_status())
 
     async def SetQuorum(
@@ -57,21 +57,21 @@ class AdminService(rpc.AdminServiceServicer):
     async def TakeSnapshot(
         self, request: pb.TakeSnapshotRequest, context: Context
     ) -> pb.TakeSnapshotResponse:
-        """Begins a snapshot of the whole fleet with the next round; answers with its name."""
+        """Begins a snapshot of the fleet with the next round, and returns its name."""
         return await answer(context, self._take_snapshot(request))
 
     async def RollBackFragment(
         self, request: pb.RollBackFragmentRequest, context: Context
     ) -> pb.RollBackFragmentResponse:
-        """Puts one fragment back to its version before."""
+        """Rolls one fragment back to its previous version."""
         return await answer(context, self._operators.roll_back(request))
 
     async def Promote(self, request: pb.PromoteRequest, context: Context) -> pb.PromoteResponse:
-        """Refused: who leads alone is promoted by nobody."""
+        """Refuses the call: a synchronizer without peers is always the leader."""
         return await answer(context, _leads_already())
 
     def status(self) -> pb.GetStatusResponse:
-        """What the synchronizer sees now."""
+        """Returns the leader's current status."""
         return status_message(self._engine, self._joins.labels)
 
     async def _get_status(self) -> pb.GetStatusResponse:
@@ -103,5 +103,5 @@ class AdminService(rpc.AdminServiceServicer):
 async def _leads_already() -> NoReturn:
     raise DilocoError(
         Reason.LEADS_ALREADY,
-        "this synchronizer has no peers: it leads whenever it runs, there is nothing to promote",
+        "this synchronizer has no peers: it is always the leader, so there is nothing to promote",
     )

@@ -17,7 +17,7 @@ from synchronizer_server.rpc.limits import MAX_OBSERVERS, MAX_PER_PEER
 async def offer_buffers(
     engine: Engine, requests: AsyncIterator[pb.OfferBuffersRequest]
 ) -> pb.OfferBuffersResponse:
-    """Serves one offer. No payload is read that is unchanged or would not be kept.
+    """Serves one offer. The payload is not read if it is unchanged or would not be kept.
 
     Raises:
         DilocoError: as `require_current`, `BufferReceiver` and `PublishedBuffers.accept`;
@@ -39,7 +39,7 @@ async def offer_buffers(
 async def fetch_buffers(
     engine: Engine, request: pb.FetchBuffersRequest
 ) -> AsyncIterator[pb.FetchBuffersResponse]:
-    """Sends the current set; nothing where the run holds none.
+    """Yields the current set of buffers, or nothing if the run has none.
 
     Raises:
         DilocoError: RUN_MISMATCH, TOO_MANY_STREAMS.

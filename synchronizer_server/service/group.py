@@ -1,4 +1,4 @@
-"""What an owner serves to learners: the payloads of Push and Watch. The rest is the leader's."""
+"""The service of an owner (a fragment server): it handles only the payloads of Push and Watch."""
 
 from __future__ import annotations
 
@@ -20,10 +20,10 @@ class GroupService(rpc.SynchronizerServiceServicer):
     """Serves a group of fragments.
 
     Args:
-        refusals: hears of what is refused.
+        refusals: records refused calls.
 
     Attributes:
-        group: what is served; None while there is no leader.
+        group: the fragments that are served; None while the owner has no leader.
     """
 
     def __init__(self, refusals: Refusals) -> None:
@@ -34,13 +34,13 @@ class GroupService(rpc.SynchronizerServiceServicer):
     async def Push(
         self, request_iterator: AsyncIterator[pb.PushRequest], context: Context
     ) -> pb.PushResponse:
-        """Takes the payload of a push."""
+        """Receives the payload of a push."""
         return await answer(context, self._push(request_iterator))
 
     async def Watch(
         self, request: pb.WatchRequest, context: Context
     ) -> AsyncIterator[pb.WatchResponse]:
-        """Hands the payload of an update out."""
+        """Sends the payload of an update."""
         async for message in answers(context, self._fetch(request)):
             yield message
 
@@ -54,7 +54,7 @@ class GroupService(rpc.SynchronizerServiceServicer):
         if not request.HasField("fetch"):
             raise _not_leading()
         chunks = self._served().chunks_of(request.fetch)
-        yield pb.WatchResponse()  # a sign of life, which a slow link brings sooner than a chunk
+        yield pb.WatchResponse()  # proves liveness; on a slow link it arrives before any chunk
         for number, message in enumerate(chunks):
             if number == len(chunks) // 2:
                 reach(FaultPoint.MID_WATCH)
@@ -62,7 +62,7 @@ class GroupService(rpc.SynchronizerServiceServicer):
 
     def _served(self) -> Group:
         if self.group is None:
-            raise DilocoError(Reason.UNAVAILABLE, "this owner has no leader now")
+            raise DilocoError(Reason.UNAVAILABLE, "this owner is not connected to a leader")
         return self.group
 
     async def _elsewhere(self, request: object, context: Context) -> NoReturn:

@@ -1,4 +1,4 @@
-"""Whether a synchronizer serves, told to whoever asks; so many may go on listening."""
+"""The gRPC health service, with a limit on the number of watches."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from decoupled_diloco.errors import DilocoError, Reason
 from synchronizer_server.rpc.answers import Context, refuse
 
 MAX_WATCHES: Final = 64
-"""Watches of health of all together: nobody says who he is here, and each is kept in memory."""
+"""Limit on all health watches together. Callers are anonymous, and each watch takes memory."""
 
 
 class BoundedHealth(health.aio.HealthServicer):
@@ -21,11 +21,11 @@ class BoundedHealth(health.aio.HealthServicer):
         self._num_watches = 0
 
     async def Watch(self, request: health_pb2.HealthCheckRequest, context: Context) -> None:
-        """Tells the status of a service, and each change of it."""
+        """Streams the status of a service, and every change of it."""
         if self._num_watches >= MAX_WATCHES:
             error = DilocoError(
                 Reason.TOO_MANY_STREAMS,
-                f"{MAX_WATCHES} watches of health are open, as many as there may be; use Check, or "
+                f"{MAX_WATCHES} health watches are open, which is the limit; use Check, or "
                 "close some",
             )
             await refuse(context, error)

@@ -1,4 +1,4 @@
-"""Own: the leader's end of the stream of one owner."""
+"""The Own RPC: the leader's end of an owner's stream."""
 
 from __future__ import annotations
 
@@ -16,8 +16,8 @@ class OwnerService(rpc.OwnerServiceServicer):
     """Serves owners while this process leads.
 
     Args:
-        engine: gives the engine, or raises why there is none.
-        key: owners prove that they hold it; empty where none is taken.
+        engine: returns the engine, or raises if this process is not the leader.
+        key: the run's key, which owners must hold; empty if owners are not accepted.
     """
 
     def __init__(self, engine: Callable[[], Engine], key: bytes) -> None:

@@ -1,4 +1,4 @@
-"""Probe: pings and padding for `diloco doctor`. It has no way to the engine."""
+"""The Probe RPC: pings and padding for `diloco doctor`. It has no access to the engine."""
 
 from __future__ import annotations
 
@@ -26,12 +26,12 @@ TOTAL_STREAMS: Final = 64
 
 
 class ProbeService(rpc.ProbeServiceServicer):
-    """Serves probes, within bounds that are apart from those of pushes and watches.
+    """Serves probes, under limits that are separate from those of pushes and watches.
 
     Args:
-        identify: says who calls; in plaintext a peer is a host.
-        refusals: hears of what is refused.
-        clock: seconds.
+        identify: identifies the caller. In plaintext, each host counts as one peer.
+        refusals: records refused calls.
+        clock: monotonic seconds.
     """
 
     def __init__(
@@ -44,18 +44,18 @@ class ProbeService(rpc.ProbeServiceServicer):
     async def Probe(
         self, request_iterator: AsyncIterator[pb.ProbeRequest], context: Context
     ) -> AsyncIterator[pb.ProbeResponse]:
-        """See the proto."""
+        """Answers each request with a pong or with padding."""
         streams = self._streams
         try:
             caller = str(self._identify(context) or "")
-            who = caller or context.peer().rpartition(":")[0]
+            peer = caller or context.peer().rpartition(":")[0]
             with (
-                streams.hold("probe", who, PEER_STREAMS),
+                streams.hold("probe", peer, PEER_STREAMS),
                 streams.hold("probe", "all peers", TOTAL_STREAMS),
             ):
-                # Every message is read like a first one: a probe has no reason to pause.
+                # A probe never pauses, so every message gets the timeout of a first message.
                 while (request := await streams.first("probe", request_iterator)) is not None:
-                    yield self._pad(request, who) if request.WhichOneof("kind") else _pong(caller)
+                    yield self._pad(request, peer) if request.WhichOneof("kind") else _pong(caller)
         except Exception as error:
             await refuse(context, error)
 
@@ -63,11 +63,13 @@ class ProbeService(rpc.ProbeServiceServicer):
     def _padding(self) -> bytes:
         return os.urandom(CHUNK_BYTES)
 
-    def _pad(self, request: pb.ProbeRequest, who: str) -> pb.ProbeResponse:
+    def _pad(self, request: pb.ProbeRequest, peer: str) -> pb.ProbeResponse:
         wanted = request.wanted_bytes
         if wanted > CHUNK_BYTES:
-            raise DilocoError(Reason.OVERSIZED, f"{wanted} bytes are wanted; {CHUNK_BYTES} at most")
-        self._budget.spend(who, wanted + request.ByteSize())
+            raise DilocoError(
+                Reason.OVERSIZED, f"{wanted} bytes were requested; the limit is {CHUNK_BYTES}"
+            )
+        self._budget.spend(peer, wanted + request.ByteSize())
         return pb.ProbeResponse(padding=self._padding[:wanted])
 
 

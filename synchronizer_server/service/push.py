@@ -1,4 +1,4 @@
-"""Push: one outer gradient, or one fragment of the seed; header first, then chunks."""
+"""The Push RPC: a header, then the chunks of an outer gradient or of a fragment of the seed."""
 
 from __future__ import annotations
 
@@ -14,11 +14,11 @@ from synchronizer_server.leader.pushes import handle_push
 
 
 async def push(engine: Engine, requests: AsyncIterator[pb.PushRequest]) -> pb.PushResponse:
-    """Serves one push stream; every push gets an answer.
+    """Serves one push stream. Every push gets a response.
 
     Raises:
-        DilocoError: MALFORMED for a header that cannot be; OUT_OF_MEMORY_BUDGET where it may be
-            sent again while its round waits.
+        DilocoError: MALFORMED for an invalid header; OUT_OF_MEMORY_BUDGET if there is no room, in
+            which case the learner may retry while the round is open.
     """
     key, header = await read_header(engine.limits, requests)
     with engine.limits.hold("push", key.learner_id, most_pushes(engine.deps.settings.overlap)):

@@ -1,4 +1,4 @@
-"""Recover: a recovering learner reads here what a donor sends here; nothing dials a learner."""
+"""The Recover RPC. Donor and recipient both call it, so learners need no open port."""
 
 from __future__ import annotations
 
@@ -18,11 +18,11 @@ from synchronizer_server.rpc.convert import MAX_FRAGMENTS, check_id
 async def recover(
     engine: Engine, requests: AsyncIterator[pb.RecoverRequest]
 ) -> AsyncIterator[pb.RecoverResponse]:
-    """Serves one recovering learner, or takes one donor's inner state.
+    """Serves one recovering learner, or receives one donor's inner state.
 
     Raises:
-        DilocoError: who may not, is told why; NO_DONOR, RECOVERY_VOID, NO_PROGRESS where the
-            recovery came to nothing.
+        DilocoError: as `require_current`; MALFORMED; NO_DONOR, RECOVERY_VOID or NO_PROGRESS if the
+            recovery fails.
     """
     first = await engine.limits.first("recover", requests)
     if first is None or first.WhichOneof("kind") != "hello":
@@ -31,7 +31,7 @@ async def recover(
     check_id(hello.learner_id, "learner_id")
     require_current(engine, hello.learner_id, incarnation_from(hello.incarnation))
     if len(hello.clock.known_global_steps) > MAX_FRAGMENTS:
-        raise malformed(f"versions of {len(hello.clock.known_global_steps)} fragments")
+        raise malformed(f"too many fragment versions: {len(hello.clock.known_global_steps)}")
     if hello.donor:
         if engine.deps.tape is not None:
             incarnation = incarnation_from(hello.incarnation)

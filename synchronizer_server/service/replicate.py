@@ -1,4 +1,4 @@
-"""ReplicationService: translation only."""
+"""ReplicationService: passes a standby's stream to the replication leader."""
 
 from __future__ import annotations
 
@@ -15,8 +15,8 @@ class ReplicationService(rpc.ReplicationServiceServicer):
     """Serves standbys while this process leads.
 
     Args:
-        leader: gives who serves them; None while this process does not lead.
-        not_leading: makes the error for those who ask meanwhile.
+        leader: returns the replication leader; None while this process does not lead.
+        not_leading: builds the error for calls that arrive while it does not lead.
     """
 
     def __init__(

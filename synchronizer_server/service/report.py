@@ -1,4 +1,4 @@
-"""Report: metadata of inner steps up, pulls and schedule down."""
+"""The Report RPC: learners send step metadata; the leader sends pulls and the schedule."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ async def report(
     require_current(engine, hello.learner_id, incarnation)
     with engine.limits.hold("report", hello.learner_id):
         stream = engine.open_stream(hello.learner_id, incarnation)
-        engine.snapshots.heard(hello.learner_id, incarnation, hello.clock)
+        engine.snapshots.on_clock(hello.learner_id, incarnation, hello.clock)
         reader = asyncio.ensure_future(_read(engine, stream, requests))
         try:
             async for message in stream.messages():
@@ -58,7 +58,7 @@ async def _read(
             if engine.deps.tape is not None and isinstance(event, ev.StepReported):
                 engine.deps.tape.reported(stream.learner_id, stream.incarnation, request.inner_step)
             for message in (request.inner_step, request.heartbeat):
-                engine.snapshots.heard(stream.learner_id, stream.incarnation, message.clock)
+                engine.snapshots.on_clock(stream.learner_id, stream.incarnation, message.clock)
     except Exception as error:
         stream.close(error)
     else:
@@ -80,20 +80,20 @@ def _event(stream: ReportStream, request: pb.ReportRequest) -> ev.Event:
                 reason=reason_of(request.pull_declined.reason),
             )
         case "part_missing":
-            told = request.part_missing
+            notice = request.part_missing
             return ev.SnapshotRecorded(
                 learner_id=learner_id,
                 incarnation=incarnation,
-                global_step=told.global_step,
-                missing=one_line(told.reason) or "it has no part, and does not say why",
+                global_step=notice.global_step,
+                missing=one_line(notice.reason) or "it has no checkpoint and gave no reason",
             )
         case _:
-            raise malformed("a report of a kind that is not known here")
+            raise malformed("unknown kind of report message")
 
 
 def _step(learner_id: str, incarnation: Incarnation, step: pb.InnerStep) -> ev.StepReported:
     if len(step.clock.known_global_steps) > MAX_FRAGMENTS:
-        raise malformed(f"versions of {len(step.clock.known_global_steps)} fragments")
+        raise malformed(f"too many fragment versions: {len(step.clock.known_global_steps)}")
     return ev.StepReported(
         learner_id=learner_id,
         incarnation=incarnation,

@@ -1,4 +1,4 @@
-"""Serves whatever this process is now: the leader's services, or a word about who leads."""
+"""Routes calls to the leader's services, or refuses them while this process does not lead."""
 
 from __future__ import annotations
 
@@ -19,21 +19,21 @@ from synchronizer_server.service.synchronizer import SynchronizerService
 
 @dataclass(slots=True, kw_only=True)
 class Switchboard:
-    """What is served.
+    """The handlers that this process currently routes calls to.
 
     Attributes:
         synchronizer: the leader's service; None while this process does not lead.
-        admin: its admin service.
-        replication: who serves standbys; None where no standby is expected.
-        not_leading: makes the error for those who ask meanwhile.
-        follower_status: status of a process that does not lead.
-        promote: takes an operator's word that the hub is lost; None where nobody else can lead.
-        heard: takes a claim of leadership that a peer knows.
-        key: proves to peers that ask that their answer is ours; empty where there are none.
+        admin: the leader's admin service; None likewise.
+        replication: serves standbys; None if no standby is expected.
+        not_leading: builds the error for calls that arrive while this process does not lead.
+        follower_status: returns the status of a process that does not lead.
+        promote: handles a forced promotion; None if this synchronizer has no peers.
+        on_claim: receives a leadership claim that a peer relays.
+        key: signs the status for peers; empty if there are none.
     """
 
     not_leading: Callable[[], DilocoError] = lambda: DilocoError(
-        Reason.STARTING, "the synchronizer starts; try again"
+        Reason.STARTING, "the synchronizer is starting; try again"
     )
     follower_status: Callable[[], admin_pb2.GetStatusResponse] = admin_pb2.GetStatusResponse
     synchronizer: SynchronizerService | None = None
@@ -51,23 +51,24 @@ class Switchboard:
         admin: AdminService,
         replication: ReplicationLeader | None,
     ) -> None:
-        """From now on the leader's services answer."""
+        """Routes calls to the leader's services."""
         self.synchronizer, self.admin, self.replication = synchronizer, admin, replication
 
     def no_replication(self) -> DilocoError:
-        """For a standby that asks who has none."""
+        """Returns the error for a standby that connects while replication is not served."""
         if self.synchronizer is None:
             return self.not_leading()
         return DilocoError(
-            Reason.UNIMPLEMENTED, "this synchronizer leads alone; start it with --peers and --redis"
+            Reason.UNIMPLEMENTED,
+            "this synchronizer has no peers; start it with --peers and --redis",
         )
 
     def status(self) -> admin_pb2.GetStatusResponse:
-        """What this process sees, whatever it is."""
+        """Returns the status of this process, as leader or as standby."""
         return self.follower_status() if self.admin is None else self.admin.status()
 
     def follow(self) -> None:
-        """From now on everybody is told who leads."""
+        """Stops routing to the leader's services. Callers get the `not_leading` error."""
         self.synchronizer = self.admin = self.replication = None
 
 
@@ -75,7 +76,7 @@ class SwitchedSynchronizer(synchronizer_pb2_grpc.SynchronizerServiceServicer):
     """The synchronizer service of a process that may lead or follow.
 
     Args:
-        board: what is served.
+        board: the current handlers.
     """
 
     def __init__(self, board: Switchboard) -> None:
@@ -87,56 +88,56 @@ class SwitchedSynchronizer(synchronizer_pb2_grpc.SynchronizerServiceServicer):
         return self._board.synchronizer
 
     async def Join(self, request: pb.JoinRequest, context: Context) -> pb.JoinResponse:
-        """See the proto."""
+        """Forwards the call to the leader's service."""
         return await (await self._leader(context)).Join(request, context)
 
     async def Report(
         self, request_iterator: AsyncIterator[pb.ReportRequest], context: Context
     ) -> AsyncIterator[pb.ReportResponse]:
-        """See the proto."""
+        """Forwards the call to the leader's service."""
         async for message in (await self._leader(context)).Report(request_iterator, context):
             yield message
 
     async def Push(
         self, request_iterator: AsyncIterator[pb.PushRequest], context: Context
     ) -> pb.PushResponse:
-        """See the proto."""
+        """Forwards the call to the leader's service."""
         return await (await self._leader(context)).Push(request_iterator, context)
 
     async def Watch(
         self, request: pb.WatchRequest, context: Context
     ) -> AsyncIterator[pb.WatchResponse]:
-        """See the proto."""
+        """Forwards the call to the leader's service."""
         async for message in (await self._leader(context)).Watch(request, context):
             yield message
 
     async def Recover(
         self, request_iterator: AsyncIterator[pb.RecoverRequest], context: Context
     ) -> AsyncIterator[pb.RecoverResponse]:
-        """See the proto."""
+        """Forwards the call to the leader's service."""
         async for message in (await self._leader(context)).Recover(request_iterator, context):
             yield message
 
     async def LeaseData(
         self, request: pb.LeaseDataRequest, context: Context
     ) -> pb.LeaseDataResponse:
-        """See the proto."""
+        """Forwards the call to the leader's service."""
         return await (await self._leader(context)).LeaseData(request, context)
 
     async def Leave(self, request: pb.LeaveRequest, context: Context) -> pb.LeaveResponse:
-        """See the proto."""
+        """Forwards the call to the leader's service."""
         return await (await self._leader(context)).Leave(request, context)
 
     async def OfferBuffers(
         self, request_iterator: AsyncIterator[buffers_pb2.OfferBuffersRequest], context: Context
     ) -> buffers_pb2.OfferBuffersResponse:
-        """See the proto."""
+        """Forwards the call to the leader's service."""
         return await (await self._leader(context)).OfferBuffers(request_iterator, context)
 
     async def FetchBuffers(
         self, request: buffers_pb2.FetchBuffersRequest, context: Context
     ) -> AsyncIterator[buffers_pb2.FetchBuffersResponse]:
-        """See the proto."""
+        """Forwards the call to the leader's service."""
         async for message in (await self._leader(context)).FetchBuffers(request, context):
             yield message
 
@@ -145,7 +146,7 @@ class SwitchedAdmin(admin_pb2_grpc.AdminServiceServicer):
     """The admin service of a process that may lead or follow.
 
     Args:
-        board: what is served.
+        board: the current handlers.
     """
 
     def __init__(self, board: Switchboard) -> None:
@@ -159,13 +160,13 @@ class SwitchedAdmin(admin_pb2_grpc.AdminServiceServicer):
     async def GetRun(
         self, request: admin_pb2.GetRunRequest, context: Context
     ) -> admin_pb2.GetRunResponse:
-        """See the proto."""
+        """Forwards the call to the leader's service."""
         return await (await self._leader(context)).GetRun(request, context)
 
     async def GetStatus(
         self, request: admin_pb2.GetStatusRequest, context: Context
     ) -> admin_pb2.GetStatusResponse:
-        """What this process sees, whatever it is; a later claim of who asks is heard first."""
+        """Passes on the caller's claim, then returns the status, signed if a nonce was sent."""
         board, nonce = self._board, request.nonce
         board.heard(claim_from(request.claim))
         if nonce and len(nonce) != NONCE_BYTES:
@@ -181,31 +182,31 @@ class SwitchedAdmin(admin_pb2_grpc.AdminServiceServicer):
     async def SetQuorum(
         self, request: admin_pb2.SetQuorumRequest, context: Context
     ) -> admin_pb2.SetQuorumResponse:
-        """See the proto."""
+        """Forwards the call to the leader's service."""
         return await (await self._leader(context)).SetQuorum(request, context)
 
     async def DrainLearner(
         self, request: admin_pb2.DrainLearnerRequest, context: Context
     ) -> admin_pb2.DrainLearnerResponse:
-        """See the proto."""
+        """Forwards the call to the leader's service."""
         return await (await self._leader(context)).DrainLearner(request, context)
 
     async def TakeSnapshot(
         self, request: admin_pb2.TakeSnapshotRequest, context: Context
     ) -> admin_pb2.TakeSnapshotResponse:
-        """See the proto."""
+        """Forwards the call to the leader's service."""
         return await (await self._leader(context)).TakeSnapshot(request, context)
 
     async def RollBackFragment(
         self, request: admin_pb2.RollBackFragmentRequest, context: Context
     ) -> admin_pb2.RollBackFragmentResponse:
-        """See the proto."""
+        """Forwards the call to the leader's service."""
         return await (await self._leader(context)).RollBackFragment(request, context)
 
     async def Promote(
         self, request: admin_pb2.PromoteRequest, context: Context
     ) -> admin_pb2.PromoteResponse:
-        """See the proto."""
+        """Handles a forced promotion, or forwards the call if this synchronizer has no peers."""
         promote = self._board.promote
         if promote is None:
             return await (await self._leader(context)).Promote(request, context)

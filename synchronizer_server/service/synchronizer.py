@@ -1,4 +1,4 @@
-"""SynchronizerService: translation only, one module per RPC behind it."""
+"""SynchronizerService: passes each RPC to its handler and turns errors into statuses."""
 
 from __future__ import annotations
 
@@ -22,8 +22,8 @@ class SynchronizerService(rpc.SynchronizerServiceServicer):
     """Serves learners and observers.
 
     Args:
-        engine: the engine.
-        joins: grants incarnations.
+        engine: the leader's engine.
+        joins: handles Join and Leave.
     """
 
     def __init__(self, engine: Engine, joins: JoinHandler) -> None:
@@ -55,13 +55,13 @@ class SynchronizerService(rpc.SynchronizerServiceServicer):
             yield message
 
     async def Leave(self, request: pb.LeaveRequest, context: Context) -> pb.LeaveResponse:
-        """Says goodbye."""
+        """Removes a learner from the run."""
         return await answer(context, self._joins.leave(request))
 
     async def Recover(
         self, request_iterator: AsyncIterator[pb.RecoverRequest], context: Context
     ) -> AsyncIterator[pb.RecoverResponse]:
-        """Serves a recovering learner, or takes a donor's inner state."""
+        """Serves a recovering learner, or receives a donor's inner state."""
         async for message in answers(context, recover(self._engine, request_iterator)):
             yield message
 

@@ -1,4 +1,4 @@
-"""Durable round records and fragments (design section 6)."""
+"""Durable round records and fragments."""
 
 from synchronizer_server.store.base import RoundStore, RunDescription
 from synchronizer_server.store.disk import DiskStore

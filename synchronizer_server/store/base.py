@@ -1,4 +1,4 @@
-"""The seam between the synchronizer and durable storage (design sections 4 and 6)."""
+"""The interface between the synchronizer and durable storage."""
 
 from __future__ import annotations
 
@@ -202,7 +202,7 @@ def check_begin(
     if term < lowest:
         raise DilocoError(
             Reason.STALE_TERM,
-            f"term {term} cannot begin: the store knows later ones; take {lowest} or higher",
+            f"term {term} cannot begin: the store has seen later terms; use {lowest} or higher",
             term=term,
         )
     assert (record is None) == (tip is None), "a store with rounds is taken over, a fresh one not"
@@ -312,7 +312,7 @@ def _unfit(record: RoundRecord, what: str) -> DilocoError:
     return DilocoError(
         Reason.STORE_CORRUPT,
         f"round {record.global_step} of term {record.term} does not fit this store: {what}; "
-        "where that stays so, let this standby begin with an empty store",
+        "if this persists, start this standby with an empty store",
         term=record.term,
         global_step=record.global_step,
     )

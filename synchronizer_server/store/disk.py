@@ -10,13 +10,13 @@
 A record names for each fragment the file that holds its tensors, with size and SHA-256; so a
 record with all its files is a complete cut of the group. A record file appears only after its
 fragments' files are safe; a crash in between leaves files that no record names, which the next
-commits sweep away.
+commits remove.
 
-A standby's store gets its records by ``install``. Their files lie in the directory of the term
+A standby's store gets its records by ``install``. Their files are in the directory of the term
 whose leader sent them, so what an older term left behind is never replaced, even where it is not on
 the final lineage.
 
-What each durability survives:
+The durability modes:
 
 - ``disk`` forces every file out before ``commit`` or ``install`` returns: nothing committed is
   lost to a crash of the process, the machine or the power.
@@ -24,9 +24,9 @@ What each durability survives:
   the machine or the power may lose the newest rounds, at most twice ``keep_rounds``, since older
   ones are removed only after the kept ones were forced out.
 - ``standby`` is ``async`` on this disk; the rounds that a crash of this machine takes are those
-  that a standby has acknowledged, so only both machines failing at once loses any. Whoever
-  commits asks for ``force`` while no standby is in sync: then the round, and all that its cut
-  names, survives what it does with ``disk``.
+  that a standby has acknowledged, so only both machines failing at once loses any. The leader
+  passes ``force`` while no standby is in sync. The round and every file that its record names are
+  then as durable as with ``disk``.
 
 Seed, start of a term and the first record that a standby gets of a term are always forced out.
 """
@@ -217,8 +217,8 @@ class DiskStore:
         if (record.run_id, record.group) != (self._run_id, self._group):
             raise DilocoError(
                 Reason.RUN_MISMATCH,
-                f"{self._root} holds run {self._run_id!r}, group {self._group}, and takes no round "
-                f"of run {record.run_id!r}, group {record.group}",
+                f"{self._root} holds run {self._run_id!r}, group {self._group}, and cannot store a "
+                f"round of run {record.run_id!r}, group {record.group}",
                 path=self._root,
             )
         self._term = None
@@ -325,7 +325,7 @@ class DiskStore:
         except DilocoError as error:
             if error.reason not in {Reason.STORE_CORRUPT, Reason.STORE_LOST}:
                 raise
-            logger.warning("what is newer than snapshot %s is damaged: %s", name, error.message)
+            logger.warning("the rounds after snapshot %s are damaged: %s", name, error.message)
         self._snapshots.put_back(name, envelope)
         self._kept = [kept for kept in self._kept if kept.record != envelope.record]
         self._kept.append(envelope)
@@ -350,8 +350,8 @@ class DiskStore:
         if (ref.term, ref.global_step) in [(other.term, other.global_step) for other in kept]:
             raise DilocoError(
                 Reason.STORE_CORRUPT,
-                f"{path} is there already, and its round is kept: term {ref.term} has two "
-                "histories; let this standby begin with an empty store",
+                f"{path} already exists and belongs to a retained round: term {ref.term} has two "
+                "histories; start this standby with an empty store",
                 path=path,
             )
         written.append(path)
@@ -381,7 +381,9 @@ class DiskStore:
         try:
             self._discard(written)
         except DilocoError as error:
-            logger.warning("a failed round could not be taken back yet: %s", error.message)
+            logger.warning(
+                "the files of a failed round could not be removed yet: %s", error.message
+            )
 
     def close(self) -> None:
         """See ``RoundStore.close``."""

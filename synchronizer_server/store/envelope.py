@@ -1,4 +1,4 @@
-"""What stands in the store's files, as bytes: round records, the run's description, fragments.
+"""The byte formats of the store's files: round records, the run's description and fragments.
 
 Every JSON file is an object with a ``checksum``: SHA-256 of the canonical JSON of the rest.
 """
@@ -171,7 +171,7 @@ def _ref_from(item: object) -> FileRef:
         raise _corrupt("an entry of files has other keys")
     numbers = [item["term"], item["global_step"], item["num_bytes"]]
     if any(type(number) is not int or number < 0 for number in numbers):
-        raise _corrupt("an entry of files has a number that is none")
+        raise _corrupt("an entry of files has an invalid number")
     if not isinstance(item["sha256"], str) or not _SHA256.fullmatch(item["sha256"]):
         raise _corrupt("an entry of files has no SHA-256")
     return FileRef(**item)
@@ -214,7 +214,7 @@ def decode_manifest(data: bytes) -> Manifest:
             left_out={str(k): str(v) for k, v in content["left_out"].items()},
         )
     except (TypeError, ValueError, AttributeError) as error:
-        raise _corrupt(f"it is no manifest of a snapshot ({error})") from error
+        raise _corrupt(f"it is not a snapshot manifest ({error})") from error
 
 
 def encode_fragment(tensors: FragmentState, record: RoundRecord, fragment: int) -> list[Payload]:

@@ -1,4 +1,4 @@
-"""Files that survive crashes: atomic writes, one error border, the lock of the single writer."""
+"""Crash-safe file operations: atomic writes, error translation and the single writer's lock."""
 
 from __future__ import annotations
 
@@ -178,8 +178,8 @@ class WriterLock:
                 pass
         raise DilocoError(
             Reason.STORE_REMOVED,
-            f"{path.parent} was removed or replaced while it was in use; put it back, or start "
-            "this synchronizer anew: another one that is in sync fills an empty store",
+            f"{path.parent} was removed or replaced while it was in use; put it back, or restart "
+            "this synchronizer with an empty store, which an in-sync peer will fill",
             path=path.parent,
         )
 

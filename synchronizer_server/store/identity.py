@@ -1,4 +1,4 @@
-"""Who a store is: a stable id, what it was last told, and the operator's word that it leads by."""
+"""A store's identity: its stable id, its last known in-sync state and any forced promotion."""
 
 from __future__ import annotations
 
@@ -16,14 +16,13 @@ _ID: Final = re.compile(r"[0-9a-f]{16}")
 
 
 class StoreIdentity:
-    """The file ``identity.json`` of a store; made when it is missing.
+    """The file ``identity.json`` of a store, which is created if it is missing.
 
     Args:
         root: directory of the store.
 
     Raises:
-        DilocoError: ``STORE_CORRUPT`` for a file that is not ours, ``STORAGE_FAILED``,
-            ``DISK_FULL``.
+        DilocoError: ``STORE_CORRUPT`` for an invalid file, ``STORAGE_FAILED``, ``DISK_FULL``.
     """
 
     def __init__(self, root: Path) -> None:
@@ -38,26 +37,26 @@ class StoreIdentity:
 
     @property
     def in_sync(self) -> bool:
-        """Whether nothing published was missing here; true of a store that never followed."""
+        """Whether the store last had every published round. True if it never followed a leader."""
         return self._in_sync
 
     def set_in_sync(self, in_sync: bool) -> None:
-        """Keeps what a standby is told, or a leader knows.
+        """Durably records whether the store is in sync.
 
         Raises:
             DilocoError: ``STORAGE_FAILED``, ``DISK_FULL``.
         """
         if in_sync != self._in_sync:
             self._write(in_sync=in_sync, forced_term=self._forced_term)
-            self._in_sync = in_sync  # not before: what failed is tried again
+            self._in_sync = in_sync  # only after the write, so that a failed one is retried
 
     @property
     def forced_term(self) -> int:
-        """Term that is led on an operator's word that the hub is lost; 0 for none."""
+        """The term that this store leads by forced promotion; 0 for none."""
         return self._forced_term
 
     def set_forced_term(self, term: int) -> None:
-        """Keeps an operator's word, or with 0 that there is none any more.
+        """Durably records the term of a forced promotion; 0 clears it.
 
         Raises:
             DilocoError: ``STORAGE_FAILED``, ``DISK_FULL``.
@@ -68,7 +67,7 @@ class StoreIdentity:
 
     def _write(self, *, in_sync: bool, forced_term: int) -> None:
         fields: dict[str, object] = {"store_id": self.store_id, "in_sync": in_sync}
-        if forced_term:  # what never heard of it reads the file otherwise
+        if forced_term:  # omitted otherwise, so that releases without this key can read the file
             fields["word_term"] = forced_term
         text = json.dumps(fields)
         write_atomic(self._path, text.encode(), sync=True)
@@ -81,12 +80,12 @@ class StoreIdentity:
             forced_term = value.get("word_term", 0)
             is_term = type(forced_term) is int and 0 <= forced_term <= MAX_COUNT
             if not (isinstance(in_sync, bool) and is_term and _ID.fullmatch(store_id)):
-                raise ValueError("not the fields of an identity")
+                raise ValueError("a field has an invalid value")
         except (ValueError, KeyError, TypeError, AttributeError) as error:
             raise DilocoError(
                 Reason.STORE_CORRUPT,
-                f"{self._path} is damaged ({error}); remove it where this store was never out of "
-                "sync, or begin with an empty store, which is filled by the leader",
+                f"{self._path} is damaged ({error}); remove it if this store was never out of "
+                "sync, or start with an empty store, which the leader will fill",
                 path=self._path,
             ) from error
         return store_id, in_sync, forced_term

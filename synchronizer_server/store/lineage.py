@@ -1,4 +1,4 @@
-"""Finding the newest complete cut in a store, and refusing what is damaged."""
+"""Finds the newest complete record in a store, and refuses damaged files."""
 
 from __future__ import annotations
 
@@ -87,8 +87,8 @@ def _newest_complete(
             if not damaged or not _may_be_torn(found, index):
                 raise
             logger.warning(
-                "round %d of term %d was not complete when the machine stopped, going back to the "
-                "round before it: %s",
+                "round %d of term %d was not complete when the machine stopped, falling back to "
+                "the previous round: %s",
                 item.global_step,
                 item.term,
                 error.message,
@@ -124,7 +124,7 @@ def _examine(run_id: str, group: int, term: int, global_step: int, path: Path) -
         if (record.run_id, record.group) != (run_id, group):
             content = _unusable(path, path, "it belongs to another run or group")
         elif (record.term, record.global_step) != (term, global_step):
-            content = _unusable(path, path, "it is not the round of its name")
+            content = _unusable(path, path, "its round does not match its file name")
     except DilocoError as error:
         if error.reason is Reason.STORE_TOO_NEW:
             # No damage that may be passed over: rounds were published on top of it.
@@ -171,8 +171,8 @@ def _unusable(path: Path, record_path: Path, damage: str | None) -> DilocoError:
     what = "is missing" if damage is None else f"is damaged: {damage}"
     return DilocoError(
         Reason.STORE_LOST if damage is None else Reason.STORE_CORRUPT,
-        f"{path} {what}; restore it from a backup, or give this round up: move {record_path} "
-        "out of the store, and the run goes on from the record before it",
+        f"{path} {what}; restore it from a backup, or discard this round: move {record_path} out "
+        "of the store, and the run resumes from the previous record",
         path=path,
     )
 
@@ -185,7 +185,7 @@ def _refuse_rounds_without_record(paths: StorePaths) -> None:
         if global_step > 0:
             raise DilocoError(
                 Reason.STORE_LOST,
-                f"{path} is there, but no round record is; restore the records (round-*.json) "
+                f"{path} exists, but there is no round record; restore the records (round-*.json) "
                 "from a backup, or begin a new run in an empty directory",
                 path=path,
             )

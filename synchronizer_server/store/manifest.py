@@ -1,4 +1,4 @@
-"""What a snapshot of the whole fleet consists of."""
+"""The manifest of a fleet snapshot."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The store's twin in memory, for tests and scripted fleets: same rules, nothing durable."""
+"""An in-memory store with the rules of the disk store, for tests and simulations."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Where things lie in a store's directory: names only, and the listing of them."""
+"""Names and lists the files in a store's directory."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The run's description on disk, and whose store this is."""
+"""Reads the run's description from disk, and checks that the store belongs to this run."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ def read_run(paths: StorePaths, run_id: str) -> RunDescription | None:
         if paths.records():
             raise DilocoError(
                 Reason.STORE_LOST,
-                f"{path} is missing, but rounds are there; restore it from a backup, or begin "
+                f"{path} is missing, but the store has rounds; restore it from a backup, or begin "
                 "a new run in an empty directory",
                 path=path,
             )

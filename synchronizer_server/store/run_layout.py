@@ -1,4 +1,4 @@
-"""The layout of a run as the description of the run keeps it."""
+"""Rebuilds a run's layout from its stored description."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from synchronizer_server.store.base import RunDescription
 
 
 def layout_from(description: RunDescription | None, settings: RunSettings) -> Layout:
-    """The layout that a store keeps, checked against the settings.
+    """Returns the stored layout, after checking that the settings reproduce it.
 
     Raises:
         DilocoError: STORE_CORRUPT; UsageError CONFIG_CONFLICT where the settings changed.
@@ -35,7 +35,7 @@ def layout_from(description: RunDescription | None, settings: RunSettings) -> La
             Reason.CONFIG_CONFLICT,
             f"the store holds strategy {kept.get('strategy')!r} with {kept.get('num_fragments')} "
             f"fragments, but strategy = {settings.strategy} and num_fragments = "
-            f"{settings.num_fragments} give another layout{problem}: the layout of a run is fixed "
-            "once; leave these settings out, or choose a new run_id and store",
+            f"{settings.num_fragments} give another layout{problem}: the layout of a run cannot "
+            "change; leave these settings out, or choose a new run_id and store",
         )
     return layout

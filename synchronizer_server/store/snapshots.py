@@ -1,11 +1,11 @@
-"""Snapshots on disk: what a record names, pinned by hard links, and the manifest written last.
+"""Snapshots on disk: hard links to a record's files, and a manifest that is written last.
 
     PATH/snapshots/TERM.STEP/round-0000000123.json            the record of the cut
     PATH/snapshots/TERM.STEP/fragment-0003-0000000123.safetensors
     PATH/snapshots/TERM.STEP/run.json                         the run's description
     PATH/snapshots/TERM.STEP/buffers.bin                      the model's buffers, if it has any
-    PATH/snapshots/TERM.STEP/LEARNER.safetensors              parts of learners that share the disk
-    PATH/snapshots/TERM.STEP/manifest.json                    last: only now it is complete
+    PATH/snapshots/TERM.STEP/LEARNER.safetensors              checkpoints of learners on this disk
+    PATH/snapshots/TERM.STEP/manifest.json                    written last; marks it complete
 
 Files of the store are never changed, only replaced, so a link to one is as good as a copy.
 """
@@ -153,7 +153,9 @@ class DiskSnapshots:
             if (record.run_id, record.group) != (run_id, group):
                 raise DilocoError(Reason.STORE_CORRUPT, f"{path} belongs to another run or group")
             if (record.term, record.global_step) != (name.term, name.global_step):
-                raise DilocoError(Reason.STORE_CORRUPT, f"{path} is not the record of its name")
+                raise DilocoError(
+                    Reason.STORE_CORRUPT, f"{path} holds a record that does not match its name"
+                )
             return envelope, read_fragments(
                 envelope, path, lambda p, ref: directory / self._paths.file_of(p, ref).name
             )

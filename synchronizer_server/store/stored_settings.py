@@ -42,15 +42,15 @@ _FIXED_OF_TRAINER: Final = {
     "shards": ("corpus_hash", "seed", "sequence_length", "batch_size"),
     "leases": ("corpus_hash", "seed", "sequence_length"),
 }
-"""The same among the shipped trainer's settings. A position in a shard counts batches."""
+"""Like `_FIXED`, for the shipped trainer's settings. A position in a shard counts batches."""
 
 
 def stored_settings(store: Path, tape_dir: Path | None = None) -> dict[str, Any]:
-    """Returns what is known of the `STORED` settings of the run in a store, by name.
+    """Returns the known `STORED` settings of the run in a store, by name.
 
     Only reads, and needs no lock. The result is empty until the run has its first record. A store
-    of an earlier version has no file: its tape has the settings, and without a tape the newest
-    record and the layout show some of them.
+    from an earlier release has no settings file. Its settings are read from the tape, or else
+    partly inferred from the newest record and the layout.
 
     Args:
         store: directory of the store; it may be missing.
@@ -92,7 +92,7 @@ def check_settings(store: Path, settings: RunSettings, tape_dir: Path | None = N
     if conflicts:
         raise UsageError(
             Reason.CONFIG_CONFLICT,
-            f"run {settings.run_id!r} has {'; '.join(conflicts)}. With another value, samples "
+            f"run {settings.run_id!r} has {'; '.join(conflicts)}. With a different value, samples "
             "would be repeated and skipped: leave the setting out, or begin a new run in an "
             "empty store",
         )
@@ -123,7 +123,7 @@ def _conflicts(stored: Mapping[str, Any], settings: RunSettings) -> Iterator[str
 
 
 def _trainer(text: str) -> dict[str, Any]:
-    """The trainer's settings that have a value; learners report a text that cannot be read."""
+    """Returns the trainer's non-empty settings. Invalid JSON is left for learners to report."""
     try:
         return {name: value for name, value in dict(json.loads(text)).items() if value != ""}
     except (ValueError, TypeError):
@@ -149,7 +149,7 @@ def _has_records(paths: StorePaths) -> bool:
 
 
 def _newest_record(paths: StorePaths) -> RoundRecord | None:
-    """The newest record that can be read; loading the store reports damage."""
+    """Returns the newest readable record. Damage is reported when the store is loaded."""
     for _, _, path in reversed(paths.records()):
         try:
             return decode_record(read_if_exists(path) or b"").record
@@ -159,7 +159,7 @@ def _newest_record(paths: StorePaths) -> RoundRecord | None:
 
 
 def _infer(paths: StorePaths, record: RoundRecord, tape_dir: Path) -> dict[str, Any]:
-    """What a store without the file shows of its settings."""
+    """Infers the settings of a store that has no settings file."""
     taped = _taped(tape_dir, record.run_id)
     values = {} if taped is None else {name: getattr(taped, name) for name in STORED}
     if record.data.num_issued:
@@ -170,7 +170,7 @@ def _infer(paths: StorePaths, record: RoundRecord, tape_dir: Path) -> dict[str, 
 
 
 def _layout_settings(description: RunDescription | None, num_found: int) -> dict[str, Any]:
-    """Settings that give the stored layout again; empty where none are found.
+    """Returns settings that reproduce the stored layout; empty if none are found.
 
     A layout of ``num_found`` fragments may stem from a higher ``num_fragments``.
     """
@@ -189,7 +189,7 @@ def _layout_settings(description: RunDescription | None, num_found: int) -> dict
 
 
 def _taped(tape_dir: Path, run_id: str) -> RunSettings | None:
-    """The settings of the newest term on the tape of this run; None without such a tape."""
+    """Returns the settings of the newest term on this run's tape; None without such a tape."""
     try:
         settings = Tape(Tape(tape_dir).files[-1]).settings
     except DilocoError:
