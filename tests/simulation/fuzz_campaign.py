@@ -1,24 +1,20 @@
-"""Messages that are almost right, to every RPC of every service: the long form.
+"""Fuzzes every RPC of every service with mutated messages: the long campaign.
 
-A synchronizer leads in its own process, behind gRPC on loopback, with three honest learners and six
-strangers who are all asked for the same round. Sequences of messages that would be right in the
-name of a stranger, operator, standby, owner or somebody who looks are changed field by field (by
-their descriptors), byte by byte and in their order, and sent. After every batch of them nothing
-may have changed that they have no right to: term and lease, committed step, versions, K, the
-honest learners; who is known beside them has asked to join. Then the honest learners answer, and
-their round has to be committed. Half of the calls come in plaintext, as from nobody in particular,
-who may say anything; half by TLS with the certificate of a learner, operator, standby or viewer:
-the right one, or another. What operators ask is done where it is right, so it has batches of
-its own, in which K and rounds may change.
+A synchronizer leads in its own process, behind gRPC on loopback. Three honest learners and six
+strangers are pulled for the same round; this setup is called a world. Valid message sequences of a
+stranger, operator, standby, owner or observer are mutated by field, by byte and in order. No batch
+may change the term, leader lease, committed step, versions, quorum or honest learners, and only ids
+that sent a Join may become known. The honest learners then push, and their round must commit. Half
+of the calls are anonymous, in plaintext. The others use TLS with the right or a wrong certificate.
+Valid operator requests take effect, so they have separate batches, in which the quorum and the
+rounds may change.
 
-Exit code 1 at the first fault: an answer of INTERNAL, an error in the log, no answer in 20 s, a
-change of what stands, a call that is not refused because of who makes it, a round that does not go
-on, streams, calls, owners or recoveries held after their peers have gone, memory that grows. It
-names seed and batches: the same again with --seed, and --first where their world began. Memory is
-judged of the synchronizer's process alone; that of its callers is printed beside it.
+The exit code is 1 at the first fault: an INTERNAL status, a logged error, no response in 20 s, an
+unauthorized change, a missing refusal, a stalled round, resources held for departed peers, or
+growing memory in the synchronizer's process. The message names the seed and the batches; reproduce
+it with --seed and --first.
 
-    make proof-fuzz                                      # 1,000,000 messages
-    make proof-fuzz ARGS="--messages 2000 --seed 7"
+Run `make proof-fuzz` for 1,000,000 messages, or add ARGS="--messages 2000 --seed 7".
 """
 
 from __future__ import annotations
@@ -39,7 +35,7 @@ from statistics import linear_regression
 import click
 import grpc.aio
 
-from tests.support.fuzz.batches import BATCHES_PER_WORLD, Aim, FaultError, Tally, fuzz_world
+from tests.support.fuzz.batches import BATCHES_PER_WORLD, Aim, Counts, FaultError, fuzz_world
 from tests.support.fuzz.callers import Certificates
 from tests.support.fuzz.calls import OK, WENT
 from tests.support.fuzz.leader import HONEST, AnyLeader, LeaderApart, errors_logged
@@ -56,11 +52,11 @@ keeps some 300 bytes of a write that fails because its peer has gone."""
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Share:
-    """What one process sends.
+    """The work of one process.
 
     Attributes:
-        messages: how many.
-        seed: of everything that is drawn; with it and its number a batch is what it is.
+        messages: number of messages to send.
+        seed: the random seed, which with a batch's number determines the batch.
         first: batch to begin with; each world has the `BATCHES_PER_WORLD` from one on.
         stride: from the beginning of one world to that of the next, in worlds.
     """
@@ -71,23 +67,23 @@ class Share:
     stride: int = 1
 
 
-async def fuzz(share: Share, leader: AnyLeader, aim: Aim | None = None) -> Tally:
+async def fuzz(share: Share, leader: AnyLeader, aim: Aim | None = None) -> Counts:
     """Sends so many messages; with an aim, one world's at most (see `fuzz_world`).
 
     Raises:
         FaultError: at the first fault, with seed and batch.
     """
-    tally, began = Tally(), time.monotonic()
+    counts, began = Counts(), time.monotonic()
     with errors_logged() as log, tempfile.TemporaryDirectory(prefix="proof-fuzz-") as name:
         folder, first = Path(name), share.first
         certificates = Certificates(folder)
-        while (missing := share.messages - tally.messages.total()) > 0:
+        while (missing := share.messages - counts.messages.total()) > 0:
             parent = multiprocessing.parent_process()
             if parent is not None and not parent.is_alive():
-                raise FaultError("nobody waits for the outcome any more")
+                raise FaultError("the campaign was cancelled")
             path = folder / str(first)
             path.mkdir()
-            tally.add(
+            counts.add(
                 await fuzz_world(
                     leader,
                     path,
@@ -99,26 +95,26 @@ async def fuzz(share: Share, leader: AnyLeader, aim: Aim | None = None) -> Tally
                     aim=aim,
                 )
             )
-            check_memory(tally.memory_mb, tally.grown_mb)
+            check_memory(counts.memory_mb, counts.grown_mb)
             first += BATCHES_PER_WORLD * share.stride
-            sent, seconds = tally.messages.total(), time.monotonic() - began
+            sent, seconds = counts.messages.total(), time.monotonic() - began
             print(
-                f"{sent} of {share.messages}, {seconds:.0f} s, {tally.memory_mb[-1]:.0f} MiB",
+                f"{sent} of {share.messages}, {seconds:.0f} s, {counts.memory_mb[-1]:.0f} MiB",
                 file=sys.stderr,
             )
             if aim:
                 break
-    return tally
+    return counts
 
 
-def run_share(share: Share) -> Tally:
+def run_share(share: Share) -> Counts:
     """Sends a share to a synchronizer in a process of its own; as `fuzz`."""
     gc.freeze()  # or full collections walk through torch's modules
     with closing(LeaderApart()) as leader:
         return asyncio.run(fuzz(share, leader))
 
 
-def fuzz_in_processes(whole: Share, processes: int) -> list[Tally]:
+def fuzz_in_processes(whole: Share, processes: int) -> list[Counts]:
     """Sends so many messages from several processes, which take turns at the worlds.
 
     Returns:
@@ -147,10 +143,10 @@ def fuzz_in_processes(whole: Share, processes: int) -> list[Tally]:
 
 
 def check_memory(memory: list[float], within: list[float]) -> None:
-    """Refuses a process that grows, within a world, or from its second world on: all are alike.
+    """Checks that memory does not grow within a world, or from the second world on.
 
     Raises:
-        FaultError: where it does.
+        FaultError: memory grew.
     """
     if max(within, default=0.0) > MAX_GROWTH_WITHIN_MB:
         raise FaultError(f"memory grew by {max(within):.0f} MiB within a world: {within}")
@@ -160,22 +156,22 @@ def check_memory(memory: list[float], within: list[float]) -> None:
             raise FaultError(f"memory has grown by {grown:.0f} MiB: {memory}")
 
 
-def show(tallies: list[Tally]) -> None:
+def show(tallies: list[Counts]) -> None:
     """Prints the counts of all processes together, and the memory of each."""
-    tally = Tally()
+    counts = Counts()
     for one in tallies:
-        tally.add(one)
+        counts.add(one)
     print(
-        f"{tally.messages.total()} messages in {tally.answers.total()} calls, {tally.batches} "
-        f"batches, {tally.rounds} rounds of {len(HONEST)} honest learners between them"
+        f"{counts.messages.total()} messages in {counts.answers.total()} calls, {counts.batches} "
+        f"batches, {counts.rounds} rounds of {len(HONEST)} honest learners between them"
     )
     for rpc in BUILDERS:
-        words = {w: n for (name, w), n in tally.answers.items() if name == rpc}
+        words = {w: n for (name, w), n in counts.answers.items() if name == rpc}
         order = sorted(words, key=lambda w: (w not in {OK, WENT}, -words[w]))
         told = ", ".join(f"{w} {words[w]}" for w in order)
-        print(f"{rpc:18}{tally.messages[rpc]:>9}  {told}")
-    roles = ", ".join(f"{who} {n}" for who, n in tally.callers.most_common())
-    print(f"calls by who made them: {roles}")
+        print(f"{rpc:18}{counts.messages[rpc]:>9}  {told}")
+    roles = ", ".join(f"{who} {n}" for who, n in counts.callers.most_common())
+    print(f"calls by role: {roles}")
     for one in tallies:
         print(_memory("a synchronizer's process", one.memory_mb))
         print("  grown within each: " + " ".join(f"{x:.1f}" for x in one.grown_mb))
@@ -193,10 +189,12 @@ def _memory(whose: str, memory_mb: list[float]) -> str:
 
 
 @click.command(help=__doc__)
-@click.option("--messages", default=1_000_000, show_default=True, help="how many")
-@click.option("--seed", default=0, show_default=True, help="of everything that is drawn")
-@click.option("--first", default=0, show_default=True, help="batch to begin with")
-@click.option("--processes", default=2, show_default=True, help="that send them")
+@click.option(
+    "--messages", default=1_000_000, show_default=True, help="Number of messages to send."
+)
+@click.option("--seed", default=0, show_default=True, help="Random seed.")
+@click.option("--first", default=0, show_default=True, help="First batch.")
+@click.option("--processes", default=2, show_default=True, help="Number of sending processes.")
 def main(messages: int, seed: int, first: int, processes: int) -> None:
     whole = Share(messages=messages, seed=seed, first=first)
     began = time.monotonic()

@@ -1,4 +1,4 @@
-"""Messages that are almost right, to every RPC: the short form of the proof, and that it finds."""
+"""A short fuzz campaign over every RPC, and checks that it finds planted faults."""
 
 from __future__ import annotations
 
@@ -26,8 +26,8 @@ from tests.simulation import fuzz_campaign as proof
 from tests.simulation.fuzz_campaign import Share, check_memory, fuzz, fuzz_in_processes
 from tests.support.fuzz import batches as fuzz_batches
 from tests.support.fuzz import fleet as fuzz_world
-from tests.support.fuzz.batches import FaultError, Tally, differs
-from tests.support.fuzz.leader import Leader, Standing
+from tests.support.fuzz.batches import Counts, FaultError, differs
+from tests.support.fuzz.leader import Leader, ProtectedState
 from tests.support.fuzz.mutate import Mutator, decoded, places_of
 from tests.support.fuzz.sequences import BUILDERS, METHODS, OPERATORS
 from tests.support.rpcs import RPCS
@@ -44,63 +44,63 @@ DEEP = {
 }
 
 
-def test_there_is_no_rpc_that_is_not_spoken_to() -> None:
-    """Walks the descriptors: whoever adds an RPC adds how it is spoken to."""
+def test_every_rpc_is_fuzzed() -> None:
+    """Walks the descriptors, so that a new RPC needs a sequence builder."""
     assert sorted(BUILDERS) == sorted(x.name for x in RPCS)
     assert set(METHODS) >= OPERATORS
 
 
-def lacking(*tallies: Tally) -> dict[str, set[str]]:
+def lacking(*tallies: Counts) -> dict[str, set[str]]:
     """RPCs that have had too few messages or not given every answer, with the answers."""
     found = {}
     for rpc in METHODS:
-        heard = {word for x in tallies for name, word in x.answers if name == rpc}
+        heard = {code for x in tallies for name, code in x.answers if name == rpc}
         words = {"MALFORMED", *DEEP.get(rpc, ())} - heard
         if words or sum(x.messages[rpc] for x in tallies) < 50:
             found[rpc] = words
     return found
 
 
-async def make_up(tally: Tally) -> None:
-    """Speaks to those RPCs until nothing lacks.
+async def make_up(counts: Counts) -> None:
+    """Sends to those RPCs until their coverage is complete.
 
     Answers depend on timing, too, and the rarest comes once in 5,000 messages to all RPCs.
     """
     for seed in range(2, 22):
-        if lacking(tally):
+        if lacking(counts):
             share = Share(messages=MOST_MESSAGES, seed=seed)
-            tally.add(await fuzz(share, Leader(), lambda x: min(lacking(tally, x), default=None)))
+            counts.add(await fuzz(share, Leader(), lambda x: min(lacking(counts, x), default=None)))
 
 
 @pytest.mark.asyncio
 @pytest.mark.release
 @pytest.mark.timeout(900)
-async def test_what_is_almost_right_changes_nothing_and_holds_nobody_up() -> None:
-    tally = await fuzz(Share(messages=MESSAGES, seed=1), Leader())
-    assert tally.messages.total() >= MESSAGES
-    assert tally.rounds >= tally.batches >= 25, "honest learners go on after every batch"
-    await make_up(tally)
-    assert lacking(tally) == {}
-    assert set(tally.callers) == {"plaintext", *Role}
-    assert min(tally.callers.values()) >= 25
-    assert {"PERMISSION_DENIED", "IDENTITY_MISMATCH"} <= {word for _, word in tally.answers}
+async def test_mutated_messages_change_nothing_and_block_no_round() -> None:
+    counts = await fuzz(Share(messages=MESSAGES, seed=1), Leader())
+    assert counts.messages.total() >= MESSAGES
+    assert counts.rounds >= counts.batches >= 25, "honest learners go on after every batch"
+    await make_up(counts)
+    assert lacking(counts) == {}
+    assert set(counts.callers) == {"plaintext", *Role}
+    assert min(counts.callers.values()) >= 25
+    assert {"PERMISSION_DENIED", "IDENTITY_MISMATCH"} <= {code for _, code in counts.answers}
 
 
 @pytest.mark.asyncio
-async def test_a_draw_that_is_aimed_speaks_to_one_rpc_until_it_has_enough() -> None:
-    def aim(tally: Tally) -> str | None:
-        return "SetQuorum" if tally.batches < 2 else None
+async def test_aimed_draw_targets_one_rpc_until_it_is_covered() -> None:
+    def aim(counts: Counts) -> str | None:
+        return "SetQuorum" if counts.batches < 2 else None
 
-    tally = await fuzz(Share(messages=MOST_MESSAGES, seed=1), Leader(), aim)
-    assert set(tally.messages) == {"SetQuorum", "Push"}, "pushes seed the run"
-    assert tally.messages["SetQuorum"] == 2 * fuzz_batches.AIMED_SEQUENCES
+    counts = await fuzz(Share(messages=MOST_MESSAGES, seed=1), Leader(), aim)
+    assert set(counts.messages) == {"SetQuorum", "Push"}, "pushes seed the run"
+    assert counts.messages["SetQuorum"] == 2 * fuzz_batches.AIMED_SEQUENCES
 
 
 # -- faults that are planted are found -----------------------------------------------------------
 
 
 async def found() -> str:
-    """The first fault. Nobody goes away: the answer that shows it is heard, however late."""
+    """Returns the first fault. No call is cancelled, so even a late response is seen."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(fuzz_batches, "GOES_SHARE", 0.0)
         with pytest.raises(FaultError) as caught:
@@ -109,7 +109,7 @@ async def found() -> str:
 
 
 @pytest.mark.asyncio
-async def test_an_exception_of_ours_is_found_with_what_brought_it_about(
+async def test_internal_error_is_found_with_its_cause(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     def careless(text: str, _: str) -> str:
@@ -123,7 +123,7 @@ async def test_an_exception_of_ours_is_found_with_what_brought_it_about(
 
 
 @pytest.mark.asyncio
-async def test_a_change_that_nobody_had_a_right_to_is_found(
+async def test_unauthorized_change_is_found(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     serve = AdminService.GetRun
@@ -138,7 +138,7 @@ async def test_a_change_that_nobody_had_a_right_to_is_found(
 
 
 @pytest.mark.asyncio
-async def test_somebody_who_is_let_in_without_asking_is_found(
+async def test_learner_admitted_without_a_join_is_found(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     serve = SynchronizerService.Leave
@@ -154,7 +154,7 @@ async def test_somebody_who_is_let_in_without_asking_is_found(
 
 
 @pytest.mark.asyncio
-async def test_a_role_that_may_call_what_it_may_not_is_found(
+async def test_missing_role_check_is_found(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(_Call, "check_role", lambda _: None)
@@ -162,7 +162,7 @@ async def test_a_role_that_may_call_what_it_may_not_is_found(
 
 
 @pytest.mark.asyncio
-async def test_a_learner_that_speaks_for_another_is_found(
+async def test_impersonation_is_found(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(guard, "require_learner", lambda *_: None)
@@ -178,7 +178,7 @@ async def test_calls_of_a_peer_that_stay_counted_when_they_are_over_are_found(
     assert "'calls of known peers'" in await found()
 
 
-def test_what_processes_count_is_added_and_a_fault_of_one_is_told(
+def test_counts_of_processes_are_summed_and_a_fault_is_reported(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """Each has worlds of its own, whatever their number."""
@@ -195,21 +195,21 @@ def test_what_processes_count_is_added_and_a_fault_of_one_is_told(
         fuzz_in_processes(whole, 2)
 
 
-def test_the_slopes_of_synchronizer_and_callers_are_told_apart(
+def test_memory_slopes_of_synchronizer_and_callers_are_separate(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
-    proof.show([Tally(memory_mb=[1, 5, 9, 9, 9, 9], callers_mb=[0, 2, 4, 6, 8, 10])])
+    proof.show([Counts(memory_mb=[1, 5, 9, 9, 9, 9], callers_mb=[0, 2, 4, 6, 8, 10])])
     assert re.findall(r"(\S+) MiB a world", capsys.readouterr().out) == ["+0.000", "+2.000"]
 
 
-def counted(share: Share) -> Tally:
-    return Tally(
+def counted(share: Share) -> Counts:
+    return Counts(
         messages=Counter({"Join": share.messages}), answers=Counter({("Join", "OK"): 1}),
         memory_mb=[float(share.first), float(share.stride)],
     )  # fmt: skip
 
 
-def failing(share: Share) -> Tally:
+def failing(share: Share) -> Counts:
     if share.first == 400:
         raise FaultError("at 400")
     return counted(share)
@@ -220,7 +220,7 @@ class InThreads(ThreadPoolExecutor):
         super().__init__(processes)
 
 
-def test_memory_that_grows_within_a_world_or_from_one_to_the_next_is_told() -> None:
+def test_memory_growth_within_or_across_worlds_is_reported() -> None:
     slow = [300.0 + 0.2 * i for i in range(56)]
     check_memory(slow, [20.0, 1.0])
     check_memory([100.0, 300.0], [])
@@ -234,7 +234,7 @@ def test_memory_that_grows_within_a_world_or_from_one_to_the_next_is_told() -> N
 
 def test_operators_may_change_the_quorum_and_rounds_and_nothing_else() -> None:
     honest = ("honest-0", "5.1", 0, 3, 64, 128, "live", "")
-    before = Standing(
+    before = ProtectedState(
         term=5, leader="5 a", committed=3, versions=(), quorum=9, honest=(honest,),
         ids=frozenset({"honest-0"}),
     )  # fmt: skip

@@ -1,4 +1,4 @@
-"""Batches of messages that are almost right, sent to one world, and what may come of them."""
+"""Sends batches of mutated messages to one test fleet, and checks the outcome."""
 
 from __future__ import annotations
 
@@ -14,8 +14,8 @@ from decoupled_diloco.errors import Reason
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from tests.support.fuzz.callers import Caller, Callers, Certificates, is_owed, owed
 from tests.support.fuzz.calls import HUNG, Answer, exchange, in_parallel
-from tests.support.fuzz.fleet import World, known_words, world
-from tests.support.fuzz.leader import AnyLeader, ErrorLog, Standing, memory_mb
+from tests.support.fuzz.fleet import World, known_strings, world
+from tests.support.fuzz.leader import AnyLeader, ErrorLog, ProtectedState, memory_mb
 from tests.support.fuzz.mutate import Mutator, decoded
 from tests.support.fuzz.sequences import BUILDERS, METHODS, OPERATORS, SIGNERS, Sequences
 
@@ -36,17 +36,17 @@ _SHOWN_BYTES = 600
 
 
 class FaultError(Exception):
-    """What must not be, with where it was seen."""
+    """A violated invariant, with the place where it was found."""
 
 
 @dataclass(slots=True)
-class Tally:
-    """What was sent and what came back.
+class Counts:
+    """Counts of the messages sent and of their outcomes.
 
     Attributes:
-        messages: number that was sent, by RPC; in each sequence something is changed.
-        answers: what calls ended with, by RPC and word.
-        callers: number of calls by the role of who made them.
+        messages: messages sent, by RPC. Every sequence has at least one mutation.
+        answers: outcomes of calls, by RPC and code.
+        callers: number of calls, by the caller's role.
         batches: number of batches.
         rounds: rounds that the honest learners have made between them.
         memory_mb: resident in the synchronizer's process, at the end of each world.
@@ -63,8 +63,8 @@ class Tally:
     grown_mb: list[float] = field(default_factory=list)
     callers_mb: list[float] = field(default_factory=list)
 
-    def add(self, other: Tally) -> None:
-        """Takes what was counted elsewhere, or later."""
+    def add(self, other: Counts) -> None:
+        """Adds the counts of another process or a later run."""
         self.messages += other.messages
         self.answers += other.answers
         self.callers += other.callers
@@ -75,7 +75,7 @@ class Tally:
         self.callers_mb += other.callers_mb
 
 
-Aim = Callable[[Tally], str | None]
+Aim = Callable[[Counts], str | None]
 """The RPC that is still to be spoken to, given what a world has counted; None for none."""
 
 
@@ -85,9 +85,9 @@ class Sent:
 
     Attributes:
         rpc: its RPC.
-        caller: who made it.
-        messages: what was sent.
-        answer: what it ended with.
+        caller: the caller.
+        messages: the messages sent.
+        answer: the outcome.
     """
 
     rpc: str
@@ -97,8 +97,8 @@ class Sent:
 
     @property
     def is_wrong(self) -> bool:
-        """Whether it must not end so."""
-        failed = self.answer.word in {HUNG, str(Reason.INTERNAL)}
+        """Whether the outcome is a fault."""
+        failed = self.answer.code in {HUNG, str(Reason.INTERNAL)}
         return failed or not is_owed(self.answer, self._due)
 
     @property
@@ -109,7 +109,7 @@ class Sent:
         shown = " ".join(x.hex()[:_SHOWN_BYTES] or "(empty)" for x in self.messages)
         due = f" ({self._due} is due)" if self._due else ""
         who = f"{self.rpc} {self.caller}"
-        return f"{who} -> {self.answer.word} {self.answer.text}{due}\n  {shown}"
+        return f"{who} -> {self.answer.code} {self.answer.text}{due}\n  {shown}"
 
 
 class Fuzzer:
@@ -117,19 +117,19 @@ class Fuzzer:
 
     Args:
         made: the world.
-        callers: who calls it.
-        rng: chance, of one batch.
-        tally: counts.
+        callers: the clients that call it.
+        rng: the random generator of one batch.
+        counts: receives the counts.
     """
 
-    def __init__(self, made: World, callers: Callers, rng: random.Random, tally: Tally) -> None:
+    def __init__(self, made: World, callers: Callers, rng: random.Random, counts: Counts) -> None:
         self._callers = callers
         self._rng = rng
-        self.tally = tally
+        self.counts = counts
         self._sequences = Sequences(made, rng)
         self._mutator = Mutator(rng)
-        self._mutator.words = known_words(made)
-        state = made.standing()
+        self._mutator.words = known_strings(made)
+        state = made.protected()
         versions = state.versions
         self._mutator.digests = [v.digest for v in versions]
         near = (state.term, state.committed, state.quorum, len(versions))
@@ -137,7 +137,7 @@ class Fuzzer:
         self.asked_to_join: set[str] = set()
 
     async def batch(self, rpcs: list[str], number: int, width: int = WIDTH) -> list[Sent]:
-        """Sends sequences to RPCs drawn from some, so many at a time."""
+        """Sends sequences to randomly drawn RPCs, with bounded concurrency."""
         sent: list[Sent] = []
 
         async def one(rpc: str) -> Answer:
@@ -147,7 +147,7 @@ class Fuzzer:
 
         chosen = [self._rng.choice(rpcs) for _ in range(number)]
         await in_parallel([lambda rpc=rpc: one(rpc) for rpc in chosen], width)  # type: ignore[misc]
-        # Who has gone may still be served: what comes later on the same connection is so after it.
+        # A cancelled call may still be served. A later call on the same connection follows it.
         for _ in range(LAST_WORDS):
             await exchange(self._callers.plaintext.channel, METHODS["GetStatus"], [b""])
         return sent
@@ -169,21 +169,23 @@ class Fuzzer:
             caller.channel, METHODS[rpc], messages,
             first=first if signs else None, goes=rng.random() < GOES_SHARE,
         )  # fmt: skip
-        self.tally.messages[rpc] += max(len(messages), 1)
-        self.tally.answers[rpc, answer.word] += 1
-        self.tally.callers[str(caller.identity.role) if caller.identity else "plaintext"] += 1
+        self.counts.messages[rpc] += max(len(messages), 1)
+        self.counts.answers[rpc, answer.code] += 1
+        self.counts.callers[str(caller.identity.role) if caller.identity else "plaintext"] += 1
         return Sent(rpc=rpc, caller=caller, messages=messages, answer=answer)
 
     def _note(self, rpc: str, messages: list[bytes]) -> None:
-        """Who asks to join may be known afterwards."""
+        """Records the ids in Join requests, which may afterwards appear in the roster."""
         if rpc == "Join":
             asked: Message | None = decoded(pb.JoinRequest, messages[0])
             if isinstance(asked, pb.JoinRequest):
                 self.asked_to_join.add(asked.learner_id)
 
 
-def differs(before: Standing, after: Standing, asked: set[str], *, by_operators: bool) -> str:
-    """What has changed that nobody had a right to change; empty for nothing."""
+def differs(
+    before: ProtectedState, after: ProtectedState, asked: set[str], *, by_operators: bool
+) -> str:
+    """Describes any unauthorized change; empty if there is none."""
     found = []
     uninvited = after.ids - before.ids - asked
     if uninvited or before.ids - after.ids:
@@ -215,57 +217,57 @@ async def fuzz_world(
     messages: int,
     log: ErrorLog,
     aim: Aim | None = None,
-) -> Tally:
+) -> Counts:
     """Sends batches to one world until it has had its share, or enough was sent.
 
     Args:
         leader: serves it.
-        folder: takes what it keeps.
-        certificates: of who calls.
-        seed: of everything that is drawn.
+        folder: directory for its files.
+        certificates: the callers' certificates.
+        seed: the random seed.
         first: its first batch.
-        messages: how many are enough.
+        messages: stop after this many messages.
         log: of this process.
         aim: chooses the RPC of each batch, and ends the world; without it all are drawn from.
 
     Raises:
         FaultError: at the first fault, with seed and batch.
     """
-    tally = Tally()
+    counts = Counts()
     mode = MODES[first // BATCHES_PER_WORLD % len(MODES)]
     async with world(leader, folder, mode, certificates.server) as made:
         callers = Callers(made, certificates)
 
         def fuzzer(name: str) -> Fuzzer:
-            return Fuzzer(made, callers, random.Random(f"{seed} {name}"), tally)
+            return Fuzzer(made, callers, random.Random(f"{seed} {name}"), counts)
 
         batch = first
         try:
             await _fuzz_seeding(made, fuzzer(f"{first} seeding"), log)
             early_mb = None
             for batch in range(first, first + BATCHES_PER_WORLD):
-                only = aim(tally) if aim else None
+                only = aim(counts) if aim else None
                 if aim and only is None:
                     break
                 await _fuzz_batch(made, batch, lambda: fuzzer(str(batch)), log, only)  # noqa: B023
-                tally.batches += 1
+                counts.batches += 1
                 if batch == first + WARM_BATCHES:
                     early_mb = leader.memory_mb()
-                if tally.messages.total() >= messages:
+                if counts.messages.total() >= messages:
                     break
-            tally.memory_mb.append(leader.memory_mb())
-            tally.callers_mb.append(memory_mb())
-            tally.grown_mb.append(tally.memory_mb[-1] - (early_mb or tally.memory_mb[-1]))
+            counts.memory_mb.append(leader.memory_mb())
+            counts.callers_mb.append(memory_mb())
+            counts.grown_mb.append(counts.memory_mb[-1] - (early_mb or counts.memory_mb[-1]))
         except FaultError as fault:
             where = f"seed {seed}, batch {batch} of the world from {first} on"
             raise FaultError(f"{where}: {fault}") from fault
         finally:
             await callers.close()
-    return tally
+    return counts
 
 
 async def _fuzz_seeding(made: World, fuzzer: Fuzzer, log: ErrorLog) -> None:
-    """Before there is anything: a stranger is to seed and sends what is almost right."""
+    """Fuzzes the seed upload, before the run is seeded."""
     stranger = made.strangers[0]
     await stranger.join()
     for other in made.strangers[1:]:
@@ -282,9 +284,9 @@ async def _fuzz_seeding(made: World, fuzzer: Fuzzer, log: ErrorLog) -> None:
 async def _fuzz_batch(
     made: World, batch: int, make_fuzzer: Callable[[], Fuzzer], log: ErrorLog, only: str | None
 ) -> None:
-    """One batch, and a round of the honest learners after it.
+    """Sends one batch, then runs a round of the honest learners.
 
-    Calls of only one RPC go one by one: who lingers then hears its answer on a slow machine, too.
+    Calls to a single RPC are sequential, so that they get their responses on a slow machine too.
     """
     by_operators = only in OPERATORS if only else batch % OPERATORS_EVERY == OPERATORS_EVERY - 1
     rpcs = [x for x in BUILDERS if by_operators or x not in OPERATORS]
@@ -293,7 +295,7 @@ async def _fuzz_batch(
     sent: list[Sent] = []
     try:
         await made.prepare()
-        before = made.standing()
+        before = made.protected()
         fuzzer = make_fuzzer()
         if only:
             sent = await fuzzer.batch([only], AIMED_SEQUENCES, width=1)
@@ -302,12 +304,12 @@ async def _fuzz_batch(
         _check_answers(made, sent, log)
         await made.answers()
         held = await made.is_quiet()
-        changed = differs(before, made.standing(), fuzzer.asked_to_join, by_operators=by_operators)
+        changed = differs(before, made.protected(), fuzzer.asked_to_join, by_operators=by_operators)
         if held or changed:
             raise FaultError("; ".join(x for x in (held, changed) if x))
-        committed = made.standing().committed
+        committed = made.protected().committed
         await made.finish()
-        fuzzer.tally.rounds += made.standing().committed - committed
+        fuzzer.counts.rounds += made.protected().committed - committed
         left = [x for x in made.look().pushes if x <= committed]
         if left:
             raise FaultError(f"pushes are kept after their rounds {left}")

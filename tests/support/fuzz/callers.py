@@ -1,4 +1,4 @@
-"""In whose name calls are made: nobody's in plaintext, or that of a certificate, right or wrong."""
+"""The identities that calls are made under: anonymous, or a right or wrong certificate."""
 
 from __future__ import annotations
 
@@ -38,10 +38,10 @@ IDENTITIES: Final = (
 
 
 class Certificates:
-    """Files of an authority of their own, for a synchronizer and everybody who calls it.
+    """A certificate authority, with certificates for a synchronizer and all its callers.
 
     Args:
-        folder: takes them.
+        folder: directory for the files.
     """
 
     def __init__(self, folder: Path) -> None:
@@ -55,11 +55,11 @@ class Certificates:
 
 @dataclass(frozen=True, slots=True)
 class Caller:
-    """Who makes a call.
+    """The maker of a call.
 
     Attributes:
-        channel: by which it is made.
-        identity: what its certificate says; None in plaintext.
+        channel: its channel.
+        identity: the identity in its certificate; None in plaintext.
     """
 
     channel: grpc.aio.Channel
@@ -70,11 +70,11 @@ class Caller:
 
 
 class Callers:
-    """Connections of everybody.
+    """The connections of all callers.
 
     Args:
-        world: whom they call.
-        certificates: of who calls with one.
+        world: the fleet that they call.
+        certificates: the certificates of the TLS callers.
     """
 
     def __init__(self, world: World, certificates: Certificates) -> None:
@@ -87,7 +87,7 @@ class Callers:
     def draw(
         self, rng: random.Random, method: MethodDescriptor, messages: Sequence[Message]
     ) -> Caller:
-        """Who says some messages, which are right as yet."""
+        """Draws a caller for messages that have not been mutated yet."""
         if rng.random() < PLAINTEXT_SHARE:
             return self.plaintext
         rule = RULES[path_of(method)]
@@ -104,10 +104,10 @@ class Callers:
 
 
 def owed(caller: Caller, method: MethodDescriptor, messages: Sequence[bytes]) -> Reason | None:
-    """With what a call has to be refused because of who makes it; None where it may be answered.
+    """Returns the refusal that a call must get because of its caller; None if it is allowed.
 
     Args:
-        caller: who makes it.
+        caller: the caller.
         method: its RPC.
         messages: what was sent.
     """
@@ -123,9 +123,9 @@ def owed(caller: Caller, method: MethodDescriptor, messages: Sequence[bytes]) ->
 
 
 def is_owed(answer: Answer, reason: Reason | None) -> bool:
-    """Whether a call ended as it had to, or its end was not heard.
+    """Whether a call got its required refusal, or its status was not received.
 
-    Who goes away hears nothing, and gRPC's client forgets the status of a call that ends while a
+    A cancelled call gets no status, and gRPC's client drops the status of a call that ends while a
     message is being written.
     """
-    return reason is None or answer.word in {str(reason), WENT, str(Reason.UNAVAILABLE)}
+    return reason is None or answer.code in {str(reason), WENT, str(Reason.UNAVAILABLE)}

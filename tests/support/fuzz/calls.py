@@ -1,4 +1,4 @@
-"""Calls with bytes that nobody has looked at, and what they end with."""
+"""Makes calls with raw bytes and classifies their outcomes."""
 
 from __future__ import annotations
 
@@ -32,14 +32,14 @@ HUNG: Final = "no answer"
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Answer:
-    """What a call ended with.
+    """The outcome of a call.
 
     Attributes:
-        word: a reason code (of a push the one in its answer), or one of `OK`, `WENT`, `HUNG`.
+        code: a reason code (for a push, the one in its response), or `OK`, `WENT`, `HUNG`.
         text: the message of an error.
     """
 
-    word: str
+    code: str
     text: str = ""
 
 
@@ -59,11 +59,11 @@ async def exchange(
     """Sends messages, closes, and reads all answers.
 
     Args:
-        channel: where to.
+        channel: the channel to call on.
         method: the RPC.
         messages: serialized, or what stands for that; a unary call sends the first one.
-        first: makes the messages out of the first answer, where the other side speaks first.
-        goes: the call is given up in the midst of it.
+        first: builds the messages from the first response, if the server sends first.
+        goes: whether to cancel the call midway.
     """
     waits = method.name in WAITING or goes
     talk = _talk(channel, method, messages, first)
@@ -74,11 +74,11 @@ async def exchange(
         else:
             answer = await _patiently(talk)
     except TimeoutError:
-        return Answer(word=WENT if waits else HUNG)
+        return Answer(code=WENT if waits else HUNG)
     except grpc.aio.AioRpcError as error:
         told = error_from_rpc(error)
-        return Answer(word=str(told.reason), text=told.message)
-    return Answer(word=_word_of(method.name, answer))
+        return Answer(code=str(told.reason), text=told.message)
+    return Answer(code=_code_of(method.name, answer))
 
 
 async def _talk(
@@ -87,7 +87,7 @@ async def _talk(
     messages: Sequence[bytes],
     first: Callable[[bytes], Sequence[bytes]] | None,
 ) -> bytes:
-    """The answer; who is cancelled gives the call up."""
+    """Returns the outcome. Cancelling this cancels the call."""
     name = path_of(method)
     call: Any
     if not method.client_streaming:
@@ -119,8 +119,8 @@ async def _patiently(work: Coroutine[Any, Any, bytes]) -> bytes:
         await asyncio.gather(task, return_exceptions=True)
 
 
-def _word_of(rpc: str, answer: bytes) -> str:
-    """What an answer says that is no error."""
+def _code_of(rpc: str, answer: bytes) -> str:
+    """Returns the code of a successful response."""
     if rpc != "Push":
         return OK
     response = pb.PushResponse.FromString(answer)
@@ -137,7 +137,7 @@ async def _speak(
     if first is not None:
         answer = await call.read()
         messages = first(answer) if isinstance(answer, bytes) else messages
-    # Who is sent away in the midst of it hears why as it listens.
+    # If the server ends the call early, the reason arrives with the read.
     with contextlib.suppress(asyncio.InvalidStateError, grpc.aio.UsageError):
         for message in messages:
             await call.write(message)
@@ -145,7 +145,7 @@ async def _speak(
 
 
 async def _listen(call: Any, *, is_stream: bool) -> bytes:
-    """The only answer; of a stream what is said does not count."""
+    """Returns the outcome of a unary call, or reads a stream to its end."""
     if not is_stream:
         return bytes(await call)
     while await call.read() is not grpc.aio.EOF:

@@ -15,7 +15,7 @@ from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.v1 import admin_pb2, admin_pb2_grpc, synchronizer_pb2_grpc
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from decoupled_diloco.values.versions import Version
-from tests.support.fuzz.leader import HONEST, AnyLeader, Standing, TlsFiles
+from tests.support.fuzz.leader import HONEST, AnyLeader, ProtectedState, TlsFiles
 from tests.support.synchronizer.fake_donor import Recipient
 from tests.support.synchronizer.fake_learner import FakeLearner, layout_of, make_settings, until
 
@@ -31,7 +31,7 @@ _STEP_AGAIN_S = 0.1
 
 
 class _Learner(FakeLearner):
-    """One that knows the synchronizer by `World.look` alone."""
+    """A learner that sees the synchronizer only through `World.look`."""
 
     def __init__(self, made: World, learner_id: str) -> None:
         super().__init__(made, learner_id)  # type: ignore[arg-type]
@@ -41,7 +41,7 @@ class _Learner(FakeLearner):
         return self.learner_id in self._look().live
 
     def versions(self) -> list[Version]:
-        return list(self._look().standing.versions)
+        return list(self._look().protected.versions)
 
 
 class World:
@@ -65,7 +65,7 @@ class World:
         self.honest = [_Learner(self, x) for x in HONEST]
         self.strangers = [_Learner(self, x) for x in STRANGERS]
         self.pulls: dict[str, pb.Pull] = {}
-        self._life = 0
+        self._incarnation = 0
 
     # -- beginning and end -------------------------------------------------------------------------
 
@@ -79,7 +79,7 @@ class World:
     async def seed(self) -> None:
         """The first honest learner seeds the run."""
         for learner in self.honest:
-            await self._begin_life(learner)
+            await self._start_incarnation(learner)
         await self.honest[0].seed()
         await until(lambda: self.look().seeded)
 
@@ -93,13 +93,13 @@ class World:
 
     @property
     def failure(self) -> str:
-        """Why the synchronizer cannot go on; empty where it can."""
+        """Returns the synchronizer's fatal error; empty if there is none."""
         return self.look().failure
 
     # -- rounds ------------------------------------------------------------------------------------
 
     async def prepare(self) -> None:
-        """Everybody reports a step and is asked for the same round; nobody has answered yet."""
+        """Has every learner report a step, and waits until all are pulled for the same round."""
         everybody = [*self.honest, *self.strangers]
         await self._settle()
         await self._set_quorum(len(everybody))
@@ -108,14 +108,14 @@ class World:
             await self._settle()
             await self._set_quorum(len(everybody))
         for stranger in self.strangers:
-            await self._begin_life(stranger)
+            await self._start_incarnation(stranger)
         await until(lambda: not self.look().is_committing)
         until_s = time.monotonic() + _PATIENCE_S
         while (due := self._asked(everybody)) is None:
             if self.failure or time.monotonic() > until_s:
                 why = f"not everybody is asked; {self.leader.waits()}"
                 raise AssertionError(self.failure or why)
-            known = [v.global_step for v in self.standing().versions]
+            known = [v.global_step for v in self.protected().versions]
             for learner in everybody:
                 await _step(learner, known if learner in self.strangers else [])
             await self._comes(lambda: self._asked(everybody) is not None)
@@ -126,10 +126,10 @@ class World:
         self._recipients = [Recipient(x) for x in self.strangers[:_NUM_RECIPIENTS]]
 
     def _is_at_rest(self) -> bool:
-        """Whether nothing is under way that would be blamed on the next batch."""
+        """Whether no work is in flight that could be blamed on the next batch."""
         look = self.look()
-        is_heard = all(look.steps[x.learner_id] == x.local_step for x in self.honest)
-        return is_heard and not look.is_committing
+        has_arrived = all(look.steps[x.learner_id] == x.local_step for x in self.honest)
+        return has_arrived and not look.is_committing
 
     def _asked(self, learners: Iterable[FakeLearner]) -> int | None:
         """Global step of the round that waits for all of them; None where none does."""
@@ -137,17 +137,17 @@ class World:
         return next((step for step, asked in self.look().pulling.items() if asked == ids), None)
 
     async def finish(self) -> None:
-        """Strangers begin anew; the honest learners answer, and a round is committed.
+        """Restarts the strangers, then commits a round with the honest learners.
 
-        Where what they were asked for is over (operators had it put back), they go on to the next.
+        If an operator's rollback ended their round, they answer the next one.
         """
-        before = self.standing().committed
+        before = self.protected().committed
         for stranger in self.strangers:
-            await self._begin_life(stranger, reports=False)  # what was asked of it is void
+            await self._start_incarnation(stranger, reports=False)  # what was asked of it is void
         await self._set_quorum(len(self.honest))
         told = [await x.push(self.pulls[x.learner_id]) for x in self.honest]
         until_s = time.monotonic() + _PATIENCE_S
-        while not await self._comes(lambda: self.standing().committed > before):
+        while not await self._comes(lambda: self.protected().committed > before):
             if self.failure or time.monotonic() > until_s:
                 why = f"no round is committed after {before}; {self.leader.waits()}; {told}"
                 raise AssertionError(self.failure or why)
@@ -156,7 +156,7 @@ class World:
             told += await self._answer()
 
     async def _answer(self) -> list[pb.PushResponse]:
-        """Answers what the honest learners were asked for and have heard."""
+        """Answers the pulls that the honest learners have received."""
         told = []
         for learner in self.honest:
             while (pull := _pull_of(learner)) is not None:
@@ -164,7 +164,7 @@ class World:
         return told
 
     async def _settle(self) -> None:
-        """Lets every round that has asked go on: of those that operators brought about, too."""
+        """Completes every open round, including those caused by operators' requests."""
         until_s = time.monotonic() + _PATIENCE_S
         while self._is_pulling():
             if self.failure or time.monotonic() > until_s:
@@ -176,35 +176,37 @@ class World:
         return bool(self.look().pulling)
 
     async def _comes(self, condition: Callable[[], bool]) -> bool:
-        """Waits a little for something to be so."""
+        """Waits briefly for a condition."""
         until_s = time.monotonic() + _STEP_AGAIN_S
         while not condition() and time.monotonic() < until_s:  # noqa: ASYNC110 - a state
             await asyncio.sleep(0.001)
         return condition()
 
-    async def _begin_life(self, learner: FakeLearner, *, reports: bool = True) -> None:
-        self._life += 1
+    async def _start_incarnation(self, learner: FakeLearner, *, reports: bool = True) -> None:
+        self._incarnation += 1
         if learner.call is not None:
             learner.hang_up()
         learner.told = asyncio.Queue()
-        learner.request_id = f"life-{self._life}-{learner.learner_id}"
+        learner.request_id = f"life-{self._incarnation}-{learner.learner_id}"
         await learner.join()
         if reports:
             await learner.open()
 
     async def _set_quorum(self, quorum: int) -> None:
-        self._life += 1
-        request = admin_pb2.SetQuorumRequest(request_id=f"quorum-{self._life}", quorum=quorum)
+        self._incarnation += 1
+        request = admin_pb2.SetQuorumRequest(
+            request_id=f"quorum-{self._incarnation}", quorum=quorum
+        )
         await self._admin.SetQuorum(request, timeout=_PATIENCE_S)
 
     # -- what is looked at -------------------------------------------------------------------------
 
-    def standing(self) -> Standing:
-        """What nobody changes who has no right to."""
-        return self.look().standing
+    def protected(self) -> ProtectedState:
+        """Returns the state that unauthorized calls must not change."""
+        return self.look().protected
 
     async def is_quiet(self) -> str:
-        """Waits until nothing is held for those who have gone; what is still held, else."""
+        """Waits until departed callers hold no resources, and returns any that remain."""
         for recipient in self._recipients:
             recipient.call.cancel()
             with contextlib.suppress(asyncio.CancelledError):
@@ -223,7 +225,7 @@ class World:
 
 
 async def _step(learner: FakeLearner, known: Sequence[int]) -> None:
-    """Reports a step; says why where nobody hears it."""
+    """Reports a step, and explains a report that does not arrive."""
     try:
         await learner.step(known_global_steps=known)
     except (asyncio.InvalidStateError, grpc.aio.AioRpcError) as error:
@@ -241,7 +243,7 @@ async def _pull_for(learner: FakeLearner, global_step: int | None) -> pb.Pull:
 
 
 def _pull_of(learner: FakeLearner) -> pb.Pull | None:
-    """The next pull of those that are heard already."""
+    """Returns the next pull among those already received."""
     while not learner.told.empty():
         message = learner.told.get_nowait()
         assert isinstance(message, pb.ReportResponse), f"{learner.learner_id} is told {message}"
@@ -263,7 +265,7 @@ async def world(
         await made.stop()
 
 
-def known_words(made: World) -> Sequence[str]:
-    """Strings that mean something to the synchronizer; nothing of the honest learners."""
+def known_strings(made: World) -> Sequence[str]:
+    """Returns strings that the synchronizer recognizes, except the honest learners' ids."""
     told = [x.request_id for x in made.strangers]
     return (*STRANGERS, *told, made.settings.run_id, "bf16", "fp32", "safetensors", "float32")

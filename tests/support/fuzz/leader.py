@@ -1,4 +1,4 @@
-"""The synchronizer that is fuzzed: in this process, or in one that holds nothing of its callers."""
+"""The synchronizer under test, in this process or in a separate one."""
 
 from __future__ import annotations
 
@@ -65,8 +65,8 @@ _ANSWER_S = 180.0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Standing:
-    """What nobody changes who has no right to.
+class ProtectedState:
+    """The state that unauthorized calls must not change.
 
     Attributes:
         term: of leadership.
@@ -92,20 +92,20 @@ class Look:
     """A synchronizer at one moment.
 
     Attributes:
-        standing: what nobody changes who has no right to.
+        protected: the state that unauthorized calls must not change.
         claim: of its leadership.
         seeded: whether the run has its first parameters.
-        live: ids of the learners that are.
-        steps: the last local step that was heard of each learner.
+        live: ids of the live learners.
+        steps: the last reported local step of each learner.
         is_committing: whether the oldest round in flight needs no learner any more.
-        pulling: whom rounds wait for, by global step.
+        pulling: the learners that each round waits for, by global step.
         pushes: global step of each push that is kept.
         updates: fragment and digest of the newest updates, which can be fetched.
-        held: how much is held for callers, by what it is.
-        failure: why it cannot go on, and errors that it has logged; empty for neither.
+        held: resources held for callers, by kind.
+        failure: its fatal error and any logged errors; empty if there are none.
     """
 
-    standing: Standing
+    protected: ProtectedState
     claim: types_pb2.LeadershipClaim
     seeded: bool
     live: set[str]
@@ -122,9 +122,9 @@ _OF_THE_POLLER: Final = "Exception in callback PollerCompletionQueue"
 
 
 class ErrorLog(logging.Handler):
-    """Keeps what is logged as an error.
+    """Collects logged errors.
 
-    But for what gRPC's poller says where event loops of before are closed, or two are awake at once
+    It ignores those that gRPC's poller logs for closed or concurrent event loops
     (https://github.com/grpc/grpc/issues/25364).
     """
 
@@ -143,7 +143,7 @@ class ErrorLog(logging.Handler):
 
 @contextlib.contextmanager
 def errors_logged() -> Iterator[ErrorLog]:
-    """Listens to the log; what is below an error is written nowhere."""
+    """Collects logged errors and discards lower levels."""
     handler, root = ErrorLog(), logging.getLogger()
     before = root.handlers[:], root.level
     root.handlers[:], root.level = [handler], logging.ERROR
@@ -154,7 +154,7 @@ def errors_logged() -> Iterator[ErrorLog]:
 
 
 def memory_mb() -> float:
-    """Resident memory of this process, MiB, without what nobody holds any more."""
+    """Returns this process's resident memory in MiB, after releasing unused memory."""
     gc.collect()
     if trim := getattr(ctypes.CDLL(None), "malloc_trim", None):
         trim(0)  # glibc keeps pages that are free
@@ -166,7 +166,7 @@ class Leader:
     """Leads one run after the other, in this process.
 
     Args:
-        errors: what is logged as one here, where no caller sees that log.
+        errors: the errors logged in this process, which callers cannot see.
     """
 
     def __init__(self, errors: Sequence[str] = ()) -> None:
@@ -227,13 +227,13 @@ class Leader:
         await self._server.stop(0)
 
     def look(self) -> Look:
-        """How it is now."""
+        """Returns the synchronizer's current state."""
         assert not self._running.done(), self._failure()
         engine, state = self.engine, self.engine.core.state
         pulling = [x for x in state.rounds if x.state is RoundState.PULLING]
-        newest = [x.chain[-1] for x in engine.updates._shelves if x.chain]
+        newest = [x.chain[-1] for x in engine.updates._histories if x.chain]
         return Look(
-            standing=self._standing(),
+            protected=self._protected(),
             claim=engine.claim(),
             seeded=state.seeded,
             live={x.learner_id for x in state.roster if x.live},
@@ -252,7 +252,7 @@ class Leader:
         )
 
     def waits(self) -> list[str]:
-        """What the synchronizer says that it waits for."""
+        """Returns the waits that the synchronizer reports."""
         return [f"{x.subject}: {x.reason} {x.detail}" for x in self.process.board.status().waits]
 
     def memory_mb(self) -> float:
@@ -266,10 +266,10 @@ class Leader:
         failed = self.engine.failure
         return "" if failed is None else f"the engine failed: {failed!r}"
 
-    def _standing(self) -> Standing:
+    def _protected(self) -> ProtectedState:
         state = self.engine.core.state
         held = self.lease_store.held()
-        return Standing(
+        return ProtectedState(
             term=state.term,
             leader="" if held is None else f"{held.claim.term} {held.claim.leader_id}",
             committed=state.committed,
@@ -349,7 +349,7 @@ def _run(pipe: Connection) -> None:
 
 
 async def _answer(pipe: Connection, leader: Leader) -> None:
-    """Calls the methods that are asked for; raises EOFError once who asks has gone."""
+    """Serves method calls from the parent process; raises EOFError once the parent is gone."""
     asked = asyncio.Event()
     asyncio.get_running_loop().add_reader(pipe, asked.set)
     while await asked.wait():

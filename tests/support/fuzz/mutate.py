@@ -1,4 +1,4 @@
-"""Messages that are almost right: changed field by field, by their descriptors, or byte by byte."""
+"""Mutates valid messages field by field, using their descriptors, or byte by byte."""
 
 from __future__ import annotations
 
@@ -42,12 +42,12 @@ class Mutator:
     """Draws mutations.
 
     Args:
-        rng: chance; the same one gives the same mutations.
+        rng: the random generator, which determines the mutations.
 
     Attributes:
-        words: strings that mean something to who reads them, such as ids that are known there.
-        digests: the same of bytes.
-        numbers: the same of numbers.
+        words: strings that the receiver recognizes, such as known ids.
+        digests: digests that it recognizes.
+        numbers: numbers that it recognizes.
     """
 
     def __init__(self, rng: random.Random) -> None:
@@ -241,7 +241,7 @@ def places_of(message: Message) -> Iterator[tuple[Message, FieldDescriptor]]:
 
 
 def decoded(kind: type[Message], data: bytes) -> Message | None:
-    """The message that some bytes are; None where they are none."""
+    """Decodes bytes, or returns None if they are not a valid message."""
     try:
         return kind.FromString(data)
     except DecodeError:

@@ -1,4 +1,4 @@
-"""What a peer sends that does everything right: one sequence of messages per RPC, as of now."""
+"""Builds a valid message sequence for each RPC, from the fleet's current state."""
 
 from __future__ import annotations
 
@@ -50,8 +50,8 @@ class Sequences:
     """Draws valid sequences.
 
     Args:
-        world: whose learners speak.
-        rng: chance.
+        world: the fleet whose learners send the messages.
+        rng: the random generator.
     """
 
     def __init__(self, world: World, rng: random.Random) -> None:
@@ -64,14 +64,14 @@ class Sequences:
         """A sequence that was right when the batch began."""
         return BUILDERS[rpc](self)
 
-    def _stranger(self, *, lives_on: bool = True) -> FakeLearner:
-        """One of them; those who may live on are not those who open streams anew, join and leave.
+    def _stranger(self, *, stays_joined: bool = True) -> FakeLearner:
+        """Draws a stranger. Separate ones reopen streams, join and leave.
 
-        What ends a life ends what was asked of it, and nothing would get far.
+        Ending an incarnation voids its pulls, so otherwise few pushes would get far.
         """
         half = len(STRANGERS) // 2
         return self._rng.choice(
-            self._world.strangers[:half] if lives_on else self._world.strangers[half:]
+            self._world.strangers[:half] if stays_joined else self._world.strangers[half:]
         )
 
     def _request_id(self) -> str:
@@ -83,19 +83,19 @@ class Sequences:
             sender=learner.learner_id,
             term=learner.term,
             own_step=learner.local_step,
-            known_global_steps=[v.global_step for v in self._look.standing.versions],
+            known_global_steps=[v.global_step for v in self._look.protected.versions],
         )
 
     def _held(self) -> list[types_pb2.FragmentVersion]:
         return [
             types_pb2.FragmentVersion(fragment=i, version=version_to(v))
-            for i, v in enumerate(self._look.standing.versions)
+            for i, v in enumerate(self._look.protected.versions)
         ]
 
     # -- learners ----------------------------------------------------------------------------------
 
     def join(self) -> list[Message]:
-        learner = self._stranger(lives_on=False)
+        learner = self._stranger(stays_joined=False)
         request = learner.join_request(
             labels={"pid": "17", "host": "somewhere"}, held=self._held(),
             clock=types_pb2.Clock(sender=learner.learner_id, own_step=learner.local_step),
@@ -112,7 +112,7 @@ class Sequences:
         return [request]
 
     def report(self) -> list[Message]:
-        learner = self._stranger(lives_on=False)
+        learner = self._stranger(stays_joined=False)
         clock = self._clock(learner)
         clock.own_step += 1
         hello = pb.ReportHello(
@@ -229,7 +229,7 @@ class Sequences:
         ]  # fmt: skip
 
     def leave(self) -> list[Message]:
-        learner = self._stranger(lives_on=False)
+        learner = self._stranger(stays_joined=False)
         return [
             pb.LeaveRequest(
                 learner_id=learner.learner_id, incarnation=learner.incarnation, reason="done",
@@ -240,7 +240,7 @@ class Sequences:
     def offer_buffers(self) -> list[Message]:
         learner, say = self._stranger(), buffers_pb2.OfferBuffersRequest
         tensors = {"norm.running_mean": torch.full((4,), self._rng.random())}
-        buffers = BufferSet.of(tensors, self._look.standing.committed)
+        buffers = BufferSet.of(tensors, self._look.protected.committed)
         offer = buffers_pb2.BufferOffer(
             learner_id=learner.learner_id, incarnation=learner.incarnation,
             buffers=buffers.header(), is_last=self._rng.random() < 0.5,
@@ -253,7 +253,7 @@ class Sequences:
         run_id = self._world.settings.run_id
         return [buffers_pb2.FetchBuffersRequest(run_id=run_id, learner_id=learner_id)]
 
-    # -- who looks, operators, standbys, owners ----------------------------------------------------
+    # -- observers, operators, standbys, owners ----------------------------------------------------
 
     def get_run(self) -> list[Message]:
         return [admin_pb2.GetRunRequest(protocol_version=PROTOCOL_VERSION)]
@@ -268,11 +268,11 @@ class Sequences:
         return self._rng.choices(kinds, k=self._rng.randrange(1, 4))
 
     def set_quorum(self) -> list[Message]:
-        quorum = self._look.standing.quorum
+        quorum = self._look.protected.quorum
         return [admin_pb2.SetQuorumRequest(request_id=self._request_id(), quorum=quorum)]
 
     def drain_learner(self) -> list[Message]:
-        learner_id = self._stranger(lives_on=False).learner_id
+        learner_id = self._stranger(stays_joined=False).learner_id
         return [
             admin_pb2.DrainLearnerRequest(
                 request_id=self._request_id(), learner_id=learner_id, reason="to see"
@@ -298,7 +298,7 @@ class Sequences:
             run_id=self._world.settings.run_id, standby_id=f"standby-{self._rng.randrange(2)}",
             held=self._held(), claim=self._look.claim, nonce=new_nonce(),
         )  # fmt: skip
-        state = self._look.standing
+        state = self._look.protected
         acks = [
             replication_pb2.ReplicateRequest(
                 ack=replication_pb2.ReplicateAck(term=state.term, global_step=state.committed)
@@ -359,7 +359,7 @@ BUILDERS: Final[dict[str, Callable[[Sequences], list[Message]]]] = {
 
 
 def _standby_proven(data: bytes, challenge: bytes) -> bytes:
-    """A standby's first message, signed for its stream; as it is where it is no hello."""
+    """Signs a standby's hello for its stream, and leaves any other message unchanged."""
     message = decoded(replication_pb2.ReplicateRequest, data)
     answer = decoded(replication_pb2.ReplicateResponse, challenge)
     if not isinstance(message, replication_pb2.ReplicateRequest) or answer is None:
@@ -376,7 +376,7 @@ def _standby_proven(data: bytes, challenge: bytes) -> bytes:
 
 
 def _owner_proven(data: bytes, challenge: bytes) -> bytes:
-    """The same of an owner."""
+    """Signs an owner's hello in the same way."""
     message = decoded(owner_pb2.OwnRequest, data)
     if not isinstance(message, owner_pb2.OwnRequest) or not message.HasField("hello"):
         return data

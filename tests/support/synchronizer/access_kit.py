@@ -1,4 +1,4 @@
-"""Callers whose identity is known, without certificates: a channel's purpose says who it is."""
+"""Callers with known identities and no certificates: a channel's purpose names the caller."""
 
 from __future__ import annotations
 
@@ -16,14 +16,14 @@ from tests.support.synchronizer.fake_learner import FakeLearner, Fleet, until
 
 
 class CallDetails(NamedTuple):
-    """What an interceptor is given of a call."""
+    """The details of a call, as an interceptor receives them."""
 
     method: str
     invocation_metadata: tuple[tuple[str, str], ...]
 
 
 def by_agent(context: grpc.aio.ServicerContext) -> Identity:
-    """Who calls, as a test says it: `fleet.channel("learner/a")` is learner a."""
+    """Identifies a caller by its channel: `fleet.channel("learner/a")` is learner a."""
     agent = dict(context.invocation_metadata()).get("user-agent", "")
     found = re.match(r"decoupled-diloco-(\S+)", agent)
     named = parse_principal(found[1]) if found else None
@@ -32,18 +32,18 @@ def by_agent(context: grpc.aio.ServicerContext) -> Identity:
     return Identity(*named, Proof.CERTIFICATE)
 
 
-def as_(fleet: Fleet, who: str, security: Security | None = None) -> Fleet:
-    """The same fleet, called by somebody."""
+def as_(fleet: Fleet, caller: str, security: Security | None = None) -> Fleet:
+    """Returns the same fleet, called under the given identity."""
     called = copy.copy(fleet)
-    channel = fleet.channel(who, security)
+    channel = fleet.channel(caller, security)
     called.stub = synchronizer_pb2_grpc.SynchronizerServiceStub(channel)
     called.admin = admin_pb2_grpc.AdminServiceStub(channel)
     return called
 
 
-async def seeded(fleet: Fleet, who: str, learner_id: str) -> FakeLearner:
+async def seeded(fleet: Fleet, caller: str, learner_id: str) -> FakeLearner:
     """A learner that has joined, reports, and has seeded the run."""
-    learner = FakeLearner(as_(fleet, who), learner_id)
+    learner = FakeLearner(as_(fleet, caller), learner_id)
     await learner.join()
     await learner.open()
     await learner.seed()

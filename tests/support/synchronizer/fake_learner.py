@@ -56,7 +56,7 @@ TENSORS = [
 
 
 def make_settings(**changes: object) -> RunSettings:
-    """Nothing is late and nobody goes silent unless a test wants it."""
+    """Returns settings under which nothing times out unless a test asks for it."""
     values: dict[str, object] = {
         "num_learners": 3, "num_fragments": 4, "sync_interval": 1, "overlap": 2,
         "startup_wait_s": 60.0, "push_floor_s": 30.0, "heartbeat_timeout_s": 60.0,
@@ -75,7 +75,7 @@ def layout_of(settings: RunSettings) -> Layout:
 
 
 async def until(condition: Callable[[], object]) -> None:
-    """Polls; fails a test that waits for what never comes."""
+    """Polls a condition, and fails the test on timeout."""
     async with asyncio.timeout(PATIENCE_S):
         while not condition():  # noqa: ASYNC110 - any state of the engine, not an event
             await asyncio.sleep(0.002)
@@ -135,8 +135,8 @@ class Fleet:
         self.layout = layout_of(self.settings)
         self.engine, self.joins = assembled.engine, assembled.joins
         self.limits = PeerLimits(self.bounds, time.monotonic)
-        who = self.identify or identify_by(None)
-        self.guard = Guard(who, self.limits, self.refusals, self.denied)
+        identify = self.identify or identify_by(None)
+        self.guard = Guard(identify, self.limits, self.refusals, self.denied)
         passed = (self.guard, DecodingInterceptor())
         self._server = grpc.aio.server(options=server_options(), interceptors=passed)
         synchronizer_pb2_grpc.add_SynchronizerServiceServicer_to_server(
@@ -146,7 +146,7 @@ class Fleet:
             AdminService(self.engine, self.joins), self._server
         )
         add_OwnerServiceServicer_to_server(OwnerService(lambda: self.engine, KEY), self._server)
-        add_ProbeServiceServicer_to_server(ProbeService(who, self.refusals), self._server)
+        add_ProbeServiceServicer_to_server(ProbeService(identify, self.refusals), self._server)
         self.port = add_port(self._server, "127.0.0.1:0", self.security, by_token=self.by_token)
         self.address = f"127.0.0.1:{self.port}"
         await self._server.start()
@@ -197,7 +197,7 @@ class Fleet:
             self.engine.handle(ev.DrainStarted())
             await asyncio.wait_for(self.engine.complete.wait(), PATIENCE_S)
         await self.engine.close()
-        if drain:  # answers under way still arrive, as with the process
+        if drain:  # responses in flight still arrive, as with the process
             await self._server.stop(PATIENCE_S)
         await self._channel.close()
         await self._server.stop(0)
@@ -212,7 +212,7 @@ class Fleet:
 
 @contextlib.asynccontextmanager
 async def serving(**changes: object) -> AsyncIterator[Fleet]:
-    """A fleet that is stopped at the end, in which nothing of ours has failed."""
+    """Serves a fleet, then stops it and checks that it had no internal error."""
     fleet = await Fleet(**changes).start()
     try:
         yield fleet
@@ -222,7 +222,7 @@ async def serving(**changes: object) -> AsyncIterator[Fleet]:
 
 
 class FakeLearner:
-    """Says what a test wants said, and keeps what it is told."""
+    """A scripted learner that records the messages it receives."""
 
     def __init__(self, fleet: Fleet, learner_id: str) -> None:
         self.fleet = fleet
@@ -272,7 +272,7 @@ class FakeLearner:
         call: grpc.aio.StreamStreamCall,
         told: asyncio.Queue[pb.ReportResponse | DilocoError | None],
     ) -> None:
-        """Each stream speaks into the queue that was there when it opened."""
+        """Reads a stream into the queue that was current when it opened."""
         try:
             async for message in call:
                 told.put_nowait(message)
@@ -295,7 +295,7 @@ class FakeLearner:
         await self.call.write(pb.ReportRequest(**kind))
 
     async def hear(self, kind: str) -> object:
-        """The next message of a kind; others are passed over."""
+        """Returns the next message of a kind, and skips others."""
         async with asyncio.timeout(PATIENCE_S):
             while True:
                 message = await self.told.get()
@@ -304,7 +304,7 @@ class FakeLearner:
                     return getattr(message, kind)
 
     async def end(self) -> DilocoError | None:
-        """What the report stream ends with; None for a plain end."""
+        """Returns the report stream's error, or None if it ends normally."""
         async with asyncio.timeout(PATIENCE_S):
             while isinstance(message := await self.told.get(), pb.ReportResponse):
                 pass

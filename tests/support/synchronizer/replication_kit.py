@@ -74,7 +74,7 @@ def drawn_state(fragment: int, term: int, global_step: int) -> FragmentState:
 
 
 class Lineage:
-    """What a leader has committed.
+    """The state that a leader has committed.
 
     Attributes:
         record: the newest record.
@@ -110,7 +110,7 @@ class Lineage:
         return Transfer(record=self.record, fragments={fragment: state})
 
     def take_over(self, term: int) -> Transfer:
-        """Goes on under another term."""
+        """Continues under another term."""
         self.record = dataclasses.replace(self.record, term=term, fragment=None)
         return self.whole()
 
@@ -161,11 +161,11 @@ def stream_of(lineage: Lineage, term: int = 1) -> list[pb.ReplicateResponse]:
 
 @dataclass
 class Heard:
-    """Writes down what the leader's core would hear.
+    """Records the events that the leader's core would receive.
 
     Attributes:
         log: ("connected" | "acked" | "lost", standby id, ...).
-        claims: what hellos claimed.
+        claims: the claims in the hellos.
     """
 
     log: list[tuple[object, ...]] = field(default_factory=list)
@@ -194,7 +194,7 @@ class Led:
 
     Attributes:
         leader: serves standbys; a test may put the next term's here, or None.
-        heard: what it heard.
+        heard: the recorded events.
         address: where.
     """
 
@@ -256,14 +256,14 @@ def not_leading() -> DilocoError:
 
 
 class Scripted(rpc.ReplicationServiceServicer):
-    """A leader that says what it was told, then waits; it proves that it holds a key.
+    """A leader that proves its key, sends scripted messages and then waits.
 
     Args:
         streams: the messages of each stream in turn, after challenge and hello.
         waits: False where it ends the stream instead.
         claim: its claim in the challenge.
         key: what it signs with.
-        speaks: oldest and newest version that it says it speaks; ours by default.
+        speaks: the oldest and newest protocol versions that it announces; ours by default.
     """
 
     def __init__(
@@ -286,11 +286,11 @@ class Scripted(rpc.ReplicationServiceServicer):
             opening.challenge.protocol_version = self._speaks[0]
             opening.challenge.newest_protocol_version = self._speaks[1]
         yield opening
-        said: pb.ReplicateHello = (await anext(request_iterator)).hello
-        self.hellos.append(said)
+        greeting: pb.ReplicateHello = (await anext(request_iterator)).hello
+        self.hellos.append(greeting)
         handshake = Handshake(
-            claim=self._claim, standby_id=said.standby_id, leader_nonce=nonce,
-            standby_nonce=said.nonce,
+            claim=self._claim, standby_id=greeting.standby_id, leader_nonce=nonce,
+            standby_nonce=greeting.nonce,
         )  # fmt: skip
         for message in next(self._streams):
             if message.WhichOneof("kind") == "run":
@@ -377,12 +377,12 @@ async def raw_stream(
 
 
 def signed(
-    said: pb.ReplicateHello, challenge: pb.ReplicateChallenge, key: bytes = KEY
+    greeting: pb.ReplicateHello, challenge: pb.ReplicateChallenge, key: bytes = KEY
 ) -> pb.ReplicateHello:
-    """What makes a hello the answer to a challenge."""
+    """Returns a function that signs a hello in answer to a challenge."""
     handshake = Handshake(
         claim=claim_from(challenge.claim),
-        standby_id=said.standby_id,
+        standby_id=greeting.standby_id,
         leader_nonce=challenge.nonce,
         standby_nonce=new_nonce(),
     )

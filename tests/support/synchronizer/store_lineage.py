@@ -20,7 +20,7 @@ from tests.support.synchronizer.store_scenario import (
 
 
 def history(num_terms: int = 3, rounds_each: int = 4) -> list[RoundRecord]:
-    """Every record of a leader's lineage, take-overs included."""
+    """Returns every record of a leader's lineage, including those of failovers."""
     made = [seed()[0]]
     for term in range(2, num_terms + 2):
         for _ in range(rounds_each):

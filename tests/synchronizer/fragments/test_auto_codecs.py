@@ -1,4 +1,4 @@
-"""The codec `auto` follows link and processor, and opens no door to other codecs."""
+"""The `auto` codec adapts to link and CPU, and admits only the listed codecs."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ def test_the_slowest_measured_link_of_those_named_decides():
     assert chosen == ["exact", "middle", "exact", "small"]
 
 
-def test_a_push_of_which_nothing_came_counts_and_is_forgotten():
+def test_push_without_bytes_is_measured_and_later_forgotten():
     choice, chosen = links(a=0), []
     for _ in range(RECENT_PUSHES + 1):
         chosen.append(choice.choose("a", MILLION, 1.0))

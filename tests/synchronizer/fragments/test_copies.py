@@ -1,4 +1,4 @@
-"""Where a copy is spared, the bytes are the same and nobody else's memory changes."""
+"""Zero-copy paths produce the same bytes and do not modify their inputs."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Retained updates: what brings a watcher from what it holds to what is published."""
+"""Retained updates bring a watcher from its version to the published one."""
 
 from __future__ import annotations
 
@@ -15,14 +15,14 @@ from synchronizer_server.merge.fragment_state import vector_digest
 NUM_ELEMENTS = 64
 
 
-class Book:
+class History:
     """One fragment with published copies that the test chooses."""
 
     def __init__(self, num_retained: int = 4) -> None:
         self.copy = torch.arange(NUM_ELEMENTS, dtype=torch.float32)
         self.versions = [Version(1, 0, vector_digest(self.copy))]
-        self.book = UpdateHistory(num_retained)
-        self.book.start(self.versions, [self.copy])
+        self.history = UpdateHistory(num_retained)
+        self.history.start(self.versions, [self.copy])
 
     def publish(self, delta: float) -> Version:
         codec = get_codec("bf16")
@@ -33,7 +33,7 @@ class Book:
             0, base=self.versions[-1], result=version, codec="bf16", payload=payload,
             num_elements=NUM_ELEMENTS,
         )  # fmt: skip
-        self.book.publish(update, copy)
+        self.history.publish(update, copy)
         self.copy = copy
         self.versions.append(version)
         return version
@@ -42,64 +42,64 @@ class Book:
         """(global step of the base, None for a full fragment; of the result) of each update."""
         return [
             (u.base.global_step if u.base else None, u.result.global_step)
-            for u in self.book.plan(0, held)
+            for u in self.history.plan(0, held)
         ]
 
 
 def test_a_watcher_gets_the_chain_from_what_it_holds():
-    book = Book()
-    book.publish(1.0)
-    book.publish(1.0)
-    assert book.steps(book.versions[1]) == [(1, 2)]
-    assert book.steps(book.versions[2]) == []
+    history = History()
+    history.publish(1.0)
+    history.publish(1.0)
+    assert history.steps(history.versions[1]) == [(1, 2)]
+    assert history.steps(history.versions[2]) == []
 
 
 def test_the_chain_gives_way_to_the_whole_fragment_where_that_is_no_larger():
-    book = Book()
+    history = History()
     for _ in range(3):
-        book.publish(1.0)
-    assert book.steps(book.versions[2]) == [(2, 3)], "one bf16 update is half of fp32"
-    assert book.steps(book.versions[1]) == [(None, 3)], "two are as large as the fragment"
+        history.publish(1.0)
+    assert history.steps(history.versions[2]) == [(2, 3)], "one bf16 update is half of fp32"
+    assert history.steps(history.versions[1]) == [(None, 3)], "two are as large as the fragment"
 
 
 def test_an_update_that_changes_nothing_still_moves_the_version():
     """Else the base of every later outer gradient would stay below its own contribution."""
-    book = Book()
-    moved = book.publish(0.0)
-    assert moved.digest == book.versions[0].digest
-    assert book.steps(book.versions[0]) == [(0, 1)]
-    book.publish(1.0)
-    assert book.steps(moved) == [(1, 2)], "not the update that changed nothing once more"
+    history = History()
+    moved = history.publish(0.0)
+    assert moved.digest == history.versions[0].digest
+    assert history.steps(history.versions[0]) == [(0, 1)]
+    history.publish(1.0)
+    assert history.steps(moved) == [(1, 2)], "not the update that changed nothing once more"
 
 
-def test_what_is_not_on_our_lineage_is_replaced_even_if_its_number_is_higher():
-    book = Book()
-    book.publish(1.0)
-    assert book.steps(Version(7, 999, b"?" * 32)) == [(None, 1)]
-    assert book.steps(None) == [(None, 1)]
+def test_version_of_another_lineage_is_replaced_even_if_higher():
+    history = History()
+    history.publish(1.0)
+    assert history.steps(Version(7, 999, b"?" * 32)) == [(None, 1)]
+    assert history.steps(None) == [(None, 1)]
 
 
-def test_what_is_no_longer_retained_is_replaced_and_forgotten():
-    book = Book(num_retained=2)
+def test_version_no_longer_retained_is_replaced_and_forgotten():
+    history = History(num_retained=2)
     for _ in range(4):
-        book.publish(1.0)
-    assert book.steps(book.versions[1]) == [(None, 4)]
+        history.publish(1.0)
+    assert history.steps(history.versions[1]) == [(None, 4)]
     with pytest.raises(AssertionError, match="retained"):
-        book.book.copy_at(0, book.versions[1])
+        history.history.copy_at(0, history.versions[1])
 
 
 @pytest.mark.parametrize("num_retained", [1, 2, 4])
 def test_every_retained_version_is_rebuilt_bit_for_bit_whatever_comes_meanwhile(num_retained):
-    book, asked = Book(num_retained), []
+    history, asked = History(num_retained), []
     for delta in (0.3, 0.0, 1e-7, 1e6, -1e6, 0.0, 0.0, 0.7, 0.1):
-        book.publish(delta)
-        asked += [(x, book.book.copy_at(0, x)) for x in book.versions[-num_retained - 1 :]]
+        history.publish(delta)
+        asked += [(x, history.history.copy_at(0, x)) for x in history.versions[-num_retained - 1 :]]
     assert [vector_digest(make()) for _, make in asked] == [x.digest for x, _ in asked]
 
 
 def test_copies_between_the_oldest_and_the_newest_take_no_memory():
-    book, copies = Book(), []
+    history, copies = History(), []
     for _ in range(4):
-        book.publish(1.0)
-        copies.append(weakref.ref(book.copy))
+        history.publish(1.0)
+        copies.append(weakref.ref(history.copy))
     assert [x() is not None for x in copies] == [False, False, False, True]

@@ -1,4 +1,4 @@
-"""The run's buffers: which offers are taken, and that they reach store, snapshots and standby."""
+"""Which offers of buffers are accepted, and that they reach store, snapshots and standby."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""How an engine ends: whatever runs beside, nobody waits for it for ever."""
+"""Closing an engine never waits indefinitely for a background task."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ pytestmark = pytest.mark.asyncio
 
 
 async def test_a_task_that_swallowed_its_cancellation_is_cancelled_again() -> None:
-    """Some libraries do; one that went on for ever would hold up the end, and keep the lease."""
+    """Some libraries swallow cancellations. Such a task would delay releasing the leader lease."""
     async with serving() as fleet:
         num_cancelled = 0
 

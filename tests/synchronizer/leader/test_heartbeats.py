@@ -1,4 +1,4 @@
-"""What a synchronizer tells the membership about its learners, and what it says when it cannot."""
+"""The leader's heartbeats to the membership, and its log when they fail."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from tests.support.synchronizer.lease_stores import MemoryKeeper, claim_of, take
 pytestmark = pytest.mark.asyncio
 
 
-async def test_an_emptied_keeper_knows_learners_and_seed_after_one_heartbeat() -> None:
+async def test_one_heartbeat_restores_an_emptied_membership() -> None:
     membership = MemoryMembership()
     async with serving(membership=membership) as fleet:
         await fleet.seeded("a", "b")
@@ -30,7 +30,7 @@ async def test_an_emptied_keeper_knows_learners_and_seed_after_one_heartbeat() -
         assert roll.seeded
 
 
-async def test_the_quorum_goes_along_where_an_operator_has_set_it() -> None:
+async def test_heartbeat_writes_the_quorum_set_by_an_operator() -> None:
     membership = MemoryMembership()
     async with serving(membership=membership) as fleet:
         await fleet.learner("a")
@@ -42,7 +42,7 @@ async def test_the_quorum_goes_along_where_an_operator_has_set_it() -> None:
 
 
 async def test_a_quorum_that_the_membership_missed_replaces_the_older_one_it_holds() -> None:
-    """Also that of the settings, or the next leader would go by what was before."""
+    """This includes the settings' own quorum, or the next leader would use the older value."""
     membership = MemoryMembership()
     async with serving(membership=membership) as fleet:
         quorum = fleet.settings.quorum
@@ -69,7 +69,7 @@ async def test_before_the_seed_nothing_is_marked() -> None:
         assert not await membership.is_seeded()
 
 
-async def test_who_is_silent_for_too_long_is_removed_and_the_log_says_why(
+async def test_silent_member_is_removed_and_logged(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     now = 100.0
@@ -81,10 +81,10 @@ async def test_who_is_silent_for_too_long_is_removed_and_the_log_says_why(
         with caplog.at_level(logging.INFO):
             await beat(fleet.engine, membership)
         assert [x.learner_id for x in await membership.members()] == ["a"]
-        assert "gone (1.4) is no member any more: unheard for" in caplog.text
+        assert "gone (1.4) was removed from the membership: no heartbeat for" in caplog.text
 
 
-async def test_a_leader_whose_term_is_over_tells_nothing() -> None:
+async def test_deposed_leader_cannot_write_heartbeats() -> None:
     server = MemoryLeaseServer()
     membership = MemoryMembership(server=server)
     async with serving(membership=membership) as fleet:
@@ -98,7 +98,7 @@ async def test_a_leader_whose_term_is_over_tells_nothing() -> None:
         assert await membership.members() == []
 
 
-async def test_a_membership_that_is_away_is_said_once_and_again_when_it_is_back(
+async def test_membership_outage_and_recovery_are_each_logged_once(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     membership, probe = MemoryMembership(), MemoryMembership()

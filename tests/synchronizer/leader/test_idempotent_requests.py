@@ -1,4 +1,4 @@
-"""What an operator asks is done once, also where nobody waits for it any more."""
+"""An operator's request runs once, even if its caller disconnects."""
 
 from __future__ import annotations
 
@@ -14,12 +14,12 @@ pytestmark = pytest.mark.asyncio
 
 
 async def settle() -> None:
-    """Lets whatever can go on do so."""
+    """Runs every task that is ready."""
     for _ in range(5):
         await asyncio.sleep(0)
 
 
-async def test_who_hung_up_before_it_failed_may_ask_again() -> None:
+async def test_request_that_failed_after_a_disconnect_can_be_retried() -> None:
     once, may_end, tries = Once(), asyncio.Event(), 0
 
     async def work() -> pb.SetQuorumResponse:
@@ -41,7 +41,7 @@ async def test_who_hung_up_before_it_failed_may_ask_again() -> None:
     assert tries == 2
 
 
-async def test_several_who_wait_hear_of_one_failure_and_end_no_later_attempt() -> None:
+async def test_waiters_share_one_failure_and_do_not_affect_a_retry() -> None:
     once, ends = Once(), [asyncio.Event(), asyncio.Event()]
     tries = 0
 

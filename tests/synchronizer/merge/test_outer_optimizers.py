@@ -106,14 +106,14 @@ def test_an_unknown_optimizer_is_refused_with_those_that_there_are():
         RunSettings(outer_optimizer="adam")
 
 
-def test_a_standby_of_protocol_1_hears_of_an_optimizer_that_it_would_drop():
+def test_protocol_1_standby_detects_an_optimizer_that_it_would_drop():
     run = RunSettings(outer_optimizer="sgd")
     told = run_message(claim_of(1), DESCRIPTION, run, proof=b"", protocol=1).run
     assert json.loads(told.settings_json)["outer_optimizer"] == "sgd"
 
 
 @pytest.mark.asyncio
-async def test_an_owner_of_a_heloco_run_ends_with_the_reason_and_the_run_goes_on():
+async def test_owner_of_a_heloco_run_exits_with_the_reason_and_the_run_continues():
     async with spread(outer_optimizer="heloco") as s:
         with pytest.raises(DilocoError, match=r"CONFIG_CONFLICT.*which owners do not hold"):
             await asyncio.wait_for(s.tasks.pop(s.start()), PATIENCE_S)

@@ -61,7 +61,7 @@ async def test_an_update_comes_from_the_leader_where_its_owner_stops_half_way(mo
         assert await watched(s, request) == [(1, owner.address)]
 
 
-async def test_heartbeats_go_on_while_a_large_attachment_is_made():
+async def test_heartbeats_continue_while_a_large_attachment_is_built():
     made, outbox = threading.Event(), Outbox(owner_pb2.OwnRequest)
     outbox.send(owner_pb2.OwnRequest(sum_of=1), lambda: b"x" * made.wait(PATIENCE_S))
     async with aclosing(outbox.messages(0.01)) as messages:
@@ -72,7 +72,7 @@ async def test_heartbeats_go_on_while_a_large_attachment_is_made():
         assert (await anext(messages)).chunk.data == b"x"
 
 
-async def test_an_owner_speaks_for_all_learners_and_is_not_held_to_the_rate_of_one():
+async def test_owner_is_not_limited_to_one_learners_message_rate():
     async with spread() as s:
         s.fleet.limits.bounds = PeerBounds(peer_message_rate=0.001)
         await s.add()

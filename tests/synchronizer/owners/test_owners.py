@@ -53,7 +53,7 @@ async def test_fragments_move_as_owners_come_and_go_and_the_result_is_that_of_on
         assert s.fleet.published() == await alone(10, **settings)
 
 
-async def test_who_does_not_reach_an_owner_contributes_through_the_leader():
+async def test_learner_that_cannot_reach_an_owner_pushes_through_the_leader():
     async with spread() as s:
         await s.add(advertise=NOWHERE)
         await s.rounds(3)
@@ -82,7 +82,7 @@ async def test_a_push_on_an_older_base_is_carried_over_as_the_leader_would():
 
 
 @pytest.mark.parametrize("num_summed", [1, 2])
-async def test_nobody_hears_accepted_of_a_sum_that_is_lost_and_the_same_work_counts_once(
+async def test_lost_sum_is_never_accepted_and_its_work_counts_once(
     num_summed,
 ):
     async with spread() as s:
@@ -101,7 +101,7 @@ async def test_nobody_hears_accepted_of_a_sum_that_is_lost_and_the_same_work_cou
         assert s.fleet.engine.totals.answers["accepted", ""] == 4
 
 
-async def test_what_an_owner_finds_wrong_is_refused_by_the_leader_and_leaves_no_trace():
+async def test_push_that_an_owner_rejects_is_refused_and_changes_nothing():
     async with spread() as s:
         await s.add()
         pull = await s.pulled()
@@ -137,13 +137,13 @@ async def test_an_owner_with_another_key_gets_nothing_and_ends():
 async def test_an_owner_whose_tensor_work_hangs_leaves():
     async with spread(lease_timeout_s=0.3, push_floor_s=0.1, push_timeout_s=0.1) as s:
         told = []
-        s.fleet.engine.owners._tell = lambda _, what, __: told.append(what)
+        s.fleet.engine.owners._log_change = lambda _, what, __: told.append(what)
         s.start(runner=StuckRunner(1))
         await until(lambda: len(told) == 2)
         assert not s.groups()
 
 
-async def test_an_address_that_nobody_can_dial_is_refused_at_the_start():
+async def test_undialable_address_is_refused_at_the_start():
     settings = ServerSettings(address="0.0.0.0:0", peers=NOWHERE, insecure=True)
     with pytest.raises(UsageError, match="--advertise"):
         OwnerProcess(settings, KEY, InlineRunner())

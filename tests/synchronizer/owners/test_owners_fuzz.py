@@ -1,4 +1,4 @@
-"""Messages that are almost right, to the port of an owner."""
+"""Fuzzes an owner's port with mutated messages."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ async def test_an_announced_push_is_taken_whole_or_refused_and_its_owner_stays(m
                     if pull.owner:
                         await until(lambda: served._pushes)
                         answer = await exchange(channel, METHODS["Push"], mutator.sequence(right))
-                        words.add(answer.word)
+                        words.add(answer.code)
                         if served._pushes:  # still open: the payload goes through the leader
                             await learner.send(learner.header_for(pull, payload), payload)
                     outcome = (await told).outcome
@@ -62,7 +62,7 @@ async def test_an_announced_push_is_taken_whole_or_refused_and_its_owner_stays(m
     assert outcomes == {ACCEPTED, REFUSED}
 
 
-async def test_a_fetch_is_answered_or_refused_and_rounds_go_on(monkeypatch):
+async def test_fetch_is_answered_or_refused_and_rounds_continue(monkeypatch):
     monkeypatch.setattr("tests.support.fuzz.calls.WAITING", ())  # at an owner every Watch ends
     mutator, words = Mutator(random.Random(1)), set()
     with errors_logged() as log:
@@ -74,7 +74,7 @@ async def test_a_fetch_is_answered_or_refused_and_rounds_go_on(monkeypatch):
             async with open_channel(owner.address, "test") as channel:
                 for _ in range(2 * CALLS):
                     answer = await exchange(channel, METHODS["Watch"], [mutator.message(right)])
-                    words.add(answer.word)
+                    words.add(answer.code)
             await s.rounds(2)
             assert [x.num_rounds for x in s.fleet.engine.owners.status()] == [2]
     assert log.lines == []

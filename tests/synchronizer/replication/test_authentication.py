@@ -1,4 +1,4 @@
-"""Strangers between synchronizers: who lacks the run's key is no standby, leader or peer."""
+"""A peer without the run's key is not accepted as standby, leader or peer."""
 
 from __future__ import annotations
 
@@ -52,14 +52,14 @@ OTHER_KEY = b"a key of somebody else, and as long"
 
 
 @asynccontextmanager
-async def recorded(led: Led, said: pb.ReplicateHello) -> AsyncIterator[pb.ReplicateHello]:
+async def recorded(led: Led, greeting: pb.ReplicateHello) -> AsyncIterator[pb.ReplicateHello]:
     """A good hello of a standby, as an eavesdropper keeps it; its stream is open meanwhile."""
     channel = open_channel(led.address, "recorded")
     try:
         call = rpc.ReplicationServiceStub(channel).Replicate()
         kept = pb.ReplicateHello()
-        kept.CopyFrom(said)
-        kept.MergeFrom(signed(said, (await call.read()).challenge))
+        kept.CopyFrom(greeting)
+        kept.MergeFrom(signed(greeting, (await call.read()).challenge))
         await call.write(pb.ReplicateRequest(hello=kept))
         assert (await call.read()).WhichOneof("kind") == "run"
         yield kept
@@ -67,10 +67,10 @@ async def recorded(led: Led, said: pb.ReplicateHello) -> AsyncIterator[pb.Replic
         await channel.close()
 
 
-async def answer_to(address: str, said: pb.ReplicateHello, key: bytes) -> str | Reason | None:
+async def answer_to(address: str, greeting: pb.ReplicateHello, key: bytes) -> str | Reason | None:
     """The answer to a hostile standby's hello: the kind of a message, or why it is refused."""
     try:
-        async with raw_stream(address, pb.ReplicateRequest(hello=said), key=key) as call:
+        async with raw_stream(address, pb.ReplicateRequest(hello=greeting), key=key) as call:
             message: pb.ReplicateResponse = await call.read()
             return message.WhichOneof("kind")
     except grpc.aio.AioRpcError as error:
@@ -81,7 +81,7 @@ async def answer_to(address: str, said: pb.ReplicateHello, key: bytes) -> str | 
 
 @pytest.mark.asyncio
 @pytest.mark.parametrize("key", [b"", OTHER_KEY], ids=["no key", "another key"])
-async def test_a_standby_without_the_key_gets_nothing_and_is_never_heard_of(
+async def test_standby_without_the_key_gets_nothing_and_is_not_registered(
     key: bytes, caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level(logging.WARNING)
@@ -89,8 +89,8 @@ async def test_a_standby_without_the_key_gets_nothing_and_is_never_heard_of(
     async with leading(Lineage()) as led:
         assert led.leader is not None
         for i in range(6):
-            said = hello(standby_id=f"stranger-{i}", claim=claims[i % 2]).hello
-            assert await answer_to(led.address, said, key) is Reason.BAD_CLAIM
+            greeting = hello(standby_id=f"stranger-{i}", claim=claims[i % 2]).hello
+            assert await answer_to(led.address, greeting, key) is Reason.BAD_CLAIM
         assert led.heard.log == []
         assert led.heard.claims == []
         assert led.leader.num_unproven == 6
@@ -100,9 +100,7 @@ async def test_a_standby_without_the_key_gets_nothing_and_is_never_heard_of(
 @pytest.mark.asyncio
 @pytest.mark.parametrize("term", [1, 2], ids=["in the same term", "to the leader of another term"])
 @pytest.mark.parametrize("standby_id", ["standby-1", "standby-2"], ids=["its own id", "another id"])
-async def test_a_hello_that_is_repeated_is_refused_and_fences_nobody(
-    term: int, standby_id: str
-) -> None:
+async def test_replayed_hello_is_refused_and_fences_no_leader(term: int, standby_id: str) -> None:
     async with leading(Lineage()) as led, recorded(led, hello().hello) as kept:
         log = list(led.heard.log)
         if term != 1:
@@ -154,7 +152,7 @@ def test_a_proof_is_good_for_one_stream_alone(change: str) -> None:
     assert not after.proves_leader(before.leader_signature(KEY), KEY)
 
 
-def test_a_signature_of_one_kind_is_none_of_another() -> None:
+def test_signature_is_not_valid_for_another_purpose() -> None:
     both = handshake()
     assert not both.proves_standby(both.leader_signature(KEY), KEY)
     assert not both.proves_leader(both.standby_signature(KEY), KEY)
@@ -176,8 +174,8 @@ def test_nothing_is_believed_without_a_key_or_a_nonce_of_full_length() -> None:
 
 @pytest.mark.asyncio
 @pytest.mark.parametrize("key", [b"", OTHER_KEY], ids=["no key", "another key"])
-async def test_who_repeats_a_leaders_claim_is_not_followed(key: bytes) -> None:
-    """Learners hold claims, too: a record of theirs would replace the store's."""
+async def test_peer_that_replays_a_leaders_claim_is_not_followed(key: bytes) -> None:
+    """Learners hold claims too, and following one would overwrite the store."""
     standby = Standby()
     async with serve(Scripted(stream_of(Lineage()), key=key)) as address:
         error = await standby.follow_once(address)
@@ -202,8 +200,8 @@ async def test_nothing_is_signed_for_a_leader_whose_claim_is_not() -> None:
 # -- strangers where a peer should be -------------------------------------------------------------
 
 
-class SaysAnything(admin_pb2_grpc.AdminServiceServicer):
-    """Answers with what it was given, whoever asks."""
+class FixedStatus(admin_pb2_grpc.AdminServiceServicer):
+    """Answers every caller with a fixed status."""
 
     def __init__(self, status: admin_pb2.GetStatusResponse) -> None:
         self.status = status
@@ -269,7 +267,7 @@ async def test_a_peer_that_holds_the_key_is_believed(role: str) -> None:
 
 
 @pytest.mark.asyncio
-async def test_a_peer_of_a_large_fleet_is_heard() -> None:
+async def test_peer_status_of_a_large_fleet_is_received() -> None:
     """A status of ten thousand learners would be more than a message may hold."""
     status = status_of(claim_of(4))
     labels = {"host": "h" * 256, "pid": "p" * 256}
@@ -283,12 +281,12 @@ async def test_a_peer_of_a_large_fleet_is_heard() -> None:
 
 
 @pytest.mark.asyncio
-async def test_what_a_stranger_says_of_itself_is_not_believed(
+async def test_unsigned_peer_status_is_ignored(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
-    """It could keep every standby from a bid with many rounds, or call one to it with few."""
+    """A forged position could stop standbys from acquiring the lease, or make a stale one try."""
     caplog.set_level(logging.WARNING)
-    stranger = SaysAnything(status_of(claim_of(4)))
+    stranger = FixedStatus(status_of(claim_of(4)))
     async with answering(stranger) as address:
         asking = Asking(address)
         assert await asking.asker.ask() == []
@@ -327,7 +325,7 @@ async def test_an_answer_that_was_changed_on_the_way_is_not_believed(
 
 
 @pytest.mark.asyncio
-async def test_who_does_not_ask_for_a_proof_needs_none_and_gets_none() -> None:
+async def test_status_without_a_nonce_is_not_signed() -> None:
     board = Switchboard(key=KEY, follower_status=lambda: status_of(claim_of(4)))
     async with answering(SwitchedAdmin(board)) as address:
         channel = open_channel(address, "operator")

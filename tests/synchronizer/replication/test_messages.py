@@ -1,4 +1,4 @@
-"""Records as messages and back: bit for bit, and whatever a stranger sends has one reason."""
+"""Records survive conversion to messages bit for bit, and invalid input is refused."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ Messages = list[pb.ReplicateResponse]
 
 
 def stage(messages: Iterable[pb.ReplicateResponse]) -> list[Transfer]:
-    """What a standby makes of messages."""
+    """Assembles messages as a standby does."""
     stager = RecordStager(LAYOUT, claim_of(1))
     found: list[Transfer | None] = []
     for message in messages:
@@ -232,7 +232,7 @@ TORN: list[tuple[Callable[[Messages], None], Reason]] = [
 
 
 @pytest.mark.parametrize(("change", "reason"), HOSTILE)
-def test_what_a_stranger_sends_is_refused_with_one_reason(
+def test_invalid_messages_are_refused_with_one_reason(
     change: Callable[[Messages], None], reason: Reason
 ) -> None:
     messages = small()
@@ -301,7 +301,7 @@ def test_settings_without_end_travel_too() -> None:
 
 
 @pytest.mark.parametrize("text", ["", "[]", "{", '{"a":1,"a":2}', "NaN"])
-def test_what_is_no_object_is_malformed(text: str) -> None:
+def test_json_that_is_not_an_object_is_malformed(text: str) -> None:
     with pytest.raises(DilocoError) as caught:
         check_settings(text, SETTINGS, ours())
     assert caught.value.reason is Reason.MALFORMED

@@ -44,7 +44,7 @@ class Pair:
             store_with(self.lineage, self.store)
         for _ in range(0 if held == "seed" else 2):
             self.lineage.round()
-        if held == "tail":  # the store led before, and merged what nobody has
+        if held == "tail":  # the store led before, and has rounds that were never replicated
             tail = self.lineage.fork()
             tail.round()
             store_with(tail, self.store)
@@ -103,7 +103,7 @@ def test_any_sequence_ends_with_the_leaders_cut(held: str, steps: list[str]) -> 
     assert_equal(pair.store, pair.lineage)
 
 
-def test_only_what_differs_goes_to_who_is_behind() -> None:
+def test_lagging_standby_gets_only_the_changed_fragments() -> None:
     lineage = Lineage()
     held = dict(enumerate(lineage.record.versions))
     lineage.round()
@@ -114,8 +114,8 @@ def test_only_what_differs_goes_to_who_is_behind() -> None:
     assert set(transfer.fragments) == {lineage.record.fragment}
 
 
-def test_the_newest_record_goes_to_who_has_every_fragment() -> None:
-    """It may be a take-over that the standby has not heard of: its acknowledgement counts."""
+def test_standby_with_every_fragment_still_gets_the_newest_record() -> None:
+    """The record may start a term that the standby has not seen, so its acknowledgement counts."""
     lineage = Lineage()
     outbox = Outbox("standby-1", dict(enumerate(lineage.record.versions)), behind=True)
     lineage.take_over(2)
@@ -138,7 +138,7 @@ def test_records_that_fit_are_sent_in_order() -> None:
     assert [outbox.take(lineage.whole()) for _ in made] == made
 
 
-def test_who_falls_behind_gets_one_cut_in_place_of_the_records() -> None:
+def test_lagging_standby_gets_one_cut_instead_of_the_records() -> None:
     outbox, lineage, _ = offered(3 * MAX_RECORDS)
     transfer = outbox.take(lineage.whole())
     assert transfer is not None
@@ -175,7 +175,7 @@ def test_acknowledgements_come_in_order_and_for_what_was_sent(which: int | None)
     assert caught.value.reason is Reason.MALFORMED
 
 
-def test_the_newest_word_of_where_a_standby_stands_is_told_once() -> None:
+def test_only_the_newest_in_sync_state_is_sent() -> None:
     outbox, _, _ = offered(0)
     assert outbox.take_state() is None
     outbox.tell(in_sync=True)

@@ -1,4 +1,4 @@
-"""Who may follow whom: runs, settings, keys, terms, and strangers on either side."""
+"""Leader and standby refuse each other on a wrong run, settings, key or term."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ ACK = pb.ReplicateRequest(ack=pb.ReplicateAck(term=1, global_step=0))
 
 
 async def refusal(address: str, *requests: pb.ReplicateRequest, key: bytes = KEY) -> DilocoError:
-    """Why a leader ends a hand-made standby's stream."""
+    """Returns the error with which a leader ends a scripted standby's stream."""
     try:
         async with raw_stream(address, *requests, key=key) as call:
             while await call.read() is not grpc.aio.EOF:
@@ -93,7 +93,7 @@ async def test_a_higher_claim_is_reported_and_ends_the_stream() -> None:
     ],
     ids=["ack of nothing sent", "second hello", "nothing"],
 )
-async def test_what_is_no_due_acknowledgement_ends_the_stream(second: pb.ReplicateRequest) -> None:
+async def test_unexpected_acknowledgement_ends_the_stream(second: pb.ReplicateRequest) -> None:
     async with leading(Lineage()) as led:
         assert (await refusal(led.address, hello(), second)).reason is Reason.MALFORMED
         await until(lambda: led.heard.log[-1:] == [("lost", "standby-1")])
@@ -113,7 +113,7 @@ async def test_a_later_stream_of_the_same_standby_takes_the_place_of_the_earlier
         await until(lambda: led.heard.log == [connected, lost, connected, lost])
 
 
-async def test_there_is_room_for_so_many_standbys_and_no_more() -> None:
+async def test_number_of_standbys_is_limited() -> None:
     async with leading() as led:
         streams = [raw_stream(led.address, hello(standby_id=f"s{i}")) for i in range(MAX_STANDBYS)]
         for stream in streams:
@@ -128,7 +128,7 @@ async def test_there_is_room_for_so_many_standbys_and_no_more() -> None:
             await stream.__aexit__(None, None, None)
 
 
-async def test_who_does_not_lead_says_who_does() -> None:
+async def test_non_leader_names_the_leader() -> None:
     async with leading() as led:
         led.leader = None
         error = await refusal(led.address, hello())
@@ -136,7 +136,7 @@ async def test_who_does_not_lead_says_who_does() -> None:
         assert "leader-2" in error.message
 
 
-async def test_a_leader_that_stopped_serves_nobody() -> None:
+async def test_stopped_leader_refuses_standbys() -> None:
     async with leading() as led:
         assert led.leader is not None
         led.leader.close(DilocoError(Reason.DRAINING, "stops"))
@@ -149,7 +149,7 @@ async def test_a_leader_that_stopped_serves_nobody() -> None:
 async def refused_by_standby(
     *messages: pb.ReplicateResponse, standby: Standby | None = None, highest: Claim | None = None
 ) -> DilocoError:
-    """Why a standby ends a scripted leader's stream."""
+    """Returns the error with which a standby ends a scripted leader's stream."""
     follower = standby if standby is not None else Standby()
     claims = [claim_from(x.run.claim) for x in messages if x.WhichOneof("kind") == "run"]
     async with serve(Scripted(messages, claim=next(iter(claims), None))) as address:
@@ -180,7 +180,7 @@ async def test_a_leader_without_a_good_claim_is_not_followed(claim: Claim, reaso
     assert standby.store.read_run() is None
 
 
-async def test_a_leader_of_a_lower_term_than_heard_is_not_followed() -> None:
+async def test_leader_below_the_highest_seen_term_is_not_followed() -> None:
     error = await refused_by_standby(run(claim_of(3)), highest=claim_of(4, "leader-2"))
     assert error.reason is Reason.STALE_TERM
 
@@ -191,7 +191,7 @@ async def test_two_leaders_of_one_term_are_not_followed() -> None:
     assert "leader-1 and leader-2 both claim term 3" in error.message
 
 
-async def test_who_knows_only_that_a_term_has_begun_follows_who_leads_it() -> None:
+async def test_standby_that_knows_only_the_term_follows_its_leader() -> None:
     standby = Standby()
     async with serve(Scripted(stream_of(Lineage()), waits=False)) as address:
         error = await standby.follow_once(address, claim_of(1, ""))
@@ -208,7 +208,7 @@ async def test_a_leader_of_a_lower_term_than_the_stores_is_not_followed() -> Non
     assert error.reason is Reason.STALE_TERM
 
 
-async def test_a_standby_tells_the_highest_claim_that_it_heard() -> None:
+async def test_standby_sends_the_highest_claim_it_has_seen() -> None:
     service = Scripted(stream_of(Lineage()), waits=False)
     standby = Standby()
     async with serve(service) as address:
@@ -280,7 +280,7 @@ async def test_a_record_that_does_not_fit_the_store_is_not_acknowledged() -> Non
     assert standby.store.load() is None
 
 
-async def test_nobody_at_the_address_is_said_so() -> None:
+async def test_unreachable_leader_is_reported() -> None:
     standby = Standby()
     error = await standby.follow_once("127.0.0.1:1")
     standby.runner.close()

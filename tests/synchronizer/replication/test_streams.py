@@ -202,8 +202,8 @@ async def test_nothing_is_acknowledged_before_it_is_persisted() -> None:
         assert_equal(store, lineage)
 
 
-async def test_a_standby_whose_disk_is_slow_hears_where_it_stands() -> None:
-    """Or it would take the leader for dead."""
+async def test_standby_with_a_slow_disk_still_receives_its_sync_state() -> None:
+    """Otherwise it would assume that the leader died."""
     lineage = lineage_of(1)
     store = HeldStore()
     standby = Standby(store)
@@ -280,7 +280,7 @@ async def test_a_slow_standby_gets_a_cut_and_holds_up_neither_leader_nor_others(
         assert len([e for e in led.heard.log if e[:2] == ("acked", "standby-2")]) > num_rounds / 2
 
 
-async def test_a_standby_hears_where_it_stands_and_remembers_it() -> None:
+async def test_standby_receives_and_remembers_its_sync_state() -> None:
     lineage = lineage_of(1)
     standby = Standby()
     follower = standby.follower
@@ -292,7 +292,7 @@ async def test_a_standby_hears_where_it_stands_and_remembers_it() -> None:
             for in_sync in (True, False, True):
                 led.leader.notify_state("standby-1", in_sync)
                 await until(lambda: follower.in_sync == in_sync)  # noqa: B023 - awaited at once
-        assert follower.in_sync  # a leader that dies leaves its last word behind
+        assert follower.in_sync  # the last state outlives the leader
         assert not follower.streaming
 
 

@@ -1,4 +1,4 @@
-"""Who may call what: the table, held against every method of the protos, and over real gRPC."""
+"""The access table, checked against every method of the protos and over real gRPC."""
 
 from __future__ import annotations
 
@@ -69,12 +69,12 @@ def test_the_table_has_every_method_of_the_protos_and_no_other():
     assert all(rule.roles for rule in RULES.values()), "a method that nobody may call"
 
 
-def test_what_everybody_may_ask_is_health_alone():
+def test_only_health_is_public():
     [service] = health_pb2.DESCRIPTOR.services_by_name.values()
     assert f"/{service.full_name}/" == PUBLIC
 
 
-def test_nobody_but_operators_changes_a_run_and_nobody_but_learners_takes_part():
+def test_only_operators_change_a_run_and_only_learners_train():
     changing = {name for name in RULES if "AdminService" in name and "/Get" not in name}
     assert {frozenset(RULES[name].roles) for name in changing} == {frozenset({Role.OPERATOR})}
     for name, rule in RULES.items():
@@ -85,7 +85,7 @@ def test_nobody_but_operators_changes_a_run_and_nobody_but_learners_takes_part()
 
 
 def naming(method: MethodDescriptor, learner_id: str) -> list[Message]:
-    """Every message of a method that says which learner it is from."""
+    """Returns the messages of a method that carry a learner id."""
     made = []
     kind: Any = GetMessageClass(method.input_type)
     for field in method.input_type.fields:
@@ -102,7 +102,7 @@ def naming(method: MethodDescriptor, learner_id: str) -> list[Message]:
 @pytest.mark.parametrize(
     "name", [name for name, rule in RULES.items() if Role.LEARNER in rule.roles]
 )
-def test_every_message_that_names_its_learner_is_held_against_who_sends_it(name):
+def test_every_learner_id_is_checked_against_the_sender(name):
     messages = naming(METHODS[name], "somebody")
     assert messages or name.endswith(("/GetRun", "/Probe"))
     assert all(RULES[name].learner_id_of(message) == "somebody" for message in messages)
@@ -115,9 +115,9 @@ def guard_of(identify: Identify) -> Guard:
 # -- over gRPC -----------------------------------------------------------------------------------
 
 
-async def answer_to(fleet: Fleet, who: str, name: str) -> DilocoError | None:
-    """What a method finds wrong with an empty message; None where it finds nothing."""
-    channel = fleet.channel(who)
+async def answer_to(fleet: Fleet, caller: str, name: str) -> DilocoError | None:
+    """Calls a method with an empty message, and returns its error or None."""
+    channel = fleet.channel(caller)
     try:
         async with asyncio.timeout(PATIENCE_S):
             while True:
@@ -137,7 +137,7 @@ SERVED = [name for name in RULES if "Replication" not in name]
 
 @pytest.mark.asyncio
 @pytest.mark.parametrize("role", list(Role))
-async def test_each_role_is_let_through_where_the_table_says_so_alone(
+async def test_each_role_may_call_only_what_the_table_allows(
     role: Role,
 ) -> None:
     async with serving(identify=by_agent) as fleet:
@@ -153,7 +153,7 @@ async def test_each_role_is_let_through_where_the_table_says_so_alone(
 
 
 @pytest.mark.asyncio
-async def test_who_does_not_show_who_it_is_gets_nothing() -> None:
+async def test_unidentified_caller_is_refused() -> None:
     async with serving(identify=by_agent) as fleet:
         for name in SERVED:
             error = await answer_to(fleet, "stranger", name)
@@ -164,7 +164,7 @@ async def test_who_does_not_show_who_it_is_gets_nothing() -> None:
 
 
 @pytest.mark.asyncio
-async def test_health_is_answered_without_being_asked_who_asks() -> None:
+async def test_health_needs_no_identity() -> None:
     asked = []
     guard = guard_of(asked.append)
     handler = grpc.unary_unary_rpc_method_handler(lambda request, context: b"")
@@ -177,7 +177,7 @@ async def test_health_is_answered_without_being_asked_who_asks() -> None:
 
 
 @pytest.mark.asyncio
-async def test_a_method_that_the_table_does_not_have_is_for_nobody() -> None:
+async def test_method_missing_from_the_table_is_denied() -> None:
     server = grpc.aio.server(interceptors=[guard_of(by_agent)])
     handler = grpc.unary_unary_rpc_method_handler(lambda request, context: b"", bytes)
     server.add_generic_rpc_handlers(
@@ -188,7 +188,7 @@ async def test_a_method_that_the_table_does_not_have_is_for_nobody() -> None:
     channel = open_channel(f"127.0.0.1:{port}", "operator/ada")
     error = await refusal(channel.unary_unary("/decoupled_diloco.v1.New/Method")(b""))
     assert error.reason is Reason.PERMISSION_DENIED
-    assert "which is for nobody" in error.message
+    assert "which is for no role" in error.message
     await channel.close()
     await server.stop(0)
 
@@ -209,32 +209,34 @@ async def test_a_learner_takes_part_under_its_own_name() -> None:
 
 
 @pytest.mark.asyncio
-async def test_a_learner_speaks_for_no_other_one_by_any_method(
+async def test_learner_cannot_impersonate_another_by_any_method(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     settings = make_settings(num_learners=1, data_mode="leases", data_length=40)
     async with serving(settings=settings, identify=by_agent) as fleet:
         a = await seeded(fleet, "learner/a", "a")
         thief = as_(fleet, "learner/b").stub
-        who = {"learner_id": "a", "incarnation": a.incarnation}
+        caller = {"learner_id": "a", "incarnation": a.incarnation}
 
         def said(**kind: Any) -> AsyncIterator[Any]:
             return once((pb.PushRequest if "header" in kind else kind.pop("of"))(**kind))
 
         calls = {
             "Join": thief.Join(a.join_request(request_id="another process")),
-            "Report": read(thief.Report(said(of=pb.ReportRequest, hello=pb.ReportHello(**who)))),
-            "Push": thief.Push(said(header=pb.PushHeader(**who))),
+            "Report": read(thief.Report(said(of=pb.ReportRequest, hello=pb.ReportHello(**caller)))),
+            "Push": thief.Push(said(header=pb.PushHeader(**caller))),
             "Watch": read(thief.Watch(pb.WatchRequest(watcher_id="a", incarnation=a.incarnation))),
             "Recover": read(
-                thief.Recover(said(of=pb.RecoverRequest, hello=pb.RecoverHello(**who)))
+                thief.Recover(said(of=pb.RecoverRequest, hello=pb.RecoverHello(**caller)))
             ),
-            "LeaseData": thief.LeaseData(pb.LeaseDataRequest(**who, request_id="1")),
-            "OfferBuffers": thief.OfferBuffers(once(buffers_pb2.OfferBuffersRequest(header=who))),
+            "LeaseData": thief.LeaseData(pb.LeaseDataRequest(**caller, request_id="1")),
+            "OfferBuffers": thief.OfferBuffers(
+                once(buffers_pb2.OfferBuffersRequest(header=caller))
+            ),
             "FetchBuffers": read(
                 thief.FetchBuffers(buffers_pb2.FetchBuffersRequest(learner_id="a"))
             ),
-            "Leave": thief.Leave(pb.LeaveRequest(**who)),
+            "Leave": thief.Leave(pb.LeaveRequest(**caller)),
         }
         for method, call in calls.items():
             error = await refusal(call)
@@ -251,7 +253,7 @@ async def test_a_learner_speaks_for_no_other_one_by_any_method(
 
 
 @pytest.mark.asyncio
-async def test_later_messages_of_a_stream_are_held_against_its_peer_too() -> None:
+async def test_later_messages_of_a_stream_are_checked_too() -> None:
     async with serving(identify=by_agent) as fleet:
         a = await seeded(fleet, "learner/a", "a")
         b = FakeLearner(as_(fleet, "learner/b"), "b")
@@ -264,11 +266,11 @@ async def test_later_messages_of_a_stream_are_held_against_its_peer_too() -> Non
 
 
 @pytest.mark.asyncio
-@pytest.mark.parametrize("who", ["viewer/eve", "operator/ada", "learner/b"])
-async def test_an_observer_watches_under_any_name_and_never_as_a_learner(who: str) -> None:
+@pytest.mark.parametrize("caller", ["viewer/eve", "operator/ada", "learner/b"])
+async def test_an_observer_watches_under_any_name_and_never_as_a_learner(caller: str) -> None:
     async with serving(identify=by_agent) as fleet:
         a = await seeded(fleet, "learner/a", "a")
-        stub = as_(fleet, who).stub
+        stub = as_(fleet, caller).stub
         watch = stub.Watch(pb.WatchRequest(watcher_id="evaluator"))
         assert (await watch.read()).WhichOneof("kind") == "header"
         watch.cancel()
@@ -284,18 +286,18 @@ async def test_operators_change_the_run_and_viewers_look_at_it(
     async with serving(identify=by_agent) as fleet:
         await seeded(fleet, "learner/a", "a")
         request = admin_pb2.SetQuorumRequest(request_id="1", quorum=2)
-        for who in ("viewer/eve", "synchronizer/s1", "learner/a"):
-            error = await refusal(as_(fleet, who).admin.SetQuorum(request, timeout=PATIENCE_S))
+        for caller in ("viewer/eve", "synchronizer/s1", "learner/a"):
+            error = await refusal(as_(fleet, caller).admin.SetQuorum(request, timeout=PATIENCE_S))
             assert error.reason is Reason.PERMISSION_DENIED
         assert fleet.engine.core.state.quorum == 1
         operator = as_(fleet, "operator/ada")
         assert (await operator.admin.SetQuorum(request, timeout=PATIENCE_S)).quorum == 2
         assert "SetQuorum by operator/ada at ipv4:127.0.0.1" in caplog.text, "it is known who did"
-        for who in ("viewer/eve", "operator/ada", "synchronizer/s1"):
-            assert (await as_(fleet, who).status()).quorum == 2
-        for who in ROLES:
+        for caller in ("viewer/eve", "operator/ada", "synchronizer/s1"):
+            assert (await as_(fleet, caller).status()).quorum == 2
+        for caller in ROLES:
             run = admin_pb2.GetRunRequest(protocol_version=PROTOCOL_VERSION)
-            assert (await as_(fleet, who).admin.GetRun(run, timeout=PATIENCE_S)).seeded
+            assert (await as_(fleet, caller).admin.GetRun(run, timeout=PATIENCE_S)).seeded
 
 
 class Calling:
@@ -315,7 +317,7 @@ class Calling:
 
 
 @pytest.mark.asyncio
-async def test_from_where_a_learner_joins_is_logged_when_it_changes(
+async def test_learner_address_is_logged_when_it_changes(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     caplog.set_level(logging.INFO)
@@ -332,7 +334,7 @@ async def test_from_where_a_learner_joins_is_logged_when_it_changes(
 
 
 @pytest.mark.asyncio
-async def test_what_cannot_be_decoded_is_refused_as_such_whoever_sends_it() -> None:
+async def test_undecodable_request_is_malformed_for_any_caller() -> None:
     async with serving(identify=by_agent) as fleet:
         channel = fleet.channel("learner/a")
         for method in ("Join", "Leave", "Watch"):
@@ -343,13 +345,13 @@ async def test_what_cannot_be_decoded_is_refused_as_such_whoever_sends_it() -> N
 
 
 @pytest.mark.asyncio
-async def test_of_who_may_not_call_not_even_the_message_is_read() -> None:
+async def test_request_of_a_refused_caller_is_not_read() -> None:
     async with serving(identify=by_agent) as fleet:
-        for who, reason in (
+        for caller, reason in (
             ("viewer/eve", Reason.PERMISSION_DENIED),
             ("stranger", Reason.UNAUTHENTICATED),
         ):
-            channel = fleet.channel(who)
+            channel = fleet.channel(caller)
             call = channel.unary_unary("/decoupled_diloco.v1.SynchronizerService/Join")
             assert (await refusal(call(b"\xff" * 99))).reason is reason
             await channel.close()
@@ -375,7 +377,7 @@ async def test_a_learner_with_the_certificate_of_another_stops_and_says_why() ->
 
 
 @pytest.mark.asyncio
-async def test_a_learner_that_shows_nothing_waits_until_it_can_and_says_for_what() -> None:
+async def test_learner_without_credentials_waits_and_logs_why() -> None:
     known: list[Identity] = []
 
     def identify(_: object) -> Identity:
@@ -396,7 +398,7 @@ async def test_a_learner_that_shows_nothing_waits_until_it_can_and_says_for_what
 
 
 @pytest.mark.asyncio
-async def test_where_nobody_is_known_everybody_is_everybody() -> None:
+async def test_plaintext_caller_may_use_every_method() -> None:
     async with serving() as fleet:
         await fleet.seeded("a", "b")
         assert (await fleet.status()).state == "running"

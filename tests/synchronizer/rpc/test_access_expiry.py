@@ -1,4 +1,4 @@
-"""A certificate that ends while its peer is connected: what it opened ends with it."""
+"""A peer's open streams end when its certificate expires."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ async def ending(call: grpc.aio.UnaryStreamCall) -> DilocoError:
     raise AssertionError("a plain end")
 
 
-async def test_streams_end_with_their_certificate_and_a_newer_one_goes_on_where_they_were(
+async def test_streams_end_at_expiry_and_resume_with_a_newer_certificate(
     tmp_path: Path,
 ) -> None:
     authority = Authority(tmp_path)
@@ -87,7 +87,7 @@ async def test_streams_end_with_their_certificate_and_a_newer_one_goes_on_where_
         assert fleet.refusals.calls["Watch", "CERTIFICATE_EXPIRED"] == 1
 
 
-async def test_a_stream_on_which_nothing_is_said_ends_with_its_certificate(
+async def test_idle_stream_ends_when_its_certificate_expires(
     tmp_path: Path,
 ) -> None:
     authority = Authority(tmp_path)
@@ -104,7 +104,7 @@ async def test_a_stream_on_which_nothing_is_said_ends_with_its_certificate(
 
 
 async def test_a_stream_is_refused_once_though_both_of_its_directions_notice() -> None:
-    """Who reads what the peer says hears of the end first; a word may still be on its way out."""
+    """The reader detects the expiry first, while a response may still be in flight."""
     ends = datetime.now(UTC) + timedelta(days=1)
     peer = Identity(Role.LEARNER, "a", Proof.CERTIFICATE, ends)
     refusals = Refusals()

@@ -1,4 +1,4 @@
-"""Whoever must not be let in, against a synchronizer with TLS: the gRPC status of each refusal."""
+"""The gRPC status of each refusal by a synchronizer with TLS."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def join(learner_id: str) -> pb.JoinRequest:
 
 
 async def status_of(call: grpc.aio.UnaryUnaryCall) -> grpc.StatusCode:
-    """What the wire says."""
+    """Returns the gRPC status of a call."""
     try:
         await asyncio.wait_for(call, PATIENCE_S)
     except grpc.aio.AioRpcError as error:
@@ -41,7 +41,7 @@ async def status_of(call: grpc.aio.UnaryUnaryCall) -> grpc.StatusCode:
 
 
 def without_certificate(fleet: Fleet, authority: Authority) -> grpc.aio.Channel:
-    """TLS whose client shows nothing; the project's own clients do not even start so."""
+    """Opens TLS without a client certificate, which the project's own clients never do."""
     credentials = grpc.ssl_channel_credentials(authority.ca.read_bytes())
     options = channel_options(fleet.address, "test")
     return grpc.aio.secure_channel(fleet.address, credentials, options=options)
@@ -61,8 +61,8 @@ HANDSHAKES: dict[str, tuple[Client, dict[str, object]]] = {
 
 
 @pytest.mark.parametrize("case", HANDSHAKES)
-async def test_no_connection_comes_about(case: str, tmp_path: Path) -> None:
-    """UNAVAILABLE is all that gRPC says of a handshake; nothing reaches the synchronizer."""
+async def test_invalid_credentials_fail_the_handshake(case: str, tmp_path: Path) -> None:
+    """gRPC reports a failed handshake only as UNAVAILABLE. No call reaches the synchronizer."""
     make, server = HANDSHAKES[case]
     authority, other = Authority(tmp_path), Authority(tmp_path, "other")
     asked: list[object] = []
@@ -86,7 +86,7 @@ async def test_no_connection_comes_about(case: str, tmp_path: Path) -> None:
         await channel.close()
 
 
-async def test_who_connects_is_refused_what_it_may_not(tmp_path: Path) -> None:
+async def test_connected_peer_is_refused_methods_outside_its_role(tmp_path: Path) -> None:
     authority = Authority(tmp_path)
     async with serving(security=authority.server()) as fleet:
         for case, security, method, expected in (
@@ -100,7 +100,7 @@ async def test_who_connects_is_refused_what_it_may_not(tmp_path: Path) -> None:
         assert fleet.engine.core.state.roster.find("a") is None
 
 
-async def test_a_stolen_token_opens_nothing_that_is_another_s(tmp_path: Path) -> None:
+async def test_stolen_token_grants_only_its_owners_access(tmp_path: Path) -> None:
     authority, table = Authority(tmp_path), tmp_path / "known-tokens"
 
     def with_token(name: str, *, is_known: bool = True) -> Security:
@@ -132,7 +132,7 @@ DENY_ALL, DENIED = "UNAUTHENTICATED", "PERMISSION_DENIED"
 
 
 async def called(fleet: Fleet, security: Security, method: str) -> str:
-    """The status of a call; who joins says that it is learner a."""
+    """Returns the status of a call. A Join claims to be learner a."""
     channel = fleet.channel("test", security)
     admin = admin_pb2_grpc.AdminServiceStub(channel)
     call = {

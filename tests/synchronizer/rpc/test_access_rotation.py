@@ -36,7 +36,7 @@ WITHOUT_WATCH = {Reason.ALREADY_MERGED, Reason.STALE_BASE}
 
 
 class Certificates:
-    """Those of a fleet that moves from one authority to the next; all trust one file."""
+    """The certificates of a fleet that moves to a new authority. All peers trust one bundle."""
 
     def __init__(self, root: Path) -> None:
         self.old, self.new = Authority(root, "old"), Authority(root, "new")
@@ -59,7 +59,7 @@ class Certificates:
 
 
 class Shown:
-    """Who makes calls, and by whom the certificates are signed that they show."""
+    """Records each caller and the issuer of its certificate."""
 
     def __init__(self) -> None:
         self.issuers: list[str] = []
@@ -112,8 +112,8 @@ def accepted(learners: list[Learner]) -> list[int]:
     return [learner.status.pushes.get("ACCEPTED", 0) for learner in learners]
 
 
-async def goes_on(fleet: Fleet, learners: list[Learner]) -> None:
-    """Rounds are published, and each of them pushes to the next ones."""
+async def assert_progress(fleet: Fleet, learners: list[Learner]) -> None:
+    """Checks that rounds are published and that every learner contributes to them."""
     step, pushes = fleet.committed, accepted(learners)
     async with asyncio.timeout(PATIENCE_S):
         while fleet.committed < step + 4 or any(
@@ -124,7 +124,7 @@ async def goes_on(fleet: Fleet, learners: list[Learner]) -> None:
 
 
 def stages(certificates: Certificates) -> dict[str, Callable[[], None]]:
-    """What happens to the files, in the order of docs/security.md."""
+    """Returns the steps of a rotation, in the order of docs/security.md."""
     old, new = certificates.old, certificates.new
     of_old, of_new = old.ca.read_bytes(), new.ca.read_bytes()
     return {
@@ -147,12 +147,12 @@ async def test_everything_changes_under_load_and_no_push_or_round_is_lost(tmp_pa
         ) as fleet,
         training(fleet, certificates, changes) as learners,
     ):
-        await goes_on(fleet, learners)
+        await assert_progress(fleet, learners)
         incarnations = {x: fleet.engine.core.state.roster.find(x).incarnation for x in NAMES}
         changes.clear()
         for change in stages(certificates).values():
             change()
-            await goes_on(fleet, learners)
+            await assert_progress(fleet, learners)
         assert shown.issuers[-1] == "new"
         for learner in learners:
             assert set(learner.status.pushes) == {"ACCEPTED"}, "none was refused, dropped or cut"
@@ -161,8 +161,8 @@ async def test_everything_changes_under_load_and_no_push_or_round_is_lost(tmp_pa
 
         # What is still open from before ends with the certificate with which it was opened.
         fleet.guard._now = lambda: datetime.now(UTC) + timedelta(days=6)
-        await goes_on(fleet, learners)
-        await goes_on(fleet, learners)
+        await assert_progress(fleet, learners)
+        await assert_progress(fleet, learners)
         # Whichever of its streams is refused first, a learner opens all of them anew.
         refused = fleet.refusals.calls
         assert refused.total() >= len(NAMES)
@@ -175,7 +175,7 @@ async def test_everything_changes_under_load_and_no_push_or_round_is_lost(tmp_pa
         roster = fleet.engine.core.state.roster
         assert {x: roster.find(x).incarnation for x in NAMES} == incarnations, "the same lives"
         before = fleet.committed
-        await goes_on(fleet, learners)
+        await assert_progress(fleet, learners)
         assert fleet.committed > before
 
 

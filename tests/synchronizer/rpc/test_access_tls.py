@@ -1,4 +1,4 @@
-"""What a certificate or a token allows, with real ones, over TLS on loopback."""
+"""The access that real certificates and tokens grant, over TLS on loopback."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ pytestmark = pytest.mark.asyncio
 
 
 class Tokens:
-    """The table of the tokens that a synchronizer takes, and those who have one."""
+    """A synchronizer's token table, and the holders of the tokens."""
 
     def __init__(self, root: Path, ca: Path) -> None:
         self._root = root
@@ -73,7 +73,7 @@ def admin_calls(admin: Any) -> dict[str, Any]:
 
 
 async def is_refused_everything_but_its_own(fleet: Fleet, a: FakeLearner, other: Security) -> None:
-    """Learner b changes no run and does not speak for learner a, whatever it calls."""
+    """Checks that learner b can neither change the run nor impersonate learner a."""
     thief = as_(fleet, "test", other)
     for method, call in admin_calls(thief.admin).items():
         error = await refusal(call)
@@ -81,12 +81,12 @@ async def is_refused_everything_but_its_own(fleet: Fleet, a: FakeLearner, other:
             Reason.PERMISSION_DENIED,
             "PERMISSION_DENIED",
         ), method
-    who = {"learner_id": "a", "incarnation": a.incarnation}
+    caller = {"learner_id": "a", "incarnation": a.incarnation}
     for call in (
         thief.stub.Join(a.join_request(request_id="stolen")),
-        read(thief.stub.Report(once(pb.ReportRequest(hello=pb.ReportHello(**who))))),
-        thief.stub.Push(once(pb.PushRequest(header=pb.PushHeader(**who)))),
-        thief.stub.Leave(pb.LeaveRequest(**who)),
+        read(thief.stub.Report(once(pb.ReportRequest(hello=pb.ReportHello(**caller))))),
+        thief.stub.Push(once(pb.PushRequest(header=pb.PushHeader(**caller)))),
+        thief.stub.Leave(pb.LeaveRequest(**caller)),
     ):
         error = await refusal(call)
         assert error.reason is Reason.IDENTITY_MISMATCH
@@ -117,7 +117,7 @@ async def test_a_learner_s_certificate_is_for_one_learner_and_for_no_operator(
         watch.cancel()
 
 
-async def test_a_token_is_its_owner_s_alone(tmp_path: Path) -> None:
+async def test_token_authorizes_only_its_owner(tmp_path: Path) -> None:
     authority = Authority(tmp_path)
     tokens = Tokens(tmp_path, authority.ca)
     async with serving(

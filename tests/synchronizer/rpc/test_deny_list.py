@@ -33,7 +33,7 @@ def is_denied(listed: DenyList, identity: Identity = STOLEN) -> bool:
     return False
 
 
-def test_a_name_is_denied_in_its_role_alone_from_when_the_file_says_so(tmp_path: Path) -> None:
+def test_deny_list_applies_per_role_once_the_file_changes(tmp_path: Path) -> None:
     path = tmp_path / "denied"
     path.write_text("# nobody yet\n\n")
     listed = DenyList(path)
@@ -46,7 +46,7 @@ def test_a_name_is_denied_in_its_role_alone_from_when_the_file_says_so(tmp_path:
 
 
 @pytest.mark.parametrize("damage", ["gone", "nonsense", "bytes", "huge"])
-def test_a_file_that_is_damaged_later_lets_nobody_in_and_is_said_once(
+def test_damaged_file_keeps_the_previous_list_and_is_logged_once(
     tmp_path: Path, damage: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     path = tmp_path / "denied"
@@ -71,9 +71,7 @@ def test_a_file_that_is_damaged_later_lets_nobody_in_and_is_said_once(
 
 
 @pytest.mark.parametrize("text", [None, "mallory", "learner/", "root/x"])
-def test_a_synchronizer_does_not_start_on_a_file_that_makes_no_sense(
-    tmp_path: Path, text: str | None
-) -> None:
+def test_invalid_deny_list_prevents_the_start(tmp_path: Path, text: str | None) -> None:
     path = tmp_path / "denied"
     if text is not None:
         path.write_text(text)

@@ -1,4 +1,4 @@
-"""What one peer may have open, send and leave unread, and that it is said when it may not."""
+"""Limits on one peer's open streams, message rate and unread responses, and their logging."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from learner_client.core.retry import is_fatal
 from synchronizer_server.core.events import PushKey
 from synchronizer_server.fragments.pending_pushes import PendingPush, PendingPushes
 from synchronizer_server.rpc import refusals as refusals_module
-from synchronizer_server.rpc.access import DEAR
+from synchronizer_server.rpc.access import HEAVY
 from synchronizer_server.rpc.guard import FULL_BYTES, Guard
 from synchronizer_server.rpc.limits import Outflow, PeerBounds, PeerLimits, Throttle
 from synchronizer_server.rpc.refusals import Refusals
@@ -58,7 +58,7 @@ def alone() -> object:
 # -- calls and streams ---------------------------------------------------------------------------
 
 
-async def test_one_peer_has_so_many_streams_over_all_its_connections() -> None:
+async def test_stream_limit_covers_all_connections_of_a_peer() -> None:
     bounds = PeerBounds(max_peer_streams=8)
     async with serving(settings=alone(), identify=by_agent, bounds=bounds) as fleet:
         await seeded(fleet, "learner/a", "a")
@@ -88,7 +88,7 @@ def watching(channel: grpc.aio.Channel) -> Any:
     return stub.Watch(pb.WatchRequest(watcher_id="observer"))
 
 
-async def test_where_nobody_is_known_nobody_s_streams_are_counted_together() -> None:
+async def test_anonymous_streams_do_not_share_a_limit() -> None:
     async with serving(settings=alone(), bounds=PeerBounds(max_peer_streams=8)) as fleet:
         await fleet.seeded("a")
         watches = [watching(fleet._channel) for _ in range(20)]
@@ -101,9 +101,9 @@ async def test_where_nobody_is_known_nobody_s_streams_are_counted_together() -> 
 # -- how fast ------------------------------------------------------------------------------------
 
 
-async def test_calls_that_come_too_fast_are_answered_later_and_hold_up_nobody_else() -> None:
+async def test_fast_caller_is_delayed_without_delaying_others() -> None:
     bounds = PeerBounds(peer_message_rate=100.0)
-    at_once = int(100.0 * 10.0 / DEAR)
+    at_once = int(100.0 * 10.0 / HEAVY)
     async with serving(settings=alone(), identify=by_agent, bounds=bounds) as fleet:
         fleet.limits._clock = lambda: 0.0  # at once, however slowly they come
         hasty, patient = as_(fleet, "viewer/hasty"), as_(fleet, "viewer/patient")
@@ -116,9 +116,9 @@ async def test_calls_that_come_too_fast_are_answered_later_and_hold_up_nobody_el
         assert not fleet.refusals.calls, "later, and not refused"
 
 
-async def test_streams_of_one_peer_share_what_it_may_say() -> None:
+async def test_streams_of_one_peer_share_its_message_rate() -> None:
     throttle = Throttle(10.0, time.monotonic)
-    assert throttle.is_rested
+    assert throttle.is_full
     limits = PeerLimits(PeerBounds(peer_message_rate=10.0), lambda: 0.0)
     first, second = limits.enter("learner/a"), limits.enter("learner/a")
     assert first is second
@@ -131,7 +131,7 @@ async def test_streams_of_one_peer_share_what_it_may_say() -> None:
     assert limits.enter("learner/a").delay_s() > 0.0, "hanging up forgives nothing"
 
 
-async def test_of_many_peers_only_those_that_matter_are_remembered() -> None:
+async def test_throttles_of_idle_peers_are_forgotten() -> None:
     now = [0.0]
     limits = PeerLimits(PeerBounds(peer_message_rate=10.0), lambda: now[0])
     for i in range(5000):
@@ -160,7 +160,7 @@ async def test_bulk_is_never_held_back_by_the_number_of_its_messages() -> None:
         flood.cancel()
 
 
-# -- who does not read -----------------------------------------------------------------------------
+# -- slow readers ----------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("method", ["Watch", "Recover"])
@@ -196,7 +196,7 @@ async def test_a_call_cannot_be_held_open_for_its_message_to_come_later(
         await until(lambda: not served.limits.num_open("learner/a"))
 
 
-async def test_who_hangs_up_without_having_read_is_no_fault_of_ours(
+async def test_disconnect_without_reading_logs_no_error(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     async with guarded(stream_timeout_s=0.3) as served:
@@ -209,7 +209,7 @@ async def test_who_hangs_up_without_having_read_is_no_fault_of_ours(
 
 
 class HungUp:
-    """A call whose peer is gone without that being known yet."""
+    """A call whose peer has disconnected without gRPC having noticed."""
 
     def peer(self) -> str:
         return "ipv4:127.0.0.1:1"
@@ -257,35 +257,37 @@ async def test_a_slow_reader_is_served_for_as_long_as_it_reads() -> None:
 # -- bytes -----------------------------------------------------------------------------------------
 
 
-def transfer(desk: PendingPushes, learner_id: str, global_step: int, num_bytes: int) -> PendingPush:
+def transfer(
+    pending: PendingPushes, learner_id: str, global_step: int, num_bytes: int
+) -> PendingPush:
     key = PushKey(learner_id, Incarnation(term=1, number=1), global_step, 0)
-    taken = desk.take(key, types_pb2.Encoding(payload_bytes=num_bytes))
-    desk.stage(taken, object())  # type: ignore[arg-type]
+    taken = pending.take(key, types_pb2.Encoding(payload_bytes=num_bytes))
+    pending.stage(taken, object())  # type: ignore[arg-type]
     return taken
 
 
 async def test_one_learner_has_its_share_of_the_bytes_in_flight_and_no_more() -> None:
-    desk = PendingPushes(max_staged_bytes=100, max_peer_bytes=50)
-    assert desk.has_room("a", 60), "one that is larger goes alone"
-    transfer(desk, "a", 1, 40)
-    assert desk.has_room("a", 10)
-    assert not desk.has_room("a", 11)
-    assert desk.has_room("b", 50)
-    transfer(desk, "b", 1, 50)
-    assert not desk.has_room("c", 11), "the whole is bounded too"
-    with desk.set_aside("c", 10):
-        assert desk.staged_bytes == 100
-        assert not desk.has_room("c", 1)
-    assert desk.staged_bytes == 90
-    key = transfer(desk, "a", 2, 10).key
+    pending = PendingPushes(max_staged_bytes=100, max_peer_bytes=50)
+    assert pending.has_room("a", 60), "one that is larger goes alone"
+    transfer(pending, "a", 1, 40)
+    assert pending.has_room("a", 10)
+    assert not pending.has_room("a", 11)
+    assert pending.has_room("b", 50)
+    transfer(pending, "b", 1, 50)
+    assert not pending.has_room("c", 11), "the whole is bounded too"
+    with pending.set_aside("c", 10):
+        assert pending.staged_bytes == 100
+        assert not pending.has_room("c", 1)
+    assert pending.staged_bytes == 90
+    key = transfer(pending, "a", 2, 10).key
     for _ in range(2):
-        desk.drop(key)
-        assert desk.staged_bytes == 90
-        assert desk.has_room("a", 10)
-        desk.take(key, types_pb2.Encoding(payload_bytes=7))  # not staged, so it never counts
+        pending.drop(key)
+        assert pending.staged_bytes == 90
+        assert pending.has_room("a", 10)
+        pending.take(key, types_pb2.Encoding(payload_bytes=7))  # not staged, so it never counts
 
 
-async def test_a_seed_is_counted_and_a_second_copy_of_it_waits() -> None:
+async def test_seed_bytes_are_counted_and_a_second_copy_waits() -> None:
     async with serving(settings=alone(), max_peer_bytes=100) as fleet:
         a = await fleet.learner("a")
         num_elements = a.num_elements(0)
@@ -309,7 +311,7 @@ async def test_a_seed_is_counted_and_a_second_copy_of_it_waits() -> None:
         assert fleet.engine.pending_pushes.staged_bytes == 0
 
 
-async def test_updates_of_one_watcher_wait_for_one_another_and_for_nobody_else() -> None:
+async def test_updates_wait_only_for_the_same_watcher() -> None:
     outflow = Outflow()
     with outflow.sending("a", 100):
         await asyncio.wait_for(outflow.room("b", 100), PATIENCE_S)
@@ -323,7 +325,7 @@ async def test_updates_of_one_watcher_wait_for_one_another_and_for_nobody_else()
     await asyncio.wait_for(waiting, PATIENCE_S)
 
 
-async def test_who_has_too_much_on_its_way_gets_the_newest_once_there_is_room() -> None:
+async def test_watcher_over_its_byte_limit_gets_the_newest_update_later() -> None:
     async with serving(settings=alone(), max_peer_bytes=1000) as fleet:
         (a,) = await fleet.seeded("a")
         request = pb.WatchRequest(watcher_id="a", incarnation=a.incarnation)
@@ -341,14 +343,14 @@ async def test_who_has_too_much_on_its_way_gets_the_newest_once_there_is_room() 
         watch.cancel()
 
 
-# -- what is said ----------------------------------------------------------------------------------
+# -- logging ---------------------------------------------------------------------------------------
 
 
 def error(text: str = "no") -> DilocoError:
     return DilocoError(Reason.PERMISSION_DENIED, text)
 
 
-async def test_the_same_refusal_is_said_once_a_minute_and_counted_every_time(
+async def test_repeated_refusal_is_logged_once_a_minute_and_always_counted(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     now = [0.0]
@@ -361,7 +363,7 @@ async def test_the_same_refusal_is_said_once_a_minute_and_counted_every_time(
     assert record.getMessage() == "SetQuorum of learner/a at ipv4:10.0.0.1: PERMISSION_DENIED: no"
     now[0] += refusals_module.SAME_S
     refusals.refused("SetQuorum", error(), "learner/a at ipv4:10.0.0.1")
-    assert caplog.records[-1].getMessage().endswith("no (99 more of these since)")
+    assert caplog.records[-1].getMessage().endswith("no (99 more since the last such line)")
 
 
 async def test_a_crowd_that_is_refused_fills_neither_log_nor_memory(
@@ -373,13 +375,13 @@ async def test_a_crowd_that_is_refused_fills_neither_log_nor_memory(
         refusals.refused("Join", error(), f"ipv4:10.0.{i // 256}.{i % 256}")
     assert refusals.calls.total() == 10_000
     assert len(caplog.records) == refusals_module.MOST_LINES
-    assert len(refusals._said) <= refusals_module.MOST_LINES
+    assert len(refusals._logged) <= refusals_module.MOST_LINES
     now[0] += refusals_module.SAME_S
     refusals.refused("Join", error(), "ipv4:10.1.0.0")
-    assert "(9970 about others were not written)" in caplog.records[-1].getMessage()
+    assert "(9970 other lines were suppressed)" in caplog.records[-1].getMessage()
 
 
-async def test_the_bounds_are_settings_and_none_can_shut_everybody_out() -> None:
+async def test_limits_are_settings_and_cannot_block_all_peers() -> None:
     assert ServerSettings().peer_bounds(overlap=2) == PeerBounds()
     assert ServerSettings(max_peer_streams=1).peer_bounds(overlap=20).max_peer_streams == 112
     for wrong in (

@@ -1,4 +1,4 @@
-"""Streams that never say hello, of standbys and of recovering learners: bounded and sent away."""
+"""Streams that never send a hello are limited in number and time out."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ async def test_silent_replication_streams_are_bounded_and_keep_no_standby_out() 
         await channel.close()
 
 
-async def test_a_recovery_or_replication_that_says_nothing_is_sent_away(
+async def test_silent_recovery_or_replication_stream_times_out(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(limits, "HELLO_S", 0.05)
@@ -77,7 +77,7 @@ async def test_silent_recoveries_are_bounded() -> None:
 async def test_a_large_fleet_that_opens_all_its_streams_at_once_is_kept_whole(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """All learners are asked in one instant: none of their pushes is taken for a stranger's."""
+    """All learners are pulled at once, and none of their pushes is closed as silent."""
     monkeypatch.setattr(limits, "MAX_SILENT", 2)
     async with serving(settings=make_settings(num_learners=4)) as fleet:
         learners = await fleet.seeded("a", "b", "c", "d")
@@ -97,14 +97,14 @@ async def test_a_large_fleet_that_opens_all_its_streams_at_once_is_kept_whole(
 
 
 async def given_up(calls: list[asyncio.Future[object]], number: int) -> None:
-    """So many of them were given up for others; streams may arrive in another order than ours."""
+    """Checks how many streams were closed to make room. They may arrive in any order."""
     await until(lambda: sum(call.done() for call in calls) >= number)
     ended = [error_from_rpc(call.exception()) for call in calls if call.done()]
     assert [error.reason for error in ended] == [Reason.TOO_MANY_STREAMS] * number
 
 
 async def silent_pushes(fleet: Fleet, number: int) -> list[asyncio.Future[object]]:
-    """Pushes that have reached the synchronizer and say nothing."""
+    """Opens pushes that reach the synchronizer and send nothing."""
     before = fleet.engine.limits._serial
     calls = [asyncio.ensure_future(_answer(fleet)) for _ in range(number)]
     await until(lambda: fleet.engine.limits._serial == before + number)

@@ -1,4 +1,4 @@
-"""Synchronizers with TLS: a process and who may look at it, its standby, and its Redis."""
+"""TLS between a synchronizer and its clients, its standby and Redis."""
 
 from __future__ import annotations
 
@@ -50,18 +50,18 @@ def start(tmp_path: Path) -> Iterator[Callable[..., Process]]:
 
 
 def assert_refused(ask: Callable[[], object], words: str) -> None:
-    """No attempt is answered, and one says why: a reset may overtake the words of a handshake."""
+    """Checks that all attempts fail and one gives the reason. A reset may hide a TLS alert."""
 
-    def is_told() -> bool:
+    def is_reported() -> bool:
         with pytest.raises(DilocoError) as caught:
             ask()
         return caught.value.reason is Reason.TLS_FAILED and words in caught.value.message
 
-    poll(is_told)
+    poll(is_reported)
 
 
 @pytest.mark.integration
-def test_a_process_with_tls_answers_who_has_a_certificate_and_nobody_else(
+def test_tls_server_answers_only_callers_with_a_certificate(
     start: Callable[..., Process], tmp_path: Path
 ) -> None:
     authority, other = Authority(tmp_path), Authority(tmp_path, "other")
@@ -166,7 +166,7 @@ async def test_peers_that_do_not_trust_each_other_are_named_in_the_log(
 
 
 class Guarded:
-    """TLS in front of a Redis, which asks for certificates; it knows who came."""
+    """A TLS proxy for Redis that requires client certificates and records the callers."""
 
     def __init__(self, address: str) -> None:
         self._host, _, self._port = address.rpartition(":")
@@ -259,7 +259,7 @@ def test_files_for_a_redis_in_plaintext_are_refused(tmp_path: Path) -> None:
         RedisClient("rediss://127.0.0.1:1", "run", files=RedisFiles(ca=nonsense))
 
 
-def test_a_key_of_redis_behind_a_password_is_refused_and_nobody_is_asked_for_it(
+def test_encrypted_redis_key_is_refused_without_a_prompt(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     security = Authority(tmp_path).security(Role.SYNCHRONIZER, "synchronizer-1")
@@ -274,7 +274,7 @@ def test_a_key_of_redis_behind_a_password_is_refused_and_nobody_is_asked_for_it(
 
 
 @pytest.mark.parametrize(
-    ("url", "is_said"),
+    ("url", "is_logged"),
     [
         ("redis://user:secret@redis.example.org:6379", True),
         ("10.0.0.7:6379", True),
@@ -284,9 +284,9 @@ def test_a_key_of_redis_behind_a_password_is_refused_and_nobody_is_asked_for_it(
         ("redis://[::1]", False),
     ],
 )
-def test_a_redis_in_plaintext_beyond_this_machine_is_said(
-    url: str, is_said: bool, caplog: pytest.LogCaptureFixture
+def test_plaintext_redis_beyond_loopback_is_logged(
+    url: str, is_logged: bool, caplog: pytest.LogCaptureFixture
 ) -> None:
     RedisClient(url, "run")
-    assert ("plaintext" in caplog.text) == is_said
+    assert ("plaintext" in caplog.text) == is_logged
     assert "secret" not in caplog.text

@@ -1,4 +1,4 @@
-"""A local step that cannot be keeps nobody from going on: what is right is kept and handed back."""
+"""An implausible local step is corrected, so that the learner can continue."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def known_step(s: Script, name: str) -> int:
     return learner.local_step
 
 
-def say(s: Script, name: str, local_step: int, num_steps: int = 1) -> None:
+def report_step(s: Script, name: str, local_step: int, num_steps: int = 1) -> None:
     s.feed(
         ev.StepReported(
             learner_id=name, incarnation=s.lives[name], local_step=local_step,
@@ -35,13 +35,13 @@ def say(s: Script, name: str, local_step: int, num_steps: int = 1) -> None:
 
 
 @pytest.mark.parametrize("absurd", [MAX_COUNT, MAX_COUNT - 1, MOST_STEPS, 2**40])
-@pytest.mark.parametrize("is_new_life", [False, True])
-def test_an_absurd_step_counts_as_the_steps_since_the_report_before(absurd, is_new_life):
+@pytest.mark.parametrize("is_new_incarnation", [False, True])
+def test_an_absurd_step_counts_as_the_steps_since_the_report_before(absurd, is_new_incarnation):
     s = Script().warm("a", "b", "c")
     before = known_step(s, "a")
-    if is_new_life:
+    if is_new_incarnation:
         s.up("a")
-    say(s, "a", absurd, num_steps=3)
+    report_step(s, "a", absurd, num_steps=3)
     assert known_step(s, "a") == before + 3
     assert s.core.state.roster.find("a").fresh
     s.up("a")
@@ -51,7 +51,7 @@ def test_an_absurd_step_counts_as_the_steps_since_the_report_before(absurd, is_n
     assert s.core.state.roster.find("a").fresh
 
 
-def test_who_has_trained_alone_for_long_is_believed():
+def test_steps_trained_while_disconnected_are_accepted():
     s = Script().warm("a", "b", "c")
     ahead = known_step(s, "a") + MOST_STEPS_AHEAD
     s.report("a", step=ahead)
@@ -64,13 +64,13 @@ def test_who_has_trained_alone_for_long_is_believed():
         max_size=40,
     )
 )
-def test_whatever_is_reported_there_is_room_to_go_on(told):
+def test_any_reported_step_leaves_room_for_more(told):
     s = Script().warm("a", "b", "c")
-    for local_step, num_steps, is_new_life in told:
+    for local_step, num_steps, is_new_incarnation in told:
         before = known_step(s, "a")
-        if is_new_life:
+        if is_new_incarnation:
             s.up("a")
-        say(s, "a", local_step, num_steps)
+        report_step(s, "a", local_step, num_steps)
         assert known_step(s, "a") <= before + MOST_STEPS_AHEAD
     s.up("a")
     handed = known_step(s, "a")
@@ -82,7 +82,7 @@ def test_whatever_is_reported_there_is_room_to_go_on(told):
 @pytest.mark.parametrize(
     ("recorded", "kept"), [(MAX_COUNT, 0), (MOST_STEPS + 1, 0), (MOST_STEPS, MOST_STEPS), (7, 7)]
 )
-def test_a_record_that_holds_a_step_without_room_above_it_hands_back_none(recorded, kept):
+def test_recorded_step_at_the_limit_is_not_restored(recorded, kept):
     s = Script(settings(), term=2, restored=restored_with(recorded))
     assert known_step(s, "a") == kept
     s.up("a")
@@ -92,7 +92,7 @@ def test_a_record_that_holds_a_step_without_room_above_it_hands_back_none(record
 
 
 def restored_with(local_step: int) -> Restored:
-    """What a store holds after a run in which such a step was recorded."""
+    """Returns the restored state of a run that recorded such a step."""
     return Restored(
         global_step=0,
         versions=Script().seed_versions(),
@@ -105,8 +105,8 @@ def restored_with(local_step: int) -> Restored:
 
 
 @pytest.mark.asyncio
-async def test_a_learner_in_whose_name_the_last_step_was_reported_goes_on(tmp_path: Path) -> None:
-    """Over gRPC: in its next life, and after a restart of the synchronizer."""
+async def test_learner_continues_after_the_maximum_step_was_reported(tmp_path: Path) -> None:
+    """Checked over gRPC, in the next incarnation and after a restart of the synchronizer."""
 
     def fleet() -> Fleet:
         store = DiskStore(tmp_path / "store", "run", durability="disk")

@@ -17,9 +17,7 @@ _SPOILS = 1 + 2**63 // MAX_COUNT
 
 
 @pytest.mark.parametrize("durability", ["disk", "async"])
-async def test_reports_whose_sum_no_record_can_hold_cost_no_round(
-    tmp_path: Path, durability: str
-) -> None:
+async def test_token_count_overflow_does_not_fail_a_round(tmp_path: Path, durability: str) -> None:
     def fleet() -> Fleet:
         store = DiskStore(tmp_path / "store", "run", durability=durability)
         return Fleet(settings=make_settings(num_learners=2, grace=False), store=store)

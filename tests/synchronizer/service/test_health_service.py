@@ -1,4 +1,4 @@
-"""Health, which everybody may ask for."""
+"""The health service, which needs no identity."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from tests.support.synchronizer.fake_learner import PATIENCE_S, refusal
 
 
 @pytest.mark.asyncio
-async def test_strangers_watch_health_up_to_a_bound_and_go_on_asking_for_it() -> None:
+async def test_health_watches_are_limited_and_check_still_works() -> None:
     server = grpc.aio.server()
     health_pb2_grpc.add_HealthServicer_to_server(BoundedHealth(), server)
     port = add_port(server, "127.0.0.1:0")

@@ -1,4 +1,4 @@
-"""Hostile peers: refused or bounded with a reason, while an honest learner's rounds go on."""
+"""Hostile peers are refused or limited, while an honest learner's rounds continue."""
 
 from __future__ import annotations
 
@@ -33,13 +33,13 @@ pytestmark = pytest.mark.asyncio
 
 
 async def silence() -> AsyncIterator[object]:
-    """A stream of requests that never says anything."""
+    """A request stream that never yields a message."""
     await asyncio.Event().wait()
     yield None
 
 
-async def rounds_go_on(fleet: Fleet, honest: FakeLearner, count: int = 3) -> None:
-    """The honest learner trains, answers what it is asked, and rounds are committed."""
+async def assert_rounds_continue(fleet: Fleet, honest: FakeLearner, count: int = 3) -> None:
+    """Checks that the honest learner can still train and that rounds are committed."""
     until_step = fleet.committed + count
     async with asyncio.timeout(PATIENCE_S):
         while fleet.committed < until_step:
@@ -53,7 +53,7 @@ async def rounds_go_on(fleet: Fleet, honest: FakeLearner, count: int = 3) -> Non
 
 
 async def ends(call: grpc.aio.Call) -> DilocoError:
-    """What a stream ends with, read to its end."""
+    """Reads a stream to its end and returns its error."""
     try:
         if isinstance(call, grpc.aio.StreamUnaryCall):
             await call
@@ -69,7 +69,7 @@ def alone() -> object:
     return make_settings(num_learners=2, grace=False)
 
 
-async def test_a_thousand_silent_streams_are_bounded_and_keep_nobody_out() -> None:
+async def test_silent_streams_are_bounded_and_do_not_lock_learners_out() -> None:
     async with serving(settings=alone()) as fleet:
         (honest,) = await fleet.seeded("honest")
         channel = fleet.channel("hostile")
@@ -82,7 +82,7 @@ async def test_a_thousand_silent_streams_are_bounded_and_keep_nobody_out() -> No
         assert fleet.engine.limits.num_silent <= most
         reasons = {x.result().reason for x in endings if x.done()}
         assert reasons == {Reason.TOO_MANY_STREAMS}
-        await rounds_go_on(fleet, honest)
+        await assert_rounds_continue(fleet, honest)
         newcomer = await fleet.learner("newcomer")
         await newcomer.step()
         for ending in endings:
@@ -91,16 +91,16 @@ async def test_a_thousand_silent_streams_are_bounded_and_keep_nobody_out() -> No
         await until(lambda: fleet.engine.limits.num_silent == 0)
 
 
-async def test_who_never_says_hello_is_sent_away(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_stream_without_a_hello_times_out(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "HELLO_S", 0.05)
     async with serving() as fleet:
         for call in (fleet.stub.Report(silence()), fleet.stub.Push(silence())):
             error = await asyncio.wait_for(ends(call), 20.0)
             assert error.reason is Reason.NO_PROGRESS
-            assert "nothing was said" in error.message
+            assert "no message arrived" in error.message
 
 
-async def test_one_learner_or_observer_opens_no_more_streams_than_it_may() -> None:
+async def test_streams_per_learner_and_observer_are_limited() -> None:
     async with serving(settings=alone()) as fleet:
         honest, evil = await fleet.seeded("honest", "evil")
         request = pb.WatchRequest(watcher_id="evil", incarnation=evil.incarnation)
@@ -117,16 +117,16 @@ async def test_one_learner_or_observer_opens_no_more_streams_than_it_may() -> No
         await until(lambda: sum(x.done() for x in endings) >= 59)
         good = fleet.stub.Watch(pb.WatchRequest(watcher_id="x", incarnation=honest.incarnation))
         good.cancel()
-        await rounds_go_on(fleet, honest)
+        await assert_rounds_continue(fleet, honest)
         for ending in endings:
             ending.cancel()
         await channel.close()
         await until(lambda: not fleet.engine.limits._open["watch", "evil"])
         await until(lambda: not fleet.engine.limits._open["watch", ""])
-        await rounds_go_on(fleet, honest, 1)
+        await assert_rounds_continue(fleet, honest, 1)
 
 
-async def test_a_flood_of_reports_is_read_slowly_and_holds_nobody(
+async def test_report_flood_is_throttled_without_blocking_others(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     bounds = limits.PeerBounds(peer_message_rate=20.0)
@@ -139,7 +139,7 @@ async def test_a_flood_of_reports_is_read_slowly_and_holds_nobody(
 
         flooding = asyncio.ensure_future(flood())
         await until(lambda: "too fast" in caplog.text)
-        await rounds_go_on(fleet, honest)
+        await assert_rounds_continue(fleet, honest)
         assert not flooding.done(), "slowed down, not cut off"
         await until(lambda: fleet.refusals.num_delayed > 1)
         flooding.cancel()
@@ -174,7 +174,7 @@ async def test_garbage_bytes_are_refused_and_repetition_brings_quarantine() -> N
         assert status.quarantine == told.reason
         assert status.state == "live"
         await evil.step()
-        await rounds_go_on(fleet, honest)
+        await assert_rounds_continue(fleet, honest)
         evil.told = asyncio.Queue()
         await evil.open()
         again = await evil.hear("quarantine")
@@ -230,7 +230,7 @@ async def test_a_push_that_stalls_in_mid_stream_ends_in_time_and_frees_its_memor
         assert (answer.outcome, answer.reason) == (DROPPED, "TOO_LATE")
         assert fleet.engine.pending_pushes.staged_bytes == 0
         assert not list(fleet.engine.pending_pushes)
-        await rounds_go_on(fleet, honest)
+        await assert_rounds_continue(fleet, honest)
 
 
 async def test_a_seed_that_stalls_in_mid_stream_ends_in_time() -> None:
@@ -250,7 +250,7 @@ async def test_a_seed_that_stalls_in_mid_stream_ends_in_time() -> None:
         assert (answer.outcome, answer.reason) == (REFUSED, "NO_PROGRESS")
 
 
-async def test_replays_old_lives_lower_terms_and_absurd_counters_change_nothing() -> None:
+async def test_replays_old_incarnations_lower_terms_and_absurd_counters_change_nothing() -> None:
     settings = make_settings(num_learners=2, grace=False, push_floor_s=0.5)
     async with serving(settings=settings) as fleet:
         honest, evil = await fleet.seeded("honest", "evil")
@@ -280,11 +280,11 @@ async def test_replays_old_lives_lower_terms_and_absurd_counters_change_nothing(
                 clock=types_pb2.Clock(own_step=2**50), num_tokens=2**50, num_steps=2**32 - 1
             )
         )
-        await rounds_go_on(fleet, honest)
+        await assert_rounds_continue(fleet, honest)
         assert (await fleet.status()).state == "running"
 
 
-async def test_messages_that_are_no_protobuf_end_the_stream_and_nothing_else() -> None:
+async def test_undecodable_message_ends_only_its_stream() -> None:
     async with serving(settings=alone()) as fleet:
         (honest,) = await fleet.seeded("honest")
         channel = fleet.channel("hostile")
@@ -299,6 +299,6 @@ async def test_messages_that_are_no_protobuf_end_the_stream_and_nothing_else() -
             assert (await refusal(read())).reason in {
                 Reason.MALFORMED, Reason.INTERNAL, Reason.UNIMPLEMENTED,
             }  # fmt: skip
-        await rounds_go_on(fleet, honest)
+        await assert_rounds_continue(fleet, honest)
         assert not list(fleet.engine.pending_pushes)
         await channel.close()

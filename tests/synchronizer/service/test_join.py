@@ -1,4 +1,4 @@
-"""Join over gRPC: who is let in, under which life, and what a refusal says."""
+"""Join over gRPC: admission, incarnations and refusal messages."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ class AwayMembership(MemoryMembership):
 
 
 class LateMembership(MemoryMembership):
-    """Grants are held up while ``is_late``: given up by who asks, and carried out by ``arrive``."""
+    """While ``is_late``, grants time out for the caller and are applied later by ``arrive``."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -59,12 +59,12 @@ class LateMembership(MemoryMembership):
         return await super().grant_incarnation(learner_id, proposed)
 
     async def arrive(self) -> None:
-        """What was held up is carried out, each twice, the last one first."""
+        """Applies each delayed grant twice, in reverse order."""
         for learner_id, proposed in [*reversed(self._held), *self._held]:
             await super().grant_incarnation(learner_id, proposed)
 
     async def known(self) -> list[Incarnation]:
-        """What the next leader would believe."""
+        """Returns the incarnation that the next leader would read."""
         return [x.incarnation for x in (await self.read_back()).members]
 
 
@@ -93,13 +93,13 @@ BAD_REQUESTS = {
 
 
 @pytest.mark.parametrize("name", BAD_REQUESTS)
-async def test_what_cannot_be_is_refused_by_name_and_changes_nothing(name: str) -> None:
-    changes, reason, word = BAD_REQUESTS[name]
+async def test_invalid_join_is_refused_and_changes_nothing(name: str) -> None:
+    changes, reason, expected = BAD_REQUESTS[name]
     async with serving() as fleet:
         learner = FakeLearner(fleet, "a")
         error = await refusal(learner.join(**changes))
         assert error.reason is reason
-        assert word in error.message
+        assert expected in error.message
         assert not list(fleet.engine.core.state.roster)
         answer = await learner.join()
         assert (answer.incarnation.number, answer.shard, answer.seed) == (1, 0, True)
@@ -116,7 +116,7 @@ async def test_another_model_is_refused_naming_the_tensor() -> None:
         assert "(4,)" in error.message
 
 
-async def test_too_many_labels_do_not_fence_the_process_that_lives() -> None:
+async def test_too_many_labels_do_not_fence_the_running_process() -> None:
     async with serving() as fleet:
         learner = await fleet.learner("a")
         labels = {str(i): "x" for i in range(33)}
@@ -147,7 +147,7 @@ async def test_an_extra_learner_is_refused_and_the_planned_ones_keep_their_shard
         assert again.shard == 1
 
 
-async def test_a_repeated_request_gets_the_same_incarnation_and_what_is_true_now() -> None:
+async def test_repeated_join_gets_the_same_incarnation_and_current_state() -> None:
     async with serving() as fleet:
         learner = await fleet.learner("a")
         first = learner.joined
@@ -184,7 +184,7 @@ async def test_a_second_process_of_the_same_id_fences_the_first() -> None:
         assert error.reason is Reason.FENCED, "it may not take the id back"
 
 
-async def test_many_join_at_once_to_shards_of_their_own_and_one_seeds() -> None:
+async def test_concurrent_joins_get_distinct_shards_and_one_seeder() -> None:
     async with serving(settings=make_settings(num_learners=8)) as fleet:
         joins = [FakeLearner(fleet, f"learner-{i}").join() for i in range(8)]
         answers = await asyncio.gather(*joins)
@@ -194,7 +194,7 @@ async def test_many_join_at_once_to_shards_of_their_own_and_one_seeds() -> None:
 
 
 @pytest.mark.parametrize("reason", [Reason.MEMBERSHIP_UNAVAILABLE, Reason.MALFORMED])
-async def test_the_membership_failing_alone_keeps_nobody_out(
+async def test_membership_failure_does_not_block_joins(
     caplog: pytest.LogCaptureFixture, reason: Reason
 ) -> None:
     async with serving(membership=AwayMembership(reason)) as fleet:
@@ -204,12 +204,12 @@ async def test_the_membership_failing_alone_keeps_nobody_out(
         assert again.incarnation.number == 2
         leave = pb.LeaveRequest(learner_id="a", incarnation=again.incarnation)
         await fleet.stub.Leave(leave)
-        assert "a joins without the membership" in caplog.text
-        assert "the membership does not know that the run is seeded" in caplog.text
+        assert "a joins, but could not be recorded in the membership" in caplog.text
+        assert "could not mark the run as seeded in the membership" in caplog.text
 
 
 @pytest.mark.parametrize("heartbeats", ["before", "after"])
-async def test_a_grant_carried_out_late_fences_nobody_at_the_next_leader(heartbeats: str) -> None:
+async def test_late_grant_does_not_fence_a_learner_at_the_next_leader(heartbeats: str) -> None:
     membership = LateMembership()
     async with serving(membership=membership) as fleet:
         await FakeLearner(fleet, "a").join()
@@ -228,8 +228,8 @@ async def test_a_grant_carried_out_late_fences_nobody_at_the_next_leader(heartbe
         assert third.incarnation.number == 3
 
 
-async def test_a_number_that_the_membership_alone_knows_is_passed_and_stays_so() -> None:
-    """Else it could enter the one that was proposed above it, late, while a lower one lives."""
+async def test_incarnation_known_only_to_the_membership_is_skipped_for_good() -> None:
+    """Otherwise a late write could record a higher number than the one in use."""
     membership = LateMembership()
     membership.server.incarnations["a"] = Incarnation(1, 9)
     membership.is_late = False
@@ -254,7 +254,7 @@ async def test_a_number_that_the_membership_alone_knows_is_passed_and_stays_so()
         assert await membership.known() == [incarnation_from(joined.incarnation)]
 
 
-async def test_a_process_that_has_left_may_come_back_under_a_new_life() -> None:
+async def test_learner_that_left_rejoins_with_a_new_incarnation() -> None:
     async with serving() as fleet:
         a, _ = await fleet.seeded("a", "b")
         leave = pb.LeaveRequest(learner_id="a", incarnation=a.incarnation, reason="lunch\nbreak")
@@ -263,15 +263,15 @@ async def test_a_process_that_has_left_may_come_back_under_a_new_life() -> None:
         await a.open()
 
 
-async def test_nobody_joins_a_synchronizer_that_drains() -> None:
+async def test_draining_synchronizer_refuses_joins() -> None:
     async with serving() as fleet:
         fleet.engine.core.state.draining = True
         error = await refusal(FakeLearner(fleet, "a").join())
         assert error.reason is Reason.DRAINING
 
 
-async def test_a_claim_that_a_learner_relays_lets_nobody_in() -> None:
-    """It may live elsewhere under the grant that it has: another one here would fence that."""
+async def test_relayed_claim_grants_no_incarnation() -> None:
+    """The learner may be using its current incarnation elsewhere, which a new one would fence."""
     async with serving() as fleet:
         a, _ = await fleet.seeded("a", "b")
         request = a.join_request(request_id="relay", relays_claim=True)

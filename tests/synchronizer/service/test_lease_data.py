@@ -1,4 +1,4 @@
-"""LeaseData over the wire, and learners beyond the plan."""
+"""LeaseData over gRPC, and joins beyond the planned number of learners."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ def core_of(fleet: Fleet) -> CoreState:
     return fleet.engine.core.state
 
 
-async def test_ranges_go_to_whoever_asks_and_a_repeated_request_is_one(fleet):
+async def test_ranges_are_leased_on_request_and_requests_are_idempotent(fleet):
     a, b = await fleet.learner("a"), await fleet.learner("b")
     assert await lease(fleet, a, "1") == (1, 0, 0, 10)
     assert await lease(fleet, b, "1") == (2, 0, 10, 20)
@@ -66,7 +66,7 @@ async def test_ranges_go_to_whoever_asks_and_a_repeated_request_is_one(fleet):
     assert (first.data_position, first.data_stop) == (0, 10)
 
 
-async def test_a_run_with_fixed_shards_says_what_to_do():
+async def test_lease_request_with_fixed_shards_is_refused_with_a_remedy():
     async with serving(settings=make_settings()) as fleet:
         learner = await fleet.learner("a")
         error = await refused(fleet, request_of(learner, "1"))
@@ -75,7 +75,7 @@ async def test_a_run_with_fixed_shards_says_what_to_do():
         assert (await fleet.status()).data.mode == "shards"
 
 
-async def test_strangers_and_requests_that_make_no_sense_get_nothing(fleet):
+async def test_unknown_learners_and_invalid_requests_get_no_lease(fleet):
     learner = await fleet.learner("a")
     stranger = FakeLearner(fleet, "nobody")
     stranger.incarnation = learner.incarnation
@@ -84,7 +84,7 @@ async def test_strangers_and_requests_that_make_no_sense_get_nothing(fleet):
     assert core_of(fleet).data.record.num_issued == 0
 
 
-async def test_who_was_silent_for_too_long_gives_back_its_data_and_is_told_so():
+async def test_silent_learner_loses_its_leases_and_is_notified():
     settings = make_settings(
         **LEASES, heartbeat_timeout_s=0.3, heartbeat_interval_s=0.1, num_learners=1
     )
@@ -136,7 +136,7 @@ async def test_claims_after_a_restart_are_kept_and_nothing_is_leased_before():
     ],
     ids=str,
 )
-async def test_a_claim_that_is_no_lease_is_refused(fleet, claim):
+async def test_invalid_lease_claim_is_refused(fleet, claim):
     learner = FakeLearner(fleet, "a")
     assert (await refusal(learner.join(leases=[claim]))).reason is Reason.MALFORMED
     many = [pb.DataLease(lease_id=i + 1, start=0, stop=1) for i in range(2049)]
@@ -148,7 +148,7 @@ async def test_any_number_of_learners_may_join_where_data_is_leased(fleet):
     assert sorted(x.joined.shard for x in joined) == list(range(6))
 
 
-async def test_with_fixed_shards_one_more_than_planned_is_told_about_leases():
+async def test_refusal_of_an_extra_learner_suggests_data_leases():
     async with serving(settings=make_settings(num_learners=1)) as fleet:
         await fleet.learner("a")
         error = await refusal(FakeLearner(fleet, "b").join())

@@ -1,4 +1,4 @@
-"""What a message costs does not grow with the fleet: counted, never timed."""
+"""The cost of a message does not grow with the fleet. Operations are counted, not timed."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from tests.support.core.script import Script, only, settings
 from tests.support.scripted.environment import KeepingStore, SynchronizerLife, run_in_virtual_time
 
 
-def test_what_the_roster_keeps_up_to_date_is_what_counting_anew_gives() -> None:
+def test_incremental_roster_counts_match_a_recount() -> None:
     rng, roster = random.Random(0), Roster()
     for now in range(1, 3000):
         name, draw = rng.choice("abcdefg"), rng.random()
@@ -43,8 +43,8 @@ def test_what_the_roster_keeps_up_to_date_is_what_counting_anew_gives() -> None:
 
 
 @pytest.mark.parametrize("reason", ["quorum", "merging"])
-def test_in_a_long_wait_a_message_that_moves_nothing_looks_at_nobody_else(reason: str) -> None:
-    """Or a fleet that is slow for once keeps its synchronizer too busy ever to catch up."""
+def test_idle_message_during_a_long_wait_does_not_scan_other_learners(reason: str) -> None:
+    """Otherwise one slow period would keep the synchronizer too busy to catch up."""
     s = Script(settings(num_learners=2, heartbeat_timeout_s=1000.0)).warm("a", "b")
     s.auto = {"push"}
     say = s.heard if reason == "quorum" else s.report

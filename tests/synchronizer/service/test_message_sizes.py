@@ -1,4 +1,4 @@
-"""Messages are measured before they are decoded, and count by what they cost."""
+"""Messages are size-checked before decoding, and rate-limited by their size."""
 
 from __future__ import annotations
 
@@ -30,14 +30,14 @@ async def saying(*messages: Any) -> AsyncIterator[Any]:
         yield message
 
 
-def wordy(num_bytes: int) -> types_pb2.Clock:
-    """A clock that is so long on the wire; in memory it is eight times as long."""
+def large_clock(num_bytes: int) -> types_pb2.Clock:
+    """Returns a clock of the given wire size, which is eight times as large in memory."""
     return types_pb2.Clock(known_global_steps=[1] * num_bytes)
 
 
 @pytest.mark.parametrize("method", ["Report", "Push", "Recover", "Watch", "LeaseData", "Leave"])
-async def test_a_message_larger_than_any_of_its_kind_is_not_served(method: str) -> None:
-    clock = wordy(2 * 1024 * 1024)
+async def test_oversized_message_is_refused(method: str) -> None:
+    clock = large_clock(2 * 1024 * 1024)
     async with guarded() as served:
         stub = served.stub
         calls: dict[str, Callable[[], Any]] = {
@@ -62,8 +62,8 @@ async def test_a_message_larger_than_any_of_its_kind_is_not_served(method: str) 
         assert served.servicer.num_messages == 0
 
 
-async def test_a_header_has_no_room_for_what_a_chunk_has() -> None:
-    header = pb.PushRequest(header=pb.PushHeader(learner_id="a", clock=wordy(MAX_BYTES)))
+async def test_header_has_a_lower_size_limit_than_a_chunk() -> None:
+    header = pb.PushRequest(header=pb.PushHeader(learner_id="a", clock=large_clock(MAX_BYTES)))
     async with guarded() as served:
         assert header.ByteSize() < CHUNK_BYTES
         error = await refusal(served.stub.Push(saying(header)))
@@ -71,8 +71,8 @@ async def test_a_header_has_no_room_for_what_a_chunk_has() -> None:
         assert served.servicer.num_messages == 0
 
 
-async def test_large_messages_that_are_no_bulk_count_by_their_bytes() -> None:
-    fat = pb.ReportRequest(heartbeat=pb.Heartbeat(clock=wordy(400_000)))
+async def test_large_non_chunk_messages_count_by_their_bytes() -> None:
+    fat = pb.ReportRequest(heartbeat=pb.Heartbeat(clock=large_clock(400_000)))
     async with guarded(peer_message_rate=60.0) as served:
         flood = served.stub.Report(saying(*[fat] * 4))
         reading = asyncio.ensure_future(drained(flood))

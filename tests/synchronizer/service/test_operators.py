@@ -1,4 +1,4 @@
-"""What operators ask over gRPC: quorum, drain, a fragment put back; each once, with a reason."""
+"""Operators' commands over gRPC: quorum, drain and fragment rollback."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ def roll_back(
     return fleet.admin.RollBackFragment(request, timeout=timeout_s)
 
 
-async def test_the_quorum_is_set_once_shown_and_warned_of_above_what_is_live(
+async def test_quorum_is_set_once_and_warns_above_the_live_learners(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     async with serving(settings=make_settings(grace=False)) as fleet:
@@ -66,7 +66,7 @@ async def test_the_quorum_is_set_once_shown_and_warned_of_above_what_is_live(
 
 
 @pytest.mark.parametrize("quorum", [0, 100_001, 2**32 - 1])
-async def test_a_quorum_that_cannot_be_is_refused(quorum: int) -> None:
+async def test_invalid_quorum_is_refused(quorum: int) -> None:
     async with serving() as fleet:
         assert (await refusal(set_quorum(fleet, quorum))).reason is Reason.CONFIG_INVALID
         assert (await refusal(set_quorum(fleet, 1, ""))).reason is Reason.MALFORMED
@@ -74,7 +74,7 @@ async def test_a_quorum_that_cannot_be_is_refused(quorum: int) -> None:
         assert (await set_quorum(fleet, 1, "q")).quorum == 1, "a refusal is no answer to keep"
 
 
-async def test_a_quorum_above_the_planned_learners_is_refused_where_nobody_else_may_join() -> None:
+async def test_quorum_above_the_fixed_shards_is_refused() -> None:
     async with serving(settings=make_settings(num_learners=3)) as fleet:
         error = await refusal(set_quorum(fleet, 4))
         assert error.reason is Reason.QUORUM_ABOVE_LEARNERS
@@ -126,7 +126,7 @@ async def test_a_learner_is_asked_to_leave_on_its_report_stream() -> None:
         assert "disconnected" in error.message
 
 
-async def test_a_learner_that_was_drained_is_so_for_the_next_synchronizer_too() -> None:
+async def test_drained_state_survives_a_restart() -> None:
     store, settings = MemoryStore(), make_settings(num_learners=2)
     async with serving(settings=settings, store=store) as fleet:
         a, b = await fleet.seeded("a", "b")
@@ -158,7 +158,7 @@ async def trained(fleet: Fleet, rounds: int) -> FakeLearner:
     return a
 
 
-async def test_a_fragment_is_put_back_bit_for_bit_persisted_and_sent_whole() -> None:
+async def test_rollback_is_exact_persisted_and_sent_as_a_full_fragment() -> None:
     store = MemoryStore()
     async with serving(settings=make_settings(num_learners=1), store=store) as fleet:
         a = await trained(fleet, 8)
@@ -203,7 +203,7 @@ async def test_a_fragment_is_put_back_bit_for_bit_persisted_and_sent_whole() -> 
         assert second.engine.updates.version(fragment).digest == before.digest
 
 
-async def test_rounds_go_on_after_a_fragment_was_put_back() -> None:
+async def test_rounds_continue_after_a_rollback() -> None:
     async with serving(settings=make_settings(num_learners=1)) as fleet:
         a = await trained(fleet, 8)
         answer = asyncio.ensure_future(roll_back(fleet, 2))
@@ -222,7 +222,7 @@ async def test_rounds_go_on_after_a_fragment_was_put_back() -> None:
         assert {v.global_step > 8 for v in fleet.engine.updates.versions()} == {True}
 
 
-async def test_what_cannot_be_put_back_is_refused_and_who_waits_hears_of_the_end() -> None:
+async def test_impossible_rollback_is_refused_and_pending_one_fails_at_the_end() -> None:
     fleet = await Fleet(settings=make_settings(num_learners=1)).start()
     assert (await refusal(roll_back(fleet, 0))).reason is Reason.STARTING
     await trained(fleet, 5)

@@ -1,4 +1,4 @@
-"""Probes are bounded for each peer and for all, and cost a learner of the same name nothing."""
+"""Probes are limited per peer and in total, separately from the same peer's other streams."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ UP, DOWN = ProbeRequest(chunk={"data": bytes(1000)}), ProbeRequest(wanted_bytes=
 
 @contextlib.asynccontextmanager
 async def streams():
-    """Gives what opens a stream of a learner."""
+    """Yields a function that opens a probe stream as a learner."""
     async with serving(identify=by_agent) as fleet, contextlib.AsyncExitStack() as stack:
 
         def of(name):

@@ -1,4 +1,4 @@
-"""Push over gRPC: what is refused leaves no trace, what broke is resumed, nobody is held up."""
+"""Push over gRPC: a refused push changes no state and does not block the round."""
 
 from __future__ import annotations
 
@@ -84,7 +84,7 @@ def with_infinity(vector: torch.Tensor) -> torch.Tensor:
 
 
 async def garbage(learner: FakeLearner, pull: pb.Pull, payload: bytes) -> Answer:
-    """Bytes that are no protobuf at all, then random ones under a header that fits."""
+    """Sends undecodable bytes, then random bytes under a valid header."""
     call = learner.fleet._channel.stream_unary(
         "/decoupled_diloco.v1.SynchronizerService/Push",
         request_serializer=lambda data: data,
@@ -181,7 +181,7 @@ async def first_round(bad: BadPush | None) -> tuple[bytes, Answer | None]:
             payload = c.encode(vector_for(pull.fragment, c.num_elements(pull.fragment), 3))
             answer = await bad(c, pull, payload)
         assert (await b.push(pulls["b"], vector_for(1, b.num_elements(1), 2))).outcome == ACCEPTED
-        # Whatever still waits for the third is over once it says that it has nothing.
+        # The third learner declines, which ends any wait for it.
         declined = pb.PullDeclined(global_step=1, fragment=pull.fragment, reason="NOT_READY")
         await c.say(pull_declined=declined)
         await fleet.committed_is(1)
@@ -211,7 +211,7 @@ async def test_a_bad_push_is_answered_and_leaves_no_trace(name: str) -> None:
 
 
 async def test_a_good_push_does_leave_a_trace() -> None:
-    """The comparison of the test above can fail, and the clean round is the same every time."""
+    """Shows that the comparison above can fail, and that the clean round is reproducible."""
     without, _ = await first_round(None)
     assert without == await clean_round()
     published, answer = await first_round(altered())
@@ -233,8 +233,8 @@ async def test_a_refused_push_is_counted_by_reason_and_named_in_the_status() -> 
         assert (learner.refused, learner.last_reason) == (1, "NON_FINITE")
 
 
-async def test_what_strangers_push_is_not_remembered() -> None:
-    """Else a stranger fills the memory with keys that nobody will ever ask for."""
+async def test_pushes_of_unknown_learners_are_not_remembered() -> None:
+    """Otherwise an unknown peer could fill the memory with push keys."""
     async with serving() as fleet:
         learner = await fleet.learner("a")
         stranger = FakeLearner(fleet, "nobody")

@@ -1,4 +1,4 @@
-"""Push over gRPC, as streams: what broke is resumed, what is repeated or late is answered once."""
+"""Push streams: broken pushes resume, and repeated or late pushes get one answer."""
 
 from __future__ import annotations
 
@@ -71,7 +71,7 @@ async def test_a_push_that_broke_in_the_middle_is_resumed_where_it_stopped() -> 
         assert not list(fleet.engine.pending_pushes)
 
 
-async def test_the_newest_stream_of_a_push_wins_and_the_older_one_is_told_to_resume() -> None:
+async def test_newest_stream_of_a_push_wins_and_the_older_gets_resume() -> None:
     async with serving(settings=make_settings(num_learners=1, codec_up="fp32")) as fleet:
         (a,) = await fleet.seeded("a")
         await a.step()
@@ -95,7 +95,7 @@ async def test_the_newest_stream_of_a_push_wins_and_the_older_one_is_told_to_res
         assert (await newer).outcome == ACCEPTED
 
 
-async def test_a_push_that_goes_on_with_other_bytes_is_refused() -> None:
+async def test_push_resumed_with_a_different_payload_is_refused() -> None:
     async with serving(settings=make_settings(num_learners=1)) as fleet:
         (a,) = await fleet.seeded("a")
         await a.step()
@@ -111,7 +111,9 @@ async def test_a_push_that_goes_on_with_other_bytes_is_refused() -> None:
 @pytest.mark.parametrize(
     ("num_chunks", "reason"), [(0, "NO_PROGRESS"), (1, "TOO_LATE")], ids=["no bytes", "some"]
 )
-async def test_a_stalled_push_is_answered_and_holds_nobody(num_chunks: int, reason: str) -> None:
+async def test_stalled_push_is_answered_and_does_not_block_the_round(
+    num_chunks: int, reason: str
+) -> None:
     settings = make_settings(quorum=1, num_learners=2, push_floor_s=0.3, push_timeout_s=0.3)
     async with serving(settings=settings) as fleet:
         a, b = await fleet.seeded("a", "b")
@@ -215,7 +217,7 @@ async def test_a_base_older_than_its_own_contribution_is_refused() -> None:
         assert (answer.outcome, answer.reason) == (REFUSED, "ALREADY_MERGED")
 
 
-async def test_an_answer_to_the_first_push_does_not_speak_for_the_second(
+async def test_decoding_a_dropped_push_does_not_affect_its_successor(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """A push is dropped while it is decoded; its learner, asked again, sends another one."""

@@ -1,4 +1,4 @@
-"""Inner state relayed from a donor to a recovering learner, and everybody who disturbs that."""
+"""Relaying inner state from a donor to a recovering learner, with faults on both sides."""
 
 from __future__ import annotations
 
@@ -127,11 +127,11 @@ async def test_a_hostile_donor_is_refused_and_the_next_one_asked(
         recipient = Recipient(x)
         asked = await a.hear("donate")
         body = chunks(STATE) if messages is None else messages
-        # Who still writes when it is refused may hear of a broken stream instead of the reason.
+        # A donor that is refused while writing may see a broken stream instead of the reason.
         error = await Donor(a, offer(a, asked, **changes), *body).end()
         assert error is not None
         assert error.reason in {reason, Reason.UNAVAILABLE}
-        assert f"a gives no inner state to x, {reason}" in caplog.text
+        assert f"a failed to send its inner state to x, {reason}" in caplog.text
         await donate(b)
         assert await recipient.end() is None
         assert recipient.data == STATE
@@ -140,7 +140,7 @@ async def test_a_hostile_donor_is_refused_and_the_next_one_asked(
         await until(lambda: fleet.engine.core.state.roster.find("a").local_step == a.local_step)
 
 
-async def test_a_stalling_donor_is_replaced_and_told() -> None:
+async def test_stalled_donor_is_replaced_and_notified() -> None:
     async with serving(**recovering()) as fleet:
         a, b = await trained(fleet, "a", "b")
         # Not before: on a busy machine the pushes of the first round would be late.
@@ -159,7 +159,7 @@ async def test_a_stalling_donor_is_replaced_and_told() -> None:
         donor.over.set()
 
 
-async def test_a_recipient_that_does_not_read_is_cut_off_and_holds_nobody_up(
+async def test_recipient_that_does_not_read_is_cut_off_without_blocking_others(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     caplog.set_level(logging.INFO)
@@ -175,7 +175,9 @@ async def test_a_recipient_that_does_not_read_is_cut_off_and_holds_nobody_up(
         error = await donor.end()
         assert error is not None
         assert error.reason in {Reason.NO_PROGRESS, Reason.UNAVAILABLE}
-        await until(lambda: "x has no inner state: NO_PROGRESS: x does not read" in caplog.text)
+        await until(
+            lambda: "x did not receive inner state: NO_PROGRESS: x does not read" in caplog.text
+        )
         await a.step()
         await until(lambda: fleet.engine.core.state.roster.find("a").local_step == a.local_step)
         unread.cancel()
@@ -199,7 +201,7 @@ async def test_a_recipient_that_is_gone_ends_the_donation() -> None:
         await asyncio.gather(recipient.task, return_exceptions=True)
 
 
-async def test_after_h_global_steps_it_is_void_for_both() -> None:
+async def test_recovery_is_void_after_h_global_steps() -> None:
     async with serving(**recovering(sync_interval=2)) as fleet:
         (a,) = await trained(fleet, "a")
         pull = await a.hear("pull")
@@ -238,7 +240,7 @@ async def test_two_learners_recover_at_once_from_two_donors() -> None:
         assert (first.data, second.data) == (STATE, STATE[:100])
 
 
-async def test_who_was_not_asked_gives_nothing() -> None:
+async def test_unrequested_donation_is_refused() -> None:
     async with serving(**recovering()) as fleet:
         a, b = await trained(fleet, "a", "b")
         x = await fleet.learner("x")
@@ -261,7 +263,7 @@ async def test_who_was_not_asked_gives_nothing() -> None:
         await held.stop()
 
 
-async def test_who_may_not_recover_is_told_why() -> None:
+async def test_invalid_recovery_is_refused_with_a_reason() -> None:
     async with serving(**recovering()) as fleet:
         (a,) = await trained(fleet, "a")
         x = await fleet.learner("x")
@@ -283,7 +285,7 @@ async def test_who_may_not_recover_is_told_why() -> None:
         assert await reason_of(hello(a)) is Reason.NO_DONOR
 
 
-async def test_a_synchronizer_that_stops_tells_both() -> None:
+async def test_stopping_synchronizer_ends_both_streams() -> None:
     fleet = await Fleet(**recovering()).start()
     (a,) = await trained(fleet, "a")
     x = await fleet.learner("x")

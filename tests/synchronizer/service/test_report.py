@@ -1,4 +1,4 @@
-"""Report over gRPC: who may, what is said, and what becomes of a learner that does not listen."""
+"""Report over gRPC: admission, messages, and learners that stop reading."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ pytestmark = pytest.mark.asyncio
 
 
 async def ends_with(fleet: Fleet, *messages: pb.ReportRequest) -> DilocoError:
-    """What a report stream of these messages ends with."""
+    """Sends these messages on a report stream and returns its error."""
     call = fleet.stub.Report(iter(messages))
 
     async def read() -> None:
@@ -42,7 +42,7 @@ def hello(learner_id: str, term: int, number: int) -> pb.ReportRequest:
     return pb.ReportRequest(hello=pb.ReportHello(learner_id=learner_id, incarnation=incarnation))
 
 
-async def test_a_stream_without_a_right_hello_is_refused() -> None:
+async def test_stream_without_a_valid_hello_is_refused() -> None:
     async with serving() as fleet:
         await FakeLearner(fleet, "a").join()
         heartbeat = pb.ReportRequest(heartbeat=pb.Heartbeat())
@@ -59,7 +59,7 @@ async def test_a_stream_without_a_right_hello_is_refused() -> None:
 
 
 @pytest.mark.parametrize("what", ["hello twice", "nothing", "local step", "tokens"])
-async def test_a_report_that_cannot_be_ends_the_stream_and_nothing_of_it_is_kept(
+async def test_invalid_report_ends_the_stream_and_changes_nothing(
     what: str,
 ) -> None:
     async with serving() as fleet:
@@ -85,7 +85,7 @@ async def test_a_report_that_cannot_be_ends_the_stream_and_nothing_of_it_is_kept
         assert (str(learner.state), learner.local_step) == ("disconnected", 0)
 
 
-async def test_an_incarnation_of_an_earlier_life_of_the_synchronizer_joins_again() -> None:
+async def test_incarnation_from_before_a_restart_must_rejoin() -> None:
     store = MemoryStore()
     fleet = await Fleet(store=store).start()
     (a,) = await fleet.seeded("a")
@@ -116,7 +116,7 @@ async def test_a_second_stream_of_the_same_incarnation_replaces_the_first() -> N
         assert learner.live
 
 
-async def test_who_hangs_up_or_leaves_is_out_at_once() -> None:
+async def test_disconnected_or_departed_learner_is_removed_at_once() -> None:
     async with serving(settings=make_settings(quorum=1)) as fleet:
         a, b, c = await fleet.seeded("a", "b", "c")
         for learner in (a, b, c):
@@ -132,7 +132,7 @@ async def test_who_hangs_up_or_leaves_is_out_at_once() -> None:
         assert states == {"a": "live", "b": "disconnected", "c": "left"}
 
 
-async def test_a_silent_learner_is_told_that_it_is_gone_and_may_open_again() -> None:
+async def test_silent_learner_gets_learner_gone_and_may_reconnect() -> None:
     settings = make_settings(heartbeat_interval_s=0.05, heartbeat_timeout_s=0.3)
     async with serving(settings=settings) as fleet:
         a = await fleet.learner("a")
@@ -157,7 +157,7 @@ async def test_heartbeats_alone_keep_a_learner_live() -> None:
         assert learner.live
 
 
-async def test_a_learner_that_does_not_read_is_cut_off_and_holds_nobody() -> None:
+async def test_learner_that_does_not_read_is_cut_off_without_blocking_others() -> None:
     """Its queue is thrown away, its reports are no longer taken, and no round asks it."""
     async with serving(settings=make_settings(num_learners=2, grace=False)) as fleet:
         (a,) = await fleet.seeded("a")
@@ -182,7 +182,7 @@ async def test_a_learner_that_does_not_read_is_cut_off_and_holds_nobody() -> Non
 
 
 async def test_a_learner_that_dies_while_it_does_not_read_is_out_at_once() -> None:
-    """Its stream is blocked in a write then, which nobody ever finishes."""
+    """Its stream is then blocked in a write that never completes."""
     async with serving() as fleet:
         deaf = FakeLearner(fleet, "deaf")
         await deaf.join()
@@ -197,7 +197,7 @@ async def test_a_learner_that_dies_while_it_does_not_read_is_out_at_once() -> No
 
 
 async def fill(stream: ReportStream) -> None:
-    """Says more than fits in any window, until nothing moves any more."""
+    """Sends messages until flow control blocks the stream."""
     for _ in range(512):
         stream.send(pb.ReportResponse(drain=pb.Drain(reason="x" * 100_000)))
     before = 0
@@ -207,7 +207,7 @@ async def fill(stream: ReportStream) -> None:
     assert before > 0, "50 MB fit in no window"
 
 
-async def test_a_failure_of_ours_while_a_report_is_handled_ends_the_engine_loudly(
+async def test_internal_error_during_a_report_stops_the_engine(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     fleet = await Fleet().start()
@@ -227,11 +227,11 @@ async def test_a_failure_of_ours_while_a_report_is_handled_ends_the_engine_loudl
     assert "a fault of ours" not in end.message
     assert fleet.engine.fatal.is_set()
     assert str(fleet.engine.failure) == "a fault of ours"
-    assert "cannot go on" in caplog.text
+    assert "cannot continue" in caplog.text
     await fleet.stop()
 
 
-async def test_a_complete_run_says_stop_to_all_and_to_whoever_comes_later() -> None:
+async def test_complete_run_sends_stop_to_current_and_later_learners() -> None:
     settings = make_settings(num_learners=2, total_global_steps=2, grace=False)
     async with serving(settings=settings) as fleet:
         a, b = await fleet.seeded("a", "b")
@@ -248,7 +248,7 @@ async def test_a_complete_run_says_stop_to_all_and_to_whoever_comes_later() -> N
 
 
 @pytest.mark.skipif(not Path("/proc/net/tcp").exists(), reason="needs the kernel's own count")
-async def test_reports_ride_on_a_connection_of_their_own() -> None:
+async def test_reports_use_their_own_connection() -> None:
     """Two channels with connections of their own are two sockets of the server."""
     async with serving() as fleet:
         before = num_connections(fleet.port)

@@ -88,7 +88,7 @@ async def test_a_seeder_that_is_lost_halfway_is_replaced_by_a_survivor(how: str)
         assert torch.equal(fleet.engine.updates.published(0), expected)
 
 
-async def test_a_seed_that_cannot_be_is_refused_and_the_right_one_may_follow() -> None:
+async def test_invalid_seed_is_refused_and_a_valid_one_may_follow() -> None:
     async with serving() as fleet:
         learner = await fleet.learner("a")
         bad = vector_for(1, learner.num_elements(1), 0)
@@ -119,7 +119,7 @@ def seed_header(learner: FakeLearner, payload: bytes) -> pb.PushHeader:
     return learner.header(payload, kind=pb.PUSH_KIND_SEED, fragment=1, encoding=encoding)
 
 
-async def test_a_stranger_cannot_seed_and_nobody_seeds_twice() -> None:
+async def test_only_the_seeder_seeds_and_only_once() -> None:
     async with serving() as fleet:
         seeder, other = await fleet.learner("a"), await fleet.learner("b")
         answer = await other.seed_fragment(0)
@@ -161,14 +161,14 @@ async def test_a_seed_that_cannot_be_persisted_is_not_published_and_tried_again(
 
 
 async def watch_state(fleet: Fleet) -> str:
-    """The reason for which the seed waits once the store has failed."""
+    """Returns the seed's wait reason after the store has failed."""
     await until(lambda: fleet.engine.core.state.seed_retry_at is not None)
     assert not is_seeded(fleet)
     (wait,) = (await fleet.status()).waits
     return wait.reason
 
 
-async def test_accepted_fragments_of_the_seed_are_told_so() -> None:
+async def test_seed_fragments_are_answered_as_accepted() -> None:
     async with serving() as fleet:
         learner = await fleet.learner("a")
         assert (await learner.seed_fragment(0)).outcome == ACCEPTED

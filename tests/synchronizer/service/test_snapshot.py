@@ -1,4 +1,4 @@
-"""Snapshots over gRPC: who asks, what learners are told, and what counts as a return marker."""
+"""Snapshots over gRPC: requests, notices to learners and return markers."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ async def over(fleet: Fleet) -> admin_pb2.SnapshotStatus:
     return (await fleet.status()).snapshot
 
 
-async def test_the_answer_names_the_cut_and_comes_with_the_round_that_is_it() -> None:
+async def test_response_names_the_snapshot_and_arrives_with_its_round() -> None:
     async with serving(settings=make_settings(quorum=2, grace=False)) as fleet:
         a, b = await fleet.seeded("a", "b")
         first, again = asked(fleet), asked(fleet)
@@ -120,7 +120,7 @@ async def test_a_clock_of_another_term_or_another_cut_is_no_marker() -> None:
         assert list(pending.awaited) == ["a"]
 
 
-async def test_who_leaves_is_left_out_with_the_reason_and_it_is_complete_without() -> None:
+async def test_snapshot_completes_without_a_learner_that_left() -> None:
     async with serving(settings=make_settings(quorum=2, grace=False)) as fleet:
         a, b = await fleet.seeded("a", "b")
         name, cut = await begin(fleet, a, b)
@@ -133,7 +133,7 @@ async def test_who_leaves_is_left_out_with_the_reason_and_it_is_complete_without
         assert list(manifest.participants) == ["a"]
 
 
-async def test_who_says_that_it_has_no_part_is_not_awaited() -> None:
+async def test_learner_without_a_checkpoint_is_not_awaited() -> None:
     settings = make_settings(num_learners=3, quorum=3, grace=False)
     async with serving(settings=settings) as fleet:
         a, b = await fleet.seeded("a", "b")
@@ -151,7 +151,7 @@ async def test_who_says_that_it_has_no_part_is_not_awaited() -> None:
 
 
 class FullStore(MemoryStore):
-    """Has no room for what a test says."""
+    """A store whose chosen operations fail with a full disk."""
 
     full = ""
 
@@ -167,7 +167,7 @@ class FullStore(MemoryStore):
 
 
 @pytest.mark.parametrize("full", ["pin", "manifest"])
-async def test_what_cannot_be_kept_fails_and_the_one_before_stays(full: str) -> None:
+async def test_failed_snapshot_leaves_the_previous_one(full: str) -> None:
     store = FullStore()
     async with serving(settings=make_settings(quorum=2, grace=False), store=store) as fleet:
         a, b = await fleet.seeded("a", "b")
@@ -191,7 +191,7 @@ async def test_what_cannot_be_kept_fails_and_the_one_before_stays(full: str) -> 
         assert fleet.engine.failure is None
 
 
-async def test_a_run_that_ends_refuses_and_whoever_waits_is_told() -> None:
+async def test_ending_run_fails_waiting_and_new_requests() -> None:
     settings = make_settings(quorum=2, grace=False, total_global_steps=4)
     async with serving(settings=settings) as fleet:
         a, b = await fleet.seeded("a", "b")
@@ -207,7 +207,7 @@ async def test_a_run_that_ends_refuses_and_whoever_waits_is_told() -> None:
         assert (await refusal(asked(fleet, "a b"))).reason is Reason.MALFORMED
 
 
-async def test_who_is_crowded_out_by_many_requests_is_told_why(
+async def test_oldest_of_too_many_requests_fails_with_a_reason(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(snapshotting, "_MAX_REQUESTS", 2)
@@ -218,12 +218,12 @@ async def test_who_is_crowded_out_by_many_requests_is_told_why(
         others = [asked(fleet, str(i)) for i in (1, 2)]
         error = await refusal(first)
         assert error.reason is Reason.SNAPSHOT_FAILED
-        assert "ask again" in error.message
+        assert "try again" in error.message
         for other in others:
             other.cancel()
 
 
-async def test_a_restart_goes_on_from_a_snapshot_and_knows_it(tmp_path: Path) -> None:
+async def test_restart_resumes_from_a_snapshot_and_reports_it(tmp_path: Path) -> None:
     settings = make_settings(quorum=2, grace=False)
 
     def store() -> DiskStore:

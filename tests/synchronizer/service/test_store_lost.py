@@ -1,4 +1,4 @@
-"""Join where the store is empty and a joiner knows better: never seeded again."""
+"""A run is never seeded again if the store is empty but a learner holds merged versions."""
 
 from __future__ import annotations
 
@@ -54,7 +54,7 @@ async def test_a_joiner_that_holds_merged_versions_stops_the_seeding_loudly(
 @pytest.mark.parametrize(
     "request_", [{"run_id": RUN, "held": held(0)}, {"held": held(7)}, {"run_id": RUN}]
 )
-async def test_who_holds_no_merged_version_of_this_run_joins_and_seeds(request_: dict) -> None:
+async def test_learner_without_merged_versions_of_this_run_may_seed(request_: dict) -> None:
     """The seed alone is no merged version; and without a run id it may be of another run."""
     async with serving(settings=make_settings(run_id=RUN)) as fleet:
         a = FakeLearner(fleet, "a")
@@ -63,7 +63,7 @@ async def test_who_holds_no_merged_version_of_this_run_joins_and_seeds(request_:
         await a.seed()
 
 
-async def test_a_run_that_goes_on_takes_every_joiner() -> None:
+async def test_seeded_run_admits_learners_with_merged_versions() -> None:
     async with serving(settings=make_settings(run_id=RUN)) as fleet:
         await fleet.seeded("a")
         b = FakeLearner(fleet, "b")

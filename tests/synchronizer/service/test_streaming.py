@@ -1,4 +1,4 @@
-"""Slab by slab gives the bits of whole vectors, and never makes one."""
+"""Slab-wise processing matches whole-vector results bit for bit, without whole-vector copies."""
 
 from __future__ import annotations
 
@@ -33,12 +33,12 @@ N = LAYOUT.fragments[0].num_elements
 BASE, NOW, LOCAL = torch.randn(3, N, generator=torch.Generator().manual_seed(0))
 
 
-def new_book(**settings) -> FragmentStates:
+def new_states(**settings) -> FragmentStates:
     return FragmentStates(LAYOUT, RunSettings(run_id="slabs", **settings), 1)
 
 
-def stage(book, vector, name="fp32"):
-    return book.decode(name, get_codec(name).encode(vector), 0)
+def stage(states, vector, name="fp32"):
+    return states.decode(name, get_codec(name).encode(vector), 0)
 
 
 class Vectors(TorchFunctionMode):
@@ -71,43 +71,43 @@ def test_a_codec_gives_the_same_bits_in_any_parts(name):
 
 @pytest.mark.parametrize("name", ["bf16", "bf16+zstd", "int4"])
 def test_the_two_sums_are_the_only_whole_vectors_from_learner_to_merge(name):
-    book = new_book()
+    states = new_states()
     with Vectors() as vectors:
-        staged, _ = stage(book, outer_gradient(BASE, LOCAL), name)
+        staged, _ = stage(states, outer_gradient(BASE, LOCAL), name)
         assert not vectors.seen
-        book.add(1, 0, staged, 1.0, NOW)
+        states.add(1, 0, staged, 1.0, NOW)
     assert len(vectors.seen) == 2
 
 
 @pytest.mark.parametrize("granularity", ["tensor", "row", "fragment"])
 def test_the_sum_of_payloads_is_that_of_whole_vectors(granularity, monkeypatch):
-    book = new_book(granularity=granularity)
-    book.add(1, 0, stage(book, BASE, "bf16")[0], 1.5, None)
-    book.add(1, 0, stage(book, LOCAL)[0], 0.7, NOW)
-    streamed = book.take_sum(1)
+    states = new_states(granularity=granularity)
+    states.add(1, 0, stage(states, BASE, "bf16")[0], 1.5, None)
+    states.add(1, 0, stage(states, LOCAL)[0], 0.7, NOW)
+    streamed = states.take_sum(1)
     monkeypatch.setattr("synchronizer_server.merge.units.SLAB", N)
-    book.add(1, 0, BASE.bfloat16().float(), 1.5, None)
-    book.add(1, 0, LOCAL + NOW, 0.7, None)
-    assert torch.equal(streamed, book.take_sum(1))
+    states.add(1, 0, BASE.bfloat16().float(), 1.5, None)
+    states.add(1, 0, LOCAL + NOW, 0.7, None)
+    assert torch.equal(streamed, states.take_sum(1))
 
 
 def test_an_outer_gradient_moves_to_a_newer_base_wherever_it_is_summed():
     """v = base - local becomes now - local, as if the learner had applied the update."""
-    book, other, version = new_book(), new_book(), Version(1, 0, b"")
-    book.start([FragmentState.seeded(NOW)] * 2)
+    states, other, version = new_states(), new_states(), Version(1, 0, b"")
+    states.start([FragmentState.seeded(NOW)] * 2)
     staged, _ = stage(other, BASE - LOCAL)
-    book.accumulate(1, 0, staged, 1.0, BASE)
+    states.accumulate(1, 0, staged, 1.0, BASE)
     other.add(1, 0, staged, 1.0, NOW - BASE)
     gradient = other.take_sum(1)
     assert torch.allclose(gradient, NOW - LOCAL, atol=1e-5)
-    here = book.merge(1, 0, version).update.result
-    assert book.merge(1, 0, version, gradient=gradient).update.result == here
+    here = states.merge(1, 0, version).update.result
+    assert states.merge(1, 0, version, gradient=gradient).update.result == here
 
 
 @pytest.mark.parametrize("scale", [0.0, 1e-30, 1.0, 1e20])
 def test_the_norm_of_a_payload_is_accurate_at_any_scale(scale):
     expected = float((BASE * scale).double().norm())
-    assert stage(new_book(max_outer_gradient_norm=1e24), BASE * scale)[1] == pytest.approx(
+    assert stage(new_states(max_outer_gradient_norm=1e24), BASE * scale)[1] == pytest.approx(
         expected, rel=1e-6, abs=0
     )
 
@@ -118,5 +118,5 @@ def test_one_bad_value_in_any_slab_refuses_the_push(position, value):
     vector = BASE.clone()
     vector[position] = value
     with pytest.raises(DilocoError) as caught:
-        stage(new_book(), vector)
+        stage(new_states(), vector)
     assert caught.value.reason is (Reason.NORM_BOUND if value > 0 else Reason.NON_FINITE)

@@ -1,4 +1,4 @@
-"""Bytes that are no protobuf: every rpc that is served refuses them with our reason."""
+"""Every RPC refuses undecodable bytes with MALFORMED."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ NO_MESSAGE = b"\xff\xfe garbage \x00"
 
 
 def called(channel: grpc.aio.Channel, method: MethodDescriptor, data: bytes) -> grpc.aio.Call:
-    """Calls a method with bytes that nobody has looked at."""
+    """Calls a method with raw bytes."""
     name = f"/{method.containing_service.full_name}/{method.name}"
     kinds = {
         (False, False): channel.unary_unary, (False, True): channel.unary_stream,
@@ -41,9 +41,7 @@ async def ends(call: grpc.aio.Call) -> None:
 
 
 @pytest.mark.parametrize("method", RPCS, ids=lambda method: str(method.full_name))
-async def test_bytes_that_are_no_message_are_malformed(
-    method: MethodDescriptor, tmp_path: Path
-) -> None:
+async def test_undecodable_bytes_are_malformed(method: MethodDescriptor, tmp_path: Path) -> None:
     async with world(Leader(), tmp_path, "shards", (None, None, None)) as made:
         await made.seed()
         channel = open_channel(made.address, "test")

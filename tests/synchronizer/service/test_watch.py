@@ -66,7 +66,7 @@ async def test_a_watcher_that_follows_gets_deltas_alone_and_holds_every_bit() ->
     [(0, []), (1, [DELTA]), (2, [FULL]), (4, [FULL])],
     ids=["none", "one", "as many bytes as a full one", "more than is retained"],
 )
-async def test_who_missed_updates_gets_the_shorter_of_chain_and_full(
+async def test_lagging_watcher_gets_the_smaller_of_chain_and_full_fragment(
     num_missed: int, kinds: list[int]
 ) -> None:
     """Two bf16 deltas take as many bytes as the fp32 fragment: then it is the fragment."""
@@ -109,7 +109,7 @@ async def test_the_same_bits_under_another_number_are_replaced_too() -> None:
         await again.stop()
 
 
-async def test_a_round_that_would_publish_nan_changes_nothing_and_the_run_goes_on(
+async def test_non_finite_round_changes_nothing_and_the_run_continues(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     """It makes a version with the same bits, which watchers follow and learners build on."""
@@ -136,7 +136,7 @@ async def test_a_round_that_would_publish_nan_changes_nothing_and_the_run_goes_o
         await watcher.stop()
 
 
-async def test_a_watcher_that_reads_nothing_slows_nobody_and_grows_no_memory() -> None:
+async def test_stalled_watcher_delays_no_round_and_uses_no_extra_memory() -> None:
     """It reads from what is retained: nothing is queued for it, however far it falls behind."""
     async with serving(**alone(retained_updates=2)) as fleet:
         (a,) = await fleet.seeded("a")
@@ -145,7 +145,7 @@ async def test_a_watcher_that_reads_nothing_slows_nobody_and_grows_no_memory() -
         headers = [(await anext(slow)).header]
         await rounds(fleet, a, 24)
         await until(prompt.follows)
-        assert all(len(shelf.chain) <= 2 for shelf in fleet.engine.updates._shelves)
+        assert all(len(history.chain) <= 2 for history in fleet.engine.updates._histories)
         while (message := await anext(slow)).WhichOneof("kind") != "caught_up":
             if message.WhichOneof("kind") == "header":
                 headers.append(message.header)
@@ -158,7 +158,7 @@ async def test_a_watcher_that_reads_nothing_slows_nobody_and_grows_no_memory() -
         await prompt.stop()
 
 
-async def test_an_observer_needs_no_incarnation_and_counts_for_nobody() -> None:
+async def test_observer_needs_no_incarnation_and_is_not_a_learner() -> None:
     async with serving(**alone()) as fleet:
         (a,) = await fleet.seeded("a")
         observer = FakeWatcher(fleet, watcher_id="evaluator", run_id="run").start()
@@ -171,7 +171,7 @@ async def test_an_observer_needs_no_incarnation_and_counts_for_nobody() -> None:
         await observer.stop()
 
 
-async def test_who_may_not_watch_is_told_why() -> None:
+async def test_invalid_watch_is_refused_with_a_reason() -> None:
     async with serving(**alone()) as fleet:
         (a,) = await fleet.seeded("a")
 
@@ -191,7 +191,7 @@ async def test_who_may_not_watch_is_told_why() -> None:
         assert await error_of(watcher_id="b", incarnation=a.incarnation) is Reason.UNKNOWN_LEARNER
 
 
-async def test_watchers_are_told_when_the_synchronizer_stops_and_follow_the_next_one() -> None:
+async def test_watchers_are_notified_of_a_stop_and_follow_the_next_synchronizer() -> None:
     store = MemoryStore()
     fleet = await Fleet(**alone(), store=store).start()
     (a,) = await fleet.seeded("a")
@@ -210,10 +210,8 @@ async def test_watchers_are_told_when_the_synchronizer_stops_and_follow_the_next
         await follower.stop()
 
 
-async def test_streams_that_one_error_ends_are_all_answered_and_nothing_is_left_to_complain() -> (
-    None
-):
-    """What one stream clears away of the error is not another's, which is still answering."""
+async def test_one_error_ends_many_streams_cleanly() -> None:
+    """Clearing the traceback for one stream must not disturb another that is still responding."""
     complaints: list[object] = []
     asyncio.get_running_loop().set_exception_handler(lambda _, told: complaints.append(told))
     async with serving(**alone()) as fleet:

@@ -15,7 +15,7 @@ from tests.support.synchronizer.store_scenario import assert_holds, begin, round
 
 @pytest.mark.parametrize("torn", ["record", "record empty", "fragment", "fragment missing"])
 @pytest.mark.parametrize("count", [1, 2])
-def test_async_goes_back_over_torn_rounds_and_names_them(
+def test_async_falls_back_over_torn_rounds_and_names_them(
     tmp_path: Path, caplog: pytest.LogCaptureFixture, torn: str, count: int
 ) -> None:
     store = open_disk(tmp_path, "async", keep_rounds=4)
@@ -60,7 +60,7 @@ def test_async_still_refuses_damage_in_the_seed_or_the_start_of_a_term(tmp_path:
     store.close()
 
 
-def test_async_never_goes_back_over_the_start_of_a_term(tmp_path: Path) -> None:
+def test_async_never_falls_back_past_the_start_of_a_term(tmp_path: Path) -> None:
     """A damaged fragment under it is damage, although its round was left to the kernel once."""
     store = open_disk(tmp_path, "async", keep_rounds=4)
     rounds(store, begin(store), 3)
@@ -73,7 +73,7 @@ def test_async_never_goes_back_over_the_start_of_a_term(tmp_path: Path) -> None:
     store.close()
 
 
-def test_a_take_over_forces_out_what_an_async_term_left_to_the_kernel(
+def test_failover_syncs_the_unsynced_files_of_an_async_term(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Its record counts as complete for good, so everything that it names must be on the disk."""

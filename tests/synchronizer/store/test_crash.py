@@ -157,7 +157,7 @@ def test_a_record_gets_its_name_only_after_everything_it_names_is_on_the_disk(
     ]
 
 
-def test_the_same_store_goes_on_after_a_failed_round(
+def test_store_continues_after_a_failed_round(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     store = open_disk(tmp_path)

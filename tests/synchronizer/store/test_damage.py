@@ -1,4 +1,4 @@
-"""Damaged, missing and misnamed files: what cannot be right is refused by name."""
+"""Damaged, missing and misnamed files are refused by name."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from tests.support.synchronizer.store_scenario import DESCRIPTION, assert_holds,
 
 @pytest.fixture
 def closed_store(tmp_path: Path) -> tuple[Path, RoundRecord]:
-    """A store after a take-over and a round: the newest cut spans two terms."""
+    """A store after a failover and a round, whose newest record spans two terms."""
     for _ in range(2):
         store = open_disk(tmp_path)
         record = rounds(store, begin(store), 1)

@@ -1,4 +1,4 @@
-"""Whether a store was in sync is what its file says, also where the disk fails."""
+"""A store's identity matches its file, even if a write fails."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from synchronizer_server.store.identity import StoreIdentity
 from tests.support.synchronizer.store_faults import failing
 
 
-def test_a_word_that_the_disk_did_not_take_does_not_count_and_is_tried_again(
+def test_failed_in_sync_write_is_not_applied_and_is_retried(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     identity = StoreIdentity(tmp_path)
@@ -26,7 +26,7 @@ def test_a_word_that_the_disk_did_not_take_does_not_count_and_is_tried_again(
     assert identity.in_sync is StoreIdentity(tmp_path).in_sync is False
 
 
-def test_an_operators_word_outlives_the_process_and_one_that_was_not_kept_does_not_count(
+def test_forced_term_survives_a_restart_unless_its_write_failed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     identity = StoreIdentity(tmp_path)
@@ -45,9 +45,9 @@ def test_an_operators_word_outlives_the_process_and_one_that_was_not_kept_does_n
     assert StoreIdentity(tmp_path).forced_term == 0
 
 
-@pytest.mark.parametrize("word", ["-1", "true", '"7"', "null", str(2**64)])
-def test_a_word_that_is_no_term_is_damage(tmp_path: Path, word: str) -> None:
-    text = '{"store_id": "0123456789abcdef", "in_sync": true, "word_term": ' + word + "}"
+@pytest.mark.parametrize("value", ["-1", "true", '"7"', "null", str(2**64)])
+def test_invalid_forced_term_is_damage(tmp_path: Path, value: str) -> None:
+    text = '{"store_id": "0123456789abcdef", "in_sync": true, "word_term": ' + value + "}"
     (tmp_path / "identity.json").write_text(text)
     with pytest.raises(DilocoError) as caught:
         StoreIdentity(tmp_path)

@@ -1,4 +1,4 @@
-"""What a standby writes: another process's records, whatever its own store held before."""
+"""A standby installs the leader's records, whatever its store held before."""
 
 from __future__ import annotations
 
@@ -95,7 +95,7 @@ def test_a_tail_that_the_leader_does_not_have_is_given_up(reopen: Reopen) -> Non
     assert_holds(reopen(), final)
 
 
-def test_a_take_over_follows_an_install(reopen: Reopen) -> None:
+def test_failover_can_follow_an_install(reopen: Reopen) -> None:
     """On the same object and on a new one."""
     record = history()[-2]
     store = reopen()
@@ -165,7 +165,7 @@ def test_a_term_that_began_here_without_a_round_counts(reopen: Reopen) -> None:
 
 
 def unfit(record: RoundRecord, fragments: Fragments) -> list[tuple[str, RoundRecord, Fragments]]:
-    """Records and fragments that do not make a cut on top of the record before, and the word."""
+    """Returns records and fragments that are incomplete or inconsistent, with the expected text."""
     (p,) = fragments
     tensors = fragments[p]
     swapped = FragmentState(
@@ -185,12 +185,12 @@ def unfit(record: RoundRecord, fragments: Fragments) -> list[tuple[str, RoundRec
     ]
 
 
-def test_what_does_not_make_a_complete_cut_is_refused_and_named(reopen: Reopen) -> None:
+def test_incomplete_record_is_refused_with_the_cause(reopen: Reopen) -> None:
     store = reopen()
     before = history(1)[2]
     follow(store, before)
-    for word, record, fragments in unfit(*following(before)):
-        with pytest.raises(DilocoError, match=word) as caught:
+    for expected, record, fragments in unfit(*following(before)):
+        with pytest.raises(DilocoError, match=expected) as caught:
             store.install(record, fragments)
         assert caught.value.reason is Reason.STORE_CORRUPT
         assert_holds(store, before)

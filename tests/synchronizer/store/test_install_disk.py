@@ -1,4 +1,4 @@
-"""What a standby leaves on the disk: old terms untouched, crashes survived, forced rounds safe."""
+"""Installs on disk leave old terms untouched, survive crashes and keep synced rounds."""
 
 from __future__ import annotations
 
@@ -76,7 +76,7 @@ def test_another_runs_record_is_refused_by_an_empty_store(tmp_path: Path) -> Non
     store.close()
 
 
-def test_records_lost_after_a_first_install_are_told(tmp_path: Path) -> None:
+def test_records_lost_after_a_first_install_are_reported(tmp_path: Path) -> None:
     store = open_disk(tmp_path)
     follow(store, history()[-3])
     store.close()
@@ -87,7 +87,7 @@ def test_records_lost_after_a_first_install_are_told(tmp_path: Path) -> None:
     store.close()
 
 
-def test_retention_goes_on_under_installs(tmp_path: Path) -> None:
+def test_retention_applies_to_installs(tmp_path: Path) -> None:
     store = open_disk(tmp_path, keep_rounds=2)
     store.load()
     store.open_run(DESCRIPTION)
@@ -200,7 +200,7 @@ def test_a_standby_that_crashes_again_and_again_ends_with_the_leaders_cut(
         store.close()
 
 
-def test_a_forced_round_takes_with_it_what_its_cut_names(
+def test_forced_round_syncs_every_file_that_it_names(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     store = open_disk(tmp_path, durability="standby", keep_rounds=8)
@@ -315,7 +315,7 @@ def test_nothing_is_built_on_a_store_that_was_taken_away(
     store.close()
 
 
-def test_what_was_taken_away_is_not_read_as_an_empty_store(tmp_path: Path) -> None:
+def test_removed_store_is_not_read_as_empty(tmp_path: Path) -> None:
     store = open_disk(tmp_path / "store")
     begin(store)
     take_all(tmp_path / "store")
@@ -323,7 +323,7 @@ def test_what_was_taken_away_is_not_read_as_an_empty_store(tmp_path: Path) -> No
     store.close()
 
 
-def test_a_store_that_is_put_back_goes_on(tmp_path: Path) -> None:
+def test_store_continues_once_its_directory_is_back(tmp_path: Path) -> None:
     """A volume that was away for a moment."""
     path = tmp_path / "store"
     store = open_disk(path)

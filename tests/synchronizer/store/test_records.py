@@ -283,7 +283,7 @@ def test_a_missing_or_renamed_key_is_refused_and_named(path: tuple[Any, ...]) ->
     ],
     ids=range(10),
 )
-def test_what_is_no_record_is_refused(text: str | bytes, match: str) -> None:
+def test_non_record_json_is_refused(text: str | bytes, match: str) -> None:
     refused(text, match)
 
 

@@ -233,7 +233,7 @@ def test_many_restarts_do_not_fill_the_disk(tmp_path: Path) -> None:
     store.close()
 
 
-def test_any_kept_record_can_be_gone_back_to(tmp_path: Path) -> None:
+def test_any_retained_record_can_be_restored(tmp_path: Path) -> None:
     """Moving the newest record away is the remedy that the errors name."""
     store = open_disk(tmp_path)
     made = [begin(store)]

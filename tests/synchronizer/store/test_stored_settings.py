@@ -67,10 +67,12 @@ def make_store(root, settings: RunSettings, *, evidence: str = "file") -> None:
         options = TapeOptions(
             folder=root / "tape", max_bytes=1 << 20, is_full=True, platform=this_platform()
         )
-        desk = TapeSession(options, SynchronizerCore(settings, term=1).state, None, InlineRunner())
+        session = TapeSession(
+            options, SynchronizerCore(settings, term=1).state, None, InlineRunner()
+        )
 
         async def close():
-            desk.close()
+            session.close()
 
         asyncio.run(close())
 
