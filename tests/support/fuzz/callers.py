@@ -91,7 +91,7 @@ class Callers:
         if rng.random() < PLAINTEXT_SHARE:
             return self.plaintext
         rule = RULES[path_of(method)]
-        speaker = rule.speaker(messages[0])
+        speaker = rule.learner_id_of(messages[0])
         right = [x for x in IDENTITIES if x.role in rule.roles and speaker in {None, x.name}]
         if right and rng.random() < RIGHT_SHARE:
             return self._known[rng.choice(right)]
@@ -117,7 +117,7 @@ def owed(caller: Caller, method: MethodDescriptor, messages: Sequence[bytes]) ->
     if caller.identity.role not in rule.roles:
         return Reason.PERMISSION_DENIED
     message = decoded(GetMessageClass(method.input_type), messages[0]) if messages else None
-    speaker = None if message is None else rule.speaker(message)
+    speaker = None if message is None else rule.learner_id_of(message)
     speaks_for_itself = (caller.identity.role, caller.identity.name) == (Role.LEARNER, speaker)
     return None if speaker is None or speaks_for_itself else Reason.IDENTITY_MISMATCH
 

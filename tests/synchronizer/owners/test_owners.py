@@ -129,7 +129,7 @@ async def test_updates_come_in_the_leaders_order_wherever_their_payloads_are(is_
 
 async def test_an_owner_with_another_key_gets_nothing_and_ends():
     async with spread() as s:
-        with pytest.raises(DilocoError, match="another key"):
+        with pytest.raises(DilocoError, match="a different key"):
             await asyncio.wait_for(s.tasks[s.start(b"another key altogether")], PATIENCE_S)
         assert not s.groups()
 

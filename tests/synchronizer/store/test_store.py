@@ -86,7 +86,7 @@ def test_a_term_that_was_seen_never_begins_again(reopen: Reopen) -> None:
     assert caught.value.reason is Reason.STALE_TERM
     store.begin_term(5, takeover(record, 5))
     store.load()
-    with pytest.raises(DilocoError, match="take 6 or higher") as caught:
+    with pytest.raises(DilocoError, match="use 6 or higher") as caught:
         store.begin_term(3, takeover(record, 3))
     assert caught.value.reason is Reason.STALE_TERM
     assert store.highest_term() == 5
