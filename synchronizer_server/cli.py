@@ -164,11 +164,11 @@ def own(config_file: Path | None, **flags: object) -> int:
 @click.option("--snapshot", default="latest", show_default=True, help="TERM.STEP, STEP or latest.")
 def restore(store: Path, run_id: str, snapshots: Path | None, snapshot: str) -> int:
     """Restores a snapshot. The synchronizer resumes from it at its next start."""
-    from synchronizer_server.node.restore import go_back
+    from synchronizer_server.node.restore import restore_snapshot
     from synchronizer_server.store.disk import DiskStore
 
     with contextlib.closing(DiskStore(store, run_id, snapshots=snapshots)) as disk:
-        click.echo(go_back(disk, snapshot).describe())
+        click.echo(restore_snapshot(disk, snapshot).describe())
     return EXIT_OK
 
 

@@ -32,7 +32,7 @@ from decoupled_diloco.v1 import (
     replication_pb2_grpc,
     synchronizer_pb2_grpc,
 )
-from synchronizer_server.election.leadership import Bidder
+from synchronizer_server.election.leadership import Candidate
 from synchronizer_server.http.facts import Sources
 from synchronizer_server.http.history import History
 from synchronizer_server.http.listener import INSECURE_HTTP_HINT, StatusPage
@@ -46,7 +46,7 @@ from synchronizer_server.membership import (
     RedisLease,
     RedisMembership,
 )
-from synchronizer_server.node.assembly import Outside
+from synchronizer_server.node.assembly import Resources
 from synchronizer_server.node.election_setup import Election, new_election
 from synchronizer_server.node.node import Node
 from synchronizer_server.node.owner import OwnerProcess
@@ -111,7 +111,7 @@ class Server:
             durability=settings.durability,  # type: ignore[arg-type]
             snapshots=settings.snapshots,
         )
-        outside = Outside(
+        resources = Resources(
             store=store,
             membership=membership,
             tensors_runner=ThreadRunner("tensors"),
@@ -126,11 +126,11 @@ class Server:
         )
         try:
             check_settings(settings.store, self._run, settings.tape_dir)
-            election = None if lease_store is None else self._election(lease_store, outside)
-            return await self._serve(outside, election)
+            election = None if lease_store is None else self._election(lease_store, resources)
+            return await self._serve(resources, election)
         finally:
-            outside.tensors_runner.close()
-            outside.store_runner.close()
+            resources.tensors_runner.close()
+            resources.store_runner.close()
             self._replication_runner.close()
             store.close()
             await membership.aclose()
@@ -156,11 +156,12 @@ class Server:
         self._redis = client
         return RedisMembership(client), RedisLease(client) if settings.peers else None
 
-    def _election(self, lease_store: LeaseStore, outside: Outside) -> Election:
+    def _election(self, lease_store: LeaseStore, resources: Resources) -> Election:
         settings = self._settings
+        assert self._redis is not None, "peers require Redis"
         peers = settings.peer_addresses
         identity = StoreIdentity(settings.store)
-        bidder = Bidder(
+        candidate = Candidate(
             run_id=self._run.run_id,
             leader_id=secrets.token_hex(8),
             store_id=identity.store_id,
@@ -168,19 +169,20 @@ class Server:
             key=read_key(settings.key_file),
             timeout_s=self._run.lease_timeout_s,
             num_peers=len(peers),
+            lease_store_name=f"Redis at {self._redis.where}",
         )
         return new_election(
-            bidder,
+            candidate,
             lease_store=lease_store,
             identity=identity,
             peers=peers,
-            outside=outside,
+            resources=resources,
             runner=self._replication_runner,
         )
 
-    async def _serve(self, outside: Outside, election: Election | None) -> int:
+    async def _serve(self, resources: Resources, election: Election | None) -> int:
         board = Switchboard()
-        node = Node(self._run, self._settings, outside, board, election)
+        node = Node(self._run, self._settings, resources, board, election)
         ports = self._ports(board, node)
         delay = LoopDelay()
         source = source_of(node, board, election, self._run.run_id, delay)

@@ -49,7 +49,7 @@ def install(result: Path) -> None:
 
         return wrapper
 
-    ways = [(TapeSession, x) for x in ("observe", "reported", "told", "cut", "_gather")]
+    ways = [(TapeSession, x) for x in ("observe", "reported", "on_trace", "cut", "_gather")]
     for owner, name in (*ways, (TapeWriter, "write")):
         setattr(owner, name, timed(name, getattr(owner, name)))
     atexit.register(

@@ -7,7 +7,7 @@ from dataclasses import replace
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.v1.trace_pb2 import TraceEntry
 from diloco_fleet.replay.host import LocalHost
-from diloco_fleet.replay.traces import Who
+from diloco_fleet.replay.traces import ProcessId
 from learner_client.checkpoint.training_state import Tensors
 
 
@@ -23,10 +23,10 @@ class MomentumResettingHost(LocalHost):
     The second moment stays: its bias correction counts steps by tensor, not by fragment.
     """
 
-    def follow(self, who: Who, entry: TraceEntry, brought: Tensors) -> None:
+    def follow(self, process_id: ProcessId, entry: TraceEntry, brought: Tensors) -> None:
         """See `Host`."""
-        super().follow(who, entry, brought)
-        inner_state = self._processes[who].trainee.inner_state
+        super().follow(process_id, entry, brought)
+        inner_state = self._processes[process_id].trainee.inner_state
         if entry.HasField("apply") and (state := inner_state.capture()):
             for piece in self._layout.fragments[entry.apply.fragment].pieces:
                 moment = state[f"optimizer.{piece.tensor}.exp_avg"]

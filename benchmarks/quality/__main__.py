@@ -1,7 +1,7 @@
 """Decoupled DiLoCo beside tuned data-parallel training on equal tokens: text, experts, vision.
 
 Every finished run is kept at once, and the next call goes on from there, the most important cells
-first. docs/models.md describes the method.
+first. benchmarks/README.md describes the method.
 """
 
 from __future__ import annotations

@@ -1,1 +1,1 @@
-"""Speed and size, as ratios within one run: `make bench-NAME`, docs/performance.md."""
+"""Speed and size, as ratios within one run: `make bench-NAME`, benchmarks/README.md."""

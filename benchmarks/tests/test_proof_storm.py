@@ -14,7 +14,7 @@ from diloco_fleet.report.records import Evaluation, Round, RunMetrics, Step
 
 def step(time: float) -> Step:
     return Step(
-        time=time, global_step=0, loss=1.0, num_tokens=10, step_s=1.0, overhead_s=0.0, life=0
+        time=time, global_step=0, loss=1.0, num_tokens=10, step_s=1.0, overhead_s=0.0, process_run=0
     )
 
 

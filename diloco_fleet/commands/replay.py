@@ -79,7 +79,7 @@ def command(
         click.echo(f"{script.num_steps:,} inner steps to train; --until stops sooner", err=True)
         trainer, host = ShippedTrainer(setup, device), None
         if processes:
-            needed = len({x.who for x in script.actions if isinstance(x, Follow)})
+            needed = len({x.process_id for x in script.actions if isinstance(x, Follow)})
             host = ProcessHost(setup.run, setup.corpus.folder, device, min(needed, _MOST_AHEAD))
             stack.callback(host.close)
         _print_result(replay(tape, trainer, until=until, on_round=progress, host=host), trainer)

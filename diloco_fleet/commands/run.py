@@ -278,13 +278,13 @@ def _run(files: RunFiles, resolved: Resolved, plan: Plan) -> int:
         )
         newest = last_round(files.metrics)
         has_figures = newest is not None or not resolved.command
-        if outcome.word != "killed" and has_figures:
-            finish(files, screen, outcome.word)
+        if outcome.name != "killed" and has_figures:
+            finish(files, screen, outcome.name)
     for line in describe_log_tail(outcome):
         screen.show(line)
     if outcome.error is not None:
         raise outcome.error
-    if outcome.word == ENDED_EARLY:
+    if outcome.name == ENDED_EARLY:
         _explain_early_end(resolved.run.value, newest, screen)
     return outcome.exit_code
 
@@ -339,7 +339,7 @@ def _supervise(
             journal=journal,
         )
         outcome = supervisor.run(director.tick)
-    journal.record("end", f"run {outcome.word}", outcome=outcome.word)
+    journal.record("end", f"run {outcome.name}", outcome=outcome.name)
     return outcome
 
 

@@ -32,7 +32,7 @@ def resume_from(files: RunFiles, run_id: str, choice: str, show: Callable[[str],
     # Imported late, because they import torch.
     from learner_client.checkpoint.files import storage_errors
     from learner_client.checkpoint.snapshots import SnapshotDirectory
-    from synchronizer_server.node.restore import go_back
+    from synchronizer_server.node.restore import restore_snapshot
     from synchronizer_server.store.disk import DiskStore
 
     with ExitStack() as stack:
@@ -51,7 +51,7 @@ def resume_from(files: RunFiles, run_id: str, choice: str, show: Callable[[str],
                 snapshot=choice,
             )
         term = 1 + max(store.highest_term() for store in stores)
-        backs = [go_back(store, choice, term=term) for store in stores]
+        backs = [restore_snapshot(store, choice, term=term) for store in stores]
     back = max(backs, key=lambda back: back.num_given_up or 0)
     show(back.describe())
     parts = SnapshotDirectory(files.snapshots)

@@ -79,7 +79,7 @@ class Outcome:
         log_tail: the last output of the user's command that made it fail.
     """
 
-    word: str
+    name: str
     exit_code: int
     error: DilocoError | None = None
     log_tail: tuple[str, ...] = ()
@@ -374,7 +374,7 @@ class Supervisor:
 
     def _outcome(self) -> Outcome:
         if self._killed:
-            return Outcome(word="killed", exit_code=EXIT_DRAINED)
+            return Outcome(name="killed", exit_code=EXIT_DRAINED)
         culprit = self._culprit
         if self._evaluators:
             # The evaluator is done once it has exported the model of the last global step.
@@ -389,16 +389,16 @@ class Supervisor:
         if culprit is not None:
             error = error_of(culprit)
             return Outcome(
-                word="failed",
+                name="failed",
                 exit_code=CATALOGUE[error.reason].exit_code,
                 error=error,
                 log_tail=tuple(culprit.attempt.log_tail()) if culprit.spec.journal else (),
             )
         if is_complete:
-            return Outcome(word="complete", exit_code=EXIT_OK)
+            return Outcome(name="complete", exit_code=EXIT_OK)
         if self._ended_early:
-            return Outcome(word=ENDED_EARLY, exit_code=EXIT_OK)
-        return Outcome(word="drained", exit_code=EXIT_DRAINED)
+            return Outcome(name=ENDED_EARLY, exit_code=EXIT_OK)
+        return Outcome(name="drained", exit_code=EXIT_DRAINED)
 
     def _publish(self) -> None:
         content = FleetFile(

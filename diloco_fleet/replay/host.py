@@ -12,7 +12,7 @@ from decoupled_diloco.codecs.slabs import dense
 from decoupled_diloco.layout import Layout
 from decoupled_diloco.v1.trace_pb2 import TraceEntry
 from diloco_fleet.replay.script import Copy, Kind, Train
-from diloco_fleet.replay.traces import Who
+from diloco_fleet.replay.traces import ProcessId
 from learner_client.checkpoint.training_state import Tensors
 from learner_client.model.inner_state import InnerState
 from learner_client.model.parameters import Parameters
@@ -50,7 +50,7 @@ Trainer = Callable[[], Trainee]
 class Host(Protocol):
     """Runs the learners of a replay."""
 
-    def follow(self, who: Who, entry: TraceEntry, brought: Tensors) -> None:
+    def follow(self, process_id: ProcessId, entry: TraceEntry, brought: Tensors) -> None:
         """Applies a trace entry, given the published copy or state that it needs."""
 
     def train(self, train: Train) -> None:
@@ -62,7 +62,7 @@ class Host(Protocol):
     def take(self, copy: Copy) -> Tensors:
         """Returns and releases a copy made earlier."""
 
-    def end(self, who: Who) -> None:
+    def end(self, process_id: ProcessId) -> None:
         """Forgets a process, but not its copies."""
 
     def num_tokens(self) -> int:
@@ -95,16 +95,16 @@ class LocalHost:
     def __init__(self, trainer: Trainer, layout: Layout) -> None:
         self._trainer = trainer
         self._layout = layout
-        self._processes: dict[Who, _Process] = {}
+        self._processes: dict[ProcessId, _Process] = {}
         self._copies: dict[Copy, Tensors] = {}
         self._num_tokens = 0
 
-    def follow(self, who: Who, entry: TraceEntry, brought: Tensors) -> None:
+    def follow(self, process_id: ProcessId, entry: TraceEntry, brought: Tensors) -> None:
         """See `Host`."""
         kind = entry.WhichOneof("kind")
         if kind == "begin":
-            self._processes[who] = self._begin(entry, brought)
-        process, fragments = self._processes[who], self._layout.fragments
+            self._processes[process_id] = self._begin(entry, brought)
+        process, fragments = self._processes[process_id], self._layout.fragments
         write = process.trainee.parameters.write_fragment
         if kind == "apply":
             process.bases[entry.apply.fragment] = brought[VECTOR]
@@ -130,14 +130,14 @@ class LocalHost:
 
     def train(self, train: Train) -> None:
         """See `Host`."""
-        process = self._processes[train.who]
+        process = self._processes[train.process_id]
         use_threads(process.threads)
         for _ in range(train.num_steps):
             self._num_tokens += process.trainee.step(train.global_step)
 
     def copy(self, copy: Copy) -> None:
         """See `Host`."""
-        process, layout = self._processes[copy.who], self._layout
+        process, layout = self._processes[copy.process_id], self._layout
         parameters = process.trainee.parameters
         if copy.kind is Kind.PUSH:
             p = copy.number
@@ -155,9 +155,9 @@ class LocalHost:
         """See `Host`."""
         return self._copies.pop(copy)
 
-    def end(self, who: Who) -> None:
+    def end(self, process_id: ProcessId) -> None:
         """See `Host`."""
-        del self._processes[who]
+        del self._processes[process_id]
 
     def num_tokens(self) -> int:
         """See `Host`."""

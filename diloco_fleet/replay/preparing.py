@@ -72,7 +72,9 @@ def setup_for(
 
 def _check_shipped(script: Script, trainer_json: str) -> None:
     follows = [x for x in script.actions if isinstance(x, Follow)]
-    others = {x.who for x in follows} - {x.who for x in follows if x.entry.HasField("trainer")}
+    others = {x.process_id for x in follows} - {
+        x.process_id for x in follows if x.entry.HasField("trainer")
+    }
     if others or not trainer_json:
         raise UsageError(
             Reason.NOT_REPLAYABLE,

@@ -24,7 +24,7 @@ from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.v1.trace_pb2 import TraceEntry
 from diloco_fleet.replay.host import LocalHost, use_threads
 from diloco_fleet.replay.script import Copy, Kind, Train
-from diloco_fleet.replay.traces import Who
+from diloco_fleet.replay.traces import ProcessId
 from diloco_fleet.replay.trainer import ShippedTrainer
 from learner_client.checkpoint.training_state import Tensors
 from learner_client.model.inner_state import decode_state, encode_state
@@ -95,45 +95,45 @@ class ProcessHost:
             device,
             torch.get_num_threads(),
         ]
-        self._children: dict[Who, _Child] = {}
-        self._holds: Counter[Who] = Counter()
+        self._children: dict[ProcessId, _Child] = {}
+        self._holds: Counter[ProcessId] = Counter()
         """References to each child: one until its end, and one per copy that it holds."""
         self._num_tokens = 0
         self._spare = [_Child() for _ in range(num_ahead)]
 
-    def follow(self, who: Who, entry: TraceEntry, brought: Tensors) -> None:
+    def follow(self, process_id: ProcessId, entry: TraceEntry, brought: Tensors) -> None:
         """See `Host`."""
-        if who not in self._children:
-            self._children[who], self._holds[who] = (
+        if process_id not in self._children:
+            self._children[process_id], self._holds[process_id] = (
                 self._spare.pop() if self._spare else _Child(),
                 1,
             )
-            self._children[who].order(self._start)
-        self._children[who].order(["follow", entry.SerializeToString().hex()], brought)
+            self._children[process_id].order(self._start)
+        self._children[process_id].order(["follow", entry.SerializeToString().hex()], brought)
 
     def train(self, train: Train) -> None:
         """See `Host`."""
-        self._children[train.who].order(["train", *train[1:]])
+        self._children[train.process_id].order(["train", *train[1:]])
 
     def copy(self, copy: Copy) -> None:
         """See `Host`."""
-        self._holds[copy.who] += 1
-        self._children[copy.who].order(["copy", *copy[1:]])
+        self._holds[copy.process_id] += 1
+        self._children[copy.process_id].order(["copy", *copy[1:]])
 
     def take(self, copy: Copy) -> Tensors:
         """See `Host`."""
-        self._children[copy.who].order(["take", *copy[1:]])
-        _, tensors = self._children[copy.who].answer()
-        self.end(copy.who)
+        self._children[copy.process_id].order(["take", *copy[1:]])
+        _, tensors = self._children[copy.process_id].answer()
+        self.end(copy.process_id)
         return tensors
 
-    def end(self, who: Who) -> None:
+    def end(self, process_id: ProcessId) -> None:
         """See `Host`."""
-        self._holds[who] -= 1
-        if not self._holds[who]:
-            self._children[who].order(["end"])
-            self._num_tokens += self._children[who].answer()[0][1]
-            self._children.pop(who).close()
+        self._holds[process_id] -= 1
+        if not self._holds[process_id]:
+            self._children[process_id].order(["end"])
+            self._num_tokens += self._children[process_id].answer()[0][1]
+            self._children.pop(process_id).close()
 
     def num_tokens(self) -> int:
         """See `Host`. Only processes that have ended are counted."""
@@ -152,18 +152,18 @@ def _serve(connection: Connection) -> None:
     use_threads(threads)
     trainer = ShippedTrainer(setup_of(RunSettings(**settings), Path(data)), device)
     layout = layout_in(trainer.setup.run, trainer().parameters.tensors)
-    host, who = LocalHost(trainer, layout), Who("", 0)
+    host, process_id = LocalHost(trainer, layout), ProcessId("", 0)
     while True:
         message, tensors = _receive(connection)
         match message:
             case ["follow", entry]:
-                host.follow(who, TraceEntry.FromString(bytes.fromhex(entry)), tensors)
+                host.follow(process_id, TraceEntry.FromString(bytes.fromhex(entry)), tensors)
             case ["train", *numbers]:
-                host.train(Train(who, *numbers))
+                host.train(Train(process_id, *numbers))
             case ["copy", kind, *numbers]:
-                host.copy(Copy(who, Kind(kind), *numbers))
+                host.copy(Copy(process_id, Kind(kind), *numbers))
             case ["take", kind, *numbers]:
-                _send(connection, ["copy"], host.take(Copy(who, Kind(kind), *numbers)))
+                _send(connection, ["copy"], host.take(Copy(process_id, Kind(kind), *numbers)))
             case ["end"]:
                 _send(connection, ["tokens", host.num_tokens()])
 

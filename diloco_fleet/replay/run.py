@@ -34,7 +34,7 @@ from diloco_fleet.replay.script import (
     needs_of,
     script_of,
 )
-from diloco_fleet.replay.traces import Who
+from diloco_fleet.replay.traces import ProcessId
 from learner_client.checkpoint.training_state import Tensors
 from learner_client.sync.feedback import Feedback, lost_by
 from synchronizer_server.fragments.tensors import FragmentStates
@@ -149,14 +149,14 @@ class _Stage:
             case Copy():
                 self._host.copy(action)
             case Follow():
-                self._host.follow(action.who, action.entry, self._tensors(action.brings))
+                self._host.follow(action.process_id, action.entry, self._tensors(action.brings))
             case Merge():
                 self._merge(action)
         for need in needs_of(action):
             self._uses[need] -= 1
             if self._uses[need]:
                 continue
-            if isinstance(need, Who):
+            if isinstance(need, ProcessId):
                 self._host.end(need)
             elif isinstance(need, Name):
                 del self._states[need]
@@ -190,7 +190,9 @@ class _Stage:
         else:
             version = Version(*merge.before[1:], self._script.digests[merge.before])
             merged = states.merge(step, p, version, merge.round.codec)
-        names = ", ".join(f"{x.who.learner_id} at step {x.local_step}" for x, _ in merge.pushes)
+        names = ", ".join(
+            f"{x.process_id.learner_id} at step {x.local_step}" for x, _ in merge.pushes
+        )
         what = f"term {term}, from {names or 'a roll-back'}"
         self._keep(name_of(p, term, step), merged.state, merged.update.result.digest, what)
 

@@ -17,7 +17,7 @@ from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.v1 import types_pb2
 from decoupled_diloco.v1.tape_pb2 import TapeContribution, TapeRecord, TapeRound, TapeTerm
 from decoupled_diloco.v1.trace_pb2 import Begin, TraceEntry
-from diloco_fleet.replay.traces import Known, Who, put_together, saved_trace
+from diloco_fleet.replay.traces import Known, ProcessId, put_together, saved_trace
 
 
 class Name(NamedTuple):
@@ -48,7 +48,7 @@ class Copy(NamedTuple):
         number: for a push, its fragment; for a whole state, the number of earlier trace entries.
     """
 
-    who: Who
+    process_id: ProcessId
     kind: Kind
     local_step: int
     number: int = 0
@@ -57,7 +57,7 @@ class Copy(NamedTuple):
 class Train(NamedTuple):
     """Train ``num_steps`` inner steps; ``global_step`` is that of the newest update."""
 
-    who: Who
+    process_id: ProcessId
     num_steps: int
     global_step: int
 
@@ -65,7 +65,7 @@ class Train(NamedTuple):
 class Follow(NamedTuple):
     """Apply a trace entry, with the version or state that it needs."""
 
-    who: Who
+    process_id: ProcessId
     entry: TraceEntry
     brings: Name | Copy | None
 
@@ -87,13 +87,13 @@ class Merge(NamedTuple):
 Action = Copy | Train | Follow | Merge
 
 
-def needs_of(action: Action) -> list[Name | Copy | Who]:
+def needs_of(action: Action) -> list[Name | Copy | ProcessId]:
     """The versions, copies and processes that an action uses."""
     if isinstance(action, Merge):
         return [action.before, *(x for push in action.pushes for x in push if x is not None)]
     if isinstance(action, Follow) and action.brings is not None:
-        return [action.brings, action.who]
-    return [action.who]
+        return [action.brings, action.process_id]
+    return [action.process_id]
 
 
 @dataclass(slots=True)
@@ -162,16 +162,20 @@ def script_of(tape: Iterable[TapeRecord], until: int | None = None) -> Script:
 
 
 def _push_of(round_: TapeRound, item: TapeContribution) -> Copy:
-    return Copy(Who(item.learner_id, item.process), Kind.PUSH, item.local_step, round_.fragment)
+    return Copy(
+        ProcessId(item.learner_id, item.process), Kind.PUSH, item.local_step, round_.fragment
+    )
 
 
-def _origin_of(who: Who, begin: Begin) -> Copy | None:
+def _origin_of(process_id: ProcessId, begin: Begin) -> Copy | None:
     if begin.HasField("saved"):
         saved = saved_trace(begin)
         number = saved.first + len(saved.entries)
-        return Copy(Who(who.learner_id, saved.process), Kind.WHOLE, saved.local_step, number)
+        return Copy(
+            ProcessId(process_id.learner_id, saved.process), Kind.WHOLE, saved.local_step, number
+        )
     if begin.donor_id:
-        return Copy(Who(begin.donor_id, begin.donor_process), Kind.INNER, begin.donor_step)
+        return Copy(ProcessId(begin.donor_id, begin.donor_process), Kind.INNER, begin.donor_step)
     return None
 
 
@@ -181,23 +185,27 @@ def _moment(copy: Copy) -> tuple[int, int]:
 
 
 class _Writer:
-    def __init__(self, records: list[TapeRecord], traces: dict[Who, Known]) -> None:
+    def __init__(self, records: list[TapeRecord], traces: dict[ProcessId, Known]) -> None:
         self._records = records
         self._traces = traces
         self._script = Script(synthetic=records[0].term.synthetic)
-        self._places: dict[Who, _Place] = {}
+        self._places: dict[ProcessId, _Place] = {}
         self._held_at: dict[Copy, list[Name]] = {}
-        self._origins: dict[Who, Copy] = {}
-        self._wanted: defaultdict[Who, set[Copy]] = defaultdict(set)
+        self._origins: dict[ProcessId, Copy] = {}
+        self._wanted: defaultdict[ProcessId, set[Copy]] = defaultdict(set)
         copies = [_push_of(x.round, item) for x in records for item in x.round.contributions]
         while copies:
             copy = copies.pop()
-            who = copy.who
-            is_new = who not in self._wanted and who in traces and traces[who].entries
-            if is_new and (origin := _origin_of(who, traces[who].entries[0].begin)):
-                self._origins[who] = origin
+            process_id = copy.process_id
+            is_new = (
+                process_id not in self._wanted
+                and process_id in traces
+                and traces[process_id].entries
+            )
+            if is_new and (origin := _origin_of(process_id, traces[process_id].entries[0].begin)):
+                self._origins[process_id] = origin
                 copies.append(origin)
-            self._wanted[who].add(copy)
+            self._wanted[process_id].add(copy)
 
     def write(self) -> Script:
         term = self._records[0].term
@@ -257,7 +265,7 @@ class _Writer:
             copy, base = _push_of(round_, item), name_of(fragment, item.base_term, item.base_step)
             self._provide(copy)
             if self._held_at[copy] != [base] or not 0 <= item.weight < float("inf"):
-                raise self._refusal(f"the push of {copy.who} in {by} contradicts its trace")
+                raise self._refusal(f"the push of {copy.process_id} in {by} contradicts its trace")
             pushes.append((copy, base if item.rebased else None))
         script.actions.append(Merge(term, round_, before, pushes))
         script.final[fragment] = name_of(fragment, term.term, round_.global_step)
@@ -266,65 +274,69 @@ class _Writer:
     def _provide(self, wanted: Copy) -> None:
         """Schedules a copy, after the copies from which its process was recovered."""
         chain = [wanted]
-        while (who := chain[-1].who) not in self._places and who in self._origins:
-            if self._origins[who] in chain:
-                raise self._refusal(f"{who} claims to have recovered from itself")
-            chain.append(self._origins[who])
+        while (
+            process_id := chain[-1].process_id
+        ) not in self._places and process_id in self._origins:
+            if self._origins[process_id] in chain:
+                raise self._refusal(f"{process_id} claims to have recovered from itself")
+            chain.append(self._origins[process_id])
         for copy in reversed(chain):
-            place = self._places.get(copy.who) or self._begin(copy.who)
+            place = self._places.get(copy.process_id) or self._begin(copy.process_id)
             while copy not in self._held_at:
                 self._reach(place, place.due.pop())
 
-    def _begin(self, who: Who) -> _Place:
-        if not who.process:
-            raise self._refusal(f"{who.learner_id} ran an older version that sent no trace")
-        entries = self._traces.get(who, Known()).entries
+    def _begin(self, process_id: ProcessId) -> _Place:
+        if not process_id.process:
+            raise self._refusal(f"{process_id.learner_id} ran an older version that sent no trace")
+        entries = self._traces.get(process_id, Known()).entries
         if not entries or not entries[0].HasField("begin"):
-            raise self._refusal(f"how {who} began is not on the tape")
-        origin = self._origins.get(who)
+            raise self._refusal(f"how {process_id} began is not on the tape")
+        origin = self._origins.get(process_id)
         held = [Name(p, 0, 0) for p in range(len(self._script.final))]
         if origin is not None and origin.kind is Kind.WHOLE:
             held = list(self._held_at[origin])
-        due = sorted(self._wanted[who], key=lambda x: (_moment(x), x), reverse=True)
+        due = sorted(self._wanted[process_id], key=lambda x: (_moment(x), x), reverse=True)
         newest = max((x.term, x.global_step) for x in held)
-        self._places[who] = _Place(entries[0].local_step, due, held, newest)
-        self._script.actions.append(Follow(who, entries[0], origin))
-        return self._places[who]
+        self._places[process_id] = _Place(entries[0].local_step, due, held, newest)
+        self._script.actions.append(Follow(process_id, entries[0], origin))
+        return self._places[process_id]
 
     def _reach(self, place: _Place, copy: Copy) -> None:
-        who, known = copy.who, self._traces[copy.who]
+        process_id, known = copy.process_id, self._traces[copy.process_id]
         if copy.local_step > known.local_step and not self._script.synthetic:
             raise self._refusal(
-                f"the trace of {who} ends at local step {known.local_step}, and "
+                f"the trace of {process_id} ends at local step {known.local_step}, and "
                 f"{copy.local_step} is needed"
             )
         while place.num_entries < len(known.entries):
             entry = known.entries[place.num_entries]
             if (entry.local_step, place.num_entries) >= _moment(copy):
                 break
-            self._train(who, place, entry.local_step)
-            self._follow(who, place, entry)
-        self._train(who, place, copy.local_step)
+            self._train(process_id, place, entry.local_step)
+            self._follow(process_id, place, entry)
+        self._train(process_id, place, copy.local_step)
         self._script.actions.append(copy)
         is_push = copy.kind is Kind.PUSH
         self._held_at[copy] = (
             place.held[copy.number : copy.number + 1] if is_push else place.held[:]
         )
 
-    def _train(self, who: Who, place: _Place, local_step: int) -> None:
+    def _train(self, process_id: ProcessId, place: _Place, local_step: int) -> None:
         if local_step < place.local_step:
-            raise self._refusal(f"{who} goes back to local step {local_step}")
+            raise self._refusal(f"{process_id} goes back to local step {local_step}")
         if local_step > place.local_step:
-            self._script.actions.append(Train(who, local_step - place.local_step, place.newest[1]))
+            self._script.actions.append(
+                Train(process_id, local_step - place.local_step, place.newest[1])
+            )
             place.local_step = local_step
 
-    def _follow(self, who: Who, place: _Place, entry: TraceEntry) -> None:
+    def _follow(self, process_id: ProcessId, place: _Place, entry: TraceEntry) -> None:
         place.num_entries += 1
         kind, name = entry.WhichOneof("kind"), None
         if kind == "apply":
             applied = entry.apply
             name = self._made(
-                name_of(applied.fragment, applied.term, applied.global_step), str(who)
+                name_of(applied.fragment, applied.term, applied.global_step), str(process_id)
             )
             place.held[name.fragment] = name
             place.newest = max(place.newest, (name.term, name.global_step))
@@ -332,5 +344,7 @@ class _Writer:
             place.local_step = entry.renumber
             return
         elif kind in {None, "begin"} or (kind == "batch_share" and not 0 < entry.batch_share <= 1):
-            raise self._refusal(f"what {who} did at local step {entry.local_step} is unknown here")
-        self._script.actions.append(Follow(who, entry, name))
+            raise self._refusal(
+                f"what {process_id} did at local step {entry.local_step} is unknown here"
+            )
+        self._script.actions.append(Follow(process_id, entry, name))

@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 
 from decoupled_diloco.v1.tape_pb2 import TapeRound, TapeTerm, TapeTrace
 from decoupled_diloco.v1.trace_pb2 import Platform
-from diloco_fleet.replay.traces import Who, recovery_mode
+from diloco_fleet.replay.traces import ProcessId, recovery_mode
 from synchronizer_server.tape.reader import Tape, settings_in
 
 
@@ -66,7 +66,7 @@ def stats_of(tape: Tape) -> TapeStats:
         num_files=len(tape.files),
         num_bytes=sum(x.stat().st_size for x in tape.files),
     )
-    begun: set[Who] = set()
+    begun: set[ProcessId] = set()
     num_live, num_measured, sum_h = 0, 0, 0.0
     for record in tape:
         match record.WhichOneof("kind"):
@@ -107,9 +107,12 @@ def _round(stats: TapeStats, round_: TapeRound) -> None:
         stats.chosen_codecs[f"{round_.codec} down"] += 1
 
 
-def _trace(stats: TapeStats, segment: TapeTrace, begun: set[Who]) -> None:
-    who, entries = Who(segment.learner_id, segment.trace.process), segment.trace.entries
-    if entries and entries[0].HasField("begin") and who not in begun:
-        begun.add(who)
+def _trace(stats: TapeStats, segment: TapeTrace, begun: set[ProcessId]) -> None:
+    process_id, entries = (
+        ProcessId(segment.learner_id, segment.trace.process),
+        segment.trace.entries,
+    )
+    if entries and entries[0].HasField("begin") and process_id not in begun:
+        begun.add(process_id)
         stats.recoveries[recovery_mode(entries[0].begin)] += 1
         stats.platforms[platform_text(entries[0].begin.platform)] += 1

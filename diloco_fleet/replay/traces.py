@@ -10,7 +10,7 @@ from google.protobuf.message import DecodeError
 from decoupled_diloco.v1.trace_pb2 import Begin, Trace, TraceEntry
 
 
-class Who(NamedTuple):
+class ProcessId(NamedTuple):
     """A process of a learner."""
 
     learner_id: str
@@ -48,17 +48,17 @@ def recovery_mode(begin: Begin) -> str:
     return "peer" if begin.donor_id else "params"
 
 
-def put_together(stretches: list[tuple[str, Trace]]) -> dict[Who, Known]:
+def put_together(stretches: list[tuple[str, Trace]]) -> dict[ProcessId, Known]:
     """Joins (learner id, segment) pairs, which may overlap and come in any order."""
     found, waiting = [], list(stretches)
     while waiting:
         learner_id, trace = waiting.pop()
-        found.append((Who(learner_id, trace.process), trace))
+        found.append((ProcessId(learner_id, trace.process), trace))
         if trace.entries and trace.entries[0].begin.saved:
             waiting.append((learner_id, saved_trace(trace.entries[0].begin)))
-    traces: dict[Who, Known] = {}
-    for who, trace in sorted(found, key=lambda x: x[1].first):
-        known = traces.setdefault(who, Known())
+    traces: dict[ProcessId, Known] = {}
+    for process_id, trace in sorted(found, key=lambda x: x[1].first):
+        known = traces.setdefault(process_id, Known())
         if trace.first <= len(known.entries):
             known.entries += trace.entries[len(known.entries) - trace.first :]
             known.local_step = max(known.local_step, trace.local_step)

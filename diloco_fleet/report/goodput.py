@@ -86,7 +86,7 @@ def stepping_intervals(records: Sequence[Step]) -> list[Interval]:
     previous: Step | None = None
     for record in records:
         reach_s = min(record.step_s, median_s)
-        if previous is not None and previous.life == record.life:
+        if previous is not None and previous.process_run == record.process_run:
             since_s = record.time - previous.time
             if 0.0 <= since_s <= GAP_FACTOR * median_s:
                 reach_s = since_s

@@ -128,7 +128,7 @@ def loss_curve(steps: Sequence[Step]) -> list[tuple[float, float]]:
     stride = max(1, len(known) // _MAX_POINTS)
     longest_s = GAP_FACTOR * statistics.median(step.step_s for step in known)
     points: list[tuple[float, float]] = []
-    for _, group in groupby(known, key=lambda step: step.life):
+    for _, group in groupby(known, key=lambda step: step.process_run):
         points += [_BREAK] if points else []
         points += _process_run_curve(list(group), width, stride, longest_s)
     return points

@@ -59,7 +59,7 @@ class Step:
     num_tokens: int
     step_s: float
     overhead_s: float
-    life: int
+    process_run: int
     applied: tuple[Applied, ...] = ()
 
 
@@ -295,7 +295,7 @@ class _FileParser:
         return shown + ([f"{self.process}.jsonl: {num_more} more such lines"] if num_more else [])
 
 
-def _step(values: dict[str, Any], life: int) -> Step:
+def _step(values: dict[str, Any], process_run: int) -> Step:
     loss = values.get("loss")
     return Step(
         time=_finite(values["time"]),
@@ -304,7 +304,7 @@ def _step(values: dict[str, Any], life: int) -> Step:
         num_tokens=int(values["num_tokens"]),
         step_s=_finite(values["step_s"]),
         overhead_s=_finite(values["overhead_s"]),
-        life=life,
+        process_run=process_run,
         applied=tuple(
             Applied(fragment=int(p), term=int(term), global_step=int(t), digest=str(digest))
             for p, term, t, digest in values.get("applied", ())

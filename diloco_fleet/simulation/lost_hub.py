@@ -130,7 +130,7 @@ class LostHub(Faults):
         fleet, rng = self.fleet, self.rng
         admin = admin_pb2_grpc.AdminServiceStub(fleet.environment.rpc.open_channel(standby.address))
         num_faults = rng.choice((0, 0, 1, 2))
-        while not (standby.engine is not None and standby.leadership.core.by_word):
+        while not (standby.engine is not None and standby.leadership.core.is_forced):
             if num_faults and not self.is_armed:
                 num_faults -= 1
                 self.arm(rng.choice(PROMOTION_POINTS), rng.choice((1, 1, 2)))

@@ -19,11 +19,11 @@ from synchronizer_server.core import effects as fx
 from synchronizer_server.core import election as lease_values
 from synchronizer_server.core import events as ev
 from synchronizer_server.core.records import RoundRecord
-from synchronizer_server.election.leadership import Bidder, Leadership
+from synchronizer_server.election.leadership import Candidate, Leadership
 from synchronizer_server.leader.engine import Engine
 from synchronizer_server.membership import LeaseStore, Membership
 from synchronizer_server.merge.fragment_state import FragmentState
-from synchronizer_server.node.assembly import Outside
+from synchronizer_server.node.assembly import Resources
 from synchronizer_server.node.election_setup import new_election
 from synchronizer_server.node.node import Node
 from synchronizer_server.rpc.refusals import Refusals
@@ -97,7 +97,7 @@ class SimulatedSynchronizer(Process):
         environment, loop = self.environment, self.loop
         settings, lease_store = environment.settings, environment.lease_store
         membership = LeaseStoreClient(lease_store, lease_store.membership, loop)
-        outside = Outside(
+        resources = Resources(
             store=self.store,
             membership=cast("Membership", membership),
             tensors_runner=_Runner(loop, environment),
@@ -109,7 +109,7 @@ class SimulatedSynchronizer(Process):
         )
         peers = [address for address in environment.addresses if address != self.address]
         election = new_election(
-            Bidder(
+            Candidate(
                 run_id=settings.run_id,
                 leader_id=f"{self.name}-{self.num_starts}",
                 store_id=self.identity.store_id,
@@ -121,13 +121,13 @@ class SimulatedSynchronizer(Process):
             lease_store=cast("LeaseStore", LeaseStoreClient(lease_store, lease_store.lease, loop)),
             identity=self.identity,
             peers=peers,
-            outside=outside,
+            resources=resources,
             runner=_Runner(loop, environment, is_instant=True),
         )
         board = Switchboard()
-        self._node = node = Node(settings, _SERVER_SETTINGS, outside, board, election)
+        self._node = node = Node(settings, _SERVER_SETTINGS, resources, board, election)
         self.leadership = election.leadership
-        observe(loop, outside.membership.grant_incarnation, self._on_incarnation_proposed)
+        observe(loop, resources.membership.grant_incarnation, self._on_incarnation_proposed)
         observe(loop, election.leadership._do, self._on_election_effects)
         assert node._promotion is not None, "an election has a promotion handler"
         observe(loop, node._promotion.on_serving, self._on_term_served)

@@ -82,7 +82,7 @@ class Holder:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Seen:
+class LeaseReading:
     """One answer from the lease store.
 
     Attributes:
@@ -268,6 +268,7 @@ class LeaseCore:
         num_peers: number of other configured synchronizers.
         now: seconds of a monotonic clock.
         forced_term: term of a forced promotion persisted beside our store; 0 for none.
+        lease_store_name: how `why_waiting` names a lease store that does not answer.
 
     Attributes:
         replica: the state of our store; the driver keeps it current.
@@ -290,7 +291,9 @@ class LeaseCore:
         num_peers: int,
         now: float,
         forced_term: int = 0,
+        lease_store_name: str = "Redis",
     ) -> None:
+        self._lease_store_name = lease_store_name
         self.replica = ReplicaState()
         self.role = Role.FOLLOWING
         self.term = self._stored_term = self._requested_term = self._led_term = (
@@ -306,7 +309,7 @@ class LeaseCore:
         self._defer_until, self._defer_reason = now, ""
         self._has_polled = self.is_alone = self._is_asking_peers = False
         self._asking_since: float | None = None
-        self.word = ForcedPromotion(forced_term)
+        self.promotion = ForcedPromotion(forced_term)
 
     # -- queries ---------------------------------------------------------------------------------
 
@@ -326,18 +329,20 @@ class LeaseCore:
         return self.role is Role.LEADING and now < self.held_until
 
     @property
-    def by_word(self) -> bool:
+    def is_forced(self) -> bool:
         """Whether we lead by a forced promotion that the lease store has not confirmed yet."""
-        return self.role is Role.LEADING and self.term == self.word.term
+        return self.role is Role.LEADING and self.term == self.promotion.term
 
     @property
     def may_announce(self) -> bool:
         """Whether we lead a term that may be announced. See `ForcedPromotion.begun`."""
-        return self.role is Role.LEADING and (not self.by_word or self.word.begun == self.term)
+        return self.role is Role.LEADING and (
+            not self.is_forced or self.promotion.begun == self.term
+        )
 
     def may_publish(self, now: float) -> bool:
         """Whether we may publish: we hold the lease or lead by a forced promotion."""
-        return self.by_word or self.holds(now)
+        return self.is_forced or self.holds(now)
 
     def wake_at(self) -> float:
         """When `tick` is due."""
@@ -353,18 +358,18 @@ class LeaseCore:
             return []
         return [self._ask(RenewLease() if self.may_announce else ReadLease(), now)]
 
-    def unanswered(self, now: float) -> list[Effect]:
+    def on_no_answer(self, now: float) -> list[Effect]:
         """Handles a request that the lease store did not answer but may have executed."""
         self._schedule_poll(now)
         if self.role is Role.LEADING:
-            return self._ask_peers() if self.by_word else []
+            return self._ask_peers() if self.is_forced else []
         if (resumed := self._resume(0, now)) is not None:
             return resumed
-        self.why_waiting = "Redis does not answer"
+        self.why_waiting = f"{self._lease_store_name} does not answer"
         is_found = self.highest.address or self.highest.leader_id == self.leader_id
         return self._ask_peers() if self.highest.term and not is_found else []
 
-    def seen(self, reading: Seen, now: float) -> list[Effect]:
+    def on_lease_read(self, reading: LeaseReading, now: float) -> list[Effect]:
         """Handles an answer from the lease store."""
         self._schedule_poll(now)
         self._stored_term = reading.term
@@ -374,12 +379,12 @@ class LeaseCore:
             return resumed
         return [*self._retry_clear_in_sync(reading), *self._follow(reading, now)]
 
-    def peers(self, peers: Collection[Peer], now: float) -> list[Effect]:
+    def on_peers(self, peers: Collection[Peer], now: float) -> list[Effect]:
         """Handles the states reported by the peers that answered."""
         effects: list[Effect] = []
         for peer in peers:
             if peer.leads is not None:
-                effects += self.hear(peer.leads)
+                effects += self.on_claim(peer.leads)
         self._peers = tuple(peers)
         self._is_asking_peers = False
         if self._empty_since is not None:
@@ -387,7 +392,7 @@ class LeaseCore:
             self._next_at = min(self._next_at, now)
         return effects
 
-    def hear(self, holder: Holder) -> list[Effect]:
+    def on_claim(self, holder: Holder) -> list[Effect]:
         """Handles a verified claim from the lease store, a peer or a learner."""
         if holder.leader_id == self.leader_id:
             return []  # our own claim, relayed
@@ -402,9 +407,9 @@ class LeaseCore:
         if self.role is Role.LEADING and holder.term == self.term and holder.leader_id:
             # Two leaders share a term. Step down, so that the next election picks a higher one.
             return self._overtaken(f"{holder.leader_id} claims term {holder.term}, too")
-        return self.word.on_claim(holder.term)
+        return self.promotion.on_claim(holder.term)
 
-    def stand_back(self, reason: str, now: float) -> None:
+    def defer_to_peers(self, reason: str, now: float) -> None:
         """Lets other in-sync stores acquire the lease first, for one lease timeout."""
         if self._num_peers:
             self._defer_until, self._defer_reason = now + self.timeout_s, reason
@@ -416,7 +421,7 @@ class LeaseCore:
         self._forget_term = self.term if forget else 0
         return self._step_down(reason)
 
-    def forgotten(self) -> None:
+    def on_in_sync_cleared(self) -> None:
         """Records that the lease store has cleared the in-sync set."""
         self._forget_term = 0
 
@@ -434,7 +439,7 @@ class LeaseCore:
 
     def on_promotion_persisted(self, term: int) -> list[Effect]:
         """Starts leading the persisted term; 0 confirms that the promotion was cleared."""
-        if not self.word.on_persisted(term):
+        if not self.promotion.on_persisted(term):
             return []
         self.role, self.term, self.is_alone = Role.LEADING, term, False
         self._empty_since = self._peers = None
@@ -443,26 +448,26 @@ class LeaseCore:
 
     def on_promoted_term_begun(self) -> None:
         """Records that our store has begun the forced term, which may now be announced."""
-        if self.by_word:
-            self.word.begun = self._led_term = self.term
+        if self.is_forced:
+            self.promotion.begun = self._led_term = self.term
             self.highest = Holder(term=self.term, leader_id=self.leader_id)
 
     def on_promotion_not_persisted(self, why: str) -> list[Effect]:
         """Handles a failed write. An earlier persisted promotion stays and is retried."""
-        self.word.wanted = 0
+        self.promotion.wanted = 0
         self.why_waiting = f"the forced promotion cannot be saved beside the store: {why}"
         return []
 
     def _request_promotion(self, term: int) -> list[Effect]:
         self.why_waiting = f"saving the forced promotion to term {term}"
-        return self.word.request(term)
+        return self.promotion.request(term)
 
     def _resume(self, stored_term: int, now: float) -> list[Effect] | None:
         """Resumes a persisted forced promotion; returns None if there is none."""
-        if self.word.wanted or not self.word.term:
-            return [] if self.word.wanted else None
-        if self.word.is_over(stored_term, max(self.highest.term, self.replica.begun_term)):
-            return self.word.void()
+        if self.promotion.wanted or not self.promotion.term:
+            return [] if self.promotion.wanted else None
+        if self.promotion.is_over(stored_term, max(self.highest.term, self.replica.begun_term)):
+            return self.promotion.void()
         if not self.replica.may_lead or self.replica.position == (0, 0):
             self.why_waiting = "the forced promotion needs a store with a complete copy of the run"
             return []
@@ -472,7 +477,7 @@ class LeaseCore:
             return []
         return self._request_promotion(1 + max(stored_term, self._used_term()))
 
-    def is_outdated(self, reading: Seen) -> bool:
+    def is_outdated(self, reading: LeaseReading) -> bool:
         """Whether the lease store has missed a forced term.
 
         Its in-sync set is then stale: electing one of those stores would discard every round since
@@ -482,7 +487,7 @@ class LeaseCore:
 
     # -- following -------------------------------------------------------------------------------
 
-    def _follow(self, reading: Seen, now: float) -> list[Effect]:
+    def _follow(self, reading: LeaseReading, now: float) -> list[Effect]:
         if reading.holder is not None and reading.holder.leader_id == self.leader_id:
             return self._on_granted(reading)
         self._empty_since = self._empty_since if reading.in_sync is None else None
@@ -490,15 +495,15 @@ class LeaseCore:
             # Our previous process may have led, and this one may fail the same way. Let the
             # standbys go first.
             self._has_polled = True
-            self.stand_back("this process has just started", now)
+            self.defer_to_peers("this process has just started", now)
         if reading.holder is not None:
-            effects = self.hear(reading.holder)
+            effects = self.on_claim(reading.holder)
             self.why_waiting = reading.holder.text
             self._next_at = min(self._next_at, now + reading.remaining_s + _JUST_AFTER_S)
             return effects
         return self._may_acquire(reading, now)
 
-    def _retry_clear_in_sync(self, reading: Seen) -> list[Effect]:
+    def _retry_clear_in_sync(self, reading: LeaseReading) -> list[Effect]:
         """Repeats the request to clear the in-sync set.
 
         If the lease store missed it, the set lists only our store and no other synchronizer can be
@@ -511,7 +516,7 @@ class LeaseCore:
             return []
         return [Forget(self._forget_term)]
 
-    def _may_acquire(self, reading: Seen, now: float) -> list[Effect]:
+    def _may_acquire(self, reading: LeaseReading, now: float) -> list[Effect]:
         """Decides whether to acquire the free lease."""
         if not self.replica.may_lead:
             self.why_waiting = "this synchronizer may not lead now"
@@ -571,7 +576,7 @@ class LeaseCore:
         self.why_waiting = f"requesting the lease for term {self._requested_term}"
         return [self._ask(AcquireLease(self._requested_term), now)]
 
-    def _on_granted(self, reading: Seen) -> list[Effect]:
+    def _on_granted(self, reading: LeaseReading) -> list[Effect]:
         assert reading.holder is not None, "granted to us"
         if reading.holder.term <= self._used_term() or not self.replica.may_lead:
             # The grant came too late: its term was already used or overtaken.
@@ -591,28 +596,28 @@ class LeaseCore:
     def _used_term(self) -> int:
         """The highest term known to have been led, even if the lease store has lost it."""
         replica = self.replica
-        stored = max(replica.position[0], replica.begun_term, self.word.term)
+        stored = max(replica.position[0], replica.begun_term, self.promotion.term)
         return max(stored, self.highest.term, self._led_term)
 
     # -- leading ---------------------------------------------------------------------------------
 
-    def _on_renewed(self, reading: Seen) -> list[Effect]:
+    def _on_renewed(self, reading: LeaseReading) -> list[Effect]:
         holder = reading.holder
         if holder is not None and self.leads(holder.term) and holder.leader_id == self.leader_id:
             self.held_until = max(self.held_until, reading.asked_at + self.timeout_s)
-            return [PersistPromotion(0)] if self.by_word else []
+            return [PersistPromotion(0)] if self.is_forced else []
         if holder is not None and holder.term > self.term:
-            return self.hear(holder)
+            return self.on_claim(holder)
         if reading.term > self.term:
             return self._overtaken(f"term {reading.term} has begun")
-        if self.by_word:
+        if self.is_forced:
             return self._ask_peers()  # the next renewal deposes the recorded holder
         if holder is not None:
             return self._step_down(f"{holder.leader_id} holds the lease in term {holder.term}")
         return []
 
     def _overtaken(self, reason: str) -> list[Effect]:
-        return [*self._step_down(reason), *self.word.void()]
+        return [*self._step_down(reason), *self.promotion.void()]
 
     def _step_down(self, reason: str) -> list[Effect]:
         self.role, self.why_waiting = Role.FOLLOWING, reason
@@ -636,8 +641,13 @@ class LeaseCore:
         self._next_at = now + self.timeout_s / _POLLS_PER_TIMEOUT
 
 
-def why_not(
-    core: LeaseCore, reading: Seen | None, peers: Collection[Peer], now: float, *, has_cut: bool
+def promotion_refusal(
+    core: LeaseCore,
+    reading: LeaseReading | None,
+    peers: Collection[Peer],
+    now: float,
+    *,
+    has_cut: bool,
 ) -> tuple[Reason, str] | None:
     """Returns why a forced promotion is refused, or None if it is allowed.
 
@@ -675,7 +685,7 @@ def why_not(
 
 
 def _live_leader_text(
-    core: LeaseCore, reading: Seen | None, peers: Collection[Peer], now: float
+    core: LeaseCore, reading: LeaseReading | None, peers: Collection[Peer], now: float
 ) -> str:
     """Describes the evidence that a leader is alive; empty if there is none."""
     last_seen_at = core.replica.leader_seen_at

@@ -117,9 +117,9 @@ class ReplicationCore:
     standbys: dict[str, Standby] = field(default_factory=dict)
     may_be_in_sync: set[str] = field(default_factory=set)
     num_unsafe: int = 0
-    told: dict[str, bool] = field(default_factory=dict)
+    notified: dict[str, bool] = field(default_factory=dict)
     begun: bool = False
-    by_word: bool = False
+    is_forced: bool = False
     _begins_since: float | None = None
     _stored_in_sync: frozenset[str] | None = None
     _writing: frozenset[str] | None = None
@@ -136,7 +136,7 @@ class ReplicationCore:
             return ""
         return "begins once Redis confirms the in-sync set"
 
-    def makes_way(self, *, lease_held: bool) -> bool:
+    def should_step_down(self, *, lease_held: bool) -> bool:
         """Whether to step down, because the term cannot begin without the lease."""
         return bool(self.why_not_begun) and self.mode == "one" and not lease_held
 
@@ -147,15 +147,15 @@ class ReplicationCore:
         self._begins_since = now
         return self.advance(lease_held=lease_held, now=now)
 
-    def connected(self, standby_id: str, *, lease_held: bool, now: float) -> list[Effect]:
+    def on_connected(self, standby_id: str, *, lease_held: bool, now: float) -> list[Effect]:
         """Registers a standby whose stream opened and that is now catching up."""
         self.expects_standby = True
         self._forget_lost()
         self.standbys[standby_id] = Standby(standby_id=standby_id)
-        self.told.pop(standby_id, None)
+        self.notified.pop(standby_id, None)
         return self.advance(lease_held=lease_held, now=now)
 
-    def acked(
+    def on_acked(
         self, standby_id: str, global_step: int, *, lease_held: bool, now: float
     ) -> list[Effect]:
         """Records that a standby has persisted this term up to ``global_step``."""
@@ -164,14 +164,14 @@ class ReplicationCore:
             standby.acked = max(standby.acked, global_step)
         return self.advance(lease_held=lease_held, now=now)
 
-    def lost(self, standby_id: str, *, lease_held: bool, now: float) -> list[Effect]:
+    def on_lost(self, standby_id: str, *, lease_held: bool, now: float) -> list[Effect]:
         """Records that a standby's stream closed."""
         standby = self.standbys.get(standby_id)
         if standby is not None:
             standby.connected = False
         return self.advance(lease_held=lease_held, now=now)
 
-    def persisted(self, global_step: int, *, lease_held: bool, now: float) -> list[Effect]:
+    def on_persisted(self, global_step: int, *, lease_held: bool, now: float) -> list[Effect]:
         """Queues a round for release. It is persisted here and sent to the standbys."""
         assert self._waiting is None, "rounds commit one after the other"
         assert global_step >= self.position, "rounds commit in order"
@@ -179,7 +179,7 @@ class ReplicationCore:
         self._waiting, self._waiting_since = global_step, now
         return self.advance(lease_held=lease_held, now=now)
 
-    def written(
+    def on_written(
         self, standby_ids: Collection[str], answer: bool | None, *, lease_held: bool, now: float
     ) -> list[Effect]:
         """Handles the answer to `WriteInSync`: True done, False refused, None unknown."""
@@ -248,7 +248,7 @@ class ReplicationCore:
     @property
     def has_successor(self) -> bool:
         """Whether a connected standby could take over immediately."""
-        return any(s.connected and self.told.get(s.standby_id) for s in self.standbys.values())
+        return any(s.connected and self.notified.get(s.standby_id) for s in self.standbys.values())
 
     @property
     def lag(self) -> int:
@@ -261,7 +261,7 @@ class ReplicationCore:
         for standby in list(self.standbys.values()):
             if not standby.connected and standby.standby_id not in self.may_be_in_sync:
                 del self.standbys[standby.standby_id]
-                self.told.pop(standby.standby_id, None)
+                self.notified.pop(standby.standby_id, None)
 
     # -- the in-sync set ---------------------------------------------------------------------------
 
@@ -291,7 +291,7 @@ class ReplicationCore:
         return is_in and now < standby.owes_since + self.ack_timeout_s
 
     def _should_write(self, wanted: frozenset[str], now: float) -> bool:
-        if self.by_word or self._writing is not None or now < self._retry_at:
+        if self.is_forced or self._writing is not None or now < self._retry_at:
             return False
         if self._stored_in_sync is not None:
             return wanted != self._stored_in_sync
@@ -306,13 +306,13 @@ class ReplicationCore:
                 and standby.standby_id in self._stored_in_sync
                 and standby.standby_id in self.may_be_in_sync
             )
-            if standby.connected and self.told.get(standby.standby_id) != is_in:
-                self.told[standby.standby_id] = is_in
+            if standby.connected and self.notified.get(standby.standby_id) != is_in:
+                self.notified[standby.standby_id] = is_in
                 effects.append(NotifyStandby(standby.standby_id, is_in))
         return effects
 
     def _may_begin(self, since: float, now: float) -> bool:
-        is_confirmed = self._stored_in_sync is not None or self.by_word
+        is_confirmed = self._stored_in_sync is not None or self.is_forced
         if is_confirmed or self.mode == "off" or not self.expects_standby:
             return True
         return self.mode == "one-or-degrade" and now >= since + self.ack_timeout_s

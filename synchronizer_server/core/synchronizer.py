@@ -51,8 +51,8 @@ class SynchronizerCore:
         self.state: CoreState = new_state(
             settings, term=term, num_fragments=num_fragments, restored=restored, now=now
         )
-        self._desk = PushHandler(self.state)
-        self._scheduler = Scheduler(self.state, self._desk)
+        self._pushes = PushHandler(self.state)
+        self._scheduler = Scheduler(self.state, self._pushes)
         self._seeding = Seeding(self.state)
         self.snapshots = Snapshots(self.state)
         self._data = DataDispatcher(self.state)
@@ -81,14 +81,15 @@ class SynchronizerCore:
             is_calm = self._is_plain and not self._scheduler.has_enough_reports()
         elif type(event) is ev.PushOpened:
             self._mark_seen(event.key, now)
-            is_calm = self._desk.on_opened(event) and self._is_plain
+            is_calm = self._pushes.on_opened(event) and self._is_plain
         elif type(event) is ev.PushStaged:
             is_calm = (
-                self._desk.on_staged(event, self._mark_seen(event.key, now), now) and self._is_plain
+                self._pushes.on_staged(event, self._mark_seen(event.key, now), now)
+                and self._is_plain
             )
         elif type(event) is ev.PushProgressed:
             self._mark_seen(event.key, now)
-            self._desk.on_progressed(event)
+            self._pushes.on_progressed(event)
             is_calm = self._is_plain
         elif type(event) is ev.Heard:  # also the only traffic during a long wait
             self._mark_seen(event, now)
@@ -108,10 +109,10 @@ class SynchronizerCore:
         if self.state.data is not None:
             self._expire_data(now)
         if not self._is_plain:
-            self._desk.release(now)
+            self._pushes.release(now)
             self._seeding.advance(now)
         if is_due:
-            self._desk.drop_late(now)
+            self._pushes.drop_late(now)
         self._scheduler.advance(now)
         self._recoveries.advance(now)
         self.snapshots.advance(now)
@@ -215,9 +216,9 @@ class SynchronizerCore:
             case ev.DataRequested():
                 self._data.on_requested(event, now)
             case ev.PushFailed():
-                self._desk.on_failed(event)
+                self._pushes.on_failed(event)
             case ev.PullDeclined():
-                self._desk.on_declined(event)
+                self._pushes.on_declined(event)
             case ev.PersistFailed():
                 self._persist_failed(event, now)
             case ev.SumLost():
@@ -278,7 +279,7 @@ class SynchronizerCore:
             return
         learner = self.state.roster.join(event, now)
         if before is not None:
-            self._desk.drop_learner(event.learner_id, Reason.FENCED, "a later incarnation joined")
+            self._pushes.drop_learner(event.learner_id, Reason.FENCED, "a later incarnation joined")
             self._seeding.on_lost(event.learner_id, before.incarnation)
             self.state.effects.append(
                 Fence(learner_id=event.learner_id, incarnation=before.incarnation)
@@ -375,7 +376,7 @@ class SynchronizerCore:
 
     def _drop_out(self, learner: Learner, reason: str) -> None:
         message = f"{learner.learner_id} is out: {reason}"
-        self._desk.drop_learner(learner.learner_id, Reason.LEARNER_GONE, message)
+        self._pushes.drop_learner(learner.learner_id, Reason.LEARNER_GONE, message)
         self._changed(learner, reason)
         self._seeding.on_lost(learner.learner_id, learner.incarnation)
 

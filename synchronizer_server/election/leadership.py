@@ -14,7 +14,14 @@ from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.rpc.claims import Claim
 from decoupled_diloco.telemetry.logs import ChangeLogger
 from synchronizer_server.core import election as lease
-from synchronizer_server.core.election import SPREAD, Holder, LeaseCore, Role, Seen, why_not
+from synchronizer_server.core.election import (
+    SPREAD,
+    Holder,
+    LeaseCore,
+    LeaseReading,
+    Role,
+    promotion_refusal,
+)
 from synchronizer_server.membership.lease_base import LeaseStore, LeaseView
 
 logger = logging.getLogger(__name__)
@@ -28,7 +35,7 @@ AskPeers = Callable[[], Awaitable[Collection[lease.Peer]]]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Bidder:
+class Candidate:
     """The identity and parameters with which this process stands for election.
 
     Attributes:
@@ -39,6 +46,7 @@ class Bidder:
         key: signs its claims and verifies those of others.
         timeout_s: duration of the leader lease.
         num_peers: number of other synchronizers that are configured.
+        lease_store_name: how messages name the lease store. It must not contain credentials.
     """
 
     run_id: str
@@ -48,10 +56,11 @@ class Bidder:
     key: bytes
     timeout_s: float
     num_peers: int
+    lease_store_name: str = "Redis"
 
-    def claim(self, term: int, *, of_nobody: bool = False) -> Claim:
+    def claim(self, term: int, *, anonymous: bool = False) -> Claim:
         """Returns a signed claim for a term. An anonymous one only states that it has begun."""
-        leader_id = "" if of_nobody else self.leader_id
+        leader_id = "" if anonymous else self.leader_id
         return Claim(run_id=self.run_id, term=term, leader_id=leader_id).signed_with(self.key)
 
 
@@ -59,7 +68,7 @@ class Leadership:
     """One process's side of the leader election.
 
     Args:
-        bidder: this process's identity.
+        candidate: this process's identity.
         lease_store: holds the leader lease.
         ask_peers: queries the other synchronizers for their role and position.
         clock: monotonic seconds.
@@ -79,7 +88,7 @@ class Leadership:
 
     def __init__(
         self,
-        bidder: Bidder,
+        candidate: Candidate,
         *,
         lease_store: LeaseStore,
         ask_peers: AskPeers,
@@ -89,17 +98,18 @@ class Leadership:
         rng: random.Random | None = None,
     ) -> None:
         self._rng = rng or random.SystemRandom()
-        self._bidder = bidder
+        self._candidate = candidate
         self._lease_store = lease_store
         self._ask_peers = ask_peers
         self._clock = clock
         self.core = LeaseCore(
-            store_id=bidder.store_id,
-            leader_id=bidder.leader_id,
-            timeout_s=bidder.timeout_s,
-            num_peers=bidder.num_peers,
+            store_id=candidate.store_id,
+            leader_id=candidate.leader_id,
+            timeout_s=candidate.timeout_s,
+            num_peers=candidate.num_peers,
             now=clock(),
             forced_term=forced_term,
+            lease_store_name=candidate.lease_store_name,
         )
         self._persist_promotion = persist_promotion or _nothing
         self._promotion_lock = asyncio.Lock()
@@ -149,9 +159,9 @@ class Leadership:
 
     def cannot_begin(self, reason: str) -> None:
         """Records that the elected term could not begin. Call `give_up` next."""
-        self.core.stand_back(reason, self._clock())
+        self.core.defer_to_peers(reason, self._clock())
 
-    def waits(self, why: str) -> None:
+    def report_wait(self, why: str) -> None:
         """Records and logs why the elected term is not served yet."""
         self.core.why_waiting = why
         self._changes.log("leadership", why, level=logging.WARNING)
@@ -170,7 +180,7 @@ class Leadership:
 
     def claim(self) -> Claim:
         """Returns this process's claim. Valid only while it leads."""
-        return self._bidder.claim(self.core.term)
+        return self._candidate.claim(self.core.term)
 
     def known_claim(self) -> Claim | None:
         """Returns the current leader's claim, or None if no leader is known."""
@@ -180,14 +190,14 @@ class Leadership:
         """Records that the term has begun in the store and is now served."""
         self.core.on_promoted_term_begun()
         if self.core.may_announce:
-            self.heard(self.claim())
+            self.on_claim(self.claim())
 
     async def why_not_promoted(self, *, has_cut: bool) -> tuple[Reason, str] | None:
         """Queries the lease store and peers, and returns any reason to refuse a promotion."""
         peers, seen = await asyncio.gather(self._ask_peers(), self._read_lease())
-        return why_not(self.core, seen, peers, self._clock(), has_cut=has_cut)
+        return promotion_refusal(self.core, seen, peers, self._clock(), has_cut=has_cut)
 
-    async def _read_lease(self) -> Seen | None:
+    async def _read_lease(self) -> LeaseReading | None:
         try:
             return self._seen(await self._lease_store.read(), self._clock())
         except DilocoError:
@@ -202,11 +212,11 @@ class Leadership:
         """
         self._promotion_failure = None
         self._do(self.core.force_promotion(self._rng.randrange(SPREAD)))
-        while self.core.word.wanted:
+        while self.core.promotion.wanted:
             await self._changed.wait()
         if self._promotion_failure is not None:
             raise self._promotion_failure
-        if not self.core.by_word:
+        if not self.core.is_forced:
             term = 0 if self.highest_claim is None else self.highest_claim.term
             raise DilocoError(
                 Reason.NOT_LEADING,
@@ -216,7 +226,7 @@ class Leadership:
 
     def withdraw_promotion(self) -> None:
         """Cancels a forced promotion whose term could not begin."""
-        self._do(self.core.word.void())
+        self._do(self.core.promotion.void())
 
     def claim_of_begun(self, term: int) -> Claim | None:
         """Returns the highest claim seen, or an anonymous one if the store's ``term`` is later.
@@ -226,7 +236,7 @@ class Leadership:
         """
         highest = self.highest_claim
         if term > (0 if highest is None else highest.term):
-            return self._bidder.claim(term, of_nobody=True)
+            return self._candidate.claim(term, anonymous=True)
         return highest
 
     async def give_up(self, reason: str, *, forget: bool = False) -> None:
@@ -246,16 +256,16 @@ class Leadership:
             )
             return
         if forget:
-            self.core.forgotten()
+            self.core.on_in_sync_cleared()
 
-    def heard(self, claim: Claim, address: str = "") -> bool:
+    def on_claim(self, claim: Claim, address: str = "") -> bool:
         """Handles a received claim, and returns whether it is signed and belongs to this run.
 
         Any other claim is counted and ignored.
         """
         if not claim.term:
             return True
-        if claim.run_id != self._bidder.run_id or not claim.is_signed_with(self._bidder.key):
+        if claim.run_id != self._candidate.run_id or not claim.is_signed_with(self._candidate.key):
             self.num_bad_claims += 1
             self._changes.log(
                 "claim", "BAD_CLAIM", f"{self.num_bad_claims} leadership claims are not signed"
@@ -265,7 +275,7 @@ class Leadership:
             self.highest_claim = claim
         if address:
             self._addresses[claim.leader_id] = address
-        self._do(self.core.hear(self._holder(claim)))
+        self._do(self.core.on_claim(self._holder(claim)))
         return True
 
     def leader_address(self) -> str:
@@ -291,14 +301,14 @@ class Leadership:
                 case lease.AskPeers():
                     self._spawn(self._peers())
                 case lease.Forget():
-                    self._spawn(self._release(self._bidder.claim(effect.term), forget=True))
+                    self._spawn(self._release(self._candidate.claim(effect.term), forget=True))
                 case lease.PersistPromotion():
                     self._spawn(self._persist_forced_term(effect.term))
                 case lease.Lead():
-                    how = " by forced promotion" if self.core.by_word else ""
+                    how = " by forced promotion" if self.core.is_forced else ""
                     logger.info("leading in term %d%s", effect.term, how)
                     if self.core.may_announce:
-                        self.heard(self.claim())
+                        self.on_claim(self.claim())
                     self._wake()
                 case lease.StepDown():
                     level = logging.INFO if effect.reason == STOPPING else logging.WARNING
@@ -337,7 +347,7 @@ class Leadership:
                 self._promotion_failure = error
                 self._do(self.core.on_promotion_not_persisted(error.message))
             else:
-                if not term and self.core.by_word:
+                if not term and self.core.is_forced:
                     logger.info("Redis has confirmed the forced term %d", self.core.term)
                 self._do(self.core.on_promotion_persisted(term))
         self._wake()
@@ -345,20 +355,20 @@ class Leadership:
     def _renew(self) -> Awaitable[LeaseView]:
         return self._lease_store.renew(
             self.claim(),
-            address=self._bidder.address,
-            timeout_s=self._bidder.timeout_s,
-            in_sync={self._bidder.store_id, *self.in_sync()},
+            address=self._candidate.address,
+            timeout_s=self._candidate.timeout_s,
+            in_sync={self._candidate.store_id, *self.in_sync()},
             revision=self.revision(),
-            deposes=self.core.by_word,
+            deposes=self.core.is_forced,
         )
 
     async def _acquire(self, term: int) -> LeaseView:
         await self.before_acquire()
         return await self._lease_store.acquire(
-            self._bidder.claim(term),
-            address=self._bidder.address,
-            timeout_s=self._bidder.timeout_s,
-            standby_id=self._bidder.store_id,
+            self._candidate.claim(term),
+            address=self._candidate.address,
+            timeout_s=self._candidate.timeout_s,
+            standby_id=self._candidate.store_id,
         )
 
     async def _ask(self, question: Awaitable[LeaseView]) -> None:
@@ -367,7 +377,7 @@ class Leadership:
             view = await question
         except DilocoError as error:
             self._changes.log("Redis", str(error.reason), error.message, level=logging.WARNING)
-            self._do(self.core.unanswered(self._clock()))
+            self._do(self.core.on_no_answer(self._clock()))
             if self.core.role is Role.LEADING:
                 self.on_lease(None)
         else:
@@ -379,20 +389,20 @@ class Leadership:
     def _answered(self, view: LeaseView, asked_at: float) -> None:
         seen = self._seen(view, asked_at)
         if seen is None:
-            self._do(self.core.unanswered(self._clock()))
+            self._do(self.core.on_no_answer(self._clock()))
             return
-        self._do(self.core.seen(seen, self._clock()))
+        self._do(self.core.on_lease_read(seen, self._clock()))
         if self.core.role is Role.LEADING:
             # The in-sync set of a term before the forced promotion does not apply to this leader.
-            is_ours = view.term >= self.core.term or not self.core.by_word
+            is_ours = view.term >= self.core.term or not self.core.is_forced
             self.on_lease(view if is_ours else None)
 
-    def _seen(self, view: LeaseView, asked_at: float) -> Seen | None:
+    def _seen(self, view: LeaseView, asked_at: float) -> LeaseReading | None:
         """Converts a view for the core. Returns None if the holder's claim is not signed."""
-        if view.holder is not None and not self.heard(view.holder, view.address):
+        if view.holder is not None and not self.on_claim(view.holder, view.address):
             return None
         holder = None if view.holder is None else self._holder(view.holder)
-        return Seen(
+        return LeaseReading(
             holder=holder,
             term=view.term,
             in_sync=view.in_sync,
@@ -401,7 +411,7 @@ class Leadership:
         )
 
     async def _peers(self) -> None:
-        self._do(self.core.peers(await self._ask_peers(), self._clock()))
+        self._do(self.core.on_peers(await self._ask_peers(), self._clock()))
         self._wake()
 
 

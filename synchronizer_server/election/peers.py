@@ -24,14 +24,14 @@ logger = logging.getLogger(__name__)
 _DEADLINE_S: Final = 2.0
 
 
-class PeerAsker:
+class PeerClient:
     """Queries peers, and trusts only those that prove that they hold the run's key.
 
     Args:
         addresses: ``host:port`` of each peer.
         run_id: the run.
         key: the run's key.
-        heard: called with each claim and its address; returns whether the claim is signed.
+        on_claim: called with each claim and its address; returns whether the claim is signed.
         security: how connections are protected.
         known: returns the current leader's claim, if known. Every request carries it to the peer.
         opener: opens the gRPC channels.
@@ -46,7 +46,7 @@ class PeerAsker:
         *,
         run_id: str,
         key: bytes,
-        heard: Callable[[Claim, str], bool],
+        on_claim: Callable[[Claim, str], bool],
         security: Security,
         known: Callable[[], Claim | None] = lambda: None,
         opener: ChannelOpener = open_channel,
@@ -55,7 +55,7 @@ class PeerAsker:
         self._addresses = addresses
         self._run_id = run_id
         self._key = key
-        self._heard = heard
+        self._on_claim = on_claim
         self._security = security
         self._known = known
         self._examiners = {x: Examiner(parse_address(x), security) for x in addresses}
@@ -73,7 +73,7 @@ class PeerAsker:
             claim, is_leading = claim_from(status.claim), status.role == "leading"
             # A standby's claim counts too: it may know a term that no other process does, and
             # that term must not be reused.
-            if self._heard(claim, address if is_leading else "") and is_leading:
+            if self._on_claim(claim, address if is_leading else "") and is_leading:
                 leads = Holder(term=claim.term, leader_id=claim.leader_id, address=address)
             peers.append(Peer(position=(status.record_term, status.global_step), leads=leads))
         return peers

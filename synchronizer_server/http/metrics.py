@@ -36,7 +36,7 @@ from synchronizer_server.stats.metric_table import (
     MOST_LEARNERS,
     TABLE,
 )
-from synchronizer_server.stats.timings import Before
+from synchronizer_server.stats.timings import Baseline
 
 STATES: Final = ("starting", "seeding", "running", "draining", "complete", "following")
 """The states of a synchronizer; see ``GetStatusResponse.state``."""
@@ -152,7 +152,7 @@ class Metrics:
             sheet.histogram(LOOP_DELAY.name, source.loop_delay.histogram)
         CERTIFICATES.put(sheet, source.security.look())
         status, engine = source.status(), source.engine()
-        before = Before()
+        before = Baseline()
         if engine is not None:
             before = engine.timings.before
             _put_engine(sheet, engine)
@@ -176,7 +176,7 @@ class Metrics:
         return self.collect()()
 
     def _put_shown(
-        self, sheet: Sheet, learners: Iterable[pb.LearnerStatus], before: Before
+        self, sheet: Sheet, learners: Iterable[pb.LearnerStatus], before: Baseline
     ) -> None:
         """Adds the per-learner series.
 
@@ -226,7 +226,7 @@ def _put_process(sheet: Sheet, status: pb.GetStatusResponse) -> None:
         sheet.put("diloco_wait_seconds", seconds, subject=subject, reason=reason)
 
 
-def _put_rounds(sheet: Sheet, status: pb.GetStatusResponse, before: Before) -> None:
+def _put_rounds(sheet: Sheet, status: pb.GetStatusResponse, before: Baseline) -> None:
     totals, pace = status.totals, status.pace
     sheet.put("diloco_rounds_total", totals.rounds)
     sheet.put("diloco_rounds_in_flight", len(status.rounds))
@@ -246,7 +246,7 @@ def _put_rounds(sheet: Sheet, status: pb.GetStatusResponse, before: Before) -> N
         sheet.put("diloco_pace_seconds", seconds, part=part)
 
 
-def _put_learners(sheet: Sheet, status: pb.GetStatusResponse, before: Before) -> None:
+def _put_learners(sheet: Sheet, status: pb.GetStatusResponse, before: Baseline) -> None:
     learners = status.learners
     by_state = Counter(x.state for x in learners)
     for state in LearnerState:
@@ -256,7 +256,7 @@ def _put_learners(sheet: Sheet, status: pb.GetStatusResponse, before: Before) ->
     sheet.put("diloco_tokens_total", reported)
 
 
-def _put_learner(sheet: Sheet, learner: pb.LearnerStatus, before: Before) -> None:
+def _put_learner(sheet: Sheet, learner: pb.LearnerStatus, before: Baseline) -> None:
     name = learner.learner_id
     for metric, value in (
         ("diloco_heartbeat_age_seconds", learner.heard_seconds_ago),
@@ -301,7 +301,7 @@ def _put_replication(sheet: Sheet, status: pb.GetStatusResponse) -> None:
         sheet.put("diloco_standby_lag_rounds", lag, standby=name)
 
 
-def _put_data(sheet: Sheet, data: pb.DataStatus, before: Before) -> None:
+def _put_data(sheet: Sheet, data: pb.DataStatus, before: Baseline) -> None:
     if data.mode != "leases":
         return
     sheet.put("diloco_data_epoch", data.epoch)

@@ -52,6 +52,6 @@ class Dependencies:
     refusals: Refusals
     claim: Claim
     replicas: Replicas | None = None
-    heard: Callable[[Claim], bool] | None = None
+    on_claim: Callable[[Claim], bool] | None = None
     addresses: tuple[str, ...] = ()
     tape: TapeSession | None = None

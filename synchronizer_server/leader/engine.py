@@ -34,7 +34,7 @@ from synchronizer_server.leader.snapshotting import SnapshotCoordinator
 from synchronizer_server.leader.streams import ReportStream
 from synchronizer_server.rpc.convert import OUTCOMES
 from synchronizer_server.rpc.limits import Outflow, StreamLimits
-from synchronizer_server.stats.timings import Before, Timings
+from synchronizer_server.stats.timings import Baseline, Timings
 from synchronizer_server.stats.totals import Totals
 
 logger = logging.getLogger(__name__)
@@ -62,10 +62,10 @@ class Engine:
         self.outflow = Outflow()
         self.roll_backs = RollBacks()
         self.totals = Totals()
-        self.timings = Timings(Before.of(deps.core.state))
+        self.timings = Timings(Baseline.of(deps.core.state))
         self.owners = OwnerPool(deps, self.handle)
         self.rounds = RoundWork(deps, self.totals, self.timings, self.owners, self.handle)
-        self.relays = RecoveryRelay(self.tell, deps.journal)
+        self.relays = RecoveryRelay(self.send_to, deps.journal)
         self.snapshots = SnapshotCoordinator(
             deps, handle=self.handle, send_all=self._send_all, spawn=self.spawn
         )
@@ -81,7 +81,9 @@ class Engine:
         self.fatal = asyncio.Event()
         self.store_lost = asyncio.Event()
         self.closed = False
-        self.farewell = DilocoError(Reason.DRAINING, "the synchronizer is stopping; keep training")
+        self.close_error = DilocoError(
+            Reason.DRAINING, "the synchronizer is stopping; keep training"
+        )
 
     # -- queries ---------------------------------------------------------------------------------
 
@@ -156,21 +158,21 @@ class Engine:
         task.add_done_callback(self._finished)
         return task
 
-    async def close(self, farewell: DilocoError | None = None) -> None:
-        """Cancels the background tasks and ends all streams, with `farewell` if given.
+    async def close(self, close_error: DilocoError | None = None) -> None:
+        """Cancels the background tasks and ends all streams, with `close_error` if given.
 
         A library may swallow a cancellation, so tasks are cancelled repeatedly. A task that still
         runs after a few seconds is abandoned, so that the leader lease can be released.
         """
         self.closed = True
-        self.farewell = farewell or self.farewell
+        self.close_error = close_error or self.close_error
         self.snapshots.close()
         self.roll_backs.ended()
         self.deps.committer.wake_watchers()
         for stream in list(self.streams.values()):
-            stream.close(self.farewell)
-        self.relays.close_all(self.farewell)
-        self.owners.close(self.farewell)
+            stream.close(self.close_error)
+        self.relays.close_all(self.close_error)
+        self.owners.close(self.close_error)
         left = set(self._tasks)
         for _ in range(_CLOSE_TRIES):
             for task in left:
@@ -203,7 +205,7 @@ class Engine:
                 self._send_all(pb.ReportResponse(schedule=schedule))
             case fx.SendDrain():
                 drain = pb.ReportResponse(drain=pb.Drain(reason=effect.reason))
-                self.tell(effect.learner_id, effect.incarnation, drain)
+                self.send_to(effect.learner_id, effect.incarnation, drain)
             case fx.SendStop():
                 stop = pb.Stop(global_step=effect.global_step, reason="the run is complete")
                 self._send_all(pb.ReportResponse(stop=stop))
@@ -292,7 +294,9 @@ class Engine:
                 ev.StreamClosed(learner_id=stream.learner_id, incarnation=stream.incarnation)
             )
 
-    def tell(self, learner_id: str, incarnation: Incarnation, message: pb.ReportResponse) -> None:
+    def send_to(
+        self, learner_id: str, incarnation: Incarnation, message: pb.ReportResponse
+    ) -> None:
         """Sends a message to one incarnation of a learner, if it is connected."""
         stream = self.streams.get(learner_id)
         if stream is not None and stream.incarnation == incarnation:
@@ -304,7 +308,7 @@ class Engine:
         )
         pull.owner = self.owners.place(effect.global_step, effect.fragment)
         pull.codec = self.rounds.codecs.up(effect.learner_id, effect.fragment)
-        self.tell(effect.learner_id, effect.incarnation, pb.ReportResponse(pull=pull))
+        self.send_to(effect.learner_id, effect.incarnation, pb.ReportResponse(pull=pull))
 
     def _quarantine(self, effect: fx.QuarantineChanged) -> None:
         if effect.reason:
@@ -341,7 +345,7 @@ class Engine:
 
     def _answer(self, effect: fx.AnswerPush) -> None:
         if effect.outcome is not fx.Outcome.ACCEPTED:
-            self.totals.turned_down(effect.outcome, str(effect.reason))
+            self.totals.record_rejection(effect.outcome, str(effect.reason))
         transfer = self.pending_pushes.drop(effect.key)
         if transfer is not None:
             self.owners.left_out(transfer, is_dropped=effect.outcome is fx.Outcome.DROPPED)
@@ -366,14 +370,14 @@ class Engine:
             older = self.updates.copy_at(key.fragment, base)
         encoding = transfer.encoding
         count = partial(
-            self.totals.accepted, key.learner_id, encoding.payload_bytes, encoding.codec
+            self.totals.record_push, key.learner_id, encoding.payload_bytes, encoding.codec
         )
         if self.deps.tape is not None and encoding.codec != self.deps.settings.codec_up:
             self.deps.tape.encoded(key.global_step, key.learner_id, encoding.codec)
         answer = pb.PushResponse(outcome=pb.PUSH_OUTCOME_ACCEPTED, clock=self.clock_message())
         if (remote := self.owners.sum_of(key.global_step)) is not None:
             remote.owner.add(transfer, effect.weight, self.updates.published(key.fragment), older)
-            lost = partial(self.totals.turned_down, SUM_LOST.outcome, str(SUM_LOST.reason))
+            lost = partial(self.totals.record_rejection, SUM_LOST.outcome, str(SUM_LOST.reason))
             remote.result.add_done_callback(lambda x: lost() if x.result() is None else count())
             transfer.settle(answer)
             return

@@ -16,7 +16,7 @@ M = TypeVar("M", bound=Message)
 _MAX_REMEMBERED: Final = 256
 
 
-class Once:
+class IdempotentRequests:
     """Runs each request once, and gives a repeated request the same response."""
 
     def __init__(self) -> None:

@@ -150,9 +150,9 @@ class JoinHandler:
     def _check_claim(self, claim: Claim) -> None:
         """Obeys a higher claim that a learner relays, if a synchronizer of this run signed it."""
         deps = self._engine.deps
-        if deps.heard is None or claim.term <= deps.claim.term:
+        if deps.on_claim is None or claim.term <= deps.claim.term:
             return
-        if deps.heard(claim):
+        if deps.on_claim(claim):
             raise DilocoError(
                 Reason.NOT_LEADING,
                 f"{claim.text}; ask the other addresses",

@@ -13,7 +13,7 @@ from decoupled_diloco.v1 import admin_pb2 as pb
 from synchronizer_server.core import events as ev
 from synchronizer_server.core.roster import LearnerState
 from synchronizer_server.leader.engine import Engine
-from synchronizer_server.leader.idempotency import Once
+from synchronizer_server.leader.idempotency import IdempotentRequests
 from synchronizer_server.rpc.convert import one_line
 
 logger = logging.getLogger(__name__)
@@ -30,7 +30,7 @@ class OperatorHandler:
 
     def __init__(self, engine: Engine) -> None:
         self._engine = engine
-        self._once = Once()
+        self._requests = IdempotentRequests()
 
     async def set_quorum(self, request: pb.SetQuorumRequest) -> pb.SetQuorumResponse:
         """Sets the minimum quorum.
@@ -39,7 +39,9 @@ class OperatorHandler:
             UsageError: CONFIG_INVALID if the quorum is out of range; QUORUM_ABOVE_LEARNERS if it
                 exceeds the number of fixed shards.
         """
-        return await self._once.do("quorum", request.request_id, lambda: self._set_quorum(request))
+        return await self._requests.do(
+            "quorum", request.request_id, lambda: self._set_quorum(request)
+        )
 
     async def drain_learner(self, request: pb.DrainLearnerRequest) -> pb.DrainLearnerResponse:
         """Asks a learner to finish its step and leave. Succeeds if it is already drained.
@@ -48,7 +50,7 @@ class OperatorHandler:
             DilocoError: UNKNOWN_LEARNER for one that never joined, UNAVAILABLE for one that is not
                 connected.
         """
-        return await self._once.do("drain", request.request_id, lambda: self._drain(request))
+        return await self._requests.do("drain", request.request_id, lambda: self._drain(request))
 
     async def roll_back(self, request: pb.RollBackFragmentRequest) -> pb.RollBackFragmentResponse:
         """Rolls a fragment back, and responds once the result is published.
@@ -56,7 +58,9 @@ class OperatorHandler:
         Raises:
             DilocoError: the fragment cannot be rolled back.
         """
-        return await self._once.do("rollback", request.request_id, lambda: self._roll_back(request))
+        return await self._requests.do(
+            "rollback", request.request_id, lambda: self._roll_back(request)
+        )
 
     async def _set_quorum(self, request: pb.SetQuorumRequest) -> pb.SetQuorumResponse:
         engine, quorum = self._engine, request.quorum

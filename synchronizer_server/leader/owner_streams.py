@@ -49,7 +49,7 @@ async def serve_owner(
         raise error
     engine.deps.settings.check_owners()
     if engine.closed:
-        raise engine.farewell
+        raise engine.close_error
     if (layout := engine.layout) is None:
         raise DilocoError(Reason.STARTING, "no learner has joined with a model yet")
     owner = engine.owners.admit(str(parse_address(check_id(hello.address, "address"))))

@@ -169,10 +169,10 @@ class OwnerPool:
                 remote.result.set_result(None)
                 self._handle(ev.SumLost(global_step=global_step))
 
-    def close(self, farewell: DilocoError) -> None:
+    def close(self, close_error: DilocoError) -> None:
         """Disconnects all owners at the end of the term."""
         for owner in list(self._owners):
-            self._dismiss(owner, farewell)
+            self._dismiss(owner, close_error)
         for remote in self._rounds.values():
             if remote is not None and not remote.result.done():
                 remote.result.set_result(None)

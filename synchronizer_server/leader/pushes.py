@@ -64,7 +64,7 @@ async def _push_outer_gradient(
         raise
     transfer = engine.pending_pushes.take(key, header.encoding)
     if engine.deps.tape is not None:
-        engine.deps.tape.told(key.learner_id, key.incarnation, header.trace)
+        engine.deps.tape.on_trace(key.learner_id, key.incarnation, header.trace)
     engine.handle(opened)
     engine.snapshots.on_clock(key.learner_id, key.incarnation, header.clock)
     if transfer.answer.done():

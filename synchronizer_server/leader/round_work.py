@@ -58,7 +58,7 @@ class RoundWork:
     async def merge(self, effect: fx.MergeRound, remote: RemoteSum | None) -> None:
         """Computes the outer step of a full round. ``remote`` is set if an owner has the sum."""
         committer, step, target = self._deps.committer, effect.global_step, effect.roll_back_to
-        self._timings.full(self._deps.core.state.round(step))
+        self._timings.record_grace(self._deps.core.state.round(step))
         began = self._deps.clock()
         gradient = None
         if remote is not None:
@@ -141,8 +141,8 @@ class RoundWork:
         summary = effect.summary
         self._deps.committer.publish(summary)
         reach(FaultPoint.AFTER_PUBLISH)
-        self._totals.published(summary)
-        self._timings.published(summary, effect.sync_s, self._deps.clock())
+        self._totals.record_round(summary)
+        self._timings.record_round(summary, effect.sync_s, self._deps.clock())
         self._deps.journal.write(
             "round",
             global_step=summary.global_step,

@@ -67,7 +67,7 @@ async def _serve(
             if not engine.closed:  # or it was closed while this watcher was being served
                 await published.wait()
             if engine.closed:
-                raise engine.farewell
+                raise engine.close_error
             _learner(engine, request)
 
 
@@ -91,7 +91,7 @@ async def _update(
                     reach(FaultPoint.MID_WATCH)
                 yield message
             held[fragment] = update.result
-            engine.totals.sent(learner_id, update.payload_bytes, update.codec)
+            engine.totals.record_update(learner_id, update.payload_bytes, update.codec)
 
 
 def _most_bytes(engine: Engine, learner_id: str | None) -> int:

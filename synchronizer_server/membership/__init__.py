@@ -1,6 +1,6 @@
 """Membership (heartbeats, incarnations, quorum) and the leader lease, in Redis or memory."""
 
-from synchronizer_server.membership.base import Member, Membership, Roll
+from synchronizer_server.membership.base import Member, Membership, MembershipState
 from synchronizer_server.membership.lease_base import LeaseStore, LeaseView
 from synchronizer_server.membership.memory import MemoryMembership
 from synchronizer_server.membership.memory_lease import MemoryLease
@@ -15,6 +15,7 @@ __all__ = [
     "Link",
     "Member",
     "Membership",
+    "MembershipState",
     "MemoryLease",
     "MemoryLeaseServer",
     "MemoryMembership",
@@ -22,5 +23,4 @@ __all__ = [
     "RedisFiles",
     "RedisLease",
     "RedisMembership",
-    "Roll",
 ]

@@ -26,7 +26,7 @@ class Member:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Roll:
+class MembershipState:
     """The state that a new leader reads before the first learner rejoins.
 
     Attributes:
@@ -109,7 +109,7 @@ class Membership(Protocol):
     async def is_seeded(self) -> bool:
         """Returns whether the run was ever marked as seeded."""
 
-    async def read_back(self) -> Roll:
+    async def read_back(self) -> MembershipState:
         """Returns, atomically, the state that a new leader needs."""
 
     async def aclose(self) -> None:

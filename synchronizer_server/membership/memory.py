@@ -6,7 +6,7 @@ import time
 from collections.abc import Callable, Mapping
 
 from decoupled_diloco.values.versions import Incarnation
-from synchronizer_server.membership.base import Member, Roll, check_quorum, stale_grant
+from synchronizer_server.membership.base import Member, MembershipState, check_quorum, stale_grant
 from synchronizer_server.membership.memory_server import MemoryClient, MemoryLeaseServer
 
 
@@ -36,7 +36,7 @@ class MemoryMembership(MemoryClient):
             if known.number >= proposed.number and known != proposed:
                 return known
             server.incarnations[learner_id] = proposed
-            server.heard[learner_id] = server.clock()
+            server.last_seen[learner_id] = server.clock()
             return proposed
 
     async def heartbeat(self, batch: Mapping[str, Incarnation], term: int) -> None:
@@ -49,7 +49,7 @@ class MemoryMembership(MemoryClient):
             for learner_id, incarnation in batch.items():
                 if incarnation >= server.incarnations.get(learner_id, incarnation):
                     server.incarnations[learner_id] = incarnation
-                    server.heard[learner_id] = now
+                    server.last_seen[learner_id] = now
 
     async def members(self) -> list[Member]:
         """See ``Membership.members``."""
@@ -62,7 +62,7 @@ class MemoryMembership(MemoryClient):
             server.check_term("an expiry", term)
             silent = _members(server, older_than_s)
             for member in silent:
-                del server.heard[member.learner_id]
+                del server.last_seen[member.learner_id]
             return silent
 
     async def remove(self, learner_id: str, incarnation: Incarnation, term: int) -> bool:
@@ -71,7 +71,7 @@ class MemoryMembership(MemoryClient):
             server.check_term(f"the removal of {learner_id}", term)
             if server.incarnations.get(learner_id) != incarnation:
                 return False
-            return server.heard.pop(learner_id, None) is not None
+            return server.last_seen.pop(learner_id, None) is not None
 
     async def set_quorum(self, quorum: int, term: int) -> None:
         """See ``Membership.set_quorum``."""
@@ -94,10 +94,10 @@ class MemoryMembership(MemoryClient):
         with self._connection() as server:
             return server.seeded_term is not None
 
-    async def read_back(self) -> Roll:
+    async def read_back(self) -> MembershipState:
         """See ``Membership.read_back``."""
         with self._connection() as server:
-            return Roll(
+            return MembershipState(
                 members=tuple(_members(server)),
                 quorum=server.quorum,
                 seeded=server.seeded_term is not None,
@@ -109,7 +109,7 @@ class MemoryMembership(MemoryClient):
 
 def _members(server: MemoryLeaseServer, older_than_s: float = -1.0) -> list[Member]:
     now = server.clock()
-    seen = [x for x in server.heard.items() if max(0.0, now - x[1]) > older_than_s]
+    seen = [x for x in server.last_seen.items() if max(0.0, now - x[1]) > older_than_s]
     seen.sort(key=lambda item: (item[1], item[0].encode()))
     return [
         Member(

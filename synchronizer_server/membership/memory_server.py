@@ -50,7 +50,7 @@ class MemoryLeaseServer:
         in_sync: the in-sync set; None if there is no state for the run.
         in_sync_revision: revision of that set in this term.
         incarnations: the latest incarnation of every learner.
-        heard: time of each member's last heartbeat.
+        last_seen: time of each member's last heartbeat.
         quorum: K as last set.
         seeded_term: term that seeded the run.
     """
@@ -61,7 +61,7 @@ class MemoryLeaseServer:
     in_sync: frozenset[str] | None = None
     in_sync_revision: int = 0
     incarnations: dict[str, Incarnation] = field(default_factory=dict)
-    heard: dict[str, float] = field(default_factory=dict)
+    last_seen: dict[str, float] = field(default_factory=dict)
     quorum: int | None = None
     seeded_term: int | None = None
 
@@ -70,7 +70,7 @@ class MemoryLeaseServer:
         self.lease = self.in_sync = self.quorum = self.seeded_term = None
         self.term = self.in_sync_revision = 0
         self.incarnations.clear()
-        self.heard.clear()
+        self.last_seen.clear()
 
     def held(self) -> HeldLease | None:
         """Returns the lease unless it has expired."""

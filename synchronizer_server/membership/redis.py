@@ -8,7 +8,7 @@ from decoupled_diloco.values.versions import Incarnation
 from synchronizer_server.membership import scripts
 from synchronizer_server.membership.base import (
     Member,
-    Roll,
+    MembershipState,
     check_quorum,
     stale_grant,
     stale_term,
@@ -83,12 +83,12 @@ class RedisMembership:
         """See ``Membership.is_seeded``."""
         return self._seeded(await self._client.get("seeded"))
 
-    async def read_back(self) -> Roll:
+    async def read_back(self) -> MembershipState:
         """See ``Membership.read_back``."""
         answer = await self._read_back(self._keys, [])
         if not isinstance(answer, list) or len(answer) != 3:
             raise self._client.malformed("heartbeats", answer)
-        return Roll(
+        return MembershipState(
             members=tuple(self._listed(answer[2])),
             quorum=self._quorum(answer[0]),
             seeded=self._seeded(answer[1]),

@@ -29,7 +29,7 @@ from synchronizer_server.fragments.updates import UpdateHistory
 from synchronizer_server.leader.dependencies import Dependencies
 from synchronizer_server.leader.engine import Engine
 from synchronizer_server.leader.joining import JoinHandler
-from synchronizer_server.membership.base import Membership, Roll
+from synchronizer_server.membership.base import Membership, MembershipState
 from synchronizer_server.merge.fragment_state import FragmentState
 from synchronizer_server.replication.replicas import Replicas
 from synchronizer_server.rpc.refusals import Refusals
@@ -43,7 +43,7 @@ logger = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Outside:
+class Resources:
     """The external resources of a synchronizer. Scripted fleets supply their own.
 
     Attributes:
@@ -88,7 +88,7 @@ class Assembled:
 
 async def assemble(
     settings: RunSettings,
-    outside: Outside,
+    resources: Resources,
     *,
     max_staged_bytes: int,
     max_peer_bytes: int | None = None,
@@ -100,7 +100,7 @@ async def assemble(
 
     Args:
         settings: settings of the run.
-        outside: external resources.
+        resources: store, membership, runners and clock.
         max_staged_bytes: limit on all pushes in flight.
         max_peer_bytes: limit on one learner's pushes in flight; None for no separate limit.
         claim: the leadership claim whose term begins; None for a synchronizer without peers.
@@ -111,27 +111,27 @@ async def assemble(
         DilocoError: STORE_CORRUPT, STORE_LOST, RUN_MISMATCH, CONFIG_CONFLICT.
     """
     check_codecs(settings)
-    store, membership, runner = outside.store, outside.membership, outside.store_runner
-    loaded = await _load(outside, settings.run_id)
+    store, membership, runner = resources.store, resources.membership, resources.store_runner
+    loaded = await _load(resources, settings.run_id)
     layout = layout_from(store.read_run(), settings) if loaded is not None else None
     claim = claim or _lone_claim(settings, store)
     restored = await _restored(loaded[0], membership, settings) if loaded is not None else None
     deps = Dependencies(
         settings=settings,
-        core=_new_core(settings, layout, claim.term, restored, outside.clock()),
+        core=_new_core(settings, layout, claim.term, restored, resources.clock()),
         membership=membership,
-        committer=_new_committer(settings, outside, claim.term),
-        tensors_runner=outside.tensors_runner,
-        clock=outside.clock,
-        journal=Journal(outside.journal_path, observer=outside.on_event),
+        committer=_new_committer(settings, resources, claim.term),
+        tensors_runner=resources.tensors_runner,
+        clock=resources.clock,
+        journal=Journal(resources.journal_path, observer=resources.on_event),
         max_staged_bytes=max_staged_bytes,
         max_peer_bytes=max_staged_bytes if max_peer_bytes is None else max_peer_bytes,
-        refusals=outside.refusals,
+        refusals=resources.refusals,
         claim=claim,
         replicas=replicas,
     )
-    if outside.tape is not None:
-        deps.tape = TapeSession(outside.tape, deps.core.state, restored, runner)
+    if resources.tape is not None:
+        deps.tape = TapeSession(resources.tape, deps.core.state, restored, runner)
     engine = Engine(deps, layout)
     deps.committer.make_record = _record_maker(engine)
     await runner.submit(lambda: _begin_term(engine, store, loaded, restored))
@@ -146,13 +146,13 @@ async def assemble(
 
 
 async def _load(
-    outside: Outside, run_id: str
+    resources: Resources, run_id: str
 ) -> tuple[RoundRecord, dict[int, FragmentState]] | None:
     # Off the loop: a new leader must renew its lease while a large store is read.
-    loaded = await outside.store_runner.submit(outside.store.load)
+    loaded = await resources.store_runner.submit(resources.store.load)
     if loaded is None:
-        await _check_not_lost(outside.membership, run_id)
-    await outside.store_runner.submit(outside.record_settings)
+        await _check_not_lost(resources.membership, run_id)
+    await resources.store_runner.submit(resources.record_settings)
     return loaded
 
 
@@ -165,11 +165,11 @@ def _new_core(
     )
 
 
-def _new_committer(settings: RunSettings, outside: Outside, term: int) -> Committer:
+def _new_committer(settings: RunSettings, resources: Resources, term: int) -> Committer:
     return Committer(
-        store=outside.store,
-        tensors_runner=outside.tensors_runner,
-        store_runner=outside.store_runner,
+        store=resources.store,
+        tensors_runner=resources.tensors_runner,
+        store_runner=resources.store_runner,
         updates=UpdateHistory(settings.retained_updates),
         term=term,
         make_record=lambda *_: _never(),
@@ -299,7 +299,7 @@ def _check_data(record: RoundRecord, settings: RunSettings) -> None:
         )
 
 
-async def _read_back(membership: Membership) -> Roll | None:
+async def _read_back(membership: Membership) -> MembershipState | None:
     """Returns the membership's state, or None if it is unavailable."""
     try:
         return await membership.read_back()

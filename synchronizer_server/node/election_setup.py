@@ -6,10 +6,10 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 
 from decoupled_diloco.rpc.claims import Claim
-from synchronizer_server.election.leadership import Bidder, Leadership
-from synchronizer_server.election.peers import PeerAsker
+from synchronizer_server.election.leadership import Candidate, Leadership
+from synchronizer_server.election.peers import PeerClient
 from synchronizer_server.membership.lease_base import LeaseStore
-from synchronizer_server.node.assembly import Outside
+from synchronizer_server.node.assembly import Resources
 from synchronizer_server.runner import Runner
 from synchronizer_server.store.identity import StoreIdentity
 
@@ -38,48 +38,48 @@ class Election:
 
 
 def new_election(
-    bidder: Bidder,
+    candidate: Candidate,
     *,
     lease_store: LeaseStore,
     identity: StoreIdentity,
     peers: Sequence[str],
-    outside: Outside,
+    resources: Resources,
     runner: Runner,
 ) -> Election:
     """Connects a candidate to the lease store and its peers; `Election` explains the arguments."""
 
     def on_claim(claim: Claim, address: str) -> bool:
-        return leadership.heard(claim, address)
+        return leadership.on_claim(claim, address)
 
     def known() -> Claim | None:
         return leadership.known_claim()
 
-    asker = PeerAsker(
+    client = PeerClient(
         peers,
-        run_id=bidder.run_id,
-        key=bidder.key,
-        heard=on_claim,
-        security=outside.security,
+        run_id=candidate.run_id,
+        key=candidate.key,
+        on_claim=on_claim,
+        security=resources.security,
         known=known,
-        opener=outside.opener,
+        opener=resources.opener,
     )
     leadership = Leadership(
-        bidder,
+        candidate,
         lease_store=lease_store,
-        ask_peers=asker.ask,
-        clock=outside.clock,
+        ask_peers=client.ask,
+        clock=resources.clock,
         forced_term=identity.forced_term,
-        persist_promotion=lambda term: outside.store_runner.submit(
+        persist_promotion=lambda term: resources.store_runner.submit(
             lambda: identity.set_forced_term(term)
         ),
-        rng=outside.rng,
+        rng=resources.rng,
     )
     return Election(
         leadership=leadership,
         lease_store=lease_store,
         identity=identity,
-        key=bidder.key,
-        address=bidder.address,
+        key=candidate.key,
+        address=candidate.address,
         peers=peers,
         runner=runner,
     )

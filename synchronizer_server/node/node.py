@@ -18,7 +18,7 @@ from synchronizer_server.core.election import Role
 from synchronizer_server.election.leadership import STOPPING, Leadership
 from synchronizer_server.leader.engine import Engine
 from synchronizer_server.leader.heartbeats import run_heartbeats
-from synchronizer_server.node.assembly import Assembled, Outside, assemble
+from synchronizer_server.node.assembly import Assembled, Resources, assemble
 from synchronizer_server.node.election_setup import Election
 from synchronizer_server.node.promotion import PromotionHandler
 from synchronizer_server.node.standby import StandbyCopy
@@ -40,7 +40,7 @@ class Node:
     Args:
         run: settings of the run.
         settings: settings of this process.
-        outside: external resources.
+        resources: store, membership, runners and clock.
         board: routes RPCs to the services of the current role.
         election: None for a synchronizer without peers.
     """
@@ -49,22 +49,22 @@ class Node:
         self,
         run: RunSettings,
         settings: ServerSettings,
-        outside: Outside,
+        resources: Resources,
         board: Switchboard,
         election: Election | None,
     ) -> None:
         self._run = run
         self._settings = settings
-        self._outside = outside
+        self._resources = resources
         self._board = board
         self._election = election
         self._copy: StandbyCopy | None = None
         self._promotion: PromotionHandler | None = None
         if election is not None:
-            self._copy = StandbyCopy(run, settings, outside, election)
+            self._copy = StandbyCopy(run, settings, resources, election)
             self._promotion = PromotionHandler(election.leadership, self._copy)
             board.not_leading, board.follower_status = self.not_leading, self._copy.status
-            board.promote, board.heard = self._promotion.promote, election.leadership.heard
+            board.promote, board.on_claim = self._promotion.promote, election.leadership.on_claim
             board.key = election.key
         self._serve: Callable[[], Awaitable[None]]
         self.assembled: Assembled | None = None
@@ -74,12 +74,12 @@ class Node:
     @property
     def refusals(self) -> Refusals:
         """Counts of refused calls, across all roles."""
-        return self._outside.refusals
+        return self._resources.refusals
 
     @property
     def security(self) -> Security:
         """How connections of this process are protected."""
-        return self._outside.security
+        return self._resources.security
 
     def engine(self) -> Engine:
         """Returns the engine of the term that this process leads.
@@ -193,7 +193,7 @@ class Node:
         async def before_serving() -> None:
             if election is not None and replicas is not None:
                 identity = election.identity
-                await self._outside.store_runner.submit(lambda: identity.set_in_sync(True))
+                await self._resources.store_runner.submit(lambda: identity.set_in_sync(True))
                 # Redis may be down indefinitely, so the wait must be interruptible.
                 await _first_of(replicas.barrier.begin(), stopping.wait())
                 if not replicas.barrier.core.begun:
@@ -202,7 +202,7 @@ class Node:
 
         assembled = await assemble(
             self._run,
-            self._outside,
+            self._resources,
             max_staged_bytes=self._settings.max_staged_mb << 20,
             max_peer_bytes=self._settings.max_peer_mb << 20,
             claim=claim,
@@ -212,7 +212,7 @@ class Node:
         engine = assembled.engine
         deps = engine.deps
         if election is not None and deps.replicas is not None:
-            deps.heard = election.leadership.heard
+            deps.on_claim = election.leadership.on_claim
             deps.addresses = (election.address, *election.peers)
             deps.replicas.barrier.on_hold = lambda reason, detail: _ignore(
                 engine.handle(ev.RoundHeld(reason=reason, detail=detail))
@@ -221,9 +221,9 @@ class Node:
             deps.replicas.barrier.is_ending = lambda: state.finished or state.draining
             engine.spawn(deps.replicas.run())
         if deps.tape is not None:
-            engine.spawn(deps.tape.run(engine.tell))
+            engine.spawn(deps.tape.run(engine.send_to))
         engine.spawn(engine.run_timer())
-        engine.spawn(run_heartbeats(engine, self._outside.membership))
+        engine.spawn(run_heartbeats(engine, self._resources.membership))
         return assembled
 
     def _replicas(self, election: Election) -> Replicas:
@@ -234,8 +234,8 @@ class Node:
             key=election.key,
             store_id=election.identity.store_id,
             runner=election.runner,
-            clock=self._outside.clock,
-            refusals=self._outside.refusals,
+            clock=self._resources.clock,
+            refusals=self._resources.refusals,
         )
 
     async def _end(self, assembled: Assembled, election: Election | None) -> None:
@@ -249,10 +249,10 @@ class Node:
                 await asyncio.wait_for(engine.complete.wait(), self._settings.drain_s)
         self.ended_at = engine.core.state.committed
         engine.deps.journal.write("stop", global_step=self.ended_at, leads=leads)
-        farewell = engine.farewell if leads else self.not_leading()
+        close_error = engine.close_error if leads else self.not_leading()
         if engine.deps.replicas is not None:
-            engine.deps.replicas.close(farewell)
-        await engine.close(farewell)
+            engine.deps.replicas.close(close_error)
+        await engine.close(close_error)
         if engine.deps.tape is not None:
             engine.deps.tape.close()
         engine.deps.journal.close()

@@ -13,7 +13,7 @@ from decoupled_diloco.values.counts import MAX_COUNT
 from synchronizer_server.core.election import Role
 from synchronizer_server.election.leadership import Leadership
 from synchronizer_server.leader.engine import Engine
-from synchronizer_server.leader.idempotency import Once
+from synchronizer_server.leader.idempotency import IdempotentRequests
 from synchronizer_server.node.standby import StandbyCopy
 
 logger = logging.getLogger(__name__)
@@ -44,7 +44,7 @@ class PromotionHandler:
     def __init__(self, leadership: Leadership, copy: StandbyCopy) -> None:
         self._leadership = leadership
         self._copy = copy
-        self._once = Once()
+        self._once = IdempotentRequests()
         self._busy = asyncio.Lock()
         self._engine: Engine | None = None
         self._follows = asyncio.Event()

@@ -74,7 +74,7 @@ def choose(manifests: Sequence[Manifest], choice: str) -> Manifest:
     return found[-1]
 
 
-def go_back(store: RoundStore, choice: str, *, term: int = 0) -> RestoreResult:
+def restore_snapshot(store: RoundStore, choice: str, *, term: int = 0) -> RestoreResult:
     """Makes a snapshot the state of the run, from which the synchronizer next starts.
 
     If a run has several stores, restore all of them with the same term. A store that was left out
@@ -94,7 +94,7 @@ def go_back(store: RoundStore, choice: str, *, term: int = 0) -> RestoreResult:
     except DilocoError as error:
         logger.warning("the rounds after snapshot %s are damaged: %s", manifest.name, error)
         loaded = None
-    record, _ = store.go_back(manifest.name)
+    record, _ = store.restore_snapshot(manifest.name)
     term = max(term, 1 + store.highest_term())
     store.begin_term(
         term,
@@ -117,5 +117,5 @@ def _data_of(record: RoundRecord, manifest: Manifest, term: int) -> RoundRecord:
     leases = DataLeases(
         length=record.data.length, lease_length=1, record=record.data, leases=record.leases
     )
-    leases.went_back(str(manifest.name), term, manifest.participants)
+    leases.restore_snapshot(str(manifest.name), term, manifest.participants)
     return dataclasses.replace(record, data=leases.record, leases=leases.leases)

@@ -15,7 +15,7 @@ from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.telemetry.logs import ChangeLogger
 from decoupled_diloco.v1 import admin_pb2 as pb
 from synchronizer_server.core.election import Role
-from synchronizer_server.node.assembly import Outside
+from synchronizer_server.node.assembly import Resources
 from synchronizer_server.node.election_setup import Election
 from synchronizer_server.replication.follower import Follower
 from synchronizer_server.settings import ServerSettings
@@ -31,15 +31,15 @@ class StandbyCopy:
     Args:
         run: settings of the run.
         settings: settings of this process.
-        outside: external resources.
+        resources: store, membership, runners and clock.
         election: this process's election resources.
     """
 
     def __init__(
-        self, run: RunSettings, settings: ServerSettings, outside: Outside, election: Election
+        self, run: RunSettings, settings: ServerSettings, resources: Resources, election: Election
     ) -> None:
         self._run = run
-        self._outside = outside
+        self._resources = resources
         self._election = election
         self._changes = ChangeLogger(logger)
         self._follower = self._new_follower()
@@ -58,7 +58,7 @@ class StandbyCopy:
         self._follower = self._new_follower()
         self._is_acquiring = False
         await self._follower.load()
-        await self._outside.store_runner.submit(self._outside.record_settings)
+        await self._resources.store_runner.submit(self._resources.record_settings)
         try:
             while True:
                 await self._follow_leader()
@@ -95,22 +95,22 @@ class StandbyCopy:
                 await self._following
             self._following = None
         # Wait for a record that is being written: the next term may start from it.
-        await self._outside.store_runner.submit(lambda: None)
+        await self._resources.store_runner.submit(lambda: None)
         self._changed()
 
     # -- state of the replica --------------------------------------------------------------------
 
     def _new_follower(self) -> Follower:
         return Follower(
-            self._outside.store,
-            self._outside.store_runner,
+            self._resources.store,
+            self._resources.store_runner,
             self._run,
             standby_id=self._election.identity.store_id,
-            heard=self._election.leadership.heard,
+            heard=self._election.leadership.on_claim,
             key=self._election.key,
-            security=self._outside.security,
+            security=self._resources.security,
             on_change=self._changed,
-            opener=self._outside.opener,
+            opener=self._resources.opener,
         )
 
     def _changed(self) -> None:
@@ -121,10 +121,10 @@ class StandbyCopy:
             replica.may_lead = True
             replica.position = follower.persisted
         if follower.streaming:
-            replica.leader_seen_at = self._last_seen_at = self._outside.clock()
+            replica.leader_seen_at = self._last_seen_at = self._resources.clock()
             if follower.in_sync != identity.in_sync:
                 in_sync = follower.in_sync
-                self._outside.store_runner.submit(lambda: self._persist_in_sync(in_sync))
+                self._resources.store_runner.submit(lambda: self._persist_in_sync(in_sync))
             replica.in_sync = follower.in_sync
             self._changes.log("replication", "in sync" if follower.in_sync else "catching up")
         else:
@@ -152,7 +152,7 @@ class StandbyCopy:
 
     def silent_s(self) -> float | None:
         """Returns the seconds since the leader was last seen; None if it never was."""
-        return None if self._last_seen_at is None else self._outside.clock() - self._last_seen_at
+        return None if self._last_seen_at is None else self._resources.clock() - self._last_seen_at
 
     def tokens_merged(self) -> Mapping[str, int]:
         """Returns the merged tokens of each learner in the newest complete cut."""

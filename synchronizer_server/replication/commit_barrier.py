@@ -75,10 +75,10 @@ class CommitBarrier:
         """Gives the term up if it cannot begin, so that another synchronizer can lead."""
         self._check_leads()
         why = f"term {self._claim.term} {self.core.why_not_begun}"
-        if self.core.makes_way(lease_held=self._held()):
+        if self.core.should_step_down(lease_held=self._held()):
             raise DilocoError(Reason.NOT_LEADING, f"the lease ran out: {why}")
         if self.core.why_not_begun:
-            self._leadership.waits(why)
+            self._leadership.report_wait(why)
 
     def _check_leads(self) -> None:
         if not self._leadership.core.leads(self._claim.term):
@@ -118,7 +118,7 @@ class CommitBarrier:
         future: asyncio.Future[replication.Release] = asyncio.get_running_loop().create_future()
         self._released = future
         held = self._held()
-        self._do(self.core.persisted(global_step, lease_held=held, now=self._clock()))
+        self._do(self.core.on_persisted(global_step, lease_held=held, now=self._clock()))
         try:
             return await future
         finally:
@@ -129,20 +129,22 @@ class CommitBarrier:
     def connected(self, standby_id: str) -> None:
         """Records that a standby's stream opened."""
         held = self._held()
-        self._do(self.core.connected(standby_id, lease_held=held, now=self._clock()))
+        self._do(self.core.on_connected(standby_id, lease_held=held, now=self._clock()))
 
     def acked(self, standby_id: str, term: int, global_step: int) -> None:
         """Records that a standby has persisted up to a round. Acks of other terms are ignored."""
         if term == self._claim.term:
             held = self._held()
-            self._do(self.core.acked(standby_id, global_step, lease_held=held, now=self._clock()))
+            self._do(
+                self.core.on_acked(standby_id, global_step, lease_held=held, now=self._clock())
+            )
 
     def lost(self, standby_id: str) -> None:
         """Records that a standby's stream ended."""
         level = logging.INFO if self.is_ending() else logging.WARNING
         logger.log(level, "standby %s is gone", standby_id)
         held = self._held()
-        self._do(self.core.lost(standby_id, lease_held=held, now=self._clock()))
+        self._do(self.core.on_lost(standby_id, lease_held=held, now=self._clock()))
 
     # -- effects ---------------------------------------------------------------------------------
 
@@ -153,7 +155,7 @@ class CommitBarrier:
 
     def _held(self) -> bool:
         """Whether this process may publish: it holds the leader lease or was promoted by force."""
-        self.core.by_word = self._leadership.core.by_word
+        self.core.is_forced = self._leadership.core.is_forced
         return self._leadership.may_publish()
 
     def _advance(self) -> None:
@@ -190,4 +192,4 @@ class CommitBarrier:
             answer = None
         held = self._held()
         now = self._clock()
-        self._do(self.core.written(effect.standby_ids, answer, lease_held=held, now=now))
+        self._do(self.core.on_written(effect.standby_ids, answer, lease_held=held, now=now))

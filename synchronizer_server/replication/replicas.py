@@ -68,7 +68,7 @@ class Replicas:
             leadership.claim(),
             settings,
             events=self.barrier,
-            heard=leadership.heard,
+            heard=leadership.on_claim,
             key=key,
             runner=runner,
             refusals=refusals,
@@ -105,7 +105,7 @@ class Replicas:
         try:
             while True:
                 # A standby that receives nothing for a lease timeout assumes that the leader died.
-                for standby_id, is_in in self.core.told.items():
+                for standby_id, is_in in self.core.notified.items():
                     self.leader.notify_state(standby_id, is_in)
                 await asyncio.sleep(self._settings.lease_timeout_s / _NOTICES_PER_TIMEOUT)
         finally:
@@ -123,7 +123,7 @@ class Replicas:
     @property
     def forced_promotion(self) -> str:
         """Describes an unconfirmed forced promotion; empty if this process leads by the lease."""
-        if not self._leadership.core.by_word:
+        if not self._leadership.core.is_forced:
             return ""
         answers = self._leadership.lease_store_answers
         waits = "has not confirmed it yet" if answers else "does not answer"

@@ -35,7 +35,7 @@ async def recover(
     if hello.donor:
         if engine.deps.tape is not None:
             incarnation = incarnation_from(hello.incarnation)
-            engine.deps.tape.told(hello.learner_id, incarnation, hello.trace)
+            engine.deps.tape.on_trace(hello.learner_id, incarnation, hello.trace)
         await serve_donor(engine, hello, requests)
         return
     async for message in serve_recipient(engine, hello):

@@ -42,7 +42,7 @@ class Switchboard:
     promote: Callable[[admin_pb2.PromoteRequest], Awaitable[admin_pb2.PromoteResponse]] | None = (
         None
     )
-    heard: Callable[[Claim], object] = lambda _: None
+    on_claim: Callable[[Claim], object] = lambda _: None
     key: bytes = field(default=b"", repr=False)
 
     def lead(
@@ -168,7 +168,7 @@ class SwitchedAdmin(admin_pb2_grpc.AdminServiceServicer):
     ) -> admin_pb2.GetStatusResponse:
         """Passes on the caller's claim, then returns the status, signed if a nonce was sent."""
         board, nonce = self._board, request.nonce
-        board.heard(claim_from(request.claim))
+        board.on_claim(claim_from(request.claim))
         if nonce and len(nonce) != NONCE_BYTES:
             await refuse(context, malformed(f"a nonce of {len(nonce)} bytes, not {NONCE_BYTES}"))
         if board.admin is None:

@@ -21,7 +21,7 @@ _BUCKETS_S: Final = (
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Before:
+class Baseline:
     """The run's counts at the start of the term, subtracted so that counters start at 0.
 
     The last record lags slightly behind the last scrape. A counter that resumed from it would drop
@@ -40,7 +40,7 @@ class Before:
     data_returned: int = 0
 
     @classmethod
-    def of(cls, state: CoreState) -> Before:
+    def of(cls, state: CoreState) -> Baseline:
         """Reads the restored counts. Call it before the core handles any event."""
         totals = None if state.data is None else state.data.totals
         return cls(
@@ -69,7 +69,7 @@ class Timings:
         membership_failure: why the last membership call failed; None if it succeeded.
     """
 
-    before: Before = field(default_factory=Before)
+    before: Baseline = field(default_factory=Baseline)
     quorum: Histogram = field(default_factory=lambda: metric_table.QUORUM.histogram(_BUCKETS_S))
     grace: Histogram = field(default_factory=lambda: metric_table.GRACE.histogram(_BUCKETS_S))
     merge: Histogram = field(default_factory=lambda: metric_table.MERGE.histogram(_BUCKETS_S))
@@ -83,12 +83,12 @@ class Timings:
     store_failure: Reason | None = None
     membership_failure: Reason | None = None
 
-    def full(self, round_: Round | None) -> None:
+    def record_grace(self, round_: Round | None) -> None:
         """Records the grace time of a round that is about to merge. A rollback has none."""
         if round_ is not None and round_.quorum_at is not None and not round_.rolled_back:
             self.grace.observe(max(round_.grace_ended_at - round_.quorum_at, 0.0))
 
-    def published(self, summary: RoundSummary, sync_s: float, now: float) -> None:
+    def record_round(self, summary: RoundSummary, sync_s: float, now: float) -> None:
         """Records the durations of a published round."""
         if not summary.rolled_back:
             self.quorum.observe(summary.quorum_s)

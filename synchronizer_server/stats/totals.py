@@ -12,7 +12,7 @@ from synchronizer_server.core.effects import Outcome, RoundSummary
 from synchronizer_server.core.records import DrainRecord, RoundRecord
 from synchronizer_server.core.roster import MOST_TOKENS
 from synchronizer_server.core.state import CoreState, Restored
-from synchronizer_server.membership.base import Roll
+from synchronizer_server.membership.base import MembershipState
 
 
 @dataclass(slots=True)
@@ -45,7 +45,7 @@ class Totals:
     bytes_observed: int = 0
     bytes_by_codec: Counter[tuple[str, str]] = field(default_factory=Counter)
 
-    def sent(self, learner_id: str | None, num_bytes: int, codec: str) -> None:
+    def record_update(self, learner_id: str | None, num_bytes: int, codec: str) -> None:
         """Counts an update that was sent; None stands for an observer."""
         self.bytes_by_codec["observer" if learner_id is None else "update", codec] += num_bytes
         if learner_id is None:
@@ -53,17 +53,17 @@ class Totals:
         else:
             self.bytes_down[learner_id] += num_bytes
 
-    def accepted(self, learner_id: str, num_bytes: int, codec: str) -> None:
+    def record_push(self, learner_id: str, num_bytes: int, codec: str) -> None:
         """Counts a push that was accepted."""
         self.answers[Outcome.ACCEPTED, ""] += 1
         self.bytes_by_codec["push", codec] += num_bytes
         self.bytes_up[learner_id] += num_bytes
 
-    def turned_down(self, outcome: Outcome, reason: str) -> None:
+    def record_rejection(self, outcome: Outcome, reason: str) -> None:
         """Counts a push that was dropped or refused."""
         self.answers[outcome, reason] += 1
 
-    def published(self, summary: RoundSummary) -> None:
+    def record_round(self, summary: RoundSummary) -> None:
         """Counts a published round."""
         contributors = len(summary.contributions)
         self.num_rounds += 1
@@ -161,7 +161,7 @@ def make_record(
     )
 
 
-def restored_from(record: RoundRecord, roll: Roll | None, quorum: int) -> Restored:
+def restored_from(record: RoundRecord, roll: MembershipState | None, quorum: int) -> Restored:
     """Returns the state from which the core resumes.
 
     The membership has the incarnations and quorum changes that came after the record, so it takes

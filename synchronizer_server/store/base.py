@@ -164,7 +164,7 @@ class RoundStore(Protocol):
             DilocoError: ``STORAGE_FAILED``.
         """
 
-    def go_back(self, name: SnapshotName) -> tuple[RoundRecord, dict[int, FragmentState]]:
+    def restore_snapshot(self, name: SnapshotName) -> tuple[RoundRecord, dict[int, FragmentState]]:
         """Makes the cut of a snapshot the one to go on from, in place of ``load``.
 
         It counts once ``begin_term`` has taken it over; until then nothing has changed. Newer

@@ -117,7 +117,7 @@ class DiskStore:
         self._kept: list[Envelope] = []  # on disk, oldest first; the last one is complete
         self._unsynced: set[Path] = set()
         self._written: tuple[Path, ...] = ()  # the tip's files, where this process wrote them
-        self._gone_back = False  # from go_back until begin_term
+        self._gone_back = False  # from restore_snapshot until begin_term
         self._restored_buffers: BufferSet | None = None
         make_directory(self._paths.directory)
         self._lock = WriterLock(self._paths.lock)
@@ -315,8 +315,8 @@ class DiskStore:
         """See ``RoundStore.snapshots``."""
         return self._snapshots.complete()
 
-    def go_back(self, name: SnapshotName) -> tuple[RoundRecord, dict[int, FragmentState]]:
-        """See ``RoundStore.go_back``."""
+    def restore_snapshot(self, name: SnapshotName) -> tuple[RoundRecord, dict[int, FragmentState]]:
+        """See ``RoundStore.restore_snapshot``."""
         self.read_run()
         envelope, fragments = self._snapshots.read(name, self._run_id, self._group)
         buffers = _read_buffers(self._snapshots.buffers_path(name))

@@ -133,8 +133,8 @@ class MemoryStore:
         """See ``RoundStore.snapshots``."""
         return [self._manifests[name] for name in sorted(self._manifests)]
 
-    def go_back(self, name: SnapshotName) -> tuple[RoundRecord, dict[int, FragmentState]]:
-        """See ``RoundStore.go_back``."""
+    def restore_snapshot(self, name: SnapshotName) -> tuple[RoundRecord, dict[int, FragmentState]]:
+        """See ``RoundStore.restore_snapshot``."""
         if name not in self._manifests:
             raise snapshot_missing(name, self.snapshots())
         self._term = None

@@ -148,7 +148,7 @@ class TapeSession:
             self._trace(learner_id, before[0], before[1].trace)
         self._reports[learner_id] = incarnation, step
 
-    def told(self, learner_id: str, incarnation: Incarnation, trace: Trace) -> None:
+    def on_trace(self, learner_id: str, incarnation: Incarnation, trace: Trace) -> None:
         """Buffers the trace of a push or a donation. Call it before the core gets the event."""
         if self._state.roster.current(learner_id, incarnation) is not None:
             self._recorder.processes[learner_id] = trace.process

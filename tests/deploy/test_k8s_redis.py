@@ -16,7 +16,7 @@ import pytest
 from diloco_fleet.chaos.kubernetes.pods import _redis_options
 from synchronizer_server.membership import RedisClient, RedisFiles, RedisLease
 from tests.support.deploy.manifests import ROOT, Resource, build, environment, find, require_builder
-from tests.support.synchronizer.lease_stores import RedisKeeper, claim_of, take
+from tests.support.synchronizer.lease_stores import RedisBackend, claim_of, take
 from tests.support.synchronizer.redis_server import free_port
 from tests.support.tls_files import Authority
 
@@ -105,7 +105,7 @@ async def test_the_lease_outlives_a_kill_and_its_password_opens_nothing_else(
 
     with pod.ready():
         async with connected() as client:
-            await take(RedisLease(client), claim_of(RedisKeeper(client.where, run_id="run"), 1))
+            await take(RedisLease(client), claim_of(RedisBackend(client.where, run_id="run"), 1))
         for words in ("flushall", "get other", "config get dir", "acl list"):
             assert "NOPERM" in pod.ask("--user", "synchronizer", "--pass", PASSWORD, *words.split())
         for user in ("default", "pod"):

@@ -31,6 +31,7 @@ from synchronizer_server.stats.metric_table import TABLE as SYNCHRONIZER
 ROOT = Path(__file__).resolve().parents[2]
 FOLDER = ROOT / "compose" / "observability"
 OPERATIONS = (ROOT / "docs/operations.md").read_text(encoding="utf-8")
+REFERENCE = (ROOT / "docs/reference.md").read_text(encoding="utf-8")
 RULES_TEST = Path(__file__).with_name("alert_cases.yml")
 DASHBOARD = json.loads((FOLDER / "grafana/dashboards/decoupled-diloco.json").read_text())
 ALERTS = [
@@ -134,7 +135,7 @@ def test_a_query_of_something_else_is_caught(query):
 
 
 def rows(title: str) -> list[str]:
-    section = OPERATIONS.split(f"## {title}\n")[1].split("\n## ")[0]
+    section = REFERENCE.split(f"## {title}\n")[1].split("\n## ")[0]
     return re.findall(r"(?m)^\| `diloco_.*$", section)
 
 
@@ -154,7 +155,7 @@ def test_the_documents_list_every_metric_as_the_code_describes_it(title, table):
 
 
 def test_the_documents_name_no_metric_that_is_not_there():
-    names = set(re.findall(r"\bdiloco_\w+", OPERATIONS))
+    names = set(re.findall(r"\bdiloco_\w+", OPERATIONS + REFERENCE))
     known = {*SPECS, *(spec.name for spec in (*SYNCHRONIZER, *LEARNER))}
     assert names <= known
 

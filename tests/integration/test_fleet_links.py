@@ -72,7 +72,7 @@ def test_a_delayed_link_loses_nothing_and_nothing_is_lost_by_all_of_it(fleet: Wi
         lambda: len(with_learner_1(fleet.rounds())) > before + 4, "learner-1 to contribute slowly"
     )
     fleet.heal("learner-1", "synchronizer")
-    assert fleet.drain().word == "drained"
+    assert fleet.drain().name == "drained"
     metrics = fleet.metrics()
     assert not lost_rounds(metrics.rounds, leaderships(metrics), metrics.steps)
     assert [x.global_step for x in metrics.rounds] == list(range(1, len(metrics.rounds) + 1))

@@ -158,7 +158,8 @@ def test_a_learner_that_dies_with_its_leader_comes_back(fleet: Fleet) -> None:
     fleet.kill(leader)
     led_by_another(fleet, term)
     fleet.wait_until(
-        lambda: any(x.life > life for x in fleet.metrics().steps["learner-0"]), "it to train again"
+        lambda: any(x.process_run > life for x in fleet.metrics().steps["learner-0"]),
+        "it to train again",
     )
     wait_for_merges(fleet, {"learner-0", "learner-1"}, killed, term + 1)
     log = fleet.files.log_of("learner-0").read_text(errors="replace")
@@ -166,7 +167,7 @@ def test_a_learner_that_dies_with_its_leader_comes_back(fleet: Fleet) -> None:
     assert waits
     assert (
         outcome.count("has the inner state of learner-1")
-        + outcome.count("begins with the published parameters alone")
+        + outcome.count("starting with only the published parameters")
     ) == 1
     assert states(fleet.status())["learner-2"] == "drained", "the next leader knows it"
     assert fleet.process_pid("learner-2") is None, "who has left is not called back"

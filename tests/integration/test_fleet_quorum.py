@@ -30,7 +30,7 @@ def fleet(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Fleet]:
 def quorum_wait(fleet: Fleet) -> dict[str, Any] | None:
     """The wait for a quorum that names the dead learner, once the status shows it."""
     for wait in fleet.status().get("waits", ()):
-        told = "3 of 4" in wait["detail"] and "not live: learner-2" in wait["detail"]
+        told = "(quorum 4, 3 ready)" in wait["detail"] and "not live: learner-2" in wait["detail"]
         if wait["reason"] == "quorum" and told:
             return dict(wait)
     return None

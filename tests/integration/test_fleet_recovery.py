@@ -81,7 +81,7 @@ def test_a_killed_learner_goes_on_from_its_own_checkpoint(tmp_path: Path) -> Non
         when = killed(fleet)
         fleet.wait_until(lambda: len(steps(fleet, VICTIM, when)) >= 5, f"{NAME} to train again")
         log = log_of(fleet, NAME)
-        assert "goes on from its checkpoint" in log
+        assert "resuming from its checkpoint" in log
         assert log.count("there is no checkpoint") == 1
         wait_for_its_merge(fleet)
         assert_replays(fleet)

@@ -84,10 +84,10 @@ def damage(path: Path) -> None:
 
 def assert_goes_on(fleet: Fleet, name: SnapshotName, newest: int) -> None:
     """The synchronizer goes on at the cut, and says what is given up."""
-    [given_up] = [line for line in fleet.text().splitlines() if "back to snapshot" in line]
+    [given_up] = [line for line in fleet.text().splitlines() if "restored snapshot" in line]
     # What was committed last may not have been written down any more.
     lost = newest - name.global_step
-    assert any(f" {lost + more} newer rounds are given up" in given_up for more in (0, 1))
+    assert any(f" {lost + more} newer rounds are discarded" in given_up for more in (0, 1))
     start = fleet.lines("synchronizer", "start")[-1]
     assert start["global_step"] == name.global_step
     first = next(x for x in fleet.rounds() if x["term"] == start["term"])
@@ -100,7 +100,7 @@ def test_a_snapshot_is_taken_while_the_fleet_runs(fleet: Fleet) -> None:
     assert taken.returncode == 0, taken.stderr
     [line] = fleet.lines("synchronizer", "snapshot")
     name = line["snapshot"]
-    assert taken.stdout == f"snapshot {name} is complete, of learner-0, learner-1\n"
+    assert taken.stdout == f"snapshot {name} is complete and includes learner-0, learner-1\n"
     assert fleet.status()["snapshot"]["complete"] == name
     assert listed(fleet) == [f"{name}  learner-0, learner-1"]
 
@@ -111,7 +111,7 @@ def test_a_learner_that_dies_in_the_middle_is_left_out(struck: Struck) -> None:
     taken = diloco("snapshot", "--run-dir", str(fleet.files.root))
     assert taken.returncode == 0, taken.stderr
     complete, left_out = taken.stdout.splitlines()
-    assert complete.endswith("is complete, of learner-0")
+    assert complete.endswith("is complete and includes learner-0")
     assert left_out.startswith("left out: learner-1: ")
     assert len(listed(fleet)) == 2
     fleet.wait_for_rounds(3)

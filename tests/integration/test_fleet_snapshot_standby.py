@@ -45,7 +45,7 @@ def test_a_fleet_with_a_standby_goes_on_from_a_snapshot_and_fails_over(tmp_path:
         taken = diloco("snapshot", "--wait", "--run-dir", str(fleet.files.root))
         assert taken.returncode == 0, taken.stderr
         name = SnapshotName.parse(taken.stdout.split()[1])
-        assert taken.stdout == f"snapshot {name} is complete, of learner-0, learner-1\n"
+        assert taken.stdout == f"snapshot {name} is complete and includes learner-0, learner-1\n"
         fleet.wait_for_rounds(6)
         fleet.kill_everything()
         given_up = fleet.rounds()

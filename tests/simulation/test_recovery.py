@@ -121,7 +121,7 @@ def test_in_a_fresh_fleet_nobody_is_asked_and_it_is_said_once(caplog):
         assert sorted(fleet.learners) == [0, 1, 2]
 
     play(story)
-    lines = [r for r in caplog.records if "published parameters alone" in r.getMessage()]
+    lines = [r for r in caplog.records if "only the published parameters" in r.getMessage()]
     # The first seeds the run, and has nobody to ask.
     assert [r.levelname for r in lines] == ["INFO", "INFO"]
     assert all("NO_DONOR" in r.getMessage() for r in lines)
@@ -144,7 +144,7 @@ def test_a_donor_that_dies_is_replaced_and_with_no_donor_left_it_begins_without(
         assert moments(fleet.learners[0]) == {}
 
     play(story)
-    assert "begins with the published parameters alone: NO_DONOR" in caplog.text
+    assert "starting with only the published parameters: NO_DONOR" in caplog.text
 
 
 def test_donors_that_never_step_are_not_waited_for_without_end(caplog):
@@ -158,7 +158,7 @@ def test_donors_that_never_step_are_not_waited_for_without_end(caplog):
         await train(fleet, 2, 0, 1, 2)
 
     play(story)
-    assert "begins with the published parameters alone" in caplog.text
+    assert "starting with only the published parameters" in caplog.text
 
 
 def test_a_state_that_does_not_fit_is_tried_again_and_then_given_up(caplog):
@@ -180,7 +180,7 @@ def test_a_state_that_does_not_fit_is_tried_again_and_then_given_up(caplog):
 
     play(story)
     assert caplog.text.count("recovery failed: NON_FINITE") == 3
-    assert "begins with the published parameters alone: NON_FINITE" in caplog.text
+    assert "starting with only the published parameters: NON_FINITE" in caplog.text
 
 
 def test_a_donor_whose_copy_fails_trains_on_and_the_next_is_asked(caplog):

@@ -217,7 +217,7 @@ class OwnFleet:
             return str(self._error)
         outcome = self._outcome
         assert outcome is not None, "the thread has ended"
-        return outcome.error.message if outcome.error is not None else f"run {outcome.word}"
+        return outcome.error.message if outcome.error is not None else f"run {outcome.name}"
 
     def drain(self, times_asked: Callable[[], int]) -> None:
         """Ends the fleet in order, once, and waits for that; every stage of it has a bound.
@@ -236,7 +236,7 @@ class OwnFleet:
                 if times_asked() > before:
                     self._supervisor.request_stop()
                     before = times_asked()
-            word = self._outcome.word if self._outcome is not None else "failed"
+            word = self._outcome.name if self._outcome is not None else "failed"
             self._journal.record("end", outcome=word)
             self._disks.keep()
 

@@ -167,7 +167,9 @@ class DataLeases:
 
     # -- restoring a snapshot ----------------------------------------------------------------------
 
-    def went_back(self, snapshot: str, term: int, participants: Mapping[str, Incarnation]) -> None:
+    def restore_snapshot(
+        self, snapshot: str, term: int, participants: Mapping[str, Incarnation]
+    ) -> None:
         """Restores a snapshot. This object must have been built from the snapshot's record.
 
         Leases of learners that are not in the snapshot are freed.

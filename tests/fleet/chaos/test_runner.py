@@ -83,7 +83,13 @@ def test_steps_that_are_under_way_at_the_end_are_waited_for(injector: WorldInjec
 
     def written(until: float) -> RunMetrics:
         step = Step(
-            time=until, global_step=1, loss=1.0, num_tokens=1, step_s=1.0, overhead_s=0.0, life=0
+            time=until,
+            global_step=1,
+            loss=1.0,
+            num_tokens=1,
+            step_s=1.0,
+            overhead_s=0.0,
+            process_run=0,
         )
         return RunMetrics(steps={"learner-0": (step,)})
 

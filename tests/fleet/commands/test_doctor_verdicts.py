@@ -77,6 +77,7 @@ def test_certificates_that_end_soon_or_have_not_begun_are_named(tmp_path, days, 
 
 
 def test_the_document_has_every_check_and_only_flags_that_exist():
-    text = (Path(__file__).parents[3] / "docs/doctor.md").read_text(encoding="utf-8")
+    text = (Path(__file__).parents[3] / "docs/operations.md").read_text(encoding="utf-8")
+    text = text.split("## Checking a machine")[1].split("\n## ")[0]
     assert re.findall(r"(?m)^\| `(\w+)` \|", text) == list(Check)
     assert set(re.findall(r"--[a-z][a-z-]+", text)) <= {x for p in command.params for x in p.opts}

@@ -79,7 +79,7 @@ def test_restore_gives_all_stores_one_term_and_places_the_checkpoints(
         second.close()
     said: list[str] = []
     resume_from(files, RUN, "latest", said.append)
-    assert "6 newer rounds are given up" in said[0]
+    assert "6 newer rounds are discarded" in said[0]
     assert said[1].startswith("b: its checkpoint ")
     assert files.resume_part("a").read_bytes() == b"the part of a"
     assert not files.resume_part("b").exists()

@@ -49,13 +49,13 @@ def test_owner_count_defaults_to_zero_and_is_bounded() -> None:
 
 def test_an_owner_that_is_given_up_does_not_fail_the_run(fleet: Fleet) -> None:
     learner = "until grep -q failed fleet.json; do sleep 0.02; done; " + FINISHES
-    assert fleet.run(fleet.supervisor([learner], owner="exit 64")).word == "complete"
+    assert fleet.run(fleet.supervisor([learner], owner="exit 64")).name == "complete"
 
 
 def test_an_owner_outlives_the_leader_whose_sums_it_holds(fleet: Fleet) -> None:
     order = ["learner-0", "evaluator", "synchronizer", "owner-0"]
     supervisor = fleet.supervisor([SERVES], evaluator=SERVES, owner=SERVES)
-    assert fleet.run(supervisor, once(lambda: fleet.up(*order))).word == "drained"
+    assert fleet.run(supervisor, once(lambda: fleet.up(*order))).name == "drained"
     assert fleet.order() == order
 
 

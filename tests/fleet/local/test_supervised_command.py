@@ -73,13 +73,13 @@ def states(fleet):
 )
 def test_journal_decides_the_meaning_of_exit_code_0(fleet, script, word, exit_code, state):
     outcome = supervise(fleet, script + "exit 0")
-    assert (outcome.word, outcome.exit_code, states(fleet)) == (word, exit_code, [state])
+    assert (outcome.name, outcome.exit_code, states(fleet)) == (word, exit_code, [state])
     assert fleet.restarts() == {}
 
 
 def test_the_others_train_on_when_one_ends_by_itself(fleet):
     waits = "until grep -q left metrics/fleet.jsonl; do sleep 0.02; done; "
-    assert supervise(fleet, LEAVES, waits + FINISHES).word == "complete"
+    assert supervise(fleet, LEAVES, waits + FINISHES).name == "complete"
     assert states(fleet) == ["left", "done"]
 
 
@@ -94,7 +94,7 @@ def test_the_others_train_on_when_one_ends_by_itself(fleet):
 )
 def test_a_hopeless_command_gives_one_error_with_its_output(fleet, script, words, num_starts):
     outcome = supervise(fleet, "echo started; " + script)
-    assert (outcome.word, outcome.error.reason) == ("failed", Reason.COMMAND_FAILED)
+    assert (outcome.name, outcome.error.reason) == ("failed", Reason.COMMAND_FAILED)
     assert words in outcome.error.message
     assert outcome.log_tail.count("started") == 1, "the last start only"
     assert fleet.files.log_of("learner-0").read_text().count("started") == num_starts
@@ -102,7 +102,7 @@ def test_a_hopeless_command_gives_one_error_with_its_output(fleet, script, words
 
 def test_a_failure_after_the_last_step_fails_a_run_that_others_finished(fleet):
     outcome = supervise(fleet, FINISHES, FINISHES + "exit 1")
-    assert outcome.word == "failed"
+    assert outcome.name == "failed"
     assert "learner-1" in outcome.error.message
 
 
@@ -119,7 +119,7 @@ def test_kills_and_failures_at_different_steps_are_restarted(fleet):
         + """echo '{"kind": "step", "local_step": '$n'}' >> metrics/{name}.jsonl; """
         + "[ $n -lt 8 ] && exit 1; "
     )
-    assert supervise(fleet, script + FINISHES).word == "complete"
+    assert supervise(fleet, script + FINISHES).name == "complete"
     assert fleet.restarts() == {"learner-0": 7}
 
 
@@ -134,21 +134,21 @@ def test_after_the_end_only_commands_that_still_train_are_stopped(fleet):
         is_complete=lambda: next(answers, fleet.up("learner-0")),
         finish_s=0.1,
     )
-    assert (outcome.word, states(fleet)) == ("complete", ["done", "stopped"])
+    assert (outcome.name, states(fleet)) == ("complete", ["done", "stopped"])
 
 
 def test_rounds_that_a_restored_snapshot_gave_up_do_not_complete_the_run(fleet):
     outcome = supervise(
         fleet, SERVES, is_complete=lambda: True, stop_when=lambda: fleet.up("learner-0")
     )
-    assert outcome.word == "drained"
+    assert outcome.name == "drained"
 
 
 def test_a_command_that_does_not_join_is_pointed_out(fleet):
     def is_pointed_out():
         return any("learner-0 has not joined" in line for line in fleet.said)
 
-    assert supervise(fleet, FOREVER, stop_when=is_pointed_out, join_s=0).word == "drained"
+    assert supervise(fleet, FOREVER, stop_when=is_pointed_out, join_s=0).name == "drained"
 
 
 def test_the_tail_of_a_log_ends_before_the_summary_of_torchrun(tmp_path):

@@ -148,7 +148,7 @@ def test_a_complete_run_ends_learners_then_evaluator_then_synchronizer(fleet: Fl
     waits_for_learners = "while [ ! -s order ]; do sleep 0.02; done; " + FINISHES
     waits_for_all = "while [ ! -e synchronizer.up ]; do sleep 0.02; done; " + FINISHES
     outcome = fleet.run(fleet.supervisor([waits_for_all], evaluator=waits_for_learners))
-    assert (outcome.word, outcome.exit_code) == ("complete", 0)
+    assert (outcome.name, outcome.exit_code) == ("complete", 0)
     assert fleet.order() == ["learner-0", "evaluator", "synchronizer"]
     shown = read_fleet(fleet.files.fleet)
     assert shown.state == "ended"
@@ -163,7 +163,7 @@ def test_a_complete_run_ends_learners_then_evaluator_then_synchronizer(fleet: Fl
 def test_a_killed_learner_is_started_again_and_counted(fleet: Fleet) -> None:
     script = "if [ ! -e died ]; then touch died; kill -KILL $$; fi; " + FINISHES
     outcome = fleet.run(fleet.supervisor([script]))
-    assert outcome.word == "complete"
+    assert outcome.name == "complete"
     assert fleet.restarts() == {"learner-0": 1}
     assert fleet.journal("restart") == ["learner-0"]
     assert any("learner-0 died (killed by SIGKILL)" in line for line in fleet.said)
@@ -175,7 +175,7 @@ def test_a_synchronizer_that_ends_by_itself_is_started_again(fleet: Fleet, end: 
     script = f"if [ ! -e died ]; then touch died; {end}; fi; " + SERVES
     learner = "while [ ! -e synchronizer.up ]; do sleep 0.02; done; " + FINISHES
     outcome = fleet.run(fleet.supervisor([learner], synchronizer=script))
-    assert outcome.word == "complete"
+    assert outcome.name == "complete"
     assert fleet.restarts() == {"synchronizer": 1}
 
 
@@ -188,7 +188,7 @@ def test_a_learner_that_an_operator_drained_stays_out_and_is_no_failure(fleet: F
         if any("learner-0 is drained" in line for line in fleet.said):
             (fleet.folder / "go").touch()
 
-    assert supervisor.run(tick).word == "complete"
+    assert supervisor.run(tick).name == "complete"
     assert fleet.restarts() == {}
     assert fleet.journal("restart") == []
     states = {x.name: x.state for x in read_fleet(fleet.files.fleet).processes}
@@ -197,13 +197,13 @@ def test_a_learner_that_an_operator_drained_stays_out_and_is_no_failure(fleet: F
 
 def test_a_fleet_whose_learners_are_all_drained_ends_as_drained(fleet: Fleet) -> None:
     outcome = fleet.run(fleet.supervisor(["exit 80", "exit 80"], evaluator=SERVES))
-    assert (outcome.word, outcome.exit_code, outcome.error) == ("drained", 143, None)
+    assert (outcome.name, outcome.exit_code, outcome.error) == ("drained", 143, None)
     assert any("drained every learner" in line for line in fleet.said)
 
 
 def test_a_fleet_that_lost_its_last_learner_fails_though_others_were_drained(fleet: Fleet) -> None:
     outcome = fleet.run(fleet.supervisor(["exit 80", "exit 65"], evaluator=SERVES))
-    assert outcome.word == "failed"
+    assert outcome.name == "failed"
     assert outcome.error is not None
     assert "learner-1" in outcome.error.message
 
@@ -218,7 +218,7 @@ def test_incompatible_learner_is_left_out_with_the_reason(fleet: Fleet, code: in
         if any("learner-0 ended" in line for line in fleet.said):
             (fleet.folder / "go").touch()
 
-    assert supervisor.run(tick).word == "complete"
+    assert supervisor.run(tick).name == "complete"
     assert fleet.restarts() == {}
     line = next(line for line in fleet.said if "learner-0 ended" in line)
     assert "is not started again" in line
@@ -228,7 +228,7 @@ def test_incompatible_learner_is_left_out_with_the_reason(fleet: Fleet, code: in
 def test_a_run_without_any_learner_left_fails_with_the_learners_reason(fleet: Fleet) -> None:
     wrong = "echo 'error: LAYOUT_MISMATCH: tensor head differs' >&2; exit 65"
     outcome = fleet.run(fleet.supervisor([wrong, wrong], evaluator=SERVES))
-    assert (outcome.word, outcome.exit_code) == ("failed", 65)
+    assert (outcome.name, outcome.exit_code) == ("failed", 65)
     assert outcome.error is not None
     assert outcome.error.reason is Reason.LAYOUT_MISMATCH
     assert "learner-0: tensor head differs" in outcome.error.message
@@ -237,7 +237,7 @@ def test_a_run_without_any_learner_left_fails_with_the_learners_reason(fleet: Fl
 def test_a_run_whose_synchronizer_cannot_start_fails_with_its_reason(fleet: Fleet) -> None:
     wrong = "echo 'error: STORE_CORRUPT: record 7 is damaged' >&2; exit 74"
     outcome = fleet.run(fleet.supervisor([SERVES], synchronizer=wrong, evaluator=SERVES))
-    assert (outcome.word, outcome.exit_code) == ("failed", 74)
+    assert (outcome.name, outcome.exit_code) == ("failed", 74)
     assert outcome.error is not None
     assert outcome.error.reason is Reason.STORE_CORRUPT
 
@@ -246,20 +246,20 @@ def test_without_the_evaluators_model_the_run_has_failed(fleet: Fleet) -> None:
     outcome = fleet.run(
         fleet.supervisor([FINISHES], evaluator="echo boom; exit 70", restart=Restart.NEVER)
     )
-    assert (outcome.word, outcome.exit_code) == ("failed", 70)
+    assert (outcome.name, outcome.exit_code) == ("failed", 70)
 
 
 def test_never_restarts_nothing(fleet: Fleet) -> None:
     outcome = fleet.run(
         fleet.supervisor(["kill -KILL $$", FINISHES], restart=Restart.NEVER, finish_s=30.0)
     )
-    assert outcome.word == "complete"
+    assert outcome.name == "complete"
     assert fleet.restarts() == {}
 
 
 def test_a_process_that_always_dies_is_given_up(fleet: Fleet) -> None:
     outcome = fleet.run(fleet.supervisor(["exit 70"], evaluator=SERVES, max_restarts=1))
-    assert (outcome.word, outcome.exit_code) == ("failed", 70)
+    assert (outcome.name, outcome.exit_code) == ("failed", 70)
     assert fleet.restarts() == {"learner-0": 1}
 
 
@@ -268,7 +268,7 @@ def test_a_drain_stops_learners_then_evaluator_then_synchronizer(fleet: Fleet) -
     outcome = fleet.run(
         fleet.supervisor([SERVES, SERVES], evaluator=SERVES), once(lambda: fleet.up(*names))
     )
-    assert (outcome.word, outcome.exit_code) == ("drained", 143)
+    assert (outcome.name, outcome.exit_code) == ("drained", 143)
     assert set(fleet.order()[:2]) == {"learner-0", "learner-1"}
     assert fleet.order()[2:] == ["evaluator", "synchronizer"]
 
@@ -281,7 +281,7 @@ def test_a_stop_after_the_last_global_step_leaves_a_complete_run(fleet: Fleet) -
         fleet.supervisor([dies_of_it, SERVES], evaluator=exports, is_complete=lambda: True),
         once(lambda: fleet.up("learner-0", "learner-1", "evaluator", "synchronizer")),
     )
-    assert (outcome.word, outcome.exit_code) == ("complete", 0)
+    assert (outcome.name, outcome.exit_code) == ("complete", 0)
     assert fleet.order() == ["learner-1", "evaluator", "synchronizer"]
     assert "learner-0 has stopped" in fleet.said
     assert not any("SIGTERM" in sentence or "exit code" in sentence for sentence in fleet.said)
@@ -293,7 +293,7 @@ def test_a_stop_while_the_run_finishes_leaves_a_complete_run(fleet: Fleet) -> No
     outcome = fleet.run(
         supervisor, once(lambda: supervisor.phase is Phase.FINISHING and fleet.up("learner-1"))
     )
-    assert (outcome.word, outcome.exit_code) == ("complete", 0)
+    assert (outcome.name, outcome.exit_code) == ("complete", 0)
     assert fleet.order() == ["learner-0", "learner-1", "evaluator", "synchronizer"]
 
 
@@ -304,7 +304,7 @@ def test_a_drain_within_which_the_last_model_was_exported_is_complete(fleet: Fle
     outcome = fleet.run(
         supervisor, once(lambda: fleet.up("learner-0", "evaluator", "synchronizer"))
     )
-    assert (outcome.word, outcome.exit_code) == ("complete", 0)
+    assert (outcome.name, outcome.exit_code) == ("complete", 0)
 
 
 def test_a_drain_kills_what_does_not_stop_in_time(fleet: Fleet) -> None:
@@ -313,7 +313,7 @@ def test_a_drain_kills_what_does_not_stop_in_time(fleet: Fleet) -> None:
         fleet.supervisor([deaf], evaluator=SERVES, drain_s=3.0),
         once(lambda: fleet.up("learner-0", "evaluator", "synchronizer")),
     )
-    assert outcome.word == "drained"
+    assert outcome.name == "drained"
     learner = read_fleet(fleet.files.fleet).processes[2]
     assert (learner.state, learner.exit_code) == ("stopped", -signal.SIGKILL)
     assert "learner-0 did not end within 3 s of SIGTERM; next: SIGKILL" in fleet.said
@@ -324,14 +324,14 @@ def test_a_second_request_kills_at_once(fleet: Fleet) -> None:
     deaf = 'trap "" TERM; touch {name}.up; while :; do sleep 0.02; done'
     supervisor = fleet.supervisor([deaf], synchronizer=deaf, evaluator=deaf)
     outcome = fleet.run(supervisor, lambda: fleet.up("learner-0", "evaluator", "synchronizer"))
-    assert outcome.word == "killed"
+    assert outcome.name == "killed"
     entries = read_fleet(fleet.files.fleet).processes
     assert {entry.exit_code for entry in entries} == {-signal.SIGKILL}
 
 
 def test_a_straggler_is_stopped_once_the_others_have_finished(fleet: Fleet) -> None:
     outcome = fleet.run(fleet.supervisor([FINISHES, SERVES], finish_s=2.0))
-    assert outcome.word == "complete"
+    assert outcome.name == "complete"
     assert "learner-1 did not end within 2 s; next: SIGTERM" in fleet.said
 
 

@@ -37,7 +37,7 @@ def drained(fleet: Fleet, leader: str | None) -> Outcome:
 def test_shutdown_stops_standby_then_leader_then_redis(
     fleet: Fleet, leader: int, follower: int
 ) -> None:
-    assert drained(fleet, f"synchronizer-{leader}").word == "drained"
+    assert drained(fleet, f"synchronizer-{leader}").name == "drained"
     assert fleet.order() == [
         "learner-0",
         "evaluator",
@@ -50,7 +50,7 @@ def test_shutdown_stops_standby_then_leader_then_redis(
 
 
 def test_without_a_leader_both_synchronizers_stop_at_once(fleet: Fleet) -> None:
-    assert drained(fleet, None).word == "drained"
+    assert drained(fleet, None).name == "drained"
     order = fleet.order()
     assert order[:2] == ["learner-0", "evaluator"]
     assert set(order[2:4]) == {"synchronizer-0", "synchronizer-1"}
@@ -65,7 +65,7 @@ def test_dead_leader_and_redis_are_restarted_and_the_run_continues(
     outcome = fleet.run(
         fleet.supervisor([learner], synchronizers={**BOTH, "synchronizer-0": dies}, redis=dies)
     )
-    assert outcome.word == "complete"
+    assert outcome.name == "complete"
     assert fleet.restarts() == {"synchronizer-0": 1, "redis": 1}
 
 
@@ -81,7 +81,7 @@ def test_run_continues_with_one_synchronizer_and_without_redis(fleet: Fleet) -> 
         if sum("is not started again" in line for line in fleet.said) == 2:
             (fleet.folder / "go").touch()
 
-    assert supervisor.run(both_gone).word == "complete"
+    assert supervisor.run(both_gone).name == "complete"
     states = {entry.name: entry.state for entry in read_fleet(fleet.files.fleet).processes}
     assert (states["synchronizer-0"], states["synchronizer-1"], states["redis"]) == (
         "failed",
@@ -95,7 +95,7 @@ def test_run_fails_when_all_synchronizers_have_failed(fleet: Fleet) -> None:
     outcome = fleet.run(
         fleet.supervisor([SERVES], synchronizers=both, redis=SERVES, evaluator=SERVES)
     )
-    assert (outcome.word, outcome.exit_code) == ("failed", 74)
+    assert (outcome.name, outcome.exit_code) == ("failed", 74)
     assert outcome.error is not None
     assert outcome.error.reason is Reason.STORE_CORRUPT
 
@@ -111,7 +111,7 @@ def test_a_frozen_follower_is_killed_and_does_not_hold_up_the_end(fleet: Fleet) 
         drain_s=3.0,
     )
     outcome = fleet.run(supervisor, once(lambda: fleet.up(*EVERYBODY)))
-    assert outcome.word == "drained"
+    assert outcome.name == "drained"
     assert fleet.order() == ["learner-0", "evaluator", "synchronizer-0", "redis"]
     codes = {entry.name: entry.exit_code for entry in read_fleet(fleet.files.fleet).processes}
     assert codes["synchronizer-1"] == -signal.SIGKILL

@@ -25,7 +25,7 @@ from diloco_fleet.replay.preparing import setup_for
 from diloco_fleet.replay.run import hash_of, replay
 from diloco_fleet.replay.script import Follow, script_of
 from diloco_fleet.replay.stats import stats_of
-from diloco_fleet.replay.traces import Who, put_together
+from diloco_fleet.replay.traces import ProcessId, put_together
 from learner_client import Learner, Runtime
 from learner_client.checkpoint.tracing import MOST_ENTRIES, Tracer
 from learner_client.model.inner_state import OptimizerState
@@ -37,7 +37,7 @@ from synchronizer_server.core.codec_choice import CodecChoice
 from synchronizer_server.core.pacing import Pace
 from synchronizer_server.leader.operators import OperatorHandler
 from synchronizer_server.membership.memory import MemoryMembership
-from synchronizer_server.node.assembly import Outside, assemble
+from synchronizer_server.node.assembly import Resources, assemble
 from synchronizer_server.runner import InlineRunner
 from synchronizer_server.service.synchronizer import SynchronizerService
 from synchronizer_server.store.memory import MemoryStore
@@ -77,7 +77,7 @@ class Bench:
         self.stack, self.now, self.toys, self.learners = stack, 0.0, {}, {}
 
     async def start(self, folder, is_full, **run):
-        outside = Outside(
+        outside = Resources(
             store=MemoryStore(), membership=MemoryMembership(lambda: self.now),
             tensors_runner=InlineRunner(), store_runner=InlineRunner(), clock=lambda: self.now,
             tape=TapeOptions(
@@ -127,7 +127,7 @@ async def bench_in(folder, *, is_full=False, **run):
 async def disturbed(folder, **run):
     async with bench_in(folder, is_full=True, **run) as bench:
         await bench.run(8)
-        await bench.session.sync(bench.engine.tell)
+        await bench.session.sync(bench.engine.send_to)
         await bench.run(8, "ab")
         assert bench.learners["c"].trace.to_send().first > 0, "acknowledged"
         exchange = bench.learners["c"]._exchange
@@ -264,7 +264,7 @@ def test_decisions_match_in_virtual_time_and_a_changed_core_diverges(records, mo
 async def test_training_goes_on_without_a_disk_and_the_tape_catches_up(tmp_path):
     async with bench_in(tmp_path / "away/tape") as bench:
         await bench.run(4)
-        await bench.session.sync(bench.engine.tell)
+        await bench.session.sync(bench.engine.send_to)
         await bench.run(2)
         assert bench.learners["a"].trace.to_send().first == 0, "not acknowledged"
         (tmp_path / "away").mkdir()
@@ -279,8 +279,8 @@ async def test_a_hostile_learner_neither_bloats_the_tape_nor_spoils_it_for_other
         for number in range(200):
             process = bench.learners["a"].trace.process ^ number
             junk = Trace(process=process, entries=[TraceEntry(begin=Begin(saved=b"x" * 50_000))])
-            bench.session.told("c", incarnation, junk)
-            bench.session.told(f"stranger-{number}", incarnation, junk)
+            bench.session.on_trace("c", incarnation, junk)
+            bench.session.on_trace(f"stranger-{number}", incarnation, junk)
             bench.session.reported("c", Incarnation(1, number), InnerStep(trace=junk))
         await bench.learners["c"].aclose()
         await bench.run(6, "ab")
@@ -316,7 +316,7 @@ def test_saved_state_supplies_trace_entries_missing_from_the_tape():
     first.discarded()
     first.acknowledged(Traced(process=second.process, num_entries=2))
     second.begin(first.saved())
-    known = put_together([("a", sent), ("a", second.to_send())])[Who("a", first.process)]
+    known = put_together([("a", sent), ("a", second.to_send())])[ProcessId("a", first.process)]
     assert ([x.discard for x in known.entries], known.local_step) == ([False, True], 1)
 
 

@@ -14,7 +14,7 @@ from learner_client import Learner, Runtime
 from learner_client.transport import InMemoryTransport
 from synchronizer_server.core import events as ev
 from synchronizer_server.membership.memory import MemoryMembership
-from synchronizer_server.node.assembly import Outside, assemble
+from synchronizer_server.node.assembly import Resources, assemble
 from synchronizer_server.runner import InlineRunner
 from synchronizer_server.service.synchronizer import SynchronizerService
 from synchronizer_server.store.memory import MemoryStore
@@ -62,7 +62,7 @@ class Trainee:
 async def fleet(dtype: torch.dtype, periods: tuple[int, ...], num_ticks: int):
     now = [0.0]
     settings = RunSettings(num_learners=len(periods), num_fragments=5, sync_interval=5, overlap=2)
-    outside = Outside(
+    outside = Resources(
         store=MemoryStore(),
         membership=MemoryMembership(lambda: now[0]),
         tensors_runner=InlineRunner(),

@@ -73,7 +73,7 @@ class World:
     def _step(self) -> Step:
         return Step(
             time=self.now_s, global_step=self.global_step, loss=1.0, num_tokens=10,
-            step_s=0.5, overhead_s=0.0, life=0,
+            step_s=0.5, overhead_s=0.0, process_run=0,
         )  # fmt: skip
 
     def _round(self, contributors: tuple[str, ...]) -> Round:

@@ -186,7 +186,7 @@ class World:
         self._incarnation += 1
         if learner.call is not None:
             learner.hang_up()
-        learner.told = asyncio.Queue()
+        learner.received = asyncio.Queue()
         learner.request_id = f"life-{self._incarnation}-{learner.learner_id}"
         await learner.join()
         if reports:
@@ -236,7 +236,7 @@ async def _step(learner: FakeLearner, known: Sequence[int]) -> None:
 async def _pull_for(learner: FakeLearner, global_step: int | None) -> pb.Pull:
     """The pull of a round; those of others are over."""
     while True:
-        pull = await learner.hear("pull")
+        pull = await learner.expect("pull")
         assert isinstance(pull, pb.Pull)
         if pull.global_step == global_step:
             return pull
@@ -244,8 +244,8 @@ async def _pull_for(learner: FakeLearner, global_step: int | None) -> pb.Pull:
 
 def _pull_of(learner: FakeLearner) -> pb.Pull | None:
     """Returns the next pull among those already received."""
-    while not learner.told.empty():
-        message = learner.told.get_nowait()
+    while not learner.received.empty():
+        message = learner.received.get_nowait()
         assert isinstance(message, pb.ReportResponse), f"{learner.learner_id} is told {message}"
         if message.WhichOneof("kind") == "pull":
             return message.pull

@@ -213,8 +213,8 @@ class Sequences:
     def _donation(self) -> tuple[FakeLearner, pb.Donate] | None:
         """A stranger that is asked for its inner state, if there is one."""
         for learner in self._world.strangers:
-            while not learner.told.empty():
-                message = learner.told.get_nowait()
+            while not learner.received.empty():
+                message = learner.received.get_nowait()
                 if isinstance(message, pb.ReportResponse) and message.HasField("donate"):
                     return learner, message.donate
         return None

@@ -24,7 +24,7 @@ from synchronizer_server.core.records import RoundRecord
 from synchronizer_server.leader.engine import Engine
 from synchronizer_server.membership.memory import MemoryMembership
 from synchronizer_server.merge.fragment_state import FragmentState
-from synchronizer_server.node.assembly import Outside, assemble
+from synchronizer_server.node.assembly import Resources, assemble
 from synchronizer_server.runner import InlineRunner
 from synchronizer_server.service.admin import AdminService
 from synchronizer_server.service.synchronizer import SynchronizerService
@@ -171,7 +171,7 @@ class SynchronizerLife:
             DilocoError: as ``assemble``.
         """
         runner = _MortalRunner()
-        outside = Outside(
+        outside = Resources(
             store=store,
             membership=MemoryMembership(clock),
             tensors_runner=runner,

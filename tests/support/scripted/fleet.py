@@ -18,7 +18,7 @@ import torch
 from decoupled_diloco.errors import Reason, UsageError
 from learner_client.checkpoint.snapshots import SnapshotDirectory
 from synchronizer_server.core import events as ev
-from synchronizer_server.node.restore import LATEST, choose, go_back
+from synchronizer_server.node.restore import LATEST, choose, restore_snapshot
 from tests.support.scripted.environment import (
     Address,
     KeepingStore,
@@ -102,7 +102,7 @@ class ScriptedFleet:
             case TakeSnapshot():
                 self._running().engine.handle(ev.SnapshotWanted())
             case GoBack():
-                go_back(self.store, LATEST)
+                restore_snapshot(self.store, LATEST)
             case Resume():
                 await self._join(action.learner, self._part(action.learner))
         await virtual_loop().settle()

@@ -20,7 +20,7 @@ from learner_client.checkpoint.saved_state import saved_state_from
 from synchronizer_server.core.records import RoundRecord
 from synchronizer_server.leader.engine import Engine
 from synchronizer_server.merge.fragment_state import vector_digest
-from synchronizer_server.stats.totals import Ledger
+from synchronizer_server.stats.totals import Totals
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -105,7 +105,7 @@ _KINDS: Final[dict[str, type[Action]]] = {
     "stop_synchronizer": StopSynchronizer,
     "start_synchronizer": StartSynchronizer,
     "take_snapshot": TakeSnapshot,
-    "go_back": GoBack,
+    "restore_snapshot": GoBack,
     "resume": Resume,
 }
 _NAMES: Final = {kind: name for name, kind in _KINDS.items()}
@@ -347,7 +347,7 @@ class FleetResult:
 def collect(
     records: Iterable[RoundRecord],
     learners: Iterable[LearnerResult],
-    ledgers: Sequence[Ledger],
+    ledgers: Sequence[Totals],
     engine: Engine,
 ) -> FleetResult:
     """Puts the result together.

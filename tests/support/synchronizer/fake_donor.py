@@ -32,7 +32,7 @@ async def trained(fleet: Fleet, *names: str) -> list[FakeLearner]:
     learners = await fleet.seeded(*names)
     for learner in learners:
         await learner.step(known_global_steps=[0] * 4)
-    pulls = [await learner.hear("pull") for learner in learners]
+    pulls = [await learner.expect("pull") for learner in learners]
     for learner, pull in zip(learners, pulls, strict=True):
         await learner.push(pull)
     await fleet.committed_is(1)
@@ -138,7 +138,7 @@ class Donor:
 
 
 async def donate(learner: FakeLearner, payload: bytes = STATE) -> None:
-    asked = await learner.hear("donate")
+    asked = await learner.expect("donate")
     assert await Donor(learner, offer(learner, asked, payload), *chunks(payload)).end() is None
 
 

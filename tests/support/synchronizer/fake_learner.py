@@ -27,7 +27,7 @@ from decoupled_diloco.v1.probe_pb2_grpc import add_ProbeServiceServicer_to_serve
 from decoupled_diloco.values.versions import Version
 from synchronizer_server.core import events as ev
 from synchronizer_server.membership.memory import MemoryMembership
-from synchronizer_server.node.assembly import Outside, assemble
+from synchronizer_server.node.assembly import Resources, assemble
 from synchronizer_server.rpc.decoding import DecodingInterceptor
 from synchronizer_server.rpc.guard import Guard, Identify, identify_by
 from synchronizer_server.rpc.limits import PeerBounds, PeerLimits
@@ -115,7 +115,7 @@ class Fleet:
             self.tensors_runner or ThreadRunner("tensors"),
             self.store_runner or ThreadRunner("store"),
         ]
-        outside = Outside(
+        resources = Resources(
             store=self.store,
             membership=self.membership,
             tensors_runner=self._runners[0],
@@ -127,7 +127,7 @@ class Fleet:
         )
         try:
             total, peer = self.max_staged_bytes, self.max_peer_bytes
-            made = assemble(self.settings, outside, max_staged_bytes=total, max_peer_bytes=peer)
+            made = assemble(self.settings, resources, max_staged_bytes=total, max_peer_bytes=peer)
             assembled = await made
         except BaseException:
             self._close_runners()
@@ -229,7 +229,7 @@ class FakeLearner:
         self.learner_id = learner_id
         self.request_id = f"request-{learner_id}"
         self.local_step = 0
-        self.told: asyncio.Queue[pb.ReportResponse | DilocoError | None] = asyncio.Queue()
+        self.received: asyncio.Queue[pb.ReportResponse | DilocoError | None] = asyncio.Queue()
         self.call: grpc.aio.StreamStreamCall | None = None
         self._reader: asyncio.Task[None] | None = None
 
@@ -258,7 +258,7 @@ class FakeLearner:
         hello = pb.ReportHello(learner_id=self.learner_id, incarnation=self.incarnation)
         await self.call.write(pb.ReportRequest(hello=hello))
         if read:
-            self._reader = asyncio.ensure_future(self._read(self.call, self.told))
+            self._reader = asyncio.ensure_future(self._read(self.call, self.received))
             await until(self.is_live)
 
     def is_live(self) -> bool:
@@ -291,14 +291,14 @@ class FakeLearner:
         )
         await self.call.write(pb.ReportRequest(inner_step=message))
 
-    async def say(self, **kind: object) -> None:
+    async def send_report(self, **kind: object) -> None:
         await self.call.write(pb.ReportRequest(**kind))
 
-    async def hear(self, kind: str) -> object:
+    async def expect(self, kind: str) -> object:
         """Returns the next message of a kind, and skips others."""
         async with asyncio.timeout(PATIENCE_S):
             while True:
-                message = await self.told.get()
+                message = await self.received.get()
                 assert isinstance(message, pb.ReportResponse), message
                 if message.WhichOneof("kind") == kind:
                     return getattr(message, kind)
@@ -306,7 +306,7 @@ class FakeLearner:
     async def end(self) -> DilocoError | None:
         """Returns the report stream's error, or None if it ends normally."""
         async with asyncio.timeout(PATIENCE_S):
-            while isinstance(message := await self.told.get(), pb.ReportResponse):
+            while isinstance(message := await self.received.get(), pb.ReportResponse):
                 pass
         return message
 
@@ -375,7 +375,7 @@ class FakeLearner:
     async def turn(self, vector: torch.Tensor | None = None, **changes: object) -> pb.Pull:
         """A step, the pull that follows, and an accepted answer to it."""
         await self.step()
-        pull = await self.hear("pull")
+        pull = await self.expect("pull")
         answer = await self.push(pull, vector, **changes)
         assert answer.outcome == ACCEPTED, answer
         return pull

@@ -30,7 +30,7 @@ LONG_S = 3600.0
 
 
 @dataclass
-class MemoryKeeper:
+class InMemoryBackend:
     """A lease store in memory."""
 
     run_id: str = "run"
@@ -54,7 +54,7 @@ class MemoryKeeper:
 
 
 @dataclass
-class RedisKeeper:
+class RedisBackend:
     """A separate run in a Redis server. Every client has its own connections."""
 
     address: str
@@ -96,13 +96,13 @@ class RedisKeeper:
             await client.aclose()
 
 
-LeaseStoreFixture = MemoryKeeper | RedisKeeper
+LeaseStoreFixture = InMemoryBackend | RedisBackend
 
 
 @contextlib.asynccontextmanager
 async def lease_store_in(server: RedisServer | None) -> AsyncIterator[LeaseStoreFixture]:
     """Yields a lease store in that server, or in memory for None."""
-    made: LeaseStoreFixture = MemoryKeeper() if server is None else RedisKeeper(server.address)
+    made: LeaseStoreFixture = InMemoryBackend() if server is None else RedisBackend(server.address)
     try:
         yield made
     finally:

@@ -9,10 +9,10 @@ from collections.abc import AsyncIterator
 from pathlib import Path
 
 from decoupled_diloco.settings import RunSettings
-from synchronizer_server.election.leadership import Bidder, Leadership
+from synchronizer_server.election.leadership import Candidate, Leadership
 from synchronizer_server.http.history import History
 from synchronizer_server.membership import MemoryLease, MemoryLeaseServer, MemoryMembership
-from synchronizer_server.node.assembly import Outside
+from synchronizer_server.node.assembly import Resources
 from synchronizer_server.node.election_setup import Election
 from synchronizer_server.node.node import Node
 from synchronizer_server.runner import InlineRunner
@@ -38,25 +38,25 @@ class Process:
         self.identity = StoreIdentity(path)
         self.history = History()
         runner = InlineRunner()
-        bidder = Bidder(
+        candidate = Candidate(
             run_id=run.run_id, leader_id=path.name, store_id=self.identity.store_id,
             address=UNUSED_ADDRESS, key=KEY, timeout_s=run.lease_timeout_s, num_peers=1,
         )  # fmt: skip
         self.leadership = Leadership(
-            bidder, lease_store=lease, ask_peers=self.ask_peers, clock=time.monotonic,
+            candidate, lease_store=lease, ask_peers=self.ask_peers, clock=time.monotonic,
             forced_term=self.identity.forced_term, persist_promotion=self.persist_promotion,
         )  # fmt: skip
         self.election = Election(
             leadership=self.leadership, lease_store=lease, identity=self.identity,
             address=UNUSED_ADDRESS, peers=(UNUSED_ADDRESS,), runner=runner, key=KEY,
         )  # fmt: skip
-        outside = Outside(
+        resources = Resources(
             store=store, membership=MemoryMembership(server=server), tensors_runner=runner,
             store_runner=runner, clock=time.monotonic, on_event=self.history.record, tape=tape,
         )  # fmt: skip
         self.board = Switchboard()
         self.node = Node(
-            run, ServerSettings(store=path, drain_s=0.1), outside, self.board, self.election
+            run, ServerSettings(store=path, drain_s=0.1), resources, self.board, self.election
         )
         self.stopping = asyncio.Event()
 

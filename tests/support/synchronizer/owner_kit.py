@@ -63,7 +63,7 @@ class Spread:
     async def pulled(self) -> pb.Pull:
         for learner in self.learners:
             await learner.step()
-        return [await learner.hear("pull") for learner in self.learners][-1]
+        return [await learner.expect("pull") for learner in self.learners][-1]
 
     async def push(
         self, index: int, pull: pb.Pull, vector: torch.Tensor | None = None, **changes: object

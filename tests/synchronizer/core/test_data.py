@@ -270,7 +270,7 @@ def test_unrecorded_lease_is_lost_once_others_could_have_taken_it(
 def test_snapshot_learners_get_the_startup_wait_to_claim_leases(just):
     s = with_a_lease()
     data_leases = s.core.state.data
-    data_leases.went_back("1.7", 2, {"a": s.lives["a"], "b": s.lives["b"]})
+    data_leases.restore_snapshot("1.7", 2, {"a": s.lives["a"], "b": s.lives["b"]})
     ages = {"b": 1.0}
     again = Script(s.settings, restored=restored(s, has_just_gone_back=just, ages_s=ages), term=3)
     again.advance(TIMEOUT_S + 1.0)

@@ -6,7 +6,7 @@ from decoupled_diloco.values.versions import Incarnation
 from synchronizer_server.core import effects as ef
 from synchronizer_server.core.records import RoundRecord
 from synchronizer_server.core.state import Restored
-from synchronizer_server.membership.base import Member, Roll
+from synchronizer_server.membership.base import Member, MembershipState
 from synchronizer_server.stats.totals import make_record, restored_from
 from tests.support.core.script import Script, only
 
@@ -65,4 +65,6 @@ def test_next_leader_restores_finished_and_pending_drains():
 
 def restored_with(record: RoundRecord, members: list[Member]) -> Restored:
     read = RoundRecord.from_json(record.to_json())
-    return restored_from(read, Roll(members=tuple(members), quorum=None, seeded=True), quorum=1)
+    return restored_from(
+        read, MembershipState(members=tuple(members), quorum=None, seeded=True), quorum=1
+    )

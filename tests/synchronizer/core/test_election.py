@@ -13,11 +13,11 @@ from synchronizer_server.core.election import (
     Holder,
     Lead,
     LeaseCore,
+    LeaseReading,
     Peer,
     ReadLease,
     RenewLease,
     Role,
-    Seen,
     StepDown,
 )
 
@@ -33,16 +33,18 @@ def make(*, now: float = 0.0, num_peers: int = 1) -> LeaseCore:
 
 def reading(
     holder: Holder | None = None, *, term: int = 0, in_sync: set[str] | None = None, at: float = 0.0
-) -> Seen:
+) -> LeaseReading:
     ids = None if in_sync is None else frozenset(in_sync)
-    return Seen(holder=holder, term=term, in_sync=ids, asked_at=at)
+    return LeaseReading(holder=holder, term=term, in_sync=ids, asked_at=at)
 
 
 def leading(term: int = 3, at: float = 0.0) -> LeaseCore:
     core = make(now=at)
     core.tick(at)
-    core.seen(reading(term=term - 1, in_sync={"mine"}, at=at), at)
-    assert core.seen(reading(Holder(term=term, leader_id=ME), term=term, at=at), at) == [Lead(term)]
+    core.on_lease_read(reading(term=term - 1, in_sync={"mine"}, at=at), at)
+    assert core.on_lease_read(reading(Holder(term=term, leader_id=ME), term=term, at=at), at) == [
+        Lead(term)
+    ]
     return core
 
 
@@ -50,24 +52,26 @@ def test_in_sync_store_acquires_at_once_above_every_known_term():
     core = make()
     assert core.tick(0.0) == [ReadLease()]
     core.replica.position = (7, 120)
-    core.hear(Holder(term=9, leader_id=OTHER))
-    core.seen(reading(Holder(term=4, leader_id=OTHER), term=4, in_sync={"mine", "x"}), 0.0)
-    assert core.seen(reading(term=4, in_sync={"mine", "x"}), TIMEOUT_S) == [AcquireLease(10)]
+    core.on_claim(Holder(term=9, leader_id=OTHER))
+    core.on_lease_read(reading(Holder(term=4, leader_id=OTHER), term=4, in_sync={"mine", "x"}), 0.0)
+    assert core.on_lease_read(reading(term=4, in_sync={"mine", "x"}), TIMEOUT_S) == [
+        AcquireLease(10)
+    ]
 
 
 def test_term_begun_in_an_empty_store_is_never_requested_again():
     core = make(num_peers=0)
     core.replica.begun_term = 3
-    core.seen(reading(), 0.0)
-    core.peers([], 0.0)
-    assert core.seen(reading(), TIMEOUT_S) == [AcquireLease(4)]
-    assert core.seen(reading(Holder(term=3, leader_id=ME), term=3), TIMEOUT_S) == []
+    core.on_lease_read(reading(), 0.0)
+    core.on_peers([], 0.0)
+    assert core.on_lease_read(reading(), TIMEOUT_S) == [AcquireLease(4)]
+    assert core.on_lease_read(reading(Holder(term=3, leader_id=ME), term=3), TIMEOUT_S) == []
 
 
 def test_store_missing_rounds_never_acquires():
     core = make()
     for at in range(100):
-        assert core.seen(reading(term=4, in_sync={"other-store"}), float(at)) == []
+        assert core.on_lease_read(reading(term=4, in_sync={"other-store"}), float(at)) == []
     assert "is missing published rounds" in core.why_waiting
     assert core.role is Role.FOLLOWING
 
@@ -75,35 +79,37 @@ def test_store_missing_rounds_never_acquires():
 def test_lease_holder_is_followed():
     core = make()
     holder = Holder(term=5, leader_id=OTHER, address="a:1")
-    assert core.seen(reading(holder, term=5, in_sync={"mine"}), 0.0) == []
+    assert core.on_lease_read(reading(holder, term=5, in_sync={"mine"}), 0.0) == []
     assert core.leader == holder
 
 
 def test_empty_lease_store_is_given_one_full_timeout():
     core = make(num_peers=0)
-    assert core.seen(reading(), 10.0) == [AskPeers()]
-    core.peers([], 10.0)
-    assert core.seen(reading(), 10.0 + TIMEOUT_S - 0.01) == []
-    assert core.seen(reading(), 10.0 + TIMEOUT_S) == [AcquireLease(1)]
+    assert core.on_lease_read(reading(), 10.0) == [AskPeers()]
+    core.on_peers([], 10.0)
+    assert core.on_lease_read(reading(), 10.0 + TIMEOUT_S - 0.01) == []
+    assert core.on_lease_read(reading(), 10.0 + TIMEOUT_S) == [AcquireLease(1)]
 
 
 def test_leader_that_refills_an_emptied_lease_store_in_time_stays():
     core = make()
-    core.seen(reading(), 0.0)
-    core.seen(reading(Holder(term=5, leader_id=OTHER), term=5, in_sync={"mine"}), 1.0)
-    assert core.seen(reading(), 2.0) == [AskPeers()], "emptied once more: the wait begins anew"
-    core.peers([], 2.0)
-    assert core.seen(reading(), 2.0 + TIMEOUT_S - 0.01) == []
+    core.on_lease_read(reading(), 0.0)
+    core.on_lease_read(reading(Holder(term=5, leader_id=OTHER), term=5, in_sync={"mine"}), 1.0)
+    assert core.on_lease_read(reading(), 2.0) == [AskPeers()], (
+        "emptied once more: the wait begins anew"
+    )
+    core.on_peers([], 2.0)
+    assert core.on_lease_read(reading(), 2.0 + TIMEOUT_S - 0.01) == []
 
 
 def test_store_with_more_rounds_goes_first_on_an_emptied_lease_store():
     core = make()
     core.replica.position = (2, 10)
-    core.seen(reading(), 0.0)
-    core.peers([Peer(position=(2, 11))], 0.0)
-    assert core.seen(reading(), TIMEOUT_S) == [AskPeers()]
-    core.peers([Peer(position=(2, 10))], TIMEOUT_S)
-    assert core.seen(reading(), TIMEOUT_S) == [AcquireLease(3)]
+    core.on_lease_read(reading(), 0.0)
+    core.on_peers([Peer(position=(2, 11))], 0.0)
+    assert core.on_lease_read(reading(), TIMEOUT_S) == [AskPeers()]
+    core.on_peers([Peer(position=(2, 10))], TIMEOUT_S)
+    assert core.on_lease_read(reading(), TIMEOUT_S) == [AcquireLease(3)]
 
 
 @pytest.mark.parametrize("answers", [False, True])
@@ -111,35 +117,37 @@ def test_lagging_store_waits_for_every_peer_on_an_emptied_lease_store(answers: b
     core = make()
     core.replica.in_sync = False
     core.replica.position = (2, 10)
-    core.seen(reading(), 0.0)
-    core.peers([Peer(position=(2, 9))] if answers else [], 0.0)
+    core.on_lease_read(reading(), 0.0)
+    core.on_peers([Peer(position=(2, 9))] if answers else [], 0.0)
     expected = [AcquireLease(3)] if answers else [AskPeers()]
-    assert core.seen(reading(), TIMEOUT_S) == expected
+    assert core.on_lease_read(reading(), TIMEOUT_S) == expected
 
 
 def test_standby_does_not_acquire_while_the_leader_replicates():
     core = make()
     core.replica.leader_seen_at = 9.0
-    assert core.seen(reading(term=1, in_sync={"mine"}), 10.0) == []
-    assert core.seen(reading(term=1, in_sync={"mine"}), 9.0 + TIMEOUT_S) == [AcquireLease(2)]
+    assert core.on_lease_read(reading(term=1, in_sync={"mine"}), 10.0) == []
+    assert core.on_lease_read(reading(term=1, in_sync={"mine"}), 9.0 + TIMEOUT_S) == [
+        AcquireLease(2)
+    ]
 
 
 def test_grant_with_a_lost_answer_is_found_at_the_next_poll():
     core = make()
-    assert core.seen(reading(term=1, in_sync={"mine"}), 0.0) == [AcquireLease(2)]
-    core.unanswered(1.0)
+    assert core.on_lease_read(reading(term=1, in_sync={"mine"}), 0.0) == [AcquireLease(2)]
+    core.on_no_answer(1.0)
     ours = Holder(term=2, leader_id=ME)
-    assert core.seen(reading(ours, term=2, in_sync={"mine"}, at=1.5), 2.0) == [Lead(2)]
+    assert core.on_lease_read(reading(ours, term=2, in_sync={"mine"}, at=1.5), 2.0) == [Lead(2)]
     assert core.holds(1.5 + TIMEOUT_S - 0.01)
     assert not core.holds(1.5 + TIMEOUT_S), "it counts from when the lease store was asked"
 
 
 def test_overtaken_grant_is_not_led():
     core = make()
-    core.seen(reading(term=1, in_sync={"mine"}), 0.0)
+    core.on_lease_read(reading(term=1, in_sync={"mine"}), 0.0)
     core.replica.position = (2, 50)
     ours = Holder(term=2, leader_id=ME)
-    assert core.seen(reading(ours, term=2, in_sync={"mine"}), 1.0) == []
+    assert core.on_lease_read(reading(ours, term=2, in_sync={"mine"}), 1.0) == []
     assert core.role is Role.FOLLOWING
 
 
@@ -147,18 +155,20 @@ def test_a_term_that_was_given_up_is_not_led_again():
     core = leading(3)
     assert core.step_down("the store failed") == [StepDown("the store failed")]
     ours = Holder(term=3, leader_id=ME)
-    assert core.seen(reading(ours, term=3, in_sync={"mine"}), 1.0) == []
-    assert core.seen(reading(None, term=3, in_sync={"mine"}), 1.0 + TIMEOUT_S) == [AcquireLease(4)]
+    assert core.on_lease_read(reading(ours, term=3, in_sync={"mine"}), 1.0) == []
+    assert core.on_lease_read(reading(None, term=3, in_sync={"mine"}), 1.0 + TIMEOUT_S) == [
+        AcquireLease(4)
+    ]
 
 
 def test_renewal_extends_the_lease_and_an_outage_ends_it_without_a_step_down():
     core = leading(3)
     ours = Holder(term=3, leader_id=ME)
     assert core.tick(core.wake_at()) == [RenewLease()]
-    core.seen(reading(ours, term=3, in_sync={"mine"}, at=2.0), 2.1)
+    core.on_lease_read(reading(ours, term=3, in_sync={"mine"}, at=2.0), 2.1)
     assert core.holds(2.0 + TIMEOUT_S - 0.01)
     for at in (3.0, 4.0, 5.0, 9.0):
-        assert core.unanswered(at) == []
+        assert core.on_no_answer(at) == []
     assert not core.holds(9.0)
     assert core.role is Role.LEADING
 
@@ -171,9 +181,9 @@ def test_renewal_extends_the_lease_and_an_outage_ends_it_without_a_step_down():
         reading(Holder(term=3, leader_id=OTHER), term=3, in_sync=set()),
     ],
 )
-def test_leader_steps_down_when_the_lease_store_names_another(view: Seen):
+def test_leader_steps_down_when_the_lease_store_names_another(view: LeaseReading):
     core = leading(3)
-    (effect,) = core.seen(view, 5.0)
+    (effect,) = core.on_lease_read(view, 5.0)
     assert isinstance(effect, StepDown)
     assert core.role is Role.FOLLOWING
     assert not core.holds(0.0)
@@ -181,10 +191,10 @@ def test_leader_steps_down_when_the_lease_store_names_another(view: Seen):
 
 def test_a_higher_claim_deposes_and_a_lower_one_or_our_own_does_nothing():
     core = leading(3)
-    assert core.hear(Holder(term=2, leader_id=OTHER)) == []
-    assert core.hear(Holder(term=3, leader_id=ME)) == []
+    assert core.on_claim(Holder(term=2, leader_id=OTHER)) == []
+    assert core.on_claim(Holder(term=3, leader_id=ME)) == []
     assert core.role is Role.LEADING
-    (effect,) = core.hear(Holder(term=4, leader_id=OTHER))
+    (effect,) = core.on_claim(Holder(term=4, leader_id=OTHER))
     assert isinstance(effect, StepDown)
 
 
@@ -198,49 +208,51 @@ def test_one_request_is_in_flight_and_a_lost_one_is_retried():
 def test_a_process_that_may_not_lead_waits():
     core = make()
     core.replica.may_lead = False
-    assert core.seen(reading(term=1, in_sync={"mine"}), 0.0) == []
+    assert core.on_lease_read(reading(term=1, in_sync={"mine"}), 0.0) == []
     core.replica.may_lead = True
-    assert core.seen(reading(term=1, in_sync={"mine"}), 1.0) == [AcquireLease(2)]
+    assert core.on_lease_read(reading(term=1, in_sync={"mine"}), 1.0) == [AcquireLease(2)]
 
 
 def test_a_standby_looks_again_when_the_lease_runs_out():
     core = make()
     holder = Holder(term=5, leader_id=OTHER)
-    view = Seen(holder=holder, term=5, in_sync=frozenset({"mine"}), asked_at=0.0, remaining_s=0.3)
-    core.seen(view, 10.0)
+    view = LeaseReading(
+        holder=holder, term=5, in_sync=frozenset({"mine"}), asked_at=0.0, remaining_s=0.3
+    )
+    core.on_lease_read(view, 10.0)
     assert 10.3 < core.wake_at() < 10.4
-    core.seen(reading(holder, term=5, in_sync={"mine"}), 11.0)
+    core.on_lease_read(reading(holder, term=5, in_sync={"mine"}), 11.0)
     assert core.wake_at() == 11.0 + TIMEOUT_S / 4
 
 
 def test_two_leaders_of_one_term_end_in_a_higher_one():
     """An emptied lease store may grant the same term twice."""
     core = leading(term=3)
-    effects = core.hear(Holder(term=3, leader_id=OTHER))
+    effects = core.on_claim(Holder(term=3, leader_id=OTHER))
     assert [type(effect) for effect in effects] == [StepDown]
-    assert core.seen(reading(term=3, in_sync={"mine"}, at=1.0), 1.0) == [AcquireLease(4)]
+    assert core.on_lease_read(reading(term=3, in_sync={"mine"}, at=1.0), 1.0) == [AcquireLease(4)]
 
 
 def test_former_leader_follows_the_new_holder_of_its_term():
     core = leading(term=3)
     core.step_down("the store cannot serve")
     other = Holder(term=3, leader_id=OTHER, address="b:1")
-    core.seen(reading(other, term=3, in_sync={"other-store"}, at=1.0), 1.0)
+    core.on_lease_read(reading(other, term=3, in_sync={"other-store"}, at=1.0), 1.0)
     assert core.leader == other
 
 
 def test_claim_without_a_leader_id_deposes_only_earlier_terms():
     begun = Holder(term=3, leader_id="")
     leader = leading(term=3)
-    assert leader.hear(begun) == []
+    assert leader.on_claim(begun) == []
     assert leader.role is Role.LEADING
     earlier = leading(term=2)
-    assert [type(effect) for effect in earlier.hear(begun)] == [StepDown]
+    assert [type(effect) for effect in earlier.on_claim(begun)] == [StepDown]
     assert earlier.leader == begun
     assert earlier.why_waiting == "term 3 has begun"
     named = Holder(term=3, leader_id=OTHER)
     for holder in (named, begun):
-        earlier.hear(holder)
+        earlier.on_claim(holder)
         assert earlier.leader == named, "an anonymous claim does not replace the leader"
 
 
@@ -248,25 +260,25 @@ def test_earlier_leader_on_an_emptied_lease_store_is_not_ignored():
     """The deposed process contacts that leader, which then learns of the later term."""
     core = leading(term=3)
     earlier = Holder(term=2, leader_id=OTHER, address="b:1")
-    (effect,) = core.seen(reading(earlier, term=2, in_sync={"other-store"}), 5.0)
+    (effect,) = core.on_lease_read(reading(earlier, term=2, in_sync={"other-store"}), 5.0)
     assert isinstance(effect, StepDown)
-    core.seen(reading(earlier, term=2, in_sync={"other-store"}), 6.0)
+    core.on_lease_read(reading(earlier, term=2, in_sync={"other-store"}), 6.0)
     assert core.leader == earlier
-    assert core.seen(reading(None, term=2, in_sync={"mine"}), 9.0) == [AcquireLease(4)], (
+    assert core.on_lease_read(reading(None, term=2, in_sync={"mine"}), 9.0) == [AcquireLease(4)], (
         "no term is led twice"
     )
 
 
 def test_process_that_cannot_begin_defers_to_peers_for_one_timeout():
     core = leading(3)
-    core.stand_back("DISK_FULL: no room", 10.0)
+    core.defer_to_peers("DISK_FULL: no room", 10.0)
     core.step_down("no room")
     view = reading(term=3, in_sync={"mine", "other-store"})
-    assert core.seen(view, 10.0) == []
-    assert core.seen(view, 10.0 + TIMEOUT_S - 0.01) == []
+    assert core.on_lease_read(view, 10.0) == []
+    assert core.on_lease_read(view, 10.0 + TIMEOUT_S - 0.01) == []
     assert "letting another in-sync store lead first: DISK_FULL" in core.why_waiting
     assert core.wake_at() == 10.0 + TIMEOUT_S
-    assert core.seen(view, 10.0 + TIMEOUT_S) == [AcquireLease(4)], "the others do not lead"
+    assert core.on_lease_read(view, 10.0 + TIMEOUT_S) == [AcquireLease(4)], "the others do not lead"
 
 
 def test_restarted_leader_lets_its_standby_go_first():
@@ -274,15 +286,17 @@ def test_restarted_leader_lets_its_standby_go_first():
     follower, restarted = make(), make()
     dead = Holder(term=3, leader_id=OTHER)
     view = reading(dead, term=3, in_sync={"mine", "other-store"})
-    follower.seen(view, 0.0)
+    follower.on_lease_read(view, 0.0)
     follower.replica.leader_seen_at = 10.0
-    restarted.seen(view, 11.0)
+    restarted.on_lease_read(view, 11.0)
     free = reading(term=3, in_sync={"mine", "other-store"})
     at_end = 10.0 + TIMEOUT_S
-    assert restarted.seen(free, at_end) == []
+    assert restarted.on_lease_read(free, at_end) == []
     assert "this process has just started" in restarted.why_waiting
-    assert follower.seen(free, at_end) == [AcquireLease(4)]
-    assert restarted.seen(free, 11.0 + TIMEOUT_S) == [AcquireLease(4)], "no standby took over"
+    assert follower.on_lease_read(free, at_end) == [AcquireLease(4)]
+    assert restarted.on_lease_read(free, 11.0 + TIMEOUT_S) == [AcquireLease(4)], (
+        "no standby took over"
+    )
 
 
 def first_acquire_at(core: LeaseCore, lease_ends_at: float) -> float:
@@ -291,11 +305,11 @@ def first_acquire_at(core: LeaseCore, lease_ends_at: float) -> float:
         now = core.wake_at()
         assert core.tick(now) == [ReadLease()]
         left_s = max(lease_ends_at - now, 0.0)
-        view = Seen(
+        view = LeaseReading(
             holder=Holder(term=3, leader_id=OTHER) if left_s else None, term=3, asked_at=now,
             in_sync=frozenset({"mine", "other-store"}), remaining_s=left_s,
         )  # fmt: skip
-        if core.seen(view, now) == [AcquireLease(4)]:
+        if core.on_lease_read(view, now) == [AcquireLease(4)]:
             return now
 
 
@@ -315,15 +329,15 @@ def test_standby_acquires_first_however_long_the_leader_takes_to_restart(stream_
 @pytest.mark.parametrize(("num_peers", "others"), [(0, {"other-store"}), (1, set())])
 def test_process_that_cannot_begin_retries_if_no_other_can_lead(num_peers: int, others: set[str]):
     core = make(num_peers=num_peers)
-    core.stand_back("no room", 10.0)
-    assert core.seen(reading(term=3, in_sync={"mine", *others}), 10.0) == [AcquireLease(4)]
+    core.defer_to_peers("no room", 10.0)
+    assert core.on_lease_read(reading(term=3, in_sync={"mine", *others}), 10.0) == [AcquireLease(4)]
 
 
 def test_grant_records_whether_only_our_store_was_in_sync():
     for others in (set(), {"other-store"}):
         core = make()
         ours = Holder(term=3, leader_id=ME)
-        core.seen(reading(ours, term=3, in_sync={"mine", *others}), 0.0)
+        core.on_lease_read(reading(ours, term=3, in_sync={"mine", *others}), 0.0)
         assert core.is_alone is not bool(others)
 
 
@@ -335,24 +349,29 @@ def test_clearing_the_in_sync_set_is_retried_until_confirmed():
         StepDown("the store lost the run")
     ]
     ours = reading(Holder(term=3, leader_id=ME), term=3, in_sync={"mine"})
-    assert core.seen(ours, 1.0) == [Forget(3)]
-    assert core.seen(reading(term=3, in_sync={"mine"}), 2.0) == [Forget(3)]
-    assert core.seen(reading(term=3, in_sync={"mine", "x"}), 3.0) == [], "another one may lead"
-    assert core.seen(reading(term=3, in_sync={"mine"}), 4.0) == [Forget(3)]
-    core.forgotten()
-    assert core.seen(reading(term=3, in_sync={"mine"}), 5.0) == []
+    assert core.on_lease_read(ours, 1.0) == [Forget(3)]
+    assert core.on_lease_read(reading(term=3, in_sync={"mine"}), 2.0) == [Forget(3)]
+    assert core.on_lease_read(reading(term=3, in_sync={"mine", "x"}), 3.0) == [], (
+        "another one may lead"
+    )
+    assert core.on_lease_read(reading(term=3, in_sync={"mine"}), 4.0) == [Forget(3)]
+    core.on_in_sync_cleared()
+    assert core.on_lease_read(reading(term=3, in_sync={"mine"}), 5.0) == []
 
 
 def test_in_sync_set_of_a_later_leader_is_not_cleared():
     core = leading(term=3)
     core.step_down("the store lost the run", forget=True)
-    assert core.seen(reading(Holder(term=4, leader_id=OTHER), term=4, in_sync={"x"}), 1.0) == []
+    assert (
+        core.on_lease_read(reading(Holder(term=4, leader_id=OTHER), term=4, in_sync={"x"}), 1.0)
+        == []
+    )
     core.replica.may_lead = False
-    assert core.seen(reading(term=3, in_sync={"mine"}), 2.0) == [], "it is over"
+    assert core.on_lease_read(reading(term=3, in_sync={"mine"}), 2.0) == [], "it is over"
 
 
 def test_releasing_the_lease_does_not_clear_the_in_sync_set():
     core = leading(term=3)
     core.step_down("the process stops")
     core.replica.may_lead = False
-    assert core.seen(reading(term=3, in_sync={"mine"}), 1.0) == []
+    assert core.on_lease_read(reading(term=3, in_sync={"mine"}), 1.0) == []

@@ -13,14 +13,14 @@ from synchronizer_server.core.election import (
     Holder,
     Lead,
     LeaseCore,
+    LeaseReading,
     Peer,
     PersistPromotion,
     ReadLease,
     RenewLease,
     Role,
-    Seen,
     StepDown,
-    why_not,
+    promotion_refusal,
 )
 
 TIMEOUT_S = 4.0
@@ -38,14 +38,16 @@ def make(*, forced_term: int = 0) -> LeaseCore:
     return core
 
 
-def reading(holder: Holder | None = None, *, term: int, in_sync: set[str] | None = None) -> Seen:
+def reading(
+    holder: Holder | None = None, *, term: int, in_sync: set[str] | None = None
+) -> LeaseReading:
     ids = None if in_sync is None else frozenset(in_sync)
-    return Seen(holder=holder, term=term, in_sync=ids, asked_at=9.0)
+    return LeaseReading(holder=holder, term=term, in_sync=ids, asked_at=9.0)
 
 
 def promoted(draw: int = 7) -> LeaseCore:
     core = make()
-    core.hear(HUB_LEADS)
+    core.on_claim(HUB_LEADS)
     (keep,) = core.force_promotion(draw)
     assert isinstance(keep, PersistPromotion)
     assert core.on_promotion_persisted(keep.term) == [Lead(keep.term)]
@@ -55,13 +57,15 @@ def promoted(draw: int = 7) -> LeaseCore:
 
 def test_forced_term_skips_a_gap_and_is_led_only_once_persisted():
     core = make()
-    core.hear(Holder(term=5, leader_id=HUB))
+    core.on_claim(Holder(term=5, leader_id=HUB))
     assert core.force_promotion(SPREAD - 1) == [PersistPromotion(5 + TERM_GAP + SPREAD - 1)]
     assert core.role is Role.FOLLOWING
     assert not core.may_publish(1.0)
-    assert core.seen(reading(term=5, in_sync={"mine"}), 1.0) == [], "no lease request meanwhile"
+    assert core.on_lease_read(reading(term=5, in_sync={"mine"}), 1.0) == [], (
+        "no lease request meanwhile"
+    )
     core.on_promotion_persisted(5 + TERM_GAP + SPREAD - 1)
-    assert core.by_word
+    assert core.is_forced
     assert core.may_publish(1000.0)
     assert not core.holds(1.0), "it is no lease"
 
@@ -72,21 +76,23 @@ def test_independent_promotions_get_different_terms():
 
 def test_forced_leader_stays_and_asks_peers_while_the_lease_is_not_granted():
     core = promoted()
-    assert core.unanswered(1.0) == [AskPeers()]
-    assert core.unanswered(2.0) == [], "one question at a time"
-    core.peers([Peer(position=(2, 30), leads=HUB_LEADS)], 2.5)
-    assert core.seen(reading(HUB_LEADS, term=2, in_sync={"hub"}), 3.0) == [AskPeers()]
-    assert core.by_word
+    assert core.on_no_answer(1.0) == [AskPeers()]
+    assert core.on_no_answer(2.0) == [], "one question at a time"
+    core.on_peers([Peer(position=(2, 30), leads=HUB_LEADS)], 2.5)
+    assert core.on_lease_read(reading(HUB_LEADS, term=2, in_sync={"hub"}), 3.0) == [AskPeers()]
+    assert core.is_forced
     assert core.tick(core.wake_at()) == [RenewLease()]
 
 
 def test_promotion_ends_once_the_lease_is_granted_and_that_is_persisted():
     core = promoted()
     ours = Holder(term=core.term, leader_id=ME)
-    assert core.seen(reading(ours, term=core.term, in_sync={"mine"}), 9.0) == [PersistPromotion(0)]
-    assert core.by_word, "it holds until its end is persisted"
+    assert core.on_lease_read(reading(ours, term=core.term, in_sync={"mine"}), 9.0) == [
+        PersistPromotion(0)
+    ]
+    assert core.is_forced, "it holds until its end is persisted"
     assert core.on_promotion_persisted(0) == []
-    assert not core.by_word
+    assert not core.is_forced
     assert core.holds(9.0)
     assert core.role is Role.LEADING
 
@@ -95,7 +101,7 @@ def test_promotion_ends_once_the_lease_is_granted_and_that_is_persisted():
 def test_claim_of_the_same_or_a_higher_term_ends_the_promotion(more: int):
     core = promoted()
     other = Holder(term=core.term + more, leader_id="elsewhere")
-    down, keep = core.hear(other)
+    down, keep = core.on_claim(other)
     assert isinstance(down, StepDown)
     assert keep == PersistPromotion(0)
     assert core.role is Role.FOLLOWING
@@ -103,7 +109,7 @@ def test_claim_of_the_same_or_a_higher_term_ends_the_promotion(more: int):
 
 def test_higher_term_in_the_lease_store_ends_the_promotion():
     core = promoted()
-    down, keep = core.seen(reading(term=core.term + 1, in_sync={"hub"}), 9.0)
+    down, keep = core.on_lease_read(reading(term=core.term + 1, in_sync={"hub"}), 9.0)
     assert isinstance(down, StepDown)
     assert keep == PersistPromotion(0)
 
@@ -112,7 +118,7 @@ def test_claim_received_while_persisting_voids_the_promotion():
     core = make()
     (keep,) = core.force_promotion(0)
     assert isinstance(keep, PersistPromotion)
-    assert core.hear(Holder(term=keep.term, leader_id="elsewhere")) == [PersistPromotion(0)]
+    assert core.on_claim(Holder(term=keep.term, leader_id="elsewhere")) == [PersistPromotion(0)]
     assert core.on_promotion_persisted(keep.term) == []
     assert core.role is Role.FOLLOWING
 
@@ -120,10 +126,10 @@ def test_claim_received_while_persisting_voids_the_promotion():
 def test_the_next_process_on_the_store_leads_again_in_a_later_term_while_the_hub_is_away():
     core = make(forced_term=FORCED)
     core.replica.begun_term = FORCED
-    assert core.unanswered(1.0) == [PersistPromotion(FORCED + 1)]
+    assert core.on_no_answer(1.0) == [PersistPromotion(FORCED + 1)]
     assert core.on_promotion_persisted(FORCED + 1) == [Lead(FORCED + 1)]
     core = make(forced_term=FORCED)
-    assert core.seen(reading(HUB_LEADS, term=2, in_sync={"hub"}), 1.0) == [
+    assert core.on_lease_read(reading(HUB_LEADS, term=2, in_sync={"hub"}), 1.0) == [
         PersistPromotion(FORCED + 1)
     ]
 
@@ -141,24 +147,24 @@ def test_restarted_process_ignores_a_promotion_that_has_ended(what: str):
     elif what == "a later term in the lease store":
         view = reading(term=FORCED + 1, in_sync={"hub"})
     elif what == "a later claim":
-        assert core.hear(Holder(term=FORCED + 1, leader_id=HUB)) == [PersistPromotion(0)]
+        assert core.on_claim(Holder(term=FORCED + 1, leader_id=HUB)) == [PersistPromotion(0)]
         expected = [AskPeers()]
     else:
         core.replica.begun_term = FORCED + 1
-    assert core.seen(view, 1.0) == expected
+    assert core.on_lease_read(view, 1.0) == expected
     assert core.role is Role.FOLLOWING
 
 
 def test_promotion_waits_for_a_complete_store_that_can_begin():
     core = make(forced_term=TERM_GAP)
     core.replica.position = (0, 0)
-    assert core.unanswered(1.0) == []
+    assert core.on_no_answer(1.0) == []
     assert "complete copy" in core.why_waiting
     core.replica.position = (2, 10)
-    core.stand_back("DISK_FULL", 1.0)
-    assert core.unanswered(2.0) == []
+    core.defer_to_peers("DISK_FULL", 1.0)
+    assert core.on_no_answer(2.0) == []
     assert "DISK_FULL" in core.why_waiting
-    assert core.unanswered(1.0 + TIMEOUT_S) == [PersistPromotion(TERM_GAP + 1)]
+    assert core.on_no_answer(1.0 + TIMEOUT_S) == [PersistPromotion(TERM_GAP + 1)]
 
 
 def test_forced_term_is_not_announced_before_the_store_begins_it():
@@ -166,10 +172,10 @@ def test_forced_term_is_not_announced_before_the_store_begins_it():
     (keep,) = core.force_promotion(0)
     assert isinstance(keep, PersistPromotion)
     core.on_promotion_persisted(keep.term)
-    assert core.by_word
+    assert core.is_forced
     assert not core.may_announce
     assert core.tick(0.0) == [ReadLease()], "a renewal would announce the term"
-    core.seen(reading(HUB_LEADS, term=2, in_sync={"hub"}), 0.5)
+    core.on_lease_read(reading(HUB_LEADS, term=2, in_sync={"hub"}), 0.5)
     core.on_promoted_term_begun()
     assert core.may_announce
     assert core.tick(core.wake_at()) == [RenewLease()]
@@ -177,22 +183,22 @@ def test_forced_term_is_not_announced_before_the_store_begins_it():
 
 def test_a_term_that_could_not_begin_leaves_nothing():
     core = make()
-    core.hear(HUB_LEADS)
+    core.on_claim(HUB_LEADS)
     (keep,) = core.force_promotion(0)
     assert isinstance(keep, PersistPromotion)
     core.on_promotion_persisted(keep.term)
     core.step_down("DISK_FULL")
-    assert core.word.void() == [PersistPromotion(0)]
-    core.seen(reading(HUB_LEADS, term=2, in_sync={"hub", "mine"}), 1.0)
+    assert core.promotion.void() == [PersistPromotion(0)]
+    core.on_lease_read(reading(HUB_LEADS, term=2, in_sync={"hub", "mine"}), 1.0)
     assert core.leader == HUB_LEADS
-    assert core.seen(reading(term=2, in_sync={"hub", "mine"}), 9.0) == [AcquireLease(3)]
+    assert core.on_lease_read(reading(term=2, in_sync={"hub", "mine"}), 9.0) == [AcquireLease(3)]
 
 
 def test_failed_write_keeps_the_earlier_promotion():
     core = make(forced_term=FORCED)
-    assert core.unanswered(1.0) == [PersistPromotion(FORCED + 1)]
+    assert core.on_no_answer(1.0) == [PersistPromotion(FORCED + 1)]
     core.on_promotion_not_persisted("no room")
-    assert core.unanswered(2.0) == [PersistPromotion(FORCED + 1)], "tried again"
+    assert core.on_no_answer(2.0) == [PersistPromotion(FORCED + 1)], "tried again"
     assert core.on_promotion_persisted(FORCED + 1) == [Lead(FORCED + 1)]
 
 
@@ -201,29 +207,29 @@ def test_promotion_that_cannot_be_persisted_is_not_led():
     core.force_promotion(0)
     assert core.on_promotion_not_persisted("no room") == []
     assert core.role is Role.FOLLOWING
-    assert core.unanswered(1.0) == []
-    assert not core.by_word
+    assert core.on_no_answer(1.0) == []
+    assert not core.is_forced
 
 
 def test_store_in_sync_before_a_promotion_asks_peers_instead_of_acquiring():
     """The lease store still lists it, but leading would discard all rounds merged since."""
     core = make()
-    core.hear(Holder(term=FORCED, leader_id="promoted"))
-    assert core.seen(reading(term=2, in_sync={"mine"}), 1.0) == [AskPeers()]
+    core.on_claim(Holder(term=FORCED, leader_id="promoted"))
+    assert core.on_lease_read(reading(term=2, in_sync={"mine"}), 1.0) == [AskPeers()]
     assert "began by a forced promotion" in core.why_waiting
     leads = Holder(term=FORCED, leader_id="promoted", address="far:1")
-    core.peers([Peer(position=(FORCED, 12), leads=leads)], 2.0)
+    core.on_peers([Peer(position=(FORCED, 12), leads=leads)], 2.0)
     assert core.leader == leads
     told = reading(term=FORCED, in_sync={"mine"})
-    assert core.seen(told, 9.0) == [AcquireLease(FORCED + 1)], "Redis knows the term"
+    assert core.on_lease_read(told, 9.0) == [AcquireLease(FORCED + 1)], "Redis knows the term"
 
 
 def test_emptied_lease_store_is_not_acquired_after_a_promotion_until_all_peers_answer():
     core = make()
-    core.hear(Holder(term=FORCED, leader_id="promoted"))
-    core.seen(reading(term=0), 0.0)
-    core.peers([], 0.0)
-    assert core.seen(reading(term=0), TIMEOUT_S) == [AskPeers()]
+    core.on_claim(Holder(term=FORCED, leader_id="promoted"))
+    core.on_lease_read(reading(term=0), 0.0)
+    core.on_peers([], 0.0)
+    assert core.on_lease_read(reading(term=0), TIMEOUT_S) == [AskPeers()]
 
 
 def test_lagging_store_asks_a_leading_peer_again_on_an_emptied_lease_store():
@@ -231,24 +237,26 @@ def test_lagging_store_asks_a_leading_peer_again_on_an_emptied_lease_store():
     core = make()
     core.replica.in_sync = False
     core.replica.position = (FORCED, 10)
-    core.seen(reading(term=0), 0.0)
+    core.on_lease_read(reading(term=0), 0.0)
     leads = Holder(term=FORCED, leader_id="promoted", address="far:1")
-    core.peers([Peer(position=(FORCED, 10), leads=leads)], 0.0)
-    assert core.seen(reading(term=0), TIMEOUT_S) == [AskPeers()]
+    core.on_peers([Peer(position=(FORCED, 10), leads=leads)], 0.0)
+    assert core.on_lease_read(reading(term=0), TIMEOUT_S) == [AskPeers()]
     assert "a peer leads" in core.why_waiting
-    core.peers([], TIMEOUT_S)
-    assert core.seen(reading(term=0), TIMEOUT_S + 1.0) == [AskPeers()], "it cannot be asked"
-    core.peers([Peer(position=(FORCED, 10))], TIMEOUT_S + 1.0)
-    assert core.seen(reading(term=0), TIMEOUT_S + 2.0) == [AcquireLease(FORCED + 1)], (
+    core.on_peers([], TIMEOUT_S)
+    assert core.on_lease_read(reading(term=0), TIMEOUT_S + 1.0) == [AskPeers()], (
+        "it cannot be asked"
+    )
+    core.on_peers([Peer(position=(FORCED, 10))], TIMEOUT_S + 1.0)
+    assert core.on_lease_read(reading(term=0), TIMEOUT_S + 2.0) == [AcquireLease(FORCED + 1)], (
         "it leads no more, and has no more"
     )
 
 
 def test_peers_are_asked_for_the_leader_address_while_the_lease_store_is_down():
     core = make()
-    assert core.unanswered(0.0) == []
-    core.hear(Holder(term=9, leader_id="promoted"))
-    assert core.unanswered(1.0) == [AskPeers()]
+    assert core.on_no_answer(0.0) == []
+    core.on_claim(Holder(term=9, leader_id="promoted"))
+    assert core.on_no_answer(1.0) == [AskPeers()]
 
 
 @pytest.mark.parametrize(
@@ -264,9 +272,9 @@ def test_peers_are_asked_for_the_leader_address_while_the_lease_store_is_down():
     ],
 )
 def test_promotion_is_refused_when_unsafe_or_unnecessary(
-    view: Seen | None, peers: list[Peer], has_cut: bool, reason: Reason | None
+    view: LeaseReading | None, peers: list[Peer], has_cut: bool, reason: Reason | None
 ):
-    why = why_not(make(), view, peers, 1.0, has_cut=has_cut)
+    why = promotion_refusal(make(), view, peers, 1.0, has_cut=has_cut)
     assert (None if why is None else why[0]) == reason
 
 
@@ -274,9 +282,9 @@ def test_promotion_is_refused_while_a_leader_replicates_or_we_lead():
     core = make()
     core.replica.leader_seen_at = 1.0
     for at, reason in ((4.9, Reason.HUB_ANSWERS), (5.0, None)):
-        why = why_not(core, None, [], at, has_cut=True)
+        why = promotion_refusal(core, None, [], at, has_cut=True)
         assert (None if why is None else why[0]) == reason
-    why = why_not(promoted(), None, [], 1.0, has_cut=True)
+    why = promotion_refusal(promoted(), None, [], 1.0, has_cut=True)
     assert why is not None
     assert why[0] is Reason.LEADS_ALREADY
 
@@ -284,7 +292,7 @@ def test_promotion_is_refused_while_a_leader_replicates_or_we_lead():
 def test_leader_without_the_lease_may_be_force_promoted():
     """This is its only way to merge again when Redis and the in-sync standby are both lost."""
     core = make()
-    core.seen(reading(term=2, in_sync={"mine"}), 0.0)
-    core.seen(reading(Holder(term=3, leader_id=ME), term=3, in_sync={"mine"}), 0.0)
-    assert why_not(core, None, [], 9.0 + TIMEOUT_S - 0.1, has_cut=True) is not None
-    assert why_not(core, None, [], 9.0 + TIMEOUT_S, has_cut=True) is None
+    core.on_lease_read(reading(term=2, in_sync={"mine"}), 0.0)
+    core.on_lease_read(reading(Holder(term=3, leader_id=ME), term=3, in_sync={"mine"}), 0.0)
+    assert promotion_refusal(core, None, [], 9.0 + TIMEOUT_S - 0.1, has_cut=True) is not None
+    assert promotion_refusal(core, None, [], 9.0 + TIMEOUT_S, has_cut=True) is None

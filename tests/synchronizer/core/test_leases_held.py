@@ -85,7 +85,7 @@ def back_at_the_cut(**participants: Incarnation) -> tuple[DataLeases, DataLease,
     """Returns a restored run in which ``a`` and ``b`` each had a lease at the cut."""
     data_leases = DataLeases(length=40, lease_length=4)
     leases = grant(data_leases, "a"), grant(data_leases, "b")
-    data_leases.went_back("1.7", 2, participants)
+    data_leases.restore_snapshot("1.7", 2, participants)
     return reloaded(data_leases, length=40, lease_length=4), *leases
 
 

@@ -34,40 +34,40 @@ def alone(mode: str = "one") -> ReplicationCore:
     """Returns a leader whose lease store has confirmed that no other store is in sync."""
     core = make(mode)
     assert writes(core.begin(lease_held=True, now=0.0)) == [{ME}]
-    core.written({ME}, True, lease_held=True, now=0.0)
+    core.on_written({ME}, True, lease_held=True, now=0.0)
     return core
 
 
 def backed(mode: str = "one") -> ReplicationCore:
     """A leader with a standby in sync."""
     core = alone(mode)
-    core.connected(S, lease_held=True, now=0.0)
-    assert writes(core.acked(S, 10, lease_held=True, now=0.0)) == [{ME, S}]
-    effects = core.written({ME, S}, True, lease_held=True, now=0.0)
+    core.on_connected(S, lease_held=True, now=0.0)
+    assert writes(core.on_acked(S, 10, lease_held=True, now=0.0)) == [{ME, S}]
+    effects = core.on_written({ME, S}, True, lease_held=True, now=0.0)
     assert NotifyStandby(S, True) in effects
     return core
 
 
 def test_caught_up_standby_counts_as_in_sync_before_the_write_is_confirmed():
     core = alone()
-    assert writes(core.connected(S, lease_held=True, now=0.0)) == []
+    assert writes(core.on_connected(S, lease_held=True, now=0.0)) == []
     assert core.may_be_in_sync == set()
-    assert writes(core.acked(S, 9, lease_held=True, now=0.0)) == []
-    assert writes(core.acked(S, 10, lease_held=True, now=0.0)) == [{ME, S}]
+    assert writes(core.on_acked(S, 9, lease_held=True, now=0.0)) == []
+    assert writes(core.on_acked(S, 10, lease_held=True, now=0.0)) == [{ME, S}]
     assert core.may_be_in_sync == {S}, "the lease store may have it before it answers"
-    assert released(core.persisted(11, lease_held=True, now=0.0)) == []
-    core.written({ME, S}, None, lease_held=True, now=0.0)
+    assert released(core.on_persisted(11, lease_held=True, now=0.0)) == []
+    core.on_written({ME, S}, None, lease_held=True, now=0.0)
     assert core.may_be_in_sync == {S}, "a lost answer proves nothing"
-    (release,) = released(core.acked(S, 11, lease_held=True, now=0.0))
+    (release,) = released(core.on_acked(S, 11, lease_held=True, now=0.0))
     assert release == Release(11, True, True)
 
 
 def test_nothing_is_published_before_every_store_that_may_take_over_has_it():
     core = backed()
-    effects = core.persisted(11, lease_held=True, now=1.0)
+    effects = core.on_persisted(11, lease_held=True, now=1.0)
     assert released(effects) == []
     assert [e.reason for e in effects if isinstance(e, Hold)] == ["replica"]
-    effects = core.acked(S, 11, lease_held=True, now=1.1)
+    effects = core.on_acked(S, 11, lease_held=True, now=1.1)
     assert released(effects) == [Release(11, True, True)]
     assert Hold("", "") in effects
     assert core.published == 11
@@ -75,16 +75,16 @@ def test_nothing_is_published_before_every_store_that_may_take_over_has_it():
 
 def test_lost_standby_is_removed_before_the_round_is_released():
     core = backed()
-    core.persisted(11, lease_held=True, now=1.0)
-    assert writes(core.lost(S, lease_held=True, now=1.0)) == [{ME}]
+    core.on_persisted(11, lease_held=True, now=1.0)
+    assert writes(core.on_lost(S, lease_held=True, now=1.0)) == [{ME}]
     assert core.may_be_in_sync == {S}
-    (release,) = released(core.written({ME}, True, lease_held=True, now=1.1))
+    (release,) = released(core.on_written({ME}, True, lease_held=True, now=1.1))
     assert release == Release(11, True, False)
 
 
 def test_a_standby_that_is_silent_for_too_long_is_taken_out():
     core = backed()
-    core.persisted(11, lease_held=True, now=1.0)
+    core.on_persisted(11, lease_held=True, now=1.0)
     assert writes(core.advance(lease_held=True, now=1.0 + ACK_S - 0.01)) == []
     assert core.wake_at(1.0) == 1.0 + ACK_S
     assert writes(core.advance(lease_held=True, now=1.0 + ACK_S)) == [{ME}]
@@ -92,19 +92,19 @@ def test_a_standby_that_is_silent_for_too_long_is_taken_out():
 
 def test_mode_one_holds_the_round_when_standby_and_lease_store_are_down():
     core = backed("one")
-    core.persisted(11, lease_held=True, now=1.0)
-    core.lost(S, lease_held=False, now=1.0)
+    core.on_persisted(11, lease_held=True, now=1.0)
+    core.on_lost(S, lease_held=False, now=1.0)
     for at in range(2, 60):
-        assert released(core.written({ME}, None, lease_held=False, now=float(at))) == []
+        assert released(core.on_written({ME}, None, lease_held=False, now=float(at))) == []
         core.advance(lease_held=False, now=at + 0.99)
     assert core.num_unsafe == 0
 
 
 def test_mode_one_or_degrade_releases_unsafely_after_the_ack_timeout():
     core = backed("one-or-degrade")
-    core.persisted(11, lease_held=True, now=1.0)
-    core.lost(S, lease_held=False, now=1.0)
-    core.written({ME}, None, lease_held=False, now=1.2)
+    core.on_persisted(11, lease_held=True, now=1.0)
+    core.on_lost(S, lease_held=False, now=1.0)
+    core.on_written({ME}, None, lease_held=False, now=1.2)
     assert released(core.advance(lease_held=False, now=1.0 + ACK_S - 0.01)) == []
     (release,) = released(core.advance(lease_held=False, now=1.0 + ACK_S))
     assert release == Release(11, False, False)
@@ -113,13 +113,13 @@ def test_mode_one_or_degrade_releases_unsafely_after_the_ack_timeout():
 
 def test_the_acknowledgement_of_the_standby_is_enough_without_the_lease():
     core = backed()
-    core.persisted(11, lease_held=False, now=1.0)
-    assert released(core.acked(S, 11, lease_held=False, now=1.0)) == [Release(11, True, True)]
+    core.on_persisted(11, lease_held=False, now=1.0)
+    assert released(core.on_acked(S, 11, lease_held=False, now=1.0)) == [Release(11, True, True)]
 
 
 def test_without_standby_and_without_lease_it_pauses_until_the_lease_is_back():
     core = alone()
-    effects = core.persisted(11, lease_held=False, now=1.0)
+    effects = core.on_persisted(11, lease_held=False, now=1.0)
     assert [e.reason for e in effects if isinstance(e, Hold)] == ["lease"]
     assert released(core.advance(lease_held=True, now=9.0)) == [Release(11, True, False)]
 
@@ -128,17 +128,17 @@ def test_a_run_without_standbys_never_waits():
     core = make(expects_standby=False)
     core.begin(lease_held=False, now=0.0)
     assert core.begun
-    assert released(core.persisted(11, lease_held=False, now=0.0)) == [Release(11, True, False)]
+    assert released(core.on_persisted(11, lease_held=False, now=0.0)) == [Release(11, True, False)]
 
 
 def test_mode_off_publishes_at_once_and_counts_unsafe_rounds():
     core = alone("off")
-    core.connected(S, lease_held=True, now=0.0)
-    core.acked(S, 10, lease_held=True, now=0.0)
-    core.written({ME, S}, True, lease_held=True, now=0.0)
-    assert released(core.persisted(11, lease_held=True, now=0.0)) == [Release(11, False, False)]
+    core.on_connected(S, lease_held=True, now=0.0)
+    core.on_acked(S, 10, lease_held=True, now=0.0)
+    core.on_written({ME, S}, True, lease_held=True, now=0.0)
+    assert released(core.on_persisted(11, lease_held=True, now=0.0)) == [Release(11, False, False)]
     assert core.lag == 1
-    core.acked(S, 11, lease_held=True, now=0.0)
+    core.on_acked(S, 11, lease_held=True, now=0.0)
     assert core.lag == 0
 
 
@@ -165,31 +165,31 @@ def test_write_revisions_increase():
 
 def test_an_acknowledgement_of_what_is_not_persisted_here_is_ignored():
     core = alone()
-    core.connected(S, lease_held=True, now=0.0)
-    core.acked(S, 99, lease_held=True, now=0.0)
+    core.on_connected(S, lease_held=True, now=0.0)
+    core.on_acked(S, 99, lease_held=True, now=0.0)
     assert core.standbys[S].acked == -1
 
 
 def test_a_standby_that_comes_back_must_catch_up_first():
     core = backed()
-    core.lost(S, lease_held=True, now=1.0)
-    core.written({ME}, True, lease_held=True, now=1.0)
-    core.persisted(11, lease_held=True, now=1.0)
-    effects = core.connected(S, lease_held=True, now=2.0)
+    core.on_lost(S, lease_held=True, now=1.0)
+    core.on_written({ME}, True, lease_held=True, now=1.0)
+    core.on_persisted(11, lease_held=True, now=1.0)
+    effects = core.on_connected(S, lease_held=True, now=2.0)
     assert writes(effects) == []
     assert NotifyStandby(S, False) in effects
-    assert writes(core.acked(S, 11, lease_held=True, now=2.5)) == [{ME, S}]
+    assert writes(core.on_acked(S, 11, lease_held=True, now=2.5)) == [{ME, S}]
 
 
 def test_standbys_that_come_and_never_return_are_forgotten():
     """Ids may change with every connection. Only standbys that may take over are kept."""
     core = backed()
-    core.lost(S, lease_held=True, now=0.0)
+    core.on_lost(S, lease_held=True, now=0.0)
     for i in range(1000):
-        core.connected(f"stranger-{i}", lease_held=True, now=0.0)
-        core.lost(f"stranger-{i}", lease_held=True, now=0.0)
+        core.on_connected(f"stranger-{i}", lease_held=True, now=0.0)
+        core.on_lost(f"stranger-{i}", lease_held=True, now=0.0)
     assert set(core.standbys) == {S, "stranger-999"}
-    assert len(core.told) <= len(core.standbys)
+    assert len(core.notified) <= len(core.standbys)
     assert core.may_be_in_sync == {S}, "no lease store has confirmed that it is out"
 
 
@@ -209,12 +209,12 @@ def test_term_is_served_once_its_in_sync_set_is_confirmed():
     assert write == WriteInSync(frozenset({ME}), 1)
     assert core.is_writing
     for answer, at in ((None, 1.0), (False, 3.0)):
-        core.written({ME}, answer, lease_held=True, now=at)
+        core.on_written({ME}, answer, lease_held=True, now=at)
         assert not core.begun, "an answer that was lost, and a refusal, prove nothing"
         assert core.may_be_in_sync == {S}
         assert core.wake_at(at) == at + ACK_S / 4
         assert writes(core.advance(lease_held=True, now=at + ACK_S / 4)) == [{ME}]
-    core.written({ME}, True, lease_held=False, now=100.0)
+    core.on_written({ME}, True, lease_held=False, now=100.0)
     assert core.begun, "with the lease or without: no other store may take over"
     assert core.may_be_in_sync == set()
     core.on_stored_in_sync(None)
@@ -228,7 +228,7 @@ def test_off_begins_at_once_and_one_or_degrade_after_the_time_of_an_acknowledgem
     assert core.begun
     core = make("one-or-degrade")
     core.begin(lease_held=True, now=1.0)
-    core.written({ME}, None, lease_held=False, now=1.0 + 0.9 * ACK_S)
+    core.on_written({ME}, None, lease_held=False, now=1.0 + 0.9 * ACK_S)
     assert not core.begun
     assert core.wake_at(1.0 + 0.9 * ACK_S) == 1.0 + ACK_S
     core.advance(lease_held=False, now=1.0 + ACK_S)

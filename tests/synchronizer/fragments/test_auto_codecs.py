@@ -62,7 +62,7 @@ async def test_a_pull_names_a_codec_and_its_push_is_measured(sent, reason, monke
     async with serving(settings=make_settings(num_learners=1, codec_up="auto")) as fleet:
         [learner] = await fleet.seeded("a")
         await learner.step()
-        pull = await learner.hear("pull")
+        pull = await learner.expect("pull")
         assert pull.codec == AUTO_CODECS[-1]
         payload = bytes(get_codec(sent).encode(torch.ones(learner.num_elements(pull.fragment))))
         header = learner.header_for(pull, payload, encoding={"codec": sent})

@@ -201,7 +201,7 @@ async def test_every_push_that_is_not_merged_is_counted_under_its_reason():
     async with serving(settings=ALONE) as fleet:
         [learner] = await fleet.seeded("a")
         await learner.step()
-        pull = await learner.hear("pull")
+        pull = await learner.expect("pull")
         vector = vector_for(pull.fragment, learner.num_elements(pull.fragment), 1)
         vector[0] = float("nan")
         assert (await learner.push(pull, vector)).outcome == REFUSED
@@ -332,11 +332,11 @@ async def test_the_age_of_the_newest_snapshot_is_counted_from_its_cut():
         fleet.engine.handle(ev.SnapshotWanted())
         await learner.turn()
         await fleet.committed_is(1)
-        notice = await learner.hear("snapshot")
+        notice = await learner.expect("snapshot")
         assert Scrape(fleet)("diloco_snapshot_pending") == 1
         await learner.step(snapshot=notice.global_step, term=learner.term)
         await until(lambda: Scrape(fleet)("diloco_snapshots_total", result="complete") == 1)
-        pull = await learner.hear("pull")
+        pull = await learner.expect("pull")
         await learner.push(pull)
         await fleet.committed_is(2)
         scrape = Scrape(fleet)

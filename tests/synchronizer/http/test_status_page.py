@@ -50,7 +50,7 @@ async def test_it_shows_what_an_rpc_answers(tmp_path: Path) -> None:
         for learner in (a, b):
             await learner.step()
         for learner in (a, b):
-            await learner.push(await learner.hear("pull"))
+            await learner.push(await learner.expect("pull"))
         await fleet.committed_is(1)
         facts = await viewer.facts_when(lambda x: x["status"]["global_step"] == 1)
         # The next round opens meanwhile: both are asked until they saw the same.
@@ -243,7 +243,7 @@ async def test_prometheus_scrapes_beside_the_page_and_not_too_often(tmp_path: Pa
 
 
 async def test_the_paths_are_documented(tmp_path: Path) -> None:
-    text = (ROOT / "docs/status-page.md").read_text()
+    text = (ROOT / "docs/reference.md").read_text()
     async with viewing(sources_of(Switchboard(), History(), tmp_path)) as viewer:
         paths = re.findall(r"(?m)^\| `/([\w.]*)` \|", text)
         assert paths == ["", "status.json", "events", "metrics", "healthz", "readyz"]
@@ -319,9 +319,9 @@ async def test_a_port_in_use_is_one_clear_error(tmp_path: Path) -> None:
 
 
 async def test_the_shape_is_documented(tmp_path: Path) -> None:
-    """Every key of /status.json has a row in the table of docs/status-page.md, and no other has."""
+    """Every key of /status.json has a row in the table of docs/reference.md, and no other has."""
     async with shown(tmp_path) as (_, viewer):
         facts = await viewer.facts()
-    text = (ROOT / "docs/status-page.md").read_text()
-    rows = re.findall(r"(?m)^\| `(\w+)` \|", text)
+    text = (ROOT / "docs/reference.md").read_text()
+    rows = re.findall(r"(?m)^\| `(\w+)` \|", text.split("## Status JSON")[1].split("\n## ")[0])
     assert sorted(rows) == sorted(facts)

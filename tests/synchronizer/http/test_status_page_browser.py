@@ -50,7 +50,7 @@ async def round_of(fleet: Fleet, *learners: FakeLearner) -> None:
     for learner in learners:
         await learner.step()
     for learner in learners:
-        await learner.push(await learner.hear("pull"))
+        await learner.push(await learner.expect("pull"))
 
 
 def keep(name: str, picture: bytes) -> None:
@@ -154,7 +154,7 @@ async def test_nothing_that_learners_report_breaks_it(tmp_path: Path, tab: Tab) 
             for learner in learners:
                 await learner.step(loss=loss)
             for learner in learners:
-                await learner.push(await learner.hear("pull"))
+                await learner.push(await learner.expect("pull"))
             await tab.until(f"document.querySelector('#step').textContent === '{step}'")
             await tab.until("document.querySelector('#loss .line').getAttribute('points')")
             drawn = await tab.ask("document.querySelector('#loss').innerHTML")

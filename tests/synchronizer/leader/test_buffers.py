@@ -14,7 +14,7 @@ from decoupled_diloco.storage.buffer_sets import MAX_PAYLOAD_BYTES, BufferSet
 from decoupled_diloco.storage.snapshots import SnapshotName
 from decoupled_diloco.v1 import buffers_pb2 as pb
 from decoupled_diloco.values.versions import digest_of
-from synchronizer_server.node.restore import go_back
+from synchronizer_server.node.restore import restore_snapshot
 from synchronizer_server.store import DiskStore, Manifest, MemoryStore
 from tests.support.synchronizer import store_scenario
 from tests.support.synchronizer.fake_learner import PATIENCE_S, refusal, serving, until
@@ -154,10 +154,10 @@ def test_restoring_a_snapshot_restores_its_buffers(tmp_path, kind, at_snapshot):
         store.keep_snapshot(manifest, 1)
         store_scenario.rounds(store, record, 3)
         store.keep_buffers(buffers(2.0, 6))
-        store.go_back(name)  # abandoned before a term began on it
+        store.restore_snapshot(name)  # abandoned before a term began on it
         store_scenario.begin(store)
         assert store.read_buffers() == buffers(2.0, 6)
-        go_back(store, "latest")
+        restore_snapshot(store, "latest")
         assert store.read_buffers() == at_snapshot
 
 

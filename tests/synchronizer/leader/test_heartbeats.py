@@ -12,7 +12,7 @@ from decoupled_diloco.values.versions import Incarnation
 from synchronizer_server.leader.heartbeats import beat, run_heartbeats
 from synchronizer_server.membership import Link, MemoryLease, MemoryLeaseServer, MemoryMembership
 from tests.support.synchronizer.fake_learner import PATIENCE_S, make_settings, serving, until
-from tests.support.synchronizer.lease_stores import MemoryKeeper, claim_of, take
+from tests.support.synchronizer.lease_stores import InMemoryBackend, claim_of, take
 
 pytestmark = pytest.mark.asyncio
 
@@ -90,8 +90,8 @@ async def test_deposed_leader_cannot_write_heartbeats() -> None:
     async with serving(membership=membership) as fleet:
         await fleet.learner("a")
         term = fleet.engine.core.state.term
-        await take(MemoryLease(server), claim_of(MemoryKeeper(), term + 1))
-        server.heard.clear()
+        await take(MemoryLease(server), claim_of(InMemoryBackend(), term + 1))
+        server.last_seen.clear()
         with pytest.raises(DilocoError) as caught:
             await beat(fleet.engine, membership)
         assert caught.value.reason is Reason.STALE_TERM
@@ -111,5 +111,5 @@ async def test_membership_outage_and_recovery_are_each_logged_once(
             await until(lambda: "MEMBERSHIP_UNAVAILABLE" in caplog.text)
             probe.link = Link.UP
             await until(lambda: "reachable" in caplog.text)
-            await until(lambda: "a" in probe.server.heard)
+            await until(lambda: "a" in probe.server.last_seen)
         assert caplog.text.count("MEMBERSHIP_UNAVAILABLE") == 1

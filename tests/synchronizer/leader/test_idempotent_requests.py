@@ -8,7 +8,7 @@ import pytest
 
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.v1 import admin_pb2 as pb
-from synchronizer_server.leader.idempotency import Once
+from synchronizer_server.leader.idempotency import IdempotentRequests
 
 pytestmark = pytest.mark.asyncio
 
@@ -20,7 +20,7 @@ async def settle() -> None:
 
 
 async def test_request_that_failed_after_a_disconnect_can_be_retried() -> None:
-    once, may_end, tries = Once(), asyncio.Event(), 0
+    once, may_end, tries = IdempotentRequests(), asyncio.Event(), 0
 
     async def work() -> pb.SetQuorumResponse:
         nonlocal tries
@@ -42,7 +42,7 @@ async def test_request_that_failed_after_a_disconnect_can_be_retried() -> None:
 
 
 async def test_waiters_share_one_failure_and_do_not_affect_a_retry() -> None:
-    once, ends = Once(), [asyncio.Event(), asyncio.Event()]
+    once, ends = IdempotentRequests(), [asyncio.Event(), asyncio.Event()]
     tries = 0
 
     async def work() -> pb.SetQuorumResponse:

@@ -12,10 +12,10 @@ from synchronizer_server.membership import (
     MemoryLeaseServer,
     MemoryMembership,
 )
-from tests.support.synchronizer.lease_stores import MemoryKeeper, claim_of, prolong, take
+from tests.support.synchronizer.lease_stores import InMemoryBackend, claim_of, prolong, take
 
 pytestmark = pytest.mark.asyncio
-BACKEND = MemoryKeeper()
+BACKEND = InMemoryBackend()
 
 
 async def test_a_lease_expires_by_the_servers_clock() -> None:

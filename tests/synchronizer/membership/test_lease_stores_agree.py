@@ -20,9 +20,9 @@ from synchronizer_server.membership import (
     Membership,
 )
 from tests.support.synchronizer.lease_stores import (
+    InMemoryBackend,
     LeaseStoreFixture,
-    MemoryKeeper,
-    RedisKeeper,
+    RedisBackend,
     claim_of,
     lease_store_in,
     prolong,
@@ -120,9 +120,9 @@ async def answers(lease_store: LeaseStoreFixture, script: list[tuple[Any, ...]])
 def test_both_lease_stores_answer_alike(redis_server: RedisServer, script: list[Any]) -> None:
     async def both() -> tuple[list[Any], list[Any]]:
         async with lease_store_in(redis_server) as redis:
-            assert isinstance(redis, RedisKeeper)
+            assert isinstance(redis, RedisBackend)
             return (
-                await answers(MemoryKeeper(run_id=redis.run_id), script),
+                await answers(InMemoryBackend(run_id=redis.run_id), script),
                 await answers(redis, script),
             )
 
@@ -136,7 +136,7 @@ def test_a_term_is_taken_once_and_never_goes_back(script: list[Any]) -> None:
     """Unless the store is emptied, its term only rises and no term has two holders."""
 
     async def run() -> None:
-        lease_store = MemoryKeeper()
+        lease_store = InMemoryBackend()
         lease, members = lease_store.lease(), lease_store.membership()
         highest, holders = 0, dict[int, str]()
         for step in script:

@@ -10,7 +10,7 @@ import pytest_asyncio
 
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
 from decoupled_diloco.values.versions import Incarnation
-from synchronizer_server.membership import Membership, MemoryMembership, Roll
+from synchronizer_server.membership import Membership, MembershipState, MemoryMembership
 from synchronizer_server.membership.redis_client import MAX_TERM
 from tests.support.synchronizer.lease_stores import (
     LeaseStoreFixture,
@@ -52,7 +52,7 @@ async def alive(membership: Membership) -> dict[str, Incarnation]:
 async def test_a_fresh_membership_knows_nothing(membership: Membership) -> None:
     assert await membership.members() == []
     assert await membership.expire(0.0, 1) == []
-    assert await membership.read_back() == Roll(members=(), quorum=None, seeded=False)
+    assert await membership.read_back() == MembershipState(members=(), quorum=None, seeded=False)
     assert not await membership.is_seeded()
     assert not await membership.remove("a", Incarnation(1, 1), 1)
     await membership.heartbeat({}, 1)

@@ -15,7 +15,7 @@ from redis.retry import Retry
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
 from decoupled_diloco.values.versions import Incarnation
 from synchronizer_server.membership import RedisClient, RedisFiles, RedisLease, RedisMembership
-from tests.support.synchronizer.lease_stores import LONG_S, RedisKeeper, claim_of, prolong, take
+from tests.support.synchronizer.lease_stores import LONG_S, RedisBackend, claim_of, prolong, take
 from tests.support.synchronizer.redis_server import RedisServer, running_redis
 
 USERS = Path(__file__).resolve().parents[3] / "compose/redis/users.acl"
@@ -53,7 +53,7 @@ async def test_the_user_may_run_all_membership_and_lease_calls(
         f"redis://synchronizer@{redis.address}", "run", files=files(tmp_path), timeout_s=30.0
     )
     membership, lease = RedisMembership(client), RedisLease(client)
-    lease_store = RedisKeeper(redis.address, run_id="run")
+    lease_store = RedisBackend(redis.address, run_id="run")
     claim = claim_of(lease_store, 1)
     assert (await take(lease, claim)).holder == claim
     assert (await prolong(lease, claim)).holder == claim
@@ -84,7 +84,7 @@ async def test_the_users_writes_survive_a_restart(tmp_path: Path) -> None:
             client = RedisClient(url, "run", files=files(tmp_path), timeout_s=30.0)
             lease = RedisLease(client)
             if claim is None:
-                claim = claim_of(RedisKeeper(server.address, run_id="run"), 1)
+                claim = claim_of(RedisBackend(server.address, run_id="run"), 1)
                 await take(lease, claim)
                 assert await lease.set_in_sync(claim, {"a"}, revision=1)
             view = await lease.read()

@@ -52,12 +52,12 @@ class Chaotic(FakeLearner):
 
     async def _live(self) -> None:
         self.num_joins += 1
-        self.told = asyncio.Queue()
+        self.received = asyncio.Queue()
         await self.join(request_id=f"join-{self.num_joins}" if self._rng.random() < 0.5 else "one")
         await self.open()
         while True:
             await self.step()
-            message = await self.told.get()
+            message = await self.received.get()
             if not isinstance(message, pb.ReportResponse):
                 return
             if message.WhichOneof("kind") == "pull":
@@ -99,7 +99,7 @@ class Chaotic(FakeLearner):
 
     async def _declines(self, pull: pb.Pull) -> None:
         declined = pb.PullDeclined(global_step=pull.global_step, fragment=pull.fragment)
-        await self.say(pull_declined=declined)
+        await self.send_report(pull_declined=declined)
 
     async def _hangs_up(self, pull: pb.Pull) -> None:
         self.hang_up()
@@ -127,7 +127,7 @@ async def train(fleet: Fleet, learner: FakeLearner) -> int:
     num_accepted = 0
     while fleet.committed < NUM_ROUNDS:
         await learner.step()
-        message = await learner.told.get()
+        message = await learner.received.get()
         assert isinstance(message, pb.ReportResponse), message
         if message.WhichOneof("kind") == "pull":
             answer = await answered(learner, message.pull)

@@ -7,7 +7,7 @@ import asyncio
 import pytest
 
 from synchronizer_server.core.election import Role
-from synchronizer_server.election.leadership import Bidder, Leadership
+from synchronizer_server.election.leadership import Candidate, Leadership
 from synchronizer_server.membership import MemoryLease, MemoryLeaseServer
 from synchronizer_server.membership.lease_base import LeaseView
 from tests.support.synchronizer.fake_learner import until
@@ -21,12 +21,12 @@ async def no_peers() -> tuple[()]:
 
 
 def contender(server: MemoryLeaseServer) -> Leadership:
-    bidder = Bidder(
+    candidate = Candidate(
         run_id="run", leader_id="a", store_id="store-a", address="a:1", key=KEY,
         timeout_s=TIMEOUT_S, num_peers=0,
     )  # fmt: skip
     return Leadership(
-        bidder, lease_store=MemoryLease(server), ask_peers=no_peers, clock=server.clock
+        candidate, lease_store=MemoryLease(server), ask_peers=no_peers, clock=server.clock
     )
 
 

@@ -59,7 +59,7 @@ async def test_a_leader_with_a_full_disk_releases_the_lease_to_another(
     other, _ = lease_store.process("other")
     lease_store.names(full, other)
     lease_store.start(full)
-    await until(lambda: "lets another store in sync lead: DISK_FULL" in full.waits[1])
+    await until(lambda: "letting another in-sync store lead first: DISK_FULL" in full.waits[1])
     assert lease_store.server.in_sync == {full.identity.store_id, other.identity.store_id}
     assert lease_store.server.lease is None
     lease_store.start(other)
@@ -89,7 +89,7 @@ async def test_a_term_is_served_only_after_the_in_sync_set_is_written(
     lease_store.names(waiting, other)
     lease_store.start(waiting)
     await until(
-        lambda: waiting.waits[0] == "beginning" and "confirms who is in sync" in waiting.waits[1]
+        lambda: waiting.waits[0] == "beginning" and "confirms the in-sync set" in waiting.waits[1]
     )
     assert not waiting.leads
     assert lease_store.server.in_sync == {waiting.identity.store_id, other.identity.store_id}

@@ -200,6 +200,20 @@ def test_the_status_page_agrees_with_the_status_rpc(start: Callable[..., Process
     assert process.exit_code() == 143, "who looks is no reason to stay"
 
 
+def test_a_standby_names_an_unreachable_redis_without_its_password(
+    start: Callable[..., Process], tmp_path: Path
+) -> None:
+    key = tmp_path / "key"
+    key.write_text("a key of sixteen bytes")
+    with socket.socket() as closed:
+        closed.bind(("127.0.0.1", 0))
+        where = f"127.0.0.1:{closed.getsockname()[1]}"
+        redis = f"redis://user:s3cret@{where}"
+        process = start("--redis", redis, "--peers", where, "--key-file", str(key))
+        poll(lambda: f"Redis at {where} does not answer" in process.text)
+    assert "s3cret" not in process.text
+
+
 def refused(call: Callable[[], object]) -> tuple[DilocoError, grpc.StatusCode]:
     with pytest.raises(grpc.RpcError) as caught:
         call()

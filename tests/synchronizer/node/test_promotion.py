@@ -180,7 +180,7 @@ async def test_a_failed_earlier_term_is_not_reported_as_the_promotion_result(
         await answers.wait()
         raise DilocoError(Reason.MEMBERSHIP_UNAVAILABLE, "Redis does not answer")
 
-    far.node._outside.membership.read_back = read_back  # type: ignore[method-assign]
+    far.node._resources.membership.read_back = read_back  # type: ignore[method-assign]
     lease_store.names(far)
     lease_store.start(far)
     async with asyncio.timeout(30):
@@ -195,7 +195,7 @@ async def test_a_failed_earlier_term_is_not_reported_as_the_promotion_result(
         answer = await promoting
     assert answer.claim.term - lease_store.server.term - TERM_GAP in range(SPREAD)
     assert far.leads
-    assert far.leadership.core.by_word
+    assert far.leadership.core.is_forced
     assert far.identity.forced_term == answer.claim.term
 
 
@@ -220,10 +220,10 @@ async def test_a_forced_term_that_ends_before_it_begins_is_reported(
     lease_store.start(far)
     await until(lambda: "does not answer" in far.waits[1])
     promoting = asyncio.create_task(refused(far))
-    await until(lambda: leadership.core.by_word)
+    await until(lambda: leadership.core.is_forced)
     term = leadership.core.term + TERM_GAP
     later = Claim(run_id=RUN.run_id, term=term, leader_id="other").signed_with(KEY)
-    leadership.heard(later, "127.0.0.1:1")
+    leadership.on_claim(later, "127.0.0.1:1")
     async with asyncio.timeout(30):
         assert await promoting is Reason.NOT_LEADING
         answer = await promote(far, "again")
@@ -234,7 +234,7 @@ async def test_a_forced_term_that_ends_before_it_begins_is_reported(
 async def test_a_status_request_delivers_the_callers_claim() -> None:
     claim = Claim(run_id="run", term=TERM_GAP, leader_id="far")
     heard: list[Claim] = []
-    board = Switchboard(heard=heard.append)
+    board = Switchboard(on_claim=heard.append)
     request = pb.GetStatusRequest(claim=claim.to_proto())
     await SwitchedAdmin(board).GetStatus(request, cast("Any", None))
     assert heard == [claim]

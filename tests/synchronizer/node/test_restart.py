@@ -14,7 +14,7 @@ from decoupled_diloco.rpc.wire import version_to
 from synchronizer_server.core import events as ev
 from synchronizer_server.core.records import RoundRecord
 from synchronizer_server.fragments.commits import Committer
-from synchronizer_server.membership import MemoryMembership, Roll
+from synchronizer_server.membership import MembershipState, MemoryMembership
 from synchronizer_server.store import DiskStore, MemoryStore
 from tests.support.synchronizer.fake_learner import (
     DROPPED,
@@ -54,7 +54,7 @@ async def turns(fleet: Fleet, learners: list[FakeLearner], num_rounds: int) -> N
         step = fleet.committed + 1
         learner = learners[step % len(learners)]
         await learner.step()
-        pull = await learner.hear("pull")
+        pull = await learner.expect("pull")
         generator = torch.Generator().manual_seed(step)
         vector = torch.randn(learner.num_elements(pull.fragment), generator=generator)
         answer = await learner.push(pull, vector)
@@ -111,7 +111,7 @@ async def test_a_contribution_whose_answer_was_lost_is_not_merged_twice(tmp_path
     await turns(first, [b, a], 4)
     base = version_to(first.engine.updates.version(1))
     await a.step()
-    pull = await a.hear("pull")
+    pull = await a.expect("pull")
     payload = a.encode(torch.ones(a.num_elements(1)))
     header = a.header_for(pull, payload)
     await a.send(header, payload)  # the answer never reaches the learner
@@ -126,13 +126,13 @@ async def test_a_contribution_whose_answer_was_lost_is_not_merged_twice(tmp_path
         again = await back(second, "a")
         again.local_step = a.local_step
         await again.step()
-        pull = await again.hear("pull")
+        pull = await again.expect("pull")
         while pull.fragment != 1:
             await again.push(pull)
             await second.committed_is(pull.global_step)
             published = second.published()
             await again.step()
-            pull = await again.hear("pull")
+            pull = await again.expect("pull")
         answer = await again.push(pull, torch.ones(a.num_elements(1)), base=base)
         assert (answer.outcome, answer.reason) == (DROPPED, "STALE_BASE")
         assert second.published()[1] == published[1]
@@ -159,7 +159,7 @@ async def test_a_kill_between_persist_and_publish_loses_no_round(
 
     monkeypatch.setattr(Committer, "publish", die)
     await a.step()
-    await a.push(await a.hear("pull"))
+    await a.push(await a.expect("pull"))
     await until(first.engine.fatal.is_set)
     assert isinstance(first.engine.failure, KilledError)
     assert watcher.held[3][0].global_step == 0, "nothing was published"
@@ -235,7 +235,7 @@ async def test_the_quorum_of_an_operator_outlives_a_restart() -> None:
 async def test_without_membership_the_quorum_comes_from_the_record_then_the_settings(
     operator_set: bool, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    async def away(self: MemoryMembership) -> Roll:
+    async def away(self: MemoryMembership) -> MembershipState:
         raise DilocoError(Reason.MEMBERSHIP_UNAVAILABLE, "redis does not answer")
 
     store = MemoryStore()
@@ -290,7 +290,7 @@ async def test_a_hung_learner_does_not_block_the_drain_forever() -> None:
     fleet = await Fleet(settings=settings).start()
     (a,) = await fleet.seeded("a")
     await a.step()
-    await a.hear("pull")
+    await a.expect("pull")
     await asyncio.wait_for(fleet.stop(drain=True), 15)
     assert fleet.committed == 0
 
@@ -300,7 +300,7 @@ async def test_a_join_during_the_drain_must_retry_later() -> None:
     fleet = await Fleet(settings=settings).start()
     (a,) = await fleet.seeded("a")
     await a.step()
-    pull = await a.hear("pull")
+    pull = await a.expect("pull")
     stopping = asyncio.ensure_future(fleet.stop(drain=True))
     await until(lambda: fleet.engine.core.state.draining)
     assert (await refusal(FakeLearner(fleet, "b").join())).reason is Reason.DRAINING

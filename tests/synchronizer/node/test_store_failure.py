@@ -42,7 +42,7 @@ async def test_a_round_that_cannot_be_persisted_is_not_published_and_tried_again
         store.reason = reason
         before = fleet.published()
         await a.turn()
-        await until(lambda: caplog.text.count("round 1 is not persisted") >= 3)
+        await until(lambda: caplog.text.count("could not persist round 1") >= 3)
         assert str(reason) in caplog.text
         status = await fleet.status()
         assert "persist" in {w.reason for w in status.waits if w.subject == "round 1"}
@@ -109,14 +109,14 @@ async def test_reports_status_joins_and_watchers_are_never_behind_a_merge() -> N
         await a.seed()
         await until(lambda: fleet.engine.core.state.seeded)
         await a.step()
-        pull = await a.hear("pull")
+        pull = await a.expect("pull")
         runner.block()
         pushing = asyncio.ensure_future(a.push(pull))
         for _ in range(50):
-            await a.say(heartbeat=pb.Heartbeat())
+            await a.send_report(heartbeat=pb.Heartbeat())
             assert (await fleet.status()).learners[0].state == "live"
         before = fleet.engine.core.state.roster.find("a").last_seen_at
-        await a.say(heartbeat=pb.Heartbeat())
+        await a.send_report(heartbeat=pb.Heartbeat())
         await until(lambda: fleet.engine.core.state.roster.find("a").last_seen_at > before)
         watcher = FakeWatcher(fleet).start()
         await until(watcher.follows)

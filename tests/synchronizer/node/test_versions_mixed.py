@@ -102,7 +102,7 @@ async def test_a_learner_of_an_earlier_version_is_reported(
         with caplog.at_level(logging.INFO, logger="synchronizer_server"):
             await FakeLearner(fleet, "older").join(protocol_version=ours().oldest)
             await FakeLearner(fleet, "alike").join()
-    told = [x.getMessage() for x in caplog.records if "earlier version" in x.getMessage()]
+    told = [x.getMessage() for x in caplog.records if "earlier release" in x.getMessage()]
     assert [text.split()[0] for text in told] == ["older"]
 
 

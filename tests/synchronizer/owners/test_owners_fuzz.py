@@ -36,7 +36,7 @@ async def test_an_announced_push_is_taken_whole_or_refused_and_its_owner_stays(m
             async with open_channel(owner.address, "test") as channel:
                 for _ in range(CALLS):
                     await learner.step()
-                    pull = await learner.hear("pull")
+                    pull = await learner.expect("pull")
                     payload = learner.encode(
                         vector_for(pull.fragment, learner.num_elements(pull.fragment), 1)
                     )

@@ -30,7 +30,7 @@ from synchronizer_server.election.authentication import (
     new_nonce,
     signed_status,
 )
-from synchronizer_server.election.peers import PeerAsker
+from synchronizer_server.election.peers import PeerClient
 from synchronizer_server.service.switchboard import Switchboard, SwitchedAdmin
 from tests.support.synchronizer.replication_kit import (
     KEY,
@@ -243,8 +243,8 @@ class Asking:
 
     def __init__(self, address: str) -> None:
         self.heard: list[tuple[Claim, str]] = []
-        self.asker = PeerAsker(
-            [address], run_id=SETTINGS.run_id, key=KEY, heard=self.hear, security=PLAINTEXT
+        self.asker = PeerClient(
+            [address], run_id=SETTINGS.run_id, key=KEY, on_claim=self.hear, security=PLAINTEXT
         )
 
     def hear(self, claim: Claim, address: str) -> bool:

@@ -198,7 +198,7 @@ async def test_a_learner_takes_part_under_its_own_name() -> None:
     async with serving(settings=make_settings(num_learners=1), identify=by_agent) as fleet:
         a = await seeded(fleet, "learner/a", "a")
         await a.step()
-        assert (await a.push(await a.hear("pull"))).outcome == ACCEPTED
+        assert (await a.push(await a.expect("pull"))).outcome == ACCEPTED
         watch = a.fleet.stub.Watch(pb.WatchRequest(watcher_id="a", incarnation=a.incarnation))
         assert (await watch.read()).WhichOneof("kind") == "header"
         watch.cancel()
@@ -248,7 +248,7 @@ async def test_learner_cannot_impersonate_another_by_any_method(
             assert fleet.refusals.calls[method, "IDENTITY_MISMATCH"] == 1
             assert f"{method} of learner/b at ipv4:127.0.0.1: IDENTITY_MISMATCH" in caplog.text
         await a.step()
-        assert (await a.push(await a.hear("pull"))).outcome == ACCEPTED, "it has noticed nothing"
+        assert (await a.push(await a.expect("pull"))).outcome == ACCEPTED, "it has noticed nothing"
         assert len(fleet.engine.core.state.roster) == 1
 
 
@@ -259,7 +259,7 @@ async def test_later_messages_of_a_stream_are_checked_too() -> None:
         b = FakeLearner(as_(fleet, "learner/b"), "b")
         await b.join()
         await b.open()
-        await b.say(hello=pb.ReportHello(learner_id="a", incarnation=a.incarnation))
+        await b.send_report(hello=pb.ReportHello(learner_id="a", incarnation=a.incarnation))
         error = await b.end()
         assert error is not None
         assert error.reason is Reason.IDENTITY_MISMATCH

@@ -66,9 +66,9 @@ async def test_streams_end_at_expiry_and_resume_with_a_newer_certificate(
         )
         assert (await watch.read()).WhichOneof("kind") == "header"
         await learner.step()
-        await learner.hear("pull")
+        await learner.expect("pull")
         fleet.guard._now = lambda: datetime.now(UTC) + AHEAD
-        await learner.say(heartbeat=pb.Heartbeat())
+        await learner.send_report(heartbeat=pb.Heartbeat())
         error = await learner.end()
         assert error is not None
         assert error.reason is Reason.CERTIFICATE_EXPIRED
@@ -80,7 +80,7 @@ async def test_streams_end_at_expiry_and_resume_with_a_newer_certificate(
         learner.fleet = as_(fleet, "new", authority.security(Role.LEARNER, "a", days=20.0))
         await learner.open()
         await learner.step()
-        pull = await learner.hear("pull")
+        pull = await learner.expect("pull")
         assert (await learner.push(pull)).outcome == ACCEPTED
         assert (await ending(watch)).reason is Reason.CERTIFICATE_EXPIRED
         assert fleet.refusals.calls["Report", "CERTIFICATE_EXPIRED"] == 1
@@ -143,7 +143,7 @@ async def test_a_push_that_began_in_time_is_taken(tmp_path: Path) -> None:
         await learner.seed()
         await until(lambda: fleet.engine.core.state.seeded)
         await learner.step()
-        pull = await learner.hear("pull")
+        pull = await learner.expect("pull")
         vector = vector_for(pull.fragment, learner.num_elements(pull.fragment), 1)
         payload = learner.encode(vector)
         call = learner.fleet.stub.Push()

@@ -93,7 +93,7 @@ async def is_refused_everything_but_its_own(fleet: Fleet, a: FakeLearner, other:
         assert error.entry.status == "PERMISSION_DENIED"
     assert fleet.engine.core.state.quorum == 1
     await a.step()
-    assert (await a.push(await a.hear("pull"))).outcome == ACCEPTED
+    assert (await a.push(await a.expect("pull"))).outcome == ACCEPTED
 
 
 async def test_a_learner_s_certificate_is_for_one_learner_and_for_no_operator(

@@ -105,6 +105,6 @@ async def test_streams_that_are_open_end_and_no_call_is_answered(tmp_path: Path)
         ):
             assert (await refusal(call)).reason is Reason.PERMISSION_DENIED
         await b.step()
-        assert (await b.push(await b.hear("pull"))).outcome == ACCEPTED, "others go on"
+        assert (await b.push(await b.expect("pull"))).outcome == ACCEPTED, "others go on"
         error = await refusal(drained(watch))
         assert error.reason is Reason.PERMISSION_DENIED, "it is sent no more"

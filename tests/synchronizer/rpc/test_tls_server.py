@@ -21,7 +21,7 @@ from decoupled_diloco.security.credentials import PLAINTEXT, Security
 from decoupled_diloco.security.identity import Role
 from diloco_fleet.admin.operator_client import OperatorClient
 from diloco_fleet.admin.status import StatusClient
-from synchronizer_server.election.peers import PeerAsker
+from synchronizer_server.election.peers import PeerClient
 from synchronizer_server.membership.redis_client import RedisClient, RedisFiles
 from synchronizer_server.replication.follower import Follower
 from synchronizer_server.settings import ServerSettings
@@ -155,8 +155,8 @@ async def test_peers_that_do_not_trust_each_other_are_named_in_the_log(
     monkeypatch.setattr(kit, "add_port", lambda server, address: add_port(server, address, leader))
     async with kit.leading() as led:
         security = authority.security(Role.SYNCHRONIZER, "synchronizer-1", trusts=other)
-        asker = PeerAsker(
-            [led.address], run_id="run", key=kit.KEY, heard=lambda *_: False, security=security
+        asker = PeerClient(
+            [led.address], run_id="run", key=kit.KEY, on_claim=lambda *_: False, security=security
         )
         with caplog.at_level(logging.WARNING):
             async with asyncio.timeout(60):
@@ -255,7 +255,7 @@ def test_files_for_a_redis_in_plaintext_are_refused(tmp_path: Path) -> None:
         RedisClient("rediss://127.0.0.1:1", "run", files=RedisFiles(ca=tmp_path / "missing"))
     nonsense = tmp_path / "nonsense"
     nonsense.write_text("nonsense")
-    with pytest.raises(UsageError, match="no sense"):
+    with pytest.raises(UsageError, match="cannot be loaded"):
         RedisClient("rediss://127.0.0.1:1", "run", files=RedisFiles(ca=nonsense))
 
 
@@ -267,7 +267,7 @@ def test_encrypted_redis_key_is_refused_without_a_prompt(
     assert security.key is not None
     lock_key(security.key)
     passwords = passwords_given(monkeypatch)
-    with pytest.raises(UsageError, match="no sense") as caught:
+    with pytest.raises(UsageError, match="cannot be loaded") as caught:
         RedisClient("rediss://h", "run", files=RedisFiles(cert=security.cert, key=security.key))
     assert caught.value.reason is Reason.CONFIG_INVALID
     assert passwords == [""], "None would ask on the terminal"

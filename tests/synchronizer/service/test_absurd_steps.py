@@ -120,12 +120,12 @@ async def test_learner_continues_after_the_maximum_step_was_reported(tmp_path: P
     await victim.step(own_step=MAX_COUNT)
     await until(lambda: roster.find("victim").local_step == 2)
     victim.hang_up()
-    victim.request_id, victim.told = "another-life", asyncio.Queue()
+    victim.request_id, victim.received = "another-life", asyncio.Queue()
     assert (await victim.join()).local_step == 2
     await victim.open()
     await victim.step()
     await until(lambda: roster.find("victim").local_step == 3)
-    await victim.push(await victim.hear("pull"))
+    await victim.push(await victim.expect("pull"))
     await first.committed_is(1)
     await first.stop(drain=False)
 

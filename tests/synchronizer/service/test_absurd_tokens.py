@@ -28,7 +28,7 @@ async def test_token_count_overflow_does_not_fail_a_round(tmp_path: Path, durabi
         await evil.step(MAX_COUNT)
     roster = first.engine.core.state.roster
     await until(lambda: roster.find("evil").local_step == _SPOILS)
-    assert (await evil.push(await evil.hear("pull"))).outcome == ACCEPTED
+    assert (await evil.push(await evil.expect("pull"))).outcome == ACCEPTED
     await first.committed_is(1)
     committed = (await first.status()).global_step
     await first.stop(drain=False)

@@ -46,7 +46,7 @@ async def assert_rounds_continue(fleet: Fleet, honest: FakeLearner, count: int =
             await honest.step()
             try:
                 async with asyncio.timeout(0.2):
-                    pull = await honest.hear("pull")
+                    pull = await honest.expect("pull")
             except TimeoutError:
                 continue
             assert (await honest.push(pull)).outcome == ACCEPTED
@@ -135,7 +135,7 @@ async def test_report_flood_is_throttled_without_blocking_others(
 
         async def flood() -> None:
             while True:
-                await evil.say(heartbeat=pb.Heartbeat())
+                await evil.send_report(heartbeat=pb.Heartbeat())
 
         flooding = asyncio.ensure_future(flood())
         await until(lambda: "too fast" in caplog.text)
@@ -163,21 +163,21 @@ async def test_garbage_bytes_are_refused_and_repetition_brings_quarantine() -> N
         honest, evil = await fleet.seeded("honest", "evil")
         for _ in range(3):
             await evil.step()
-            pull = await evil.hear("pull")
+            pull = await evil.expect("pull")
             answer = await evil.push(pull, encoding={"digest": b"?" * 32})
             assert (answer.outcome, answer.reason) == (REFUSED, "CORRUPT")
-        told = await evil.hear("quarantine")
+        told = await evil.expect("quarantine")
         assert isinstance(told, pb.Quarantine)
-        assert "CORRUPT was the last of 3 pushes" in told.reason
+        assert "3 pushes in a row failed, the last with CORRUPT" in told.reason
         assert told.seconds == 120.0, "two heartbeat time-outs"
         (status,) = [x for x in (await fleet.status()).learners if x.learner_id == "evil"]
         assert status.quarantine == told.reason
         assert status.state == "live"
         await evil.step()
         await assert_rounds_continue(fleet, honest)
-        evil.told = asyncio.Queue()
+        evil.received = asyncio.Queue()
         await evil.open()
-        again = await evil.hear("quarantine")
+        again = await evil.expect("quarantine")
         assert isinstance(again, pb.Quarantine)
         assert again.reason == told.reason, "said again on a new stream"
         assert 0.0 < again.seconds <= 120.0
@@ -194,11 +194,11 @@ async def test_a_norm_far_above_the_usual_is_refused_over_the_wire() -> None:
             for learner in (honest, evil):
                 await learner.step()
             for learner in (honest, evil):
-                assert (await learner.push(await learner.hear("pull"))).outcome == ACCEPTED
+                assert (await learner.push(await learner.expect("pull"))).outcome == ACCEPTED
             await fleet.committed_is(step)
         for learner in (honest, evil):
             await learner.step()
-        pull = await evil.hear("pull")
+        pull = await evil.expect("pull")
         vector = 1e4 * vector_for(pull.fragment, evil.num_elements(pull.fragment), 1)
         answer = await evil.push(pull, vector)
         assert (answer.outcome, answer.reason) == (REFUSED, "NORM_BOUND")
@@ -209,7 +209,7 @@ async def test_a_norm_far_above_the_usual_is_refused_over_the_wire() -> None:
         norm, bound = (float(x) for x in found.groups())
         assert norm == pytest.approx(float(vector.norm()), rel=0.01)
         assert norm > bound > 0.0
-        assert "50 times what is usual" in answer.message
+        assert "50 times the usual norm" in answer.message
 
 
 async def test_a_push_that_stalls_in_mid_stream_ends_in_time_and_frees_its_memory() -> None:
@@ -217,7 +217,7 @@ async def test_a_push_that_stalls_in_mid_stream_ends_in_time_and_frees_its_memor
     async with serving(settings=settings) as fleet:
         honest, evil = await fleet.seeded("honest", "evil")
         await evil.step()
-        pull = await evil.hear("pull")
+        pull = await evil.expect("pull")
         payload = evil.encode(vector_for(pull.fragment, evil.num_elements(pull.fragment), 1))
         header = evil.header_for(pull, payload)
 
@@ -255,7 +255,7 @@ async def test_replays_old_incarnations_lower_terms_and_absurd_counters_change_n
     async with serving(settings=settings) as fleet:
         honest, evil = await fleet.seeded("honest", "evil")
         await evil.step()
-        pull = await evil.hear("pull")
+        pull = await evil.expect("pull")
         payload = evil.encode(vector_for(pull.fragment, evil.num_elements(pull.fragment), 1))
         absurd = {"num_tokens": 2**44, "num_steps": 1, "local_step": 2**40}
         header = evil.header_for(pull, payload, **absurd)
@@ -275,7 +275,7 @@ async def test_replays_old_incarnations_lower_terms_and_absurd_counters_change_n
         ]:
             answer = await evil.send(evil.header_for(pull, payload, **changes), payload)
             assert (answer.outcome, answer.reason) == (REFUSED, reason)
-        await evil.say(
+        await evil.send_report(
             inner_step=pb.InnerStep(
                 clock=types_pb2.Clock(own_step=2**50), num_tokens=2**50, num_steps=2**32 - 1
             )

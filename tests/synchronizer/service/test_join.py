@@ -153,7 +153,7 @@ async def test_repeated_join_gets_the_same_incarnation_and_current_state() -> No
         first = learner.joined
         await learner.seed()
         await learner.step()
-        await learner.hear("schedule")
+        await learner.expect("schedule")
         again = await FakeLearner(fleet, "a").join()
         assert again.incarnation == first.incarnation
         assert first.seed

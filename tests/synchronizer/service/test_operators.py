@@ -101,7 +101,7 @@ async def test_the_quorum_outlives_a_restart_in_the_membership_or_in_the_record(
     for learner in (a, b):
         await learner.step()
     for learner in (a, b):
-        await learner.push(await learner.hear("pull"))
+        await learner.push(await learner.expect("pull"))
     await first.committed_is(1)
     await first.stop()
     again = membership if kept else MemoryMembership()
@@ -113,7 +113,7 @@ async def test_a_learner_is_asked_to_leave_on_its_report_stream() -> None:
     async with serving() as fleet:
         a = await fleet.learner("a")
         await drain(fleet, "a")
-        told = await a.hear("drain")
+        told = await a.expect("drain")
         assert isinstance(told, synchronizer_pb2.Drain)
         assert told.reason == "new disk"
         error = await refusal(drain(fleet, "b", "d2"))
@@ -131,7 +131,7 @@ async def test_drained_state_survives_a_restart() -> None:
     async with serving(settings=settings, store=store) as fleet:
         a, b = await fleet.seeded("a", "b")
         await drain(fleet, "b")
-        await b.hear("drain")
+        await b.expect("drain")
         goodbye = synchronizer_pb2.LeaveRequest(learner_id="b", incarnation=b.incarnation)
         await fleet.stub.Leave(goodbye, timeout=PATIENCE_S)
         assert states(await fleet.status()) == {"a": "live", "b": "drained"}
@@ -172,7 +172,7 @@ async def test_rollback_is_exact_persisted_and_sent_as_a_full_fragment() -> None
         answer = asyncio.ensure_future(roll_back(fleet, fragment))
         while not answer.done():  # the rounds before it are ordinary ones
             await a.step()
-            pull = await a.hear("pull")
+            pull = await a.expect("pull")
             assert pull.fragment != fragment
             await a.push(pull)
             await asyncio.wait([answer], timeout=0.05)
@@ -213,7 +213,7 @@ async def test_rounds_continue_after_a_rollback() -> None:
                 await a.step()
                 try:
                     async with asyncio.timeout(0.5):
-                        pull = await a.hear("pull")
+                        pull = await a.expect("pull")
                 except TimeoutError:
                     continue
                 await a.push(pull)

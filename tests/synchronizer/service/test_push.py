@@ -172,7 +172,7 @@ async def first_round(bad: BadPush | None) -> tuple[bytes, Answer | None]:
         a, b, c = await fleet.seeded("a", "b", "c")
         for learner in (a, b, c):
             await learner.step()
-        pulls = {x.learner_id: await x.hear("pull") for x in (a, b, c)}
+        pulls = {x.learner_id: await x.expect("pull") for x in (a, b, c)}
         assert {p.global_step for p in pulls.values()} == {1}
         assert (await a.push(pulls["a"])).outcome == ACCEPTED
         answer = None
@@ -183,7 +183,7 @@ async def first_round(bad: BadPush | None) -> tuple[bytes, Answer | None]:
         assert (await b.push(pulls["b"], vector_for(1, b.num_elements(1), 2))).outcome == ACCEPTED
         # The third learner declines, which ends any wait for it.
         declined = pb.PullDeclined(global_step=1, fragment=pull.fragment, reason="NOT_READY")
-        await c.say(pull_declined=declined)
+        await c.send_report(pull_declined=declined)
         await fleet.committed_is(1)
         await until(lambda: not list(fleet.engine.pending_pushes))
         return fleet.published()[pull.fragment][1], answer
@@ -224,7 +224,7 @@ async def test_a_refused_push_is_counted_by_reason_and_named_in_the_status() -> 
     async with serving(settings=make_settings(num_learners=1)) as fleet:
         (a,) = await fleet.seeded("a")
         await a.step()
-        pull = await a.hear("pull")
+        pull = await a.expect("pull")
         answer = await a.push(pull, with_nan(vector_for(1, a.num_elements(1), 1)))
         assert "diverged" in answer.message
         status = await fleet.status()
@@ -239,7 +239,7 @@ async def test_pushes_of_unknown_learners_are_not_remembered() -> None:
         learner = await fleet.learner("a")
         stranger = FakeLearner(fleet, "nobody")
         stranger.incarnation = learner.incarnation
-        remembered = fleet.engine.core._desk._answers
+        remembered = fleet.engine.core._pushes._answers
         for _ in range(3):
             header = pb.PushHeader(
                 kind=pb.PUSH_KIND_OUTER_GRADIENT, learner_id="nobody",

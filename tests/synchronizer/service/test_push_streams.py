@@ -56,7 +56,7 @@ async def test_a_push_that_broke_in_the_middle_is_resumed_where_it_stopped() -> 
     async with serving(settings=make_settings(num_learners=1, codec_up="fp32")) as fleet:
         (a,) = await fleet.seeded("a")
         await a.step()
-        pull = await a.hear("pull")
+        pull = await a.expect("pull")
         payload = a.encode(vector_for(pull.fragment, a.num_elements(pull.fragment), 1))
         header = a.header_for(pull, payload)
         begun = [pb.PushRequest(header=header), chunk_at(payload, 0, 24)]
@@ -75,7 +75,7 @@ async def test_newest_stream_of_a_push_wins_and_the_older_gets_resume() -> None:
     async with serving(settings=make_settings(num_learners=1, codec_up="fp32")) as fleet:
         (a,) = await fleet.seeded("a")
         await a.step()
-        pull = await a.hear("pull")
+        pull = await a.expect("pull")
         payload = a.encode(vector_for(pull.fragment, a.num_elements(pull.fragment), 1))
         header = a.header_for(pull, payload)
         older = fleet.stub.Push()
@@ -99,7 +99,7 @@ async def test_push_resumed_with_a_different_payload_is_refused() -> None:
     async with serving(settings=make_settings(num_learners=1)) as fleet:
         (a,) = await fleet.seeded("a")
         await a.step()
-        pull = await a.hear("pull")
+        pull = await a.expect("pull")
         n = a.num_elements(pull.fragment)
         first, second = (a.encode(vector_for(1, n, seed)) for seed in (1, 2))
         begun = [pb.PushRequest(header=a.header_for(pull, first)), chunk_at(first, 0, 8)]
@@ -119,7 +119,7 @@ async def test_stalled_push_is_answered_and_does_not_block_the_round(
         a, b = await fleet.seeded("a", "b")
         for learner in (a, b):
             await learner.step()
-        pulls = {x.learner_id: await x.hear("pull") for x in (a, b)}
+        pulls = {x.learner_id: await x.expect("pull") for x in (a, b)}
         payload = b.encode(vector_for(1, b.num_elements(1), 1))
         chunks = [chunk_at(payload, 0, 8)] * num_chunks
         header = b.header_for(pulls["b"], payload)
@@ -143,7 +143,7 @@ async def test_a_repeated_push_gets_the_first_answer_and_is_merged_once() -> Non
         async with serving(settings=settings) as fleet:
             (a,) = await fleet.seeded("a")
             await a.step()
-            pull = await a.hear("pull")
+            pull = await a.expect("pull")
             copies = [a.push(pull) for _ in range(num_copies)]
             answers = await asyncio.gather(*copies, return_exceptions=True)
             assert all(x.outcome in {ACCEPTED, RESUME} for x in answers)
@@ -162,7 +162,7 @@ async def test_bytes_in_flight_are_bounded_and_a_push_that_found_no_room_comes_l
         a, b = await fleet.seeded("a", "b")
         for learner in (a, b):
             await learner.step()
-        pulls = {x.learner_id: await x.hear("pull") for x in (a, b)}
+        pulls = {x.learner_id: await x.expect("pull") for x in (a, b)}
         payload = a.encode(vector_for(1, a.num_elements(1), 1))
         begun = [pb.PushRequest(header=a.header_for(pulls["a"], payload)), chunk_at(payload, 0, 8)]
         assert (await a.send_all(begun)).outcome == RESUME
@@ -192,7 +192,7 @@ async def test_an_older_base_is_carried_over_exactly() -> None:
         assert not torch.equal(now, seed)
         v = vector_for(1, b.num_elements(1), 77)
         await b.step()
-        pull = await b.hear("pull")
+        pull = await b.expect("pull")
         assert (pull.global_step, pull.fragment) == (5, 1)
         assert (await b.push(pull, v, base=base)).outcome == ACCEPTED
         await fleet.committed_is(5)
@@ -213,7 +213,7 @@ async def test_a_base_older_than_its_own_contribution_is_refused() -> None:
             await a.turn()
             await fleet.committed_is(step)
         await a.step()
-        answer = await a.push(await a.hear("pull"), base=base)
+        answer = await a.push(await a.expect("pull"), base=base)
         assert (answer.outcome, answer.reason) == (REFUSED, "ALREADY_MERGED")
 
 
@@ -224,7 +224,7 @@ async def test_decoding_a_dropped_push_does_not_affect_its_successor(
     async with serving(settings=make_settings(num_learners=1)) as fleet:
         (a,) = await fleet.seeded("a")
         await a.step()
-        pull = await a.hear("pull")
+        pull = await a.expect("pull")
         gate: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         submit = fleet.engine.deps.tensors_runner.submit
 
@@ -243,10 +243,10 @@ async def test_decoding_a_dropped_push_does_not_affect_its_successor(
             ]
         )
         declined = pb.PullDeclined(global_step=1, fragment=1, reason="NOT_READY")
-        await a.say(pull_declined=declined)
+        await a.send_report(pull_declined=declined)
         await until(lambda: not list(fleet.engine.pending_pushes))
         await a.step()
-        again = await a.hear("pull")
+        again = await a.expect("pull")
         payload = a.encode(vector_for(1, a.num_elements(1), 2))
         header = a.header_for(again, payload)
         begun = [pb.PushRequest(header=header), chunk_at(payload, 0, 8)]

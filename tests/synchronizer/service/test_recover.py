@@ -34,7 +34,7 @@ async def test_a_learner_gets_the_inner_state_of_a_live_peer(tmp_path) -> None:
         (a,) = await trained(fleet, "a")
         x = await fleet.learner("x")
         recipient = Recipient(x)
-        asked = await a.hear("donate")
+        asked = await a.expect("donate")
         assert list(asked.known_global_steps) == vector(fleet)
         (wait,) = [w for w in (await fleet.status()).waits if w.subject == "recovery of x"]
         assert wait.reason == "donor_copy"
@@ -68,7 +68,7 @@ async def test_a_donor_killed_in_mid_stream_is_replaced_and_the_recipient_starts
         learners = {x.learner_id: x for x in await trained(fleet, "a", "b")}
         x = await fleet.learner("x")
         recipient = Recipient(x)
-        asked = await learners["a"].hear("donate")
+        asked = await learners["a"].expect("donate")
         donor = Donor(
             learners["a"], offer(learners["a"], asked), *chunks(STATE)[:after], ends=False
         )
@@ -87,7 +87,7 @@ async def test_a_donor_without_inner_state_declines() -> None:
         a, b = await trained(fleet, "a", "b")
         x = await fleet.learner("x")
         recipient = Recipient(x)
-        asked = await a.hear("donate")
+        asked = await a.expect("donate")
         declined = hello(a, donor=True, recovery_id=asked.recovery_id)
         error = await Donor(a, declined).end()
         assert error is not None
@@ -125,7 +125,7 @@ async def test_a_hostile_donor_is_refused_and_the_next_one_asked(
         a, b = await trained(fleet, "a", "b")
         x = await fleet.learner("x")
         recipient = Recipient(x)
-        asked = await a.hear("donate")
+        asked = await a.expect("donate")
         body = chunks(STATE) if messages is None else messages
         # A donor that is refused while writing may see a broken stream instead of the reason.
         error = await Donor(a, offer(a, asked, **changes), *body).end()
@@ -148,7 +148,7 @@ async def test_stalled_donor_is_replaced_and_notified() -> None:
         object.__setattr__(fleet.settings, "push_timeout_s", 0.5)
         x = await fleet.learner("x")
         recipient = Recipient(x)
-        asked = await a.hear("donate")
+        asked = await a.expect("donate")
         donor = Donor(a, offer(a, asked), *chunks(STATE)[:2], ends=False)
         await donate(b)
         assert await recipient.end() is None
@@ -170,13 +170,13 @@ async def test_recipient_that_does_not_read_is_cut_off_without_blocking_others(
         payload = bytes(24 * CHUNK_BYTES)
         body = chunks(payload, CHUNK_BYTES)
         unread = fleet.stub.Recover(iter([hello(x)]))
-        asked = await a.hear("donate")
+        asked = await a.expect("donate")
         donor = Donor(a, offer(a, asked, payload), *body)
         error = await donor.end()
         assert error is not None
         assert error.reason in {Reason.NO_PROGRESS, Reason.UNAVAILABLE}
         await until(
-            lambda: "x did not receive inner state: NO_PROGRESS: x does not read" in caplog.text
+            lambda: "x did not receive inner state: NO_PROGRESS: x stopped reading" in caplog.text
         )
         await a.step()
         await until(lambda: fleet.engine.core.state.roster.find("a").local_step == a.local_step)
@@ -189,7 +189,7 @@ async def test_a_recipient_that_is_gone_ends_the_donation() -> None:
         (a,) = await trained(fleet, "a")
         x = await fleet.learner("x")
         recipient = Recipient(x)
-        asked = await a.hear("donate")
+        asked = await a.expect("donate")
         donor = Donor(a, offer(a, asked), *chunks(STATE)[:1], ends=False)
         await until(lambda: recipient.data)
         recipient.call.cancel()
@@ -204,16 +204,16 @@ async def test_a_recipient_that_is_gone_ends_the_donation() -> None:
 async def test_recovery_is_void_after_h_global_steps() -> None:
     async with serving(**recovering(sync_interval=2)) as fleet:
         (a,) = await trained(fleet, "a")
-        pull = await a.hear("pull")
+        pull = await a.expect("pull")
         x = await fleet.learner("x")
         recipient = Recipient(x)
-        asked = await a.hear("donate")
+        asked = await a.expect("donate")
         donor = Donor(a, offer(a, asked), *chunks(STATE)[:1], ends=False)
         await until(lambda: recipient.data)
         await a.push(pull)
         while recipient.error is None:
             await a.step()
-            await a.push(await a.hear("pull"))
+            await a.push(await a.expect("pull"))
         error = await recipient.end()
         assert error is not None
         assert error.reason is Reason.RECOVERY_VOID
@@ -228,9 +228,9 @@ async def test_two_learners_recover_at_once_from_two_donors() -> None:
         a, b = await trained(fleet, "a", "b")
         x, y = await fleet.learner("x"), await fleet.learner("y")
         first = Recipient(x)
-        asked_a = await a.hear("donate")
+        asked_a = await a.expect("donate")
         second = Recipient(y)
-        asked_b = await b.hear("donate")
+        asked_b = await b.expect("donate")
         donors = [
             Donor(b, offer(b, asked_b, STATE[:100]), *chunks(STATE[:100])),
             Donor(a, offer(a, asked_a), *chunks(STATE)),
@@ -245,7 +245,7 @@ async def test_unrequested_donation_is_refused() -> None:
         a, b = await trained(fleet, "a", "b")
         x = await fleet.learner("x")
         recipient = Recipient(x)
-        asked = await a.hear("donate")
+        asked = await a.expect("donate")
 
         async def reason_of(donor: FakeLearner, request: pb.RecoverRequest) -> Reason:
             error = await Donor(donor, request).end()
@@ -290,7 +290,7 @@ async def test_stopping_synchronizer_ends_both_streams() -> None:
     (a,) = await trained(fleet, "a")
     x = await fleet.learner("x")
     recipient = Recipient(x)
-    asked = await a.hear("donate")
+    asked = await a.expect("donate")
     donor = Donor(a, offer(a, asked), *chunks(STATE)[:1], ends=False)
     await until(lambda: recipient.data)
     await fleet.engine.close()

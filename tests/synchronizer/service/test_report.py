@@ -68,15 +68,15 @@ async def test_invalid_report_ends_the_stream_and_changes_nothing(
         step = pb.InnerStep(clock=types_pb2.Clock(own_step=1), num_steps=1)
         match what:
             case "hello twice":
-                await a.say(hello=pb.ReportHello(learner_id="a", incarnation=a.incarnation))
+                await a.send_report(hello=pb.ReportHello(learner_id="a", incarnation=a.incarnation))
             case "nothing":
-                await a.say()
+                await a.send_report()
             case "local step":
                 step.clock.own_step = huge
-                await a.say(inner_step=step)
+                await a.send_report(inner_step=step)
             case "tokens":
                 step.num_tokens = huge
-                await a.say(inner_step=step)
+                await a.send_report(inner_step=step)
         end = await a.end()
         assert end is not None
         assert end.reason is Reason.MALFORMED
@@ -102,14 +102,14 @@ async def test_incarnation_from_before_a_restart_must_rejoin() -> None:
 async def test_a_second_stream_of_the_same_incarnation_replaces_the_first() -> None:
     async with serving() as fleet:
         a, _ = await fleet.seeded("a", "b")
-        first_queue = a.told
-        a.told = asyncio.Queue()
+        first_queue = a.received
+        a.received = asyncio.Queue()
         await a.open()
-        second_queue, a.told = a.told, first_queue
+        second_queue, a.received = a.received, first_queue
         assert await a.end() is None
-        a.told = second_queue
+        a.received = second_queue
         await a.step()
-        await a.hear("schedule")
+        await a.expect("schedule")
         assert list(fleet.engine.streams) == ["a", "b"] or len(fleet.engine.streams) == 2
         learner = fleet.engine.core.state.roster.find("a")
         assert learner is not None
@@ -122,7 +122,7 @@ async def test_disconnected_or_departed_learner_is_removed_at_once() -> None:
         for learner in (a, b, c):
             await learner.step()
         for learner in (a, b, c):
-            await learner.hear("pull")
+            await learner.expect("pull")
         b.hang_up()
         await fleet.stub.Leave(pb.LeaveRequest(learner_id="c", incarnation=c.incarnation))
         pull = pb.Pull(global_step=1, fragment=1)
@@ -149,7 +149,7 @@ async def test_heartbeats_alone_keep_a_learner_live() -> None:
         a, b = await fleet.learner("a"), await fleet.learner("b")
         ending = asyncio.ensure_future(b.end())
         while not ending.done():
-            await a.say(heartbeat=pb.Heartbeat())
+            await a.send_report(heartbeat=pb.Heartbeat())
             await asyncio.wait([ending], timeout=0.05)
         assert ending.result().reason is Reason.LEARNER_GONE
         learner = fleet.engine.core.state.roster.find("a")
@@ -238,13 +238,13 @@ async def test_complete_run_sends_stop_to_current_and_later_learners() -> None:
         await fleet.stub.Leave(pb.LeaveRequest(learner_id="b", incarnation=b.incarnation))
         for _ in range(2):
             await a.turn()
-        assert (await a.hear("stop")).global_step == 2
+        assert (await a.expect("stop")).global_step == 2
         assert fleet.engine.complete.is_set()
         assert (await fleet.status()).state == "complete"
         late = FakeLearner(fleet, "b")
         await late.join(request_id="another-process")
         await late.open()
-        assert (await late.hear("stop")).global_step == 2
+        assert (await late.expect("stop")).global_step == 2
 
 
 @pytest.mark.skipif(not Path("/proc/net/tcp").exists(), reason="needs the kernel's own count")

@@ -53,7 +53,7 @@ async def test_from_the_first_join_to_caught_up() -> None:
         assert await fleet.membership.is_seeded()
         for fragment, (_, vector) in watcher.held.items():
             assert torch.equal(vector, vector_for(fragment, vector.numel(), 0))
-        schedule = await other.hear("schedule")
+        schedule = await other.expect("schedule")
         assert schedule.due_fragments
         await watcher.stop()
 

@@ -13,7 +13,7 @@ from decoupled_diloco.storage.snapshots import SnapshotName
 from decoupled_diloco.v1 import admin_pb2, types_pb2
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from synchronizer_server.leader import snapshotting
-from synchronizer_server.node.restore import choose, go_back
+from synchronizer_server.node.restore import choose, restore_snapshot
 from synchronizer_server.store import DiskStore, Manifest, MemoryStore
 from tests.support.synchronizer.fake_learner import (
     PATIENCE_S,
@@ -65,7 +65,7 @@ async def test_response_names_the_snapshot_and_arrives_with_its_round() -> None:
         assert list(status.awaited) == ["a", "b"]
         assert fleet.engine.clock_message().snapshot == fleet.committed
         for learner in (a, b):
-            notice = await learner.hear("snapshot")
+            notice = await learner.expect("snapshot")
             assert (notice.global_step, notice.over) == (fleet.committed, False)
 
 
@@ -79,7 +79,7 @@ async def test_clocks_of_reports_heartbeats_hellos_and_pushes_return_the_marker(
         await returns(a, cut)
         await until(lambda: "a" in pending.recorded)
         marker = types_pb2.Clock(snapshot=cut, term=1)
-        await b.say(heartbeat=pb.Heartbeat(clock=marker))
+        await b.send_report(heartbeat=pb.Heartbeat(clock=marker))
         await until(lambda: "b" in pending.recorded)
         c.hang_up()
         await until(lambda: "c" not in fleet.engine.streams)
@@ -98,9 +98,9 @@ async def test_clocks_of_reports_heartbeats_hellos_and_pushes_return_the_marker(
         assert (status.complete, status.last, status.failure) == (name, name, "")
         assert list(status.participants) == ["a", "b", "c", "d"]
         assert dict(status.left_out) == {}
-        notice = await d.hear("snapshot")
+        notice = await d.expect("snapshot")
         while not notice.over:
-            notice = await d.hear("snapshot")
+            notice = await d.expect("snapshot")
         assert notice.global_step == cut
         call.cancel()
 
@@ -139,14 +139,18 @@ async def test_learner_without_a_checkpoint_is_not_awaited() -> None:
         a, b = await fleet.seeded("a", "b")
         c = await fleet.learner("c", records_parts=False)
         name, cut = await begin(fleet, a, b, c)
-        await b.say(part_missing=pb.PartMissing(global_step=cut - 1, reason="of another one"))
-        await b.say(part_missing=pb.PartMissing(global_step=cut, reason="DISK_FULL:\nno room"))
+        await b.send_report(
+            part_missing=pb.PartMissing(global_step=cut - 1, reason="of another one")
+        )
+        await b.send_report(
+            part_missing=pb.PartMissing(global_step=cut, reason="DISK_FULL:\nno room")
+        )
         await returns(a, cut)
         status = await over(fleet)
         assert status.complete == name
         assert dict(status.left_out) == {
             "b": "DISK_FULL: no room",
-            "c": "it has no directory for its part",
+            "c": "it has no checkpoint directory",
         }
 
 
@@ -180,7 +184,7 @@ async def test_failed_snapshot_leaves_the_previous_one(full: str) -> None:
         await until(lambda: fleet.engine.core.snapshots.wanted)
         # The steps that returned the markers are fresh reports: the next pulls follow them.
         for learner in (a, b):
-            await learner.push(await learner.hear("pull"))
+            await learner.push(await learner.expect("pull"))
         bad = SnapshotName.parse((await second).snapshot_id)
         await returns(a, bad.global_step)
         await returns(b, bad.global_step)
@@ -237,14 +241,14 @@ async def test_restart_resumes_from_a_snapshot_and_reports_it(tmp_path: Path) ->
     await returns(b, cut)
     await over(fleet)
     for learner in (a, b):
-        await learner.push(await learner.hear("pull"))
+        await learner.push(await learner.expect("pull"))
     await fleet.committed_is(cut + 1)
     await fleet.stop()
     disk = store()
-    back = go_back(disk, "latest")
+    back = restore_snapshot(disk, "latest")
     disk.close()
     assert (str(back.manifest.name), back.num_given_up) == (name, 1)
-    assert "1 newer rounds are given up" in back.describe()
+    assert "1 newer rounds are discarded" in back.describe()
     async with serving(settings=settings, store=store()) as again:
         assert again.committed == cut
         assert again.published() == published

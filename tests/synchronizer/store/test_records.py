@@ -276,7 +276,7 @@ def test_a_missing_or_renamed_key_is_refused_and_named(path: tuple[Any, ...]) ->
         ("null", "expected an object"),
         (b"\xff\xfe\x00", "not valid JSON"),
         ("[" * 100_000, "not valid JSON"),
-        ('{"a":1,"a":2}', "a key stands twice"),
+        ('{"a":1,"a":2}', "a key appears twice"),
         ('{"format":NaN}', "NaN is not a number"),
         ('{"format":' + "9" * 5000 + "}", "not valid JSON"),
         ('{"format":1}', "not the known format"),
@@ -292,7 +292,7 @@ def test_non_record_json_is_refused(text: str | bytes, match: str) -> None:
     [
         ({"versions": ()}, "at least one fragment"),
         ({"fragment": 2}, "only 2 fragments"),
-        ({"fragment": 0}, "not the one of this round"),
+        ({"fragment": 0}, "not produced by this round"),
         ({"term": 1}, "newer than the record"),
         ({"global_step": 6, "fragment": None}, "newer than the record"),
         ({"versions": (Version(1, 9, b"a" * 32), EXAMPLE.versions[1])}, "newer than the record"),

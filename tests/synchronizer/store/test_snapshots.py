@@ -60,9 +60,9 @@ def names(store: RoundStore) -> list[SnapshotName]:
     return [manifest.name for manifest in store.snapshots()]
 
 
-def go_back(store: RoundStore, name: SnapshotName) -> RoundRecord:
+def restore_snapshot(store: RoundStore, name: SnapshotName) -> RoundRecord:
     """Restores a snapshot under a new term, as a resume does."""
-    record, fragments = store.go_back(name)
+    record, fragments = store.restore_snapshot(name)
     assert bits(fragments) == bits(state_of(record))
     taken_over = takeover(record, 1 + store.highest_term())
     store.begin_term(taken_over.term, taken_over)
@@ -79,7 +79,7 @@ def test_a_snapshot_brings_its_round_back_long_after_the_store_has_removed_it(
     store = reopen()
     assert_holds(store, newest)
     assert store.snapshots() == [manifest_of(cut)]
-    record = go_back(store, name)
+    record = restore_snapshot(store, name)
     assert record == takeover(cut, 2)
     assert_holds(reopen(), record)
 
@@ -90,7 +90,7 @@ def test_run_continues_from_a_snapshot_and_can_restore_again(reopen: Reopen) -> 
     name = snapshot(store, cut)
     rounds(store, cut, 9)
     for term in (2, 4, 6, 8):
-        record = go_back(store := reopen(), name)
+        record = restore_snapshot(store := reopen(), name)
         assert record.term == term
         record = rounds(store, record, 7)
         assert_holds(store := reopen(), record)
@@ -106,12 +106,12 @@ def test_the_same_step_on_another_lineage_is_another_snapshot(reopen: Reopen) ->
     second = rounds(store, first, 3)
     snapshot(store, second)
     store = reopen()
-    again = rounds(store, go_back(store, name_of(first)), 3)
+    again = rounds(store, restore_snapshot(store, name_of(first)), 3)
     assert again.global_step == second.global_step
     snapshot(store, again, keep=3)
     assert names(store) == [name_of(first), name_of(second), name_of(again)]
     store = reopen()
-    assert go_back(store, name_of(second)).versions == second.versions
+    assert restore_snapshot(store, name_of(second)).versions == second.versions
 
 
 def test_only_the_newest_complete_ones_are_kept(reopen: Reopen) -> None:
@@ -132,11 +132,11 @@ def test_an_incomplete_one_replaces_nothing_and_is_gone_after_a_restart(reopen: 
     store.pin(name_of(pending))
     assert names(store) == [name_of(complete)]
     with pytest.raises(DilocoError, match=r"there are: 1\.3") as caught:
-        store.go_back(name_of(pending))
+        store.restore_snapshot(name_of(pending))
     assert caught.value.reason is Reason.SNAPSHOT_NOT_FOUND
     begin(store := reopen())
     assert names(store) == [name_of(complete)]
-    go_back(reopen(), name_of(complete))
+    restore_snapshot(reopen(), name_of(complete))
 
 
 def test_a_dropped_one_is_gone_and_dropping_it_again_is_fine(reopen: Reopen) -> None:
@@ -155,7 +155,7 @@ def test_restore_changes_nothing_until_the_term_begins(reopen: Reopen) -> None:
     snapshot(store, cut)
     newest = rounds(store, cut, 4)
     store = reopen()
-    store.go_back(name_of(cut))
+    store.restore_snapshot(name_of(cut))
     assert_holds(reopen(), newest)
 
 
@@ -167,7 +167,7 @@ def test_rounds_given_up_stay_on_the_disk(tmp_path: Path) -> None:
     cut = rounds(store, begin(store), 3)
     snapshot(store, cut)
     newest = rounds(store, cut, 4)
-    rounds(store, go_back(store, name_of(cut)), 5)
+    rounds(store, restore_snapshot(store, name_of(cut)), 5)
     store.close()
     (tmp_path / "group-000" / "term-00000002").rename(tmp_path / "elsewhere")
     assert_holds(store := open_disk(tmp_path), newest)
@@ -185,7 +185,7 @@ def test_without_hard_links_the_files_are_copied(
     monkeypatch.setattr(os, "link", refuse)
     name = snapshot(store, cut)
     rounds(store, cut, 9)
-    go_back(store, name)
+    restore_snapshot(store, name)
     store.close()
 
 
@@ -209,7 +209,7 @@ def test_damaged_snapshot_is_refused_and_the_store_continues(
     store.close()
     store = open_disk(tmp_path)
     with pytest.raises(DilocoError) as caught:
-        store.go_back(name)
+        store.restore_snapshot(name)
     expected = {
         "round": {Reason.STORE_CORRUPT},
         "fragment": {Reason.STORE_CORRUPT, Reason.STORE_LOST},
@@ -231,7 +231,7 @@ def test_snapshot_restores_a_store_with_damaged_newer_rounds(tmp_path: Path) -> 
     store = open_disk(tmp_path)
     with pytest.raises(DilocoError):
         store.load()
-    record = go_back(store, name)
+    record = restore_snapshot(store, name)
     store.close()
     assert_holds(store := open_disk(tmp_path), record)
     store.close()
@@ -275,7 +275,7 @@ def test_a_crash_at_any_file_operation_leaves_the_complete_ones_before_or_after(
         left = {p.name for p in (path / "snapshots").iterdir()}
         assert left == {str(name) for name in there}, "leftovers are cleaned at the start"
         for name in there:
-            assert store.go_back(name)[0].global_step == name.global_step
+            assert store.restore_snapshot(name)[0].global_step == name.global_step
         store.load()
         begin(store)
         assert record.global_step == second.global_step
@@ -329,14 +329,14 @@ def test_crash_during_restore_leaves_the_newest_round_or_the_snapshot(
         store = open_disk(path)
         crash = failing(monkeypatch, operation, at, Crash(), after=False)
         with contextlib.suppress(Crash), crash as calls:
-            go_back(store, name_of(cut))
+            restore_snapshot(store, name_of(cut))
         store.close()
         store = open_disk(path)
         loaded = store.load()
         assert loaded is not None
         assert loaded[0] in (newest, takeover(cut, 2))
         assert_holds(store, loaded[0])
-        going_on = go_back(store, name_of(cut))
+        going_on = restore_snapshot(store, name_of(cut))
         assert_holds(store, going_on)
         store.close()
         if calls[0] < at:
