@@ -1,4 +1,4 @@
-"""``diloco-learner``: commands that run the built-in trainer and the evaluator."""
+"""``diloco-learner``: commands that run the shipped trainer and the evaluator."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ SECTIONS: dict[str, type[Any]] = {"learner": LearnerSettings, "evaluator": Evalu
 
 @click.group(context_settings={"help_option_names": ["-h", "--help"]})
 def cli() -> None:
-    """Run the built-in trainer or evaluator of Decoupled DiLoCo."""
+    """Run the shipped trainer or evaluator of Decoupled DiLoCo."""
 
 
 def _config_option(command: Callable[..., int]) -> Callable[..., int]:

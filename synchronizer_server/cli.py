@@ -84,7 +84,7 @@ def cli() -> None:
 @click.option(
     "--trainer-json-file",
     type=click.Path(path_type=Path),
-    help="File with the settings of the built-in trainer. They are sent to all learners.",
+    help="File with the settings of the shipped trainer. They are sent to all learners.",
 )
 @click_options(ServerSettings)
 @click_options(RunSettings, exclude=("trainer_json",))

@@ -49,7 +49,7 @@ class Tracer:
         self._note(pb.TraceEntry(shard=pb.ShardPlace(shard=shard, position=position)))
 
     def trainer(self, device: str, clock: Mapping[str, int], run: RunSettings) -> None:
-        """Records the built-in trainer's device type, schedule clock and settings at its start."""
+        """Records the shipped trainer's device type, schedule clock and settings at its start."""
         state = {name: max(value, 0) for name, value in clock.items()}
         start = pb.TrainerStart(device=device, clock=state, settings=settings_to_proto(run))
         self._note(pb.TraceEntry(trainer=start))

@@ -18,7 +18,7 @@ RECOVER_MODES: Final = ("params", "peer", "checkpoint")
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ClientSettings(SecuritySettings):
-    """Settings of any learner process, whether it runs a user's script or the built-in trainer.
+    """Settings of any learner process, whether it runs a user's script or the shipped trainer.
 
     Raises:
         UsageError: CONFIG_INVALID, naming the setting.
@@ -69,7 +69,7 @@ class ClientSettings(SecuritySettings):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LearnerSettings(ClientSettings):
-    """Settings of one learner of the built-in trainer.
+    """Settings of one learner of the shipped trainer.
 
     Raises:
         UsageError: CONFIG_INVALID, naming the setting.

@@ -1,1 +1,1 @@
-"""The built-in trainer: models, data, loop, evaluation and export."""
+"""The shipped trainer: models, data, loop, evaluation and export."""

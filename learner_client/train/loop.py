@@ -1,4 +1,4 @@
-"""The built-in trainer: an ordinary PyTorch loop inside a `Learner`."""
+"""The shipped trainer: an ordinary PyTorch loop inside a `Learner`."""
 
 from __future__ import annotations
 
@@ -264,7 +264,7 @@ class Trainer:
 
 
 def train(settings: LearnerSettings, stop: StopRequest) -> int:
-    """Runs one learner of the built-in trainer and returns the exit code.
+    """Runs one learner of the shipped trainer and returns the exit code.
 
     Args:
         settings: settings of this process, with an id (``identity.identified``).

@@ -1,4 +1,4 @@
-"""The built-in trainer's settings. The synchronizer serves them to every learner of a run."""
+"""The shipped trainer's settings. The synchronizer serves them to every learner of a run."""
 
 from __future__ import annotations
 

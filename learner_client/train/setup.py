@@ -72,7 +72,7 @@ def setup_of(run: RunSettings, data: Path) -> Setup:
         raise UsageError(
             Reason.CONFIG_CONFLICT,
             f"run {run.run_id!r} serves no trainer settings: it is for a training loop of your "
-            "own; start the synchronizer with --trainer-json-file for the built-in trainer",
+            "own; start the synchronizer with --trainer-json-file for the shipped trainer",
         )
     trainer = TrainSettings.from_json(run.trainer_json)
     corpus = open_corpus(data, trainer.corpus_hash or None)

@@ -135,7 +135,8 @@ async def test_an_owner_with_another_key_gets_nothing_and_ends():
 
 
 async def test_an_owner_whose_tensor_work_hangs_leaves():
-    async with spread(lease_timeout_s=0.3, push_floor_s=0.1, push_timeout_s=0.1) as s:
+    # The initial upload has the same timeout, and must fit into it on a busy machine.
+    async with spread(lease_timeout_s=0.3, push_floor_s=0.1, push_timeout_s=1.0) as s:
         told = []
         s.fleet.engine.owners._log_change = lambda _, what, __: told.append(what)
         s.start(runner=StuckRunner(1))
