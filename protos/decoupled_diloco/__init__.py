@@ -1,16 +1,15 @@
-"""What synchronizer and learners share: protos, layouts, codecs, settings, reasons.
+"""Code shared by the synchronizer and the learners: protos, layouts, codecs, settings, errors.
 
-gRPC's core writes a line to stderr for every handshake that fails. It reads how much it may say
-when it is imported, so that is settled here: errors, unless ``GRPC_VERBOSITY`` says otherwise. Why
-there is no connection is in the log of each process, once.
-
-So are its fork handlers: they prepare a child to use gRPC, which none of ours does, and they kill
-the workers of a DataLoader that are forked while a learner's streams are open.
+gRPC reads two environment variables when it is imported, so their defaults are set here.
+``GRPC_VERBOSITY`` is limited to errors, because gRPC otherwise writes to stderr for every failed
+handshake; each process logs the cause once itself. Fork support is turned off: no child process
+uses gRPC, and the fork handlers kill DataLoader workers that are forked while a learner's streams
+are open.
 """
 
 import os
 import sys
 
 os.environ.setdefault("GRPC_VERBOSITY", "ERROR")
-if "grpc" not in sys.modules:  # else it is too late, and the variable shall not say otherwise
+if "grpc" not in sys.modules:  # After the import, the variable would only mislead.
     os.environ.setdefault("GRPC_ENABLE_FORK_SUPPORT", "0")

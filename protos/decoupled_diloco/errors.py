@@ -1,8 +1,8 @@
-"""The catalogue of reasons: everything that can go wrong, with one stable code each.
+"""The catalogue of errors, each with a stable reason code.
 
-A reason code travels unchanged from where a fault is found to whoever must act on it: it is the
-``reason`` of the ``google.rpc.ErrorInfo`` on the wire, the word in logs and metrics, and it
-decides the exit code of a process. Codes are never renamed or reused.
+A reason code travels unchanged from the process that detects an error to the one that handles it.
+It is the ``reason`` of the ``google.rpc.ErrorInfo`` on the wire, appears in logs and metrics, and
+determines the exit code. Codes are never renamed or reused.
 
     DilocoError                 root of every error that this project raises
       UsageError (ValueError)   the user's mistake: settings, data, files, arguments
@@ -24,7 +24,7 @@ EXIT_INTERNAL: Final = 70
 EXIT_STORAGE: Final = 74
 EXIT_RETRY: Final = 75
 EXIT_TOLD_TO_LEAVE: Final = 80
-"""Of a learner that an operator drained: whoever starts processes again leaves it alone."""
+"""Exit code of a learner that an operator drained. Supervisors must not restart it."""
 EXIT_DRAINED: Final = 143
 
 
@@ -66,7 +66,7 @@ class Reason(StrEnum):
     DRAINING = "DRAINING"
     STARTING = "STARTING"
     UNAVAILABLE = "UNAVAILABLE"
-    # who a peer is
+    # authentication and authorization
     TLS_FAILED = "TLS_FAILED"
     UNAUTHENTICATED = "UNAUTHENTICATED"
     CERTIFICATE_EXPIRED = "CERTIFICATE_EXPIRED"
@@ -117,14 +117,14 @@ class Reason(StrEnum):
     TAPE_TOO_NEW = "TAPE_TOO_NEW"
     NOT_REPLAYABLE = "NOT_REPLAYABLE"
     REPLAY_DIVERGED = "REPLAY_DIVERGED"
-    # rest
+    # other
     UNIMPLEMENTED = "UNIMPLEMENTED"
     INTERNAL = "INTERNAL"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Entry:
-    """What a reason means to a machine.
+    """The gRPC status, exit code and retry policy of a reason.
 
     Attributes:
         status: gRPC status code name with which a server answers.
@@ -239,7 +239,7 @@ class DilocoError(Exception):
 
     Args:
         reason: stable code from the catalogue.
-        message: says what is wrong, where, and what to do.
+        message: describes the problem, its location and the remedy.
         **details: small facts for logs and ``ErrorInfo.metadata`` (fragment, learner, path, ...).
 
     Attributes:
@@ -270,7 +270,7 @@ class UsageError(DilocoError, ValueError):
 
 
 def reason_of(code: str) -> Reason:
-    """Returns the reason for a code heard from outside; ``INTERNAL`` where it is not ours."""
+    """Returns the reason for a code from another process, or ``INTERNAL`` if it is unknown."""
     try:
         return Reason(code)
     except ValueError:

@@ -1,10 +1,9 @@
-"""Named points of the protocol at which a test has a process die, stop or hang.
+"""Named points in the protocol at which a test can kill, stop or delay a process.
 
-A process without the variable ``DILOCO_FAULTS`` has no faults: `reach` is one comparison. With it
-(JSON, see `Faults.parse`), the process does what the variable says when it gets to a point, after
-it has written one line to the log of the faults, so that a test can count what was hit. A fault
-happens once, over all lives of all processes that share the log. The same variable may name a
-folder from which the wall clock of each process is set wrong, see `wall`.
+Without the variable ``DILOCO_FAULTS``, `reach` costs one comparison. The variable holds a JSON
+script (see `Faults.parse`). When the process reaches a scripted point, it appends a line to the
+fault log and then performs the action. Each fault fires once across all processes that share the
+log, including their restarts. The script can also skew each process's wall clock (see `wall`).
 """
 
 from __future__ import annotations
@@ -24,49 +23,49 @@ from typing import Any, Final
 from decoupled_diloco.errors import EXIT_INTERNAL, Reason, UsageError
 
 VARIABLE: Final = "DILOCO_FAULTS"
-"""Environment variable that holds the faults; no setting, and given to no process by default."""
+"""Environment variable that holds the fault script. It is not a setting and is unset by default."""
 
 
 class FaultPoint(StrEnum):
-    """Points of the protocol, in the order of a round, then of a take-over, then of the rest."""
+    """Points in the protocol: first those of a round, then failover, snapshots and recovery."""
 
     MID_PUSH = "mid_push"
-    """Synchronizer: half of a push has come, and is not staged. Learner: half of it is sent."""
+    """Synchronizer: half of a push has arrived, unstaged. Learner: half of it is sent."""
     BEFORE_PERSIST = "before_persist"
-    """Synchronizer: a round is merged in memory and nothing of it is durable. Owner: it has the
-    sum, the leader has not."""
+    """Synchronizer: a round is merged in memory but not persisted. Owner: the sum is computed but
+    not sent to the leader."""
     AFTER_PERSIST = "after_persist"
     """Synchronizer: a round is durable here, and not yet acknowledged by a standby."""
     BEFORE_PUBLISH = "before_publish"
-    """Synchronizer: a round is durable wherever it must be, and nobody has seen it."""
+    """Synchronizer: a round is durable on all required replicas but not published."""
     AFTER_PUBLISH = "after_publish"
-    """Synchronizer: a round is before the watchers and not in the journal."""
+    """Synchronizer: a round is published to the watchers but not written to the journal."""
     MID_WATCH = "mid_watch"
-    """Synchronizer: half of an update is sent. Learner: half of it has come."""
+    """Synchronizer: half of an update is sent. Learner: half of it has arrived."""
     MID_REPLICATE = "mid_replicate"
-    """Leader: the record of a round is sent to a standby, its tensors are not. Standby: a round is
-    here and not durable."""
+    """Leader: a round's record is sent to a standby, but its tensors are not. Standby: a round has
+    arrived but is not durable."""
     BEFORE_ACKNOWLEDGE = "before_acknowledge"
-    """Standby: a round is durable and the leader does not know."""
+    """Standby: a round is durable but not acknowledged to the leader."""
     MID_TAKEOVER = "mid_takeover"
-    """Standby: it holds the lease of a new term and has served nobody."""
+    """Standby: it holds the leader lease of a new term but has not served a request."""
     MID_SNAPSHOT = "mid_snapshot"
-    """Synchronizer and learner: its part of a snapshot is begun, and not whole."""
+    """Synchronizer and learner: the process has started but not finished writing a snapshot."""
     MID_RECOVERY = "mid_recovery"
-    """Donor: half of the inner state is sent. Learner: half of it has come."""
+    """Donor: half of the inner state is sent. Learner: half of it has arrived."""
 
 
 class FaultAction(StrEnum):
-    """What a process does at a point."""
+    """The action that a process performs at a fault point."""
 
     KILL = "kill"
     """Dies at once, as by ``kill -9``."""
     STOP = "stop"
-    """Stands still, as by SIGSTOP, until somebody sends SIGCONT."""
+    """Stops with SIGSTOP until it receives SIGCONT."""
     EXIT = "exit"
-    """Ends with the exit code of a fault of ours, without cleaning up."""
+    """Exits with ``EXIT_INTERNAL``, without cleaning up."""
     HANG = "hang"
-    """Holds the thread that got there for ``hang_s`` seconds, and goes on."""
+    """Blocks the calling thread for ``hang_s`` seconds."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -75,13 +74,13 @@ class Fault:
 
     Attributes:
         name: names it in the log; unique within a script.
-        point: where.
-        action: what.
-        nth: how often the point is reached before it happens, from 1, within one life.
+        point: the point at which the fault fires.
+        action: the action to perform.
+        nth: the visit to the point on which the fault fires, from 1, counted per process run.
         process: pattern of the name of the process (``learner-*``); empty for any.
         hang_s: how long `FaultAction.HANG` takes, seconds.
-        after: file without which the point is not counted, None to count from the start; what
-            stands in it, if anything, is one more pattern of the process.
+        after: file that must exist before visits count; None counts from the start. If the file is
+            not empty, the process name must also match the pattern in it.
     """
 
     name: str
@@ -93,7 +92,7 @@ class Fault:
     after: Path | None = None
 
     def counts_for(self, process: str) -> bool:
-        """Whether a process that gets to the point now counts."""
+        """Whether a visit to the point by this process counts now."""
         patterns = [self.process]
         if self.after is not None:
             try:
@@ -134,9 +133,9 @@ class Faults:
         log: file of JSON lines, one per fault that happened, shared by all processes.
         process: name of this process.
         faults: the script.
-        clock: folder in which a file of the name of a process holds the offset of its wall clock
-            in seconds; None for clocks that are right.
-        act: does what a fault says; tests give their own.
+        clock: directory with one file per process name, holding its wall clock offset in seconds;
+            None for no offset.
+        act: performs a fault's action; replaced in tests.
     """
 
     log: Path
@@ -151,7 +150,7 @@ class Faults:
         """Reads the value of the variable: an object with ``log``, ``process`` and ``faults``.
 
         Raises:
-            UsageError: CONFIG_INVALID where it is none.
+            UsageError: CONFIG_INVALID if the text is not a valid script.
         """
         try:
             values = json.loads(text)
@@ -166,7 +165,7 @@ class Faults:
         except (ValueError, TypeError, KeyError, AttributeError, RecursionError) as error:
             raise UsageError(
                 Reason.CONFIG_INVALID,
-                f"{VARIABLE} is no script of faults ({error}); unset it: it is for tests",
+                f"{VARIABLE} is not a valid fault script ({error}); unset it outside tests",
             ) from error
 
     def to_text(self) -> str:
@@ -182,7 +181,7 @@ class Faults:
 
     @property
     def offset_s(self) -> float:
-        """By how much the wall clock of this process is wrong now."""
+        """The current offset of this process's wall clock, in seconds."""
         if self.clock is None:
             return 0.0
         try:
@@ -191,7 +190,7 @@ class Faults:
             return 0.0
 
     def reach(self, point: FaultPoint) -> None:
-        """Counts, and does what is due; where nothing is, it returns."""
+        """Counts a visit to the point and fires the faults that are due."""
         for fault in self.faults:
             if fault.point is not point or not fault.counts_for(self.process):
                 continue
@@ -233,7 +232,7 @@ def _fault_from(values: Mapping[str, Any]) -> Fault:
 
 
 def for_process(text: str, process: str) -> str:
-    """Returns the value of the variable for the process of a name."""
+    """Returns the value of the variable for the named process."""
     faults = Faults.parse(text)
     faults.process = process
     return faults.to_text()
@@ -243,7 +242,7 @@ _faults: Faults | None = None
 
 
 def arm(environ: Mapping[str, str]) -> None:
-    """Takes the faults from an environment, where there are any; a process's entry point calls it.
+    """Loads the fault script from the environment, if any. Called by each entry point.
 
     Raises:
         UsageError: CONFIG_INVALID.
@@ -254,18 +253,18 @@ def arm(environ: Mapping[str, str]) -> None:
 
 
 def reach(point: FaultPoint) -> None:
-    """The process is at a point."""
+    """Reports that the process has reached a fault point."""
     if _faults is not None:
         _faults.reach(point)
 
 
 def wall() -> float:
-    """Seconds since the epoch, as this process has it: the one wall clock, for people alone."""
+    """Returns seconds since the epoch plus any injected offset. For display, not for decisions."""
     return time.time() + (_faults.offset_s if _faults is not None else 0.0)
 
 
 def crosses_half(offset_bytes: int, num_bytes: int, total_bytes: int) -> bool:
-    """Whether a chunk is the one with which a transfer gets past its half.
+    """Whether this chunk crosses the midpoint of a transfer.
 
     Args:
         offset_bytes: where the chunk begins.

@@ -1,4 +1,4 @@
-"""``diloco-health``: whether a process is well, for container engines and other supervisors.
+"""``diloco-health``: health checks for container engines and other supervisors.
 
 It imports neither torch nor our protos: an engine runs it every few seconds.
 """
@@ -16,14 +16,14 @@ from decoupled_diloco.errors import EXIT_OK, DilocoError, Reason, UsageError
 
 @click.group(context_settings={"help_option_names": ["-h", "--help"]})
 def cli() -> None:
-    """Say whether a process of Decoupled DiLoCo is well: exit code 0, or one line that says why."""
+    """Check the health of a Decoupled DiLoCo process: exit with 0, or print the problem."""
 
 
 @cli.command()
 @click.argument("address")
 @click.option("--timeout", type=float, default=3.0, show_default=True, help="seconds to wait")
 def serving(address: str, timeout: float) -> int:
-    """Ask the health service at ADDRESS (host:port) of a synchronizer."""
+    """Query the health service of the synchronizer at ADDRESS (host:port)."""
     check_serving(address, timeout_s=timeout)
     return EXIT_OK
 
@@ -32,34 +32,34 @@ def serving(address: str, timeout: float) -> int:
 @click.argument("run_dir", type=click.Path(path_type=Path))
 @click.option("--name", help="id of the learner, or evaluator")
 @click.option(
-    "--name-file", type=click.Path(path_type=Path), help="file that holds it (--learner-id-file)"
+    "--name-file", type=click.Path(path_type=Path), help="file with the id (--learner-id-file)"
 )
 @click.option(
-    "--max-age", type=float, default=0.0, show_default=True, help="seconds; 0 takes any age"
+    "--max-age", type=float, default=0.0, show_default=True, help="seconds; 0 accepts any age"
 )
 def writing(run_dir: Path, name: str | None, name_file: Path | None, max_age: float) -> int:
-    """Look whether a process writes its metrics below RUN_DIR: a learner does at every step."""
+    """Check that a process writes metrics under RUN_DIR, as a learner does at every step."""
     if (name is None) == (name_file is None):
-        raise UsageError(Reason.CONFIG_CONFLICT, "give --name or --name-file, one of them")
+        raise UsageError(Reason.CONFIG_CONFLICT, "give exactly one of --name and --name-file")
     if name_file is not None:
         try:
             name = name_file.read_text(encoding="utf-8").strip()
         except (OSError, UnicodeDecodeError) as error:
-            raise _unwell(f"{name_file} cannot be read yet ({error})") from error
+            raise _unhealthy(f"{name_file} cannot be read yet ({error})") from error
     check_writing(run_dir / "metrics" / f"{name}.jsonl", max_age_s=max_age, now=time.time())
     return EXIT_OK
 
 
 def check_serving(address: str, *, timeout_s: float) -> None:
-    """Asks a gRPC health service.
+    """Queries a gRPC health service.
 
     Args:
         address: host:port; plaintext.
         timeout_s: longest wait for the answer.
 
     Raises:
-        UsageError: CONFIG_INVALID for no address.
-        DilocoError: UNAVAILABLE where nobody answers in time, or not ``SERVING``.
+        UsageError: CONFIG_INVALID for a malformed address.
+        DilocoError: UNAVAILABLE on a timeout or any status other than ``SERVING``.
     """
     import grpc
     from grpc_health.v1 import health_pb2
@@ -76,18 +76,18 @@ def check_serving(address: str, *, timeout_s: float) -> None:
         try:
             answer = check(health_pb2.HealthCheckRequest(), timeout=timeout_s)
         except grpc.RpcError as error:
-            raise _unwell(f"{target} does not answer: {error.code().name}") from error
+            raise _unhealthy(f"{target} does not answer: {error.code().name}") from error
     if answer.status != health_pb2.HealthCheckResponse.SERVING:
-        word = health_pb2.HealthCheckResponse.ServingStatus.Name(answer.status)
-        raise _unwell(f"{target} answers {word}")
+        status = health_pb2.HealthCheckResponse.ServingStatus.Name(answer.status)
+        raise _unhealthy(f"{target} answers {status}")
 
 
 def check_writing(path: Path, *, max_age_s: float, now: float) -> None:
-    """Looks when a file was written last.
+    """Checks that a file was written recently.
 
     Args:
         path: the file.
-        max_age_s: longest time since then; 0 takes any.
+        max_age_s: maximum time since the last write; 0 accepts any age.
         now: wall clock, seconds since the epoch.
 
     Raises:
@@ -96,12 +96,12 @@ def check_writing(path: Path, *, max_age_s: float, now: float) -> None:
     try:
         age_s = now - path.stat().st_mtime
     except OSError as error:
-        raise _unwell(f"{path} cannot be read yet ({error.strerror})") from error
+        raise _unhealthy(f"{path} cannot be read yet ({error.strerror})") from error
     if max_age_s and age_s > max_age_s:
-        raise _unwell(f"{path} was written {age_s:.0f} s ago, at most {max_age_s:.0f} s are usual")
+        raise _unhealthy(f"{path} was written {age_s:.0f} s ago, the limit is {max_age_s:.0f} s")
 
 
-def _unwell(message: str) -> DilocoError:
+def _unhealthy(message: str) -> DilocoError:
     return DilocoError(Reason.UNAVAILABLE, message)
 
 

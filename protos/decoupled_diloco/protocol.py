@@ -1,20 +1,20 @@
-"""Versions of the protocol: who speaks which, and which one two peers speak with each other.
+"""Protocol version negotiation.
 
-Every process speaks the newest version it knows and the one before, so a fleet is upgraded process
-by process, in any order. A peer says the oldest and the newest version it speaks; both sides take
-the newest that both speak; who answers says which one that is. Peers further apart are refused.
+Every process supports its newest version and the one before, so a fleet can be upgraded one process
+at a time, in any order. The caller sends its oldest and newest version. The responder replies with
+the newest version that both support, or refuses the caller if there is none.
 
-Version 1 was spoken alone: a peer of it says one number, and accepts no other. That number is
-always the oldest version of a range, so that it accepts a peer that speaks 1 to 2.
+Version 1 has no negotiation: such a peer sends one number and accepts no other. That field
+therefore carries the oldest version of a range, so a version 1 peer accepts the range 1 to 2.
 
-What came with each version:
+Changes by version:
 
-- 1: the first that was released.
-- 2: versions are negotiated (Join, GetRun, Replicate). A standby takes a leader's settings that it
-  does not know for those of a newer version, and no longer for a conflict. The setting
-  `error_feedback`; a learner of version 1 pushes without. Payloads may be checked by XXH3-128.
-  Blockwise codecs and `auto`; a learner of version 1 refuses a run that uses them. The setting
-  `outer_optimizer`; a standby of version 1 refuses a run that sets it.
+- 1: the first release.
+- 2: versions are negotiated (Join, GetRun, Replicate). A standby treats unknown leader settings as
+  those of a newer version instead of a conflict. Adds `error_feedback`, which a version 1 learner
+  ignores. Payloads may be checked by XXH3-128. Adds blockwise codecs and `auto`; a version 1
+  learner refuses a run that uses them. Adds `outer_optimizer`; a version 1 standby refuses a run
+  that sets it.
 """
 
 from __future__ import annotations
@@ -25,15 +25,15 @@ from typing import Final
 from decoupled_diloco.errors import DilocoError, Reason
 
 PROTOCOL_VERSION: Final = 2
-"""The newest version that is spoken here; the one before is spoken, too."""
+"""The newest supported version. The one before it is also supported."""
 
 UNNEGOTIATED: Final = 1
-"""The version of a peer that says none where versions are negotiated."""
+"""The version assumed for a peer that sends none during negotiation."""
 
 
 @dataclass(frozen=True, slots=True)
 class Spoken:
-    """The versions that a peer speaks, without gaps.
+    """The contiguous range of protocol versions that a peer supports.
 
     Attributes:
         oldest: the oldest of them; on the wire `protocol_version`.
@@ -45,7 +45,7 @@ class Spoken:
 
     @property
     def newest_on_wire(self) -> int:
-        """`newest_protocol_version`: who speaks one version alone says no more than that one."""
+        """The value of `newest_protocol_version`: 0 if the range holds only one version."""
         return self.newest if self.newest > self.oldest else 0
 
     def __str__(self) -> str:
@@ -55,17 +55,17 @@ class Spoken:
 
 
 def ours() -> Spoken:
-    """What this process speaks."""
+    """Returns the versions that this process supports."""
     return Spoken(max(PROTOCOL_VERSION - 1, 1), PROTOCOL_VERSION)
 
 
 def spoken_from(oldest: int, newest: int, *, unsaid: int = 0) -> Spoken:
-    """Reads what a peer says of itself.
+    """Parses the version range that a peer sent.
 
     Args:
         oldest: its `protocol_version`.
-        newest: its `newest_protocol_version`; 0 where it speaks one alone.
-        unsaid: the version of a peer that says none; 0 where every peer says one.
+        newest: its `newest_protocol_version`; 0 if it supports only one version.
+        unsaid: the version assumed if the peer sends none; 0 if the field is required.
 
     Raises:
         DilocoError: MALFORMED where the newest is below the oldest.
@@ -80,19 +80,19 @@ def spoken_from(oldest: int, newest: int, *, unsaid: int = 0) -> Spoken:
 
 
 def agreed(mine: Spoken, theirs: Spoken) -> int | None:
-    """The newest version that both speak; None where there is none."""
+    """Returns the newest version that both support, or None."""
     newest = min(mine.newest, theirs.newest)
     return newest if newest >= max(mine.oldest, theirs.oldest) else None
 
 
 def agree(theirs: Spoken, *, us: str, them: str, mine: Spoken | None = None) -> int:
-    """Returns the version to speak with a peer from now on.
+    """Returns the version to use with a peer.
 
     Args:
-        theirs: what it speaks.
-        us: who we are, for people: the synchronizer.
-        them: who it is: the learner.
-        mine: what is spoken here.
+        theirs: the peer's versions.
+        us: name of this process in error messages, such as "the synchronizer".
+        them: name of the peer in error messages, such as "the learner".
+        mine: this process's versions; defaults to `ours`.
 
     Raises:
         DilocoError: PROTOCOL_MISMATCH, with both ranges and which side to upgrade first.
@@ -104,7 +104,7 @@ def agree(theirs: Spoken, *, us: str, them: str, mine: Spoken | None = None) -> 
         raise DilocoError(
             Reason.PROTOCOL_MISMATCH,
             f"{them} speaks {theirs}, {us} {mine}: too far apart; upgrade {behind} first, one "
-            "version after the other",
+            "version at a time",
         )
     return version
 
@@ -113,12 +113,12 @@ def answered(version: int, *, us: str, them: str) -> int:
     """Returns the version that a peer has chosen.
 
     Args:
-        version: as it says it; 0 from one that negotiates none.
-        us: who we are, for people.
-        them: who it is.
+        version: the version in the peer's response; 0 if the peer does not negotiate.
+        us: name of this process in error messages.
+        them: name of the peer in error messages.
 
     Raises:
-        DilocoError: PROTOCOL_MISMATCH where it is none that is spoken here.
+        DilocoError: PROTOCOL_MISMATCH if this process does not support it.
     """
     chosen = version or UNNEGOTIATED
     return agree(Spoken(chosen, chosen), us=us, them=them)

@@ -1,4 +1,4 @@
-"""Settings of a run: owned by the synchronizer, served to everybody (design section 4)."""
+"""Settings of a run. The synchronizer owns them and serves them to the learners."""
 
 from __future__ import annotations
 
@@ -21,8 +21,8 @@ DATA_MODES: Final = ("shards", "leases")
 class RunSettings:
     """Everything that learners and synchronizer must agree on.
 
-    Whether the codecs exist is checked by who uses them (`codecs.check_codecs`): this module is
-    read by the pure cores and knows no tensors.
+    Callers validate codec names with `codecs.check_codecs`, because the pure cores import this
+    module and it must not depend on torch.
 
     Raises:
         UsageError: CONFIG_INVALID, CONFIG_CONFLICT or QUORUM_ABOVE_LEARNERS, naming the setting.
@@ -30,109 +30,105 @@ class RunSettings:
 
     run_id: str = setting("run", "name of the run; a store holds one run")
     num_learners: int = setting(
-        4, "planned learners, M: also the number of data shards; more join with data leases only"
+        4, "planned learners (M) and number of data shards; more can join only with data leases"
     )
     quorum: int = setting(
         1,
-        "minimum quorum, K: a round needs that many learners; higher waits for slow and dead ones; "
-        "of a new run, later it is set live",
+        "minimum number of learners per round (K); a higher value waits for slow or dead learners. "
+        "Applies to a new run; change it live afterwards",
     )
     num_fragments: int = setting(
-        24, "fragments, P: fewer where the model has fewer tensors; always above overlap"
+        24, "number of fragments (P); reduced if the model has fewer tensors; must exceed overlap"
     )
     sync_interval: int = setting(
-        24, "H: inner steps between two merges of one fragment; lower merges and sends more often"
+        24, "inner steps between merges of a fragment (H); a lower value sends data more often"
     )
     overlap: int = setting(
-        2, "tau: rounds in flight, and inner steps that a round may take without holding anybody"
+        2, "rounds in flight, and inner steps a round may take without delaying learners (tau)"
     )
     strategy: str = setting(
-        "balanced", "layer, tensor, balanced or sub-tensor: how tensors are spread over fragments"
+        "balanced", "how tensors are assigned to fragments: layer, tensor, balanced or sub-tensor"
     )
     grace: bool = setting(
-        True, "wait beyond the quorum while there is slack; without it fewer learners take part"
+        True, "after the quorum is met, use spare time to wait for more learners to contribute"
     )
     grace_gamma: float = setting(
-        0.9, "share of the slack that the grace window uses, gamma of Eq. 3"
+        0.9, "fraction of the spare time that the grace window uses (gamma in the paper's Eq. 3)"
     )
-    grace_min: float = setting(0.25, "shortest grace window as a share of one inner step")
+    grace_min: float = setting(0.25, "minimum grace window, as a fraction of one inner step")
     startup_wait_s: float = setting(60.0, "how long the first round waits for all planned learners")
-    smoothing: float = setting(0.2, "weight of the newest value in the moving averages of pace")
+    smoothing: float = setting(0.2, "weight of the newest sample in moving averages of timings")
     merge: str = setting("rda", "rda or average; embeddings are always averaged")
     granularity: str = setting(
-        "tensor", "what has a norm of its own in RDA: tensor, fragment or row"
+        "tensor", "unit over which RDA computes norms: tensor, fragment or row"
     )
     outer_optimizer: str = setting(
         "nesterov",
         "nesterov; sgd, which ignores outer_momentum; or heloco, which corrects stale outer "
-        "gradients against the momentum and takes no owners",
+        "gradients against the momentum and cannot be used with owners",
     )
     outer_learning_rate: float = setting(
         0.4,
-        "outer SGD; keep learning rate / (1 - momentum) between 1 and 1.5 under rda. The default "
-        "is for nesterov: take 1 with sgd, 0.8 with heloco",
+        "learning rate of the outer optimizer; with rda, keep learning rate / (1 - momentum) "
+        "between 1 and 1.5. The default suits nesterov; use 1 with sgd and 0.8 with heloco",
     )
     outer_momentum: float = setting(
-        0.7, "Nesterov momentum of the outer SGD; 0 is plain SGD, 0.9 is far too hot under rda"
+        0.7, "Nesterov momentum of the outer SGD; 0 is plain SGD, 0.9 is far too high with rda"
     )
     codec_up: str = setting(
         "bf16",
         "codec of outer gradients: fp32, bf16, int8, int4, e3m0, each also with +zstd; or auto",
     )
-    codec_down: str = setting("bf16", "codec of updates, one of the same")
+    codec_down: str = setting("bf16", "codec of updates; same choices as codec_up")
     error_feedback: bool = setting(
-        False, "learners add what codec_up lost to their next push; 4 bytes per parameter of memory"
+        False, "learners add codec_up's rounding error to their next push; uses 4 bytes/parameter"
     )
     retained_updates: int = setting(
-        4, "updates kept per fragment for watchers that lag and for outer gradients on older bases"
+        4, "updates kept per fragment, for lagging watchers and outer gradients on older bases"
     )
     max_outer_gradient_norm: float = setting(
-        1e4, "an outer gradient of a fragment with a larger L2 norm is refused"
+        1e4, "maximum L2 norm of a fragment's outer gradient; larger ones are refused"
     )
     total_global_steps: int = setting(0, "global steps of the run, T; 0 runs until it is stopped")
-    heartbeat_interval_s: float = setting(
-        1.0, "how often a learner's background thread says that it lives"
-    )
+    heartbeat_interval_s: float = setting(1.0, "interval between a learner's heartbeats")
     heartbeat_timeout_s: float = setting(
-        5.0, "a learner silent for longer is no longer live; several intervals"
+        5.0, "silence after which a learner no longer counts as live; use several intervals"
     )
     lease_timeout_s: float = setting(
         3.0,
-        "a leader unheard for longer is replaced; learners without news for three of them ask "
-        "elsewhere",
+        "duration of the leader lease, after which a silent leader is replaced; learners try "
+        "other addresses after three times this long without an update",
     )
     replication: str = setting(
         "one",
-        "one: a round is published once every standby in sync has it, and merging pauses where "
-        "neither standby nor Redis can be told; one-or-degrade: then it goes on after "
-        "lease_timeout_s; off: nothing is waited for",
+        "one: publish a round once every in-sync standby has it, and pause if neither the standby "
+        "nor Redis is reachable; one-or-degrade: the same, but resume after lease_timeout_s; "
+        "off: never wait for a standby",
     )
     quarantine_after: int = setting(
-        5, "failures to deliver in a row after which a learner is left out for a while; 0 never"
+        5, "consecutive failed pushes after which a learner is temporarily excluded; 0 disables"
     )
     norm_bound_factor: float = setting(
-        50.0, "an outer gradient with a norm this many times the fragment's usual one is refused"
+        50.0, "refuse an outer gradient whose norm is this many times the fragment's usual norm"
     )
     data_mode: str = setting(
         "shards",
-        "shards: one fixed data shard per planned learner; leases: ranges of the data are handed "
-        "out, any number of learners may join, and what a dead one had not merged goes to others",
+        "shards: one fixed data shard per planned learner; leases: learners lease ranges of the "
+        "data, any number may join, and a dead learner's unmerged ranges are reassigned",
     )
-    data_length: int = setting(0, "samples of one pass over leased data; 0 for data without end")
-    data_lease_length: int = setting(256, "samples of one data lease")
+    data_length: int = setting(0, "samples per epoch of leased data; 0 for unbounded data")
+    data_lease_length: int = setting(256, "samples per data lease")
     snapshot_every: int = setting(
         0, "global steps between snapshots of the whole fleet; 0 takes them only on request"
     )
-    keep_snapshots: int = setting(2, "complete snapshots that are kept")
+    keep_snapshots: int = setting(2, "number of complete snapshots to keep")
     snapshot_timeout_s: float = setting(
-        300.0, "longest wait for a learner's part of a snapshot, whatever was measured"
+        300.0, "maximum wait for a learner's checkpoint during a snapshot"
     )
-    push_floor_s: float = setting(
-        1.0, "shortest time that a push gets, however fast the fleet steps"
-    )
-    push_timeout_s: float = setting(60.0, "longest time that a push gets, whatever was measured")
+    push_floor_s: float = setting(1.0, "lower bound of the adaptive push deadline")
+    push_timeout_s: float = setting(60.0, "upper bound of the adaptive push deadline")
     trainer_json: str = setting(
-        "", "settings of the shipped trainer (a JSON object), served to all learners alike"
+        "", "settings of the shipped trainer (a JSON object), served to all learners"
     )
 
     def __post_init__(self) -> None:
@@ -154,7 +150,7 @@ class RunSettings:
             raise UsageError(
                 Reason.CONFIG_CONFLICT,
                 f"num_fragments is {self.num_fragments} but must be above overlap "
-                f"({self.overlap}): rounds in flight are of different fragments",
+                f"({self.overlap}): each round in flight needs its own fragment",
             )
         if self.heartbeat_timeout_s <= self.heartbeat_interval_s:
             raise UsageError(
@@ -166,7 +162,7 @@ class RunSettings:
             raise UsageError(
                 Reason.CONFIG_CONFLICT,
                 f"push_timeout_s ({self.push_timeout_s}) is below push_floor_s "
-                f"({self.push_floor_s}); raise the one or lower the other",
+                f"({self.push_floor_s}); raise the timeout or lower the floor",
             )
 
     def check_owners(self) -> None:
@@ -212,7 +208,7 @@ class RunSettings:
 
 
 def quorum_above_learners(quorum: int, num_learners: int) -> UsageError:
-    """The refusal of a quorum that the planned learners can never meet."""
+    """Returns the error for a quorum above the number of planned learners."""
     return UsageError(
         Reason.QUORUM_ABOVE_LEARNERS,
         f"quorum is {quorum} but only {num_learners} learners are planned: no "

@@ -43,7 +43,7 @@ def test_an_address_is_read_and_written_back(text, host, port):
     ["", "host", ":1", "host:", "host:port", "host:-1", "host:65536", "::1:50051", "a b:1",
      "http://host:1", "host:٣", "[]:1", "host:1 ", "host:000001"],
 )  # fmt: skip
-def test_what_is_no_address_is_refused(text):
+def test_malformed_address_is_refused(text):
     with pytest.raises(UsageError) as caught:
         ch.parse_address(text)
     assert caught.value.reason is Reason.CONFIG_INVALID
@@ -60,13 +60,13 @@ def test_any_text_is_an_address_or_one_clear_refusal(text):
 
 
 @pytest.mark.parametrize("host", ["127.0.0.1", "127.9.9.9", "localhost", "LOCALHOST", "[::1]"])
-def test_loopback_addresses_are_open_without_a_word(host):
+def test_loopback_allows_plaintext_by_default(host):
     assert ch.is_loopback(f"{host}:1")
     ch.require_secure(f"{host}:1", insecure=False)
 
 
 @pytest.mark.parametrize("host", ["0.0.0.0", "10.0.0.1", "example.org", "[::]", "localhost.evil"])
-def test_plaintext_to_elsewhere_must_be_said_aloud(host):
+def test_plaintext_beyond_loopback_requires_insecure(host):
     assert not ch.is_loopback(f"{host}:1")
     with pytest.raises(UsageError, match="--insecure") as caught:
         ch.require_secure(f"{host}:1", insecure=False)
@@ -74,7 +74,7 @@ def test_plaintext_to_elsewhere_must_be_said_aloud(host):
     ch.require_secure(f"{host}:1", insecure=True)
 
 
-def test_the_server_puts_up_with_the_pings_that_the_client_sends():
+def test_server_accepts_the_clients_ping_interval():
     client = dict(ch.channel_options("127.0.0.1:1", "control"))
     server = dict(ch.server_options())
     tolerated = server["grpc.http2.min_recv_ping_interval_without_data_ms"]
@@ -194,7 +194,7 @@ async def test_a_huge_message_still_arrives_as_the_error_that_it_was():
 
 
 @pytest.mark.asyncio
-async def test_nobody_there_is_unavailable():
+async def test_missing_server_is_unavailable():
     with socket.socket() as taken:
         taken.bind(("127.0.0.1", 0))
         heard = await failure(f"127.0.0.1:{taken.getsockname()[1]}")
@@ -241,7 +241,7 @@ def test_without_readable_details_the_status_decides(code, reason, metadata):
     assert (heard.reason, heard.message) == (reason, "text")
 
 
-def test_a_reason_from_a_newer_peer_is_told_in_words():
+def test_unknown_reason_is_kept_in_the_message():
     status = ch.to_status(DilocoError(Reason.UNAVAILABLE, "why"))
     ((key, value),) = status.trailing_metadata
     newer = value.replace(b"UNAVAILABLE", b"UNAVAILABLY")
@@ -280,7 +280,7 @@ async def test_a_taken_port_is_refused_and_not_shared():
 
 
 @pytest.mark.asyncio
-async def test_a_channel_or_port_beyond_this_machine_needs_the_word():
+async def test_remote_channel_or_port_requires_insecure():
     with pytest.raises(UsageError, match="--insecure"):
         ch.open_channel("10.0.0.1:1", "x")
     with pytest.raises(UsageError, match="--insecure"):
@@ -311,8 +311,8 @@ async def test_a_client_finds_a_server_that_came_back():
 
 
 @pytest.mark.parametrize("given", [None, "DEBUG"])
-def test_the_core_of_grpc_writes_errors_alone_unless_told_otherwise(given: str | None) -> None:
-    """It would write a line for every handshake that fails, for as long as nobody mends it."""
+def test_grpc_verbosity_defaults_to_errors(given: str | None) -> None:
+    """Otherwise gRPC writes a line for every failed handshake."""
     environ = {name: value for name, value in os.environ.items() if name != "GRPC_VERBOSITY"}
     environ |= {"GRPC_VERBOSITY": given} if given else {}
     script = "import os, decoupled_diloco; print(os.environ['GRPC_VERBOSITY'])"

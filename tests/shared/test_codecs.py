@@ -122,7 +122,7 @@ def test_fp32_is_little_endian():
 
 
 @pytest.mark.parametrize("name", NAMES)
-def test_neither_end_shares_memory_with_what_it_was_given(name):
+def test_encode_and_decode_share_no_memory_with_their_input(name):
     codec = get_codec(name)
     vector = gradient(1000)
     before = bits(expected(name, vector))
@@ -142,7 +142,7 @@ def test_packing_pays_on_gradients(name, most_bits):
 
 
 @pytest.mark.parametrize("name", ["bf16+zstd", "fp32+zstd"])
-def test_what_does_not_pack_costs_one_byte_more(name):
+def test_incompressible_data_costs_one_extra_byte(name):
     codec = get_codec(name)
     noise = np.random.default_rng(0).integers(0, 2**32, 4096, dtype=np.uint32)
     payload = codec.encode(torch.from_numpy(noise.view(np.float32)))

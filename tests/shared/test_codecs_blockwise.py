@@ -95,7 +95,7 @@ def test_with_feedback_the_errors_of_many_pushes_do_not_add_up():
     assert error.norm() < 0.15 * gradient(1000).norm()
 
 
-def test_a_block_size_that_there_is_not_is_answered_with_those_that_there_are():
+def test_unknown_block_size_lists_the_valid_ones():
     with pytest.raises(UsageError, match="blocks of 16, 32, 64, 256"):
         get_codec("int4/100")
 

@@ -103,7 +103,7 @@ def test_a_chunk_past_the_end_is_refused_and_changes_nothing():
     assert stager.finish() == b"abcd"
 
 
-def test_a_payload_cut_short_is_truncated_and_may_go_on():
+def test_truncated_payload_can_be_resumed():
     stager = stager_for(b"abcd")
     stager.add(0, b"abc")
     assert reason_of_call(stager.finish) is Reason.TRUNCATED

@@ -98,7 +98,7 @@ def test_a_false_flag_beats_a_true_variable():
     assert loaded.origins["turbo"] == "flag"
 
 
-def test_a_repeatable_flag_that_was_not_given_leaves_the_environment_to_speak():
+def test_omitted_repeatable_flag_falls_back_on_the_environment():
     assert load(flags={"fuels": ()}, environ={"DILOCO_FUELS": "a, b,"}).value.fuels == ("a", "b")
 
 
@@ -224,7 +224,7 @@ def test_a_malformed_file_is_refused_with_its_path(tmp_path, content):
 
 
 @pytest.mark.parametrize("path", ["/dev/zero", "large.toml"])
-def test_what_is_no_ordinary_file_is_refused_before_it_is_read(tmp_path, path):
+def test_non_regular_file_is_refused_before_it_is_read(tmp_path, path):
     (tmp_path / "large.toml").write_bytes(b"#" * ((1 << 20) + 1))
     with pytest.raises(UsageError, match="regular file"):
         load_settings(Engine, flags={}, environ={}, file=tmp_path / path, section="engine")

@@ -57,7 +57,7 @@ def test_help_shows_what_a_setting_does_and_its_default():
         raise AssertionError
 
     text = " ".join(CliRunner().invoke(command, ["--help"]).output.split())
-    assert "--sync-interval INTEGER H: inner steps between two merges" in text
+    assert "--sync-interval INTEGER inner steps between merges of a fragment (H)" in text
     assert "[default: 24]" in text
     assert "--grace / --no-grace" in text
     assert "[default: true]" in text
@@ -123,7 +123,7 @@ def test_a_group_without_a_command_shows_its_help_and_ends_with_the_usage_exit_c
     assert "error:" not in err
 
 
-def test_what_nobody_expected_is_logged_with_its_traceback_and_ends_with_70(capfd, caplog):
+def test_unexpected_error_logs_its_traceback_and_exits_with_70(capfd, caplog):
     code, err = ended(capfd, raising(RuntimeError("surprise")))
     assert code == 70
     assert err.splitlines()[-1] == "error: INTERNAL: RuntimeError: surprise"

@@ -70,13 +70,13 @@ def test_a_script_survives_the_way_through_the_environment(tmp_path: Path) -> No
 @pytest.mark.parametrize(
     "text", ["", "[]", "{}", '{"log": "x", "faults": [{"name": "a"}]}', "[" * 9]
 )
-def test_what_is_no_script_is_refused(text: str) -> None:
-    with pytest.raises(UsageError, match="no script of faults") as caught:
+def test_malformed_script_is_refused(text: str) -> None:
+    with pytest.raises(UsageError, match="not a valid fault script") as caught:
         Faults.parse(text)
     assert caught.value.reason is Reason.CONFIG_INVALID
 
 
-def test_the_nth_time_counts_once_over_all_lives(tmp_path: Path) -> None:
+def test_fault_fires_once_on_the_nth_visit_across_restarts(tmp_path: Path) -> None:
     fault = Fault(name="f", point=FaultPoint.MID_WATCH, action=FaultAction.KILL, nth=3)
     faults, done = recording(tmp_path, fault)
     for expected in ([], [], ["f"], ["f"]):

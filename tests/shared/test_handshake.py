@@ -1,4 +1,4 @@
-"""How it is found out why no connection comes about: nobody is asked, held up or kept for it."""
+"""Connection diagnosis never prompts, blocks indefinitely or leaks."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from tests.support.tls_files import Authority, lock_key, passwords_given
 def test_a_connection_that_is_reset_at_once_is_no_tls_and_is_closed(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """Where a link breaks in the instant it is looked at; what stayed open would be warned of."""
+    """The link breaks during the diagnosis. A socket left open would raise a warning."""
     connect = socket.create_connection
 
     def reset(address: tuple[str, int], timeout_s: float) -> socket.socket:
@@ -42,16 +42,16 @@ def test_a_connection_that_is_reset_at_once_is_no_tls_and_is_closed(
     gc.collect()
 
 
-def test_who_says_little_at_a_time_is_not_listened_to_for_ever(
+def test_diagnosis_times_out_on_a_slow_peer(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """All calls to that address wait for what is found out."""
+    """All calls to that address wait for the diagnosis."""
     monkeypatch.setattr(handshake, "TIMEOUT_S", 0.3)
     is_left = threading.Event()
 
     def trickle() -> None:
         there, _ = listener.accept()
-        # Who hangs up with a byte unread resets the connection.
+        # Closing a socket with an unread byte resets the connection.
         with there, contextlib.suppress(ConnectionError):
             there.sendall(bytes.fromhex("1603034000"))  # a record of 16 KiB begins
             while not select.select([there], [], [], 0.05)[0] or there.recv(1 << 16):
@@ -68,10 +68,10 @@ def test_who_says_little_at_a_time_is_not_listened_to_for_ever(
     assert is_left.is_set()
 
 
-def test_nobody_is_asked_for_the_password_of_a_key_that_came_later(
+def test_replaced_encrypted_key_causes_no_password_prompt(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The files that are looked into may be others than those that are in use."""
+    """The files on disk may differ from the credentials in use."""
     security = Authority(tmp_path).security(Role.LEARNER, "learner-0")
     assert security.key is not None
     lock_key(security.key)
@@ -82,10 +82,10 @@ def test_nobody_is_asked_for_the_password_of_a_key_that_came_later(
 
 
 @pytest.mark.asyncio
-async def test_what_was_found_is_an_error_of_its_own_each_time(
+async def test_cached_diagnosis_is_a_new_error_each_time(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """One that is raised keeps the frames that it goes through, and all that they hold."""
+    """A raised error keeps its stack frames and their locals alive."""
     monkeypatch.setattr(handshake, "_speaks_tls", lambda host, port: True)
     examiner = Examiner(("127.0.0.1", 1), PLAINTEXT)
     error = DilocoError(Reason.UNAVAILABLE, "failed to connect: Socket closed")

@@ -1,4 +1,4 @@
-"""``diloco-health``: what a container engine is told, and that it costs little to ask."""
+"""``diloco-health``: exit codes, messages and light imports."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ def unwell(*arguments: str) -> str:
     return caught.value.message
 
 
-def test_a_server_is_well_while_it_says_so(service) -> None:
+def test_server_is_healthy_while_serving(service) -> None:
     address, servicer = service
     servicer.set("", health_pb2.HealthCheckResponse.SERVING)
     assert ask("serving", address).return_value == 0
@@ -52,11 +52,11 @@ def test_a_server_is_well_while_it_says_so(service) -> None:
     assert "answers NOT_SERVING" in unwell("serving", address)
 
 
-def test_nobody_there_is_not_well() -> None:
+def test_missing_server_is_unhealthy() -> None:
     assert "127.0.0.1:1 does not answer" in unwell("serving", "127.0.0.1:1", "--timeout", "0.5")
 
 
-def test_a_learner_is_well_while_it_writes_its_steps(tmp_path: Path) -> None:
+def test_learner_is_healthy_while_it_writes_its_steps(tmp_path: Path) -> None:
     name = tmp_path / "learner-id"
     arguments = ("writing", str(tmp_path), "--name-file", str(name), "--max-age", "60")
     assert "learner-id cannot be read yet" in unwell(*arguments)
@@ -67,7 +67,7 @@ def test_a_learner_is_well_while_it_writes_its_steps(tmp_path: Path) -> None:
     journal.touch()
     assert ask(*arguments).return_value == 0
     os.utime(journal, (0, 0))
-    assert "at most 60 s are usual" in unwell(*arguments)
+    assert "the limit is 60 s" in unwell(*arguments)
     assert ask("writing", str(tmp_path), "--name", "learner-7").return_value == 0
 
 

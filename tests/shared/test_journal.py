@@ -1,4 +1,4 @@
-"""The journal loses lines rather than training, and says so."""
+"""The journal loses lines rather than training, and logs the loss."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ def test_without_a_path_nothing_is_written(tmp_path):
     assert not list(tmp_path.iterdir())
 
 
-def test_lives_append_to_one_file(tmp_path):
+def test_restarts_append_to_one_file(tmp_path):
     path = tmp_path / "deeper" / "journal.jsonl"
     for kind in ("start", "again"):
         journal = Journal(path, wall=lambda: 7.0)
@@ -32,7 +32,7 @@ def test_lives_append_to_one_file(tmp_path):
     assert json.loads(path.read_text().splitlines()[0]) == {"kind": "start", "time": 7.0, "term": 1}
 
 
-def test_a_line_torn_by_a_death_harms_no_other(tmp_path):
+def test_line_torn_by_a_crash_harms_no_other(tmp_path):
     path = tmp_path / "journal.jsonl"
     path.write_text('{"kind": "start"}\n{"kind": "rou')
     journal = Journal(path)
@@ -44,7 +44,7 @@ def test_a_line_torn_by_a_death_harms_no_other(tmp_path):
 
 
 @pytest.mark.skipif(not Path("/dev/full").exists(), reason="no device that is always full")
-def test_a_full_disk_costs_lines_and_is_said_once_at_each_end(tmp_path, caplog):
+def test_full_disk_drops_lines_and_logs_start_and_end_once(tmp_path, caplog):
     caplog.set_level(logging.INFO)
     path = tmp_path / "journal.jsonl"
     journal = Journal(path)
@@ -62,7 +62,7 @@ def test_a_full_disk_costs_lines_and_is_said_once_at_each_end(tmp_path, caplog):
     assert "2 lines were lost" in caplog.text
 
 
-def test_an_observer_hears_of_every_event_with_a_file_and_without(tmp_path):
+def test_observer_receives_every_event_with_or_without_a_file(tmp_path):
     for path in (None, tmp_path / "journal.jsonl"):
         heard = []
         journal = Journal(

@@ -114,7 +114,9 @@ def test_a_tied_tensor_counts_once_and_is_found_by_its_own_name_only():
         ([spec("a", 2)], Strategy.BALANCED, -3, 0, ["num_fragments = -3"]),
     ],
 )
-def test_what_cannot_be_says_which_setting_helps(tensors, strategy, num_fragments, overlap, words):
+def test_impossible_layout_names_the_setting_to_change(
+    tensors, strategy, num_fragments, overlap, words
+):
     with pytest.raises(UsageError) as caught:
         build_layout(tensors, strategy=strategy, num_fragments=num_fragments, overlap=overlap)
     assert caught.value.reason is Reason.LAYOUT_IMPOSSIBLE

@@ -104,7 +104,7 @@ def test_a_reason_is_logged_once_per_change(caplog):
     assert changes.reason("round 1") == "quorum"
 
 
-def test_a_forgotten_subject_is_news_again(caplog):
+def test_forgotten_subject_is_logged_again(caplog):
     changes = ChangeLogger(logging.getLogger("waits"))
     changes.log("link", "offline")
     changes.forget("link")

@@ -1,4 +1,4 @@
-"""Who calls: read from what gRPC says of a certificate, or from a token, and from nothing else."""
+"""A caller's identity comes only from its certificate or its token."""
 
 import datetime
 
@@ -37,7 +37,7 @@ URI, DNS = 6, 2
 
 
 def certificate(*uris, dns=()):
-    """What gRPC says of a connection with a certificate whose names are these, octet by octet."""
+    """Returns gRPC's auth context for a certificate with exactly these encoded names."""
     names = [(URI, uri.encode()) for uri in uris] + [(DNS, name.encode()) for name in dns]
     return of(names)
 
@@ -118,7 +118,7 @@ def test_a_name_that_no_certificate_can_hold_is_refused_and_never_read(name):
         "",
     ],
 )
-def test_another_uri_names_nobody(uri):
+def test_foreign_uri_is_not_an_identity(uri):
     assert parse_spiffe_id(uri) is None
     assert "diloco certs issue" in refused(certificate(uri))
 
@@ -132,7 +132,7 @@ def test_only_uris_count_and_not_what_looks_like_one():
     refused(certificate(dns=["spiffe://diloco/operator/ada"]))
 
 
-def test_bytes_that_are_no_text_name_nobody():
+def test_undecodable_uri_is_not_an_identity():
     refused(of([(URI, b"spiffe://diloco/learner/\xff")]))
 
 
@@ -168,11 +168,11 @@ def test_a_token_names_its_owner_where_tokens_are_taken():
         [bearer("secret-0"), bearer("secret-op")],
     ],
 )
-def test_what_is_no_single_known_token_is_refused_without_repeating_it(metadata):
+def test_invalid_token_is_refused_without_echoing_it(metadata):
     assert "secret" not in refused(TLS, metadata, Book())
 
 
-def test_the_token_of_somebody_else_is_refused_beside_a_certificate():
+def test_token_and_certificate_of_different_peers_are_refused():
     mine = certificate("spiffe://diloco/learner/learner-1")
     assert "learner/learner-1" in refused(mine, [bearer("secret-0")], Book())
     own = certificate("spiffe://diloco/learner/learner-0")
@@ -185,7 +185,7 @@ def test_no_token_is_no_error_by_itself():
     assert bearer_token([("user-agent", "x")]) is None
 
 
-def test_a_learner_speaks_for_itself_alone():
+def test_learner_may_use_only_its_own_id():
     own = Identity(Role.LEARNER, "learner-0", Proof.TOKEN)
     require_learner(own, "learner-0")
     require_learner(None, "learner-0")
@@ -200,13 +200,13 @@ def test_a_learner_speaks_for_itself_alone():
         assert not caught.value.entry.retry
 
 
-def test_a_proof_ends_with_its_certificate_and_a_newer_one_is_of_the_same_peer():
+def test_identity_expires_with_its_certificate_and_survives_renewal():
     shown = identify(certificate("spiffe://diloco/learner/a"), ())
     assert shown.not_after == NOW + datetime.timedelta(days=1)
     assert shown == Identity(Role.LEARNER, "a", Proof.CERTIFICATE)
     require_learner(shown, "a")
     shown.check_time(shown.not_after)
-    with pytest.raises(DilocoError, match="ended on 2026-01-02 00:00:00 UTC") as caught:
+    with pytest.raises(DilocoError, match="expired on 2026-01-02 00:00:00 UTC") as caught:
         shown.check_time(shown.not_after + datetime.timedelta(seconds=1))
     assert caught.value.reason is Reason.CERTIFICATE_EXPIRED
     assert caught.value.entry.retry, "it may come back with another one"

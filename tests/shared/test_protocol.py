@@ -1,4 +1,4 @@
-"""Versions of the protocol: what two peers agree on, and who is told to upgrade first."""
+"""Protocol version negotiation, and which side must upgrade first."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ releases = st.integers(1, 12)
 
 
 def release(version: int) -> Spoken:
-    """What a release speaks: its version and the one before."""
+    """Returns the range that a release supports: its version and the one before."""
     return Spoken(max(version - 1, 1), version)
 
 
@@ -34,7 +34,7 @@ def test_the_newest_version_and_the_one_before_are_spoken() -> None:
 
 
 @given(ranges, ranges)
-def test_what_is_agreed_on_is_the_newest_that_both_speak(one: Spoken, other: Spoken) -> None:
+def test_negotiation_picks_the_newest_common_version(one: Spoken, other: Spoken) -> None:
     both = {*range(one.oldest, one.newest + 1)} & {*range(other.oldest, other.newest + 1)}
     assert agreed(one, other) == agreed(other, one) == max(both, default=None)
 
@@ -47,21 +47,19 @@ def test_neighbouring_releases_speak_with_each_other_and_no_others(one: int, oth
 
 
 @given(ranges)
-def test_what_is_said_is_read(spoken: Spoken) -> None:
+def test_version_range_survives_the_wire(spoken: Spoken) -> None:
     assert spoken_from(spoken.oldest, spoken.newest_on_wire) == spoken
 
 
 @given(releases)
-def test_a_peer_of_the_first_version_accepts_who_speaks_it(version: int) -> None:
+def test_version_1_peer_accepts_a_range_that_includes_it(version: int) -> None:
     """It looks at `protocol_version` alone, and takes no other number than its own."""
     accepts = release(version).oldest == UNNEGOTIATED
     assert accepts == (agreed(release(version), Spoken(UNNEGOTIATED, UNNEGOTIATED)) is not None)
 
 
 @given(ranges, ranges)
-def test_who_is_too_far_apart_is_told_both_ranges_and_who_upgrades_first(
-    mine: Spoken, theirs: Spoken
-) -> None:
+def test_mismatch_names_both_ranges_and_the_side_to_upgrade(mine: Spoken, theirs: Spoken) -> None:
     if agreed(mine, theirs) is not None:
         assert agree(theirs, us="the server", them="the caller", mine=mine) == agreed(mine, theirs)
         return
@@ -83,7 +81,7 @@ def test_a_range_upside_down_is_malformed(oldest: int, newest: int) -> None:
     assert caught.value.reason is Reason.MALFORMED
 
 
-def test_who_says_no_version_speaks_none_or_the_first_one() -> None:
+def test_missing_version_means_zero_or_the_fallback() -> None:
     assert agreed(ours(), spoken_from(0, 0)) is None, "who must say one"
     assert spoken_from(0, 0, unsaid=UNNEGOTIATED) == Spoken(1, 1)
 

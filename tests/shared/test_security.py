@@ -1,4 +1,4 @@
-"""What gRPC makes of our files: who is identified, what rotates, what is refused at the start."""
+"""TLS over real gRPC: identification, rotation, and validation at startup."""
 
 from __future__ import annotations
 
@@ -23,11 +23,11 @@ from tests.support.tls_files import Authority, put
 METHOD = "/test.Service/Call"
 CA = "authority/ca.crt"
 P256 = bytes.fromhex("06082a8648ce3d030107")
-"""The curve of our keys, as it stands in them."""
+"""The curve of our keys, as it is encoded in them."""
 
 
 class Identifier(grpc.GenericRpcHandler):
-    """Answers every call with who made it."""
+    """Answers every call with the caller's identity."""
 
     def __init__(self, tokens: KnownTokens | None) -> None:
         self._tokens = tokens
@@ -45,7 +45,7 @@ class Identifier(grpc.GenericRpcHandler):
 
 
 class Port:
-    """A port on which everybody is told who they are."""
+    """Serves a port that returns each caller's identity."""
 
     def __init__(self, security: Security, tokens: KnownTokens | None = None) -> None:
         self._server = grpc.aio.server(options=ch.server_options())
@@ -80,7 +80,7 @@ def token_of(folder: Path, token: str) -> Path:
 
 @pytest.mark.asyncio
 @pytest.mark.parametrize("role", list(Role))
-async def test_a_peer_is_who_its_certificate_says(role: Role, tmp_path: Path) -> None:
+async def test_certificate_identifies_the_peer(role: Role, tmp_path: Path) -> None:
     authority = Authority(tmp_path)
     async with Port(authority.server()) as port:
         name = "synchronizer-0" if role is Role.SYNCHRONIZER else "ada"
@@ -89,13 +89,13 @@ async def test_a_peer_is_who_its_certificate_says(role: Role, tmp_path: Path) ->
 
 
 @pytest.mark.asyncio
-async def test_nobody_is_anybody_in_plaintext() -> None:
+async def test_plaintext_peer_has_no_identity() -> None:
     async with Port(PLAINTEXT) as port:
         assert await port.who(PLAINTEXT) == "None None"
 
 
 @pytest.mark.asyncio
-async def test_a_peer_is_who_its_token_says_and_a_token_can_change(tmp_path: Path) -> None:
+async def test_token_identifies_the_peer_and_can_be_rotated(tmp_path: Path) -> None:
     authority = Authority(tmp_path)
     first, second = new_token(), new_token()
     table = tmp_path / "table"
@@ -115,7 +115,7 @@ async def test_a_peer_is_who_its_token_says_and_a_token_can_change(tmp_path: Pat
 
 
 @pytest.mark.asyncio
-async def test_a_token_travels_only_to_who_holds_a_certificate_that_is_trusted(
+async def test_token_is_sent_only_to_a_trusted_server(
     tmp_path: Path,
 ) -> None:
     authority, other = Authority(tmp_path), Authority(tmp_path, "other")
@@ -128,8 +128,8 @@ async def test_a_token_travels_only_to_who_holds_a_certificate_that_is_trusted(
 
 
 @pytest.mark.asyncio
-async def test_a_certificate_without_a_role_shows_nobody(tmp_path: Path) -> None:
-    """Such as one that somebody issued by other means, for a host."""
+async def test_certificate_without_a_role_is_unauthenticated(tmp_path: Path) -> None:
+    """An example is a host certificate issued by another tool."""
     authority = Authority(tmp_path)
     stranger = authority.learner(is_nameless=True)
     async with Port(authority.server()) as port:
@@ -167,7 +167,7 @@ async def test_a_server_does_not_take_up_a_certificate_for_clients_alone(
         authority.write(wrong, "synchronizer-synchronizer-0")
         for _ in range(2):
             assert await port.who(learner) == "learner/learner-0 certificate"
-    assert len([x for x in caplog.messages if "learner-1, and not for servers" in x]) == 1
+    assert len([x for x in caplog.messages if "learner-1 and is not for servers" in x]) == 1
 
 
 CONFLICTS = {
@@ -176,7 +176,7 @@ CONFLICTS = {
     "certificate without key": ({"cert", "ca"}, "without tls_key"),
     "key without certificate": ({"key", "ca"}, "without tls_cert"),
     "token without authority": ({"token_file"}, "without tls_ca"),
-    "authority alone": ({"ca"}, "nothing shows who this process is"),
+    "authority alone": ({"ca"}, "this process has no credentials"),
 }
 
 
@@ -193,7 +193,7 @@ def test_settings_that_do_not_go_together_are_refused(case: str, tmp_path: Path)
     assert caught.value.reason is Reason.CONFIG_CONFLICT
 
 
-def test_a_client_needs_somebody_to_trust_and_a_server_somebody_to_check(tmp_path: Path) -> None:
+def test_client_and_server_both_require_an_authority(tmp_path: Path) -> None:
     learner = Authority(tmp_path).learner()
     without = Security(cert=learner.cert, key=learner.key)
     with pytest.raises(UsageError, match="tls_ca"):
@@ -205,9 +205,9 @@ def test_a_client_needs_somebody_to_trust_and_a_server_somebody_to_check(tmp_pat
     assert with_key_alone.server_credentials(by_token=True) is not None
 
 
-def test_a_certificate_for_clients_alone_serves_nobody(tmp_path: Path) -> None:
+def test_server_refuses_a_client_only_certificate(tmp_path: Path) -> None:
     learner = Authority(tmp_path).learner("a-0")
-    with pytest.raises(UsageError, match="learner/a-0, and not for servers") as caught:
+    with pytest.raises(UsageError, match="learner/a-0 and is not for servers") as caught:
         learner.server_credentials()
     assert caught.value.reason is Reason.CONFIG_CONFLICT
 
@@ -227,7 +227,7 @@ def broken(root: Path) -> Iterator[tuple[str, dict[str, Path], str]]:
     yield "no token", {"ca": authority.ca, "token_file": nonsense}, "holds no token"
 
 
-def test_files_that_make_no_sense_are_refused_at_the_start(tmp_path: Path) -> None:
+def test_invalid_files_are_refused_at_startup(tmp_path: Path) -> None:
     for name, files, words in broken(tmp_path):
         with pytest.raises(UsageError, match=words) as caught:
             Security(**files)
@@ -235,7 +235,7 @@ def test_files_that_make_no_sense_are_refused_at_the_start(tmp_path: Path) -> No
 
 
 @pytest.mark.parametrize("which", ["tls.crt", "tls.key"])
-def test_a_key_of_an_unknown_kind_is_refused_and_what_was_read_before_is_used_on(
+def test_unknown_key_type_is_refused_and_the_previous_key_is_kept(
     which: str, tmp_path: Path
 ) -> None:
     security = Authority(tmp_path).security(Role.SYNCHRONIZER, "synchronizer-1")
@@ -271,12 +271,12 @@ def test_it_is_known_until_when_a_certificate_is_valid(
     assert not [x for x in caplog.records if x.levelno >= logging.WARNING]
     authority.learner(days=7.0)
     assert learner.look()[Subject.OWN].not_after > before[Subject.OWN].not_after
-    assert [x for x in caplog.messages if "read again" in x]
+    assert [x for x in caplog.messages if "reloaded" in x]
     said = [x for x in caplog.messages if "spiffe://diloco/learner/learner-0, valid until" in x]
     assert len(said) == 3, "once each time that it is read"
 
 
-def test_a_certificate_that_ends_is_warned_of_in_time_and_once(
+def test_expiring_certificate_is_warned_of_in_time_and_once(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     authority = Authority(tmp_path)
@@ -291,20 +291,20 @@ def test_a_certificate_that_ends_is_warned_of_in_time_and_once(
 
     assert warnings(2.1) == []
     [warned] = warnings(1.9)
-    assert warned.startswith("WARNING own: ends on ")
+    assert warned.startswith("WARNING own: expires on ")
     assert "(tls_cert)" in warned
     assert warnings(0.1) == [], "nothing has changed"
     [ended] = warnings(-0.1)
-    assert ended.startswith("ERROR own: has ended on ")
+    assert ended.startswith("ERROR own: expired on ")
     authority.learner(days=29.0)
     caplog.set_level(logging.WARNING)
     assert warnings(-0.1) == [], "it was replaced"
     # The authority is of 60 days, so that its last 12 are the end of it.
     [warned] = warnings(-9.0)
-    assert warned.startswith("WARNING authority: ends on ")
+    assert warned.startswith("WARNING authority: expires on ")
 
 
-def test_the_authority_that_ends_first_is_the_one_that_is_told(tmp_path: Path) -> None:
+def test_authority_that_expires_first_is_reported(tmp_path: Path) -> None:
     authority, other = Authority(tmp_path), Authority(tmp_path, "other")
     learner = authority.learner()
     alone = learner.look()[Subject.AUTHORITY]

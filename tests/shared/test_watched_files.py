@@ -1,4 +1,4 @@
-"""Files that are read again when they change, whatever somebody puts in their place."""
+"""Watched files are reloaded on change and tolerate invalid replacements."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def text_of(contents: Sequence[bytes]) -> str:
 
 
 def in_time(ask: Callable[[], str]) -> str:
-    """What a call returns that must not wait for anybody."""
+    """Returns the result of a call that must not block."""
     told: list[str] = []
     thread = threading.Thread(target=lambda: told.append(ask()), daemon=True)
     thread.start()
@@ -57,7 +57,7 @@ def put_loop(path: Path) -> None:
     "spoil",
     [put_pipe, put_folder, put_endless, put_loop, Path.unlink, lambda x: x.write_text("bad")],
 )
-def test_what_is_no_file_is_not_waited_for_and_changes_nothing(
+def test_non_regular_file_neither_blocks_nor_changes_the_value(
     spoil: Callable[[Path], None], tmp_path: Path
 ) -> None:
     path = tmp_path / "file"
@@ -87,7 +87,7 @@ def test_a_process_does_not_start_on_a_pipe(tmp_path: Path) -> None:
     os.mkfifo(path)
 
     def start() -> str:
-        with pytest.raises(UsageError, match="is no file"):
+        with pytest.raises(UsageError, match="is not a regular file"):
             WatchedFiles([path], text_of)
         return "refused"
 
@@ -102,7 +102,7 @@ def test_a_second_change_that_leaves_no_trace_is_seen_all_the_same(
     path = tmp_path / "file"
     path.write_text("one")
     watched = WatchedFiles([path], text_of)
-    monkeypatch.setattr(watched, "_look", lambda: ())  # a clock that stands still
+    monkeypatch.setattr(watched, "_stat_files", lambda: ())  # a clock that stands still
     watched.current()
     path.write_text("two")
     assert watched.current() == "one"
@@ -122,7 +122,7 @@ def test_a_folder_that_is_swapped_as_kubernetes_does_it_is_taken_up(tmp_path: Pa
     assert watched.current() == "two"
 
 
-def test_what_is_written_again_as_it_was_is_the_same(tmp_path: Path) -> None:
+def test_rewriting_identical_contents_keeps_the_value(tmp_path: Path) -> None:
     path = tmp_path / "file"
     path.write_text("same")
     watched = WatchedFiles([path], lambda contents: [contents[0].decode()])

@@ -43,7 +43,7 @@ class Authority:
         is_expired: bool = False,
         is_nameless: bool = False,
     ) -> KeyPair:
-        """A certificate and its key; a nameless one says nothing of a role."""
+        """A certificate and its key; a nameless one has no role."""
         now = self._now - datetime.timedelta(days=10 if is_expired else 0)
         hosts = hosts if role is Role.SYNCHRONIZER else ()
         pair = issue(self._pair, role, name, hosts=hosts, now=now, days=days)

@@ -1,4 +1,4 @@
-"""Codecs: how a fragment's vector becomes bytes on the wire, and back (design section 5)."""
+"""Codecs, which convert a fragment's vector to bytes on the wire and back."""
 
 from __future__ import annotations
 

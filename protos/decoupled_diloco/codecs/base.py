@@ -1,4 +1,4 @@
-"""What a codec is, and the registry in which each codec's module enters its own."""
+"""The codec interface and the registry of codecs."""
 
 from __future__ import annotations
 
@@ -18,11 +18,11 @@ Payload = bytes | memoryview
 
 AUTO: Final = "auto"
 AUTO_CODECS: Final = ("bf16", "int8", "int4", "int4+zstd")
-"""What a synchronizer chooses from where a setting says ``auto``, from exact to small."""
+"""The codecs that a synchronizer chooses from for ``auto``, from most exact to smallest."""
 
 BLOCK_SIZES: Final = (16, 32, 64, 128, 256, 512, 1024)
 DEFAULT_BLOCK_SIZE: Final = 128
-"""Elements per scale of a blockwise codec whose name does not say, as ``int4/32`` does."""
+"""Elements per scale of a blockwise codec, unless its name gives a size, as in ``int4/32``."""
 
 
 class Codec(Protocol):
@@ -41,7 +41,7 @@ class Codec(Protocol):
     def decode(self, payload: Payload, num_elements: int) -> torch.Tensor:
         """Decodes a payload from anywhere into a fresh, writable fp32 vector of ``num_elements``.
 
-        Nothing is added or scaled here: whoever applies the result does so with one separate add.
+        The result is not scaled or added to anything; the caller applies it in a separate add.
 
         Raises:
             DilocoError: ``CODEC_MISMATCH`` where the size does not fit the codec, ``CORRUPT`` where
@@ -49,7 +49,7 @@ class Codec(Protocol):
         """
 
     def view(self, payload: Payload, num_elements: int) -> LazyVector:
-        """What `decode` gives, bit for bit, but decoded where it is read; keeps the payload.
+        """Returns the same bits as `decode`, but decodes lazily on read. Keeps the payload alive.
 
         Raises:
             DilocoError: as `decode`, and at once: reading never fails.
@@ -63,7 +63,7 @@ _CODECS: Final[dict[str, Codec]] = {}
 
 
 def register(codec: Codec) -> None:
-    """Enters a codec under its name, which must be new."""
+    """Registers a codec under its name, which must be new."""
     assert codec.name not in _CODECS, f"codec {codec.name} is registered twice"
     _CODECS[codec.name] = codec
 
@@ -105,14 +105,14 @@ def check_codecs(settings: RunSettings) -> None:
 
 
 def codec_in_force(setting: str, chosen: str = "") -> str:
-    """The codec of a setting; for ``auto`` the chosen one, or the most exact where that is none."""
+    """Resolves a codec setting. ``auto`` gives the chosen codec, or the most exact by default."""
     if setting != AUTO:
         return setting
     return chosen if chosen in AUTO_CODECS else AUTO_CODECS[0]
 
 
 def check_vector(vector: Vector) -> None:
-    """Asserts what every ``encode`` asks of its argument."""
+    """Asserts the preconditions of ``encode``."""
     if isinstance(vector, LazyVector):
         return
     assert vector.dtype == torch.float32, vector.dtype

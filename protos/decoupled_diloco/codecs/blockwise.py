@@ -36,7 +36,7 @@ class Int8:
     name, bits, top = "int8", 8, 127
 
     def write(self, scaled: Tensor, codes: Tensor) -> None:
-        """Rounds fp32 [blocks, block] within ``top``, which it uses up, into uint8 ``codes``."""
+        """Rounds fp32 [blocks, block] within ``top`` into uint8 ``codes``; overwrites the input."""
         codes.view(torch.int8).copy_(scaled.round_())
 
     def read(self, codes: Tensor, levels: Tensor) -> None:

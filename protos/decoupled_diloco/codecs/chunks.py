@@ -1,4 +1,4 @@
-"""Payloads in chunks: cut for sending, staged in wire format on arrival (design section 5)."""
+"""Splits payloads into chunks for sending, and reassembles them in wire format."""
 
 from __future__ import annotations
 
@@ -22,10 +22,11 @@ _XXH3_BYTES: Final = 16
 
 
 def payload_digest(payload: Payload, protocol: int = UNNEGOTIATED) -> bytes:
-    """What a header states of its payload, for a receiver that speaks ``protocol``.
+    """Returns the payload digest for a receiver that uses version ``protocol``.
 
-    XXH3-128, or for version 1 SHA-256. It finds accidents: whoever can forge a payload can forge
-    its header too, so a cryptographic hash would cost time and protect nothing.
+    The digest is XXH3-128, or SHA-256 for version 1. It detects accidental corruption only. An
+    attacker who can forge a payload can also forge its header, so a cryptographic hash would cost
+    time and add no protection.
     """
     return digest_of(payload) if protocol == UNNEGOTIATED else xxhash.xxh3_128_digest(payload)
 
@@ -76,7 +77,7 @@ class Stager:
 
     Args:
         expected_bytes: size that the header claims.
-        digest: `payload_digest` that the header claims; its length tells the kind.
+        digest: `payload_digest` that the header claims; its length selects the algorithm.
         max_bytes: the most that may be claimed (the codec's upper bound); checked before the buffer
             is allocated.
 
@@ -91,7 +92,7 @@ class Stager:
             )
         if expected_bytes > max_bytes:
             raise _oversized(expected_bytes, max_bytes)
-        # Not zeroed: nobody sees it before every byte is written.
+        # The buffer is not zeroed, because it is read only after every byte has been written.
         self._buffer = np.empty(expected_bytes, dtype=np.uint8).data
         self._digest = digest
         self._hash = xxhash.xxh3_128() if len(digest) == _XXH3_BYTES else hashlib.sha256()
@@ -151,7 +152,7 @@ class Stager:
 def _oversized(num_bytes: int, limit: int) -> DilocoError:
     return DilocoError(
         Reason.OVERSIZED,
-        f"payload of at least {num_bytes} bytes, but at most {limit} are due; "
+        f"payload of at least {num_bytes} bytes, but at most {limit} are expected; "
         "check that both ends use one layout and one codec",
         num_bytes=num_bytes,
         limit=limit,

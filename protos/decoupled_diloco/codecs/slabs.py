@@ -1,4 +1,4 @@
-"""Vectors that exist one slab at a time: a payload as it decodes, a difference to be encoded."""
+"""Vectors that are computed one slab at a time, such as decoded payloads and differences."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ class LazyVector:
         self.fill = fill
 
     def numel(self) -> int:
-        """n, as a tensor tells it."""
+        """Returns n, like ``Tensor.numel``."""
         return self._num_elements
 
     def read(self, start: int, count: int) -> Tensor:

@@ -102,7 +102,7 @@ def unpack(kind: int, packed: memoryview, num_bytes: int, codec: str) -> Payload
             packed, max_output_size=num_bytes, allow_extra_data=False
         )
     except zstandard.ZstdError as error:
-        raise _corrupt(codec, f"zstd says {error}") from error
+        raise _corrupt(codec, f"zstd failed: {error}") from error
 
 
 def _corrupt(codec: str, what: str) -> DilocoError:

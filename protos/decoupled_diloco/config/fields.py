@@ -1,4 +1,4 @@
-"""The fields of a settings dataclass: their kinds, and values read, checked and written."""
+"""Declares, parses, validates and formats the fields of a settings dataclass."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ _FALSE: Final = frozenset({"0", "false", "no", "off"})
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Setting:
-    """One field of a settings dataclass, as this module sees it.
+    """Describes one field of a settings dataclass.
 
     Attributes:
         name: the field's name, also the key in a file.
@@ -29,7 +29,7 @@ class Setting:
         default: the default value, ``dataclasses.MISSING`` where the setting is required.
         help: the text for ``--help``.
         secret: True where the value must not be shown or written.
-        units: of a number that may be written with a unit, the factor of each.
+        units: factor of each unit suffix, for a number that accepts units.
     """
 
     name: str
@@ -47,22 +47,22 @@ class Setting:
 
     @property
     def expected(self) -> str:
-        """What a value of this setting looks like, in words."""
+        """Describes the accepted values, for error messages."""
         if self.units:
             return f"a number, alone or with one of {', '.join(self.units)}"
         words = {
-            str: "a text",
+            str: "a string",
             int: "a whole number",
             float: "a number",
             bool: "true or false",
             Path: "a path",
-            tuple: "a list of texts",
+            tuple: "a list of strings",
         }
         return words[self.kind]
 
 
 def setting(default: Any, help_text: str, *, secret: bool = False) -> Any:  # noqa: ANN401 - as field
-    """A field of a settings dataclass: its default, and what its extremes do, for ``--help``."""
+    """Declares a field of a settings dataclass with its default and its ``--help`` text."""
     return dataclasses.field(default=default, metadata={"help": help_text, "secret": secret})
 
 
@@ -72,10 +72,10 @@ def quantity(default: float, units: Mapping[str, float], help_text: str) -> Any:
 
 
 def settings_of(cls: type) -> tuple[Setting, ...]:
-    """The settings of a dataclass, in the order of its fields, those that it inherits last.
+    """Returns the settings of a dataclass in field order, inherited fields last.
 
     Args:
-        cls: a dataclass whose fields have the types that the module's text names.
+        cls: a dataclass whose fields have the types listed under `Setting`.
     """
     hints = typing.get_type_hints(cls)
     found = []
@@ -108,7 +108,9 @@ def _kind_of(hint: object) -> tuple[type, bool]:
         assert len(inner) == 1, f"a setting has one type, not {hint}"
         hint = inner[0]
     if typing.get_origin(hint) is tuple:
-        assert typing.get_args(hint) == (str, ...), f"only tuples of texts are settings, not {hint}"
+        assert typing.get_args(hint) == (str, ...), (
+            f"only tuples of strings are settings, not {hint}"
+        )
         return tuple, optional
     assert hint in (str, int, float, bool, Path), f"no setting can have the type {hint}"
     return typing.cast("type", hint), optional
@@ -161,14 +163,14 @@ def parse_text(setting: Setting, text: str, where: str) -> object:
 
 
 def with_unit(value: float, units: Mapping[str, float]) -> str:
-    """A number in the largest unit of which it has one, to three digits."""
+    """Formats a number to three digits in the largest unit that does not exceed it."""
     fitting = [x for x in units if units[x] <= value < math.inf]
     unit = max(fitting, key=units.__getitem__, default="")
     return f"{float(f'{value / units.get(unit, 1):.3g}'):g}{unit}"
 
 
 def toml_value(value: object) -> str:
-    """One value in TOML syntax (numbers, texts, truth values, lists of texts)."""
+    """Formats a number, string, boolean or tuple of strings as TOML."""
     if value is None:
         return '"none"'
     if isinstance(value, bool):

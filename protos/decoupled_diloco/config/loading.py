@@ -1,11 +1,11 @@
 """Settings from four sources with one precedence: flag > environment > TOML file > default.
 
 Settings are frozen dataclasses. A field's type is one of str, int, float, bool, Path,
-``tuple[str, ...]`` or one of these ``| None``; its metadata holds ``help`` (what it does and what
-each extreme costs) and, for what must not be shown or written, ``secret=True``.
+``tuple[str, ...]`` or one of these ``| None``. Its metadata holds ``help`` and, if the value must
+not be shown or written, ``secret=True``.
 
-One file serves several dataclasses, a section (table) each; what nobody knows is refused with the
-nearest known name, so that a typing mistake never becomes a silently ignored setting.
+One file serves several dataclasses, with one section (table) each. An unknown name is refused with
+the closest known name, so a typo is never silently ignored.
 """
 
 from __future__ import annotations
@@ -117,9 +117,9 @@ def load_settings(
         defaults: values by name that replace the defaults of ``cls``.
 
     Raises:
-        UsageError: CONFIG_UNKNOWN_KEY for a key or variable that nobody knows (with the nearest
-            name), CONFIG_INVALID for a wrong type, a missing required setting or a file that
-            cannot be read; and what ``cls`` itself raises.
+        UsageError: CONFIG_UNKNOWN_KEY for an unknown key or variable (with the closest name);
+            CONFIG_INVALID for a wrong type, a missing required setting or an unreadable file; or
+            any error that ``cls`` raises.
     """
     in_file = read_section(file, section, cls, others) if file is not None else {}
     check_environ(environ, [cls, *others.values()], prefix=prefix)
@@ -155,7 +155,7 @@ def load_settings(
 def _construct(
     cls: type[T], values: Mapping[str, object], origins: Mapping[str, Origin], prefix: str
 ) -> T:
-    """Builds the dataclass; a refusal says where the settings that it names came from."""
+    """Builds the dataclass, adding the origin of each setting that an error names."""
 
     def source(name: str) -> str:
         flag = "--" + name.replace("_", "-")
@@ -182,16 +182,16 @@ def read_section(
     cls: type[Any],
     others: Mapping[str, type[Any]] = MappingProxyType({}),
 ) -> dict[str, object]:
-    """Reads one section of a TOML file and refuses what it does not know.
+    """Reads one section of a TOML file and refuses unknown names.
 
     Raises:
         UsageError: CONFIG_INVALID for a file that cannot be read or parsed, CONFIG_UNKNOWN_KEY for
-            a section or key that nobody knows.
+            an unknown section or key.
     """
     try:
         size = file.stat().st_size
         if not file.is_file() or size > _MAX_FILE_BYTES:
-            raise ValueError(f"it is no regular file of at most {_MAX_FILE_BYTES} bytes")
+            raise ValueError(f"it is not a regular file of at most {_MAX_FILE_BYTES} bytes")
         document = tomllib.loads(file.read_text(encoding="utf-8"))
     except (OSError, ValueError) as error:
         what = getattr(error, "strerror", None) or str(error)
@@ -228,13 +228,13 @@ def check_environ(
 
 
 def refuse_unknown(given: Iterable[str], known: Iterable[str], where: str, noun: str) -> None:
-    """Refuses names that nobody knows.
+    """Refuses unknown names.
 
     Args:
         given: names that were given.
-        known: names that there are.
-        where: place, for people.
-        noun: what the names are.
+        known: valid names.
+        where: location for the error message.
+        noun: the kind of name, such as "key".
 
     Raises:
         UsageError: CONFIG_UNKNOWN_KEY with the nearest name.
@@ -259,7 +259,7 @@ def click_options(
     """Decorates a click command with one option per setting.
 
     The options default to None so that ``load_settings`` sees which of them were given; the true
-    default stands in the help text. A list is given by repeating its option.
+    default appears in the help text. A list is given by repeating its option.
 
     Args:
         cls: the settings dataclass.
@@ -307,9 +307,9 @@ def cli_errors(main: Callable[P, object]) -> Callable[P, NoReturn]:
     """Decorates the entry point of a CLI: every failure becomes one line and an exit code.
 
     The entry point calls its click command with ``standalone_mode=False``. An int that it returns
-    is the exit code, anything else means 0. A fault of ours prints ``error: REASON: message`` on
-    stderr and exits with its code; a mistake in the arguments exits with 64; what
-    nobody expected is logged with its traceback and exits with 70.
+    is the exit code; anything else means 0. A `DilocoError` prints ``error: REASON: message`` on
+    stderr and exits with its code. Invalid arguments exit with 64. An unexpected exception is
+    logged with its traceback and exits with 70.
     """
 
     @functools.wraps(main)

@@ -1,4 +1,4 @@
-"""What a layout is made of: tensors, their roles, pieces and fragments."""
+"""The elements of a layout: tensors, their roles, pieces and fragments."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ DTYPE_BYTES: Final = {"float64": 8, "float32": 4, "bfloat16": 2, "float16": 2}
 
 
 class Role(StrEnum):
-    """What a tensor is to the merge: embeddings are averaged, the body is merged by RDA."""
+    """Selects how a tensor is merged: embeddings are averaged, the body is merged by RDA."""
 
     EMBEDDING = "embedding"
     BODY = "body"
@@ -42,7 +42,7 @@ class TensorSpec:
         aliases: further names of the same tensor, kept sorted.
 
     Raises:
-        UsageError: ``LAYOUT_IMPOSSIBLE``, naming the tensor, where a field cannot be right.
+        UsageError: ``LAYOUT_IMPOSSIBLE``, naming the tensor, if a field is invalid.
     """
 
     name: str

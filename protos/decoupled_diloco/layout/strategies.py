@@ -8,7 +8,7 @@ from decoupled_diloco.layout.partition import cut_evenly, fill_smallest, share_b
 from decoupled_diloco.layout.parts import Piece, Role, Strategy, TensorSpec
 
 Bins = list[tuple[Role, list[Piece]]]
-"""Pieces of each fragment to be, with their role."""
+"""The role and pieces of each future fragment."""
 
 
 def _number(component: str) -> int | None:
@@ -68,8 +68,10 @@ def _fill(bins: list[list[int]], body: list[TensorSpec], items: Iterable[int]) -
 def _strided(
     body: list[TensorSpec], num_bins: int, *, by_block: bool, head: bool
 ) -> list[list[int]]:
-    """Blocks, or the tensors of blocks, by stride; what has no block into a bin of its own in front
-    (``head``, where no embedding takes that place) or else into the smallest bins.
+    """Distributes blocks, or the tensors of blocks, over the bins by stride.
+
+    Tensors outside any block get the first bin to themselves if ``head`` is set (the model has no
+    embedding). Otherwise they go into the smallest bins.
     """
     loose: list[int] = []
     units: dict[object, list[int]] = {}

@@ -1,8 +1,8 @@
-"""gRPC as this project uses it: options, addresses, deadlines, and errors on the wire.
+"""gRPC options, addresses, deadlines and error conversion.
 
-Bulk and control ride on connections of their own (``own_connection``), so that a full link never
-delays a heartbeat. Both ends set keepalive, since each end's default would cut the other's pings
-off. Message limits stay at gRPC's default of 4 MiB: tensors travel in 1 MiB chunks.
+Bulk and control traffic use separate connections (``own_connection``), so a large transfer never
+delays a heartbeat. Both ends configure keepalive, because the defaults would reject the other end's
+pings. Message limits stay at gRPC's default of 4 MiB; tensors travel in 1 MiB chunks.
 """
 
 from __future__ import annotations
@@ -25,16 +25,16 @@ from decoupled_diloco.errors import DOMAIN, DilocoError, Reason, UsageError
 from decoupled_diloco.security.credentials import PLAINTEXT, Security
 
 MAX_MESSAGE_BYTES: Final = 4 * 1024 * 1024
-"""Largest message either end takes; a chunk of 1 MiB and its header fit."""
+"""Largest message that either end accepts; a chunk of 1 MiB and its header fit."""
 
 MAX_LISTING_MESSAGE_BYTES: Final = 256 * 1024 * 1024
-"""Largest message that a standby takes of its leader, and who looks of a synchronizer: a round
-record and a status name every learner."""
+"""Largest message that a standby or a status client accepts. Round records and status responses
+list every learner."""
 
 KEEPALIVE_INTERVAL_S: Final = 10.0
 KEEPALIVE_TIMEOUT_S: Final = 5.0
 MIN_PING_INTERVAL_S: Final = 5.0
-"""Shortest interval of a client's pings that a server puts up with; below the client's own."""
+"""Shortest ping interval that a server accepts; below the client's keepalive interval."""
 
 RECONNECT_INITIAL_S: Final = 0.2
 RECONNECT_MAX_S: Final = 3.0
@@ -61,13 +61,13 @@ _MALLOPT: Final = (
     (-2, 64 * 1024 * 1024),  # M_TOP_PAD
 )
 
-_INSTEAD: Final = "give --tls-cert, --tls-key and --tls-ca, or say --insecure"
+_INSTEAD: Final = "give --tls-cert, --tls-key and --tls-ca, or pass --insecure"
 
 _STATUS_REASONS: Final = {
     grpc.StatusCode.UNAVAILABLE: Reason.UNAVAILABLE,
     grpc.StatusCode.DEADLINE_EXCEEDED: Reason.UNAVAILABLE,
     grpc.StatusCode.CANCELLED: Reason.UNAVAILABLE,
-    # With no word of ours: gRPC itself, whose connection broke in the middle of a message.
+    # INTERNAL without our ErrorInfo comes from gRPC itself, when a connection breaks mid-message.
     grpc.StatusCode.INTERNAL: Reason.UNAVAILABLE,
     grpc.StatusCode.RESOURCE_EXHAUSTED: Reason.OUT_OF_MEMORY_BUDGET,
     grpc.StatusCode.UNIMPLEMENTED: Reason.UNIMPLEMENTED,
@@ -94,7 +94,7 @@ class Address(NamedTuple):
 
 
 def parse_address(text: str) -> Address:
-    """Reads ``host:port``; an IPv6 address stands in brackets. Port 0 asks for a free one.
+    """Parses ``host:port``, with an IPv6 address in brackets. Port 0 requests a free port.
 
     Raises:
         UsageError: CONFIG_INVALID.
@@ -116,7 +116,7 @@ def is_loopback(address: str | Address) -> bool:
     """Whether an address (``host:port``) can only be reached from this machine.
 
     Raises:
-        UsageError: CONFIG_INVALID where it is no address.
+        UsageError: CONFIG_INVALID for a malformed address.
     """
     host = (parse_address(address) if isinstance(address, str) else address).host
     if host.lower() == "localhost":
@@ -130,7 +130,8 @@ def is_loopback(address: str | Address) -> bool:
 def is_local_name(host: str) -> bool:
     """Whether a Host header, with a port or without, names this machine by a loopback address.
 
-    A page from elsewhere cannot send one: its own name may lead here, but stays in the header.
+    A foreign web page cannot send one: even if its name resolves to this machine, the header still
+    holds that name.
     """
     has_port = ":" in host.rpartition("]")[2]
     try:
@@ -140,7 +141,7 @@ def is_local_name(host: str) -> bool:
 
 
 def require_secure(address: str | Address, *, insecure: bool, instead: str = _INSTEAD) -> None:
-    """Refuses a plaintext connection beyond this machine unless it was asked for aloud.
+    """Refuses a plaintext connection beyond loopback unless ``insecure`` is set.
 
     Raises:
         UsageError: CONFIG_CONFLICT naming what to do instead.
@@ -150,7 +151,7 @@ def require_secure(address: str | Address, *, insecure: bool, instead: str = _IN
             Reason.CONFIG_CONFLICT,
             f"address {address} is not on this machine, and the connection would be neither "
             f"encrypted nor authenticated; use a loopback address, {instead} if the network "
-            "between the machines is yours alone",
+            "between the machines is trusted",
         )
 
 
@@ -179,10 +180,10 @@ def channel_options(
     """Options of a client's channel.
 
     Args:
-        address: where the channel leads; a loopback address never goes through an HTTP proxy.
-        purpose: short word, for example "control" or "bulk"; part of the user agent.
+        address: the server's address; a loopback address never goes through an HTTP proxy.
+        purpose: short label such as "control" or "bulk"; part of the user agent.
         own_connection: True for a TCP connection that no other channel of this process shares.
-        receive_bytes: largest message that is taken.
+        receive_bytes: largest message that is accepted.
     """
     options = [
         *_common_options(receive_bytes=receive_bytes, send_bytes=MAX_MESSAGE_BYTES),
@@ -199,11 +200,11 @@ def channel_options(
 
 
 def server_options() -> Options:
-    """Options of a server. A port is never shared: a second server on it must fail, loudly."""
+    """Returns server options. Port sharing is off, so a second server on the port fails."""
     return [
         *_common_options(send_bytes=MAX_LISTING_MESSAGE_BYTES),
         ("grpc.http2.min_recv_ping_interval_without_data_ms", _milliseconds(MIN_PING_INTERVAL_S)),
-        # No strikes: a learner that trains through an outage pings a server that has no calls.
+        # Allow unlimited pings: a learner that trains through an outage pings an idle server.
         ("grpc.http2.max_ping_strikes", 0),
         ("grpc.so_reuseport", 0),
     ]
@@ -213,7 +214,7 @@ def check_target(address: str | Address, security: Security) -> Address:
     """Reads an address, and refuses plaintext to another machine.
 
     Raises:
-        UsageError: CONFIG_INVALID for no address, CONFIG_CONFLICT for plaintext to elsewhere.
+        UsageError: CONFIG_INVALID for a malformed address, CONFIG_CONFLICT for remote plaintext.
     """
     target = parse_address(address) if isinstance(address, str) else address
     require_secure(target, insecure=security.insecure or security.is_tls)
@@ -233,12 +234,12 @@ def open_channel(
     Args:
         address: ``host:port`` of the server.
         purpose: what the channel is for, see ``channel_options``.
-        security: how it is protected; with the certificates of now, see ``RotatingChannel``.
+        security: the credentials. The channel keeps the current ones; see ``RotatingChannel``.
         own_connection: see ``channel_options``.
         receive_bytes: see ``channel_options``.
 
     Raises:
-        UsageError: CONFIG_INVALID for no address, CONFIG_CONFLICT for plaintext to elsewhere.
+        UsageError: CONFIG_INVALID for a malformed address, CONFIG_CONFLICT for remote plaintext.
     """
     target = check_target(address, security)
     options = channel_options(
@@ -257,10 +258,10 @@ ChannelOpener = Callable[..., grpc.aio.Channel]
 def open_blocking_channel(
     address: str | Address, purpose: str, security: Security = PLAINTEXT
 ) -> grpc.Channel:
-    """As ``open_channel``, for who looks and has no event loop; takes large listings.
+    """Like ``open_channel``, for status clients without an event loop; accepts large messages.
 
     Raises:
-        UsageError: CONFIG_INVALID for no address, CONFIG_CONFLICT for plaintext to elsewhere.
+        UsageError: CONFIG_INVALID for a malformed address, CONFIG_CONFLICT for remote plaintext.
     """
     target = check_target(address, security)
     options = channel_options(target, purpose, receive_bytes=MAX_LISTING_MESSAGE_BYTES)
@@ -282,11 +283,11 @@ def add_port(
     Args:
         server: the server.
         address: ``host:port``.
-        security: its protection.
+        security: the credentials.
         by_token: see ``Security.server_credentials``.
 
     Returns:
-        The port, chosen by the system where the address says 0.
+        The bound port, which the system chooses if the address has port 0.
 
     Raises:
         UsageError: PORT_IN_USE where it cannot be bound; as ``check_target`` and ``security``.
@@ -306,20 +307,20 @@ def add_port(
 
 
 def not_bound(address: Address) -> UsageError:
-    """The error for an address that nobody can listen on."""
+    """Returns the error for an address that cannot be bound."""
     return UsageError(
         Reason.PORT_IN_USE,
         f"cannot listen on {address}: the port is taken by another process or the address is not "
-        "of this machine; choose another one, or port 0 for a free port",
+        "local; choose another one, or port 0 for a free port",
         address=address,
     )
 
 
 def tune_allocator(*, one_heap: bool = False) -> bool:
-    """Tells glibc to keep freed memory, which bulk transfers re-use; call once at process start.
+    """Configures glibc to keep freed memory for bulk transfers. Call once at process start.
 
-    With ``one_heap`` any thread re-uses what another has freed, at the price of a common lock.
-    Returns True where it was done; elsewhere than on glibc nothing is changed.
+    With ``one_heap``, all threads share one arena and its lock. Returns True on success. Without
+    glibc, nothing changes.
     """
     try:
         is_glibc = bool(os.confstr("CS_GNU_LIBC_VERSION"))
@@ -363,20 +364,20 @@ async def abort(context: grpc.aio.ServicerContext[object, object], error: Diloco
 
 
 def error_from_rpc(error: grpc.aio.AioRpcError) -> DilocoError:
-    """The error that a peer answered with, or the nearest one where gRPC itself failed.
+    """Converts a failed RPC to the peer's error, or to the closest one if gRPC itself failed.
 
-    An unreachable peer, a passed deadline and a cut connection are ``UNAVAILABLE``; nothing in
-    the answer is trusted, and what cannot be read counts as absent.
+    An unreachable peer, an expired deadline and a broken connection are ``UNAVAILABLE``. The
+    response is untrusted, and unreadable details are ignored.
     """
-    told = _error_info(error)
+    error_info = _error_info(error)
     text = error.details() or error.code().name
-    if told is not None:
+    if error_info is not None:
         try:
-            reason = Reason(told.reason)
+            reason = Reason(error_info.reason)
         except ValueError:
-            text = f"{told.reason}: {text}"
+            text = f"{error_info.reason}: {text}"
         else:
-            facts = {str(key): value for key, value in told.metadata.items()}
+            facts = {str(key): value for key, value in error_info.metadata.items()}
             return _build(reason, text, facts)
     reason = _STATUS_REASONS.get(error.code(), Reason.INTERNAL)
     if error.code() is grpc.StatusCode.RESOURCE_EXHAUSTED and "larger than max" in text:

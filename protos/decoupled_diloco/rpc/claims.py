@@ -1,7 +1,7 @@
-"""Claims of leadership: who says that it leads a run, signed so that learners can relay it.
+"""Leadership claims, signed so that learners can relay them.
 
-Only synchronizers hold the key. A learner compares terms and passes claims on; a synchronizer
-obeys a claim only after `Claim.is_signed_with`.
+Only synchronizers hold the key. A learner compares terms and forwards claims. A synchronizer acts
+on a claim only after `Claim.is_signed_with` succeeds.
 """
 
 from __future__ import annotations
@@ -20,8 +20,8 @@ def sign(key: bytes, purpose: bytes, *fields: str | int | bytes) -> bytes:
 
     Args:
         key: the key.
-        purpose: what is signed: no signature of one kind is good as one of another.
-        fields: what is said.
+        purpose: domain separator, which makes a signature invalid for any other purpose.
+        fields: the values to sign.
     """
     encoded = [field if isinstance(field, bytes) else str(field).encode() for field in fields]
     # Lengths keep one field from reading as another.
@@ -30,7 +30,7 @@ def sign(key: bytes, purpose: bytes, *fields: str | int | bytes) -> bytes:
 
 
 def is_signature(signature: bytes, key: bytes, purpose: bytes, *fields: str | int | bytes) -> bool:
-    """Whether `sign` made it with this key; without a key nothing is believed."""
+    """Whether `sign` made the signature with this key. Always False for an empty key."""
     return bool(key) and hmac.compare_digest(signature, sign(key, purpose, *fields))
 
 
@@ -39,10 +39,10 @@ class Claim:
     """A claim of leadership.
 
     Attributes:
-        run_id: run that is led.
-        term: term of leadership, from 1; 0 where nobody has led yet.
-        leader_id: random id of the leading process; empty where it is only known that the term has
-            begun, which rivals nobody who leads it.
+        run_id: id of the run.
+        term: leadership term, from 1; 0 before the first leader.
+        leader_id: random id of the leader process. Empty if the claim states only that the term has
+            begun; such a claim does not conflict with that term's leader.
         signature: HMAC-SHA-256 over the fields above; empty where it is not signed.
     """
 
@@ -52,25 +52,25 @@ class Claim:
     signature: bytes = b""
 
     def signed_with(self, key: bytes) -> Claim:
-        """The same claim, signed; as it is where there is no key."""
+        """Returns a signed copy, or the claim itself if the key is empty."""
         return replace(self, signature=sign(key, _PURPOSE, *self._fields())) if key else self
 
     def is_signed_with(self, key: bytes) -> bool:
-        """Whether a holder of the key made it; without a key nothing is believed."""
+        """Whether the claim was signed with this key. Always False for an empty key."""
         return is_signature(self.signature, key, _PURPOSE, *self._fields())
 
     def _fields(self) -> tuple[str, int, str]:
         return self.run_id, self.term, self.leader_id
 
     def supersedes(self, other: Claim | None) -> bool:
-        """Whether it is of a higher term, or names who leads where the other does not."""
+        """Whether this claim has a higher term, or names the leader that the other lacks."""
         if other is None or self.term != other.term:
             return other is None or self.term > other.term
         return bool(self.leader_id) and not other.leader_id
 
     @property
     def text(self) -> str:
-        """Who leads, for people."""
+        """Describes the leader and term, for messages."""
         if not self.leader_id:
             return f"term {self.term} has begun"
         return f"{self.leader_id[:40]} leads in term {self.term}"
@@ -86,7 +86,7 @@ class Claim:
 
 
 def claim_from(message: types_pb2.LeadershipClaim) -> Claim:
-    """Reads a claim from anywhere; nothing about it is believed yet."""
+    """Converts a message to a claim without verifying the signature."""
     return Claim(
         run_id=message.run_id,
         term=message.term,

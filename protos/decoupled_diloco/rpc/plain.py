@@ -11,7 +11,7 @@ from google.protobuf.message import Message
 def to_plain(message: Message) -> dict[str, Any]:
     """Returns a message as a dictionary with every field of it.
 
-    None stands for what is not set, and for what no JSON can hold: NaN and infinities.
+    Unset fields become None, as do NaN and infinities, which JSON cannot represent.
     """
     values: dict[str, Any] = {}
     for field in message.DESCRIPTOR.fields:

@@ -1,4 +1,4 @@
-"""Settings of a run on the wire: what the synchronizer serves."""
+"""Converts run settings to and from the message that the synchronizer serves."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def settings_from_proto(message: types_pb2.RunSettings) -> RunSettings:
     """Reads served settings; what learners do not need keeps its default.
 
     Raises:
-        UsageError: where the message holds settings that cannot be.
+        UsageError: if the message holds invalid settings.
     """
     settings = RunSettings(
         run_id=message.run_id,

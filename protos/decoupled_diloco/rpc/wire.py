@@ -1,4 +1,4 @@
-"""Between messages and values, for both sides. What comes in is checked here, once."""
+"""Converts between protobuf messages and values, and validates incoming ones."""
 
 from __future__ import annotations
 
@@ -24,23 +24,23 @@ _ROLES: Final = {
 
 
 def malformed(what: str) -> DilocoError:
-    """The error for a message that cannot be right."""
+    """Returns the error for an invalid message."""
     return DilocoError(Reason.MALFORMED, f"{what}; check the versions of both ends")
 
 
 def check_count(number: int, what: str) -> int:
-    """Returns a counter from outside that can be right.
+    """Returns a received counter after checking that it is at most `MAX_COUNT`.
 
     Raises:
         DilocoError: MALFORMED.
     """
     if number > MAX_COUNT:
-        raise malformed(f"{what} is {number}, at most {MAX_COUNT} can be")
+        raise malformed(f"{what} is {number}, above the maximum of {MAX_COUNT}")
     return number
 
 
 def inner_state_limit(layout: Layout) -> int:
-    """The most bytes of inner state that can be meant, as safetensors: 16 x the parameters in fp32.
+    """Returns the size limit of inner state in bytes: 16 x the parameters in fp32, plus names.
 
     AdamW keeps 2 x; a small model's names may take more than its tensors.
     """
@@ -48,7 +48,7 @@ def inner_state_limit(layout: Layout) -> int:
 
 
 def incarnation_from(message: types_pb2.Incarnation) -> Incarnation:
-    """Reads an incarnation; one that nobody granted has number 0 and is never current."""
+    """Reads an incarnation. An unset one has number 0 and is never current."""
     return Incarnation(message.term, message.number)
 
 
@@ -61,7 +61,7 @@ def version_from(message: types_pb2.Version) -> Version:
     """Reads a version.
 
     Raises:
-        DilocoError: MALFORMED where the digest has another size, or a number cannot be.
+        DilocoError: MALFORMED for a wrong digest size or a number out of range.
     """
     check_count(message.term, "a version's term")
     check_count(message.global_step, "a version's global step")
@@ -78,12 +78,12 @@ def version_to(version: Version) -> types_pb2.Version:
 
 
 def held_from(messages: Iterable[types_pb2.FragmentVersion], limit: int) -> dict[int, Version]:
-    """Reads what somebody holds, by fragment; fragments from ``limit`` on are not ours."""
+    """Reads a peer's versions by fragment, ignoring fragment indices of ``limit`` and above."""
     return {m.fragment: version_from(m.version) for m in messages if m.fragment < limit}
 
 
 def held_to(held: Mapping[int, Version]) -> list[types_pb2.FragmentVersion]:
-    """Writes what somebody holds, by fragment."""
+    """Converts versions by fragment to messages."""
     return [
         types_pb2.FragmentVersion(fragment=fragment, version=version_to(held[fragment]))
         for fragment in sorted(held)

@@ -1,1 +1,1 @@
-"""Who a peer is, and how connections between machines are protected."""
+"""Peer identity, TLS credentials and bearer tokens."""

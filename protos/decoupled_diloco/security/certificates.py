@@ -1,4 +1,4 @@
-"""X.509: an authority of one's own, certificates by role, and what a certificate says."""
+"""Creates a private X.509 authority, issues certificates by role, and parses certificates."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.security.identity import Role, spiffe_id
 
 _BACKDATED: Final = datetime.timedelta(minutes=5)
-"""Clocks of two machines may differ by so much."""
+"""Allowance for clock skew between machines."""
 
 _KEY_USAGE: Final = dict.fromkeys(
     (
@@ -44,14 +44,14 @@ class KeyPair(NamedTuple):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Certificate:
-    """What stands in a certificate.
+    """The parsed fields of a certificate.
 
     Attributes:
         not_before: valid from, UTC.
         not_after: valid until, UTC.
         uris: URIs among its alternative names.
         hosts: DNS names and addresses among them.
-        issuer: who signed it, RFC 4514.
+        issuer: the issuer's name, in RFC 4514 form.
         for_clients: whether a client may use it.
         for_servers: whether a server may.
         parsed: the certificate itself.
@@ -68,8 +68,8 @@ class Certificate:
 
     @property
     def owner(self) -> str:
-        """Whose it is, for messages."""
-        return ", ".join(self.uris) or "nobody"
+        """The identity in the certificate, for messages."""
+        return ", ".join(self.uris) or "an unnamed peer"
 
 
 def new_authority(name: str, *, now: datetime.datetime, days: float) -> KeyPair:
@@ -103,21 +103,20 @@ def issue(
 ) -> KeyPair:
     """Issues a certificate for one peer, with a key of its own.
 
-    Synchronizers serve and dial each other; everybody else dials only, and a certificate of theirs
-    never passes for a server's.
+    Only synchronizers get a certificate that is valid for servers. All other roles get a
+    client-only certificate.
 
     Args:
-        authority: who signs.
-        role: what the peer is.
-        name: its name; of a learner, its learner id.
+        authority: the signing authority.
+        role: the peer's role.
+        name: the peer's name; for a learner, its learner id.
         hosts: DNS names and addresses under which a synchronizer is dialled.
         now: time, UTC.
         days: how long it is valid; never longer than its authority.
 
     Raises:
-        UsageError: CONFIG_INVALID for a name or host that no certificate can hold or an authority
-            that cannot be read, or has ended; CONFIG_CONFLICT for hosts of a peer that does not
-            serve.
+        UsageError: CONFIG_INVALID for an invalid name or host, or an unreadable or expired
+            authority; CONFIG_CONFLICT if hosts are given for a client-only role.
     """
     uri = spiffe_id(role, name)
     usages = [ExtendedKeyUsageOID.CLIENT_AUTH]
@@ -133,7 +132,7 @@ def issue_server(
     """Issues a certificate for a server that is no peer, such as Redis: it names no role.
 
     Args:
-        authority: who signs.
+        authority: the signing authority.
         name: its common name.
         hosts: DNS names and addresses under which it is dialled.
         now: time, UTC.
@@ -142,7 +141,7 @@ def issue_server(
     Raises:
         UsageError: CONFIG_INVALID as ``issue``.
     """
-    # For clients, too: who asks it whether it is well shows what it finds beside it.
+    # Also valid for clients, because the server's health check presents the same certificate.
     usages = [ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH]
     return _issue(authority, name, [*map(_general_name, hosts)], usages, now=now, days=days)
 
@@ -159,15 +158,15 @@ def _issue(
     signer = load_certificate(authority.cert, "the authority's certificate")
     signing_key = _load_key(authority.key, "the authority's key")
     if not isinstance(signing_key, ec.EllipticCurvePrivateKey):
-        raise UsageError(Reason.CONFIG_INVALID, "the authority's key is no elliptic-curve key")
+        raise UsageError(Reason.CONFIG_INVALID, "the authority's key is not an elliptic-curve key")
     key = ec.generate_private_key(ec.SECP256R1())
     subject = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, common_name[:64])])
     left = (signer.not_after - now) / datetime.timedelta(days=1)
     if left <= 0:
         raise UsageError(
             Reason.CONFIG_INVALID,
-            f"the authority's certificate ended on {signer.not_after:%Y-%m-%d %H:%M} UTC: what it "
-            "signs, nobody takes; make another one with `diloco certs init --overwrite`",
+            f"the authority's certificate expired on {signer.not_after:%Y-%m-%d %H:%M} UTC, so "
+            "peers would reject what it signs; replace it with `diloco certs init --overwrite`",
         )
     usage = {**_KEY_USAGE, "digital_signature": True}
     certificate = (
@@ -186,16 +185,17 @@ def _issue(
 
 
 def _check_hosts(role: Role, hosts: Sequence[str]) -> bool:
-    """Whether it is a server's; refuses hosts that nobody dials, and a server that nobody could."""
+    """Returns whether the role is a server. A server requires hosts; a client must have none."""
     is_server = role is Role.SYNCHRONIZER
     if hosts and not is_server:
         raise UsageError(
-            Reason.CONFIG_CONFLICT, f"nobody dials a {role}: leave its hosts out ({hosts[0]})"
+            Reason.CONFIG_CONFLICT,
+            f"role {role} is client-only: omit its hosts ({hosts[0]})",
         )
     if is_server and not hosts:
         raise UsageError(
             Reason.CONFIG_INVALID,
-            "a synchronizer is dialled by a DNS name or an address; give every one with --host",
+            "a synchronizer's certificate needs a DNS name or address; give each with --host",
         )
     return is_server
 
@@ -205,7 +205,7 @@ def load_certificate(pem: bytes, what: str) -> Certificate:
 
     Args:
         pem: content of the file.
-        what: what it is, for messages.
+        what: name of the file in error messages.
 
     Raises:
         UsageError: CONFIG_INVALID.
@@ -233,7 +233,7 @@ def load_certificate(pem: bytes, what: str) -> Certificate:
 
 
 def check_pair(pair: KeyPair, cert_name: str, key_name: str) -> Certificate:
-    """Returns what a certificate says once its key is known to belong to it.
+    """Checks that the key matches the certificate and returns the parsed certificate.
 
     Raises:
         UsageError: CONFIG_INVALID.
@@ -248,16 +248,17 @@ def check_pair(pair: KeyPair, cert_name: str, key_name: str) -> Certificate:
         ) from error
     if not fits:
         raise UsageError(
-            Reason.CONFIG_INVALID, f"{key_name} does not belong to {cert_name}: give both of a pair"
+            Reason.CONFIG_INVALID,
+            f"{key_name} does not belong to {cert_name}: give a matching pair",
         )
     return certificate
 
 
 def why_refused(pem: bytes, authorities: bytes, *, now: datetime.datetime) -> str | None:
-    """Why a server with these authorities would refuse a client; None where nothing is wrong.
+    """Returns why a server with these authorities would refuse a client, or None.
 
     Args:
-        pem: certificate of the client, with those between it and its authority.
+        pem: the client's certificate, followed by any intermediate certificates.
         authorities: certificates of authorities, PEM.
         now: time, UTC.
     """
@@ -265,13 +266,13 @@ def why_refused(pem: bytes, authorities: bytes, *, now: datetime.datetime) -> st
     if now > certificate.not_after:
         return f"it expired on {certificate.not_after:%Y-%m-%d %H:%M} UTC"
     if now < certificate.not_before:
-        return f"it is valid from {certificate.not_before:%Y-%m-%d %H:%M} UTC on only"
+        return f"it is not valid until {certificate.not_before:%Y-%m-%d %H:%M} UTC"
     if not certificate.for_clients:
         return "it is not for clients (extended key usage)"
     signers = [*load_certificates(authorities, "tls_ca"), *load_certificates(pem, "tls_cert")[1:]]
     if any(_is_signed_by(certificate.parsed, signer) for signer in signers):
         return None
-    return f"its issuer ({certificate.issuer}) is no authority of tls_ca"
+    return f"its issuer ({certificate.issuer}) is not an authority in tls_ca"
 
 
 def load_certificates(pem: bytes, what: str) -> list[x509.Certificate]:

@@ -1,4 +1,4 @@
-"""How one process protects its connections: certificates, a token, or plaintext."""
+"""The connection security of one process: certificates, a token, or plaintext."""
 
 from __future__ import annotations
 
@@ -29,13 +29,13 @@ logger = logging.getLogger(__name__)
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Material:
-    """Contents of the files, as they fit together.
+    """A consistent set of contents of the TLS files.
 
     Attributes:
-        pair: certificate (with those between it and its authority) and key; None without.
-        authorities: certificates of the authorities that are trusted; None without.
-        certificate: what the certificate says; None without.
-        validities: of the certificate, and of the authority that is the first to end.
+        pair: certificate chain and key, if given.
+        authorities: certificates of the trusted authorities, if given.
+        certificate: the parsed certificate, if given.
+        validities: validity of the certificate and of the authority that expires first.
     """
 
     pair: KeyPair | None
@@ -45,17 +45,17 @@ class Material:
 
 
 class Security:
-    """Protection of all gRPC connections of one process; TLS as soon as a file of TLS is given.
+    """Credentials for all gRPC connections of one process. Any TLS file enables TLS.
 
-    Files are read again when they change, for connections from then on: nothing is restarted, and
-    streams under way go on. May be used from several threads.
+    Changed files are reloaded and apply to new connections. Open streams continue, and no restart
+    is needed. Thread-safe.
 
     Args:
         cert: certificate of this process, PEM; None without one.
         key: its private key.
-        ca: authorities whose certificates are trusted; None where nobody is to be checked.
-        token_file: file with the bearer token that this process shows.
-        insecure: True where plaintext to other machines was asked for.
+        ca: certificates of the trusted authorities; None if no peer certificate is verified.
+        token_file: file with the bearer token that this process presents.
+        insecure: allows plaintext to other machines.
 
     Attributes:
         cert: as given.
@@ -63,8 +63,7 @@ class Security:
         insecure: as given.
 
     Raises:
-        UsageError: CONFIG_CONFLICT for settings that do not go together, CONFIG_INVALID for files
-            that make no sense.
+        UsageError: CONFIG_CONFLICT for conflicting settings, CONFIG_INVALID for invalid files.
     """
 
     def __init__(
@@ -100,17 +99,17 @@ class Security:
 
     @property
     def material(self) -> Material | None:
-        """What the files hold now; None in plaintext."""
+        """The current contents of the files; None in plaintext."""
         return None if self._files is None else self._files.current()
 
     def look(self, now: datetime | None = None) -> Mapping[Subject, Validity]:
-        """Says where a certificate ends soon; to be called now and then.
+        """Logs a warning if a certificate expires soon. Call it periodically.
 
         Args:
-            now: time, UTC; None for that of this machine.
+            now: time in UTC; None uses the system clock.
 
         Returns:
-            How long those of now are valid; empty in plaintext.
+            The validity of the current certificates; empty in plaintext.
         """
         material = self.material
         if material is None:
@@ -120,13 +119,13 @@ class Security:
         return material.validities
 
     def channel_credentials(self) -> grpc.ChannelCredentials | None:
-        """Credentials for a new connection: the same object for as long as the files stay.
+        """Returns credentials for a new connection; the same object until the files change.
 
         Returns:
             None in plaintext.
 
         Raises:
-            UsageError: CONFIG_CONFLICT where nothing says whom to trust.
+            UsageError: CONFIG_CONFLICT if no authority is configured.
         """
         material = self.material
         if material is None:
@@ -134,7 +133,7 @@ class Security:
         if material.authorities is None:
             raise UsageError(
                 Reason.CONFIG_CONFLICT,
-                "tls_ca is not given, so that no synchronizer could be told from a stranger; give "
+                "tls_ca is not given, so the synchronizer's certificate cannot be verified; give "
                 "--tls-ca",
             )
         with self._lock:
@@ -157,8 +156,8 @@ class Security:
         """Credentials of a port.
 
         Args:
-            by_token: True where clients show themselves by tokens: then none is asked for a
-                certificate, since gRPC asks all or none.
+            by_token: True if clients authenticate with tokens. No client is then asked for a
+                certificate, because gRPC asks either all clients or none.
 
         Returns:
             None in plaintext.
@@ -174,7 +173,7 @@ class Security:
             raise UsageError(
                 Reason.CONFIG_CONFLICT,
                 "a port with TLS needs tls_cert and tls_key, and tls_ca to check the certificates "
-                "of clients (unless known_tokens says that they show tokens)",
+                "of clients (unless known_tokens is set)",
             )
         last = files.current()
         why_not = self._why_not_served(last)
@@ -182,7 +181,7 @@ class Security:
             raise UsageError(Reason.CONFIG_CONFLICT, why_not)
 
         def changed() -> grpc.ServerCertificateConfiguration | None:
-            """Called for every new connection; None leaves things as they are."""
+            """Called for every new connection. Returning None keeps the current configuration."""
             nonlocal last
             material = files.current()
             if material is last:
@@ -191,7 +190,7 @@ class Security:
             why_not = self._why_not_served(material)
             if why_not is None:
                 return _configuration(material, by_token=by_token)
-            logger.warning("%s; what was read before is used on", why_not)
+            logger.warning("%s; keeping the previous contents", why_not)
             return None
 
         return grpc.dynamic_ssl_server_credentials(
@@ -201,18 +200,18 @@ class Security:
         )
 
     def _why_not_served(self, material: Material) -> str | None:
-        """Who serves with a certificate for clients alone sees everybody who dials turn away."""
+        """Returns an error message if the certificate is client-only, else None."""
         certificate = material.certificate
         if certificate is None or certificate.for_servers:
             return None
         return (
-            f"tls_cert {self.cert} is of {certificate.owner}, and not for servers (extended key "
-            "usage): nobody would connect; give a certificate of a synchronizer"
+            f"tls_cert {self.cert} belongs to {certificate.owner} and is not for servers "
+            "(extended key usage), so clients would reject it; give a synchronizer's certificate"
         )
 
 
 class _TokenPlugin(grpc.AuthMetadataPlugin):
-    """Adds the token that its file holds now to every call."""
+    """Adds the current token from the token file to every call."""
 
     def __init__(self, token: WatchedFiles[str]) -> None:
         self._token = token
@@ -234,7 +233,7 @@ def _configuration(material: Material, *, by_token: bool) -> grpc.ServerCertific
 def _reader(
     cert: Path | None, key: Path | None, ca: Path | None
 ) -> Callable[[Sequence[bytes]], Material]:
-    """Puts contents together again, in the order of the paths that are given."""
+    """Returns a function that builds `Material` from the given files' contents, in order."""
 
     def make(contents: Sequence[bytes]) -> Material:
         left = list(contents)
@@ -243,7 +242,7 @@ def _reader(
         if cert is not None:
             pair = KeyPair(left.pop(0), left.pop(0))
             certificate = check_pair(pair, f"tls_cert {cert}", f"tls_key {key}")
-            _say(certificate)
+            _log_certificate(certificate)
             validities[Subject.OWN] = Validity.of(certificate.parsed)
         authorities = left.pop(0) if ca is not None else None
         if authorities is not None:
@@ -256,8 +255,8 @@ def _reader(
     return make
 
 
-def _say(certificate: Certificate) -> None:
-    """Says who this process is and until when."""
+def _log_certificate(certificate: Certificate) -> None:
+    """Logs this process's identity and the expiry of its certificate."""
     logger.info(
         "certificate of %s, valid until %s UTC",
         certificate.owner,
@@ -281,16 +280,16 @@ def _check(
     if token_file is not None and ca is None:
         raise UsageError(
             Reason.CONFIG_CONFLICT,
-            "token_file is given without tls_ca: whoever answers, or listens, would learn the "
+            "token_file is given without tls_ca: an impostor or eavesdropper could steal the "
             "token; give --tls-ca",
         )
     if ca is not None and cert is None and token_file is None:
         raise UsageError(
             Reason.CONFIG_CONFLICT,
-            "tls_ca is given, and nothing shows who this process is; give tls_cert and tls_key, or "
+            "tls_ca is given, but this process has no credentials; give tls_cert and tls_key, or "
             "token_file",
         )
 
 
 PLAINTEXT: Final = Security()
-"""Plaintext, which leads nowhere but to this machine."""
+"""Plaintext, allowed only on loopback."""

@@ -1,4 +1,4 @@
-"""A value made of files, made anew once one of them has changed."""
+"""A value built from files and rebuilt when one of them changes."""
 
 from __future__ import annotations
 
@@ -22,20 +22,20 @@ logger = logging.getLogger(__name__)
 _MAX_BYTES: Final = 1 << 20
 
 _TICK_S: Final = 2.5
-"""Longer than the coarsest time that a file system notes for a change, seconds."""
+"""Longer than the coarsest timestamp resolution of any file system, in seconds."""
 
 _clock = time.monotonic
 
 
 class WatchedFiles(Generic[T]):
-    """What files hold now. May be used from several threads.
+    """The current value of a set of files. Thread-safe.
 
-    Files that are being replaced one after the other make no sense for a moment: until they do
-    again, what they held before counts.
+    Files that are replaced one by one are briefly inconsistent. The previous value stays in use
+    until they are valid again.
 
     Args:
         paths: the files.
-        make: makes the value of their contents; raises UsageError where they make no sense.
+        make: builds the value from their contents; raises UsageError if they are invalid.
 
     Raises:
         UsageError: CONFIG_INVALID where a file cannot be read; and what ``make`` raises.
@@ -45,39 +45,39 @@ class WatchedFiles(Generic[T]):
         self._paths = paths
         self._make = make
         self._lock = threading.Lock()
-        self._says = ChangeLogger(logger)
-        self._stamp = self._look()
+        self._log = ChangeLogger(logger)
+        self._stamp = self._stat_files()
         self._again_at = _clock() + _TICK_S
         self._contents = self._read()
         self._value = make(self._contents)
         self._wrong: UsageError | None = None
 
     def current(self) -> T:
-        """Returns the value; the same object for as long as the files stay as they are."""
+        """Returns the value; the same object until the files change."""
         with self._lock:
             try:
                 self._refresh()
-                self._says.forget("files")
+                self._log.forget("files")
             except UsageError as error:
-                self._says.log(
+                self._log.log(
                     "files", str(error.reason),
-                    f"{error.message}; what was read before is used on",
+                    f"{error.message}; keeping the previous contents",
                     level=logging.WARNING,
                 )  # fmt: skip
             return self._value
 
     def _refresh(self) -> None:
-        """Reads again what has changed, and whatever was read too soon after it was written.
+        """Reloads files that have changed or were last read too soon after a write.
 
         Raises:
-            UsageError: what is wrong with the files; every time, while they stay as they are.
+            UsageError: if the files are invalid; raised on every call until they are fixed.
         """
-        stamp, now = self._look(), _clock()
+        stamp, now = self._stat_files(), _clock()
         if stamp == self._stamp and now < self._again_at:
             if self._wrong is not None:
                 raise self._wrong
             return
-        # A second change within the tick of a clock leaves no trace: so there is another look.
+        # A second write within one timestamp tick is invisible to stat, so read once more later.
         self._again_at = math.inf if stamp == self._stamp else now + _TICK_S
         self._stamp, self._wrong = stamp, None
         try:
@@ -85,12 +85,12 @@ class WatchedFiles(Generic[T]):
             if contents != self._contents:
                 self._value = self._make(contents)
                 self._contents = contents
-                logger.info("read again: %s", ", ".join(map(str, self._paths)))
+                logger.info("reloaded %s", ", ".join(map(str, self._paths)))
         except UsageError as error:
             self._wrong, self._again_at = error, now + _TICK_S
             raise
 
-    def _look(self) -> tuple[tuple[int, ...], ...]:
+    def _stat_files(self) -> tuple[tuple[int, ...], ...]:
         try:
             found = [path.stat() for path in self._paths]
         except OSError as error:
@@ -102,7 +102,7 @@ class WatchedFiles(Generic[T]):
 
 
 def _content(path: Path) -> bytes:
-    """Content of a file; never waits for a writer, as a pipe does.
+    """Reads a regular file, without blocking if the path is a pipe.
 
     Raises:
         UsageError: CONFIG_INVALID.
@@ -110,7 +110,7 @@ def _content(path: Path) -> bytes:
     try:
         with open(path, "rb", opener=_open_at_once) as file:
             if not stat.S_ISREG(os.fstat(file.fileno()).st_mode):
-                raise UsageError(Reason.CONFIG_INVALID, f"{path} is no file; give one")
+                raise UsageError(Reason.CONFIG_INVALID, f"{path} is not a regular file")
             content = file.read(_MAX_BYTES + 1)
     except OSError as error:
         raise _unreadable(error, path) from error

@@ -1,4 +1,4 @@
-"""Why no connection comes about: gRPC says little, so the handshake is tried once more by hand."""
+"""Diagnoses failed connections by repeating the TLS handshake, since gRPC gives little detail."""
 
 from __future__ import annotations
 
@@ -17,11 +17,11 @@ from decoupled_diloco.security.credentials import Material, Security
 T = TypeVar("T")
 
 TIMEOUT_S: Final = 2.0
-"""Longest time that connecting may take, and as long for all that is said over the connection."""
+"""Timeout for connecting, and separately for the whole exchange that follows."""
 
 _FRESH_S: Final = 5.0
 _READ_BYTES: Final = 1 << 16
-# A refused connection and a silent host say enough: neither is looked into.
+# A refused connection or an unresponsive host needs no diagnosis.
 _FAILED: Final = "failed to connect"
 _NO_TCP: Final = "tcp handshaker"
 _BROKEN: Final = ("andshake", "erification")
@@ -34,40 +34,40 @@ class Examiner:
 
     Args:
         address: host and port.
-        security: protection of this process.
+        security: this process's credentials.
     """
 
     def __init__(self, address: tuple[str, int], security: Security) -> None:
         self._host, self._port = address
         self._security = security
         self._lock = asyncio.Lock()
-        self._looked_at = -_FRESH_S
+        self._examined_at = -_FRESH_S
         self._found: DilocoError | None = None
 
     async def explain(self, error: DilocoError) -> DilocoError:
-        """Returns what is wrong with certificates or encryption, else the error itself.
+        """Returns a TLS diagnosis if there is one, else the original error.
 
-        What was found lately is not looked for again.
+        A recent diagnosis is reused.
         """
         if not _is_suspect(error):
             return error
         async with self._lock:
-            if time.monotonic() - self._looked_at >= _FRESH_S:
+            if time.monotonic() - self._examined_at >= _FRESH_S:
                 self._found = await asyncio.to_thread(self._examine)
-                self._looked_at = time.monotonic()
-            return self._as_found() or self._as_told(error)
+                self._examined_at = time.monotonic()
+            return self._cached_diagnosis() or self._from_grpc_message(error)
 
     def explain_now(self, error: DilocoError) -> DilocoError:
-        """As ``explain``, for who has no event loop."""
-        return (self._examine() or self._as_told(error)) if _is_suspect(error) else error
+        """Like ``explain``, for callers without an event loop."""
+        return (self._examine() or self._from_grpc_message(error)) if _is_suspect(error) else error
 
-    def _as_found(self) -> DilocoError | None:
-        """Anew each time: one that is kept, and raised, keeps the frames that it went through."""
+    def _cached_diagnosis(self) -> DilocoError | None:
+        """Copies the cached error: raising the cached one would keep its stack frames alive."""
         found = self._found
         return None if found is None else _failed(found.message, found.details["address"])
 
-    def _as_told(self, error: DilocoError) -> DilocoError:
-        """What gRPC itself says of a handshake, where trying it again shows no more."""
+    def _from_grpc_message(self, error: DilocoError) -> DilocoError:
+        """Falls back on gRPC's own handshake error when the repeated handshake finds nothing."""
         if not any(sign in error.message for sign in _BROKEN):
             return error
         where = f"{self._host}:{self._port}"
@@ -80,8 +80,8 @@ class Examiner:
             if not _speaks_tls(self._host, self._port):
                 return None
             return _failed(
-                f"the synchronizer at {where} speaks TLS, this process plaintext; give --tls-ca "
-                "with --tls-cert and --tls-key, or with --token-file",
+                f"the synchronizer at {where} uses TLS, but this process uses plaintext; give "
+                "--tls-ca with --tls-cert and --tls-key, or with --token-file",
                 where,
             )
         why = _why_not(self._host, self._port, self._security)
@@ -93,7 +93,7 @@ class Examiner:
 
 
 def _is_suspect(error: DilocoError) -> bool:
-    """Whether a handshake may have failed; only gRPC's own errors say so."""
+    """Whether the error, which must come from gRPC itself, suggests a failed handshake."""
     text = error.message
     return (
         error.reason is Reason.UNAVAILABLE
@@ -107,15 +107,16 @@ def _failed(message: str, where: str) -> DilocoError:
     return DilocoError(Reason.TLS_FAILED, message, address=where)
 
 
-class _Talk:
-    """TLS over a connection.
+class _TlsSession:
+    """A TLS client session over a connected socket.
 
-    Not ``wrap_socket``, which takes one that was reset just now for a handshake, or leaves it open.
+    It avoids ``wrap_socket``, which mistakes a just-reset socket for a completed handshake or
+    leaves it open.
 
     Args:
-        context: how it is encrypted.
+        context: the TLS configuration.
         plain: the connection.
-        host: whom to expect.
+        host: the expected server name.
     """
 
     def __init__(self, context: ssl.SSLContext, plain: socket.socket, host: str) -> None:
@@ -128,15 +129,15 @@ class _Talk:
         """Does the handshake.
 
         Raises:
-            OSError: why it fails.
+            OSError: if the handshake fails.
         """
         self._do(self._tls.do_handshake)
 
-    def hears(self) -> bool:
-        """Waits for the first word; False where the other side hangs up instead.
+    def receives_data(self) -> bool:
+        """Waits for the first byte. Returns False if the peer closes the connection instead.
 
         Raises:
-            OSError: what else it does.
+            OSError: on any other failure.
         """
         try:
             return bool(self._do(lambda: self._tls.read(1)))
@@ -165,29 +166,29 @@ class _Talk:
             self._plain.sendall(self._written.read())
 
     def _left_s(self) -> float:
-        """However little the other side says at a time: who waits for us waits no longer."""
+        """Returns the time left. One overall deadline bounds a peer that sends data slowly."""
         left_s = self._ends_s - time.monotonic()
         if left_s <= 0:
-            raise TimeoutError("the handshake lasts too long")
+            raise TimeoutError("the handshake timed out")
         return left_s
 
 
 def _speaks_tls(host: str, port: int) -> bool:
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    # Nothing is sent, and nothing that is heard is believed.
+    # No application data is sent or trusted, so verification is unnecessary.
     context.check_hostname = False
     context.verify_mode = ssl.CERT_NONE
     context.set_alpn_protocols(["h2"])
     try:
         with socket.create_connection((host, port), TIMEOUT_S) as plain:
-            _Talk(context, plain, host).begin()
+            _TlsSession(context, plain, host).begin()
             return True
     except (OSError, ValueError):
         return False
 
 
 def _why_not(host: str, port: int, security: Security) -> str | None:
-    """What this process meets as a client; None where the handshake succeeds or tells nothing."""
+    """Returns why this process's client handshake fails; None on success or an unclear failure."""
     material = security.material
     assert material is not None, "it is TLS"
     assert material.authorities is not None, "a client has them"
@@ -196,23 +197,23 @@ def _why_not(host: str, port: int, security: Security) -> str | None:
     try:
         context.load_verify_locations(cadata=material.authorities.decode("ascii", "ignore"))
         if security.cert is not None:
-            # The files may be others by now: without a password OpenSSL asks the terminal for it.
+            # The key may have been replaced. Without a password, OpenSSL would prompt for one.
             context.load_cert_chain(security.cert, security.key, password="")
         with socket.create_connection((host, port), TIMEOUT_S) as plain:
-            talk = _Talk(context, plain, host)
-            talk.begin()
-            # A gRPC server greets whom it takes, and hangs up on others without a word.
-            is_refused = not talk.hears()
+            session = _TlsSession(context, plain, host)
+            session.begin()
+            # A gRPC server sends its preface to an accepted client and silently drops the others.
+            is_refused = not session.receives_data()
     except ssl.SSLCertVerificationError as error:
         return (
-            f"its certificate is not to be trusted ({error.verify_message}); check tls_ca, and "
+            f"its certificate is not trusted ({error.verify_message}); check tls_ca, and "
             "that its certificate is valid and names the address that is dialled"
         )
     except ssl.SSLError as error:
         if error.reason in _NO_TLS:
             return (
-                "it speaks plaintext; start it with --tls-cert, --tls-key and --tls-ca, or leave "
-                "them out here and say --insecure"
+                "it uses plaintext; start it with --tls-cert, --tls-key and --tls-ca, or leave "
+                "them out here and pass --insecure"
             )
         is_refused = any(word in str(error.reason) for word in ("CERTIFICATE", "UNKNOWN_CA"))
     except (OSError, ValueError):
@@ -229,6 +230,6 @@ def _why_refused(material: Material) -> str:
     assert material.authorities is not None, "a client has them"
     why = why_refused(material.pair.cert, material.authorities, now=datetime.now(UTC))
     return (
-        f"it does not take the certificate of this process: {why or 'its authority is another one'}"
-        "; issue one that it takes, or give it the authority"
+        f"it rejects this process's certificate: {why or 'it trusts a different authority'}"
+        "; issue a certificate that it accepts, or add the authority to its tls_ca"
     )

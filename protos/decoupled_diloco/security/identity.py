@@ -1,8 +1,8 @@
-"""Who is at the other end of a call: a role and a name, read from its certificate or its token.
+"""Identifies the caller of an RPC: a role and a name, from its certificate or its token.
 
-A certificate says so in its one URI (SPIFFE ID) ``spiffe://diloco/<role>/<name>``; DNS names,
-addresses and the subject's common name are never read for it. Nothing here does any input or
-output: what gRPC knows of a peer comes as an argument.
+The identity is the certificate's only URI, the SPIFFE ID ``spiffe://diloco/<role>/<name>``. DNS
+names, addresses and the common name are never used for it. This module does no I/O: gRPC's
+information about the peer is passed in.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ _NAME: Final = re.compile(r"[A-Za-z0-9_-][A-Za-z0-9._-]*|\.{1,2}[A-Za-z0-9_-][A-
 
 
 class Role(StrEnum):
-    """What a peer is; the value is the word in its certificate."""
+    """A peer's role, spelled as in its certificate."""
 
     LEARNER = "learner"
     SYNCHRONIZER = "synchronizer"
@@ -40,7 +40,7 @@ class Role(StrEnum):
 
 
 class Proof(StrEnum):
-    """By what a peer has shown who it is."""
+    """The means by which a peer authenticated."""
 
     CERTIFICATE = "certificate"
     TOKEN = "token"
@@ -48,14 +48,14 @@ class Proof(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class Identity:
-    """A peer that has shown who it is.
+    """An authenticated peer.
 
     Attributes:
-        role: what it is.
-        name: its name within the role; of a learner, its learner id.
-        proof: by what it has shown that.
-        not_after: until when the proof is valid, UTC; None where it has no end. Whoever shows a
-            newer certificate is the same peer.
+        role: the peer's role.
+        name: its name within the role; for a learner, its learner id.
+        proof: the means by which it authenticated.
+        not_after: expiry of the credential in UTC, or None. It is ignored in comparisons, so a peer
+            with a renewed certificate is the same peer.
     """
 
     role: Role
@@ -67,7 +67,7 @@ class Identity:
         return f"{self.role}/{self.name}"
 
     def check_time(self, now: datetime) -> None:
-        """Refuses a peer whose proof was valid when it connected, and is no longer.
+        """Refuses a peer whose certificate has expired since it connected.
 
         Raises:
             DilocoError: CERTIFICATE_EXPIRED.
@@ -76,24 +76,24 @@ class Identity:
             raise self.expired()
 
     def expired(self) -> DilocoError:
-        """The refusal of a peer whose proof is no longer valid."""
+        """Returns the error for a peer whose certificate has expired."""
         return DilocoError(
             Reason.CERTIFICATE_EXPIRED,
-            f"the certificate of {self} ended on {self.not_after:%Y-%m-%d %H:%M:%S} UTC, and what "
-            "was opened with it ends with it; connect again with one that is valid",
+            f"the certificate of {self} expired on {self.not_after:%Y-%m-%d %H:%M:%S} UTC, which "
+            "ends its open calls; reconnect with a valid certificate",
             identity=self,
         )
 
 
 class TokenRegistry(Protocol):
-    """Knows whose a bearer token is."""
+    """Maps bearer tokens to identities."""
 
     def owner(self, token: str) -> tuple[Role, str] | None:
-        """Returns role and name of who holds a token; None where nobody known does."""
+        """Returns the role and name of the token's holder, or None for an unknown token."""
 
 
 def check_name(name: str) -> str:
-    """Returns a name as certificates and tables of tokens can hold it.
+    """Returns the name after checking that it is valid in certificates and token tables.
 
     Raises:
         UsageError: CONFIG_INVALID.
@@ -108,7 +108,7 @@ def check_name(name: str) -> str:
 
 
 def spiffe_id(role: Role, name: str) -> str:
-    """The URI that stands in the certificate of a peer.
+    """Returns the URI that identifies a peer in its certificate.
 
     Raises:
         UsageError: CONFIG_INVALID where no certificate can hold the name.
@@ -117,7 +117,7 @@ def spiffe_id(role: Role, name: str) -> str:
 
 
 def parse_principal(text: str) -> tuple[Role, str] | None:
-    """Reads ``role/name``; None where it is none."""
+    """Parses ``role/name``; returns None if the text is malformed."""
     word, slash, name = text.partition("/")
     try:
         role = Role(word)
@@ -137,7 +137,7 @@ def named_by(uris: Sequence[str]) -> tuple[Role, str] | None:
 
 
 def is_encrypted(auth_context: Mapping[str, Iterable[bytes]]) -> bool:
-    """Whether a call came over TLS, by what gRPC says of its connection."""
+    """Whether gRPC reports that the call arrived over TLS."""
     return any(kind == b"ssl" for kind in auth_context.get("transport_security_type", ()))
 
 
@@ -145,14 +145,14 @@ def bearer_token(metadata: Iterable[tuple[str, str | bytes]]) -> str | None:
     """The bearer token that came with a call; None without one.
 
     Raises:
-        DilocoError: UNAUTHENTICATED where there are several, or it is none.
+        DilocoError: UNAUTHENTICATED for several authorization values or a non-bearer one.
     """
     found = [value for key, value in metadata if key.lower() == AUTHORIZATION]
     if not found:
         return None
     value = found[0]
     if len(found) > 1 or not isinstance(value, str) or not value.startswith(_BEARER):
-        raise unauthenticated("the metadata of the call hold no single bearer token")
+        raise unauthenticated("the call's metadata must hold exactly one bearer token")
     return value.removeprefix(_BEARER)
 
 
@@ -166,19 +166,19 @@ def identify(
     metadata: Iterable[tuple[str, str | bytes]],
     tokens: TokenRegistry | None = None,
 ) -> Identity | None:
-    """Returns who calls, by certificate, else by token.
+    """Identifies the caller by its certificate, or else by its token.
 
     Args:
         auth_context: of the call, see ``grpc.ServicerContext.auth_context``.
         metadata: of the call.
-        tokens: the tokens that are taken; None takes certificates only.
+        tokens: the accepted tokens; None accepts certificates only.
 
     Returns:
-        None where the call came in plaintext, over which nobody can show anything: whoever opens
-        such a port has chosen to trust all who reach it.
+        None for a plaintext call, which cannot be authenticated. A plaintext port trusts every
+        client that can reach it.
 
     Raises:
-        DilocoError: UNAUTHENTICATED where a call over TLS does not show who makes it.
+        DilocoError: UNAUTHENTICATED if a call over TLS has no valid identity.
     """
     if not is_encrypted(auth_context):
         return None
@@ -187,20 +187,20 @@ def identify(
         shown = _of_token(metadata, tokens)
         if named is not None and shown is not None and shown != (named.role, named.name):
             raise unauthenticated(
-                f"the certificate is that of {named}, the token is somebody else's"
+                f"the certificate belongs to {named}, but the token belongs to another peer"
             )
         if named is None and shown is not None:
             return Identity(*shown, Proof.TOKEN)
     if named is None:
         raise unauthenticated(
-            "no certificate came with the connection, nor a token with the call; give --tls-cert "
-            "and --tls-key, or --token-file where the synchronizer takes tokens"
+            "the caller presented neither a certificate nor a token; give --tls-cert "
+            "and --tls-key, or --token-file where the synchronizer accepts tokens"
         )
     return named
 
 
 def require_learner(identity: Identity | None, learner_id: str) -> None:
-    """Refuses a learner that speaks for another one; a peer in plaintext speaks for anybody.
+    """Refuses a learner that uses another learner's id. A plaintext peer may use any id.
 
     Raises:
         DilocoError: IDENTITY_MISMATCH.
@@ -209,14 +209,15 @@ def require_learner(identity: Identity | None, learner_id: str) -> None:
         return
     raise DilocoError(
         Reason.IDENTITY_MISMATCH,
-        f"learner id {learner_id[:_MAX_NAME]!r} was claimed by {identity}, as its {identity.proof} "
-        "says; give the process its own certificate or token, or the learner id that stands in it",
+        f"learner id {learner_id[:_MAX_NAME]!r} was claimed by {identity} (identified by its "
+        f"{identity.proof}); give the process its own certificate or token, or use the learner id "
+        "that it names",
         identity=identity,
     )
 
 
 def _of_certificate(auth_context: Mapping[str, Iterable[bytes]]) -> Identity | None:
-    """Who calls by the client's certificate, which gRPC has checked; None where it gave none."""
+    """Returns the identity in the client certificate, which gRPC has verified, or None."""
     pems = tuple(auth_context.get("x509_pem_cert", ()))
     if not any(pems):
         return None
@@ -257,10 +258,10 @@ def _of_token(
         return None
     owner = tokens.owner(token)
     if owner is None:
-        raise unauthenticated("the bearer token is none that this synchronizer takes")
+        raise unauthenticated("the bearer token is unknown to this synchronizer")
     return owner
 
 
 def unauthenticated(message: str) -> DilocoError:
-    """The refusal of a peer that has not shown who it is."""
+    """Returns the error for an unauthenticated peer."""
     return DilocoError(Reason.UNAUTHENTICATED, message)

@@ -1,4 +1,4 @@
-"""Settings of security that every process has."""
+"""Security settings that are common to all processes."""
 
 from __future__ import annotations
 
@@ -11,19 +11,16 @@ from decoupled_diloco.security.credentials import Security
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SecuritySettings:
-    """Where certificates, key and token are; without them, plaintext."""
+    """Paths of the certificates, key and token. Without them, connections are plaintext."""
 
     tls_cert: Path | None = setting(
-        None, "certificate of this process, PEM; read again when it changes, as all of these"
+        None, "certificate of this process (PEM); all TLS and token files are reloaded on change"
     )
     tls_key: Path | None = setting(None, "private key of tls_cert")
-    tls_ca: Path | None = setting(
-        None, "certificates of the authorities whose certificates are trusted"
-    )
+    tls_ca: Path | None = setting(None, "certificates of the trusted certificate authorities (PEM)")
     token_file: Path | None = setting(
         None,
-        "file with the bearer token of this process, in place of a certificate of its own; needs "
-        "tls_ca",
+        "file with this process's bearer token, used instead of a certificate; requires tls_ca",
     )
     insecure: bool = setting(False, "allow plaintext beyond loopback")
 

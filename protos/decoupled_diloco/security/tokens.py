@@ -1,6 +1,6 @@
-"""Bearer tokens: what a process sends, and the table of those that a synchronizer takes.
+"""Bearer tokens, and the table of tokens that a synchronizer accepts.
 
-The table holds digests only: whoever reads it cannot call with what stands there.
+The table holds only digests, so reading it does not reveal a usable token.
 """
 
 from __future__ import annotations
@@ -23,22 +23,22 @@ Table = dict[bytes, tuple[Role, str]]
 
 
 def new_token() -> str:
-    """A token that nobody can guess."""
+    """Returns a cryptographically random token."""
     return secrets.token_urlsafe(_RANDOM_BYTES)
 
 
 def table_line(role: Role, name: str, token: str) -> str:
-    """The line of the table that lets a token in.
+    """Returns the table line that authorizes a token.
 
     Raises:
-        UsageError: CONFIG_INVALID for a name that cannot be.
+        UsageError: CONFIG_INVALID for an invalid name.
     """
     spiffe_id(role, name)
     return f"{role}/{name} sha256:{hashlib.sha256(token.encode()).hexdigest()}\n"
 
 
 def read_token(content: bytes, path: Path) -> str:
-    """Reads the file of a process that shows itself by a token.
+    """Parses the contents of a token file.
 
     Raises:
         UsageError: CONFIG_INVALID.
@@ -55,10 +55,10 @@ def read_token(content: bytes, path: Path) -> str:
 
 
 class KnownTokens:
-    """The tokens that a synchronizer takes; its file is read again when it changes.
+    """The tokens that a synchronizer accepts. The file is reloaded when it changes.
 
-    A line is ``role/name sha256:DIGEST``; ``#`` begins a comment. Several tokens of one peer may
-    stand there, so that one can be replaced by the next.
+    A line is ``role/name sha256:DIGEST``; ``#`` begins a comment. A peer may have several tokens,
+    which allows rotation.
 
     Args:
         path: the table.
@@ -101,6 +101,7 @@ def _read_table(content: bytes, path: Path) -> Table:
         if table.setdefault(key, owner) != owner:
             raise UsageError(
                 Reason.CONFIG_INVALID,
-                f"known_tokens {path}, line {number}: it is {'/'.join(table[key])}'s already",
+                f"known_tokens {path}, line {number}: the token already belongs to "
+                f"{'/'.join(table[key])}",
             )
     return table

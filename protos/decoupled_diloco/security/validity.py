@@ -1,4 +1,4 @@
-"""For how long certificates are valid, and when it is time to say that they end."""
+"""Certificate validity periods, expiry warnings and expiry metrics."""
 
 from __future__ import annotations
 
@@ -16,14 +16,14 @@ from decoupled_diloco.telemetry.metrics import MetricSpec, Sheet, gauge
 logger = logging.getLogger(__name__)
 
 SOON_SHARE: Final = 0.2
-"""Of its time: who renews does so at a third, so that less than this is a renewal that failed."""
+"""Fraction of the lifetime left at which to warn. Renewal is due at a third, so it has failed."""
 
 SOON_AT_MOST: Final = datetime.timedelta(days=30)
-"""Of authorities, which last for years."""
+"""Longest warning period; it matters for authorities, which last for years."""
 
 
 class Subject(StrEnum):
-    """Whose validity it is; the value is a label of the metrics."""
+    """The certificate that a validity refers to; the value is a metric label."""
 
     OWN = "own"
     AUTHORITY = "authority"
@@ -36,7 +36,7 @@ _WHICH: Final = {
 
 
 class Validity(NamedTuple):
-    """From when until when a certificate is valid, UTC."""
+    """The validity period of a certificate, in UTC."""
 
     not_before: datetime.datetime
     not_after: datetime.datetime
@@ -48,19 +48,19 @@ class Validity(NamedTuple):
 
     @property
     def warn_at(self) -> datetime.datetime:
-        """From when on it ends soon."""
+        """The time at which expiry warnings start."""
         lifetime = self.not_after - self.not_before
         return self.not_after - min(lifetime * SOON_SHARE, SOON_AT_MOST)
 
 
 class ExpiryWatch:
-    """Warns of certificates that end soon, and says when they have ended; each of it once."""
+    """Logs once when a certificate is about to expire, and once when it has expired."""
 
     def __init__(self) -> None:
-        self._says = ChangeLogger(logger)
+        self._log = ChangeLogger(logger)
 
     def look(self, validities: Mapping[Subject, Validity], now: datetime.datetime) -> None:
-        """Says what has changed.
+        """Logs the certificates whose expiry state has changed.
 
         Args:
             validities: of the certificates that are in use.
@@ -68,15 +68,15 @@ class ExpiryWatch:
         """
         for subject, validity in validities.items():
             if now < validity.warn_at:
-                self._says.forget(subject)
+                self._log.forget(subject)
                 continue
-            has_ended = now > validity.not_after
-            verb = "has ended" if has_ended else "ends"
-            self._says.log(
+            has_expired = now > validity.not_after
+            verb = "expired" if has_expired else "expires"
+            self._log.log(
                 subject,
                 f"{verb} on {validity.not_after:%Y-%m-%d %H:%M:%S} UTC",
-                f"{_WHICH[subject]}; replace the file, nothing needs a restart",
-                level=logging.ERROR if has_ended else logging.WARNING,
+                f"{_WHICH[subject]}; replace the file; no restart is needed",
+                level=logging.ERROR if has_expired else logging.WARNING,
             )
 
 
@@ -84,28 +84,28 @@ class ValidityMetrics:
     """The metrics of the certificates of a process.
 
     Args:
-        prefix: of their names.
+        prefix: prefix of the metric names.
 
     Attributes:
-        expiry: until when a certificate is valid.
-        not_before: from when on.
+        expiry: end of a certificate's validity.
+        not_before: start of its validity.
     """
 
     def __init__(self, prefix: str) -> None:
         self.expiry = gauge(
             f"{prefix}certificate_expiry_timestamp_seconds",
-            "Until when a certificate is valid, Unix time: own, or the authority that ends first.",
+            "Expiry of a certificate in Unix time: own, or the authority that expires first.",
             "certificate",
         )
         self.not_before = gauge(
             f"{prefix}certificate_not_before_timestamp_seconds",
-            "From when on it is valid.",
+            "Start of a certificate's validity in Unix time.",
             "certificate",
         )
 
     @property
     def specs(self) -> tuple[MetricSpec, ...]:
-        """Both, for a table."""
+        """Both metrics, for a metric table."""
         return self.expiry, self.not_before
 
     def put(self, sheet: Sheet, validities: Mapping[Subject, Validity]) -> None:

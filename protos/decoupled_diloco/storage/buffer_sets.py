@@ -103,7 +103,7 @@ class BufferSet:
             raise DilocoError(
                 error.reason,
                 f"{path} cannot be used: {error.message}; restore it from a backup, or remove it "
-                "to go on without the model's buffers",
+                "to continue without the model's buffers",
                 path=path,
             ) from error
         return cls(global_step=facts["global_step"], payload=payload, digest=digest)

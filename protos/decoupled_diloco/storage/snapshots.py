@@ -1,4 +1,4 @@
-"""How snapshots and their parts are named: the one thing that all who write parts agree on."""
+"""Names of snapshots and of the learner checkpoints in them."""
 
 from __future__ import annotations
 
@@ -46,13 +46,13 @@ class SnapshotName:
         if match is None or str(name := cls(int(match[1]), int(match[2]))) != text:
             raise UsageError(
                 Reason.CONFIG_INVALID,
-                f"{text[:40]!r} names no snapshot; names are TERM.GLOBAL_STEP, such as 1.200",
+                f"{text[:40]!r} is not a snapshot name; use TERM.GLOBAL_STEP, such as 1.200",
             )
         return name
 
 
 def part_name(learner_id: str) -> str:
-    """File name of a learner's part, whatever characters its id has, and however many."""
+    """Returns a safe file name for a learner's checkpoint, for an id of any content and length."""
     name = urllib.parse.quote(learner_id, safe="")
     if len(name) > _MAX_NAME:
         name = f"{name[:_MAX_NAME]}-{hashlib.sha256(learner_id.encode()).hexdigest()}"

@@ -71,7 +71,7 @@ def unseal(data: bytes) -> dict[str, Any]:
         raise DilocoError(
             Reason.STORE_TOO_NEW,
             f"format is {found}, and this version reads {STORE_FORMAT}: a newer version wrote it; "
-            "start that version again, or go back to a snapshot that this one wrote",
+            "start that version again, or restore a snapshot that this one wrote",
             field="format",
         )
     if found != STORE_FORMAT:

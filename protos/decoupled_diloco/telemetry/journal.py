@@ -1,4 +1,4 @@
-"""Journals: one JSON object per line for everything worth a figure later, one file per process."""
+"""Journals: one file of JSON lines per process, with the events that reports are built from."""
 
 from __future__ import annotations
 
@@ -16,20 +16,20 @@ from decoupled_diloco.fault_points import wall as wall_clock
 logger = logging.getLogger(__name__)
 
 Observer = Callable[[str, Mapping[str, object]], None]
-"""Hears of every event, kind and fields, at the moment at which it is written; never raises."""
+"""Called with the kind and fields of every event as it is written. Must not raise."""
 
 
 class Journal:
     """Appends events to a file; without a path it writes nothing.
 
-    Losing a line never harms the work: where the disk is full, lines are lost until it is not, and
-    the log says so once at each end. A line that was torn, by that or by the death of an earlier
-    life, is ended before the next one.
+    A failed write never interrupts training. While the disk is full, lines are dropped, and the
+    start and end of the gap are each logged once. A partial line left by a failed write or a crash
+    is terminated before the next line.
 
     Args:
         path: the file, appended to over restarts.
-        wall: wall clock, seconds since the epoch; for people, never for decisions.
-        observer: hears of every event, with a path and without.
+        wall: wall clock, in seconds since the epoch; for display, never for decisions.
+        observer: receives every event, even without a path.
 
     Raises:
         DilocoError: STORAGE_FAILED or DISK_FULL where it cannot even be opened.
@@ -75,11 +75,13 @@ class Journal:
             self._torn = True
             self._num_lost += 1
             if self._num_lost == 1:
-                logger.error("%s loses lines, the work goes on: %s", self._path, error)
+                logger.error(
+                    "cannot write to %s; dropping lines and continuing: %s", self._path, error
+                )
             return
         self._torn = False
         if self._num_lost:
-            logger.warning("%s goes on; %d lines were lost", self._path, self._num_lost)
+            logger.warning("%s is writable again; %d lines were lost", self._path, self._num_lost)
             self._num_lost = 0
 
     def close(self) -> None:
@@ -90,7 +92,7 @@ class Journal:
 
 
 def _is_torn(path: Path) -> bool:
-    """Whether a file's last line has no end."""
+    """Whether the file's last line lacks a newline."""
     try:
         with path.open("rb") as file:
             file.seek(-1, os.SEEK_END)

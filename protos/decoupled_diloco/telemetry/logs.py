@@ -129,10 +129,10 @@ class StartUp:
 
 
 class ChangeLogger:
-    """Logs why a subject waits, once per change (design section 7).
+    """Logs why a subject is waiting, once per change.
 
-    A loop may say its reason as often as it likes; a line appears only when the reason differs
-    from the last one of that subject.
+    A loop may report its reason on every iteration. A line is logged only when the reason differs
+    from that subject's previous one.
 
     Args:
         logger: where the lines go.
@@ -151,12 +151,12 @@ class ChangeLogger:
         level: int = logging.INFO,
         **fields: object,
     ) -> bool:
-        """Logs ``subject: reason: detail`` if the reason is another one than before.
+        """Logs ``subject: reason: detail`` if the reason has changed.
 
         Args:
             subject: what waits, for example "round 17".
-            reason: short stable word; it alone decides whether something changed.
-            detail: the sentence for people.
+            reason: short stable code; only this is compared with the previous call.
+            detail: human-readable explanation.
             level: level of the line.
             **fields: extra fields of the line.
 
@@ -171,9 +171,9 @@ class ChangeLogger:
         return True
 
     def reason(self, subject: str) -> str | None:
-        """The reason last said for a subject; None where there is none."""
+        """Returns the last reason logged for a subject, or None."""
         return self._reasons.get(subject)
 
     def forget(self, subject: str) -> None:
-        """Drops a subject that no longer waits, without a line; its next reason is news again."""
+        """Drops a subject without logging, so that its next reason is logged again."""
         self._reasons.pop(subject, None)

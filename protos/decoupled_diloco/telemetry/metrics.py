@@ -1,7 +1,7 @@
-"""Metrics as both sides describe them: one table of names, from which a scrape is filled.
+"""Metric definitions shared by the synchronizer and the learners.
 
-The table is what the documents, the dashboard and the alert rules are held against; a value that
-it does not name cannot be exported.
+Each process declares a table of metrics and can export only those. Tests check the docs, the
+dashboard and the alert rules against the tables.
 """
 
 from __future__ import annotations
@@ -51,7 +51,7 @@ class MetricSpec:
         name: its name as it is queried, for a counter with ``_total``; of histograms and summaries
             the parts (``_bucket``, ``_sum``, ``_count``) follow it.
         kind: its type.
-        text: what it counts or measures, for people.
+        text: the help text.
         labels: names of its labels.
     """
 
@@ -61,13 +61,13 @@ class MetricSpec:
     labels: tuple[str, ...] = ()
 
     def histogram(self, buckets: Sequence[float]) -> Histogram:
-        """What takes the observations of a histogram without labels; belongs to no registry."""
+        """Creates an unlabelled, unregistered histogram for this metric."""
         assert self.kind is Kind.HISTOGRAM, self.name
         return Histogram(self.name, self.text, buckets=buckets, registry=None)
 
 
 def counter(name: str, text: str, *labels: str) -> MetricSpec:
-    """A metric that only goes up; a new start of its process begins it anew."""
+    """Declares a metric that only increases and resets when the process restarts."""
     return MetricSpec(name=name, kind=Kind.COUNTER, text=text, labels=labels)
 
 
@@ -78,7 +78,7 @@ def gauge(name: str, text: str, *labels: str) -> MetricSpec:
 
 BUILD_INFO: Final = gauge(
     "diloco_build_info",
-    "Always 1; what runs is in the labels.",
+    "Always 1; the labels identify the build.",
     "component",
     "version",
     "python",
@@ -89,7 +89,7 @@ class Sheet:
     """The values of one scrape.
 
     Args:
-        specs: everything that may be on it; what gets no value is still described.
+        specs: the metrics that may be set; those without a value are still described.
         **constant: labels with the same value everywhere but on `BUILD_INFO`.
     """
 
@@ -108,7 +108,7 @@ class Sheet:
         family.add_metric(self._values(name, labels), float(value))
 
     def summary(self, name: str, *, count: float, total: float, **labels: str) -> None:
-        """Puts number and sum of what was measured."""
+        """Sets the count and sum of a summary."""
         family = self._families[name]
         assert isinstance(family, SummaryMetricFamily), name
         family.add_metric(self._values(name, labels), int(count), float(total))
@@ -116,12 +116,12 @@ class Sheet:
     def histogram(self, name: str, histogram: Histogram) -> None:
         """Puts the state of a histogram."""
         [state] = histogram.collect()
-        # When an object was made is of no use to anybody who looks.
+        # The creation timestamps are not useful.
         samples = [x for x in state.samples if not x.name.endswith("_created")]
         self._families[name].samples.extend(samples)
 
     def build_info(self, component: str) -> None:
-        """Puts what runs here."""
+        """Sets the build information of this process."""
         self.put(
             BUILD_INFO.name,
             1,

@@ -1,4 +1,4 @@
-"""What decides the last bits of what this process computes."""
+"""The platform properties that affect floating-point results."""
 
 from __future__ import annotations
 

@@ -154,7 +154,7 @@ class FetchBuffersRequest(_message.Message):
     RUN_ID_FIELD_NUMBER: _builtins.int
     LEARNER_ID_FIELD_NUMBER: _builtins.int
     run_id: _builtins.str
-    """Run that is meant."""
+    """Id of the run."""
     learner_id: _builtins.str
     """Id of the learner that asks; empty for an observer."""
     def __init__(

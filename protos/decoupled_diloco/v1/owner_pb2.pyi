@@ -43,7 +43,7 @@ class OwnRequest(_message.Message):
 
     @_builtins.property
     def checked(self) -> Global___PushChecked:
-        """A push is whole, and valid or not."""
+        """A push has arrived in full and was validated."""
 
     @_builtins.property
     def measured(self) -> Global___LinkMeasured:
@@ -118,7 +118,7 @@ class OwnResponse(_message.Message):
 
     @_builtins.property
     def keep(self) -> _types_pb2.UpdateName:
-        """An update is attached, for those who fetch it."""
+        """An update is attached, for watchers to fetch."""
 
     @_builtins.property
     def chunk(self) -> _types_pb2.Chunk:
@@ -224,7 +224,7 @@ class OwnerHello(_message.Message):
     """HMAC-SHA-256 over claim, address and both nonces."""
     @_builtins.property
     def platform(self) -> _trace_pb2.Platform:
-        """What decides the last bits of its sums."""
+        """The platform that computes its sums."""
 
     def __init__(
         self,
@@ -244,7 +244,7 @@ Global___OwnerHello: _TypeAlias = OwnerHello  # noqa: Y015
 
 @_typing.final
 class OwnerRun(_message.Message):
-    """What an owner has to know of a run."""
+    """The information that an owner needs about a run."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -340,7 +340,7 @@ Global___ExpectPush: _TypeAlias = ExpectPush  # noqa: Y015
 
 @_typing.final
 class PushChecked(_message.Message):
-    """What the validation of a push found."""
+    """The result of validating a push."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -353,7 +353,7 @@ class PushChecked(_message.Message):
     norm: _builtins.float
     """L2 norm of a valid outer gradient."""
     reason: _builtins.str
-    """Reason code; empty where it is valid."""
+    """Reason code; empty if it is valid."""
     message: _builtins.str
     """What is wrong and what to do."""
     def __init__(

@@ -26,8 +26,8 @@ if _version_not_supported:
 
 
 class OwnerServiceStub(object):
-    """Served by the leader. An owner takes the pushes of its fragments, merges them, and hands their
-    updates out; the leader decides what counts.
+    """Served by the leader. An owner (a fragment server) receives the pushes of its fragments, merges
+    them and serves their updates. The leader decides which pushes count.
     """
 
     def __init__(self, channel):
@@ -44,13 +44,13 @@ class OwnerServiceStub(object):
 
 
 class OwnerServiceServicer(object):
-    """Served by the leader. An owner takes the pushes of its fragments, merges them, and hands their
-    updates out; the leader decides what counts.
+    """Served by the leader. An owner (a fragment server) receives the pushes of its fragments, merges
+    them and serves their updates. The leader decides which pushes count.
     """
 
     def Own(self, request_iterator, context):
-        """Challenge, hello, run; then orders down and results up. Whoever has nothing to say sends an
-        empty message: silence for a lease time-out ends the stream.
+        """Starts with challenge, hello and run; then the leader sends commands and the owner results. An
+        idle side sends empty messages, because silence for one lease timeout ends the stream.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -73,8 +73,8 @@ def add_OwnerServiceServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class OwnerService(object):
-    """Served by the leader. An owner takes the pushes of its fragments, merges them, and hands their
-    updates out; the leader decides what counts.
+    """Served by the leader. An owner (a fragment server) receives the pushes of its fragments, merges
+    them and serves their updates. The leader decides which pushes count.
     """
 
     @staticmethod

@@ -27,8 +27,8 @@ GRPC_GENERATED_VERSION: str
 GRPC_VERSION: str
 
 class OwnerServiceStub:
-    """Served by the leader. An owner takes the pushes of its fragments, merges them, and hands their
-    updates out; the leader decides what counts.
+    """Served by the leader. An owner (a fragment server) receives the pushes of its fragments, merges
+    them and serves their updates. The leader decides which pushes count.
     """
 
     @_typing.overload
@@ -36,25 +36,25 @@ class OwnerServiceStub:
     @_typing.overload
     def __new__(cls, channel: _aio.Channel) -> OwnerServiceAsyncStub: ...
     Own: _grpc.StreamStreamMultiCallable[_owner_pb2.OwnRequest, _owner_pb2.OwnResponse]
-    """Challenge, hello, run; then orders down and results up. Whoever has nothing to say sends an
-    empty message: silence for a lease time-out ends the stream.
+    """Starts with challenge, hello and run; then the leader sends commands and the owner results. An
+    idle side sends empty messages, because silence for one lease timeout ends the stream.
     """
 
 @_typing.type_check_only
 class OwnerServiceAsyncStub(OwnerServiceStub):
-    """Served by the leader. An owner takes the pushes of its fragments, merges them, and hands their
-    updates out; the leader decides what counts.
+    """Served by the leader. An owner (a fragment server) receives the pushes of its fragments, merges
+    them and serves their updates. The leader decides which pushes count.
     """
 
     def __init__(self, channel: _aio.Channel) -> None: ...
     Own: _aio.StreamStreamMultiCallable[_owner_pb2.OwnRequest, _owner_pb2.OwnResponse]  # type: ignore[assignment]
-    """Challenge, hello, run; then orders down and results up. Whoever has nothing to say sends an
-    empty message: silence for a lease time-out ends the stream.
+    """Starts with challenge, hello and run; then the leader sends commands and the owner results. An
+    idle side sends empty messages, because silence for one lease timeout ends the stream.
     """
 
 class OwnerServiceServicer(metaclass=_abc_1.ABCMeta):
-    """Served by the leader. An owner takes the pushes of its fragments, merges them, and hands their
-    updates out; the leader decides what counts.
+    """Served by the leader. An owner (a fragment server) receives the pushes of its fragments, merges
+    them and serves their updates. The leader decides which pushes count.
     """
 
     @_abc_1.abstractmethod
@@ -63,8 +63,8 @@ class OwnerServiceServicer(metaclass=_abc_1.ABCMeta):
         request_iterator: _MaybeAsyncIterator[_owner_pb2.OwnRequest],
         context: _ServicerContext,
     ) -> _typing.Union[_abc.Iterator[_owner_pb2.OwnResponse], _abc.AsyncIterator[_owner_pb2.OwnResponse]]:
-        """Challenge, hello, run; then orders down and results up. Whoever has nothing to say sends an
-        empty message: silence for a lease time-out ends the stream.
+        """Starts with challenge, hello and run; then the leader sends commands and the owner results. An
+        idle side sends empty messages, because silence for one lease timeout ends the stream.
         """
 
 def add_OwnerServiceServicer_to_server(servicer: OwnerServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

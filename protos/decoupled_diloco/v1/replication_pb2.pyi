@@ -54,7 +54,7 @@ Global___ReplicateRequest: _TypeAlias = ReplicateRequest  # noqa: Y015
 
 @_typing.final
 class ReplicateHello(_message.Message):
-    """Who follows, in answer to the leader's challenge."""
+    """Identifies the standby, in response to the leader's challenge."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -72,24 +72,24 @@ class ReplicateHello(_message.Message):
     standby_id: _builtins.str
     """Id of the standby."""
     nonce: _builtins.bytes
-    """32 random bytes, drawn for this stream: the leader proves itself over them."""
+    """32 random bytes, drawn for this stream, which the leader must sign."""
     proof: _builtins.bytes
     """HMAC-SHA-256 with the run's key over purpose, run, standby, term and leader of the challenge
     and both nonces; without it a hello is refused as BAD_CLAIM.
     """
     protocol_version: _builtins.int
-    """Oldest version of this protocol that the standby speaks; 0 where it speaks version 1 alone."""
+    """Oldest protocol version that the standby supports; 0 if it supports only version 1."""
     newest_protocol_version: _builtins.int
-    """Newest version that it speaks; 0 where it speaks the oldest alone."""
+    """Newest version that it supports; 0 if it supports only the oldest."""
     keeps_buffers: _builtins.bool
-    """True where the standby keeps the model's buffers; others are not sent any."""
+    """True if the standby keeps the model's buffers; others are not sent any."""
     @_builtins.property
     def held(self) -> _containers.RepeatedCompositeFieldContainer[_types_pb2.FragmentVersion]:
-        """What it holds."""
+        """The fragment versions that it holds."""
 
     @_builtins.property
     def claim(self) -> _types_pb2.LeadershipClaim:
-        """Highest claim of leadership that it has heard."""
+        """Highest leadership claim that it has received."""
 
     def __init__(
         self,
@@ -169,7 +169,7 @@ class ReplicateResponse(_message.Message):
 
     @_builtins.property
     def state(self) -> Global___ReplicaState:
-        """Where the standby stands, whenever that changes."""
+        """The standby's replica state, sent whenever it changes."""
 
     @_builtins.property
     def challenge(self) -> Global___ReplicateChallenge:
@@ -202,7 +202,7 @@ Global___ReplicateResponse: _TypeAlias = ReplicateResponse  # noqa: Y015
 
 @_typing.final
 class ReplicateChallenge(_message.Message):
-    """Opens a replication stream: who leads, and what a standby must sign."""
+    """Opens a replication stream with the leader's claim and a nonce for the standby to sign."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -213,12 +213,12 @@ class ReplicateChallenge(_message.Message):
     nonce: _builtins.bytes
     """32 random bytes, drawn for this stream."""
     protocol_version: _builtins.int
-    """Oldest version of this protocol that the leader speaks; 0 where it speaks version 1 alone."""
+    """Oldest protocol version that the leader supports; 0 if it supports only version 1."""
     newest_protocol_version: _builtins.int
-    """Newest version that it speaks; 0 where it speaks the oldest alone."""
+    """Newest version that it supports; 0 if it supports only the oldest."""
     @_builtins.property
     def claim(self) -> _types_pb2.LeadershipClaim:
-        """Claim of leadership of who sends."""
+        """The sender's leadership claim."""
 
     def __init__(
         self,
@@ -252,16 +252,16 @@ class ReplicateRun(_message.Message):
     settings_json: _builtins.str
     """Settings of the run, a JSON object: the standby's must be the same."""
     proof: _builtins.bytes
-    """HMAC-SHA-256 as in the hello, with a purpose of its own: a claim alone can be repeated by
-    anybody who has heard it.
+    """HMAC-SHA-256 as in the hello, with a different purpose. A claim alone proves nothing, because
+    any recipient can replay it.
     """
     protocol_version: _builtins.int
-    """Version of this protocol that is spoken on this stream; 0 from a leader that speaks version 1
+    """Protocol version used on this stream; 0 from a leader that supports version 1
     alone.
     """
     @_builtins.property
     def claim(self) -> _types_pb2.LeadershipClaim:
-        """Claim of leadership of who sends."""
+        """The sender's leadership claim."""
 
     def __init__(
         self,
@@ -282,14 +282,14 @@ Global___ReplicateRun: _TypeAlias = ReplicateRun  # noqa: Y015
 
 @_typing.final
 class ReplicaState(_message.Message):
-    """Where a standby stands."""
+    """The replica state of a standby."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
     IN_SYNC_FIELD_NUMBER: _builtins.int
     in_sync: _builtins.bool
-    """True while nothing is published without the standby's acknowledgement, or without Redis
-    having been told that it is no longer so.
+    """True while the leader publishes a round only after this standby has acknowledged it, or after
+    removing the standby from the in-sync set in Redis.
     """
     def __init__(
         self,

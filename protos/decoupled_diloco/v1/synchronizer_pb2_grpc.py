@@ -109,7 +109,7 @@ class SynchronizerServiceServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def Watch(self, request, context):
-        """What differs from what the watcher holds, then every new version.
+        """Streams the versions that the watcher lacks, then every new version.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -130,7 +130,7 @@ class SynchronizerServiceServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def Leave(self, request, context):
-        """Says goodbye, so that nobody waits.
+        """Leaves the run, so that rounds stop waiting for the learner.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

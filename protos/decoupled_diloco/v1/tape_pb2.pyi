@@ -73,7 +73,7 @@ class TapeRecord(_message.Message):
 
     @_builtins.property
     def trace(self) -> Global___TapeTrace:
-        """What a learner told."""
+        """Trace entries from a learner."""
 
     @_builtins.property
     def note(self) -> Global___TapeNote:
@@ -128,11 +128,11 @@ class TapeTerm(_message.Message):
     quorum: _builtins.int
     """Minimum quorum in force."""
     synthetic: _builtins.bool
-    """True where a simulation wrote it: digests mean nothing."""
+    """True if a simulation wrote it: digests mean nothing."""
     unix_time: _builtins.float
     """When it began, seconds since 1970; 0 in a simulation."""
     norm_bound_follows: _builtins.bool
-    """True where the bound on norms follows the fleet; earlier versions decided without that rule."""
+    """True if the bound on norms follows the fleet; earlier versions decided without that rule."""
     @_builtins.property
     def versions(self) -> _containers.RepeatedCompositeFieldContainer[_types_pb2.Version]:
         """Version of every fragment that it takes over; empty before the seed."""
@@ -288,13 +288,13 @@ class TapeContribution(_message.Message):
     HAS_FEEDBACK_FIELD_NUMBER: _builtins.int
     CODEC_FIELD_NUMBER: _builtins.int
     learner_id: _builtins.str
-    """Who sent it."""
+    """Id of the learner that sent it."""
     incarnation_term: _builtins.int
     """Term that granted its incarnation."""
     incarnation_number: _builtins.int
     """Number of its incarnation."""
     process: _builtins.int
-    """Its process, as its trace names it; 0 where it sends none."""
+    """Its process, as its trace names it; 0 if it sends none."""
     base_term: _builtins.int
     """Term of its base."""
     base_step: _builtins.int
@@ -308,9 +308,9 @@ class TapeContribution(_message.Message):
     weight: _builtins.float
     """Weight in the merge."""
     rebased: _builtins.bool
-    """True where it was carried over from an older base."""
+    """True if it was carried over from an older base."""
     has_feedback: _builtins.bool
-    """True where it includes what the codec lost of this learner's contribution to its base."""
+    """True if it includes what the codec lost of this learner's contribution to its base."""
     codec: _builtins.str
     """Codec in which it came, where the run's is auto."""
     def __init__(
@@ -398,13 +398,13 @@ class TapeNote(_message.Message):
     DETAIL_FIELD_NUMBER: _builtins.int
     NUMBERS_FIELD_NUMBER: _builtins.int
     kind: _builtins.str
-    """A stable word; docs/tapes.md lists them."""
+    """A stable code; docs/tapes.md lists them."""
     learner_id: _builtins.str
     """The learner concerned, if one is."""
     incarnation: _builtins.str
     """Its incarnation, TERM.NUMBER."""
     detail: _builtins.str
-    """Why, for people."""
+    """Human-readable explanation."""
     @_builtins.property
     def numbers(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]:
         """Numbers by name."""
@@ -428,7 +428,7 @@ Global___TapeNote: _TypeAlias = TapeNote  # noqa: Y015
 
 @_typing.final
 class TapeInput(_message.Message):
-    """What the core was given, and what it decided."""
+    """An event given to the core, and the effects that it returned."""
 
     DESCRIPTOR: _descriptor.Descriptor
 

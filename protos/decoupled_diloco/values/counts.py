@@ -1,12 +1,12 @@
-"""Bounds of counters that come from outside: what can be, and what leaves room to go on from."""
+"""Upper bounds for counters received from other processes."""
 
 from __future__ import annotations
 
 from typing import Final
 
 MAX_COUNT: Final = 2**53
-"""Steps, terms and tokens above that cannot be, and no record could keep their sums."""
+"""Largest valid step, term or token count. Records could not hold the sums of larger ones."""
 
 MOST_STEPS: Final = 2**52
-"""The highest local step that anybody goes on from. A counter that is remembered is handed back and
-counted up: one without room above it would have every later message refused."""
+"""Highest local step from which a learner may resume. A stored counter is returned to the learner
+and incremented, so without headroom below `MAX_COUNT` every later message would be refused."""

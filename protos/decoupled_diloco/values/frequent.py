@@ -13,6 +13,6 @@ def frequent(cls: type[T]) -> type[T]:
     """A dataclass that is frozen by the type checker alone.
 
     ``frozen=True`` sets every field through ``object.__setattr__``, which makes a value
-    several times as dear to build.
+    several times slower to build.
     """
     return dataclass(slots=True, unsafe_hash=True)(cls)

@@ -1,4 +1,4 @@
-"""Versions and incarnations: the two names that order everything (design section 5)."""
+"""Fragment versions and learner incarnations."""
 
 from __future__ import annotations
 
@@ -15,11 +15,11 @@ def digest_of(data: bytes | bytearray | memoryview) -> bytes:
 
 
 class Incarnation(NamedTuple):
-    """One life of a learner. Granted at Join, fenced by every later one of the same learner.
+    """One membership of a learner in a run. Join grants it, and any later one fences it.
 
     Attributes:
         term: term of leadership that granted it.
-        number: counts the lives of this learner id, from 1, over all terms.
+        number: counts the incarnations of this learner id, from 1, across all terms.
     """
 
     term: int
