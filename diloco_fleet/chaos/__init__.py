@@ -1,1 +1,1 @@
-"""Faults for fleets of real processes."""
+"""Fault injection for fleets of real processes."""

@@ -1,8 +1,7 @@
-"""Conducts a scenario: samples in, actions out. Pure: no clock, no chance, no process.
+"""The state machine that runs a scenario: samples in, actions out. Pure.
 
-Phases: ``steadying`` until every planned learner contributes (and a standby is in sync),
-``striking`` for the duration of the scenario, ``settling`` until everything has recovered, and
-``over``.
+The phases are ``steadying`` until every learner contributes and a standby is in sync, ``injecting``
+for the scenario's duration, ``settling`` until the fleet has recovered, and ``over``.
 """
 
 from __future__ import annotations
@@ -23,22 +22,22 @@ _REDIS_FAULTS = frozenset({FaultKind.REDIS_LOSS, FaultKind.REDIS_EMPTY})
 
 
 class Phase(StrEnum):
-    """Where a scenario is."""
+    """The phase of a scenario."""
 
     STEADYING = "steadying"
-    STRIKING = "striking"
+    STRIKING = "injecting"
     SETTLING = "settling"
     OVER = "over"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Begin:
-    """Do it.
+    """Injects a fault now.
 
     Attributes:
-        number: of the strike.
-        fault: what.
-        groups: who: one group; of a partition two.
+        number: the injection's number.
+        fault: the fault to inject.
+        groups: the targets: one group, or two for a partition.
     """
 
     number: int
@@ -48,12 +47,12 @@ class Begin:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Arm:
-    """Let whoever gets to the point of the fault strike itself.
+    """Arms a fault point. A matching process injects the fault into itself when it gets there.
 
     Attributes:
-        number: of the strike.
-        fault: what.
-        process: pattern of the name of the process.
+        number: the injection's number.
+        fault: the fault to inject.
+        process: glob pattern for the process name.
     """
 
     number: int
@@ -63,10 +62,10 @@ class Arm:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Heal:
-    """End it; one that was armed and did not happen is not to happen any more.
+    """Heals a fault, or disarms one that has not fired.
 
     Attributes:
-        number: of the strike.
+        number: the injection's number.
     """
 
     number: int
@@ -77,18 +76,19 @@ Action = Begin | Arm | Heal
 
 @dataclass(slots=True, kw_only=True)
 class Conductor:
-    """One scenario on one fleet.
+    """Runs one scenario on one fleet.
 
     Attributes:
-        scenario: the scenario.
-        schedule: its strikes.
+        scenario: the scenario to run.
+        schedule: the planned injections.
         names: every process of the fleet.
-        phase: where it is.
-        records: what became of each strike.
-        stopped: why it ended early, in words; empty where it did not.
-        expired: learners that were given up as gone while nothing had struck them like that.
-        longest_silence_s: longest silence of a learner that nothing had struck like that.
-        longest_without_merging_s: longest time in which the global step stood still.
+        phase: the current phase.
+        records: the outcome of each injection.
+        stopped: why the scenario ended early; empty if it did not.
+        expired: learners that the leader declared gone although no fault killed, froze or
+            partitioned them.
+        longest_silence_s: longest heartbeat gap of a learner that no such fault affected.
+        longest_without_merging_s: longest time without a new global step.
     """
 
     scenario: Scenario
@@ -116,17 +116,17 @@ class Conductor:
 
     @property
     def zero_s(self) -> float:
-        """When the fleet was steady, by the clock of the samples."""
+        """The sample time at which the fleet became steady."""
         return self._zero_s
 
     @property
     def is_over(self) -> bool:
-        """Whether nothing more is to be done."""
+        """Whether the scenario has ended."""
         return self.phase is Phase.OVER
 
     @property
     def restarts(self) -> dict[str, int]:
-        """How often each process was started again since the fleet was steady."""
+        """Restarts per process since the fleet became steady."""
         before = self._restarts
         if before is None:
             return {}
@@ -135,23 +135,23 @@ class Conductor:
 
     @property
     def merges(self) -> int:
-        """How often the global step was seen to rise since the fleet was steady."""
+        """Global steps observed since the fleet became steady."""
         return self._seen.merges - self._merges_before if self.progress is not None else 0
 
     @property
     def crashes(self) -> dict[str, int]:
-        """How often each process ended though nothing had ended it."""
+        """Exits per process that no injected fault explains."""
         planned = Counter(name for x in self.records if x.ends_lives for name in x.affected)
         ends = Counter(self.restarts)
         if self.progress is not None:
-            # Who is not there has not been started again: yet, or for good.
+            # A missing process has exited, but is not counted as a restart yet.
             ends.update(self._running_before - self._seen.sample.running)
         counts = {name: count - planned[name] for name, count in ends.items()}
         return {name: count for name, count in counts.items() if count > 0}
 
     @property
     def awaited(self) -> str:
-        """What keeps it from going on, in words; empty while it waits for time alone."""
+        """Describes what the scenario is waiting for; empty if it waits only for time."""
         if self.progress is None:
             return ""
         if self.phase is Phase.STEADYING:
@@ -160,10 +160,10 @@ class Conductor:
             return ""
         pending = [record for record in self.records if record.is_pending]
         names = [f"{x.fault.fault} {', '.join(sorted(x.affected))}" for x in pending]
-        return f"not as before since: {'; '.join(names)}" if names else ""
+        return f"waiting for recovery from: {'; '.join(names)}" if names else ""
 
     def handle(self, sample: Sample) -> list[Action]:
-        """Takes one more sample; returns what is to be done now."""
+        """Processes a sample and returns the actions to take now."""
         if self.progress is None:
             self.progress, self._started_s = begin(sample), sample.at_s
         else:
@@ -180,22 +180,22 @@ class Conductor:
             actions = self._heal_all()
         elif self.phase is Phase.STRIKING:
             actions = self._abort_if_due()
-            # Nobody is struck any more where it is given up: not everything can be undone.
+            # Inject nothing after an abort, because some faults cannot be undone.
             if not self.is_over:
                 actions = [*self._heal_due(), *self._strike_due()]
         elif self.phase is Phase.SETTLING:
-            # Who got to a point of the protocol just before that was disarmed.
+            # A process may have reached a fault point just before it was disarmed.
             actions = self._heal_all()
             self._settle()
             actions += self._heal_all() if self.is_over else []
         return actions
 
     def failed(self, number: int, problem: str) -> None:
-        """A strike could not be done, or not be healed."""
+        """Records that a fault could not be injected or healed."""
         self.records[number].problem = problem
 
     def stop(self, why: str) -> list[Action]:
-        """Ends at once; returns what heals everything."""
+        """Ends the scenario and returns the actions that heal every fault."""
         self.stopped = self.stopped or why
         self.phase = Phase.OVER
         return self._heal_all()
@@ -209,7 +209,7 @@ class Conductor:
 
     @property
     def _now(self) -> float:
-        """Seconds since the fleet was steady."""
+        """Seconds since the fleet became steady."""
         return self._seen.sample.at_s - self._zero_s
 
     # -- steady state -----------------------------------------------------------------------------
@@ -227,7 +227,7 @@ class Conductor:
 
     @property
     def _lacks(self) -> str:
-        """What a steady state lacks; empty where it is there."""
+        """Describes why the fleet is not steady; empty if it is."""
         seen = self._seen
         missing = [x for x in self.names if is_learner(x) and not seen.contributions.get(x)]
         if missing:
@@ -240,7 +240,7 @@ class Conductor:
     def _has_standby(self) -> bool:
         return sum(is_synchronizer(name) for name in self.names) > 1
 
-    # -- striking ---------------------------------------------------------------------------------
+    # -- injecting --------------------------------------------------------------------------------
 
     def _strike_due(self) -> list[Action]:
         actions: list[Action] = []
@@ -250,7 +250,7 @@ class Conductor:
             if done or self._now < strike.at_s:
                 continue
             if strike.on and not fault.at_point:
-                # What has to wait after its event does not need another one.
+                # Remember the event, so that a postponed injection does not need another one.
                 if strike.on in self._seen.events:
                     self._due.add(strike.number)
                 if strike.number not in self._due:
@@ -273,18 +273,18 @@ class Conductor:
         leader, pick = self._seen.sample.leader, record.strike.pick
         found = resolve_target(fault.who, self._free(), leader, pick)
         if not found and fault.who != DONOR:
-            record.held = f"nobody to strike: {fault.who}"
+            record.held = f"no target available: {fault.who}"
             return None
         self._armed.add(record.strike.number)
         process = "learner-*" if fault.who == DONOR else found[0]
         return Arm(number=record.strike.number, fault=fault, process=process)
 
     def _free(self) -> frozenset[str]:
-        """Everybody who runs and is not struck already."""
+        """Returns the running processes that no fault affects."""
         return self._seen.sample.running - self._down()
 
     def _down(self) -> frozenset[str]:
-        """Everybody who was struck and is not as before."""
+        """Returns the targets that have not recovered."""
         pending = [record for record in self.records if record.is_open or record.is_pending]
         return frozenset(name for record in pending for name in record.affected)
 
@@ -303,28 +303,31 @@ class Conductor:
         )
 
     def _with_neighbours(self, names: Sequence[str]) -> tuple[str, ...]:
-        """Whoever is on a node with somebody of these, and they."""
+        """Returns the given processes and all others on their nodes."""
         nodes = self._seen.sample.nodes
         emptied = {nodes[name] for name in names if name in nodes}
         others = {name for name, node in nodes.items() if node in emptied}
         return tuple(sorted(others.union(names)))
 
     def _held(self, fault: Fault, whom: str, groups: tuple[tuple[str, ...], ...]) -> str:
-        """Why a strike has to wait: the promise is about one fault of the leadership at a time."""
+        """Returns why an injection must wait; empty if it can begin.
+
+        The fleet guarantees to survive only one synchronizer or Redis fault at a time.
+        """
         if not all(groups):
-            return f"nobody to strike: {whom}"
+            return f"no target available: {whom}"
         struck = {name for group in groups[:1] for name in group}
         left = self._seen.sample.running - self._down() - struck
         num_left = sum(map(is_learner, left))
         if num_left < fault.spare:
-            return f"{num_left} learners would be left at work, and {fault.spare} are to be spared"
+            return f"only {num_left} learners would keep training, but spare is {fault.spare}"
         touches = any(not is_learner(name) for group in groups[:1] for name in group)
         if touches and self._has_standby:
             if not self._seen.sample.in_sync:
-                return "no standby is in sync, and a second fault at once is beyond the promise"
+                return "no standby is in sync, and the fleet tolerates only one such fault"
             pending = [record.affected for record in self.records if record.is_pending]
             if any(not is_learner(name) for affected in pending for name in affected):
-                return "an earlier fault of synchronizers or Redis is not over"
+                return "the fleet is still recovering from a synchronizer or Redis fault"
         return ""
 
     def _heal_due(self) -> list[Action]:
@@ -339,7 +342,7 @@ class Conductor:
         waiting = [number for number in self._armed if self.records[number].began_s is None]
         dead = [name for x in self.records if x.is_pending and x.ends_lives for name in x.affected]
         if not self.is_over and any(map(is_learner, dead)):
-            # Its recovery was brought about in time, however long the machine takes to start it.
+            # Keep donor faults armed: the killed learner may restart after the scenario's end.
             waiting = [number for number in waiting if self.records[number].fault.who != DONOR]
         self._armed.difference_update(waiting)
         disarmed: list[Action] = [Heal(number=number) for number in sorted(waiting)]
@@ -368,7 +371,7 @@ class Conductor:
             self._watch_others()
 
     def _watch_others(self) -> None:
-        """What is seen of the learners that nothing has cut off, killed or held."""
+        """Tracks expiry and heartbeat gaps of learners not killed, frozen or partitioned."""
         gentle = {FaultKind.LATENCY, FaultKind.BANDWIDTH, FaultKind.LOSS, FaultKind.CLOCK_SKEW}
         rough = {
             name
@@ -393,8 +396,8 @@ class Conductor:
         abort, seen = self.scenario.abort, self._seen
         still_s = seen.sample.at_s - max(seen.merged_at_s, self._zero_s)
         if still_s > abort.without_merging_s:
-            return self.stop(f"the global step has stood still for {still_s:.0f} s")
+            return self.stop(f"the global step has not advanced for {still_s:.0f} s")
         num_learners = sum(is_learner(name) for name in seen.sample.running)
         if num_learners < abort.learners_below:
-            return self.stop(f"{num_learners} learners are running")
+            return self.stop(f"only {num_learners} learners are running")
         return []

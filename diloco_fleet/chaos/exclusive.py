@@ -1,4 +1,4 @@
-"""One fleet takes one experiment at a time: two would heal, and count, each other's faults."""
+"""Allows one experiment per fleet. Two would heal and count each other's faults."""
 
 from __future__ import annotations
 
@@ -14,16 +14,16 @@ from decoupled_diloco.errors import Reason, UsageError
 
 @contextmanager
 def alone_at(fleet: str) -> Iterator[None]:
-    """Keeps other experiments of this machine away from a fleet.
+    """Locks a fleet against other experiments on this machine.
 
-    An abstract socket is held: it needs no file that every user may write, and the kernel lets it
-    go with the process, however that ends. Only Linux has them; elsewhere nobody is kept away.
+    The lock is an abstract socket. It needs no world-writable file, and the kernel releases it when
+    the process exits. On systems other than Linux nothing is locked.
 
     Args:
-        fleet: what it is called, the same for everybody, in words for people.
+        fleet: a readable name for the fleet. It is also the lock's key.
 
     Raises:
-        UsageError: CONFIG_CONFLICT where there is one already.
+        UsageError: CONFIG_CONFLICT if another experiment holds the lock.
     """
     if sys.platform != "linux":
         yield
@@ -37,6 +37,6 @@ def alone_at(fleet: str) -> Iterator[None]:
                 raise
             raise UsageError(
                 Reason.CONFIG_CONFLICT,
-                f"another `diloco chaos run` is at work on {fleet}; wait for its end, or stop it",
+                f"another `diloco chaos run` is running on {fleet}; wait for it to end, or stop it",
             ) from error
         yield

@@ -1,4 +1,4 @@
-"""A process that stands still until it is let go on, or until nobody is left to do that."""
+"""Freezes a process, and makes sure that it resumes even if the injector is killed."""
 
 from __future__ import annotations
 
@@ -21,16 +21,16 @@ _END_S: Final = 10.0
 
 
 class Frozen:
-    """Stops a process, whose parent need not be this one.
+    """Stops a process with SIGSTOP. The process need not be our child.
 
-    A guard of its own session holds the other end of a pipe: where this process is killed, whoever
-    is frozen goes on all the same. A descriptor says who that is, whatever becomes of its pid.
+    A guard process in its own session waits on a pipe, and sends SIGCONT if we are killed. Both use
+    a pidfd, so a reused pid is never signalled.
 
     Args:
-        process: descriptor of the process; it is copied.
+        process: pidfd of the process. It is duplicated.
 
     Raises:
-        OSError: it is gone, or another user's, or no guard can be started.
+        OSError: the process is gone or belongs to another user, or the guard cannot start.
     """
 
     def __init__(self, process: int) -> None:
@@ -52,17 +52,17 @@ class Frozen:
             raise
 
     def thaw(self) -> None:
-        """Lets it go on, once; who has died meanwhile is frozen no more.
+        """Resumes the process. Call it once; a process that has exited is not an error.
 
         Raises:
-            OSError: why that cannot be; it may be tried again.
-            TimeoutExpired: its guard does not end; the same.
+            OSError: the signal could not be sent. The call may be retried.
+            TimeoutExpired: the guard did not exit. The call may be retried.
         """
         with suppress(ProcessLookupError):
             signal.pidfd_send_signal(self._process, signal.SIGCONT)
         self._dismiss()
 
     def _dismiss(self) -> None:
-        # The guard lets it go on once more, and is gone before anybody is frozen again.
+        # The guard also sends SIGCONT. Wait for it, so that it cannot undo a later freeze.
         self._guard.communicate(timeout=_END_S)
         os.close(self._process)

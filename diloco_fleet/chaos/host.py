@@ -1,4 +1,4 @@
-"""The host of the engine: signals to processes of containers, and programs that change links."""
+"""The container engine's host: signals container processes and runs network tools."""
 
 from __future__ import annotations
 
@@ -16,14 +16,14 @@ _COMMAND_S: Final = 20.0
 
 
 class Host:
-    """This machine, where the engine runs."""
+    """The local machine, which runs the container engine."""
 
     def refusal(self, *probe: str) -> str:
-        """Says why processes cannot be struck, or links not be shaped here; empty where they can.
+        """Returns why this host cannot signal processes or shape links; empty if it can.
 
         Args:
-            *probe: the discipline that is wanted, as ``tc qdisc add ... root`` takes it; empty
-                where a signal is all that is wanted.
+            *probe: the queueing discipline to test, as arguments of ``tc qdisc add ... root``.
+                Empty if only signals are needed.
         """
         if os.geteuid() != 0:
             return "it needs root on the host of the engine"
@@ -41,16 +41,16 @@ class Host:
         return ""
 
     def missing(self, *programs: str) -> str:
-        """Says which program is missing; empty where none is."""
+        """Returns a message that names the first missing program; empty if all exist."""
         for program in programs:
             if shutil.which(program) is None:
                 return f"it needs the program {program} on the host of the engine"
         return ""
 
     def owns(self, pid: int, container_id: str) -> bool:
-        """Whether a process of this machine belongs to a container.
+        """Returns whether a local process belongs to a container.
 
-        It does not where the engine runs on another machine, or the process has ended.
+        The result is False if the engine runs on another machine or the process has exited.
         """
         try:
             text = (_PROCESSES / str(pid) / "cgroup").read_text(encoding="utf-8")
@@ -59,7 +59,7 @@ class Host:
         return container_id in text
 
     def shares_network(self, pid: int) -> bool:
-        """Whether a process is in the network namespace of this one."""
+        """Returns whether a process shares our network namespace."""
         try:
             theirs = (_PROCESSES / str(pid) / "ns" / "net").stat()
         except OSError:
@@ -67,7 +67,7 @@ class Host:
         return theirs.st_ino == (_PROCESSES / "thread-self" / "ns" / "net").stat().st_ino
 
     def signal(self, pid: int, container_id: str, number: signal.Signals) -> None:
-        """Sends a signal to a process of a container, and to no other that has its pid by now.
+        """Signals a container's process, and never another process that has reused its pid.
 
         Raises:
             DilocoError: TARGET_NOT_FOUND, FAULT_IMPOSSIBLE without permission.
@@ -82,7 +82,7 @@ class Host:
                 os.close(descriptor)
         except ProcessLookupError as error:
             raise DilocoError(
-                Reason.TARGET_NOT_FOUND, f"process {pid} is none of the container's on this machine"
+                Reason.TARGET_NOT_FOUND, f"process {pid} is not in the container on this machine"
             ) from error
         except PermissionError as error:
             raise DilocoError(
@@ -90,10 +90,10 @@ class Host:
             ) from error
 
     def run(self, *command: str) -> str:
-        """Runs a program; returns what it wrote.
+        """Runs a program and returns its standard output.
 
         Raises:
-            DilocoError: FAULT_IMPOSSIBLE with its error.
+            DilocoError: FAULT_IMPOSSIBLE with the program's error output.
         """
         try:
             done = subprocess.run(
@@ -108,7 +108,7 @@ class Host:
 
 
 def missing_right(error: DilocoError) -> str:
-    """Says which right a program lacked; empty where it failed for another reason."""
+    """Names the capability that a program lacked; empty if it failed for another reason."""
     if "unshare failed" in error.message:
         return f"SYS_ADMIN is missing: {error.message}"
     if "not permitted" in error.message or "Permission denied" in error.message:

@@ -1,4 +1,4 @@
-"""The seam between a scenario and a fleet: who is there, what is seen, what is done and undone."""
+"""The interface through which a scenario observes a fleet and injects and heals faults."""
 
 from __future__ import annotations
 
@@ -19,91 +19,91 @@ _OF_REDIS: Final = frozenset({FaultKind.REDIS_LOSS, FaultKind.REDIS_EMPTY})
 
 
 class Injector(ABC):
-    """Does faults to one fleet. Use as a context manager: entered, the fleet is there.
+    """Injects faults into one fleet. Use as a context manager; the fleet runs once entered.
 
-    What is begun is healed by `heal` of the same number, and everything by `heal_all`, at any time,
-    also twice, and whatever else has failed. Its methods are called from one thread.
+    `heal` undoes one injection and `heal_all` undoes all of them. Both are idempotent and work
+    after other failures. All methods are called from one thread.
 
     Attributes:
-        name: what it is called.
+        name: the value of ``--injector`` that selects it.
     """
 
     name: ClassVar[str]
 
     @abstractmethod
     def refusal(self, fault: Fault) -> str:
-        """Says why it cannot do a fault; empty where it can. Nothing has been started yet."""
+        """Returns why a fault cannot be injected; empty if it can. Called before entering."""
 
     def check_machine(self) -> None:  # noqa: B027 - a fleet that runs already needs nothing
-        """Refuses a fleet that this machine cannot start. Nothing has been started yet.
+        """Checks that this machine can start the fleet. Called before entering.
 
         Raises:
-            UsageError: what is missing, and how to get it.
+            UsageError: names what is missing and how to get it.
         """
 
     @abstractmethod
     def names(self) -> frozenset[str]:
-        """Every process of the fleet, running or not; known before it is entered."""
+        """Returns the names of all processes, running or not. Works before entering."""
 
     @abstractmethod
     def __enter__(self) -> Injector:
-        """Starts the fleet, or begins to watch the one that runs.
+        """Starts the fleet, or starts watching a running one.
 
         Raises:
-            DilocoError: why that cannot be.
+            DilocoError: the fleet cannot be started or watched.
         """
 
     @abstractmethod
     def __exit__(self, *_: object) -> None:
-        """Heals everything, and ends what was started; also of one that was never entered."""
+        """Heals all faults and stops what was started. Safe without `__enter__`."""
 
     @abstractmethod
     def look(self) -> Sample:
-        """What is seen now; never waits for long."""
+        """Returns the fleet's current state without blocking for long."""
 
     @abstractmethod
     def begin(self, action: Begin) -> None:
-        """Does a fault.
+        """Injects a fault.
 
         Raises:
-            DilocoError: why it cannot be done after all.
+            DilocoError: the injection failed.
         """
 
     @abstractmethod
     def arm(self, action: Arm) -> None:
-        """Lets who gets to a point of the protocol strike itself.
+        """Arms a fault point, at which a process injects the fault into itself.
 
         Raises:
-            DilocoError: why that cannot be.
+            DilocoError: the point cannot be armed.
         """
 
     @abstractmethod
     def heal(self, number: int) -> None:
-        """Ends what was begun under a number.
+        """Heals the injection with the given number.
 
         Raises:
-            DilocoError: why it cannot be ended.
+            DilocoError: the fault cannot be healed.
         """
 
     @abstractmethod
     def heal_all(self) -> list[str]:
-        """Ends everything that is not ended; returns what could not be, for people."""
+        """Heals all remaining faults and returns a message for each failure."""
 
     @abstractmethod
     def settle(self) -> None:
-        """Ends the work of a fleet that was started for the scenario; waits until it has ended."""
+        """Stops a fleet that was started for the scenario, and waits for it to exit."""
 
     @abstractmethod
     def metrics(self) -> RunMetrics:
-        """What the fleet has written."""
+        """Returns the metrics that the fleet has written."""
 
     @abstractmethod
     def sync_interval(self) -> int | None:
-        """The setting of H; None where nobody tells."""
+        """Returns the configured H; None if it is unknown."""
 
 
 def refuse_impossible(injector: Injector, scenario: Scenario) -> None:
-    """Refuses what an injector or its fleet cannot do, before anything is started.
+    """Rejects faults that the injector or its fleet does not support, before anything starts.
 
     Raises:
         UsageError: FAULT_IMPOSSIBLE with the reason, TARGET_NOT_FOUND.
@@ -125,5 +125,5 @@ def refuse_impossible(injector: Injector, scenario: Scenario) -> None:
 
 
 def strikes_at_points(scenario: Scenario, schedule: Sequence[Strike]) -> list[Strike]:
-    """Returns the strikes that processes do to themselves."""
+    """Returns the injections that processes perform on themselves at fault points."""
     return [strike for strike in schedule if scenario.faults[strike.fault_index].at_point]

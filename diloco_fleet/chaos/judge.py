@@ -1,4 +1,4 @@
-"""Judges a scenario: its figures, each query of the hypothesis, each bound, the verdict. Pure."""
+"""Computes a scenario's figures, checks its hypothesis and bounds, and gives a verdict. Pure."""
 
 from __future__ import annotations
 
@@ -23,28 +23,28 @@ class Verdict(StrEnum):
 
     PASSED = "passed"
     FAILED = "failed"
-    """Something that was to hold did not, or a fault did not happen as planned."""
+    """A check failed, or a fault was not injected as planned."""
     ABORTED = "aborted"
-    """Given up before its end: its abort condition, no steady state, or the fleet has ended."""
+    """An abort condition was met, the fleet never became steady, or the fleet exited."""
     INTERRUPTED = "interrupted"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Figures:
-    """What the fleet came to while it was watched; None where that cannot be told.
+    """Measurements over the observed window. None means unknown.
 
     Attributes:
-        window_s: how long that was.
-        goodput: share of this time, over all learners, that was spent in inner steps.
-        uptime: share of this time in which some learner was in an inner step.
-        participation: contributors over live learners.
+        window_s: length of the window.
+        goodput: share of all learners' time that was spent in inner steps.
+        uptime: share of the window in which at least one learner was in an inner step.
+        participation: contributors divided by live learners.
         measured_h: inner steps between two merges of one fragment.
-        rounds: those that were committed meanwhile, and are on the final lineage.
-        rounds_lost: of the whole run, see ``lineage.lost_rounds``.
-        leader_changes: terms that began meanwhile.
+        rounds: rounds committed in the window that are on the final lineage.
+        rounds_lost: counted over the whole run; see ``lineage.lost_rounds``.
+        leader_changes: terms that began in the window.
         tokens: tokens that the learners trained on.
-        learners: those of whose inner steps there is something written, whenever that was.
-        restarts: processes that were started again meanwhile.
+        learners: learners that recorded an inner step at any time.
+        restarts: process restarts in the window.
     """
 
     window_s: float
@@ -62,13 +62,13 @@ class Figures:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Check:
-    """One thing that was to hold.
+    """One expectation and its outcome.
 
     Attributes:
-        name: what.
-        wanted: the bound, in words.
-        found: what was found, in words.
-        holds: whether it does.
+        name: the query or injection that was checked.
+        wanted: the bound, as text.
+        found: the observed value, as text.
+        holds: whether the value is within the bound.
     """
 
     name: str
@@ -80,7 +80,7 @@ class Check:
 def compute_figures(
     metrics: RunMetrics, *, num_learners: int, begin: float, end: float, restarts: int
 ) -> Figures:
-    """Computes the figures of a span of unix time; what must not be lost is counted of all time."""
+    """Computes the figures between two Unix times. Lost rounds are counted over the whole run."""
     if not metrics.rounds and not metrics.steps:
         return Figures(
             window_s=end - begin,
@@ -93,7 +93,7 @@ def compute_figures(
             ),
         )
     whole = _report(metrics, num_learners)
-    # Steps that only ended after this time were under way in it.
+    # Include steps that began in the window and ended after it.
     window = (begin, end)
     stepping = [clip(stepping_intervals(x), window) for x in metrics.steps.values()]
     window_s = max(end - begin, 1e-9)
@@ -131,12 +131,12 @@ def _within(metrics: RunMetrics, begin: float, end: float) -> RunMetrics:
 
 
 def check_all(conductor: Conductor, figures: Figures, sync_interval: int | None) -> list[Check]:
-    """Checks that there was an experiment at all, the hypothesis, then every strike.
+    """Checks the evidence for the experiment, the hypothesis, and every injection.
 
     Args:
-        conductor: has conducted the scenario to its end.
-        figures: of the time it was watched.
-        sync_interval: the setting of H; None where nobody tells.
+        conductor: the finished conductor.
+        figures: measurements over the observed window.
+        sync_interval: the configured H; None if it is unknown.
     """
     if conductor.phase is not Phase.OVER or conductor.progress is None:
         return []
@@ -163,11 +163,11 @@ def check_all(conductor: Conductor, figures: Figures, sync_interval: int | None)
 
 
 def check_evidence(conductor: Conductor, figures: Figures) -> list[Check]:
-    """Says whether something was struck, and whether the fleet's metrics tell of that time.
+    """Checks that a fault was injected and that the fleet's metrics cover the window.
 
-    Without that, a hypothesis holds of nothing. Metrics may miss a few rounds that were seen: a
-    line is lost with the process that was about to write it. But every learner has contributed, and
-    what only one that wrote nothing has applied would be missed among the rounds lost.
+    Otherwise the hypothesis would hold vacuously. The metrics may miss a few observed rounds,
+    because a killed process loses the line that it was about to write. Every learner must have
+    recorded steps, or a lost round that only that learner applied would go unnoticed.
     """
     num_learners = sum(map(is_learner, conductor.names))
     num_records, num_rounds = len(conductor.records), figures.rounds or 0
@@ -175,19 +175,19 @@ def check_evidence(conductor: Conductor, figures: Figures) -> list[Check]:
     checks = [
         Check(
             name="rounds",
-            wanted=f"metrics tell of at least half of the {conductor.merges} that were seen",
+            wanted=f"metrics record at least half of the {conductor.merges} observed",
             found=str(num_rounds),
             holds=num_rounds > 0 and 2 * num_rounds >= conductor.merges,
         ),
         Check(
             name="tokens",
-            wanted="metrics tell of some",
+            wanted="metrics record at least 1",
             found=str(figures.tokens or 0),
             holds=bool(figures.tokens),
         ),
         Check(
             name="learners",
-            wanted=f"metrics tell of steps of all {num_learners}",
+            wanted=f"metrics record steps of all {num_learners}",
             found=str(figures.learners or 0),
             holds=(figures.learners or 0) >= num_learners,
         ),
@@ -202,11 +202,11 @@ _AT_LEAST: Final = frozenset({"uptime", "goodput", "participation"})
 _UNITS: Final[Mapping[str, str]] = MappingProxyType({"without_merging_s": " s", "silent_s": " s"})
 _ROUNDING: Final = 1e-9
 _LEAST_SHARE: Final = 0.5
-"""Of a fault that lasts: less than that was no such fault."""
+"""A fault must last at least this share of its planned duration to count."""
 
 
 def check_hypothesis(steady: Hypothesis, found: Mapping[str, float | None]) -> list[Check]:
-    """Compares what was asked with what was found, by the name of the query."""
+    """Compares the hypothesis with the observed values, which are keyed by query name."""
     checks = []
     for name, bound in steady.asked.items():
         value, unit = found[name], _UNITS.get(name, "")
@@ -216,27 +216,30 @@ def check_hypothesis(steady: Hypothesis, found: Mapping[str, float | None]) -> l
             wanted, holds = f"within {bound:g} of its setting", value is not None and value <= bound
         else:
             wanted, holds = f"at most {bound:g}{unit}", value is not None and value <= bound
-        shown = "cannot be told" if value is None else f"{value:.4g}{unit}"
+        shown = "unknown" if value is None else f"{value:.4g}{unit}"
         checks.append(Check(name=name, wanted=wanted, found=shown, holds=holds))
     return checks
 
 
 def check_strike(record: Record, end_s: float) -> Check:
-    """Says whether a strike happened, and the fleet was as before within its bound.
+    """Checks that a fault was injected and that the fleet recovered within its bound.
 
-    One that chance drew and that found nobody to strike breaks nothing.
+    A randomly scheduled injection that found no target does not fail the check.
 
     Args:
-        record: what became of it.
-        end_s: when whatever lasts was to be healed, seconds since the fleet was steady.
+        record: the outcome of the injection.
+        end_s: the scenario's end, at which all faults are healed, in seconds since the steady
+            state.
     """
     name = f"{record.fault.fault} {record.strike.number}"
     bound_s = record.fault.recovery_s
-    wanted = f"as before within {bound_s:g} s"
+    wanted = f"recovers within {bound_s:g} s"
     if record.problem:
         return Check(name=name, wanted="happens and is healed", found=record.problem, holds=False)
     if record.began_s is None:
-        why = record.held or (f"no {record.strike.on}" if record.strike.on else "it ended before")
+        why = record.held or (
+            f"no {record.strike.on}" if record.strike.on else "the scenario ended"
+        )
         by_chance = record.fault.mtbf_s is not None
         return Check(name=name, wanted="happens", found=f"did not: {why}", holds=by_chance)
     short = _cut_short(record, end_s)
@@ -244,12 +247,12 @@ def check_strike(record: Record, end_s: float) -> Check:
         return Check(name=name, wanted="lasts", found=short, holds=False)
     recovery_s = record.recovery_s
     if recovery_s is None:
-        return Check(name=name, wanted=wanted, found="is not as before", holds=False)
+        return Check(name=name, wanted=wanted, found="not recovered", holds=False)
     return Check(name=name, wanted=wanted, found=f"{recovery_s:.1f} s", holds=recovery_s <= bound_s)
 
 
 def _cut_short(record: Record, end_s: float) -> str:
-    """Says how a strike was held up until little of it was left before the end, if it was."""
+    """Describes a fault that lasted too short a time to count; empty if it lasted enough."""
     fault = record.fault
     if not fault.at_s or fault.duration_s is None or None in (record.began_s, record.healed_s):
         return ""

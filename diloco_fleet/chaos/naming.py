@@ -1,6 +1,7 @@
-"""What the processes of a fleet that others have started are called in scenarios: its learners
-``learner-0`` and so on, whatever id they have in the run, its synchronizers ``synchronizer-0`` and
-so on.
+"""Gives the processes of an existing fleet the names that scenarios use.
+
+Learners become ``learner-0``, ``learner-1`` and so on, regardless of their ids in the run.
+Synchronizers are numbered in the same way.
 """
 
 from __future__ import annotations
@@ -13,16 +14,16 @@ from diloco_fleet.chaos.sample import Sample
 from diloco_fleet.report.records import RunMetrics, parse_metrics
 
 ROLES: Final = ("learner", "synchronizer", "redis", "evaluator")
-"""Roles of processes that can be struck."""
+"""Roles that a fault can target."""
 
 
 class Place(NamedTuple):
-    """Where a process belongs, also one that is made anew.
+    """A process's position in the deployment. It stays the same when the process is recreated.
 
     Attributes:
-        role: one of `ROLES`, or another one, which is nobody's.
-        service: what starts it.
-        number: which of those that it starts.
+        role: one of `ROLES`. Other roles are ignored.
+        service: the Compose service or Kubernetes workload that starts the process.
+        number: the replica index within that service.
     """
 
     role: str
@@ -31,7 +32,7 @@ class Place(NamedTuple):
 
 
 def name_places(places: Iterable[Place]) -> dict[str, Place]:
-    """Names places, in the order of service and number within a role."""
+    """Assigns names, ordered by service and number within each role."""
     by_role: dict[str, list[Place]] = {role: [] for role in ROLES}
     for place in sorted(places, key=_order):
         if place.role in by_role:
@@ -46,27 +47,27 @@ def name_places(places: Iterable[Place]) -> dict[str, Place]:
 
 
 def _order(place: Place) -> tuple[bool, str, int]:
-    # Of two synchronizers the one whose service is called like its role is the first.
+    # The service that is named after its role sorts first.
     return (place.service != place.role, place.service, place.number)
 
 
 def with_names(sample: Sample, ids: Mapping[str, str]) -> Sample:
-    """Returns a sample with learners under their names here; others are left out.
+    """Returns the sample with learners under their scenario names, omitting unknown learners.
 
     Args:
-        sample: with learners by their ids in the run.
-        ids: names by id.
+        sample: a sample keyed by learner id.
+        ids: scenario names by learner id.
     """
     named = {ids[x]: seen for x, seen in sample.learners.items() if x in ids}
     return replace(sample, learners=named)
 
 
 def parse_named(texts: Mapping[str, str], ids: Mapping[str, str]) -> RunMetrics:
-    """Parses metrics, with learners under their names here.
+    """Parses metrics and replaces learner ids with scenario names.
 
     Args:
-        texts: content by who wrote it: learners by their ids in the run.
-        ids: names by id.
+        texts: journal content by writer. Learners are keyed by id.
+        ids: scenario names by learner id.
     """
     metrics = parse_metrics({ids.get(writer, writer): text for writer, text in texts.items()})
     rounds = tuple(

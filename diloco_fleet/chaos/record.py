@@ -1,4 +1,4 @@
-"""What becomes of one strike: from its beginning until the fleet is as before. Pure."""
+"""Tracks one fault injection from its start until the fleet has recovered. Pure."""
 
 from __future__ import annotations
 
@@ -12,15 +12,15 @@ from diloco_fleet.chaos.schedule import Strike
 from diloco_fleet.chaos.targets import is_learner
 
 STALE_S: Final = 1.5
-"""What is seen of a fleet may be that old."""
+"""The maximum age of the status in a sample."""
 
 _FOR_GOOD: Final = frozenset({"left", "drained"})
-"""States of learners that nobody expects back."""
+"""States of learners that are not expected to return."""
 
 
 @dataclass(slots=True, kw_only=True)
 class _Baseline:
-    """What has to be exceeded, or to be there again."""
+    """The state before a fault, which the fleet must regain or exceed."""
 
     at_work: frozenset[str]
     incarnations: Mapping[str, tuple[int, int]]
@@ -36,21 +36,24 @@ class _Baseline:
 
 @dataclass(slots=True, kw_only=True)
 class Record:
-    """What became of a strike; times since the fleet was steady, None for what did not happen.
+    """The outcome of one injection.
+
+    Times are seconds since the fleet became steady, or None if the event has not happened.
 
     Attributes:
-        strike: what was planned.
-        fault: what was to be done.
-        targets: whom it struck, in groups; of a partition the first one is cut off from the second.
-        began_s: when it struck.
-        healed_s: when it was over.
-        recovered_s: when the fleet was as before: the global step rises, in a later term where who
-            led was killed; who was struck is there, and contributes, and so does who was cut off
-            from who led, and everybody where that one was struck; a standby is in sync and the
-            lease is held.
-        merging_s: when the global step rose again.
-        held: why it struck later than planned; empty where it did not.
-        problem: why it did not happen, or could not be healed.
+        strike: the planned injection.
+        fault: the fault to inject.
+        targets: the affected processes, in groups. A partition cuts the first group off from the
+            second.
+        began_s: time of injection.
+        healed_s: time of healing.
+        recovered_s: time of recovery. The global step is advancing, in a new term if the leader was
+            killed. Every target runs and contributes again, as does every learner that was
+            partitioned from the leader. If the leader was a target, all learners contribute. A
+            standby is in sync and the leader lease is held.
+        merging_s: time at which the global step advanced again.
+        held: why the injection was postponed; empty if it was not.
+        problem: why injecting or healing failed.
     """
 
     strike: Strike
@@ -66,36 +69,36 @@ class Record:
 
     @property
     def whom(self) -> str:
-        """Whom it was to strike."""
+        """The planned target, as the scenario names it."""
         return self.fault.who or " from ".join(self.fault.between)
 
     @property
     def affected(self) -> frozenset[str]:
-        """Everybody who has to be back."""
+        """The targets that must recover."""
         return frozenset(name for group in self.targets[:1] for name in group)
 
     @property
     def recovery_s(self) -> float | None:
-        """From healing until the fleet was as before."""
+        """Seconds from healing to recovery."""
         if self.recovered_s is None or self.healed_s is None:
             return None
         return self.recovered_s - self.healed_s
 
     @property
     def left_alone(self) -> frozenset[str]:
-        """Everybody else whom it cut off from who led."""
+        """The other processes that the fault partitioned from the leader."""
         base, others = self._baseline, self.targets[1:]
         cut_off = base is not None and base.leader in self.affected
         return frozenset(name for group in others for name in group) if cut_off else frozenset()
 
     @property
     def happened(self) -> bool:
-        """Whether it struck."""
+        """Whether the fault was injected."""
         return self.began_s is not None and not self.problem
 
     @property
     def ends_lives(self) -> bool:
-        """Whether it has ended a life of everybody whom it struck."""
+        """Whether the fault terminated its targets."""
         return self.happened and self._ends_lives
 
     @property
@@ -104,19 +107,19 @@ class Record:
 
     @property
     def is_open(self) -> bool:
-        """Whether it has begun and is not healed."""
+        """Whether the fault was injected and is not healed."""
         return self.began_s is not None and self.healed_s is None
 
     @property
     def is_pending(self) -> bool:
-        """Whether it has begun and the fleet is not as before."""
+        """Whether the fault was injected and the fleet has not recovered."""
         return self.began_s is not None and self.recovered_s is None and not self.problem
 
     def begin(self, targets: tuple[tuple[str, ...], ...], now_s: float, seen: Progress) -> None:
-        """It strikes now."""
+        """Records the injection and the baseline for recovery."""
         self.targets, self.began_s = targets, now_s
         sample = seen.sample
-        # Who leads anew has not heard of everybody yet, but who has contributed was at work.
+        # A new leader has not seen every learner yet, so count all that have contributed.
         at_work = {name for name, n in seen.contributions.items() if n} - _left_for_good(seen)
         self._baseline = _Baseline(
             at_work=frozenset(at_work),
@@ -133,19 +136,19 @@ class Record:
             self.healed_s = now_s
 
     def heal(self, now_s: float, seen: Progress) -> None:
-        """It is over; what came before does not count as recovery."""
+        """Records the healing. Earlier progress does not count as recovery."""
         self.healed_s = now_s
         assert self._baseline is not None, "it has begun"
         self._baseline.contributions = dict(seen.contributions)
         self._baseline.merges = seen.merges
 
     def watch(self, now_s: float, seen: Progress, struck: Set[str]) -> None:
-        """Looks whether the fleet is as before.
+        """Checks whether the fleet has recovered.
 
         Args:
-            now_s: seconds since the fleet was steady.
-            seen: the fleet until now.
-            struck: whom any strike has yet to see back; each of them is that strike's matter.
+            now_s: seconds since the fleet became steady.
+            seen: the fleet's progress so far.
+            struck: the targets of all pending injections. Each injection waits for its own.
         """
         if not self.is_pending or self.healed_s is None or now_s < self.healed_s + STALE_S:
             return

@@ -1,4 +1,4 @@
-"""The result of a scenario: JSON for machines, Markdown for people."""
+"""Formats a scenario's result as JSON, Markdown and terminal output."""
 
 from __future__ import annotations
 
@@ -14,26 +14,26 @@ from diloco_fleet.chaos.scenario import Scenario
 from learner_client.checkpoint.files import write_atomically
 
 RESULT_NAME: Final = "chaos"
-"""Name of the files of a result, without their endings."""
+"""Base name of the result files."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Result:
-    """What a scenario came to.
+    """The outcome of a scenario.
 
     Attributes:
-        scenario: what was done.
-        injector: how.
-        seed: what decided its choices.
+        scenario: the scenario that ran.
+        injector: the injector's name.
+        seed: the seed of the schedule.
         verdict: the verdict.
-        stopped: why it ended before its end; empty where it did not.
-        figures: of the time from the steady state to the end.
-        checks: everything that was to hold.
-        records: what became of each strike.
-        unhealed: what could not be healed, for people.
-        unreadable: what could not be read of the fleet's metrics, for people.
-        begin: unix time of the steady state; of the start where there was none.
-        end: unix time of the end.
+        stopped: why the scenario ended early; empty if it did not.
+        figures: measurements from the steady state to the end.
+        checks: all expectations and their outcomes.
+        records: the outcome of each injection.
+        unhealed: a message for each fault that could not be healed.
+        unreadable: a message for each part of the metrics that could not be read.
+        begin: Unix time of the steady state, or of the start if the fleet never became steady.
+        end: Unix time of the end.
     """
 
     scenario: Scenario
@@ -51,7 +51,7 @@ class Result:
 
     @property
     def recovery_s(self) -> dict[str, float | None]:
-        """Seconds from healing until the fleet was as before, by strike."""
+        """Seconds from healing to recovery, by injection."""
         return {
             f"{record.fault.fault} {record.strike.number}": _rounded(record.recovery_s)
             for record in self.records
@@ -98,7 +98,7 @@ def _strike(record: Record) -> dict[str, Any]:
 
 
 def _rounded(value: float | None, digits: int = 3) -> float | None:
-    # JSON has no other numbers.
+    # JSON cannot represent NaN or infinity.
     return None if value is None or not math.isfinite(value) else round(value, digits)
 
 
@@ -125,25 +125,25 @@ def _write(path: Path, text: str) -> None:
 def markdown(result: Result) -> str:
     """Returns the content of ``chaos.md``."""
     lines = [f"# {result.scenario.name}: {result.verdict}", "", result.scenario.about, ""]
-    lines += [f"By injector {result.injector}, seed {result.seed}."]
+    lines += [f"Injector {result.injector}, seed {result.seed}."]
     lines += [f"It ended early: {result.stopped}."] if result.stopped else []
     lines += [f"**Not healed**: {what}." for what in result.unhealed]
     lines += [f"Not read: {what}." for what in result.unreadable]
     lines += ["", f"![Timeline]({RESULT_NAME}.png)", "", "| figure | |", "| --- | --- |"]
     lines += [_cells(name, value) for name, value in figure_rows(result.figures)]
-    lines += ["", "| what was to hold | bound | found | |", "| --- | --- | --- | --- |"]
+    lines += ["", "| check | bound | found | |", "| --- | --- | --- | --- |"]
     lines += [
         _cells(check.name, check.wanted, check.found, "yes" if check.holds else "**no**")
         for check in result.checks
     ]
-    lines += ["", "| strike | whom | planned | struck | healed | merging | as before | |"]
+    lines += ["", "| fault | target | planned | injected | healed | merging | recovered | |"]
     lines += ["| --- | --- | --- | --- | --- | --- | --- | --- |"]
     lines += [_row(record) for record in result.records]
     lines += [
         "",
-        "Times in seconds since the fleet was steady. Merging: the global step rose again, in a "
-        "later term where who led was killed. As before: who was struck contributes again, and a "
-        "standby is in sync again; this may be seen 2 s late.",
+        "Times are seconds since the fleet became steady. Merging: the global step advanced again, "
+        "in a new term if the leader was killed. Recovered: every target contributes again and a "
+        "standby is in sync. Recovery may be observed 2 s late.",
     ]
     return "\n".join(lines) + "\n"
 
@@ -162,21 +162,21 @@ def _row(record: Record) -> str:
 
 
 def _cells(*texts: str) -> str:
-    """A line of a table; no text ends its cell or its line."""
+    """Formats a table row, replacing characters that would end a cell or the row."""
     return f"| {' | '.join(' '.join(text.split()).replace('|', '/') for text in texts)} |"
 
 
 def figure_rows(figures: Figures) -> list[tuple[str, str]]:
-    """Returns the figures as names and texts."""
+    """Returns each figure's name and formatted value."""
     rows = []
     for name, value in asdict(figures).items():
-        shown = "cannot be told" if value is None else f"{value:.4g}"
+        shown = "unknown" if value is None else f"{value:.4g}"
         rows.append((name, str(value) if isinstance(value, int) else shown))
     return rows
 
 
 def summary_lines(result: Result) -> list[str]:
-    """Returns what a terminal shows at the end."""
+    """Returns the summary for the terminal."""
     lines = [f"{name:<16}{value}" for name, value in figure_rows(result.figures)]
     lines += [
         f"{'holds ' if check.holds else 'BROKEN'}  {check.name}: {check.found} ({check.wanted})"

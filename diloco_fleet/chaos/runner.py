@@ -1,4 +1,4 @@
-"""Runs a scenario: looks, conducts, acts, heals whatever happens, and judges."""
+"""Runs a scenario: samples the fleet, injects faults, always heals them, and judges the run."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ LOOK_S: Final = 0.2
 """Time between two samples."""
 
 _SAY_S: Final = 10.0
-"""Time between two lines about what is waited for."""
+"""Time between two log lines about what the scenario is waiting for."""
 
 _STEP_LOOKS: Final = 10
 _STEP_LOOK_S: Final = 0.5
@@ -29,11 +29,11 @@ _STEP_LOOK_S: Final = 0.5
 
 @dataclass(slots=True)
 class Interruption:
-    """Set by whoever wants the scenario to end; safe in a signal handler.
+    """A request to end the scenario. It is safe to set from a signal handler.
 
     Attributes:
-        why: the reason; empty while nobody does.
-        times: how often somebody did.
+        why: the reason; empty if there is no request.
+        times: the number of requests.
     """
 
     why: str = ""
@@ -42,13 +42,13 @@ class Interruption:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class World:
-    """What a runner needs of the world.
+    """The runner's output, clock and stop request; replaced in tests.
 
     Attributes:
-        say: takes a line for people.
-        wall: unix time.
-        sleep: waits, seconds.
-        interruption: asks for the end.
+        say: prints a line for the user.
+        wall: returns Unix time.
+        sleep: sleeps for a number of seconds.
+        interruption: the request to end the scenario.
     """
 
     say: Callable[[str], None]
@@ -65,17 +65,17 @@ def run_scenario(
     *,
     seed: int,
 ) -> tuple[Result, RunMetrics]:
-    """Runs a scenario on a fleet that is there; everything is healed when it returns or raises.
+    """Runs a scenario on a running fleet. Heals all faults before it returns or raises.
 
     Args:
-        scenario: the scenario.
-        schedule: drawn from it by the seed.
-        injector: entered.
-        world: see `World`.
-        seed: for the record.
+        scenario: the scenario to run.
+        schedule: the injections drawn from the scenario.
+        injector: an injector that has been entered.
+        world: output, clock and stop request.
+        seed: the schedule's seed, which is stored in the result.
 
     Returns:
-        The result, and what the fleet has written.
+        The result and the fleet's metrics.
     """
     conductor = Conductor(scenario=scenario, schedule=schedule, names=injector.names())
     begin = world.wall()
@@ -117,8 +117,9 @@ def run_scenario(
 
 
 def _settled(end: float, injector: Injector, world: World) -> RunMetrics:
-    """What the fleet has written, once it has settled; where that fails, only why: no result is
-    lost for that.
+    """Settles the fleet and returns its metrics.
+
+    An error is returned as a problem of the metrics, so that the result is still written.
     """
     try:
         injector.settle()
@@ -134,7 +135,7 @@ def _message(error: DilocoError | OSError) -> str:
 
 
 def _metrics_beyond(end: float, injector: Injector, world: World) -> RunMetrics:
-    """What the fleet has written; where it goes on, with the steps under way at the end."""
+    """Reads the metrics, waiting briefly for steps that were in flight at the end."""
     metrics = injector.metrics()
     for _ in range(_STEP_LOOKS):
         newest = max((steps[-1].time for steps in metrics.steps.values()), default=end)
@@ -146,7 +147,7 @@ def _metrics_beyond(end: float, injector: Injector, world: World) -> RunMetrics:
 
 
 def _conduct(conductor: Conductor, injector: Injector, world: World) -> float:
-    """Conducts to the end; returns the unix time of the steady state, else of the beginning."""
+    """Runs the conductor to its end. Returns the Unix time of the steady state, or the start."""
     begin = said = world.wall()
     while not conductor.is_over:
         if world.interruption.why:
@@ -157,7 +158,7 @@ def _conduct(conductor: Conductor, injector: Injector, world: World) -> float:
             try:
                 actions = conductor.handle(injector.look())
             except DilocoError as error:
-                actions = conductor.stop(f"nobody can look any more: {error.message}")
+                actions = conductor.stop(f"cannot observe the fleet: {error.message}")
             if before is Phase.STEADYING:
                 begin = world.wall() if conductor.phase is Phase.STRIKING else begin
             _say_phase(world, conductor, before)
@@ -178,7 +179,7 @@ def _say_phase(world: World, conductor: Conductor, before: Phase) -> None:
         return
     if conductor.phase is Phase.STRIKING:
         num_strikes = len(conductor.schedule)
-        strikes = f"{num_strikes} strike{'' if num_strikes == 1 else 's'}"
+        strikes = f"{num_strikes} fault{'' if num_strikes == 1 else 's'}"
         world.say(f"the fleet is steady; {strikes} in {conductor.scenario.duration_s:g} s")
     elif conductor.phase is Phase.SETTLING:
         world.say(
@@ -202,7 +203,7 @@ def _act(action: Action, injector: Injector, conductor: Conductor, world: World)
             injector.heal(action.number)
             armed = record.healed_s is None
             when = "        " if armed else f"{record.healed_s:6.1f} s"
-            # What could not be done was said; a part of it may have been.
+            # The failed injection was already logged. It is healed in case it partly succeeded.
             if not record.problem:
                 world.say(f"{when}  {'disarmed' if armed else 'healed'}: {record.fault.fault}")
     except (DilocoError, OSError) as error:

@@ -1,4 +1,4 @@
-"""What is seen of a fleet at one moment, and what follows from one moment to the next. Pure."""
+"""Samples of a fleet's state, and the progress between them. Pure."""
 
 from __future__ import annotations
 
@@ -8,14 +8,14 @@ from dataclasses import dataclass, field, replace
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LearnerSeen:
-    """A learner as who leads sees it.
+    """The leader's view of a learner.
 
     Attributes:
         state: joined, live, expected, disconnected, gone, left or drained.
-        incarnation: term and number of its life.
+        incarnation: term and number of its incarnation.
         local_step: last inner step that it reported.
-        accepted: contributions that who leads has accepted.
-        silent_s: seconds since it was last heard.
+        accepted: contributions that this leader has accepted.
+        silent_s: seconds since the leader last received a message from it.
     """
 
     state: str
@@ -30,19 +30,18 @@ class Sample:
     """A fleet at one moment.
 
     Attributes:
-        at_s: when, seconds of the runner's monotonic clock.
-        running: names of the processes that run.
-        leader: name of who leads; None where nobody does or answers.
-        term: its term.
+        at_s: time of the sample on the runner's monotonic clock, in seconds.
+        running: names of the running processes.
+        leader: the leader's name; None if no synchronizer answers as leader.
+        term: the leader's term.
         global_step: last committed global step.
-        in_sync: whether a take-over now would lose nothing.
-        lease_held: whether who leads holds its lease.
-        learners: what who leads sees of each.
-        restarts: how often each process was started again.
-        struck: faults that processes did to themselves at points of the protocol: who, by number
-            of the strike.
-        ended: why nothing more will happen; empty while the fleet is at work.
-        nodes: on which node each process is; empty where nobody places them.
+        in_sync: whether a failover now would lose nothing.
+        lease_held: whether the leader holds the leader lease.
+        learners: the leader's view of each learner.
+        restarts: restarts per process.
+        struck: the process that triggered each fault point, by injection number.
+        ended: why the fleet has ended; empty while it runs.
+        nodes: the node of each process; empty outside Kubernetes.
     """
 
     at_s: float
@@ -61,17 +60,17 @@ class Sample:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Progress:
-    """What has happened until now, since the first sample.
+    """The fleet's progress since the first sample.
 
     Attributes:
-        sample: the newest sample of a fleet.
-        merged_at_s: when the global step was last seen to rise.
-        merges: how often it was.
-        contributions: contributions of each learner that were seen.
-        steps: inner steps of each learner that were seen.
-        incarnations: newest life of each learner that was seen.
-        events: what has changed with the newest sample: names of `scenario.Event`.
-        led: whether anybody who leads has been seen.
+        sample: the newest sample.
+        merged_at_s: when the global step last advanced.
+        merges: global steps observed.
+        contributions: contributions observed per learner.
+        steps: inner steps observed per learner.
+        incarnations: newest incarnation observed per learner.
+        events: the `scenario.Event` values that the newest sample triggered.
+        led: whether a leader has been observed.
     """
 
     sample: Sample
@@ -92,9 +91,9 @@ def begin(sample: Sample) -> Progress:
 
 
 def advance(before: Progress, sample: Sample) -> Progress:
-    """Returns the progress with one more sample; it is counted from the first leader that is seen.
+    """Adds a sample to the progress. Counting starts with the first sample that has a leader.
 
-    Where nobody leads, or nobody answers, what is known of the learners stays as it was.
+    A sample without a leader leaves the known state of the learners unchanged.
     """
     old = before.sample
     if sample.leader is None:
@@ -109,7 +108,7 @@ def advance(before: Progress, sample: Sample) -> Progress:
             led=before.led,
         )
     if not before.led:
-        # What a leader has counted before anybody looked is no progress.
+        # The leader's counts from before the first sample are not progress.
         return begin(sample)
     new_term = sample.term != old.term
     rose = sample.global_step > old.global_step
@@ -117,7 +116,7 @@ def advance(before: Progress, sample: Sample) -> Progress:
     lives = dict(before.incarnations)
     for name, seen in sample.learners.items():
         last = old.learners.get(name)
-        # A leader counts what it accepted itself.
+        # Each leader counts only the contributions that it accepted itself.
         since = 0 if new_term or last is None else last.accepted
         gained = seen.accepted - since if seen.accepted >= since else seen.accepted
         contributions[name] = contributions.get(name, 0) + gained

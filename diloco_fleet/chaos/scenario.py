@@ -1,4 +1,4 @@
-"""What a scenario says: a steady state, faults, bounds, and an end. Pure values."""
+"""The definition of a scenario: its hypothesis, faults, bounds and duration. Pure values."""
 
 from __future__ import annotations
 
@@ -19,46 +19,46 @@ _MOST_STRIKES: Final = 10_000
 
 
 class FaultKind(StrEnum):
-    """What can be done to a fleet."""
+    """The faults that can be injected."""
 
     KILL = "kill"
-    """A process dies at once; whoever looks after it starts it again."""
+    """Kills a process immediately. Its supervisor restarts it."""
     RESTART = "restart"
-    """A process is told to stop, and is started again."""
+    """Stops a process gracefully. Its supervisor restarts it."""
     EVICT = "evict"
-    """A process is asked off its node, as far as disruption budgets allow, and started again."""
+    """Evicts a pod, subject to disruption budgets. Its workload recreates it."""
     DRAIN = "drain"
-    """A node takes nobody new and everybody off it is evicted, for a while."""
+    """Cordons a node for a duration and evicts the fleet's pods from it."""
     FREEZE = "freeze"
-    """A process stands still, for a while."""
+    """Suspends a process for a duration."""
     PARTITION = "partition"
-    """Two groups hear nothing of each other, for a while."""
+    """Blocks all traffic between two groups for a duration."""
     LATENCY = "latency"
-    """Everything between a process and all others is late, for a while."""
+    """Delays all traffic of a process for a duration."""
     BANDWIDTH = "bandwidth"
-    """Everything between a process and all others shares a slow link, for a while."""
+    """Limits the bandwidth of a process for a duration."""
     LOSS = "loss"
-    """Some packets from a process to others are lost, for a while."""
+    """Drops a share of the packets that a process sends, for a duration."""
     REDIS_LOSS = "redis-loss"
-    """Nobody reaches Redis, for a while."""
+    """Makes Redis unreachable for a duration."""
     REDIS_EMPTY = "redis-empty"
-    """Redis has forgotten everything."""
+    """Deletes all data in Redis."""
     DISK_FULL = "disk-full"
-    """The disk of a synchronizer's store is full, for a while."""
+    """Fills the disk of a synchronizer's store for a duration."""
     CLOCK_SKEW = "clock-skew"
-    """The wall clock of a process is wrong, for a while."""
+    """Offsets the wall clock of a process for a duration."""
 
 
 AT_ONCE: Final = frozenset(
     {FaultKind.KILL, FaultKind.RESTART, FaultKind.EVICT, FaultKind.REDIS_EMPTY}
 )
-"""Faults that are over as soon as they have happened; the fleet itself heals them."""
+"""Faults without a duration. The fleet heals them itself."""
 
 ENDS_LIVES: Final = frozenset({FaultKind.KILL, FaultKind.RESTART, FaultKind.EVICT, FaultKind.DRAIN})
-"""Faults after which everybody who was struck has begun a new life."""
+"""Faults that terminate their targets, which then restart."""
 
 OF_NODES: Final = frozenset({FaultKind.EVICT, FaultKind.DRAIN})
-"""Faults that there are only where somebody places processes on nodes."""
+"""Faults that require a cluster with nodes."""
 
 _WITHOUT_TARGET: Final = frozenset(
     {FaultKind.PARTITION, FaultKind.REDIS_LOSS, FaultKind.REDIS_EMPTY}
@@ -74,18 +74,18 @@ _FIGURES: Final[Mapping[FaultKind, str]] = MappingProxyType(
 
 
 class Event(StrEnum):
-    """What can be seen of every fleet and may set off a fault."""
+    """An event that is observable in every fleet and can trigger a fault."""
 
     LEADER_CHANGE = "leader-change"
-    """Another term has merged its first round."""
+    """A new term has merged its first round."""
     LEARNER_GONE = "learner-gone"
     """A learner is no longer live."""
     LEARNER_BACK = "learner-back"
-    """A learner that was away is live again."""
+    """An absent learner is live again."""
 
 
 POINTS: Final = frozenset(str(point) for point in FaultPoint)
-"""Named points of the protocol; a process that gets to one strikes itself."""
+"""Named fault points in the protocol, at which a process injects a fault into itself."""
 
 
 def _wrong(where: str, message: str) -> UsageError:
@@ -94,31 +94,31 @@ def _wrong(where: str, message: str) -> UsageError:
 
 def _check_range(where: str, name: str, value: float, low: float, high: float) -> None:
     if not low <= value <= high:
-        raise _wrong(where, f"{name} is {value:g}; between {low:g} and {high:g}")
+        raise _wrong(where, f"{name} is {value:g}; must be between {low:g} and {high:g}")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Fault:
-    """One kind of blow, to whom, and when.
+    """A kind of fault, its target and its timing.
 
-    Exactly one of ``at_s``, ``mtbf_s`` and ``on`` says when.
+    Exactly one of ``at_s``, ``mtbf_s`` and ``on`` sets the timing.
 
     Attributes:
-        fault: what is done.
-        who: whom it strikes, see `targets`; empty for faults of Redis and for partitions.
-        between: the two groups of a partition, each a list of targets with commas; ``rest`` is
-            everybody else.
-        at_s: times since the fleet was steady, seconds.
-        mtbf_s: mean time between two of them, drawn anew after each (exponential).
-        on: an `Event`, or a point of the protocol.
-        first_s: with ``mtbf_s`` and ``on``: none earlier than this.
-        spare: it waits while fewer learners than that would be left at work.
-        duration_s: from striking to healing; for faults that last.
-        delay_s: of latency, each way.
-        mbit_per_s: of bandwidth, each way, shared by all connections.
-        share: of loss, of packets.
-        offset_s: of clock skew.
-        recovery_s: bound of the time from healing until the fleet is as it was before.
+        fault: the kind of fault.
+        who: the target; see `targets`. Empty for Redis faults and partitions.
+        between: the two groups of a partition, each a comma-separated list of targets. ``rest``
+            means all other processes.
+        at_s: injection times, in seconds since the fleet became steady.
+        mtbf_s: mean of the exponentially distributed time between injections.
+        on: the `Event` or fault point that triggers the fault.
+        first_s: the earliest injection time, for ``mtbf_s`` and ``on``.
+        spare: the injection waits while it would leave fewer learners than this training.
+        duration_s: time from injection to healing, for faults that last.
+        delay_s: latency added in each direction.
+        mbit_per_s: bandwidth in each direction, shared by all connections.
+        share: share of packets lost.
+        offset_s: offset of the wall clock.
+        recovery_s: maximum time from healing to recovery.
     """
 
     fault: FaultKind
@@ -144,12 +144,12 @@ class Fault:
 
     @property
     def at_once(self) -> bool:
-        """Whether it is over as soon as it has happened."""
+        """Whether the fault has no duration."""
         return self.fault in AT_ONCE
 
     @property
     def at_point(self) -> bool:
-        """Whether a process strikes itself where the protocol gets to a point."""
+        """Whether a process injects the fault into itself at a fault point."""
         return self.on in POINTS
 
     @property
@@ -166,21 +166,21 @@ class Fault:
                 raise _wrong(where, 'give its two groups, as in between = ["learner-0", "rest"]')
             self._check_groups(where)
         elif self.between:
-            raise _wrong(where, "only a partition is between groups; give who")
+            raise _wrong(where, "only a partition takes between; use who")
         if self.fault in _WITHOUT_TARGET:
             if self.who:
-                raise _wrong(where, f"who is {self.who!r}, but it strikes nobody by name")
+                raise _wrong(where, f"who is {self.who!r}, but this fault takes no target")
         elif not self.who:
             raise _wrong(where, "who is missing: the leader, random learner, learner-0, ...")
         elif self.fault is FaultKind.DISK_FULL and not speaks_of_synchronizers(self.who):
             raise _wrong(where, f"who is {self.who!r}, but only synchronizers have a store")
         elif self.fault is FaultKind.CLOCK_SKEW and self.who == REDIS:
-            raise _wrong(where, "the clock of Redis is its own, and cannot be set wrong here")
+            raise _wrong(where, "the clock of Redis cannot be skewed")
         named = [self.who, *(target for group in self.groups for target in group)]
         if DONOR in named and (self.who != DONOR or self.on != str(FaultPoint.MID_RECOVERY)):
-            raise _wrong(where, 'there is a donor within a recovery alone: on = "mid_recovery"')
+            raise _wrong(where, 'the donor exists only during a recovery; set on = "mid_recovery"')
         if self.at_point and self.who.startswith("every "):
-            raise _wrong(where, "one process gets to a point first; give one, or a random one")
+            raise _wrong(where, "a fault point takes one target; name one, or use a random one")
         for target in named:
             if target and (target != REST or not self.between):
                 check_target(target, where)
@@ -188,22 +188,22 @@ class Fault:
     def _check_groups(self, where: str) -> None:
         one, other = self.groups
         if one == (REST,) == other:
-            raise _wrong(where, "one group at most is the rest")
+            raise _wrong(where, "only one group can be rest")
         for group in self.groups:
             if REST in group and group != (REST,):
-                raise _wrong(where, "the rest is everybody else; it stands in its group alone")
-        # Two at random are two; everybody else is one, and on one side.
+                raise _wrong(where, "rest means all other processes and must be alone in its group")
+        # Only random targets may repeat, because they resolve to different processes.
         named = [target for target in (*one, *other) if not target.startswith("random ")]
         twice = [target for target, count in Counter(named).items() if count > 1]
         if twice:
-            raise _wrong(where, f"{twice[0]} is named twice; nobody is cut off from itself")
+            raise _wrong(where, f"{twice[0]} is named twice; a process can be in only one group")
 
     def _check_when(self, where: str) -> None:
         given = [bool(self.at_s), self.mtbf_s is not None, bool(self.on)]
         if sum(given) != 1:
             raise _wrong(where, "give one of at_s (times), mtbf_s (a mean) and on (an event)")
         if self.at_s and self.first_s:
-            raise _wrong(where, "first_s is given, which is of no use to at_s")
+            raise _wrong(where, "first_s has no effect with at_s; remove it")
         for moment in self.at_s:
             _check_range(where, "at_s", moment, 0.0, _LONGEST_S)
         if self.mtbf_s is not None:
@@ -211,7 +211,7 @@ class Fault:
         if self.on and self.on not in POINTS and self.on not in tuple(Event):
             raise _wrong(where, f"on is {self.on!r}; one of {', '.join([*Event, *sorted(POINTS)])}")
         if self.at_point and self.fault not in {FaultKind.KILL, FaultKind.FREEZE}:
-            raise _wrong(where, "at a point of the protocol a process is killed or frozen")
+            raise _wrong(where, "a fault point supports only kill and freeze")
         _check_range(where, "spare", self.spare, 0, 1_000_000)
         _check_range(where, "first_s", self.first_s, 0.0, _LONGEST_S)
         _check_range(where, "recovery_s", self.recovery_s, 0.1, _LONGEST_S)
@@ -219,15 +219,15 @@ class Fault:
     def _check_figures(self, where: str) -> None:
         if self.at_once:
             if self.duration_s is not None:
-                raise _wrong(where, "duration_s is given, but it is over at once")
+                raise _wrong(where, "this fault is instantaneous; remove duration_s")
         elif self.duration_s is None:
-            raise _wrong(where, "duration_s is missing: when is it healed?")
+            raise _wrong(where, "duration_s is missing; set how long the fault lasts")
         else:
             _check_range(where, "duration_s", self.duration_s, 0.1, _LONGEST_S)
         needed = _FIGURES.get(self.fault)
         for name in _FIGURES.values():
             if getattr(self, name) is not None and name != needed:
-                raise _wrong(where, f"{name} is given, which is of no use to it")
+                raise _wrong(where, f"{name} has no effect on this fault; remove it")
         if needed is not None and getattr(self, needed) is None:
             raise _wrong(where, f"{needed} is missing")
         bounds = {"delay_s": (0.001, 60.0), "mbit_per_s": (0.001, 1e6), "share": (1e-4, 0.9)}
@@ -237,25 +237,26 @@ class Fault:
         if self.offset_s is not None:
             _check_range(where, "offset_s", self.offset_s, -1e9, 1e9)
             if not self.offset_s:
-                raise _wrong(where, "offset_s is 0, which is no wrong clock")
+                raise _wrong(where, "offset_s must not be 0")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Hypothesis:
-    """The steady state: what must hold over the whole time, faults or not. None: not asked.
+    """The steady-state hypothesis: bounds that must hold despite the faults. None skips a query.
 
     Attributes:
-        uptime: at least this share of the time some learner is in an inner step.
-        goodput: at least this share of the learners' time is spent in inner steps.
-        participation: at least this, contributors over live learners.
-        measured_h: the measured H is within this share of its setting.
-        rounds_lost: at most so many rounds that a learner applied are not on the final lineage.
-        without_merging_s: the global step never stands still for longer.
-        leader_changes: at most so many.
-        expired: at most so many learners are given up as gone, of those that were neither killed,
-            frozen nor cut off.
-        silent_s: none of those is silent for longer.
-        crashes: at most so many processes end that nobody has struck.
+        uptime: minimum share of the time in which at least one learner is in an inner step.
+        goodput: minimum share of the learners' time that is spent in inner steps.
+        participation: minimum ratio of contributors to live learners.
+        measured_h: maximum relative deviation of the measured H from its setting.
+        rounds_lost: maximum number of rounds that a learner applied and that are not on the final
+            lineage.
+        without_merging_s: maximum time without a new global step.
+        leader_changes: maximum number of leader changes.
+        expired: maximum number of learners declared gone that were not killed, frozen or
+            partitioned.
+        silent_s: maximum heartbeat gap of learners that were not killed, frozen or partitioned.
+        crashes: maximum number of process exits that no fault explains.
     """
 
     uptime: float | None = None
@@ -284,22 +285,22 @@ class Hypothesis:
             if getattr(self, name) is not None:
                 _check_range("steady", name, getattr(self, name), 0, _LONGEST_S)
         if not self.asked:
-            raise _wrong("steady", "no query is given: what is to hold while faults happen?")
+            raise _wrong("steady", "no query is given; add one, such as rounds_lost = 0")
 
     @property
     def asked(self) -> dict[str, float]:
-        """What is asked, by the name of the query."""
+        """The configured bounds, by query name."""
         values = {entry.name: getattr(self, entry.name) for entry in fields(self)}
         return {name: value for name, value in values.items() if value is not None}
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class AbortWhen:
-    """When a scenario is given up before its end: then everything is healed at once.
+    """Conditions that abort a scenario and heal all faults.
 
     Attributes:
-        without_merging_s: the global step has stood still for longer.
-        learners_below: fewer learners than that are running.
+        without_merging_s: abort if the global step does not advance for this long.
+        learners_below: abort if fewer learners than this are running.
     """
 
     without_merging_s: float = 300.0
@@ -312,12 +313,12 @@ class AbortWhen:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class FleetShape:
-    """The fleet that is started where the scenario does not get one.
+    """The fleet to start if the scenario is not attached to a running one.
 
     Attributes:
-        learners: how many.
-        standby: whether there is a second synchronizer, and Redis.
-        settings: of ``[run]``, ``[trainer]`` and ``[fleet]``, as in the file of ``diloco run``.
+        learners: the number of learners.
+        standby: whether to start a second synchronizer and Redis.
+        settings: the ``[run]``, ``[trainer]`` and ``[fleet]`` tables of a ``diloco run`` file.
     """
 
     learners: int = 3
@@ -333,15 +334,15 @@ class Scenario:
     """An experiment on a fleet.
 
     Attributes:
-        name: its name.
-        about: what it shows, in a sentence.
-        duration_s: faults begin within this time, and whatever lasts is healed at its end.
-        faults: what is done.
-        steady: what must hold.
-        abort: when it is given up.
-        fleet: what is started for it.
-        ready_s: longest wait for a steady fleet, at the beginning.
-        settle_s: longest wait for the last recoveries, at the end.
+        name: the scenario's name.
+        about: a one-sentence description.
+        duration_s: faults begin within this time. Those still active are healed at its end.
+        faults: the faults to inject.
+        steady: the hypothesis to check.
+        abort: the abort conditions.
+        fleet: the fleet to start.
+        ready_s: maximum wait for a steady fleet at the start.
+        settle_s: maximum wait for recovery at the end.
     """
 
     name: str
@@ -372,6 +373,6 @@ class Scenario:
         if num_strikes > _MOST_STRIKES:
             raise _wrong(
                 where,
-                f"about {num_strikes:.0f} strikes; at most {_MOST_STRIKES}: give longer mtbf_s, or "
-                "a shorter duration_s",
+                f"about {num_strikes:.0f} injections exceed the limit of {_MOST_STRIKES}; increase "
+                "mtbf_s or reduce duration_s",
             )

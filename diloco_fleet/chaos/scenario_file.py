@@ -1,20 +1,20 @@
-"""Scenarios as TOML: read, checked, shortened; those that are shipped, by name.
+"""Loads and validates scenarios from TOML files, or shipped scenarios by name.
 
 ::
 
     about = "..."
-    duration_s = 120            # without an end, a scenario is refused
-    [fleet]                     # what is started for it
+    duration_s = 120            # required
+    [fleet]                     # the fleet to start
     learners = 3
     [fleet.run]                 # settings, as in the file of `diloco run`
-    [steady]                    # what must hold meanwhile
+    [steady]                    # the hypothesis
     rounds_lost = 0
     [[faults]]
     fault = "kill"
     who = "random learner"
     at_s = [20, 60]
     short = { at_s = [10] }     # replaces keys in the short form
-    [short]                     # the same for the whole
+    [short]                     # replaces top-level keys in the short form
     duration_s = 30
 """
 
@@ -40,14 +40,14 @@ SHIPPED: Final = (
     "learner-kill", "learner-churn", "leader-kill", "redis-kill", "datacenter-partition",
     "slow-link", "straggler", "everything",
 )  # fmt: skip
-"""Names of the shipped scenarios, in the order in which all of them are run."""
+"""Names of the shipped scenarios, in the order in which they run."""
 
 SECTIONS: Final = ("run", "trainer", "fleet")
-"""Those of the settings of a fleet, without importing them, which takes seconds."""
+"""The sections of a fleet's settings. Importing their definitions would take seconds."""
 
 _MAX_BYTES: Final = 1 << 20
 _DEEPEST: Final = 16
-"""Tables and lists within each other; dotted keys nest without any bound of the parser."""
+"""Maximum nesting of tables and lists. The parser does not limit dotted keys."""
 _LARGEST: Final = (1 << 63) - 1
 _SHORT: Final = "short"
 _TOP: Final = ("about", "duration_s", "ready_s", "settle_s")
@@ -58,18 +58,18 @@ def load_scenario(name: str, *, short: bool = False) -> Scenario:
     """Reads a scenario.
 
     Args:
-        name: of a shipped one, or a path that ends in ``.toml``.
-        short: its short form.
+        name: the name of a shipped scenario, or a path that ends in ``.toml``.
+        short: whether to use the short form.
 
     Raises:
-        UsageError: CONFIG_UNKNOWN_KEY for a name or key that nobody knows, with the nearest one;
-            CONFIG_INVALID for what is wrong in it.
+        UsageError: CONFIG_UNKNOWN_KEY for an unknown name or key, with the closest match.
+            CONFIG_INVALID for invalid content.
     """
     if name.endswith(".toml"):
         path = Path(name)
         try:
             if path.stat().st_size > _MAX_BYTES or not path.is_file():
-                raise OSError(f"no regular file of at most {_MAX_BYTES} bytes")
+                raise OSError(f"not a regular file of at most {_MAX_BYTES} bytes")
             text = path.read_text(encoding="utf-8")
         except (OSError, ValueError) as error:
             what = getattr(error, "strerror", None) or str(error)
@@ -87,15 +87,15 @@ def parse_scenario(text: str, name: str, *, where: str, short: bool = False) -> 
     """Parses the TOML of a scenario; see `load_scenario`.
 
     Args:
-        text: the file.
-        name: of the scenario.
-        where: the file, for people.
-        short: take the short form.
+        text: the file's content.
+        name: the scenario's name.
+        where: how error messages name the file.
+        short: whether to use the short form.
     """
     try:
         document = tomllib.loads(text)
         if _is_deep(document):
-            raise ValueError(f"tables and lists within each other, more than {_DEEPEST}")
+            raise ValueError(f"tables and lists are nested more than {_DEEPEST} deep")
     except (ValueError, RecursionError) as error:
         raise UsageError(Reason.CONFIG_INVALID, f"scenario {where}: {error}") from error
     where = f"scenario {where}"
@@ -129,7 +129,7 @@ def parse_scenario(text: str, name: str, *, where: str, short: bool = False) -> 
 
 
 def _is_deep(document: Table) -> bool:
-    """Whether tables and lists lie within each other more than `_DEEPEST` times."""
+    """Returns whether tables and lists are nested more than `_DEEPEST` levels deep."""
     values: list[Any] = [document]
     for _ in range(_DEEPEST):
         found = [value for value in values if isinstance(value, dict | list)]
@@ -168,7 +168,7 @@ def _merged(base: Mapping[str, Any], changes: Mapping[str, Any]) -> Table:
 
 
 def _build(cls: type[T], table: Mapping[str, Any], where: str) -> T:
-    """Makes a value of a dataclass from a table; a refusal says where it stands."""
+    """Builds a dataclass from a table. Errors name their location in the file."""
     entries = fields(cls)  # type: ignore[arg-type]
     refuse_unknown(table, [entry.name for entry in entries], where, "key")
     hints = typing.get_type_hints(cls)
@@ -183,7 +183,7 @@ def _build(cls: type[T], table: Mapping[str, Any], where: str) -> T:
 
 
 def _convert(hint: Any, value: object, where: str) -> object:  # noqa: ANN401 - a type hint
-    """Checks a value of TOML against the hint of its field."""
+    """Checks a TOML value against its field's type hint."""
     kinds = [kind for kind in typing.get_args(hint) if kind is not type(None)] or [hint]
     if typing.get_origin(hint) is tuple:
         inner = kinds[0]
@@ -203,7 +203,7 @@ def _convert(hint: Any, value: object, where: str) -> object:  # noqa: ANN401 - 
         return float(value)
     if isinstance(value, kind) and isinstance(value, bool) == (kind is bool):
         return value
-    words = {float: "a number", int: "a whole number", str: "a text", bool: "true or false"}
+    words = {float: "a number", int: "a whole number", str: "a string", bool: "true or false"}
     raise UsageError(
         Reason.CONFIG_INVALID, f"{where} is {value!r}; expected {words.get(kind, 'a table')}"
     )

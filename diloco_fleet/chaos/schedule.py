@@ -1,4 +1,4 @@
-"""From a scenario and a seed to a schedule: the same in every run, on every injector. Pure."""
+"""Draws a schedule from a scenario and a seed, identically for every run and injector. Pure."""
 
 from __future__ import annotations
 
@@ -10,15 +10,15 @@ from diloco_fleet.chaos.scenario import Scenario
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Strike:
-    """A fault that is to happen once.
+    """One planned injection of a fault.
 
     Attributes:
-        number: counts the strikes of a schedule, from 0.
-        fault_index: which fault of the scenario.
-        at_s: when, seconds since the fleet was steady; for one that waits for an event or a
-            point, when it begins to wait.
-        on: the event or point; empty for a time.
-        pick: from 0 to below 1: chooses among those that it may strike.
+        number: position in the schedule, from 0.
+        fault_index: index of the fault in the scenario.
+        at_s: time of the injection, in seconds since the fleet became steady. With ``on``, the time
+            at which it starts waiting for the trigger.
+        on: the triggering event or fault point; empty for a timed injection.
+        pick: a number in [0, 1) that selects among the possible targets.
     """
 
     number: int
@@ -29,15 +29,14 @@ class Strike:
 
 
 def draw_schedule(scenario: Scenario, seed: int) -> tuple[Strike, ...]:
-    """Draws a schedule, in the order of time.
+    """Draws a schedule, sorted by time.
 
-    Each fault has randomness of its own, so that none moves where another one is changed. Times by
-    ``mtbf_s`` are a Poisson process: independent exponential gaps, each of which is drawn and then
-    waited for.
+    Each fault has its own random generator, so changing one fault does not move the others. Times
+    drawn from ``mtbf_s`` form a Poisson process.
 
     Args:
-        scenario: the scenario.
-        seed: decides every choice.
+        scenario: the scenario whose faults are scheduled.
+        seed: determines all times and targets.
     """
     drawn: list[tuple[float, int, str, float]] = []
     for index, fault in enumerate(scenario.faults):

@@ -1,12 +1,12 @@
-"""Whom a fault strikes: a name, a role, one at random, who leads, who follows.
+"""Resolves the targets that a scenario names to processes.
 
 =======================  ===================================================
 ``learner-1``            the process of that name
 ``random learner``       one of a role, chosen by the seed
 ``every learner``        all of a role
-``the leader``           the synchronizer that leads then
-``the follower``         a synchronizer that does not
-``the donor``            the learner that gives its inner state to another one
+``the leader``           the current leader
+``the follower``         a synchronizer other than the leader
+``the donor``            the learner that sends its inner state in a recovery
 =======================  ===================================================
 
 Roles are ``learner`` and ``synchronizer``.
@@ -28,7 +28,7 @@ FOLLOWER: Final = "the follower"
 DONOR: Final = "the donor"
 REDIS: Final = "redis"
 REST: Final = "rest"
-"""In a partition: everybody who is not in the other group."""
+"""In a partition, all processes that are not in the other group."""
 
 _ROLES: Final = (LEARNER, "synchronizer")
 _HOWS: Final = ("random", "every")
@@ -40,20 +40,20 @@ _WORDS: Final = (
 
 
 def check_target(target: str, where: str) -> None:
-    """Refuses what names nobody in any fleet.
+    """Rejects a target that is not valid in any fleet.
 
     Raises:
-        UsageError: CONFIG_INVALID with the nearest words.
+        UsageError: CONFIG_INVALID with the closest valid target.
     """
     if target in _WORDS or _NAMED.fullmatch(target):
         return
     near = difflib.get_close_matches(target, _WORDS, n=1, cutoff=0.5)
     hint = f"did you mean {near[0]!r}?" if near else f"one of {', '.join(_WORDS)}"
-    raise UsageError(Reason.CONFIG_INVALID, f"{where}: nobody is called {target!r}; {hint}")
+    raise UsageError(Reason.CONFIG_INVALID, f"{where}: unknown target {target!r}; {hint}")
 
 
 def speaks_of_synchronizers(target: str) -> bool:
-    """Whether a target can be nobody but a synchronizer."""
+    """Returns whether a target can only resolve to synchronizers."""
     role = target.rpartition(" ")[2]
     return target in {LEADER, FOLLOWER} or is_synchronizer(role)
 
@@ -80,12 +80,12 @@ def check_exists(target: str, names: Collection[str], where: str) -> None:
     if not found:
         raise UsageError(
             Reason.TARGET_NOT_FOUND,
-            f"{where}: this fleet has no {target}; it has {', '.join(sorted(names)) or 'nobody'}",
+            f"{where}: this fleet has no {target}; it has {', '.join(sorted(names)) or 'none'}",
         )
 
 
 def _of_role(target: str, names: Collection[str]) -> list[str]:
-    """Everybody of the role that a target speaks of, in order; empty where it names one."""
+    """Returns all processes of the target's role, in order; empty if it names no role."""
     role = target.rpartition(" ")[2]
     if role == LEARNER:
         return sorted(filter(is_learner, names), key=_by_number)
@@ -100,13 +100,13 @@ def _by_number(name: str) -> tuple[int, str]:
 def resolve_target(
     target: str, names: Collection[str], leader: str | None, pick: float
 ) -> tuple[str, ...]:
-    """Says who it is now; empty where it is nobody at the moment.
+    """Resolves a target to process names; empty if none matches now.
 
     Args:
         target: checked by `check_target`.
-        names: processes that run.
-        leader: name of who leads; None while nobody does.
-        pick: from 0 to below 1, which of several is chosen.
+        names: the running processes.
+        leader: the leader's name; None if there is no leader.
+        pick: a number in [0, 1) that selects among several matches.
     """
     if target in {LEADER, FOLLOWER}:
         if leader is None or leader not in names:
@@ -123,9 +123,10 @@ def resolve_target(
 def resolve_groups(
     groups: Sequence[Sequence[str]], names: Collection[str], leader: str | None, pick: float
 ) -> tuple[tuple[str, ...], ...]:
-    """Says who the groups of a fault are now, the rest left out; nobody is in two places.
+    """Resolves a fault's groups to disjoint process names, leaving out ``rest``.
 
-    A group in which a target is nobody is empty: it would be less than what was planned.
+    If one target of a group has no match, the whole group is empty. A partial group would be a
+    smaller fault than planned.
 
     Args:
         groups: targets, each checked by `check_target`.
@@ -136,7 +137,7 @@ def resolve_groups(
     found: list[dict[int, tuple[str, ...]]] = [{} for _ in groups]
     taken: set[str] = set()
     places = [(g, i) for g, group in enumerate(groups) for i, x in enumerate(group) if x != REST]
-    # Chance chooses among those whom nobody names, and a role is who is left of it.
+    # Resolve named targets first, then random ones, then whole roles from the remaining processes.
     for g, i in sorted(places, key=lambda place: _breadth(groups[place[0]][place[1]])):
         target = groups[g][i]
         free = set(names) - taken if _breadth(target) else names
@@ -150,7 +151,7 @@ def resolve_groups(
 
 
 def _breadth(target: str) -> int:
-    """How wide a target is: one process, one of several, all of them."""
+    """Ranks a target: 0 for a named process, 1 for a random one, 2 for a whole role."""
     how = target.partition(" ")[0]
     return _HOWS.index(how) + 1 if how in _HOWS else 0
 

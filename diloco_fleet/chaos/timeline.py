@@ -1,4 +1,4 @@
-"""The picture of a scenario: inner steps per learner, merges, faults and who led, over time."""
+"""Plots a scenario's timeline: inner steps per learner, merges, faults and leaders."""
 
 from __future__ import annotations
 
@@ -19,13 +19,13 @@ if TYPE_CHECKING:
     from matplotlib.figure import Figure
 
 _TALLEST_FAULTS: Final = 60.0
-"""Inches: thousands of strikes would be more than a picture can hold."""
+"""Maximum height of the faults panel in inches. Thousands of rows would not fit an image."""
 
 _COLORS: Final = ("tab:blue", "tab:orange", "tab:green", "tab:purple", "tab:brown", "tab:cyan")
 
 
 def write_timeline(folder: Path, result: Result, metrics: RunMetrics) -> None:
-    """Draws ``chaos.png``, whole or not at all.
+    """Writes ``chaos.png`` atomically.
 
     Raises:
         DilocoError: DISK_FULL or STORAGE_FAILED.
@@ -34,7 +34,7 @@ def write_timeline(folder: Path, result: Result, metrics: RunMetrics) -> None:
 
 
 def draw_timeline(result: Result, metrics: RunMetrics) -> Figure:
-    """Returns the picture; its time is in seconds since the fleet was steady."""
+    """Returns the figure. Its time axis is in seconds since the fleet became steady."""
     learners = sorted(name for name in metrics.steps if is_learner(name))
     struck = [record for record in result.records if record.began_s is not None]
     rows_of_faults = min(0.3 * len(struck), _TALLEST_FAULTS)
@@ -58,7 +58,7 @@ def draw_timeline(result: Result, metrics: RunMetrics) -> Figure:
 
 
 def _draw_steps(axes: Axes, result: Result, metrics: RunMetrics, learners: Sequence[str]) -> None:
-    """Inner steps and merges since the beginning: a flat line is a standstill."""
+    """Plots cumulative inner steps and merges. A flat line is a stall."""
     for name in learners:
         times = [step.time - result.begin for step in metrics.steps[name]]
         inside = [time for time in times if time >= 0.0]
@@ -73,7 +73,7 @@ def _draw_steps(axes: Axes, result: Result, metrics: RunMetrics, learners: Seque
 def _draw_stepping(
     axes: Axes, result: Result, metrics: RunMetrics, learners: Sequence[str]
 ) -> None:
-    """A bar wherever a learner was in an inner step."""
+    """Draws a bar for each interval in which a learner was in an inner step."""
     for row, name in enumerate(learners):
         spans = [
             (begin - result.begin, end - begin)
@@ -86,7 +86,7 @@ def _draw_stepping(
 
 
 def _draw_faults(axes: Axes, struck: Sequence[Record], result: Result) -> None:
-    """Red while a fault lasts, yellow until the fleet is as before."""
+    """Draws each fault in red while it lasts, then in yellow until recovery."""
     end_s = result.end - result.begin
     for row, record in enumerate(struck):
         began_s = record.began_s or 0.0
@@ -106,7 +106,7 @@ def _draw_faults(axes: Axes, struck: Sequence[Record], result: Result) -> None:
 
 
 def _draw_leader(axes: Axes, result: Result, metrics: RunMetrics) -> None:
-    """Who led, by term."""
+    """Draws the leader of each term."""
     terms = leaderships(metrics)
     names = sorted({term.synchronizer for term in terms})
     ends = [*(term.time for term in terms[1:]), result.end]

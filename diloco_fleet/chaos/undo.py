@@ -1,4 +1,4 @@
-"""What undoes faults, kept until it has worked."""
+"""Keeps the actions that undo faults until they have succeeded."""
 
 from __future__ import annotations
 
@@ -7,26 +7,26 @@ from collections.abc import Callable
 from decoupled_diloco.errors import DilocoError, Reason
 
 Undoing = Callable[[], None]
-"""Undoes one thing that was done; may fail, and is tried again then."""
+"""Undoes one change. It is retried if it fails."""
 
 
 class Undo:
-    """Undoings by the number of their strike."""
+    """Undo actions by injection number."""
 
     def __init__(self) -> None:
         self._undoings: dict[int, list[Undoing]] = {}
 
     def add(self, number: int, undoing: Undoing) -> None:
-        """Keeps what undoes something; to be called before that is done."""
+        """Registers an undo action. Call this before making the change."""
         self._undoings.setdefault(number, []).append(undoing)
 
     def heal(self, number: int) -> None:
-        """Undoes everything of a strike, the last first; what fails is kept, and stops no other.
+        """Undoes an injection's changes in reverse order.
 
-        Whatever an undoing raises, expected or not, is such a failure.
+        An action that raises any exception is kept for a retry, and the others still run.
 
         Raises:
-            DilocoError: what could not be undone.
+            DilocoError: describes the actions that failed.
         """
         failures, kept = [], []
         for undoing in reversed(self._undoings.pop(number, [])):
@@ -44,11 +44,11 @@ class Undo:
             raise DilocoError(Reason.INTERNAL, f"not healed: {'; '.join(failures)}")
 
     def heal_all(self) -> list[str]:
-        """Undoes everything; returns what could not be, for people."""
+        """Undoes all injections and returns a message for each failure."""
         unhealed = []
         for number in sorted(self._undoings, reverse=True):
             try:
                 self.heal(number)
             except DilocoError as error:
-                unhealed.append(f"strike {number}: {error.message}")
+                unhealed.append(f"injection {number}: {error.message}")
         return unhealed

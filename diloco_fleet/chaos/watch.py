@@ -1,5 +1,6 @@
-"""Watches a fleet through the admin services of its synchronizers: one thread for each of them, so
-that one that is frozen holds up no look at the others.
+"""Polls the admin services of a fleet's synchronizers.
+
+Each synchronizer has its own thread, so a frozen one does not delay polling the others.
 """
 
 from __future__ import annotations
@@ -22,16 +23,16 @@ from diloco_fleet.chaos.record import STALE_S
 from diloco_fleet.chaos.sample import LearnerSeen, Sample
 
 LOOK_S: Final = 0.25
-"""Time between two looks."""
+"""Time between two polls."""
 
 _END_S: Final = 10.0
 
 
 class Watch:
-    """Looks at every synchronizer all the time. Use as a context manager.
+    """Polls every synchronizer in the background. Use as a context manager.
 
     Args:
-        addresses: where they listen, by name.
+        addresses: synchronizer addresses by name.
         security: how connections are protected.
         clock: monotonic, seconds.
     """
@@ -68,14 +69,14 @@ class Watch:
             thread.join(_END_S)
 
     def answers(self) -> dict[str, Seen]:
-        """What each synchronizer answered last, without what is too old to be true."""
+        """Returns each synchronizer's latest answer, omitting stale ones."""
         now = self._clock()
         with self._lock:
             return {n: seen for n, (at_s, seen) in self._answers.items() if now - at_s <= STALE_S}
 
     def _look(self, name: str, client: StatusClient) -> None:
         while not self._stop.wait(LOOK_S):
-            # A closed channel raises ValueError or cancels: the watch is over.
+            # A closed channel raises ValueError or cancels the call when the watch ends.
             with suppress(DilocoError, ValueError, grpc.FutureCancelledError):
                 [seen] = client.look()
                 with self._lock:
@@ -83,10 +84,10 @@ class Watch:
 
 
 def ask_sync_interval(addresses: Iterable[str], security: Security) -> int | None:
-    """Returns the setting of H, as a synchronizer serves it; None where none answers.
+    """Asks the synchronizers for the configured H. Returns None if none answers.
 
     Args:
-        addresses: where they listen.
+        addresses: the synchronizers' addresses.
         security: see `Watch`.
     """
     client = StatusClient(",".join(addresses), security)
@@ -108,12 +109,12 @@ def make_sample(
     ended: str = "",
     nodes: Mapping[str, str] = MappingProxyType({}),
 ) -> Sample:
-    """Brings together what synchronizers and injector know.
+    """Builds a sample from the synchronizers' answers and the injector's process state.
 
     Args:
-        answers: of synchronizers, by name.
-        at_s: the time.
-        running: names of the processes that run.
+        answers: the synchronizers' answers by name.
+        at_s: the time of the sample.
+        running: names of the running processes.
         restarts: see `Sample`.
         struck: see `Sample`.
         ended: see `Sample`.

@@ -1,4 +1,4 @@
-"""A composed fleet as its engine knows it: which container is who, and what its processes wrote."""
+"""Maps the containers of a Compose fleet to scenario names, and reads their metrics."""
 
 from __future__ import annotations
 
@@ -28,18 +28,17 @@ _MAX_BYTES: Final = 1 << 30
 
 
 class ComposedFleet:
-    """The containers of a composed fleet.
+    """The containers of a Compose fleet.
 
-    Learners are called ``learner-0`` and so on, in the order of service and number, whatever id
-    they have in the run; synchronizers ``synchronizer-0``, then ``synchronizer-1``. A name is kept
-    by whoever has that service and number: also by a container that was made anew.
+    Learners and synchronizers are numbered by service and replica number, regardless of their ids
+    in the run. A recreated container keeps its name.
 
     Args:
         client: the engine.
-        project: of the composed fleet.
+        project: the Compose project.
 
     Raises:
-        UsageError: TARGET_NOT_FOUND where the engine has no such fleet.
+        UsageError: TARGET_NOT_FOUND if the engine has no such fleet.
     """
 
     def __init__(self, client: DockerClient, project: str) -> None:
@@ -61,7 +60,7 @@ class ComposedFleet:
             )
 
     def refresh(self) -> None:
-        """Looks which containers there are now.
+        """Reloads the list of containers.
 
         Raises:
             DilocoError: ENGINE_UNAVAILABLE.
@@ -73,7 +72,7 @@ class ComposedFleet:
             all=True, filters={"label": f"{_PROJECT}={self.project}"}, ignore_removed=True
         )
         lasting = [x for x in found if x.labels.get(_ONE_OFF) != "True"]
-        # While one is made anew there are two for a moment; the newer one counts.
+        # Two containers exist briefly while one is recreated. Use the newer one.
         lasting.sort(key=lambda container: str(container.attrs.get("Created", "")))
         return {_place(container): container for container in lasting}
 
@@ -83,20 +82,20 @@ class ComposedFleet:
         for name, container in here.items():
             before = self._containers.get(name)
             if before is not None and before.id != container.id:
-                # Made anew: it counts from 0, and may have another id in the run.
+                # A recreated container counts restarts from 0 and may have a new learner id.
                 self._restarts[name] += _num_restarts(before)
                 self._ids.pop(self._id_of.pop(name, ""), None)
         self._containers |= here
 
     def names(self) -> frozenset[str]:
-        """Everybody of the fleet."""
+        """Returns the names of all processes."""
         return frozenset(self._places)
 
     def container(self, name: str) -> Container:
-        """The container of a name, as it is now.
+        """Returns the current container for a name.
 
         Raises:
-            DilocoError: TARGET_NOT_FOUND where there is none.
+            DilocoError: TARGET_NOT_FOUND if there is none.
         """
         if not exists(self._containers[name]):
             self.refresh()
@@ -105,26 +104,26 @@ class ComposedFleet:
         return self._containers[name]
 
     def there(self) -> frozenset[str]:
-        """Names of those that have a container now, running or not."""
+        """Returns the names that have a container now, running or not."""
         self.refresh()
         return frozenset(self._there)
 
     def running(self) -> list[str]:
-        """Names of those that ran at the last `refresh`, frozen or not."""
+        """Returns the names that were running or frozen at the last `refresh`."""
         return [name for name in self._there if _pid(self._containers[name]) > 0]
 
     def restarts(self) -> dict[str, int]:
-        """How often the engine had started each container again, at the last `refresh`."""
+        """Returns the restarts per container at the last `refresh`."""
         return {
             name: self._restarts[name] + _num_restarts(container)
             for name, container in self._containers.items()
         }
 
     def pid(self, name: str) -> int:
-        """Pid of the first process of a container, on the host.
+        """Returns the host pid of a container's first process.
 
         Raises:
-            DilocoError: TARGET_NOT_FOUND where it is not running.
+            DilocoError: TARGET_NOT_FOUND if the container is not running.
         """
         pid = _pid(self.container(name))
         if pid <= 0:
@@ -132,10 +131,10 @@ class ComposedFleet:
         return pid
 
     def addresses(self) -> dict[str, str]:
-        """Where the synchronizers are reached from here.
+        """Returns the synchronizers' published addresses.
 
         Raises:
-            UsageError: TARGET_NOT_FOUND where a port is not published.
+            UsageError: TARGET_NOT_FOUND if a port is not published.
         """
         addresses = {}
         for name in self._places:
@@ -149,15 +148,15 @@ class ComposedFleet:
             if not entries:
                 raise UsageError(
                     Reason.TARGET_NOT_FOUND,
-                    f"{name} publishes no port, so nobody can watch it from here; publish its port "
-                    "on 127.0.0.1, and see that it runs",
+                    f"{name} publishes no port, so it cannot be watched from here; publish its port "
+                    "on 127.0.0.1, and check that it is running",
                 )
             host = _EVERYWHERE.get(entries[0]["HostIp"], entries[0]["HostIp"])
             addresses[name] = f"{f'[{host}]' if ':' in host else host}:{entries[0]['HostPort']}"
         return addresses
 
     def learner_ids(self) -> dict[str, str]:
-        """Names of learners by their id in the run, as far as they have one yet."""
+        """Returns scenario names by learner id, for learners that have an id."""
         for name, container in self._containers.items():
             if not name.startswith("learner") or name in self._id_of:
                 continue
@@ -170,21 +169,21 @@ class ComposedFleet:
         return self._ids
 
     def metrics(self) -> RunMetrics:
-        """What the processes wrote, with learners under their names here; empty without any."""
+        """Returns the metrics with learners under their scenario names."""
         ids = self.learner_ids()
         texts: dict[str, str] = {}
         for container in self._containers.values():
             folder = setting(container, "run_dir")
             if folder and not texts:
                 texts = self._read(container, f"{folder}/metrics")
-                # Synchronizers last: a round that a learner has applied by then is in a journal.
+                # Read synchronizers last, so their journals hold every round a learner applied.
                 later = self._read(container, f"{folder}/metrics").items()
                 texts |= {name: text for name, text in later if is_synchronizer(_stem(name))}
         named = {_stem(name): text for name, text in texts.items() if _stem(name) != name}
         return parse_named(named, ids)
 
     def _read(self, container: Container, path: str) -> dict[str, str]:
-        """Files of a container at a path, by name; empty where there is none."""
+        """Returns the container's files at a path, by name; empty if there are none."""
         try:
             content = call_engine(lambda: _archive(container, path), str(container.name))
         except DilocoError as error:
@@ -215,10 +214,10 @@ def _archive(container: Container, path: str) -> bytes:
 
 
 def exists(container: Container) -> bool:
-    """Brings what is known of a container up to date; returns False where it is gone.
+    """Reloads a container's state. Returns False if the container is gone.
 
     Raises:
-        DilocoError: ENGINE_UNAVAILABLE, FAULT_IMPOSSIBLE with the words of the engine.
+        DilocoError: ENGINE_UNAVAILABLE, or FAULT_IMPOSSIBLE with the engine's message.
     """
     try:
         call_engine(container.reload, str(container.name))
@@ -230,10 +229,10 @@ def exists(container: Container) -> bool:
 
 
 def call_engine(work: Any, what: str) -> Any:  # noqa: ANN401 - whatever the engine answers
-    """Asks the engine for something.
+    """Calls the engine and translates its errors.
 
     Raises:
-        DilocoError: TARGET_NOT_FOUND, ENGINE_UNAVAILABLE or FAULT_IMPOSSIBLE with its words.
+        DilocoError: TARGET_NOT_FOUND, ENGINE_UNAVAILABLE or FAULT_IMPOSSIBLE.
     """
     import requests
     from docker.errors import APIError, DockerException, NotFound
@@ -246,7 +245,7 @@ def call_engine(work: Any, what: str) -> Any:  # noqa: ANN401 - whatever the eng
         ) from error
     except APIError as error:
         raise DilocoError(
-            Reason.FAULT_IMPOSSIBLE, f"the engine refuses it for {what}: {error.explanation}"
+            Reason.FAULT_IMPOSSIBLE, f"the engine rejected a call for {what}: {error.explanation}"
         ) from error
     except (DockerException, requests.RequestException) as error:
         raise DilocoError(
@@ -273,7 +272,7 @@ def _num_restarts(container: Container) -> int:
 
 
 def setting(container: Container, name: str) -> str:
-    """A setting of a container's command, by its option or its variable; empty for neither."""
+    """Returns a setting from a container's flags or environment; empty if it is unset."""
     flag = f"--{name.replace('_', '-')}"
     words = [str(word) for word in container.attrs.get("Args") or ()]
     for index, word in enumerate(words):

@@ -1,7 +1,7 @@
-"""Injector `docker`: faults for the containers of a composed fleet, which runs already and goes on.
+"""The `docker` injector: injects faults into a running Compose fleet and leaves it running.
 
-A crash is SIGKILL from the host, so that restart policies act: what is killed by ``docker kill``
-stays down. That is how Redis is taken away.
+A crash is a SIGKILL from the host, so that restart policies apply. A container killed by ``docker
+kill`` stays down, which is how the redis-loss fault works.
 """
 
 from __future__ import annotations
@@ -41,15 +41,15 @@ _LOOK_S: Final = 1.0
 
 
 def connect(project: str, security: Security) -> DockerInjector:
-    """Returns the injector for a composed fleet of this machine's engine.
+    """Returns the injector for a Compose fleet on this machine's engine.
 
     Args:
-        project: of the composed fleet.
+        project: the Compose project.
         security: how connections to its synchronizers are protected.
 
     Raises:
-        UsageError: ENGINE_UNAVAILABLE where no engine can be asked, TARGET_NOT_FOUND where it has
-            no such fleet.
+        UsageError: ENGINE_UNAVAILABLE if the engine is unreachable, TARGET_NOT_FOUND if it has no
+            such fleet.
     """
     try:
         import docker
@@ -62,13 +62,13 @@ def connect(project: str, security: Security) -> DockerInjector:
 
 
 def open_engine(make: Callable[[], DockerClient]) -> DockerClient:
-    """Returns an engine that answers.
+    """Connects to the engine and checks that it answers.
 
     Args:
-        make: connects to it.
+        make: creates the client.
 
     Raises:
-        UsageError: ENGINE_UNAVAILABLE, saying whether it does not run or may not be used.
+        UsageError: ENGINE_UNAVAILABLE if the engine is not running or access is denied.
     """
     import requests
     from docker.errors import DockerException
@@ -91,11 +91,11 @@ def open_engine(make: Callable[[], DockerClient]) -> DockerClient:
 
 
 class DockerInjector(Injector):
-    """Strikes the containers of a composed fleet.
+    """Injects faults into the containers of a Compose fleet.
 
     Args:
         client: the engine.
-        project: of the composed fleet.
+        project: the Compose project.
         host: the machine on which it runs.
         links: disturbs the links of its containers.
         security: how connections to its synchronizers are protected.
@@ -128,9 +128,9 @@ class DockerInjector(Injector):
         """See `Injector.refusal`."""
         kind = fault.fault
         if fault.at_point or kind is FaultKind.CLOCK_SKEW:
-            return "the processes of containers were started without faults; use injector process"
+            return "the containers were started without fault points; use injector process"
         if kind in OF_NODES:
-            return "containers of one engine are on no node that could be emptied; use restart"
+            return "Compose containers have no node to evict them from; use restart"
         if kind is FaultKind.DISK_FULL and not all(map(self._has_small_store, self._stores())):
             return (
                 "a store lies on a disk of the host, which must not be filled; give the "
@@ -143,7 +143,7 @@ class DockerInjector(Injector):
         return ""
 
     def _not_here(self) -> str:
-        """Says that the containers run on another machine; empty where they do not."""
+        """Returns a message if the containers run on another machine; otherwise empty."""
         for name in self._fleet.names():
             container = self._fleet.container(name)
             pid = int(container.attrs["State"]["Pid"])
@@ -152,19 +152,19 @@ class DockerInjector(Injector):
                     continue  # it has just been started again
                 return (
                     "the engine runs its containers on another machine, or in a virtual one; run "
-                    "it where they are"
+                    "`diloco chaos` on that machine"
                 )
         return ""
 
     def _stays_down(self, who: str) -> str:
-        """Says who would not be started again; empty where everybody is."""
+        """Returns a message if a possible target would not be restarted; otherwise empty."""
         role = who.rpartition(" ")[2]
         names = self._fleet.names()
         of_role = is_learner if role == LEARNER else is_synchronizer
         for name in sorted({who} & names or set(filter(of_role, names))):
             policy = self._fleet.container(name).attrs["HostConfig"].get("RestartPolicy") or {}
             if policy.get("Name") in {None, "", "no"}:
-                return f"{name} has no restart policy, so nobody starts it again"
+                return f"{name} has no restart policy, so it would stay down"
         return ""
 
     def _stores(self) -> list[str]:
@@ -236,7 +236,7 @@ class DockerInjector(Injector):
                 self._disturb(action.number, action.fault, name)
 
     def arm(self, action: Arm) -> None:
-        """Containers strike themselves at no point of the protocol; refused before."""
+        """Always raises, because containers have no fault points. See `refusal`."""
         raise DilocoError(Reason.FAULT_IMPOSSIBLE, self.refusal(action.fault))
 
     def heal(self, number: int) -> None:
@@ -249,7 +249,7 @@ class DockerInjector(Injector):
         return self._undo.heal_all()
 
     def settle(self) -> None:
-        """The fleet goes on."""
+        """Leaves the fleet running."""
 
     def metrics(self) -> RunMetrics:
         """See `Injector.metrics`."""
@@ -264,7 +264,7 @@ class DockerInjector(Injector):
 
     def _freeze(self, number: int, container: Container) -> None:
         def thaw() -> None:
-            # Who was killed or made anew meanwhile is frozen no more.
+            # A container that was killed or recreated is no longer frozen.
             if exists(container) and container.status == "paused":
                 call_engine(container.unpause, str(container.name))
 
@@ -287,7 +287,7 @@ class DockerInjector(Injector):
         filler = f"{setting(container, 'store')}/.filler"
 
         def make_room() -> None:
-            # Where it does not run, its disk is gone, and what filled it, too.
+            # A stopped container has lost its tmpfs, including the filler.
             if exists(container) and container.status == "running":
                 self._execute(container, name, ["rm", "-f", filler])
 
@@ -297,7 +297,7 @@ class DockerInjector(Injector):
         said = " ".join(done.output.decode(errors="replace").split())
         if "No space left" not in said:
             raise DilocoError(Reason.FAULT_IMPOSSIBLE, f"dd in {name}: {said}")
-        # A store makes room as it goes, by removing what is outdated: that is taken, too.
+        # A store frees space by deleting old files, so keep filling it.
         again = f"{' '.join(command)} oflag=append conv=nocreat,notrunc"
         keep_full = f"while [ -e {filler} ]; do {again}; sleep 0.1; done"
         call_engine(lambda: container.exec_run(["sh", "-c", keep_full], detach=True), name)

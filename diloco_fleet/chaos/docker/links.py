@@ -33,11 +33,7 @@ _END_S: Final = 30.0
 class LinkedContainer:
     """A container whose links are disturbed.
 
-    Attributes:
-        name: in the scenario.
-        container_id: of the engine.
-        pid: of its first process, on the host.
-        ipv6: whether it has addresses of IPv6.
+    Attributes:: the container's name in the scenario.
     """
 
     name: str
@@ -46,39 +42,39 @@ class LinkedContainer:
     ipv6: bool
 
     def inside(self, *command: str) -> list[str]:
-        """The command that does something in its network."""
+        """Wraps a command so that it runs in the container's network namespace."""
         return ["nsenter", "--target", str(self.pid), "--net", *command]
 
 
 @dataclass(frozen=True, slots=True)
 class Link:
-    """A link of a container: the names of its two ends."""
+    """The device names at both ends of a container's veth link."""
 
     inside: str
     outside: str
 
 
 class Held(Protocol):
-    """Packets that somebody holds; see `PacketDelay`."""
+    """Delays or drops packets in user space; see `PacketDelay`."""
 
     problem: str
 
     def begin(self) -> None:
-        """Begins to hold them."""
+        """Starts holding packets."""
 
     def end(self) -> None:
-        """Ends it; again and again where that fails."""
+        """Stops holding packets. It is retried if it fails."""
 
 
 Hold = Callable[[Host, LinkedContainer, Sequence[Link], Fault], Held]
 
 
 class Links:
-    """Disturbs links of containers, and knows what undoes it.
+    """Disturbs the links of containers and registers the undo actions.
 
     Args:
-        host: where the containers are.
-        hold: holds packets where the kernel cannot by itself.
+        host: the machine that runs the containers.
+        hold: holds packets in user space if the kernel lacks netem.
     """
 
     def __init__(self, host: Host, hold: Hold | None = None) -> None:
@@ -87,7 +83,7 @@ class Links:
         self._held: dict[int, list[Held]] = {}
 
     def refusal(self, fault: Fault) -> str:
-        """Says why a link cannot be disturbed like that; empty where it can."""
+        """Returns why the fault cannot be applied to a link; empty if it can."""
         why = self._host.refusal(*discipline(fault))
         if not why or fault.fault is FaultKind.BANDWIDTH:
             return why
@@ -105,10 +101,10 @@ class Links:
         """Disturbs every link of a container.
 
         Args:
-            number: of the strike.
-            fault: how.
-            container: whose links.
-            keep: takes what undoes something, before that is done.
+            number: the injection's number.
+            fault: the fault to inject.
+            container: the target.
+            keep: registers an undo action before each change.
 
         Raises:
             DilocoError: FAULT_IMPOSSIBLE.
@@ -127,10 +123,10 @@ class Links:
                 self._shape(container, [], link.outside, how, keep)
 
     def check(self, number: int) -> None:
-        """Looks whether a fault that is over was done to its end.
+        """Checks that a healed fault stayed in effect for its whole duration.
 
         Raises:
-            DilocoError: FAULT_IMPOSSIBLE where it was not.
+            DilocoError: FAULT_IMPOSSIBLE if it did not.
         """
         problems = [held.problem for held in self._held.pop(number, []) if held.problem]
         if problems:
@@ -172,30 +168,30 @@ class Links:
             return _SHAPED.search(shown) is not None
 
         def undo() -> None:
-            # A container that was started again has new links, undisturbed.
+            # A restarted container has new, undisturbed links.
             if self._host.owns(container.pid, container.container_id) and is_shaped():
                 self._host.run(*prefix, "tc", "qdisc", "del", "dev", device, "root")
 
         if is_shaped():
             raise _impossible(
-                f"{device} of {container.name} is shaped already, by somebody else; end that first"
+                f"{device} of {container.name} is shaped already; remove that qdisc first"
             )
         keep(undo)
         self._host.run(*prefix, "tc", "qdisc", "add", "dev", device, "root", *how)
 
 
 class PacketDelay:
-    """Holds packets of a container in a process of its own: see `packet_delay`.
+    """Holds a container's packets in a separate process; see `packet_delay`.
 
     Args:
         host: this machine.
-        container: whose packets.
+        container: the target.
         links: its links.
-        fault: how they are disturbed.
+        fault: the latency or loss to apply.
 
     Attributes:
-        problem: why it did not last until its end; empty where it did.
-        process: while there is one.
+        problem: why the fault ended early; empty if it did not.
+        process: the process, while it exists.
     """
 
     def __init__(
@@ -221,9 +217,9 @@ class PacketDelay:
         """Starts the process; returns once packets are held.
 
         Raises:
-            DilocoError: FAULT_IMPOSSIBLE, with its words.
+            DilocoError: FAULT_IMPOSSIBLE with the process's error message.
         """
-        # A session of its own: Ctrl-C is for who heals, and that ends this, too.
+        # Use a new session, so that Ctrl-C reaches only the injector, which then ends this process.
         self.process = subprocess.Popen(
             self._command,
             stdin=subprocess.PIPE,
@@ -244,10 +240,10 @@ class PacketDelay:
             self._said += said
 
     def end(self) -> None:
-        """Ends the process, and what it may have left behind.
+        """Ends the process and removes any rules that it left behind.
 
         Raises:
-            DilocoError: FAULT_IMPOSSIBLE where its rules cannot be removed.
+            DilocoError: FAULT_IMPOSSIBLE if the rules cannot be removed.
         """
         process = self.process
         if process is None:
@@ -255,7 +251,7 @@ class PacketDelay:
         if process.returncode is None and process.poll() is not None:
             self.problem = f"packets of {self._name} were not held to the end: {self._last_words()}"
         self._end(process)
-        # Killed, it could not remove its rules itself.
+        # A killed process could not remove its own rules.
         queue = self._said.partition(b"\n")[0]
         if process.returncode != 0 and queue.isdigit():
             rules = make_rules(int(queue), self._devices, both=self._both, ipv6=self._ipv6)
@@ -281,7 +277,7 @@ class PacketDelay:
 
 
 def discipline(fault: Fault) -> list[str]:
-    """How links are disturbed, as ``tc`` takes it."""
+    """Returns the ``tc`` queueing discipline for a fault."""
     if fault.mbit_per_s is not None:
         return ["tbf", "rate", f"{max(round(fault.mbit_per_s * 1000), 1)}kbit", *_BURST]
     limit = ("limit", str(QUEUE_PACKETS))
@@ -292,7 +288,7 @@ def discipline(fault: Fault) -> list[str]:
 
 
 def goes_both_ways(fault: Fault) -> bool:
-    """Whether it strikes what comes to a container, too, and not only what it sends."""
+    """Returns whether the fault affects incoming as well as outgoing packets."""
     return fault.fault is not FaultKind.LOSS
 
 

@@ -1,4 +1,4 @@
-"""Cuts containers off by taking them off the networks that they share with others."""
+"""Partitions containers by disconnecting them from the networks that they share."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ if TYPE_CHECKING:
     from docker.models.networks import Network
 
 Keep = Callable[[Undoing], None]
-"""Takes what undoes something, before that is done."""
+"""Registers an undo action before the change is made."""
 
 
 def networks_of(container: Container) -> dict[str, dict[str, Any]]:
@@ -24,7 +24,7 @@ def networks_of(container: Container) -> dict[str, dict[str, Any]]:
 
 
 class Partitions:
-    """Cuts off groups of a composed fleet.
+    """Partitions the containers of a Compose fleet.
 
     Args:
         client: the engine.
@@ -36,17 +36,17 @@ class Partitions:
         self._fleet = fleet
 
     def cut(self, number: int, groups: tuple[tuple[str, ...], ...], keep: Keep) -> None:
-        """Takes the first group off every network that it shares with the second one.
+        """Disconnects the first group from every network that it shares with the second.
 
-        Where it is more than one, its members get a network of their own, under the same names.
+        A first group with several members gets its own network, with the same aliases.
 
         Args:
-            number: of the strike.
+            number: the injection's number.
             groups: names of both groups.
             keep: see `Keep`.
 
         Raises:
-            DilocoError: why the engine does not do it.
+            DilocoError: the engine rejected a change.
         """
         one, other = groups
         there = self._fleet.there()
@@ -73,7 +73,7 @@ class Partitions:
         fixed = settings.get("IPAMConfig") or {}
 
         def put_back() -> None:
-            # Made anew, it is on its networks already.
+            # A recreated container is already connected.
             if exists(container) and network_name not in networks_of(container):
                 call_engine(
                     lambda: network.connect(
@@ -104,7 +104,7 @@ class Partitions:
     @staticmethod
     def _leaving(network: Network, container: Container) -> Undoing:
         def leave() -> None:
-            # One that does not run is not listed by the network, and would keep it all the same.
+            # The network does not list a stopped container, which would still refer to it.
             if exists(container) and network.name in networks_of(container):
                 call_engine(lambda: network.disconnect(container, force=True), str(container.name))
 

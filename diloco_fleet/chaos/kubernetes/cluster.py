@@ -1,4 +1,4 @@
-"""One namespace of a cluster: what is asked of its API, in plain JSON."""
+"""A client for one Kubernetes namespace that returns plain JSON objects."""
 
 from __future__ import annotations
 
@@ -12,26 +12,26 @@ from diloco_fleet.chaos.kubernetes.errors import call_cluster, command_not_run
 from diloco_fleet.chaos.kubernetes.forward import Tunnel
 
 Object = dict[str, Any]
-"""An object of the API, as its JSON says it."""
+"""An API object as parsed JSON."""
 
 FLEET: Final = "app.kubernetes.io/part-of=decoupled-diloco"
-"""Selects whatever belongs to a fleet."""
+"""Label selector for all objects of a fleet."""
 
 _CALL_S: Final = 10.0
 _COMMAND_S: Final = 30.0
 _ERRORS: Final = 3
-"""Channel on which a command's end is told."""
+"""The exec channel that carries a command's exit status."""
 
 
 def open_cluster(namespace: str, context: str | None = None) -> Cluster:
-    """Returns a namespace of the cluster that kubectl would ask, or of the one we are in.
+    """Opens a namespace using the kubeconfig, or else the in-cluster configuration.
 
     Args:
-        namespace: of the fleet.
-        context: of the kubeconfig; None for its current one.
+        namespace: the fleet's namespace.
+        context: the kubeconfig context; None for the current one.
 
     Raises:
-        UsageError: ENGINE_UNAVAILABLE where no cluster can be asked, saying what is missing.
+        UsageError: ENGINE_UNAVAILABLE if no cluster is reachable. The message names the cause.
     """
     try:
         from kubernetes import client, config
@@ -65,13 +65,13 @@ def open_cluster(namespace: str, context: str | None = None) -> Cluster:
 class Cluster:
     """The objects of a namespace, and the nodes.
 
-    Every method raises DilocoError: TARGET_NOT_FOUND, ENGINE_UNAVAILABLE, or FAULT_IMPOSSIBLE with
-    the cluster's words.
+    Every method may raise DilocoError: TARGET_NOT_FOUND, ENGINE_UNAVAILABLE, or FAULT_IMPOSSIBLE
+    with the cluster's message.
 
     Args:
-        connect: makes one more client of its API. Commands and connections have one each, for they
-            change it while they begin.
-        namespace: which one.
+        connect: creates an API client. Each exec and port forward needs its own, because the
+            library patches the client while it connects.
+        namespace: the fleet's namespace.
     """
 
     def __init__(self, connect: Callable[[], Any], namespace: str) -> None:
@@ -88,7 +88,7 @@ class Cluster:
         self._reviews = client.AuthorizationV1Api(self._client)
 
     def close(self) -> None:
-        """Lets go of its connections."""
+        """Closes the client's connections."""
         self._client.close()
 
     # -- reading ----------------------------------------------------------------------------------
@@ -102,9 +102,9 @@ class Cluster:
         return self._one(f"pod {name}", self._core.read_namespaced_pod, name, self.namespace)
 
     def workloads(self) -> list[Object]:
-        """What starts the processes of a fleet: StatefulSets and Jobs, each with its kind.
+        """Returns the fleet's StatefulSets and Jobs, each with its kind.
 
-        Known by the labels of their pods: Jobs that a JobSet makes have none of the fleet's.
+        They are matched by their pods' labels, because Jobs created by a JobSet lack the fleet's.
         """
         listers = {
             "StatefulSet": self._apps.list_namespaced_stateful_set,
@@ -135,14 +135,14 @@ class Cluster:
     def may(
         self, verb: str, resource: str, *, group: str = "", only: str = "", whole: bool = False
     ) -> bool:
-        """Whether whoever asks may do something.
+        """Returns whether the current credentials permit an operation.
 
         Args:
             verb: get, create, ...
             resource: such as ``pods``, or ``pods/exec``.
-            group: of the API.
-            only: name of the only object that is meant; empty for any.
-            whole: True for what is in no namespace.
+            group: the API group.
+            only: the name of a single object; empty for any.
+            whole: True for cluster-scoped resources.
         """
         kind, _, sub = resource.partition("/")
         attributes = {
@@ -161,18 +161,18 @@ class Cluster:
     # -- changing ---------------------------------------------------------------------------------
 
     def mark_pod(self, name: str, labels: Mapping[str, str | None]) -> None:
-        """Sets labels of a pod; None takes one away. One that is gone meanwhile is no error."""
+        """Sets a pod's labels; None removes one. A missing pod is not an error."""
         patch = {"metadata": {"labels": dict(labels)}}
         change = self._core.patch_namespaced_pod
         with _may_be_gone():
             self._one(f"pod {name}", change, name, self.namespace, patch)
 
     def delete_pod(self, pod: Object, *, grace_s: int | None = None) -> None:
-        """Deletes this very pod.
+        """Deletes a pod, unless another pod has taken its name.
 
         Args:
-            pod: which one.
-            grace_s: how long it may take to end; None for as long as it says itself.
+            pod: the pod to delete.
+            grace_s: the grace period; None for the pod's own.
         """
         options: Object = {"preconditions": {"uid": pod["metadata"]["uid"]}}
         if grace_s is not None:
@@ -182,7 +182,7 @@ class Cluster:
         self._one(f"pod {name}", delete, name, self.namespace, body=options)
 
     def evict_pod(self, pod: Object) -> None:
-        """Evicts this very pod.
+        """Evicts a pod, unless another pod has taken its name.
 
         Raises:
             HeldUpError: a disruption budget does not allow it now.
@@ -222,10 +222,10 @@ class Cluster:
         return self._one(f"Lease {name}", self._leases.read_namespaced_lease, name, self.namespace)
 
     def write_lease(self, lease: Object) -> Object:
-        """Creates a Lease, or replaces the one of its resource version; returns it as it is now.
+        """Creates a Lease, or replaces it at its resource version. Returns the stored Lease.
 
         Raises:
-            ConflictError: it is there already, or somebody has changed it.
+            ConflictError: the Lease already exists or has changed.
         """
         name = lease["metadata"]["name"]
         if "resourceVersion" in lease["metadata"]:
@@ -235,7 +235,7 @@ class Cluster:
         return self._one(f"Lease {name}", create, self.namespace, lease)
 
     def delete_lease(self, lease: Object) -> None:
-        """Deletes this very Lease, as it was read."""
+        """Deletes a Lease if it has not changed since it was read."""
         meta = lease["metadata"]
         options = {
             "preconditions": {"uid": meta["uid"], "resourceVersion": meta["resourceVersion"]}
@@ -249,10 +249,10 @@ class Cluster:
         """Runs a command in a container.
 
         Returns:
-            Its exit code, None where the connection ended without one, and what it said.
+            The exit code and the output. The code is None if the connection ended without one.
 
         Raises:
-            DilocoError: TARGET_NOT_FOUND also where the container does not run at the moment.
+            DilocoError: TARGET_NOT_FOUND also if the container is not running.
         """
         from kubernetes import client, stream
 
@@ -280,11 +280,11 @@ class Cluster:
                         f"{command[0]} in pod {pod} does not end within {_COMMAND_S:g} s",
                     )
                 end = connection.read_channel(_ERRORS)
-                # Some versions of the client answer "" where nothing was said.
+                # Some client versions return "" instead of bytes for empty output.
                 said = (connection.read_stdout() or b"") + (connection.read_stderr() or b"")
             finally:
                 connection.close()
-                # Closing leaves it open where the other side was first.
+                # close() leaves the socket open if the other side closed first.
                 connection.sock.shutdown()
             return _exit_code(end, pod), said.decode(errors="replace")
 
@@ -345,7 +345,7 @@ def labels_of_pods(workload: Object) -> dict[str, str]:
 
 
 def _exit_code(end: bytes, pod: str) -> int | None:
-    """The exit code in what is told of a command's end; None where nothing is.
+    """Parses the exit code from an exec status; None if there is no status.
 
     Raises:
         DilocoError: see `command_not_run`.

@@ -1,4 +1,4 @@
-"""Errors of a cluster's API in our words."""
+"""Translates Kubernetes API errors into DilocoError."""
 
 from __future__ import annotations
 
@@ -21,11 +21,14 @@ _NOT_RUNNING: Final = (
     "container is not created or running",
     "cannot exec in a stopped",
 )
-"""How API server, kubelet and runtimes say that a container does not run; no status tells that."""
+"""Messages by which API server, kubelet and runtimes report a stopped container.
+
+No status code identifies this case.
+"""
 
 
 class ConflictError(DilocoError):
-    """Somebody else was faster: an object is there already, or is another one now."""
+    """An object already exists or has changed."""
 
 
 class HeldUpError(DilocoError):
@@ -33,12 +36,12 @@ class HeldUpError(DilocoError):
 
 
 def call_cluster(work: Callable[[], Any], what: str) -> Any:  # noqa: ANN401 - whatever it answers
-    """Asks a cluster for something.
+    """Calls the cluster and translates its errors.
 
     Raises:
         ConflictError: for a conflict.
-        HeldUpError: where a disruption budget holds it up.
-        DilocoError: TARGET_NOT_FOUND, ENGINE_UNAVAILABLE or FAULT_IMPOSSIBLE with its words.
+        HeldUpError: a disruption budget blocks the eviction.
+        DilocoError: TARGET_NOT_FOUND, ENGINE_UNAVAILABLE or FAULT_IMPOSSIBLE.
     """
     import urllib3
     from kubernetes.client.exceptions import ApiException
@@ -54,9 +57,9 @@ def call_cluster(work: Callable[[], Any], what: str) -> Any:  # noqa: ANN401 - w
 
 
 def command_not_run(what: str, said: str) -> DilocoError:
-    """The error for a command that a cluster has accepted, and then could not run.
+    """Returns the error for a command that the cluster accepted but could not run.
 
-    TARGET_NOT_FOUND where its container does not run, else FAULT_IMPOSSIBLE.
+    The reason is TARGET_NOT_FOUND if the container is not running, otherwise FAULT_IMPOSSIBLE.
     """
     if _says_not_running(said):
         return DilocoError(Reason.TARGET_NOT_FOUND, f"{what} does not run now: {said}")
@@ -75,22 +78,22 @@ def _in_our_words(error: Any, what: str) -> DilocoError:  # noqa: ANN401 - its p
     if status == _NOT_FOUND:
         return DilocoError(Reason.TARGET_NOT_FOUND, f"{what} is gone: {said}")
     if status == _CONFLICT:
-        return ConflictError(Reason.CONFIG_CONFLICT, f"{what} is another one now: {said}")
+        return ConflictError(Reason.CONFIG_CONFLICT, f"{what} has changed: {said}")
     if status == _HELD_UP:
         return HeldUpError(Reason.FAULT_IMPOSSIBLE, f"{what} cannot be evicted now: {said}")
     if status == _FORBIDDEN:
-        return DilocoError(Reason.FAULT_IMPOSSIBLE, f"no right to {what}: {said}")
+        return DilocoError(Reason.FAULT_IMPOSSIBLE, f"no permission for {what}: {said}")
     if not status or status >= 500 or status == 401:
         return DilocoError(
             Reason.ENGINE_UNAVAILABLE, f"the cluster does not answer for {what}: {said}"
         )
-    return DilocoError(Reason.FAULT_IMPOSSIBLE, f"the cluster refuses it for {what}: {said}")
+    return DilocoError(Reason.FAULT_IMPOSSIBLE, f"the cluster rejected a call for {what}: {said}")
 
 
 def _message(error: Any) -> str:  # noqa: ANN401 - see above
     said = _message_in(error.body)
     if not said:
-        # Of a web socket that was refused: its status, headers and body.
+        # A rejected WebSocket handshake reports its status, headers and body in one string.
         said, *rest = str(error.reason).split(" -+-+- ", 2)
         if len(rest) == 2:
             said += f": {_message_in(rest[1]) or rest[1]}"
@@ -106,7 +109,7 @@ def _message_in(body: str | bytes | None) -> str:
 
 
 def _status_of_handshake(said: str) -> int:
-    """The status with which a web socket was refused; 0 where that is not told."""
+    """Returns the HTTP status of a rejected WebSocket handshake; 0 if it is unknown."""
     words = said.split()
     found = [
         int(after) for before, after in pairwise(words) if before == "status" and after.isdigit()

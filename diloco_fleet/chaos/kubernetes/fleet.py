@@ -1,4 +1,4 @@
-"""A fleet as its cluster knows it: which pod is who, and what its processes wrote."""
+"""Maps the pods of a fleet to scenario names, and collects their metrics."""
 
 from __future__ import annotations
 
@@ -19,20 +19,20 @@ _INDEX: Final = "batch.kubernetes.io/job-completion-index"
 _GRPC: Final = "grpc"
 _OVER: Final = frozenset({"Succeeded", "Failed"})
 _HEADER: Final = re.compile(r"\n==> (.+) <==\n")
-"""What `_reading` sets before the content of each file."""
+"""The header that `_reading` prints before each file's content."""
 
 
 class KubernetesFleet:
     """The pods of a fleet.
 
-    Learners are called ``learner-0`` and so on, in the order of Job and completion index;
-    synchronizers by their ordinal. A name is kept by whatever pod has that index.
+    Learners are numbered by Job and completion index, and synchronizers by ordinal. A replacement
+    pod with the same index keeps the name.
 
     Args:
-        cluster: the namespace in which they are.
+        cluster: the fleet's namespace.
 
     Raises:
-        UsageError: TARGET_NOT_FOUND where there is no such fleet.
+        UsageError: TARGET_NOT_FOUND if there is no such fleet.
     """
 
     def __init__(self, cluster: Cluster) -> None:
@@ -47,20 +47,20 @@ class KubernetesFleet:
         if not any(map(is_learner, self._places)):
             raise UsageError(
                 Reason.TARGET_NOT_FOUND,
-                f"namespace {cluster.namespace} has no Job of learners that is at work, labelled "
+                f"namespace {cluster.namespace} has no active Job of learners labelled "
                 f"{FLEET} and {_ROLE}=learner; start the fleet, or name its --namespace",
             )
         self.refresh()
 
-    # -- who is there -----------------------------------------------------------------------------
+    # -- pods --------------------------------------------------------------------------------------
 
     def refresh(self) -> None:
-        """Looks which pods there are now.
+        """Reloads the list of pods.
 
         Raises:
             DilocoError: ENGINE_UNAVAILABLE.
         """
-        # Of two with one index the newer one counts, and one that runs before one that is over.
+        # Of two pods with one index, prefer a running one, then the newer one.
         found = self._cluster.pods()
         found.sort(key=lambda pod: (not is_over(pod), _meta(pod, "creationTimestamp")))
         by_place = {_place(pod): pod for pod in found}
@@ -77,14 +77,14 @@ class KubernetesFleet:
         self._pods |= here
 
     def names(self) -> frozenset[str]:
-        """Everybody of the fleet, whether there is a pod now or not."""
+        """Returns the names of all processes, including those without a pod."""
         return frozenset(self._places)
 
     def pod(self, name: str) -> Object:
-        """The pod of a name, as it is now.
+        """Returns the current pod for a name.
 
         Raises:
-            DilocoError: TARGET_NOT_FOUND where there is none, or it has ended.
+            DilocoError: TARGET_NOT_FOUND if there is none or it has ended.
         """
         self.refresh()
         pod = self._pods[name] if name in self._there else None
@@ -93,11 +93,11 @@ class KubernetesFleet:
         return pod
 
     def pods(self, names: Iterable[str]) -> dict[str, Object]:
-        """Pods of those that had one at the last `refresh`, by name."""
+        """Returns the pods at the last `refresh` by name, omitting missing ones."""
         return {name: self._pods[name] for name in names if name in self._there}
 
     def running(self) -> list[str]:
-        """Names of those that ran at the last `refresh`, frozen or not."""
+        """Returns the names that were running or frozen at the last `refresh`."""
         return [name for name in self._there if _runs(self._pods[name])]
 
     def has_ended(self) -> bool:
@@ -111,29 +111,29 @@ class KubernetesFleet:
         return not any(map(is_learner, name_places(_places(self._cluster.workloads()))))
 
     def restarts(self) -> dict[str, int]:
-        """How often each process had begun anew, in the same pod or another, at the last look."""
+        """Returns the restarts per process at the last `refresh`, including new pods."""
         return {name: self._lives[name] + num_restarts(pod) for name, pod in self._pods.items()}
 
     def await_another(self, name: str) -> None:
-        """Says that the next pod of a name is no sign of a crash."""
+        """Marks the next pod of a name as expected, so that it does not count as a crash."""
         self._awaited[name] += 1
 
     def nodes(self) -> dict[str, str]:
-        """On which node each of those is that had a pod at the last `refresh`."""
+        """Returns the node of each pod at the last `refresh`."""
         placed = {name: self._pods[name]["spec"].get("nodeName", "") for name in self._there}
         return {name: node for name, node in placed.items() if node}
 
     def workload(self, name: str) -> str:
-        """What starts the pods of a name."""
+        """Returns the name of the workload that starts a process."""
         return self._places[name].service
 
     def stable_pod(self, name: str) -> str:
-        """What the pods of a StatefulSet's name are called, one after the other."""
+        """Returns the stable pod name of a process in a StatefulSet."""
         place = self._places[name]
         return f"{place.service}-{place.number}"
 
     def by_host(self) -> dict[str, str]:
-        """Names by what their processes take for their host."""
+        """Returns scenario names by pod hostname."""
         return {
             pod["spec"].get("hostname") or _meta(pod, "name"): name
             for name, pod in self._pods.items()
@@ -143,7 +143,7 @@ class KubernetesFleet:
         """The port of a synchronizer.
 
         Raises:
-            DilocoError: TARGET_NOT_FOUND where it has no pod.
+            DilocoError: TARGET_NOT_FOUND if it has no pod.
         """
         ports = main_container(self.pod(name)).get("ports") or []
         found = [port["containerPort"] for port in ports if port.get("name") == _GRPC]
@@ -151,12 +151,12 @@ class KubernetesFleet:
             raise DilocoError(Reason.TARGET_NOT_FOUND, f"{name} has no port that is called {_GRPC}")
         return int(found[0])
 
-    # -- what it wrote ----------------------------------------------------------------------------
+    # -- metrics ----------------------------------------------------------------------------------
 
     def collect(self, names: Iterable[str]) -> None:
-        """Reads what processes have written: it goes with their pods. Who is not there is left out.
+        """Reads the processes' journals, which may vanish with their pods. Skips missing pods.
 
-        Synchronizers are read last: a round that a learner has applied by then is in a journal.
+        Synchronizers are read last, so their journals hold every round that a learner applied.
 
         Raises:
             DilocoError: ENGINE_UNAVAILABLE.
@@ -180,18 +180,18 @@ class KubernetesFleet:
             self._keep(name, said, read)
 
     def _keep(self, name: str, said: str, read: dict[str, int]) -> None:
-        """Keeps lines once, also those that were read before: files may outlive their pods."""
+        """Stores new lines without duplicates. A file may outlive its pod and be read again."""
         parts = _HEADER.split(said)[1:]
         for path, text in zip(parts[::2], parts[1::2], strict=True):
             writer = name if is_synchronizer(name) else _stem(path)
-            # What is torn is read once more, or is lost with its pod.
+            # An incomplete last line is read again next time, or lost with its pod.
             whole = text.rpartition("\n")[0] + "\n" if "\n" in text else ""
             read[path] = read.get(path, 0) + len(whole.encode())
             lines = self._lines.setdefault(writer, {})
             lines.update(dict.fromkeys(filter(None, whole.split("\n"))))
 
     def written(self) -> dict[str, str]:
-        """What was collected, by who wrote it: learners by their ids in the run."""
+        """Returns the collected journals by writer. Learners are keyed by id."""
         return {writer: "".join(f"{x}\n" for x in lines) for writer, lines in self._lines.items()}
 
 
@@ -201,13 +201,13 @@ def role_of(pod: Object) -> str:
 
 
 def main_container(pod: Object) -> Object:
-    """The container of the process: the one that is called like its role, else the first."""
+    """Returns the container that is named after the pod's role, or else the first."""
     containers: list[Object] = pod["spec"]["containers"]
     return next((x for x in containers if x["name"] == role_of(pod)), containers[0])
 
 
 def shares_processes(pod: Object) -> bool:
-    """Whether its processes have an init that is not one of them, so that signals reach them."""
+    """Returns whether the pod shares a process namespace, so its processes are not PID 1."""
     return bool(pod["spec"].get("shareProcessNamespace"))
 
 
@@ -218,7 +218,7 @@ def num_restarts(pod: Object) -> int:
 
 
 def is_over(pod: Object) -> bool:
-    """Whether no process of it will run any more."""
+    """Returns whether the pod has terminated."""
     return pod.get("status", {}).get("phase") in _OVER
 
 
@@ -272,7 +272,7 @@ def _written(name: str, pod: Object) -> str:
 
 
 def _reading(files: str, read: Mapping[str, int]) -> str:
-    """A shell's script that tells what is new in files, each behind its name.
+    """Returns a shell script that prints each file's name and unread content.
 
     Args:
         files: quoted, or a pattern.
@@ -287,7 +287,7 @@ def _reading(files: str, read: Mapping[str, int]) -> str:
 
 
 def _setting(pod: Object, variable: str) -> str:
-    """A setting in the environment of a process; empty where it is not said there."""
+    """Returns a variable from the main container's environment; empty if it is unset."""
     env = main_container(pod).get("env") or []
     return next((x.get("value", "") for x in env if x["name"] == variable), "")
 

@@ -1,4 +1,4 @@
-"""Ports of this machine that lead to the pods of a fleet, through the API of its cluster."""
+"""Forwards local ports to a fleet's pods through the Kubernetes API."""
 
 from __future__ import annotations
 
@@ -15,18 +15,18 @@ from decoupled_diloco.errors import DilocoError
 
 _CHUNK_BYTES: Final = 1 << 16
 _DATA: Final = b"\x00"
-"""Channel of a port's bytes; its errors come on the next one."""
+"""The channel that carries a port's data. The next channel carries its errors."""
 
 
 class Tunnel:
     """A connection to one port of a pod.
 
-    The client has a relay of its own, ``stream.portforward``. Where nobody listens in the pod, as
-    after every kill, its thread dies with a traceback and leaves the connection open.
+    The client library's ``stream.portforward`` is unsuitable. If the pod's port is closed, as after
+    every kill, its thread dies with a traceback and leaves the connection open.
 
     Args:
-        web_socket: of ``websocket-client``, just opened. A frame begins with its channel, and the
-            first frame of each channel only tells the port.
+        web_socket: a newly opened ``websocket-client`` socket. Each frame starts with its channel,
+            and the first frame of a channel holds only the port number.
     """
 
     def __init__(self, web_socket: Any) -> None:  # noqa: ANN401 - its package may be missing
@@ -40,7 +40,7 @@ class Tunnel:
         far = self._far.sock
         with suppress(WebSocketException, OSError):
             while True:
-                # What TLS has decrypted already wakes nobody.
+                # select() does not report data that TLS has already decrypted.
                 has_more = isinstance(far, ssl.SSLSocket) and far.pending()
                 ready = [far] if has_more else select.select([near, far], [], [])[0]
                 if far in ready and not self._hand_on(near):
@@ -68,18 +68,18 @@ class Tunnel:
         return True
 
     def close(self) -> None:
-        """Ends it, and waits for nobody."""
+        """Closes the tunnel without waiting for the peer."""
         self._far.shutdown()
 
 
 Dial = Callable[[], Tunnel]
-"""Makes a connection to a pod, as it is now."""
+"""Opens a tunnel to the current pod."""
 
 
 class Forward:
     """A port on the loopback interface; each connection to it becomes one to the pod.
 
-    Use as a context manager. A pod that is made anew is reached by the next connection.
+    Use as a context manager. The next connection reaches a recreated pod.
 
     Args:
         dial: see `Dial`.
@@ -114,7 +114,7 @@ class Forward:
             for connection in self._near:
                 with suppress(OSError):
                     connection.shutdown(socket.SHUT_RDWR)
-        # Wakes up who waits for the next one, which closing does not.
+        # Shutdown wakes the thread that is blocked in accept(); close does not.
         with suppress(OSError):
             self._listener.shutdown(socket.SHUT_RDWR)
         self._listener.close()
@@ -135,7 +135,7 @@ class Forward:
                 near.close()
                 return
             self._near.add(near)
-        # Who dialled tries again where there is no pod, or its connection breaks.
+        # The client reconnects if the pod is missing or the connection breaks.
         with near, suppress(DilocoError, OSError), closing(self._dial()) as far:
             far.relay(near)
         with self._lock:

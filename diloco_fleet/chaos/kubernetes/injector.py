@@ -1,8 +1,7 @@
-"""Injector `kubernetes`: faults for the pods of a fleet that is in a cluster already, and goes on.
+"""The `kubernetes` injector: injects faults into a running fleet and leaves it running.
 
-A crash is SIGKILL from within the pod where its processes have an init of their own
-(``shareProcessNamespace``), so that whoever restarts containers or pods acts; elsewhere the pod is
-deleted without any grace.
+With ``shareProcessNamespace``, a crash is a SIGKILL from inside the pod, so that the restart policy
+applies. Otherwise the pod is deleted without a grace period.
 """
 
 from __future__ import annotations
@@ -35,16 +34,16 @@ from diloco_fleet.run_files import is_synchronizer
 
 _LOOK_S: Final = 1.0
 _PATIENCE_S: Final = 30.0
-"""How long the cluster may not answer; what is known of its pods is that old then."""
+"""How long an unreachable cluster is tolerated. The known pod state may be this old."""
 
 _ALL_ENDED: Final = "no learner runs any more; is the run complete?"
 _NEVER: Final[Mapping[FaultKind, str]] = {
-    FaultKind.CLOCK_SKEW: "the processes of pods were started without faults; use injector process",
+    FaultKind.CLOCK_SKEW: "the pods were started without fault points; use injector process",
     FaultKind.DISK_FULL: "a store lies on a volume of the cluster, which must not be filled; use "
     "injector process or docker",
     **dict.fromkeys(
         (FaultKind.LATENCY, FaultKind.BANDWIDTH, FaultKind.LOSS),
-        "a NetworkPolicy lets traffic pass or not, and shapes none; use the manifests for Chaos "
+        "a NetworkPolicy cannot shape traffic; use the manifests for Chaos "
         "Mesh in k8s/components/chaos/mesh, or another injector",
     ),
 }
@@ -71,16 +70,16 @@ _OF_NODES: Final = (("get", "nodes"), ("list", "nodes"), ("patch", "nodes"))
 
 
 class KubernetesInjector(Injector):
-    """Strikes the pods of a fleet.
+    """Injects faults into the pods of a fleet.
 
     Args:
         cluster: the namespace of the fleet.
-        addresses: of the synchronizers, in their order; empty to reach them through the cluster.
+        addresses: the synchronizers' addresses, in order. Empty to use port forwarding.
         security: how connections to them are protected, also those through the cluster.
 
     Raises:
-        UsageError: TARGET_NOT_FOUND where there is no fleet.
-        DilocoError: whatever the cluster says.
+        UsageError: TARGET_NOT_FOUND if there is no fleet.
+        DilocoError: the cluster returned an error.
     """
 
     name: ClassVar[str] = "kubernetes"
@@ -119,7 +118,7 @@ class KubernetesInjector(Injector):
         )
 
     def _lacks_right(self, fault: Fault) -> str:
-        """Says which right is missing; empty where none is."""
+        """Names the missing permissions; empty if there are none."""
         wanted = [*_WATCHING, *_RIGHTS.get(fault.fault, ())]
         if not self._given:
             wanted.append(("create", "pods/portforward", ""))
@@ -139,20 +138,20 @@ class KubernetesInjector(Injector):
         if not lacking:
             return ""
         extra = "-nodes" if any("nodes" in x for x in lacking) else ""
-        return f"no right to {', '.join(lacking)}; see k8s/components/chaos{extra}"
+        return f"no permission to {', '.join(lacking)}; see k8s/components/chaos{extra}"
 
     def _heeds_no_signal(self, fault: Fault) -> str:
-        """Says whose process nobody could let stand still; empty where it can be."""
+        """Returns a message if a possible target cannot be frozen; otherwise empty."""
         for name, pod in self._fleet.pods(self._whom(fault)).items():
             if not shares_processes(pod):
                 return (
-                    f"the process of {name} is the first one of its container, which heeds no "
-                    "signal from within; set shareProcessNamespace (k8s/components/chaos)"
+                    f"the process of {name} is PID 1 of its container, which ignores "
+                    "signals from within; set shareProcessNamespace (k8s/components/chaos)"
                 )
         return ""
 
     def _whom(self, fault: Fault) -> list[str]:
-        """Everybody whom a fault may strike."""
+        """Returns all processes that a fault may target."""
         names, who = self._fleet.names(), fault.who
         if who in names:
             return [who]
@@ -160,13 +159,13 @@ class KubernetesInjector(Injector):
         return sorted(filter(of_role, names))
 
     def _redis(self) -> str:
-        """What starts Redis; empty where the fleet has none."""
+        """Returns the name of the Redis workload; empty if the fleet has none."""
         return self._fleet.workload(REDIS) if REDIS in self._fleet.names() else ""
 
     def _not_scalable(self) -> str:
         kinds = {x["metadata"]["name"]: x["kind"] for x in self._cluster.workloads()}
         name = self._redis()
-        return "" if kinds.get(name) in {None, "StatefulSet"} else f"{name} is no StatefulSet"
+        return "" if kinds.get(name) in {None, "StatefulSet"} else f"{name} is not a StatefulSet"
 
     def names(self) -> frozenset[str]:
         """See `Injector.names`."""
@@ -223,7 +222,7 @@ class KubernetesInjector(Injector):
         return sample
 
     def _refresh(self, now: float, answers: Iterable[Seen]) -> None:
-        """Asks the cluster; that it does not answer for a while is borne."""
+        """Reloads the cluster's state, tolerating a short outage of its API."""
         try:
             self._fleet.refresh()
             self._has_ended = self._fleet.has_ended()
@@ -237,7 +236,7 @@ class KubernetesInjector(Injector):
         self._note_ids(answers)
 
     def _note_ids(self, answers: Iterable[Seen]) -> None:
-        """Learners tell on which host they are, and that is their pod."""
+        """Maps learner ids to pods by the host label that each learner reports."""
         hosts = self._fleet.by_host()
         for seen in answers:
             for learner in seen.status.learners if seen.status is not None else ():
@@ -245,7 +244,7 @@ class KubernetesInjector(Injector):
                 if name is not None:
                     self._ids[learner.learner_id] = name
 
-    # -- striking ---------------------------------------------------------------------------------
+    # -- injecting --------------------------------------------------------------------------------
 
     def begin(self, action: Begin) -> None:
         """See `Injector.begin`."""
@@ -266,7 +265,7 @@ class KubernetesInjector(Injector):
             empty_redis(self._cluster, self._fleet.pod(REDIS))
 
     def _end_lives(self, kind: FaultKind, names: Sequence[str], number: int) -> None:
-        # What they wrote goes with their pods.
+        # Their journals may vanish with the pods.
         self._fleet.collect(names)
         if kind is FaultKind.DRAIN:
             pods = list(self._fleet.pods(names).values())
@@ -284,7 +283,7 @@ class KubernetesInjector(Injector):
                 self._cluster.delete_pod(pod, grace_s=0)
 
     def arm(self, action: Arm) -> None:
-        """Pods strike themselves at no point of the protocol; refused before."""
+        """Always raises, because pods have no fault points. See `refusal`."""
         raise DilocoError(Reason.FAULT_IMPOSSIBLE, self.refusal(action.fault))
 
     def heal(self, number: int) -> None:
@@ -301,7 +300,7 @@ class KubernetesInjector(Injector):
     # -- afterwards -------------------------------------------------------------------------------
 
     def settle(self) -> None:
-        """The fleet goes on."""
+        """Leaves the fleet running."""
 
     def metrics(self) -> RunMetrics:
         """See `Injector.metrics`."""

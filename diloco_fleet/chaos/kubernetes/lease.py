@@ -1,4 +1,4 @@
-"""One experiment at a time in a namespace, by a Lease; and what an earlier one has left behind."""
+"""Allows one experiment per namespace using a Lease, and cleans up after killed experiments."""
 
 from __future__ import annotations
 
@@ -35,20 +35,19 @@ def alone_in(
     say: Callable[[str], None],
     sleep: Callable[[float], None] = time.sleep,
 ) -> Iterator[None]:
-    """Keeps other experiments away from the fleet of a namespace, and clears up after earlier ones.
+    """Locks a namespace against other experiments, and cleans up after earlier ones.
 
-    A Lease that nobody has renewed for as long as it lasts is of one that was killed: no clocks are
-    compared.
+    A Lease that is not renewed for its whole duration is taken over. No clocks are compared.
 
     Args:
         cluster: the namespace.
-        lost: is told, from another thread, why the Lease is held no more.
-        say: takes lines for people.
-        sleep: waits, seconds.
+        lost: called from another thread with the reason if the Lease is lost.
+        say: prints a line for the user.
+        sleep: sleeps for a number of seconds.
 
     Raises:
-        UsageError: CONFIG_CONFLICT where there is one already.
-        DilocoError: why the cluster cannot be asked, or what cannot be cleared up.
+        UsageError: CONFIG_CONFLICT if another experiment is running.
+        DilocoError: the cluster is unreachable, or the cleanup failed.
     """
     holder = f"{socket.gethostname()}-{os.getpid()}-{secrets.token_hex(4)}"
     lease = _acquire(cluster, holder, say, sleep)
@@ -62,33 +61,33 @@ def alone_in(
 
 
 def clear_up(cluster: Cluster, say: Callable[[str], None]) -> None:
-    """Undoes whatever an experiment that was killed has left.
+    """Undoes the faults that a killed experiment left behind.
 
     Raises:
-        DilocoError: what cannot be undone.
+        DilocoError: a fault cannot be undone.
     """
     for policy in cluster.policies():
         name = policy["metadata"]["name"]
         if MANAGED in (policy["metadata"].get("labels") or {}):
-            say(f"left by an earlier experiment: NetworkPolicy {name}; it is removed")
+            say(f"left by an earlier experiment: NetworkPolicy {name}; removing it")
             cluster.delete_policy(name)
     for pod in cluster.pods():
         name = pod["metadata"]["name"]
         marks = [x for x in pod["metadata"].get("labels") or {} if x.startswith(f"{MARK}/")]
         if FROZEN in marks:
-            say(f"left by an earlier experiment: {name} is frozen; it goes on")
+            say(f"left by an earlier experiment: {name} is frozen; resuming it")
             thaw(cluster, name)
         if marks:
             cluster.mark_pod(name, dict.fromkeys(marks))
     for workload in cluster.workloads():
         if SCALED in (workload["metadata"].get("labels") or {}):
             name = workload["metadata"]["name"]
-            say(f"left by an earlier experiment: {name} is away; it is started")
+            say(f"left by an earlier experiment: {name} is scaled down; starting it")
             scale_back(cluster, name)
     if cluster.may("list", "nodes", whole=True):
         for node in cluster.nodes(f"{CORDONED}={cluster.namespace}"):
             name = node["metadata"]["name"]
-            say(f"left by an earlier experiment: node {name} takes nobody; it does again")
+            say(f"left by an earlier experiment: node {name} is cordoned; uncordoning it")
             uncordon(cluster, name)
 
 
@@ -106,7 +105,7 @@ def _acquire(
     try:
         before = cluster.lease(LEASE)
         other = before["spec"].get("holderIdentity", "")
-        say(f"{other} holds Lease {LEASE}; waiting {_LASTS_S:g} s for a sign of life")
+        say(f"{other} holds Lease {LEASE}; waiting {_LASTS_S:g} s for it to expire")
         for _ in range(int(_LASTS_S / _LOOK_S)):
             sleep(_LOOK_S)
             now = cluster.lease(LEASE)
@@ -119,15 +118,15 @@ def _acquire(
     except DilocoError as error:
         if error.reason is not Reason.TARGET_NOT_FOUND:
             raise
-        # It has just ended.
+        # The other experiment has just ended.
         return cluster.write_lease(_renewed(fresh))
 
 
 def _busy(cluster: Cluster, holder: str) -> UsageError:
     return UsageError(
         Reason.CONFIG_CONFLICT,
-        f"another `diloco chaos run` ({holder}) is at work in namespace {cluster.namespace}; wait "
-        "for its end, or stop it",
+        f"another `diloco chaos run` ({holder}) is running in namespace {cluster.namespace}; wait "
+        "for it to end, or stop it",
     )
 
 
@@ -137,10 +136,10 @@ def _renewed(lease: Object) -> Object:
 
 
 class _Renewal:
-    """Renews a Lease from a thread of its own, and gives it back at the end.
+    """Renews a Lease in a background thread, and releases it at the end.
 
-    Another one watches over it: a call to a cluster that does not answer is tried several times,
-    and may last longer than the Lease does.
+    A second thread checks for expiry, because retries against an unreachable cluster can take
+    longer than the Lease lasts.
     """
 
     def __init__(self, cluster: Cluster, lease: Object, lost: Callable[[str], None]) -> None:
@@ -155,12 +154,12 @@ class _Renewal:
         ]
 
     def start(self) -> None:
-        """Begins."""
+        """Starts both threads."""
         for thread in self._threads:
             thread.start()
 
     def stop(self) -> None:
-        """Ends it; the Lease is deleted, if it is still ours."""
+        """Stops both threads and deletes the Lease if we still hold it."""
         self._stop.set()
         for thread in self._threads:
             thread.join()
@@ -183,7 +182,7 @@ class _Renewal:
             return self._cluster.write_lease(_renewed(self._lease))
         except ConflictError:
             found = self._cluster.lease(LEASE)
-            # An earlier try of ours may have been done, though its answer was lost.
+            # An earlier attempt may have succeeded although its response was lost.
             if found["spec"].get("holderIdentity") != self._lease["spec"]["holderIdentity"]:
                 raise
             return found

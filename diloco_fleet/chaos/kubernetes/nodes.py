@@ -1,4 +1,4 @@
-"""Drains nodes: nobody new comes, and whoever of the fleet is there is evicted."""
+"""Drains nodes: cordons them and evicts the fleet's pods."""
 
 from __future__ import annotations
 
@@ -12,12 +12,14 @@ from diloco_fleet.chaos.kubernetes.errors import HeldUpError
 from diloco_fleet.chaos.kubernetes.partition import MARK, Keep
 
 CORDONED: Final = f"{MARK}/cordoned"
-"""Label of a node that an experiment has closed; its value is the namespace of that one: nodes are
-in none, and another namespace may have an experiment of its own."""
+"""Label of a node that an experiment has cordoned.
+
+Its value is the experiment's namespace, because experiments in other namespaces share the nodes.
+"""
 
 
 class Drains:
-    """Drains that are under way.
+    """The drains in progress.
 
     Args:
         cluster: the namespace of the fleet.
@@ -29,20 +31,20 @@ class Drains:
         self._kept: dict[int, list[Object]] = {}
 
     def begin(self, number: int, pods: Sequence[Object], keep: Keep) -> None:
-        """Closes the nodes of pods, and evicts these; whoever is held up is tried again.
+        """Cordons the pods' nodes and evicts the pods. Blocked evictions are retried later.
 
         Args:
-            number: of the strike.
-            pods: all of the fleet that are there.
+            number: the injection's number.
+            pods: all pods of the fleet on those nodes.
             keep: see `Keep`.
 
         Raises:
-            DilocoError: why that cannot be.
+            DilocoError: the cluster rejected a change.
         """
         for name in sorted({pod["spec"].get("nodeName", "") for pod in pods} - {""}):
             node = self._cluster.node(name)
             if node["spec"].get("unschedulable"):
-                continue  # Who has closed it opens it.
+                continue  # We did not cordon it, so we must not uncordon it.
             keep(partial(uncordon, self._cluster, name))
             self._cluster.patch_node(
                 name,
@@ -56,7 +58,7 @@ class Drains:
         self.go_on()
 
     def go_on(self) -> None:
-        """Evicts those whom a disruption budget has held up, as far as it allows now.
+        """Retries the evictions that a disruption budget has blocked.
 
         Raises:
             DilocoError: ENGINE_UNAVAILABLE.
@@ -65,32 +67,32 @@ class Drains:
             self._waiting[number] = [pod for pod in pods if not self._evict(pod)]
 
     def _evict(self, pod: Object) -> bool:
-        """Whether it need not be tried again."""
+        """Tries to evict a pod. Returns False if the eviction must be retried."""
         try:
             self._cluster.evict_pod(pod)
         except HeldUpError:
             return False
         except DilocoError as error:
-            # It is gone, or another one has its name.
+            # The pod is gone or has been replaced.
             if error.reason not in {Reason.TARGET_NOT_FOUND, Reason.CONFIG_CONFLICT}:
                 raise
         return True
 
     def kept(self, number: int) -> str:
-        """Says who was never evicted by a drain that is over; empty where everybody was."""
+        """Names the pods that a finished drain never evicted; empty if it evicted all."""
         left = self._kept.pop(number, [])
         names = ", ".join(pod["metadata"]["name"] for pod in left)
-        return f"a disruption budget has kept {names} where it was" if left else ""
+        return f"a disruption budget blocked the eviction of {names}" if left else ""
 
     def _end(self, number: int) -> None:
         self._kept[number] = self._waiting.pop(number, [])
 
 
 def uncordon(cluster: Cluster, name: str) -> None:
-    """Opens a node that an experiment has closed; one that is gone is no error.
+    """Uncordons a node that an experiment has cordoned. A missing node is not an error.
 
     Raises:
-        DilocoError: why that cannot be.
+        DilocoError: the cluster rejected the change.
     """
     patch = {"metadata": {"labels": {CORDONED: None}}, "spec": {"unschedulable": None}}
     try:

@@ -1,8 +1,8 @@
-"""Cuts pods off by a NetworkPolicy that allows them less than before.
+"""Partitions pods with a restrictive NetworkPolicy.
 
-Policies only ever allow. So who is cut off gets a label that the policies of the fleet pass over
-(k8s/components/chaos), and by which one of ours selects it, with whom it may still speak: what no
-policy allows to whoever one selects is denied.
+Policies can only allow traffic. A partitioned pod therefore gets a label that the fleet's own
+policies exclude (k8s/components/chaos). Our policy selects that label and lists the peers that
+remain reachable. All other traffic of the pod is denied.
 """
 
 from __future__ import annotations
@@ -18,20 +18,20 @@ from diloco_fleet.chaos.targets import is_learner
 from diloco_fleet.chaos.undo import Undoing
 
 MARK: Final = "chaos.decoupled-diloco.org"
-"""First part of every label that tells of an experiment."""
+"""Prefix of every label that an experiment sets."""
 
 CUT: Final = f"{MARK}/cut"
-"""Label of who is cut off; its value is the number of the strike."""
+"""Label of a partitioned pod. Its value is the injection's number."""
 
 MANAGED: Final = f"{MARK}/policy"
-"""Label of the policies that cut."""
+"""Label of the policies that implement partitions."""
 
 _DNS: Final = 53
 _GRACE_S: Final = 5.0
-"""How long a network plug-in may take to heed a policy."""
+"""Time that a network plug-in may take to enforce a policy."""
 
 Keep = Callable[[Undoing], None]
-"""Takes what undoes something, before that is done."""
+"""Registers an undo action before the change is made."""
 
 
 @dataclass(slots=True)
@@ -39,11 +39,11 @@ class _Cut:
     """Groups that are cut off from each other.
 
     Attributes:
-        one: those that are cut off.
-        other: those from whom they are cut off.
-        rest: whoever is in neither group, and meets both.
-        began_s: when, by the clock of the samples; None before the first sample.
-        heard: who was heard all the same.
+        one: the isolated group.
+        other: the group that it cannot reach.
+        rest: the processes in neither group, which can reach both.
+        began_s: start time on the samples' clock; None before the first sample.
+        heard: learners that reached the leader despite the partition.
     """
 
     one: frozenset[str]
@@ -68,7 +68,7 @@ class KubernetesPartitions:
         self._heard: dict[int, set[str]] = {}
 
     def refusal(self) -> str:
-        """Says which policy would let pods speak that are cut off; empty where none would."""
+        """Names a policy that would let traffic cross a partition; empty if there is none."""
         pods = self._fleet.pods(self._fleet.names()).values()
         labels = [pod["metadata"].get("labels") or {} for pod in pods]
         for policy in self._cluster.policies():
@@ -79,8 +79,8 @@ class KubernetesPartitions:
                 _admits(rule, labels, self._cluster.namespace) for rule in _rules(spec)
             ):
                 return (
-                    f"NetworkPolicy {name} would let pods speak that are cut off; it must not "
-                    f"select those with the label {CUT}: add k8s/components/chaos to the overlay"
+                    f"NetworkPolicy {name} would let traffic cross the partition; it must not "
+                    f"select pods with the label {CUT}: add k8s/components/chaos to the overlay"
                 )
         return ""
 
@@ -88,12 +88,12 @@ class KubernetesPartitions:
         """Cuts the first group off from the second one.
 
         Args:
-            number: of the strike.
+            number: the injection's number.
             groups: names of both groups.
             keep: see `Keep`.
 
         Raises:
-            DilocoError: why the cluster does not do it.
+            DilocoError: the cluster rejected a change.
         """
         one, other = map(frozenset, groups)
         self._fleet.refresh()
@@ -107,13 +107,13 @@ class KubernetesPartitions:
         self.keep_up()
 
     def keep_up(self) -> None:
-        """Labels whoever has none yet, as in a pod that is new since the last look."""
+        """Labels the pods that lack their partition label, such as recreated ones."""
         for number, cut in self._cuts.items():
             self._mark(cut.rest, {_meets(number): str(number)})
             self._mark(cut.one, {CUT: str(number)})
 
     def watch(self, sample: Sample) -> None:
-        """Notes who is heard though it is cut off from who leads."""
+        """Records learners that reach the leader across a partition."""
         for cut in self._cuts.values():
             if cut.began_s is None:
                 cut.began_s = sample.at_s
@@ -128,17 +128,17 @@ class KubernetesPartitions:
             )
 
     def heard(self, number: int) -> str:
-        """Says who was heard in spite of a cut that is over; empty for nobody."""
+        """Names the learners that crossed a finished partition; empty if none did."""
         heard = self._heard.pop(number, None)
         if not heard:
             return ""
         return (
-            f"{', '.join(sorted(heard))} was heard in spite of it: the network plug-in of this "
-            "cluster heeds no NetworkPolicy, or not for connections that are open already"
+            f"{', '.join(sorted(heard))} reached the leader despite the partition: the cluster's "
+            "network plug-in does not enforce NetworkPolicy, or not on open connections"
         )
 
     def _end(self, number: int) -> None:
-        """Nobody is cut off any more; whoever has a new pod neither."""
+        """Ends a partition, so that new pods are no longer labelled."""
         if number in self._cuts:
             self._heard[number] = self._cuts.pop(number).heard
 
@@ -154,12 +154,12 @@ class KubernetesPartitions:
 
 
 def _meets(number: int) -> str:
-    """Label of whoever meets those who are cut off by a strike."""
+    """Returns the label of pods that can still reach an injection's isolated group."""
     return f"{MARK}/meets-{number}"
 
 
 def _policy(number: int) -> Object:
-    """What allows those who are cut off to speak with each other, and with whoever meets them."""
+    """Returns the policy that lets isolated pods reach each other, neutral pods and DNS."""
     peers: list[Object] = [
         {"podSelector": {"matchLabels": {CUT: str(number)}}},
         {"podSelector": {"matchLabels": {_meets(number): str(number)}}},
@@ -179,7 +179,7 @@ def _policy(number: int) -> Object:
 
 
 def _rules(spec: Object) -> list[list[Object]]:
-    """The peers of every rule of a policy; an empty list is everybody."""
+    """Returns the peers of each rule of a policy. An empty list allows all peers."""
     return [
         *(rule.get("from") or [] for rule in spec.get("ingress") or []),
         *(rule.get("to") or [] for rule in spec.get("egress") or []),
@@ -187,12 +187,12 @@ def _rules(spec: Object) -> list[list[Object]]:
 
 
 def _admits(peers: list[Object], fleet: Iterable[Mapping[str, str]], namespace: str) -> bool:
-    """Whether somebody of a fleet is among peers."""
+    """Returns whether the peers include a pod of the fleet."""
     if not peers:
         return True
     for peer in peers:
         if "ipBlock" in peer:
-            # One address alone is that of something that stays, and so of no pod.
+            # A single address is assumed to be static, and therefore not a pod's.
             if not peer["ipBlock"]["cidr"].endswith(("/32", "/128")):
                 return True
             continue
@@ -205,7 +205,7 @@ def _admits(peers: list[Object], fleet: Iterable[Mapping[str, str]], namespace: 
 
 
 def selects(selector: Mapping[str, Any] | None, labels: Mapping[str, str]) -> bool:
-    """Whether a label selector, as the API has it, selects somebody; none, or an empty one, all."""
+    """Returns whether a label selector matches. A missing or empty selector matches all."""
     selector = selector or {}
     if not (selector.get("matchLabels") or {}).items() <= labels.items():
         return False
@@ -219,5 +219,5 @@ def _holds(expression: Mapping[str, Any], labels: Mapping[str, str]) -> bool:
     if operator == "DoesNotExist":
         return key not in labels
     among = labels.get(key) in values
-    # Who has no such label is not in any set of values.
+    # NotIn also matches if the label is missing.
     return among if operator == "In" else not among

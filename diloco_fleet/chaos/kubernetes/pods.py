@@ -1,4 +1,4 @@
-"""What is done to single pods: signals to their processes, and taking Redis away."""
+"""Faults for single pods: signalling their processes, and stopping or emptying Redis."""
 
 from __future__ import annotations
 
@@ -11,10 +11,10 @@ from diloco_fleet.chaos.kubernetes.fleet import main_container, role_of
 from diloco_fleet.chaos.kubernetes.partition import MARK, Keep
 
 FROZEN: Final = f"{MARK}/frozen"
-"""Label of a pod whose process stands still."""
+"""Label of a pod whose process is frozen."""
 
 SCALED: Final = f"{MARK}/replicas"
-"""Label of a StatefulSet that was scaled down; its value is what it had."""
+"""Label of a StatefulSet that was scaled down. Its value is the former replica count."""
 
 _PROGRAMS: Final = {
     "learner": "diloco-learner",
@@ -26,7 +26,7 @@ _NAME_LENGTH: Final = 15
 """How much of a program's name the kernel keeps."""
 
 _ENDED_WITH_IT: Final = (None, 137)
-"""How a command ends whose container ends: the runtime kills whatever is left in it."""
+"""Exit codes of a command whose container exits, which makes the runtime kill the command."""
 
 SIGNAL: Final = """\
 found=1
@@ -43,12 +43,12 @@ def signal_pod(cluster: Cluster, pod: Object, signal: str) -> None:
     """Sends a signal to the process of a pod.
 
     Args:
-        cluster: where it is.
-        pod: one that shares its processes: a first process heeds no such signal.
+        cluster: the pod's namespace.
+        pod: a pod with a shared process namespace. PID 1 would ignore the signal.
         signal: KILL, STOP or CONT.
 
     Raises:
-        DilocoError: TARGET_NOT_FOUND where it does not run there, and whatever the cluster says.
+        DilocoError: TARGET_NOT_FOUND if the process is not running, or the cluster's error.
     """
     name = pod["metadata"]["name"]
     program = _PROGRAMS[role_of(pod)][:_NAME_LENGTH]
@@ -68,7 +68,7 @@ def signal_pod(cluster: Cluster, pod: Object, signal: str) -> None:
 
 
 def freeze(cluster: Cluster, pod: Object, keep: Keep) -> None:
-    """Lets the process of a pod stand still.
+    """Freezes the process of a pod.
 
     Raises:
         DilocoError: see `signal_pod`.
@@ -80,10 +80,10 @@ def freeze(cluster: Cluster, pod: Object, keep: Keep) -> None:
 
 
 def thaw(cluster: Cluster, name: str) -> None:
-    """Lets the process of a pod go on; where it is gone, nothing is left of that.
+    """Resumes the process of a pod. A missing pod or process is not an error.
 
     Raises:
-        DilocoError: why that cannot be.
+        DilocoError: the process cannot be resumed.
     """
     try:
         signal_pod(cluster, cluster.pod(name), "CONT")
@@ -94,10 +94,10 @@ def thaw(cluster: Cluster, name: str) -> None:
 
 
 def scale_away(cluster: Cluster, workload: str, pod: Object, keep: Keep) -> None:
-    """Takes the only pod of a StatefulSet away, at once, and keeps it down.
+    """Scales a single-pod StatefulSet to zero and deletes its pod immediately.
 
     Raises:
-        DilocoError: why that cannot be.
+        DilocoError: the cluster rejected a change.
     """
     keep(lambda: scale_back(cluster, workload))
     cluster.patch_stateful_set(
@@ -106,16 +106,16 @@ def scale_away(cluster: Cluster, workload: str, pod: Object, keep: Keep) -> None
     try:
         cluster.delete_pod(pod, grace_s=0)
     except DilocoError as error:
-        # Whoever looks after the StatefulSet was faster.
+        # The StatefulSet controller deleted the pod first.
         if error.reason is not Reason.TARGET_NOT_FOUND:
             raise
 
 
 def scale_back(cluster: Cluster, workload: str) -> None:
-    """Starts what `scale_away` has taken away.
+    """Undoes `scale_away`.
 
     Raises:
-        DilocoError: why that cannot be.
+        DilocoError: the cluster rejected the change.
     """
     cluster.patch_stateful_set(
         workload, {"metadata": {"labels": {SCALED: None}}, "spec": {"replicas": 1}}
@@ -123,10 +123,10 @@ def scale_back(cluster: Cluster, workload: str) -> None:
 
 
 def empty_redis(cluster: Cluster, pod: Object) -> None:
-    """Lets Redis forget everything.
+    """Deletes all data in Redis.
 
     Raises:
-        DilocoError: FAULT_IMPOSSIBLE with its words.
+        DilocoError: FAULT_IMPOSSIBLE with the output of redis-cli.
     """
     name = pod["metadata"]["name"]
     command = ["redis-cli", *_redis_options(pod), "flushall"]
@@ -137,7 +137,7 @@ def empty_redis(cluster: Cluster, pod: Object) -> None:
 
 
 def _redis_options(pod: Object) -> list[str]:
-    """How its own client reaches it: where it speaks TLS, with its certificate and last user."""
+    """Returns the redis-cli options for a TLS server: its certificate and its last user."""
     words = [str(word) for word in main_container(pod).get("args") or ()]
     given = dict(pairwise(words))
     if "--tls-port" not in given:

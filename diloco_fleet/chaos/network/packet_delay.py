@@ -1,13 +1,12 @@
-"""Delays or loses packets of links of this machine's bridges, where the kernel has no netem.
+"""Delays or drops packets on this machine's bridges, for kernels without netem.
 
-``python -m diloco_fleet.chaos.network.packet_delay --delay-s 0.05 --both veth1a2b3c`` binds a
-queue, puts rules for these links into iptables, and lets each packet go when its time has come,
-until its standard input is closed: then the rules are gone, and what was held is on its way. Its
-parent holds the other end, so that it ends with it, however that ends. Where this process itself is
-killed, the rules let everything through, and whoever started it takes them away.
+``python -m diloco_fleet.chaos.network.packet_delay --delay-s 0.05 --both veth1a2b3c`` binds an
+NFQUEUE, adds iptables rules for the links, and releases each packet after the delay. When standard
+input closes, it releases all packets and removes the rules, so it exits with its parent. If this
+process is killed, the rules pass all packets until the parent removes them.
 
-The rules are where a bridge passes packets on, not where a sender puts them out: there a packet
-that waits counts against its socket, which sends no more.
+The rules match packets that a bridge forwards. A packet held at the sender would count against its
+socket's buffer and block further sends.
 """
 
 from __future__ import annotations
@@ -31,7 +30,7 @@ from diloco_fleet.chaos.host import Host, missing_right
 from diloco_fleet.chaos.network.packet_queue import PacketQueue
 
 READY: Final = "ready"
-"""The line that follows the number of the queue, once the rules are in place."""
+"""The line printed after the queue number, once the rules are in place."""
 
 _QUEUES: Final = range(20_000, 60_000)
 _TRIES: Final = 100
@@ -41,11 +40,11 @@ _IPV4, _IPV6 = "iptables", "ip6tables"
 
 
 class DelayLine:
-    """What becomes of packets, and when: each waits equally long, so their order is kept. Pure.
+    """Decides which packets are dropped and when the others are released, in order. Pure.
 
     Args:
-        delay_s: from the arrival of a packet until it goes.
-        share: of the packets, how many are lost.
+        delay_s: time from a packet's arrival to its release.
+        share: share of packets to drop.
     """
 
     def __init__(self, *, delay_s: float, share: float) -> None:
@@ -54,12 +53,12 @@ class DelayLine:
         self._held: deque[tuple[float, int]] = deque()
 
     def take(self, packet: int, now_s: float, chance: float) -> bool:
-        """Takes a packet that has arrived; returns False where it is lost.
+        """Queues an arrived packet. Returns False if it must be dropped.
 
         Args:
             packet: its number.
-            now_s: the time.
-            chance: from 0 to below 1, drawn for it.
+            now_s: the arrival time.
+            chance: a random number in [0, 1).
         """
         if chance < self._share:
             return False
@@ -67,18 +66,18 @@ class DelayLine:
         return True
 
     def due(self, now_s: float) -> int | None:
-        """The last packet that goes now, with all before it; None where none does."""
+        """Dequeues all due packets and returns the last one; None if none is due."""
         last = None
         while self._held and self._held[0][0] <= now_s:
             last = self._held.popleft()[1]
         return last
 
     def wait_s(self, now_s: float) -> float | None:
-        """How long until one goes; None where none waits."""
+        """Returns the time until the next packet is due; None if none is queued."""
         return max(self._held[0][0] - now_s, 0.0) if self._held else None
 
     def release(self) -> int | None:
-        """The last packet that waits; all go at once."""
+        """Dequeues all packets and returns the last one."""
         last = self._held[-1][1] if self._held else None
         self._held.clear()
         return last
@@ -89,10 +88,10 @@ class Rule:
     """A rule that hands packets of a link to a queue.
 
     Attributes:
-        program: iptables of the packets' protocol.
-        chain: where it stands.
-        match: which packets.
-        queue: whose they are; without a listener they pass.
+        program: iptables or ip6tables.
+        chain: the chain that holds the rule.
+        match: the arguments that select packets.
+        queue: the queue number. Packets pass if the queue has no listener.
     """
 
     program: str
@@ -109,16 +108,16 @@ class Rule:
 
 
 def make_rules(queue: int, devices: Iterable[str], *, both: bool, ipv6: bool) -> list[Rule]:
-    """The rules for what containers send each other.
+    """Returns the rules for traffic between containers.
 
     Args:
-        queue: its number.
-        devices: of bridges, each the host's end of a container's link.
-        both: also what comes to these containers, not only what they send.
-        ipv6: the same for IPv6.
+        queue: the queue number.
+        devices: the host ends of the containers' links.
+        both: whether to match incoming as well as outgoing packets.
+        ipv6: whether to add rules for IPv6.
     """
-    # Each way has a chain of its own: an accepted packet skips the rest of the one it was in, and
-    # must not skip the rules of another container to which it goes.
+    # Each direction uses its own chain. An accepted packet skips the rest of its chain, and must
+    # not skip the rules of the receiving container.
     return [
         Rule(program=program, chain=chain, match=(flag, device), queue=queue)
         for program in ((_IPV4, _IPV6) if ipv6 else (_IPV4,))
@@ -131,10 +130,10 @@ def make_rules(queue: int, devices: Iterable[str], *, both: bool, ipv6: bool) ->
 
 
 def remove_rules(host: Host, rules: Iterable[Rule]) -> None:
-    """Takes exactly these rules away, as far as they are there.
+    """Removes those of the given rules that exist.
 
     Raises:
-        DilocoError: FAULT_IMPOSSIBLE where one is there and cannot be removed.
+        DilocoError: FAULT_IMPOSSIBLE if an existing rule cannot be removed.
     """
     for rule in rules:
         try:
@@ -145,7 +144,7 @@ def remove_rules(host: Host, rules: Iterable[Rule]) -> None:
 
 
 def refusal(host: Host) -> str:
-    """Says why packets cannot be held here; empty where they can. Changes nothing."""
+    """Returns why packets cannot be held on this host; empty if they can. Changes nothing."""
     why = host.refusal() or host.missing("nsenter", "unshare", "ip", _IPV4)
     if why:
         return why
@@ -168,10 +167,10 @@ def refusal(host: Host) -> str:
 
 
 def bind(first: int) -> PacketQueue:
-    """The first queue from a number on that nobody has.
+    """Binds the first free queue, starting at a number.
 
     Raises:
-        OSError: why there is none.
+        OSError: no queue can be bound.
     """
     for number in range(first, first + _TRIES - 1):
         try:
@@ -202,18 +201,18 @@ def main(arguments: Sequence[str]) -> int:
         return _failed(f"packets cannot be held: {error.strerror}")
     finally:
         signal.signal(signal.SIGTERM, signal.SIG_IGN)
-        # Nobody listens any more: until they are gone, the rules let everything through.
+        # The queue has no listener now, so the rules pass all packets until they are removed.
         remove_rules(host, rules)
     return 0
 
 
 def _serve(queue: PacketQueue, line: DelayLine) -> None:
-    """Lets packets go when their time has come; at the end, all of them."""
+    """Releases packets as they become due, and all remaining ones at the end."""
     try:
         while True:
             ready, _, _ = select.select([queue, sys.stdin], [], [], line.wait_s(time.monotonic()))
             if sys.stdin in ready:
-                return  # nobody writes: it was closed
+                return  # the parent never writes, so this is end of file
             now_s = time.monotonic()
             for packet in queue.arrived() if ready else []:
                 if not line.take(packet, now_s, random.random()):
@@ -242,10 +241,8 @@ def _say(text: str) -> None:
 def _parse(arguments: Sequence[str]) -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="packet_delay", description=__doc__)
     parser.add_argument("--delay-s", type=float, default=0.0, help="how long each packet waits")
-    parser.add_argument(
-        "--share", type=float, default=0.0, help="of the packets, how many are lost"
-    )
-    parser.add_argument("--both", action="store_true", help="also what comes to the containers")
+    parser.add_argument("--share", type=float, default=0.0, help="share of packets to drop")
+    parser.add_argument("--both", action="store_true", help="also incoming packets")
     parser.add_argument("--ipv6", action="store_true", help="also IPv6")
     parser.add_argument("device", nargs="+", help="the host's end of a container's link")
     return parser.parse_args(arguments)

@@ -1,7 +1,7 @@
-"""Packets that the kernel holds in a queue (NFQUEUE) until this process says what becomes of them.
+"""A minimal NFQUEUE client. The kernel holds each packet until this process gives a verdict.
 
-Messages of the kernel and to it are pure values; `PacketQueue` is the socket that carries them. Of
-a packet only its number is asked for: nothing of it is read.
+Encoding and decoding are pure, and `PacketQueue` is the netlink socket. Only packet numbers are
+requested, never their content.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import Final, Self
 
 QUEUE_PACKETS: Final = 20_000
-"""Packets that a queue holds at most; the kernel drops what is more."""
+"""Capacity of a queue in packets. The kernel drops the excess."""
 
 _NETLINK_NETFILTER: Final = 12
 _SOL_NETLINK: Final = 270
@@ -26,7 +26,7 @@ _SO_RCVBUFFORCE: Final = 33
 _RECEIVE_BYTES: Final = 8 << 20
 _DATAGRAM_BYTES: Final = 1 << 13
 _DATAGRAMS: Final = 256
-"""Most that are read at once."""
+"""Maximum number of datagrams read at once."""
 
 _QUEUES: Final = Path("/proc/thread-self/net/netfilter/nfnetlink_queue")
 _ANSWER_S: Final = 5.0
@@ -34,7 +34,7 @@ _ANSWER_S: Final = 5.0
 _REQUEST: Final = 1
 _ACKNOWLEDGE: Final = 4
 _ERROR: Final = 2
-"""Type of netlink's answers, good ones too."""
+"""Netlink's message type for errors and acknowledgements."""
 
 _SUBSYSTEM: Final = 3 << 8
 _PACKET, _VERDICT, _CONFIG, _VERDICT_UP_TO = 0, 1, 2, 3
@@ -43,7 +43,7 @@ _COMMAND, _COPY, _LENGTH, _MASK, _FLAGS = 1, 2, 3, 4, 5
 _BIND: Final = 1
 _COPY_NUMBER: Final = 1
 _KEEP_WHOLE: Final = 4
-"""Packets that are segmented further down come as one (NFQA_CFG_F_GSO)."""
+"""Queues GSO packets without segmenting them (NFQA_CFG_F_GSO)."""
 
 _DROP, _ACCEPT = 0, 1
 _TYPE_MASK: Final = 0x3FFF
@@ -57,10 +57,10 @@ _U32: Final = struct.Struct("!I")
 
 @dataclass(frozen=True, slots=True)
 class Arrived:
-    """A packet waits.
+    """A packet is waiting for a verdict.
 
     Attributes:
-        packet: its number: within a queue they rise, modulo 2**32.
+        packet: its number, which increases within a queue modulo 2**32.
     """
 
     packet: int
@@ -72,7 +72,7 @@ class Answer:
 
     Attributes:
         sequence: number of the message.
-        code: of the error; 0 for none.
+        code: the errno; 0 for success.
     """
 
     sequence: int
@@ -91,7 +91,7 @@ def _message(kind: int, queue: int, attributes: bytes, sequence: int = 0) -> byt
 
 
 def encode_setup(queue: int) -> list[bytes]:
-    """The messages that bind a queue to who sends them, numbered from 1, each to be answered."""
+    """Encodes the messages that bind a queue. They are numbered from 1 and acknowledged."""
     flags = _U32.pack(_KEEP_WHOLE)
     settings = (
         _attribute(_COMMAND, struct.pack("!BxH", _BIND, 0)),
@@ -106,21 +106,21 @@ def encode_setup(queue: int) -> list[bytes]:
 
 
 def encode_drop(queue: int, packet: int) -> bytes:
-    """The message that ends a packet."""
+    """Encodes the verdict that drops a packet."""
     return _message(_VERDICT, queue, _attribute(_OF_VERDICT, struct.pack("!II", _DROP, packet)))
 
 
 def encode_accept_up_to(queue: int, packet: int) -> bytes:
-    """The message that lets a packet go, and every one that waits and came before it."""
+    """Encodes the verdict that accepts a packet and all earlier ones."""
     verdict = _attribute(_OF_VERDICT, struct.pack("!II", _ACCEPT, packet))
     return _message(_VERDICT_UP_TO, queue, verdict)
 
 
 def decode(datagram: bytes) -> Iterator[Arrived | Answer]:
-    """What the kernel says in a datagram; what this module does not know is passed over.
+    """Decodes a datagram from the kernel, skipping unknown message types.
 
     Raises:
-        ValueError: where it is no netlink message.
+        ValueError: the datagram is not valid netlink.
     """
     for kind, sequence, body in _messages(datagram):
         if kind == _ERROR:
@@ -156,16 +156,16 @@ def _packet_number(body: bytes) -> int:
 
 
 class PacketQueue:
-    """One queue of the network namespace of this process. Use as a context manager.
+    """One NFQUEUE in this process's network namespace. Use as a context manager.
 
-    Closed, or when the process ends, the kernel drops what waits; rules with ``--queue-bypass``
-    then let everything through.
+    When it is closed or the process exits, the kernel drops the waiting packets. Rules with
+    ``--queue-bypass`` then pass all traffic.
 
     Args:
-        number: of the queue.
+        number: the queue number.
 
     Raises:
-        OSError: EADDRINUSE where somebody else has it; else why the kernel gives none.
+        OSError: EADDRINUSE if the queue is already bound; otherwise the kernel's error.
     """
 
     def __init__(self, number: int) -> None:
@@ -192,11 +192,11 @@ class PacketQueue:
         self._socket.close()
 
     def fileno(self) -> int:
-        """For `select`: readable where packets arrived."""
+        """Returns a descriptor for `select`, which is readable when packets have arrived."""
         return self._socket.fileno()
 
     def arrived(self) -> list[int]:
-        """Numbers of the packets that have arrived; waits for nothing."""
+        """Returns the numbers of the arrived packets without blocking."""
         found, self._waiting = self._waiting, []
         with suppress(BlockingIOError):
             for _ in range(_DATAGRAMS):
@@ -204,11 +204,11 @@ class PacketQueue:
         return found
 
     def accept_up_to(self, packet: int) -> None:
-        """Lets a packet go, and every one that waits and came before it."""
+        """Accepts a packet and all earlier ones."""
         self._socket.send(encode_accept_up_to(self.number, packet))
 
     def drop(self, packet: int) -> None:
-        """Ends a packet."""
+        """Drops a packet."""
         self._socket.send(encode_drop(self.number, packet))
 
     def _set_up(self) -> None:
@@ -219,7 +219,7 @@ class PacketQueue:
                 while self._answered != sequence:
                     self._waiting += self._receive()
         except PermissionError as error:
-            # So says the kernel to who lacks NET_ADMIN, and of queues that are somebody else's.
+            # The kernel returns EPERM both without NET_ADMIN and for a queue that is in use.
             if self.number in _bound():
                 raise OSError(errno.EADDRINUSE, os.strerror(errno.EADDRINUSE)) from error
             raise
@@ -242,7 +242,7 @@ class PacketQueue:
 
 
 def _bound() -> set[int]:
-    """Numbers of the queues that somebody listens to."""
+    """Returns the numbers of the queues that have a listener."""
     try:
         lines = _QUEUES.read_text(encoding="ascii").splitlines()
     except OSError:

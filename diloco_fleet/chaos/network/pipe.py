@@ -10,13 +10,13 @@ from dataclasses import dataclass, field
 from typing import Final
 
 CHUNK_BYTES: Final = 64 << 10
-"""Most bytes that are read at once."""
+"""Maximum number of bytes read at once."""
 
 _SLICE_S: Final = 0.02
 _SLICE_BYTES: Final = 512
 
 BUFFER_BYTES: Final = 4 << 20
-"""Bytes of one connection and direction that are on their way at most; then its sender waits.
+"""Maximum bytes in flight per connection and direction. Beyond that, the sender blocks.
 
 With a delay, a connection therefore carries at most this much per delay.
 """
@@ -27,9 +27,9 @@ class Direction:
     """What happens to the bytes of all connections of a link in one direction.
 
     Attributes:
-        delay_s: from the arrival of a byte to its departure, seconds.
-        bytes_per_s: rate that all connections share; None for no limit.
-        held: True where nothing gets through: a black hole until it is healed.
+        delay_s: shared rate of all connections; None for no limit.
+        bytes_per_s: whether all bytes are held back until the link is healed.
+        held: bytes delivered so far.
         num_bytes: bytes that have got through.
         changed: set, and replaced, whenever the above changes.
     """
@@ -42,7 +42,7 @@ class Direction:
     _free_at: float = 0.0
 
     def set(self, *, delay_s: float, bytes_per_s: float | None, held: bool) -> None:
-        """Changes what happens, to bytes on their way too."""
+        """Changes the settings, including for bytes in flight."""
         self.delay_s, self.bytes_per_s, self.held = delay_s, bytes_per_s, held
         self._free_at = 0.0
         self.changed.set()
@@ -50,13 +50,13 @@ class Direction:
 
     @property
     def slice_bytes(self) -> int:
-        """Most bytes that depart at once: what the rate lets through in a moment."""
+        """The maximum size of one write, chosen so that a limited rate stays smooth."""
         if self.bytes_per_s is None:
             return CHUNK_BYTES
         return min(max(int(self.bytes_per_s * _SLICE_S), _SLICE_BYTES), CHUNK_BYTES)
 
     async def until_open(self) -> None:
-        """Waits until something may get through."""
+        """Waits until bytes are no longer held back."""
         while self.held:
             await self.changed.wait()
 
@@ -64,14 +64,14 @@ class Direction:
         """Waits until bytes that arrived at a time may depart.
 
         Args:
-            arrived: time of the event loop.
+            arrived: the number of bytes; 0 for the end of the stream.
             num_bytes: how many; 0 for the end of the stream.
         """
         loop = asyncio.get_running_loop()
         while self.held or (wait_s := arrived + self.delay_s - loop.time()) > 0.0:
             await self._changes_within(None if self.held else wait_s)
         while num_bytes and self.bytes_per_s is not None:
-            # One after the other: a connection takes its turn, then waits for it.
+            # Connections reserve consecutive time slots, and each waits for its slot.
             turn = max(self._free_at, loop.time())
             self._free_at = turn + num_bytes / self.bytes_per_s
             if not await self._changes_within(self._free_at - loop.time()):
@@ -79,7 +79,7 @@ class Direction:
         await self.until_open()
 
     async def _changes_within(self, wait_s: float | None) -> bool:
-        """Waits; returns True where the rules have changed meanwhile."""
+        """Waits up to ``wait_s``. Returns True if the settings changed meanwhile."""
         try:
             async with asyncio.timeout(wait_s):
                 await self.changed.wait()
@@ -106,10 +106,10 @@ class Pipe:
         self._moved = asyncio.Event()
 
     async def run(self) -> None:
-        """Carries until the source has ended, and passes the end on: the other way stays open.
+        """Relays until the source ends, then half-closes the sink.
 
         Raises:
-            OSError: where one of the sockets broke.
+            OSError: one of the sockets failed.
         """
         async with asyncio.TaskGroup() as group:
             group.create_task(self._read())

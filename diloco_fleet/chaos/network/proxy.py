@@ -9,9 +9,9 @@
         link.cut(Cut.BLACKHOLE)   # silence: nothing arrives, no connection breaks
         link.heal()               # what was held arrives; nothing is lost
 
-All links of a `Proxies` share one thread with an event loop of its own, so that the process that
-controls them may block. TCP stays TCP: what cannot be imitated above the kernel is the loss of
-single packets, so a black hole acknowledges what fits into the buffers of proxy and kernel.
+All links of a `Proxies` share one thread with its own event loop, so the controlling code may
+block. A proxy cannot drop single packets, so a black hole still acknowledges the bytes that fit
+into the proxy's and the kernel's buffers.
 """
 
 from __future__ import annotations
@@ -44,31 +44,32 @@ class Cut(StrEnum):
     """How a link is cut."""
 
     RESET = "reset"
-    """Every connection breaks at once, and so does every new one: a process or host that is gone
-    and says so."""
+    """Resets all open and new connections, like a host whose process has exited."""
     BLACKHOLE = "blackhole"
-    """Nothing arrives and nothing breaks: a network that drops packets. New connections are taken
-    and hear nothing."""
+    """Delivers nothing and breaks nothing, like a network that drops packets.
+
+    New connections are accepted but receive no data.
+    """
 
 
 class Way(StrEnum):
     """Direction of the bytes."""
 
     UP = "up"
-    """From who connects to who listens."""
+    """From client to server."""
     DOWN = "down"
-    """Back."""
+    """From server to client."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LinkState:
-    """What a link does now.
+    """A link's current counters.
 
     Attributes:
         num_connections: open connections.
         num_accepted: connections since the beginning.
-        bytes_up: bytes that got through to who listens.
-        bytes_down: bytes that got back.
+        bytes_up: bytes delivered to the server.
+        bytes_down: bytes delivered to the client.
     """
 
     num_connections: int
@@ -78,7 +79,7 @@ class LinkState:
 
 
 class Link:
-    """A way to one target that can be disturbed; its methods are safe in every thread.
+    """A proxied route to one target that can be disturbed. Its methods are thread-safe.
 
     Made by `Proxies.link`.
     """
@@ -93,7 +94,7 @@ class Link:
         """Cuts the link.
 
         Args:
-            how: with a word or without.
+            how: reset or black hole.
             way: the direction that is cut; None for both. A reset has no direction.
 
         Raises:
@@ -109,31 +110,31 @@ class Link:
             self._call(lambda: self._core.change(way, held=True))
 
     def heal(self) -> None:
-        """Ends cut, delay and rate; what was held arrives."""
+        """Removes the cut, delay and rate limit. Held bytes are delivered."""
         self._call(self._core.heal)
 
     def delay(self, seconds: float, way: Way | None = None) -> None:
-        """Delays every byte, also those on their way.
+        """Delays every byte, including those in flight.
 
         Raises:
-            UsageError: CONFIG_INVALID where it is negative or not finite.
+            UsageError: CONFIG_INVALID if the delay is negative or not finite.
         """
         if not 0.0 <= seconds < math.inf:
             raise UsageError(Reason.CONFIG_INVALID, f"delay is {seconds}; seconds, at least 0")
         self._call(lambda: self._core.change(way, delay_s=seconds))
 
     def limit(self, bytes_per_s: float | None, way: Way | None = None) -> None:
-        """Bounds the rate that all connections of the link share; None for no bound.
+        """Limits the total rate of the link's connections; None removes the limit.
 
         Raises:
-            UsageError: CONFIG_INVALID where it is not above 0.
+            UsageError: CONFIG_INVALID if the rate is not positive.
         """
         if bytes_per_s is not None and not 0.0 < bytes_per_s < math.inf:
             raise UsageError(Reason.CONFIG_INVALID, f"rate is {bytes_per_s}; bytes/s, above 0")
         self._call(lambda: self._core.change(way, rate=(bytes_per_s,)))
 
     def state(self) -> LinkState:
-        """Returns what the link does now."""
+        """Returns the link's current counters."""
         return self._call(self._core.state)
 
 
@@ -185,7 +186,7 @@ class _LinkCore:
         rate: tuple[float | None] | None = None,
         held: bool | None = None,
     ) -> None:
-        """Changes what is given, in one direction or both."""
+        """Changes the given settings in one direction or both."""
         for direction in self._ways.values() if way is None else [self._ways[way]]:
             direction.set(
                 delay_s=direction.delay_s if delay_s is None else delay_s,
@@ -202,12 +203,12 @@ class _LinkCore:
         )
 
     async def _carry(self, client: socket.socket) -> None:
-        """One connection, to the end of both directions; an end without a word is passed on."""
+        """Relays one connection until both directions end. A reset is passed on."""
         server: socket.socket | None = None
         ended = False
         try:
             _prepare(client)
-            # A target that is cut off does not hear of new connections either.
+            # A partitioned target must not see new connections either.
             await self._ways[Way.UP].until_open()
             server = await _connect(self._target)
             async with asyncio.TaskGroup() as group:
@@ -294,12 +295,12 @@ class Proxies:
         """Opens a link, undisturbed.
 
         Args:
-            name: for people who look.
-            target: host:port of a numeric address or of this machine; it need not be there yet.
-            port: of the loopback interface to listen on; 0 for any.
+            name: the link's name, for diagnostics.
+            target: host:port with a numeric or local host. It need not be listening yet.
+            port: the loopback port to listen on; 0 for any.
 
         Raises:
-            UsageError: CONFIG_INVALID for no address, PORT_IN_USE.
+            UsageError: CONFIG_INVALID for an invalid address, PORT_IN_USE.
         """
         where = parse_address(target)
         listener = socket.socket(socket.AF_INET, socket.SOCK_STREAM)

@@ -1,6 +1,6 @@
-"""A small disk of its own under a folder, for as long as this process and its children live.
+"""Mounts small tmpfs disks for the disk-full fault.
 
-It is mounted where this process alone sees it: nothing of it is left behind, however that ends.
+The mounts are in a private namespace, so they disappear when this process and its children exit.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from typing import Final
 from decoupled_diloco.errors import DilocoError, Reason
 
 DISK_BYTES: Final = 256 << 20
-"""Size of a disk; what is stored beyond that does not fit, full or not."""
+"""Capacity of each disk. A larger store does not fit even without a fault."""
 
 _CLONE_NEWNS: Final = 0x00020000
 _FILLER: Final = ".filler"
@@ -27,9 +27,9 @@ _AGAIN_S: Final = 0.1
 
 
 def no_disk_because() -> str:
-    """Says why this process can mount no disk; empty where it can."""
+    """Returns why this process cannot mount a disk; empty if it can."""
     if sys.platform != "linux":
-        return "disks of their own are mounted on Linux alone"
+        return "private disks can be mounted only on Linux"
     if shutil.which("unshare") is None or shutil.which("mount") is None:
         return "it needs the programs unshare and mount"
     done = subprocess.run(
@@ -44,15 +44,15 @@ def no_disk_because() -> str:
 
 
 class Disks:
-    """Small disks under folders of this process's own view. Call before it has threads."""
+    """Small disks in a private mount namespace. Mount them before starting any thread."""
 
     def __init__(self) -> None:
         self._folders: list[Path] = []
         self._copied: set[Path] = set()
-        """Those that are unmounted, and whose copy is whole."""
+        """Folders that are unmounted and completely copied."""
 
     def mount(self, folder: Path) -> None:
-        """Puts a disk under a folder.
+        """Mounts a disk at a folder.
 
         Raises:
             DilocoError: STORAGE_FAILED.
@@ -66,12 +66,12 @@ class Disks:
         self._folders.append(folder)
 
     def keep(self) -> None:
-        """Unmounts every disk; what was on it is in its folder then.
+        """Unmounts every disk and copies its content into the underlying folder.
 
-        A disk of which that fails stays, and stops no other: call it again.
+        A disk that fails is kept for another call, and the others are still processed.
 
         Raises:
-            DilocoError: STORAGE_FAILED, for the first of them.
+            DilocoError: STORAGE_FAILED for the first failure.
         """
         failures: list[DilocoError | OSError] = []
         for folder in tuple(self._folders):
@@ -84,13 +84,13 @@ class Disks:
         for failure in failures:
             if isinstance(failure, DilocoError):
                 raise failure
-            why = f"what was on a disk of its own cannot be kept: {failure}"
+            why = f"cannot save the content of a temporary disk: {failure}"
             raise DilocoError(Reason.STORAGE_FAILED, why) from failure
 
     def _keep(self, folder: Path) -> None:
         copy = folder.with_name(f"{folder.name}.copy")
         if folder not in self._copied:
-            # An earlier copy may be a part of what there is.
+            # An earlier copy may be incomplete.
             if copy.exists():
                 shutil.rmtree(copy)
             shutil.copytree(folder, copy)
@@ -106,7 +106,7 @@ class Disks:
 def fill(folder: Path) -> None:
     """Fills the disk of a folder, and keeps it full until `make_room`.
 
-    A store makes room as it goes, by removing what is outdated: that is taken, too.
+    A store frees space by deleting old files, so a thread keeps filling it.
     """
     filler = folder / _FILLER
     filler.touch()
@@ -122,7 +122,7 @@ def _keep_full(filler: Path) -> None:
 
 
 def _append(filler: Path) -> None:
-    """Writes until the disk is full; to a filler that is there."""
+    """Appends to an existing filler file until the disk is full."""
     descriptor = os.open(filler, os.O_WRONLY | os.O_APPEND | os.O_CLOEXEC)
     try:
         for size in (1 << 20, 1 << 12, 1):
@@ -146,5 +146,5 @@ def _run(folder: Path, *command: str) -> None:
 
 def _failed(folder: Path, why: str) -> DilocoError:
     return DilocoError(
-        Reason.STORAGE_FAILED, f"no disk of its own can be mounted at {folder}: {why}", path=folder
+        Reason.STORAGE_FAILED, f"cannot mount a temporary disk at {folder}: {why}", path=folder
     )

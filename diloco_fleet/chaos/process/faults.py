@@ -1,4 +1,4 @@
-"""What is done to processes of this machine, and undone: signals, links, disks, clocks."""
+"""Injects and heals faults in local processes: signals, links, disks and clocks."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ _REDIS_S: Final = 5.0
 _ON_LINKS: Final = frozenset(
     {FaultKind.PARTITION, FaultKind.LATENCY, FaultKind.BANDWIDTH, FaultKind.REDIS_LOSS}
 )
-_NO_LINK: Final = "no link leads from one group to the other, so that nothing would be cut"
+_NO_LINK: Final = "no link connects the two groups, so the partition would cut nothing"
 _SIGNALS: Final = {FaultKind.KILL: signal.SIGKILL, FaultKind.RESTART: signal.SIGTERM}
 
 
@@ -42,31 +42,30 @@ class ProcessFleet(Protocol):
 
     @property
     def parent_pid(self) -> int:
-        """Who started the processes."""
+        """The pid of the supervisor that started the processes."""
 
     @property
     def ended(self) -> str:
-        """Why the fleet has ended; empty while it is at work."""
+        """Why the fleet has ended; empty while it runs."""
 
     def pids(self) -> dict[str, int | None]:
-        """Every process by name, with its pid while it runs."""
+        """Returns each process's pid by name; None if it is not running."""
 
     def restarts(self) -> dict[str, int]:
-        """How often each process was started again."""
+        """Returns the number of restarts per process."""
 
 
 def no_such_fault_because(fault: Fault, *, attached: bool) -> str:
-    """Says why processes cannot be struck by a fault; empty where they can."""
+    """Returns why the process injector cannot inject a fault; empty if it can."""
     if fault.fault in OF_NODES:
-        return "processes of one machine are on no node that could be emptied; use restart"
+        return "local processes have no node to evict them from; use restart"
     if fault.fault is FaultKind.LOSS:
         return (
-            "a proxy carries whole streams, and single packets are the kernel's; use latency or "
-            "bandwidth, or injector docker"
+            "a TCP proxy cannot drop single packets; use latency or bandwidth, or injector docker"
         )
     if fault.fault is FaultKind.DISK_FULL:
         if attached:
-            return "the store of a running fleet has no small disk; let it start its own fleet"
+            return "the store of a running fleet has no small disk; run without --attach"
         return disks.no_disk_because()
     if fault.fault is FaultKind.PARTITION and not attached:
         named = [target for group in fault.groups for target in group]
@@ -74,21 +73,21 @@ def no_such_fault_because(fault: Fault, *, attached: bool) -> str:
         if not any(x == REST or speaks_of_synchronizers(x) for x in named):
             return _NO_LINK
     if attached and fault.fault in _ON_LINKS:
-        return "the links of a running fleet are direct; let it start its own fleet"
+        return "the links of a running fleet are direct; run without --attach"
     if attached and (fault.at_point or fault.fault is FaultKind.CLOCK_SKEW):
-        return "a running fleet was started without faults; let it start its own fleet"
+        return "a running fleet was started without fault points; run without --attach"
     return ""
 
 
 @contextmanager
 def open_child(pid: int, parent_pid: int) -> Iterator[int]:
-    """Opens a child of a process, or a command under its reaper, whatever became of the pid.
+    """Opens a pidfd for a child of a process, or for a command under that child's reaper.
 
     Yields:
-        A descriptor: signals sent by it never get to another process.
+        The pidfd. Signals sent through it never reach a process that reused the pid.
 
     Raises:
-        ProcessLookupError: it is gone, or is another's.
+        ProcessLookupError: the process is gone or has another parent.
     """
     descriptor = os.pidfd_open(pid)
     try:
@@ -102,13 +101,13 @@ def open_child(pid: int, parent_pid: int) -> Iterator[int]:
 
 
 class ProcessFaults:
-    """Does faults to processes and undoes them; every undoing is kept by its number.
+    """Injects faults into processes and keeps the undo actions by injection number.
 
     Args:
         fleet: the processes.
-        wiring: the links between them; None where they are direct.
-        points: script of what processes do to themselves; None without one.
-        redis_url: where Redis is; empty for none.
+        wiring: the proxied links between them; None if they connect directly.
+        points: the fleet's fault points; None if it has none.
+        redis_url: the URL of Redis; empty if there is none.
     """
 
     def __init__(
@@ -125,7 +124,7 @@ class ProcessFaults:
         self._undo = Undo()
 
     def begin(self, action: Begin) -> None:
-        """Does a fault; see `Injector.begin`."""
+        """Injects a fault; see `Injector.begin`."""
         fault, number = action.fault, action.number
         names = [name for group in action.groups for name in group]
         if fault.fault in _SIGNALS:
@@ -165,20 +164,20 @@ class ProcessFaults:
             wiring.disturb(action.number, wiring.links_of(name), lambda link: _apply(fault, link))
 
     def arm(self, action: Arm) -> None:
-        """Lets who gets to a point strike itself; see `Injector.arm`."""
+        """Arms a fault point; see `Injector.arm`."""
         assert self._points is not None, "refused else"
         self._undo.add(action.number, partial(self._points.disarm, action.number))
         self._points.arm(action.number, action.process)
 
     def heal(self, number: int) -> None:
-        """Ends what was begun under a number; see `Injector.heal`."""
+        """Heals one injection; see `Injector.heal`."""
         try:
             self._undo.heal(number)
         finally:
             self._thaw_at_points(number)
 
     def heal_all(self) -> list[str]:
-        """Ends everything; see `Injector.heal_all`."""
+        """Heals all injections; see `Injector.heal_all`."""
         unhealed = self._undo.heal_all()
         self._thaw_at_points(None)
         return unhealed
@@ -194,7 +193,7 @@ class ProcessFaults:
                 yield process
         except ProcessLookupError as error:
             raise DilocoError(
-                Reason.TARGET_NOT_FOUND, f"{name} is not running now; it cannot be struck"
+                Reason.TARGET_NOT_FOUND, f"{name} is not running now, so it cannot be a target"
             ) from error
         except PermissionError as error:
             raise DilocoError(
@@ -215,10 +214,10 @@ class ProcessFaults:
                 act(process)
 
     def _thaw_at_points(self, number: int | None) -> None:
-        """Lets go on who stopped itself at a point, also after it was healed."""
+        """Resumes processes that stopped themselves at a fault point, even after healing."""
         struck = self._points.struck() if self._points is not None else {}
         for name in [who for x, who in struck.items() if number in {None, x}]:
-            # Who has died meanwhile is frozen no more.
+            # A process that has exited needs no signal.
             with suppress(DilocoError):
                 self._each_in_tree(name, lambda x: signal.pidfd_send_signal(x, signal.SIGCONT))
 

@@ -1,7 +1,7 @@
-"""Injector `process`: faults for the processes of a fleet on this machine.
+"""The `process` injector: injects faults into a fleet on this machine.
 
-A fleet of its own gets a link between any two of its processes. One that runs already is known by
-its run directory: its processes can be struck, its links cannot.
+A fleet that it starts itself connects through proxies. A running fleet is found by its run
+directory and has no proxies, so only its processes can be targets.
 """
 
 from __future__ import annotations
@@ -52,7 +52,7 @@ from diloco_fleet.run_files import (
 
 
 class _Processes(Injector):
-    """What both have in common."""
+    """Common base of the injectors for a new and a running fleet."""
 
     name: ClassVar[str] = "process"
 
@@ -66,10 +66,10 @@ class _Processes(Injector):
     @property
     @abstractmethod
     def _fleet(self) -> ProcessFleet:
-        """The fleet, once it is there."""
+        """The fleet, once it runs."""
 
     def _enter(self, faults: ProcessFaults, addresses: Mapping[str, str]) -> None:
-        """Watches the fleet from now on; what is left of faults is healed first at the end."""
+        """Starts watching the fleet. On exit, remaining faults are healed first."""
         self._watch = self._stack.enter_context(Watch(addresses))
         self._faults = faults
         self._stack.callback(faults.heal_all)
@@ -89,7 +89,7 @@ class _Processes(Injector):
         return sample
 
     def _note(self, sample: Sample) -> None:
-        """Takes a sample on its way."""
+        """Hook that receives every sample."""
 
     def begin(self, action: Begin) -> None:
         """See `Injector.begin`."""
@@ -117,16 +117,16 @@ class ProcessInjector(_Processes):
     """Starts the fleet that a scenario asks for.
 
     Args:
-        scenario: the scenario.
-        schedule: its strikes.
+        scenario: the scenario to run.
+        schedule: the planned injections.
         root: run directory of the fleet; it must not exist.
         environ: this process's environment.
-        say: takes lines for people.
-        times_asked: how often somebody has asked for the end.
+        say: prints a line for the user.
+        times_asked: returns the number of stop requests so far.
         command: the user's command that each learner runs; empty for the shipped trainer.
 
     Raises:
-        UsageError: for settings of the scenario that are wrong, and for a missing program.
+        UsageError: the scenario's settings are invalid, or a program is missing.
     """
 
     def __init__(
@@ -146,7 +146,7 @@ class ProcessInjector(_Processes):
         self._root = root
         self._say = say
         self._times_asked = times_asked
-        # The file of a scenario may have any name.
+        # A scenario's file name may contain characters that a run id may not.
         run_id = re.sub(r"[^\w.-]+", "-", root.name)
         self._resolved = resolve_shape(scenario.fleet, run_id, environ, command)
         self._environ = environ
@@ -161,7 +161,7 @@ class ProcessInjector(_Processes):
         """See `Injector.refusal`."""
         in_snapshot = fault.on == FaultPoint.MID_SNAPSHOT and not speaks_of_synchronizers(fault.who)
         if in_snapshot and self._resolved.command:
-            return "only the shipped trainer writes a learner's part of a snapshot"
+            return "only the shipped trainer writes a learner checkpoint for a snapshot"
         return no_such_fault_because(fault, attached=False)
 
     def check_machine(self) -> None:
@@ -236,13 +236,13 @@ class ProcessInjector(_Processes):
 
 
 class RunningFleet:
-    """A fleet of ``diloco run`` that is at work, by its run directory.
+    """A running ``diloco run`` fleet, found by its run directory.
 
     Args:
         files: the run directory.
 
     Raises:
-        UsageError: RUN_NOT_FOUND where no fleet is at work there.
+        UsageError: RUN_NOT_FOUND if no fleet is running there.
     """
 
     def __init__(self, files: RunFiles) -> None:
@@ -255,12 +255,12 @@ class RunningFleet:
 
     @property
     def parent_pid(self) -> int:
-        """Who started the processes."""
+        """The pid of the supervisor that started the processes."""
         return read_fleet(self.files.fleet).pid
 
     @property
     def ended(self) -> str:
-        """Why the fleet has ended; empty while it is at work."""
+        """Why the fleet has ended; empty while it runs."""
         if not is_running(self.files):
             return "its `diloco run` has ended"
         with suppress(UsageError):
@@ -269,11 +269,11 @@ class RunningFleet:
         return "its run directory is gone"
 
     def pids(self) -> dict[str, int | None]:
-        """Every process by name, with its pid while it runs."""
+        """Returns each process's pid by name; None if it is not running."""
         return {entry.name: entry.pid for entry in self._processes()}
 
     def restarts(self) -> dict[str, int]:
-        """How often each process was started again."""
+        """Returns the number of restarts per process."""
         return {entry.name: entry.restarts for entry in self._processes()}
 
     def _processes(self) -> tuple[ProcessEntry, ...]:
@@ -283,7 +283,7 @@ class RunningFleet:
             return ()  # the run directory is gone, and with it the fleet: see `ended`
 
     def out_of_reach(self) -> str:
-        """Says why no signal gets to its processes from here; empty where one does."""
+        """Returns why the fleet's processes cannot be signalled from here; empty if they can."""
         for pid in filter(None, self.pids().values()):
             try:
                 with open_child(pid, self.parent_pid) as process:
@@ -293,17 +293,17 @@ class RunningFleet:
             except PermissionError:
                 return "its processes belong to another user"
             return ""
-        return "its processes are not on this machine; run it where they are"
+        return "its processes are not on this machine; run `diloco chaos` on theirs"
 
 
 class AttachedInjector(_Processes):
-    """Strikes the processes of a fleet that runs already, and leaves them running.
+    """Injects faults into a running fleet, and leaves it running.
 
     Args:
         files: its run directory.
 
     Raises:
-        UsageError: RUN_NOT_FOUND where no fleet is at work there, CONFIG_INVALID for its settings.
+        UsageError: RUN_NOT_FOUND if no fleet is running there, CONFIG_INVALID for its settings.
     """
 
     def __init__(self, files: RunFiles) -> None:
@@ -318,10 +318,10 @@ class AttachedInjector(_Processes):
     def refusal(self, fault: Fault) -> str:
         """See `Injector.refusal`."""
         if fault.fault is FaultKind.REDIS_EMPTY and not self._redis_url():
-            return "its Redis is not the fleet's own"
+            return "the fleet uses an external Redis, which must not be emptied"
         if fault.fault in {FaultKind.KILL, FaultKind.RESTART} and not self._comes_back(fault):
             restart = self._resolved.fleet.value.restart
-            return f"nobody would start it again: the fleet runs with --restart {restart}"
+            return f"the target would not be restarted: the fleet runs with --restart {restart}"
         return no_such_fault_because(fault, attached=True) or self._running.out_of_reach()
 
     def _comes_back(self, fault: Fault) -> bool:
@@ -341,7 +341,7 @@ class AttachedInjector(_Processes):
         return self
 
     def _redis_url(self) -> str:
-        """Where the Redis of the fleet's own is; empty where it has none."""
+        """Returns the URL of the Redis that the fleet started; empty if it started none."""
         try:
             lines = self._running.files.redis_config.read_text(encoding="utf-8").splitlines()
         except OSError:
@@ -350,7 +350,7 @@ class AttachedInjector(_Processes):
         return f"redis://:{values['requirepass']}@{values['bind']}:{values['port']}"
 
     def settle(self) -> None:
-        """The fleet goes on."""
+        """Leaves the fleet running."""
 
     def sync_interval(self) -> int:
         """See `Injector.sync_interval`."""

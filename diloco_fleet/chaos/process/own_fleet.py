@@ -1,4 +1,4 @@
-"""A fleet that is started for a scenario: that of ``diloco run``, with a link between any two."""
+"""Starts a ``diloco run`` fleet for a scenario, with a proxy on every link."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ _OWN: Final = {
     "run": frozenset({"num_learners", "total_global_steps", "run_id"}),
     "fleet": frozenset({"standby", "owners", "command", "directory"}),
 }
-"""Settings that are not a scenario's to choose, by section."""
+"""Settings that a scenario may not set, by section."""
 
 _COMMAND_GLOBAL_STEPS: Final = 10_000_000
 """Beyond any scenario, but not 0: scripts derive their schedules from the length of the run."""
@@ -46,7 +46,7 @@ _STEP_WAIT_S: Final = 300.0
 def resolve_shape(
     shape: FleetShape, run_id: str, environ: Mapping[str, str], command: Sequence[str] = ()
 ) -> Resolved:
-    """Resolves the settings of a fleet for a scenario; its run outlasts the scenario.
+    """Resolves the settings of a scenario's fleet. The run is set to outlast the scenario.
 
     With a command, the scenario's settings for the shipped trainer are left out, and so is the
     device that it chose for that trainer.
@@ -66,7 +66,7 @@ def resolve_shape(
         for name in own.intersection(shape.settings.get(section, ())):
             raise UsageError(
                 Reason.CONFIG_CONFLICT,
-                f"[fleet.{section}]: {name} is the scenario's own; see learners and standby",
+                f"[fleet.{section}]: {name} is set by the scenario; see learners and standby",
             )
     settings = dict(shape.settings)
     if command:
@@ -84,7 +84,7 @@ def resolve_shape(
         try:
             return resolve(flags, environ, file, default_run_id=run_id)
         except UsageError as error:
-            # Nobody knows that file, which is gone when this is read.
+            # Do not name the temporary file, which is deleted before the user reads this.
             message = error.message.replace(str(file), "[fleet] of the scenario")
             raise UsageError(error.reason, message) from error
 
@@ -111,14 +111,14 @@ def wait_for_steps_in_flight(journals: Sequence[Path], is_interrupted: Callable[
 
 
 class OwnFleet:
-    """The processes of a fleet, their supervisor in a thread, and the links between them.
+    """A fleet's processes, their supervisor thread, and the proxies between them.
 
     Args:
         root: the run directory; it must not exist.
         resolved: settings.
-        faults: gives what goes into the environment of the processes, for a run directory.
-        disks: True for stores on small disks of their own.
-        say: takes lines for people.
+        faults: returns extra environment variables for the processes, given the run directory.
+        disks: whether to put the stores on small temporary disks.
+        say: prints a line for the user.
 
     Raises:
         UsageError: as ``diloco run`` does.
@@ -192,25 +192,25 @@ class OwnFleet:
             self._error = error
 
     def note_leader(self, name: str | None) -> None:
-        """Says who leads, for the order of the end."""
+        """Records the leader's name, which determines the shutdown order."""
         self._leader = name
 
     def pids(self) -> dict[str, int | None]:
-        """Every process by name, with its pid while it runs."""
+        """Returns each process's pid by name; None if it is not running."""
         return {process.name: process.pid for process in self._supervisor.processes}
 
     def restarts(self) -> dict[str, int]:
-        """How often each process was started again."""
+        """Returns the number of restarts per process."""
         return {process.name: process.num_restarts for process in self._supervisor.processes}
 
     @property
     def parent_pid(self) -> int:
-        """Who started the processes."""
+        """The pid of the supervisor that started the processes."""
         return os.getpid()
 
     @property
     def ended(self) -> str:
-        """Why the fleet has ended; empty while it is at work."""
+        """Why the fleet has ended; empty while it runs."""
         if self._thread.is_alive():
             return ""
         if self._error is not None:
@@ -220,10 +220,11 @@ class OwnFleet:
         return outcome.error.message if outcome.error is not None else f"run {outcome.name}"
 
     def drain(self, times_asked: Callable[[], int]) -> None:
-        """Ends the fleet in order, once, and waits for that; every stage of it has a bound.
+        """Shuts the fleet down in order and waits for it. Every stage has a timeout.
 
         Args:
-            times_asked: how often somebody has asked for the end; once more kills.
+            times_asked: returns the number of stop requests so far. A further request kills the
+                processes.
         """
         if self._thread.is_alive():
             before = times_asked()
@@ -241,7 +242,7 @@ class OwnFleet:
             self._disks.keep()
 
     def close(self) -> None:
-        """Ends whatever is still there, at once."""
+        """Kills all remaining processes and releases the fleet's resources."""
         while self._thread.is_alive():
             self._supervisor.request_stop()
             self._thread.join(_LOOK_S)

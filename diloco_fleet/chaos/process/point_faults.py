@@ -1,5 +1,6 @@
-"""What the processes of a fleet do to themselves: they die or stop at a point of the protocol, and
-have a wall clock that is wrong. Their environment holds the script; files arm it while they run.
+"""Faults that processes inject into themselves: kill or stop at a fault point, and clock skew.
+
+The fault script is passed in their environment. Files arm it while they run.
 """
 
 from __future__ import annotations
@@ -21,13 +22,13 @@ _ACTIONS: Final = {FaultKind.KILL: FaultAction.KILL, FaultKind.FREEZE: FaultActi
 
 @dataclass(frozen=True, slots=True)
 class Skew:
-    """A span in which the wall clock of a process was wrong.
+    """An interval in which a process's wall clock was skewed.
 
     Attributes:
-        process: its name.
-        offset_s: by how much.
-        begin: unix time.
-        end: unix time.
+        process: the process's name.
+        offset_s: the clock's offset.
+        begin: start of the interval, in Unix time.
+        end: end of the interval, in Unix time.
     """
 
     process: str
@@ -37,13 +38,13 @@ class Skew:
 
 
 class PointFaults:
-    """The script of one fleet.
+    """The fault script of one fleet.
 
     Args:
-        folder: takes the log, what arms, and the clocks.
-        scenario: the scenario.
-        strikes: those that happen at points.
-        wall: unix time.
+        folder: directory for the log, the arming files and the clock offsets.
+        scenario: the scenario to run.
+        strikes: the injections at fault points.
+        wall: returns Unix time.
     """
 
     def __init__(
@@ -76,21 +77,21 @@ class PointFaults:
         return self._folder / "clocks"
 
     def environment(self) -> dict[str, str]:
-        """Makes the folder; returns what the fleet gets into its environment."""
+        """Creates the directory and returns the environment variables for the fleet."""
         self._clocks.mkdir(parents=True)
         script = Faults(log=self._log, faults=self._faults, clock=self._clocks)
         return {VARIABLE: script.to_text()}
 
     def arm(self, number: int, process: str) -> None:
-        """Lets a strike happen from now on to a process whose name fits a pattern."""
+        """Arms an injection for processes whose name matches a pattern."""
         _replace(self._folder / f"arm-{number}", process)
 
     def disarm(self, number: int) -> None:
-        """Lets a strike happen no more."""
+        """Disarms an injection."""
         (self._folder / f"arm-{number}").unlink(missing_ok=True)
 
     def struck(self) -> dict[int, str]:
-        """Which strikes have happened, and to whom."""
+        """Returns the process that triggered each injection, by injection number."""
         try:
             lines = self._log.read_text(encoding="utf-8").splitlines()
         except FileNotFoundError:
@@ -99,19 +100,19 @@ class PointFaults:
         return {int(entry["name"]): str(entry["process"]) for entry in found}
 
     def set_clock_wrong(self, process: str, offset_s: float) -> None:
-        """Sets the wall clock of a process wrong."""
+        """Offsets a process's wall clock."""
         self._since[process] = (self._wall(), offset_s)
         _replace(self._clocks / process, repr(offset_s))
 
     def set_clock_right(self, process: str) -> None:
-        """Sets the wall clock of a process right again."""
+        """Removes the offset from a process's wall clock."""
         (self._clocks / process).unlink(missing_ok=True)
         if process in self._since:
             begin, offset_s = self._since.pop(process)
             self._skews.append(Skew(process, offset_s, begin, self._wall()))
 
     def skews(self) -> tuple[Skew, ...]:
-        """When which clock was wrong."""
+        """Returns all intervals of clock skew so far."""
         now = self._wall()
         wrong = [Skew(name, by_s, begin, now) for name, (begin, by_s) in self._since.items()]
         return (*self._skews, *wrong)

@@ -1,4 +1,4 @@
-"""Puts right the times of records that were written by a clock that was wrong. Pure."""
+"""Corrects the timestamps of records that were written with a skewed clock. Pure."""
 
 from __future__ import annotations
 
@@ -16,10 +16,10 @@ T = TypeVar("T", Step, Round, Mark, Evaluation)
 
 
 def with_true_times(metrics: RunMetrics, skews: Iterable[Skew]) -> RunMetrics:
-    """Returns the metrics with the times at which their records were written.
+    """Returns the metrics with the injected clock offsets removed.
 
-    A record of a process whose clock was wrong is one of that span where its time lies in the span
-    as that clock showed it; an offset that is shorter than the span leaves its edges uncertain.
+    A record is corrected if its timestamp lies in the skewed interval as the skewed clock showed
+    it. If the offset is shorter than the interval, records near the edges are ambiguous.
     """
     by_process: dict[str, list[Skew]] = {}
     for skew in skews:

@@ -1,6 +1,4 @@
-"""A link between any two processes of a fleet: those that ``diloco run`` starts, with the addresses
-of links in place of one another's, and what disturbs these links, each disturbance by itself.
-"""
+"""Routes the connections of a ``diloco run`` fleet through proxies, and disturbs these links."""
 
 from __future__ import annotations
 
@@ -18,15 +16,15 @@ from diloco_fleet.local.standby import REDIS
 _ADDRESS_VARIABLES: Final = (f"{ENV_PREFIX}REDIS", f"{ENV_PREFIX}ADDRESS")
 
 Disturb = Callable[[Link], None]
-"""Does something to a link."""
+"""Applies a disturbance to a link."""
 
 
 class Wiring:
-    """The links of a fleet, one per pair of who connects and who listens.
+    """The links of a fleet, one for each pair of client and server.
 
     Args:
         proxies: opens the links.
-        plan: what would be started without links.
+        plan: the fleet's plan with direct addresses.
     """
 
     def __init__(self, proxies: Proxies, plan: Plan) -> None:
@@ -41,7 +39,7 @@ class Wiring:
         self._disturbances: dict[int, list[tuple[Link, Disturb]]] = {}
 
     def wired(self, spec: ProcessSpec) -> ProcessSpec:
-        """The process with links in place of the addresses to which it connects."""
+        """Returns the process with proxy addresses in place of its peers' addresses."""
         environment = dict(spec.environment)
         for name in environment.keys() & _ADDRESS_VARIABLES:
             environment[name] = self._replaced(spec.name, environment[name])
@@ -53,13 +51,13 @@ class Wiring:
             place = command.index(flag) + 1
             command[place] = self._replaced(spec.name, command[place])
         if "--advertise" in command:
-            # What others learn of it must not lead round their links.
+            # Advertise a proxy, so that peers cannot bypass their links.
             place = command.index("--advertise") + 1
             command[place] = self._advertised(spec.name, command[place])
         return dataclasses.replace(spec, command=tuple(command), environment=environment)
 
     def _advertised(self, name: str, address: str) -> str:
-        """The link by which the other synchronizer gets here."""
+        """Returns the address of the link from the other synchronizer to this one."""
         other = next(x for x in self._listens if x not in {name, REDIS})
         return self._link(other, name, address).address
 
@@ -76,12 +74,12 @@ class Wiring:
         return text
 
     def between(self, one: str, other: str) -> list[tuple[Link, bool]]:
-        """Links between two processes, each with "the first one connects"; may be none."""
+        """Returns the links between two processes, each with whether ``one`` is the client."""
         pairs = (((one, other), True), ((other, one), False))
         return [(self._links[pair], up) for pair, up in pairs if pair in self._links]
 
     def peers_of(self, process: str) -> set[str]:
-        """Everybody with whom a process has a link."""
+        """Returns the processes that have a link with the given one."""
         return {other for pair in self._links if process in pair for other in pair} - {process}
 
     def links_of(self, process: str) -> list[Link]:
@@ -89,13 +87,13 @@ class Wiring:
         return [link for pair, link in self._links.items() if process in pair]
 
     def disturb(self, number: int, links: list[Link], how: Disturb) -> None:
-        """Disturbs links, beside whatever else disturbs them, until `heal` of the same number."""
+        """Disturbs links until `heal` is called with the same number. Disturbances can overlap."""
         self._disturbances.setdefault(number, []).extend((link, how) for link in links)
         for link in links:
             how(link)
 
     def heal(self, number: int) -> None:
-        """Ends one disturbance; the others of the same links go on."""
+        """Ends one disturbance and keeps the others on the same links."""
         remaining = [
             entry for x, entries in self._disturbances.items() if x != number for entry in entries
         ]
@@ -104,5 +102,5 @@ class Wiring:
             for other, how in remaining:
                 if other is link:
                     how(link)
-        # Not before: what fails above is tried again.
+        # Remove the entry last, so that a failure above can be retried.
         self._disturbances.pop(number, None)

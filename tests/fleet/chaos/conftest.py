@@ -1,4 +1,4 @@
-"""The containers of no engine, and the pods of no cluster, that some of these tests share."""
+"""Shared fixtures: a fake container engine and a fake cluster."""
 
 from __future__ import annotations
 
@@ -43,6 +43,6 @@ def cluster(fake: FakeCluster) -> Iterator[Cluster]:
 
 @pytest.fixture
 def striker(cluster: Cluster) -> Iterator[KubernetesInjector]:
-    """Strikes the pods of `fake`."""
+    """Returns an injector for the pods of `fake`."""
     with KubernetesInjector(cluster, NOWHERE) as made:
         yield made

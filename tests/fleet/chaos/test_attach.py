@@ -1,4 +1,4 @@
-"""Striking a fleet that runs already: known by its run directory, and left running."""
+"""Injecting faults into a running fleet, which is found by its run directory."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def children() -> Iterator[dict[str, subprocess.Popen[bytes]]]:
 
 @pytest.fixture
 def files(tmp_path: Path, children: dict[str, subprocess.Popen[bytes]]) -> RunFiles:
-    """A run directory as `diloco run` leaves it to others; nobody answers at its addresses."""
+    """Returns a run directory like that of `diloco run`, with unreachable addresses."""
     files = RunFiles(tmp_path)
     files.config.write_text('[run]\nrun_id = "r"\nnum_learners = 2\nsync_interval = 6\n')
     files.metrics.mkdir()
@@ -53,7 +53,7 @@ def files(tmp_path: Path, children: dict[str, subprocess.Popen[bytes]]) -> RunFi
     return files
 
 
-def test_processes_of_a_running_fleet_are_struck_and_it_goes_on(
+def test_attached_fleet_keeps_running_after_faults(
     files: RunFiles, children: dict[str, subprocess.Popen[bytes]]
 ) -> None:
     with hold_run(files), AttachedInjector(files) as injector:
@@ -86,7 +86,7 @@ def test_a_fleet_that_has_ended_is_noticed(files: RunFiles) -> None:
 
 
 @pytest.mark.parametrize("state", ["finishing", "draining"])
-def test_a_fleet_that_is_about_to_end_is_not_struck_any_more(files: RunFiles, state: str) -> None:
+def test_ending_fleet_gets_no_more_faults(files: RunFiles, state: str) -> None:
     with hold_run(files), AttachedInjector(files) as injector:
         dataclasses.replace(read_fleet(files.fleet), state=state).write(files.fleet)
         assert state in injector.look().ended
@@ -99,7 +99,7 @@ def test_a_run_that_is_not_running_is_refused(files: RunFiles) -> None:
     assert caught.value.exit_code == EXIT_USAGE
 
 
-def test_what_needs_links_is_refused_and_the_rest_is_not(files: RunFiles) -> None:
+def test_attached_fleet_refuses_only_link_faults(files: RunFiles) -> None:
     with hold_run(files):
         injector = AttachedInjector(files)
         refused = {}
@@ -112,8 +112,8 @@ def test_what_needs_links_is_refused_and_the_rest_is_not(files: RunFiles) -> Non
     assert all("let it start its own fleet" in message for message in refused.values())
 
 
-def test_who_would_not_come_back_is_not_killed(files: RunFiles) -> None:
-    """A fleet that is told to let its dead lie would be left broken."""
+def test_kill_is_refused_without_a_restart_policy(files: RunFiles) -> None:
+    """A fleet that does not restart processes would be left broken."""
     stop = Fault(fault=FaultKind.RESTART, who="learner-1", at_s=(1.0,))
     plain = files.config.read_text()
     for restart, refused in (("always", []), ("on-failure", [stop]), ("never", [KILL, stop])):
@@ -145,7 +145,7 @@ def test_processes_of_another_user_are_refused(
         assert "another user" in AttachedInjector(files).refusal(FREEZE)
 
 
-def test_a_run_directory_that_goes_meanwhile_is_a_fleet_that_has_ended(
+def test_deleted_run_directory_means_the_fleet_has_ended(
     files: RunFiles, children: dict[str, subprocess.Popen[bytes]]
 ) -> None:
     with hold_run(files), AttachedInjector(files) as injector:
@@ -159,7 +159,7 @@ def test_a_run_directory_that_goes_meanwhile_is_a_fleet_that_has_ended(
     assert children["learner-1"].wait(60) == -signal.SIGTERM, "and who is frozen goes on"
 
 
-def test_redis_of_somebody_else_is_not_emptied(files: RunFiles) -> None:
+def test_external_redis_is_not_emptied(files: RunFiles) -> None:
     empty = Fault(fault=FaultKind.REDIS_EMPTY, at_s=(1.0,))
     with hold_run(files):
         assert "not the fleet's own" in AttachedInjector(files).refusal(empty)

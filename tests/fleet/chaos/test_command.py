@@ -43,9 +43,9 @@ at_s = [2]
 
 @pytest.fixture
 def at_world(monkeypatch: pytest.MonkeyPatch, injector: WorldInjector) -> WorldInjector:
-    """The command works on a world of a few numbers."""
+    """Makes the command run on a fake fleet."""
     monkeypatch.setattr(chaos, "_make_injector", lambda *_: injector)
-    # The picture has tests of its own, and takes its time.
+    # The timeline is slow to draw and has its own tests.
     monkeypatch.setattr(timeline, "draw_timeline", lambda *_: Figure())
 
     def make_world(interruption: Interruption) -> World:
@@ -100,7 +100,7 @@ def test_signals_end_the_command_as_interrupted(at_world: WorldInjector, tmp_pat
 
 
 def test_a_signal_that_is_ignored_stays_so(at_world: WorldInjector, tmp_path: Path) -> None:
-    """Under nohup a terminal that is closed ends nothing."""
+    """Under nohup, closing the terminal does not end the command."""
     file = tmp_path / "mine.toml"
     file.write_text(GOOD)
     sleep = at_world.world.sleep
@@ -118,7 +118,7 @@ def test_a_signal_that_is_ignored_stays_so(at_world: WorldInjector, tmp_path: Pa
     assert code == 0, output
 
 
-def test_a_fleet_that_cannot_be_left_has_a_result(
+def test_result_is_written_if_closing_the_injector_fails(
     at_world: WorldInjector, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     file, out = tmp_path / "mine.toml", tmp_path / "out"
@@ -134,10 +134,10 @@ def test_a_fleet_that_cannot_be_left_has_a_result(
     assert json.loads((out / "chaos.json").read_text())["verdict"] == "passed"
 
 
-def test_of_several_one_that_fails_does_not_stop_the_others(
+def test_failing_scenario_does_not_stop_the_others(
     at_world: WorldInjector, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Neither by its verdict nor by an error; the exit code tells of either."""
+    """This holds for a failed verdict and for an error. The exit code reports both."""
     monkeypatch.chdir(tmp_path)
     Path("good.toml").write_text(GOOD)
     Path("bad.toml").write_text(GOOD.replace("expired = 0", "participation = 1.0"))
@@ -159,9 +159,7 @@ def test_of_several_one_that_fails_does_not_stop_the_others(
     assert output.splitlines()[-2:] == ["bad: STORAGE_FAILED", "good: passed"]
 
 
-def test_nothing_begins_where_one_of_several_is_refused(
-    at_world: WorldInjector, tmp_path: Path
-) -> None:
+def test_nothing_starts_if_one_scenario_is_refused(at_world: WorldInjector, tmp_path: Path) -> None:
     good, bad = tmp_path / "good.toml", tmp_path / "bad.toml"
     good.write_text(GOOD)
     bad.write_text(GOOD.replace("learner-1", "learner-9"))
@@ -170,14 +168,14 @@ def test_nothing_begins_where_one_of_several_is_refused(
     assert set(at_world.done) <= {"heal all"}
 
 
-def test_a_seed_that_draws_no_strike_is_refused(at_world: WorldInjector, tmp_path: Path) -> None:
+def test_seed_without_injections_is_refused(at_world: WorldInjector, tmp_path: Path) -> None:
     file = tmp_path / "mine.toml"
     file.write_text(GOOD.replace("at_s = [2]", "mtbf_s = 1e5"))
     with pytest.raises(UsageError, match="seed 3 draws no strike within 30 s"):
         invoke("run", str(file), "--seed", "3")
 
 
-def test_a_terminal_that_is_closed_ends_nothing_half_way(
+def test_closed_terminal_does_not_interrupt_the_run(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path, at_world: WorldInjector
 ) -> None:
     file, out = tmp_path / "mine.toml", tmp_path / "out"
@@ -199,7 +197,7 @@ def test_a_terminal_that_is_closed_ends_nothing_half_way(
     assert json.loads((out / "chaos.json").read_text())["verdict"] == "passed"
 
 
-def test_all_scenarios_are_known_by_one_word(tmp_path: Path) -> None:
+def test_all_selects_every_shipped_scenario(tmp_path: Path) -> None:
     with pytest.raises(UsageError, match="--out takes the result of one scenario"):
         invoke("run", "all", "--out", str(tmp_path))
 
@@ -260,8 +258,8 @@ def test_no_result_is_written_over_another_one(
     assert "has a result already; choose another --out" in capsys.readouterr().err
 
 
-def test_a_machine_without_an_engine_is_told_so_in_one_line(tmp_path: Path) -> None:
-    """In a process of its own: the SDK leaves a socket behind where it cannot connect."""
+def test_missing_engine_is_reported_in_one_line(tmp_path: Path) -> None:
+    """Runs in a subprocess, because the SDK leaks a socket if it cannot connect."""
     command = ("chaos", "run", "leader-kill", "--injector", "docker")
     done = subprocess.run(
         [sys.executable, "-m", "diloco_fleet.cli", *command],

@@ -1,4 +1,4 @@
-"""What conducts a scenario: when it strikes whom, what counts as recovered, when it ends."""
+"""The conductor: timing and targets of injections, recovery, and the end of a scenario."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from tests.support.chaos.fake_fleet import UNKNOWN, World
 from tests.support.chaos.play import conducted, dies, freeze, kill, over, play
 
 
-def test_nothing_happens_before_everybody_has_contributed_and_a_standby_is_in_sync() -> None:
+def test_injection_waits_for_all_learners_and_an_in_sync_standby() -> None:
     world = World(in_sync=False)
     conductor = conducted(world, kill())
     for _ in range(20):
@@ -24,21 +24,21 @@ def test_nothing_happens_before_everybody_has_contributed_and_a_standby_is_in_sy
     assert conductor.phase is Phase.STRIKING
 
 
-def test_a_fleet_that_does_not_become_steady_is_not_struck_and_the_reason_is_named() -> None:
+def test_unsteady_fleet_aborts_with_a_reason_and_no_faults() -> None:
     world = World(away={"learner-2": 1e9})
     conductor = conducted(world, kill())
     assert play(conductor, world, over(conductor)) == []
     assert "learner-2 did not contribute" in conductor.stopped
 
 
-def test_what_was_started_again_before_the_steady_state_is_no_crash() -> None:
+def test_restart_before_the_steady_state_is_not_a_crash() -> None:
     world = World(away={"learner-2": 1e9}, restarts={"learner-0": 4})
     conductor = conducted(world, kill())
     play(conductor, world, over(conductor))
     assert conductor.restarts == conductor.crashes == {}
 
 
-def test_what_is_awaited_is_told() -> None:
+def test_awaited_describes_the_current_wait() -> None:
     world = World(in_sync=False)
     conductor = conducted(world, kill())
     assert not conductor.awaited
@@ -50,8 +50,8 @@ def test_what_is_awaited_is_told() -> None:
     assert conductor.awaited == "not as before since: kill learner-1"
 
 
-def test_a_killed_learner_has_recovered_when_its_next_life_contributes() -> None:
-    """What its last life pushed and is counted late does not count."""
+def test_killed_learner_recovers_when_its_next_incarnation_contributes() -> None:
+    """A late push of the previous incarnation does not count."""
     world = World()
     conductor = conducted(world, kill())
     play(conductor, world, over(conductor), dies(world, 6.0))
@@ -64,7 +64,7 @@ def test_a_killed_learner_has_recovered_when_its_next_life_contributes() -> None
 
 
 def test_a_leader_that_was_killed_is_replaced_in_a_later_term() -> None:
-    """Rounds that its own term still shows do not count; nor does a fleet without a standby."""
+    """Rounds of the old term do not count, and a standby must be in sync again."""
     world = World()
     conductor = conducted(world, kill("the leader"))
 
@@ -88,8 +88,8 @@ def test_a_leader_that_was_killed_is_replaced_in_a_later_term() -> None:
     assert record.recovered_s is not None
 
 
-def test_a_leader_that_goes_on_leading_is_as_before_in_its_own_term() -> None:
-    """Standing still, or a clock that is wrong, need not depose anybody."""
+def test_surviving_leader_recovers_in_its_own_term() -> None:
+    """A freeze or clock skew need not cause a failover."""
     world = World()
     conductor = conducted(world, freeze("the leader"))
     play(conductor, world, over(conductor))
@@ -97,7 +97,7 @@ def test_a_leader_that_goes_on_leading_is_as_before_in_its_own_term() -> None:
     assert conductor.records[0].recovered_s is not None
 
 
-def test_what_lasts_is_healed_in_time_and_recovers_after_that() -> None:
+def test_lasting_fault_is_healed_on_time_and_then_recovers() -> None:
     world = World()
     conductor = conducted(world, freeze())
 
@@ -113,7 +113,7 @@ def test_what_lasts_is_healed_in_time_and_recovers_after_that() -> None:
     assert record.recovered_s > record.healed_s
 
 
-def test_what_lasts_beyond_the_end_is_healed_at_the_end() -> None:
+def test_active_fault_is_healed_at_the_end() -> None:
     world = World()
     conductor = conducted(world, freeze(at_s=25.0, duration_s=500.0))
     done = play(conductor, world, over(conductor))
@@ -130,7 +130,7 @@ def test_stopping_heals_everything_at_once() -> None:
     assert conductor.handle(world.sample()) == []
 
 
-def test_a_random_target_is_never_one_that_is_struck_already() -> None:
+def test_random_target_excludes_current_targets() -> None:
     world = World()
     faults = [freeze("random learner", at_s=2.0 + i, duration_s=20.0) for i in range(3)]
     conductor = conducted(world, *faults)
@@ -175,7 +175,7 @@ def test_a_second_fault_of_synchronizers_waits_until_the_first_is_over() -> None
     assert conductor.records[1].targets == (("synchronizer-1",),)
 
 
-def test_a_drain_strikes_whoever_is_on_the_node_and_each_begins_a_new_life() -> None:
+def test_drain_targets_and_restarts_every_process_on_the_node() -> None:
     world = World(nodes={"learner-0": "a", "learner-1": "b", "learner-2": "b", "redis": "a"})
     fault = Fault(fault=FaultKind.DRAIN, who="learner-1", at_s=(2.0,), duration_s=4.0)
     conductor = conducted(world, fault)
@@ -210,7 +210,7 @@ def test_a_partition_cuts_the_first_group_off_from_the_rest() -> None:
     )
 
 
-def test_an_event_sets_off_what_waits_for_it() -> None:
+def test_event_triggers_its_fault() -> None:
     world = World()
     after = Fault(fault=FaultKind.KILL, who="learner-0", on="leader-change")
     conductor = conducted(world, after)
@@ -221,7 +221,7 @@ def test_an_event_sets_off_what_waits_for_it() -> None:
     assert [type(action) for action in done] == [Begin]
 
 
-def test_a_point_of_the_protocol_is_armed_once_and_struck_when_somebody_gets_there() -> None:
+def test_fault_point_is_armed_once_and_recorded_when_triggered() -> None:
     world = World()
     donor = Fault(fault=FaultKind.KILL, who="the donor", on="mid_recovery", first_s=1.0)
     conductor = conducted(world, donor)
@@ -252,7 +252,7 @@ def test_a_standstill_aborts_and_heals() -> None:
     assert [type(action) for action in done] == [Begin, Heal]
 
 
-def test_nobody_is_struck_where_it_is_given_up_at_once() -> None:
+def test_no_fault_is_injected_after_an_abort() -> None:
     world = World()
     conductor = conducted(world, kill(at_s=0.0), abort=AbortWhen(learners_below=4))
     assert play(conductor, world, over(conductor)) == []
@@ -270,7 +270,7 @@ def test_a_fleet_that_ends_is_noticed() -> None:
     assert "run failed" in conductor.stopped
 
 
-def test_who_is_given_up_without_being_struck_is_counted() -> None:
+def test_expiry_of_an_untargeted_learner_is_counted() -> None:
     """A learner with a slow link has to stay; one that was frozen may go."""
     world = World()
     slow = Fault(
@@ -286,7 +286,7 @@ def test_who_is_given_up_without_being_struck_is_counted() -> None:
     assert conductor.expired == {"learner-0"}
 
 
-def test_a_process_that_ends_by_itself_is_a_crash_and_one_that_was_killed_is_none() -> None:
+def test_only_unplanned_exits_count_as_crashes() -> None:
     world = World(restarts={"synchronizer-1": 4})
     conductor = conducted(world, kill())
     play(conductor, world, lambda: conductor.records[0].began_s is not None, dies(world, 2.0))
@@ -308,7 +308,7 @@ def test_the_longest_standstill_is_measured_from_the_steady_state_on() -> None:
     assert conductor.longest_without_merging_s == pytest.approx(6.5, abs=1.5)
 
 
-def test_who_ends_for_good_is_a_crash_though_nobody_starts_it_again() -> None:
+def test_exit_without_a_restart_counts_as_a_crash() -> None:
     world = World()
     conductor = conducted(world, kill())
     play(conductor, world, lambda: conductor.phase is Phase.STRIKING)
@@ -317,7 +317,7 @@ def test_who_ends_for_good_is_a_crash_though_nobody_starts_it_again() -> None:
     assert conductor.crashes == {"learner-2": 1}
 
 
-def test_forgetting_everything_excuses_no_crash_of_redis() -> None:
+def test_emptying_redis_does_not_excuse_a_redis_crash() -> None:
     world = World()
     conductor = conducted(world, Fault(fault=FaultKind.REDIS_EMPTY, at_s=(2.0,)))
     play(conductor, world, lambda: conductor.records[0].began_s is not None)
@@ -329,8 +329,8 @@ def test_forgetting_everything_excuses_no_crash_of_redis() -> None:
 @pytest.mark.parametrize(
     ("between", "expired"), [("the leader", set()), ("the follower", {"learner-0"})]
 )
-def test_who_is_cut_off_from_who_leads_may_be_given_up(between: str, expired: set[str]) -> None:
-    """On whichever side of the partition it is; whoever still hears the leader may not."""
+def test_learner_partitioned_from_the_leader_may_expire(between: str, expired: set[str]) -> None:
+    """This holds for either group. A learner that still reaches the leader may not expire."""
     world = World()
     cut = Fault(fault=FaultKind.PARTITION, between=(between, "rest"), at_s=(2.0,), duration_s=5.0)
     conductor = conducted(world, cut)
@@ -343,8 +343,8 @@ def test_who_is_cut_off_from_who_leads_may_be_given_up(between: str, expired: se
 
 
 @pytest.mark.parametrize("state", ["live", "disconnected"])
-def test_who_is_silent_without_being_struck_is_measured(state: str) -> None:
-    """Also where its connection broke: that it comes back later makes it no less silent."""
+def test_heartbeat_gap_of_an_untargeted_learner_is_measured(state: str) -> None:
+    """The gap also counts if the connection broke and the learner returns later."""
     world = World()
     conductor = conducted(world, freeze())
     play(conductor, world, lambda: conductor.phase is Phase.STRIKING)
@@ -356,8 +356,8 @@ def test_who_is_silent_without_being_struck_is_measured(state: str) -> None:
 
 
 @pytest.mark.parametrize("state", ["expected", "disconnected", "gone", UNKNOWN])
-def test_a_learner_that_is_not_live_just_when_it_is_struck_has_to_come_back_too(state: str) -> None:
-    """A leader that has just taken over has not heard of everybody yet."""
+def test_target_that_is_not_live_at_injection_must_also_recover(state: str) -> None:
+    """A new leader has not seen every learner yet."""
     world = World()
     conductor = conducted(world, kill("learner-1", at_s=2.0), duration_s=4.0)
 
@@ -374,7 +374,7 @@ def test_a_learner_that_is_not_live_just_when_it_is_struck_has_to_come_back_too(
 
 
 @pytest.mark.parametrize("state", ["left", "drained"])
-def test_who_has_left_for_good_is_not_waited_for(state: str) -> None:
+def test_departed_learner_is_not_awaited(state: str) -> None:
     world = World()
     conductor = conducted(world, freeze("learner-1"), duration_s=8.0)
     play(conductor, world, lambda: conductor.phase is Phase.STRIKING)
@@ -384,7 +384,7 @@ def test_who_has_left_for_good_is_not_waited_for(state: str) -> None:
 
 
 @pytest.mark.parametrize(("between", "recovers"), [("the leader", False), ("the follower", True)])
-def test_who_was_cut_off_from_who_led_has_to_contribute_again(
+def test_learner_partitioned_from_the_leader_must_contribute_again(
     between: str, *, recovers: bool
 ) -> None:
     """A side of a partition is cut off whichever of the two is named first."""

@@ -1,4 +1,4 @@
-"""Containers: who is who, what is refused with which words, what is undone despite errors."""
+"""The docker injector: container names, refusals, and healing despite errors."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ GROUPS = (("learner-2", "synchronizer-1"), ("learner-0", "learner-1", "synchroni
 
 
 def test_containers_have_the_names_that_scenarios_use(engine: FakeEngine) -> None:
-    """In the order of service and number, whatever id a learner has; tools are none."""
+    """Names follow service and number, regardless of learner ids. Tool containers get none."""
     fleet = ComposedFleet(cast("Any", engine), PROJECT)
     assert {name: fleet.container(name).id for name in fleet.names()} == {
         "learner-0": "learner-1", "learner-1": "learner-2", "learner-2": "learner-b-1",
@@ -55,16 +55,16 @@ def test_containers_have_the_names_that_scenarios_use(engine: FakeEngine) -> Non
     }  # fmt: skip
 
 
-def test_what_learners_wrote_is_read_from_their_volume_under_their_names(
+def test_learner_metrics_are_read_from_the_volume_under_scenario_names(
     injector: DockerInjector,
 ) -> None:
     assert set(injector.metrics().marks) == {"learner-0", "learner-1", "learner-2"}
 
 
-def test_journals_are_read_after_what_learners_wrote(
+def test_synchronizer_journals_are_read_after_learner_metrics(
     engine: FakeEngine, injector: DockerInjector, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """What a learner has applied by then is in them."""
+    """The journals then hold every round that a learner has applied."""
     read = FakeContainer.get_archive
 
     def grows(container: FakeContainer, path: str) -> Any:
@@ -79,7 +79,7 @@ def test_journals_are_read_after_what_learners_wrote(
     assert set(injector.metrics().marks) >= {"learner-0", "synchronizer-0"}
 
 
-def test_a_sample_speaks_of_containers() -> None:
+def test_sample_uses_container_names() -> None:
     seen = LearnerSeen(state="live", incarnation=(1, 1), local_step=3, accepted=2, silent_s=0.0)
     sample = Sample(at_s=1.0, running=frozenset(), learners={"amber": seen, "stranger": seen})
     assert with_names(sample, {"amber": "learner-0"}).learners == {"learner-0": seen}
@@ -102,10 +102,10 @@ def test_a_fleet_whose_learners_have_ended_is_noticed(
         assert "no learner runs" in again.look().ended
 
 
-def test_a_datacenter_that_is_cut_off_still_hears_itself(
+def test_partitioned_group_stays_connected_internally(
     engine: FakeEngine, injector: DockerInjector
 ) -> None:
-    """Its members leave what they share with others, and meet under the same names."""
+    """Its members leave the shared networks and join a new one with the same aliases."""
     injector.begin(Begin(number=3, fault=CUT, groups=GROUPS))
     standby, learner = engine.by_service("standby"), engine.by_service("learner-b")
     [network] = engine.made
@@ -123,9 +123,7 @@ def test_a_datacenter_that_is_cut_off_still_hears_itself(
     assert not engine.made
 
 
-def test_what_cannot_be_healed_is_kept_and_tried_again(
-    engine: FakeEngine, injector: DockerInjector
-) -> None:
+def test_failed_healing_is_retried(engine: FakeEngine, injector: DockerInjector) -> None:
     injector.begin(Begin(number=3, fault=CUT, groups=GROUPS))
     engine.network("dc-a").stuck = True
     with pytest.raises(DilocoError, match="the network is stuck"):
@@ -150,7 +148,7 @@ def test_a_command_that_fails_in_a_container_is_an_error(
 # -- containers that come and go ------------------------------------------------------------------
 
 
-def test_a_container_that_is_made_anew_keeps_its_name(
+def test_recreated_container_keeps_its_name(
     engine: FakeEngine, host: FakeHost, injector: DockerInjector
 ) -> None:
     """Its restarts do not count backwards, and its id in the run is asked for again."""
@@ -170,7 +168,7 @@ def test_a_container_that_is_made_anew_keeps_its_name(
     assert [name for name, _ in host.signals] == [anew.id]
 
 
-def test_a_container_that_is_gone_stops_no_look(
+def test_missing_container_does_not_stop_sampling(
     engine: FakeEngine, injector: DockerInjector
 ) -> None:
     fleet = ComposedFleet(cast("Any", engine), PROJECT)
@@ -184,7 +182,7 @@ def test_a_container_that_is_gone_stops_no_look(
     assert caught.value.reason is Reason.TARGET_NOT_FOUND
 
 
-def test_of_two_with_one_name_the_newer_counts(engine: FakeEngine) -> None:
+def test_newer_of_two_containers_gets_the_name(engine: FakeEngine) -> None:
     """Compose makes the new one before it takes the old one away."""
     old = engine.by_service("learner-b")
     anew = engine.make_anew("learner-b")
@@ -192,7 +190,7 @@ def test_of_two_with_one_name_the_newer_counts(engine: FakeEngine) -> None:
     assert ComposedFleet(cast("Any", engine), PROJECT).container("learner-2") is anew
 
 
-def test_what_is_begun_is_healed_though_containers_were_made_anew(
+def test_faults_are_healed_after_containers_are_recreated(
     engine: FakeEngine, host: FakeHost, injector: DockerInjector
 ) -> None:
     strike(injector, FREEZE, "learner-0", 0)
@@ -214,7 +212,7 @@ def test_what_is_begun_is_healed_though_containers_were_made_anew(
     assert set(networks) == {"dc-b"}
 
 
-def test_a_partition_does_not_miss_who_is_gone(
+def test_partition_tolerates_a_missing_container(
     engine: FakeEngine, injector: DockerInjector
 ) -> None:
     engine.all.remove(engine.by_service("redis"))
@@ -223,16 +221,14 @@ def test_a_partition_does_not_miss_who_is_gone(
     assert injector.heal_all() == []
 
 
-def test_a_container_for_one_command_is_nobody(engine: FakeEngine) -> None:
+def test_one_off_container_is_ignored(engine: FakeEngine) -> None:
     """`docker compose run learner` leaves one, with the labels of its service."""
     once = engine.make_anew("learner-b")
     once.labels = {**once.labels, "com.docker.compose.oneoff": "True"}
     assert "learner-2" not in ComposedFleet(cast("Any", engine), PROJECT).names()
 
 
-def test_addresses_that_were_fixed_are_so_again(
-    engine: FakeEngine, injector: DockerInjector
-) -> None:
+def test_healing_restores_static_addresses(engine: FakeEngine, injector: DockerInjector) -> None:
     networks = engine.by_service("learner-b").networks
     fixed = {"IPv4Address": "10.1.0.5", "IPv6Address": "fd00::5"}
     networks["dc-b"]["IPAMConfig"] = fixed
@@ -298,15 +294,13 @@ def test_a_synchronizer_is_watched_at_its_own_port_and_not_at_that_of_its_page(
         ({"fault": FaultKind.FREEZE, "who": "learner-0", "on": "mid_push"}, "process"),
     ],
 )
-def test_what_containers_cannot_do_is_refused_with_the_reason(
+def test_unsupported_fault_is_refused_with_the_reason(
     injector: DockerInjector, values: dict[str, Any], words: str
 ) -> None:
     assert words in injector.refusal(Fault(duration_s=5.0, **values))
 
 
-def test_a_full_disk_is_done_to_a_small_one_alone(
-    engine: FakeEngine, injector: DockerInjector
-) -> None:
+def test_disk_full_requires_a_tmpfs_store(engine: FakeEngine, injector: DockerInjector) -> None:
     full = Fault(fault=FaultKind.DISK_FULL, who="synchronizer-0", duration_s=5.0, **AT)
     for service in ("synchronizer", "standby"):
         engine.by_service(service).attrs["HostConfig"]["Tmpfs"] = {"/store": "size=64m"}
@@ -323,13 +317,13 @@ def test_a_full_disk_is_done_to_a_small_one_alone(
     assert [x[0] for x in other.executed] == ["dd"], "its disk went with it"
 
 
-def test_what_the_host_lacks_is_the_reason(host: FakeHost, injector: DockerInjector) -> None:
+def test_refusal_names_the_missing_host_feature(host: FakeHost, injector: DockerInjector) -> None:
     host.why_not = "NET_ADMIN is missing"
     for fault in (SLOW, KILL):
         assert injector.refusal(fault) == "NET_ADMIN is missing"
 
 
-def test_containers_of_another_machine_are_not_struck_by_their_pids_here(
+def test_remote_containers_are_not_signalled_by_local_pid(
     host: FakeHost, injector: DockerInjector
 ) -> None:
     host.elsewhere = True
@@ -348,7 +342,7 @@ def test_containers_of_another_machine_are_not_struck_by_their_pids_here(
         ("redis", "redis", "redis has no restart policy"),
     ],
 )
-def test_who_would_stay_down_is_not_killed(
+def test_kill_is_refused_without_a_restart_policy(
     engine: FakeEngine, injector: DockerInjector, service: str, who: str, words: str
 ) -> None:
     engine.by_service(service).attrs["HostConfig"]["RestartPolicy"] = {"Name": "no"}
@@ -358,7 +352,7 @@ def test_who_would_stay_down_is_not_killed(
 
 
 def test_a_signal_reaches_processes_of_the_container_alone(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Its pid may be another process's by now, or here that of nobody in it."""
+    """The pid may have been reused, or may belong to a process outside the container."""
     with subprocess.Popen(["sleep", "600"]) as process:
         try:
             with pytest.raises(DilocoError, match="none of the container's") as caught:

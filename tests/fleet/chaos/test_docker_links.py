@@ -1,4 +1,4 @@
-"""Links of containers: how they are disturbed, what is refused, what is undone despite errors."""
+"""Container links: shaping, refusals, and healing despite errors."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ from tests.support.chaos.fake_engine import (
 LOSSY = Fault(fault=FaultKind.LOSS, share=0.05, **ANYONE)
 
 
-def test_links_of_a_container_that_began_anew_need_no_healing(
+def test_restarted_container_needs_no_link_healing(
     engine: FakeEngine, injector: DockerInjector
 ) -> None:
     strike(injector, SLOW, "learner-0")
@@ -80,7 +80,7 @@ def test_packets_that_were_not_held_to_the_end_are_reported_and_nothing_is_left(
     assert injector.heal_all() == []
 
 
-def test_what_was_done_before_an_error_is_undone(host: FakeHost, injector: DockerInjector) -> None:
+def test_partial_injection_is_undone(host: FakeHost, injector: DockerInjector) -> None:
     host.failing = {"veth9"}
     with pytest.raises(DilocoError, match="veth9 says no"):
         strike(injector, SLOW, "learner-0")
@@ -89,7 +89,7 @@ def test_what_was_done_before_an_error_is_undone(host: FakeHost, injector: Docke
     assert not host.shaped
 
 
-def test_limits_of_somebody_else_are_neither_replaced_nor_removed(
+def test_foreign_qdiscs_are_neither_replaced_nor_removed(
     host: FakeHost, injector: DockerInjector
 ) -> None:
     host.shaped["eth0"] = "tbf of an overlay"
@@ -146,7 +146,7 @@ def test_delay_and_loss_are_refused_only_where_neither_kernel_nor_queue_does_the
         ("Error: Specified qdisc kind is unknown.", "the kernel of the host has no netem"),
     ],
 )
-def test_the_host_says_why_it_cannot_shape(
+def test_host_reports_why_it_cannot_shape(
     monkeypatch: pytest.MonkeyPatch, said: str, words: str
 ) -> None:
     class Refusing(Host):

@@ -1,4 +1,4 @@
-"""One suite for everybody who does faults: what is begun shows, what is healed is gone."""
+"""The contract of all injectors: an injected fault is visible and a healed one is gone."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ def bench(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Bench]:
 
 
 @pytest.mark.parametrize("fault", [FREEZE, CUT, SLOW, LATE, NO_REDIS], ids=lambda x: str(x.fault))
-def test_what_lasts_shows_until_it_is_healed(bench: Bench, fault: Fault) -> None:
+def test_lasting_fault_is_visible_until_healed(bench: Bench, fault: Fault) -> None:
     if fault in (SLOW, LATE) and isinstance(bench, Pods):
         assert bench.hands.refusal(fault)
         return
@@ -53,7 +53,7 @@ def test_what_lasts_shows_until_it_is_healed(bench: Bench, fault: Fault) -> None
     assert bench.hands.heal_all() == []
 
 
-def test_a_kill_ends_a_life_and_leaves_nothing_to_heal(bench: Bench) -> None:
+def test_kill_terminates_the_target_and_leaves_nothing_to_heal(bench: Bench) -> None:
     bench.strike(0, KILL)
     until(lambda: bench.renewed("learner-1"), "it is dead")
     assert bench.hands.heal_all() == []
@@ -81,14 +81,14 @@ def test_everything_is_healed_at_once(bench: Bench) -> None:
     until(lambda: not bench.disturbed(), "all is as before")
 
 
-def test_who_dies_while_it_is_frozen_is_no_trouble(bench: Bench) -> None:
+def test_healing_tolerates_a_frozen_target_that_died(bench: Bench) -> None:
     bench.strike(0, FREEZE)
     bench.end("learner-1")
     bench.hands.heal(0)
     assert bench.hands.heal_all() == []
 
 
-def test_who_is_not_there_cannot_be_struck(bench: Bench) -> None:
+def test_missing_target_is_an_error(bench: Bench) -> None:
     bench.end("learner-1")
     with pytest.raises(DilocoError) as caught:
         bench.strike(0, KILL)
@@ -97,7 +97,7 @@ def test_who_is_not_there_cannot_be_struck(bench: Bench) -> None:
 
 
 def test_an_undoing_that_fails_stops_no_other_and_is_tried_again() -> None:
-    """Whatever it raises: nobody foresees every way in which an engine or a disk may fail."""
+    """This holds for any exception, because engines and disks fail in unforeseen ways."""
     undo, left, done = Undo(), {"b"}, []
 
     def undoing(name: str) -> None:

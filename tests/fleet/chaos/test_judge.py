@@ -1,4 +1,4 @@
-"""Verdicts and results of scenarios, from records written by hand."""
+"""Verdicts and results of scenarios, computed from synthetic records."""
 
 from __future__ import annotations
 
@@ -142,12 +142,12 @@ def test_a_fleet_that_wrote_nothing_has_no_figures() -> None:
 def test_a_query_holds_or_does_not(
     query: str, bound: float, value: float | None, holds: bool
 ) -> None:
-    """What cannot be told does not hold."""
+    """An unknown value fails its check."""
     [check] = check_hypothesis(Hypothesis(**{query: bound}), {query: value})  # type: ignore[arg-type]
     assert check.holds is holds
 
 
-def test_a_strike_has_to_happen_and_to_be_over_within_its_bound() -> None:
+def test_injection_must_happen_and_recover_within_its_bound() -> None:
     assert check_strike(struck(recovered_s=11.0), 60.0).holds
     assert not check_strike(struck(recovered_s=13.0), 60.0).holds
     assert not check_strike(struck(recovered_s=None), 60.0).holds
@@ -156,8 +156,8 @@ def test_a_strike_has_to_happen_and_to_be_over_within_its_bound() -> None:
     assert not check_strike(record(problem="no permission"), 60.0).holds
 
 
-def test_a_fault_of_which_little_was_left_is_none() -> None:
-    """It was held up until just before everything is healed; one that was planned so is fine."""
+def test_fault_that_was_cut_short_fails() -> None:
+    """The fault was postponed until just before the end. One that was planned so passes."""
 
     def cut(at_s: float, began_s: float, healed_s: float) -> Record:
         found = record(
@@ -175,8 +175,8 @@ def test_a_fault_of_which_little_was_left_is_none() -> None:
     assert check_strike(cut(57.0, 57.1, 60.0), 60.0).holds
 
 
-def test_nothing_that_was_struck_or_written_is_no_experiment() -> None:
-    """Whatever the hypothesis asks, it holds of nothing then."""
+def test_run_without_injections_or_metrics_fails() -> None:
+    """The hypothesis would hold vacuously."""
     world = World()
     chosen = Scenario(
         name="test", about="", duration_s=60.0, faults=(KILL,), steady=Hypothesis(expired=0)
@@ -201,7 +201,7 @@ def test_nothing_that_was_struck_or_written_is_no_experiment() -> None:
     assert broken() == {"kill 0", "strikes"}
 
 
-def test_what_chance_could_not_strike_breaks_nothing() -> None:
+def test_random_injection_without_a_target_passes() -> None:
     by_chance = record(held="nobody to strike")
     by_chance.fault = Fault(fault=FaultKind.KILL, who="learner-1", mtbf_s=3.0)
     assert check_strike(by_chance, 60.0).holds
@@ -242,7 +242,7 @@ def test_the_result_as_json_has_verdict_figures_and_recoveries(tmp_path: Path) -
     assert (tmp_path / "chaos.md").read_text() == markdown(result())
 
 
-def test_the_result_names_what_did_not_hold_and_what_is_not_healed() -> None:
+def test_result_lists_failed_checks_and_unhealed_faults() -> None:
     broken = Check(name="uptime", wanted="at least 1", found="0.9", holds=False)
     bad = result(checks=(broken,), verdict=Verdict.FAILED, unhealed=("strike 0: gone",))
     assert "| uptime | at least 1 | 0.9 | **no** |" in markdown(bad)
@@ -273,12 +273,12 @@ def test_json_and_tables_hold_whatever_is_found(tmp_path: Path) -> None:
     assert "learner-0.jsonl line 3" in text
 
 
-def test_hundreds_of_strikes_fit_a_picture(tmp_path: Path) -> None:
+def test_hundreds_of_injections_fit_the_timeline(tmp_path: Path) -> None:
     many = result(records=(struck(8.0),) * 300)
     assert draw_timeline(many, fleet_metrics()).get_figheight() < 70.0
 
 
-def test_the_picture_shows_learners_faults_and_who_led(tmp_path: Path) -> None:
+def test_timeline_shows_learners_faults_and_leaders(tmp_path: Path) -> None:
     steps, stepping, faults, leader = draw_timeline(result(), fleet_metrics()).axes
     assert {line.get_label() for line in steps.lines} >= {"learner-0", "learner-1", "merges"}
     assert [x.get_text() for x in stepping.get_yticklabels()] == ["learner-0", "learner-1"]
@@ -293,8 +293,8 @@ def test_a_scenario_in_which_nothing_happened_has_a_picture_too(tmp_path: Path) 
     assert (tmp_path / "chaos.png").read_bytes().startswith(b"\x89PNG")
 
 
-def test_times_of_a_clock_that_was_wrong_are_put_right() -> None:
-    """Of its process and its span alone; the figures are the same then."""
+def test_skewed_timestamps_are_corrected() -> None:
+    """Only that process and interval change, and the figures then match."""
     metrics = fleet_metrics()
     text = [
         {"kind": "step", "time": step.time + (3600.0 if 10 <= i < 20 else 0.0), "loss": 2.0,

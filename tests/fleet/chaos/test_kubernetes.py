@@ -1,4 +1,4 @@
-"""Pods: who is who, what is struck, what is undone."""
+"""The kubernetes injector: pod names, injection and healing."""
 
 from __future__ import annotations
 
@@ -40,11 +40,11 @@ from tests.support.chaos.fake_cluster import PART_OF, FakeCluster, component
 EMPTY = Fault(fault=FaultKind.REDIS_EMPTY, **AT)
 
 
-# -- who is who -----------------------------------------------------------------------------------
+# -- names -----------------------------------------------------------------------------------------
 
 
 def test_pods_have_the_names_that_scenarios_use(fake: FakeCluster, cluster: Cluster) -> None:
-    """Learners in the order of Job and index, also those that have no pod; ended Jobs are none."""
+    """Learners follow Job and index, even without a pod. Finished Jobs are ignored."""
     fake.workload("Job", "learner-b", "learner", 1)
     fake.workload("Job", "before", "learner", 4)
     fake.objects["Job"]["before"]["status"] = {
@@ -62,7 +62,7 @@ def test_pods_have_the_names_that_scenarios_use(fake: FakeCluster, cluster: Clus
     assert caught.value.reason is Reason.TARGET_NOT_FOUND
 
 
-def test_who_begins_anew_in_another_pod_is_counted_and_keeps_its_name(
+def test_replacement_pod_counts_as_a_restart_and_keeps_its_name(
     fake: FakeCluster, cluster: Cluster
 ) -> None:
     fleet = KubernetesFleet(cluster)
@@ -93,7 +93,7 @@ def test_a_namespace_without_learners_is_refused(fake: FakeCluster, cluster: Clu
     assert caught.value.exit_code == EXIT_USAGE
 
 
-def test_learners_are_known_by_the_host_on_which_they_say_they_are(
+def test_learners_are_matched_to_pods_by_host_label(
     striker: KubernetesInjector, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     learners = [
@@ -126,15 +126,15 @@ def test_a_cluster_that_is_away_for_a_moment_ends_nothing(
     assert "learner-1" in striker.look().running
 
 
-# -- what they wrote ------------------------------------------------------------------------------
+# -- metrics --------------------------------------------------------------------------------------
 
 
-def test_what_they_wrote_is_read_before_their_pods_go(
+def test_journals_are_read_before_pods_are_deleted(
     fake: FakeCluster, striker: KubernetesInjector, tmp_path: Path
 ) -> None:
-    """By a real shell. A line is kept once, in whatever life it is read, and a torn one never.
+    """Uses a real shell. A line is kept once across restarts, and an incomplete one never.
 
-    Learners are read first: what they have applied by then is in the journals.
+    Learners are read first, so the synchronizers' journals hold every round that they applied.
     """
     start, again = '{"kind": "start", "time": 1.0}\n', '{"kind": "start", "time": 2.0}\n'
     files = {
@@ -175,10 +175,10 @@ def test_what_they_wrote_is_read_before_their_pods_go(
     assert "start" not in "".join(read[-2:]), "what was read is not sent again"
 
 
-# -- strikes --------------------------------------------------------------------------------------
+# -- injection-------------------------------------------------------------------------------------
 
 
-def test_a_process_is_killed_in_its_pod_where_that_can_be_and_else_with_it(
+def test_kill_signals_the_process_or_else_deletes_the_pod(
     fake: FakeCluster, striker: KubernetesInjector
 ) -> None:
     before = fake.pod("redis-0")["metadata"]["uid"]
@@ -190,14 +190,14 @@ def test_a_process_is_killed_in_its_pod_where_that_can_be_and_else_with_it(
 
 
 @pytest.mark.parametrize("fault", [RESTART, EVICT], ids=lambda x: str(x.fault))
-def test_a_pod_is_made_anew(fake: FakeCluster, striker: KubernetesInjector, fault: Fault) -> None:
+def test_pod_is_recreated(fake: FakeCluster, striker: KubernetesInjector, fault: Fault) -> None:
     before = fake.pod("learner-1")["metadata"]["uid"]
     strike_pods(striker, fault)
     assert fake.pod("learner-1")["metadata"]["uid"] != before
     assert striker.heal_all() == []
 
 
-def test_what_a_disruption_budget_forbids_is_an_error(
+def test_eviction_blocked_by_a_disruption_budget_is_an_error(
     fake: FakeCluster, striker: KubernetesInjector
 ) -> None:
     fake.held_up = {"synchronizer-0"}
@@ -205,10 +205,10 @@ def test_what_a_disruption_budget_forbids_is_an_error(
         strike_pods(striker, EVICT, "synchronizer-0")
 
 
-def test_a_drained_node_takes_nobody_until_it_is_healed(
+def test_drained_node_is_cordoned_until_healed(
     fake: FakeCluster, striker: KubernetesInjector
 ) -> None:
-    """Who is held up is tried again; a node that was closed before stays so."""
+    """Blocked evictions are retried. A node that was already cordoned stays cordoned."""
     fake.objects["Node"]["node-b"]["spec"]["unschedulable"] = True
     fake.held_up = {"synchronizer-1"}
     node, other = fake.objects["Node"]["node-a"], fake.objects["Node"]["node-b"]
@@ -225,7 +225,7 @@ def test_a_drained_node_takes_nobody_until_it_is_healed(
     assert not fake.marks()
 
 
-def test_who_was_never_evicted_is_said_when_the_node_is_open_again(
+def test_blocked_evictions_are_reported_on_healing(
     fake: FakeCluster, striker: KubernetesInjector
 ) -> None:
     fake.held_up = {"synchronizer-0"}
@@ -247,7 +247,7 @@ def test_redis_is_away_and_back_and_that_is_no_crash(
 
 
 @pytest.mark.parametrize("answer", [(0, "NOAUTH Authentication required."), (1, "no")])
-def test_a_redis_that_does_not_forget_is_an_error(
+def test_failed_redis_flush_is_an_error(
     fake: FakeCluster, striker: KubernetesInjector, answer: tuple[int, str]
 ) -> None:
     fake.answers["flushall"] = lambda _: (0, "OK\n")
@@ -269,7 +269,7 @@ def test_a_redis_that_speaks_tls_is_emptied_with_its_own_certificate(
     assert command == ["redis-cli", *options, "flushall"]
 
 
-def test_who_is_not_in_its_pod_was_not_struck(
+def test_missing_process_in_a_pod_is_an_error(
     fake: FakeCluster, striker: KubernetesInjector
 ) -> None:
     fake.answers["STOP"] = lambda _: (1, "")
@@ -282,10 +282,10 @@ def test_who_is_not_in_its_pod_was_not_struck(
 # -- partitions -----------------------------------------------------------------------------------
 
 
-def test_who_is_cut_off_meets_its_own_group_and_nobody_of_the_other(
+def test_isolated_pod_reaches_its_own_group_and_not_the_other(
     fake: FakeCluster, cluster: Cluster
 ) -> None:
-    """Also in another pod; whoever is in neither group is met by both."""
+    """This also holds for a replacement pod. Both groups reach the pods in neither group."""
     fleet = KubernetesFleet(cluster)
     partitions, undoings = KubernetesPartitions(cluster, fleet), list[Callable[[], None]]()
     partitions.cut(4, (("learner-1",), ("synchronizer-0", "synchronizer-1")), undoings.append)
@@ -309,7 +309,7 @@ def test_who_is_cut_off_meets_its_own_group_and_nobody_of_the_other(
 
 
 @pytest.mark.parametrize(("silent_s", "said"), [(1.0, "learner-1 was heard"), (25.0, "")])
-def test_a_cut_that_cuts_nothing_is_found_out(cluster: Cluster, silent_s: float, said: str) -> None:
+def test_ineffective_partition_is_detected(cluster: Cluster, silent_s: float, said: str) -> None:
     partitions, undoings = KubernetesPartitions(cluster, KubernetesFleet(cluster)), []
     partitions.cut(0, (("learner-1",), ("synchronizer-0",)), undoings.append)
     for at_s in (100.0, 120.0):
@@ -369,7 +369,7 @@ def test_a_cut_that_cuts_nothing_is_found_out(cluster: Cluster, silent_s: float,
         ),
     ],
 )
-def test_policies_that_would_let_the_cut_off_speak_are_named(
+def test_policies_that_would_bypass_a_partition_are_named(
     fake: FakeCluster, striker: KubernetesInjector, spec: dict[str, Any], refused: bool
 ) -> None:
     fake.add("NetworkPolicy", "theirs", spec=spec)
@@ -377,8 +377,8 @@ def test_policies_that_would_let_the_cut_off_speak_are_named(
 
 
 @pytest.mark.parametrize("name", ["x" * 40, "short"])
-def test_a_signal_reaches_whoever_runs_a_program_and_nobody_else(tmp_path: Path, name: str) -> None:
-    """By a real shell, and by as much of a name as the kernel keeps."""
+def test_signal_reaches_only_processes_of_the_named_program(tmp_path: Path, name: str) -> None:
+    """Uses a real shell and the kernel's truncated process names."""
     own = f"{os.getpid() % 10000:04d}{name}"[:30]
     program = tmp_path / own
     program.symlink_to(shutil.which("sleep") or "")

@@ -21,7 +21,7 @@ NOT_RUNNING = {
 
 
 @pytest.mark.parametrize("case", NOT_RUNNING)
-def test_who_does_not_run_is_not_struck_and_hinders_neither_reading_nor_healing(
+def test_stopped_container_fails_injection_but_not_reading_or_healing(
     fake: FakeCluster, cluster: Cluster, case: str
 ) -> None:
     freeze(cluster, fake.pod(POD), lambda _: None)
@@ -35,7 +35,7 @@ def test_who_does_not_run_is_not_struck_and_hinders_neither_reading_nor_healing(
 
 
 @pytest.mark.parametrize("answer", [NotRun("error dialing backend: i/o timeout"), (None, "")])
-def test_who_may_still_be_frozen_keeps_its_label_for_the_next_experiment(
+def test_pod_keeps_its_frozen_label_if_thawing_fails(
     fake: FakeCluster, cluster: Cluster, answer: Answer
 ) -> None:
     freeze(cluster, fake.pod(POD), lambda _: None)

@@ -1,4 +1,4 @@
-"""Clusters: what is refused with which words, one experiment at a time, ways to the pods."""
+"""Kubernetes: refusals, the experiment Lease, and port forwarding."""
 
 from __future__ import annotations
 
@@ -69,7 +69,7 @@ def test_scenarios_that_shape_links_are_refused(name: str, striker: KubernetesIn
     ],
     ids=lambda x: str(getattr(x, "fault", "")),
 )
-def test_what_pods_cannot_do_is_refused_with_the_reason(
+def test_unsupported_fault_is_refused_with_the_reason(
     striker: KubernetesInjector, fault: Fault, words: str
 ) -> None:
     assert words in striker.refusal(fault)
@@ -94,7 +94,7 @@ def test_a_right_that_is_missing_is_named_before_anything_begins(
     assert f"no right to {' '.join(right)}" in striker.refusal(fault)
 
 
-def test_without_the_package_it_is_said_what_to_install(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_missing_package_error_names_what_to_install(monkeypatch: pytest.MonkeyPatch) -> None:
     real = builtins.__import__
 
     def without(name: str, *args: Any, **kwargs: Any) -> Any:
@@ -109,7 +109,7 @@ def test_without_the_package_it_is_said_what_to_install(monkeypatch: pytest.Monk
     assert caught.value.exit_code == EXIT_USAGE
 
 
-def test_where_no_cluster_is_known_it_is_said_how_to_name_one(
+def test_unknown_cluster_error_explains_how_to_select_one(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     monkeypatch.delenv("KUBERNETES_SERVICE_HOST", raising=False)
@@ -159,10 +159,8 @@ def test_the_lease_is_given_back(fake: FakeCluster, cluster: Cluster) -> None:
         assert not fake.objects["Lease"]
 
 
-def test_what_a_killed_experiment_has_left_is_undone_by_the_next(
-    fake: FakeCluster, cluster: Cluster
-) -> None:
-    """Its Lease, too, once nobody has renewed it for as long as it lasts."""
+def test_next_experiment_cleans_up_after_a_killed_one(fake: FakeCluster, cluster: Cluster) -> None:
+    """It also takes over the Lease once that has expired."""
     striker = KubernetesInjector(cluster, NOWHERE)
     strike_pods(striker, NO_REDIS, number=0)
     strike_pods(striker, CUT_OFF, number=1)
@@ -184,7 +182,7 @@ def test_what_a_killed_experiment_has_left_is_undone_by_the_next(
 def test_a_node_that_another_namespace_drains_stays_closed(
     fake: FakeCluster, cluster: Cluster
 ) -> None:
-    """Nodes are in no namespace, and the Lease is no other's."""
+    """Nodes are cluster-scoped, and the Lease covers only one namespace."""
     cluster.namespace = "elsewhere"
     Drains(cluster).begin(0, [fake.pod("learner-0")], quiet)
     cluster.namespace = NAMESPACE
@@ -195,7 +193,7 @@ def test_a_node_that_another_namespace_drains_stays_closed(
 def test_pods_that_go_while_they_are_labelled_end_no_experiment(
     fake: FakeCluster, cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Between a list and what is done by it, a pod may be made anew under another name."""
+    """A pod may be recreated under another name between listing and labelling."""
     striker, listed = KubernetesInjector(cluster, NOWHERE), cluster.pods
 
     def renew() -> None:
@@ -221,7 +219,7 @@ def test_pods_that_go_while_they_are_labelled_end_no_experiment(
             assert "learner-1" in striker.look().running
 
 
-def test_a_lease_that_is_lost_is_told(
+def test_lost_lease_is_reported(
     fake: FakeCluster, cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("diloco_fleet.chaos.kubernetes.lease._RENEW_S", 0.01)
@@ -232,7 +230,7 @@ def test_a_lease_that_is_lost_is_told(
         taken["spec"]["holderIdentity"] = "another"
 
         def is_told() -> bool:
-            fake.objects["Lease"][LEASE] = taken  # again: a renewal may be under way
+            fake.objects["Lease"][LEASE] = taken  # again: a renewal may be in flight
             return bool(told)
 
         until(is_told, "it is told")
@@ -263,7 +261,7 @@ def test_a_lease_that_was_renewed_without_an_answer_is_still_held(
 def test_a_lease_is_lost_before_it_ends_though_its_renewal_hangs(
     fake: FakeCluster, cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Somebody else takes it once it was not renewed for as long as it lasts."""
+    """Another experiment may take over a Lease that has expired."""
     for name, seconds in (("_RENEW_S", 0.01), ("_LOOK_S", 0.01), ("_LASTS_S", 0.1)):
         monkeypatch.setattr(f"diloco_fleet.chaos.kubernetes.lease.{name}", seconds)
     told: list[str] = []
@@ -310,8 +308,8 @@ def test_a_port_leads_to_the_pod_and_ends_with_the_watch(
         socket.create_connection((host, int(port)), timeout=60)
 
 
-def test_a_connection_to_a_pod_in_which_nobody_listens_ends(cluster: Cluster) -> None:
-    """So that whoever dialled tries again; a thread that dies of it fails this test."""
+def test_connection_to_a_closed_pod_port_ends(cluster: Cluster) -> None:
+    """The client can then reconnect. An exception in the relay thread fails this test."""
     with Forward(partial(cluster.dial, "synchronizer-0", 50051), "synchronizer-0") as forward:
         host, port = forward.address.split(":")
         with socket.create_connection((host, int(port)), timeout=60) as near:
@@ -322,7 +320,7 @@ def test_a_connection_to_a_pod_in_which_nobody_listens_ends(cluster: Cluster) ->
 # -- the command ----------------------------------------------------------------------------------
 
 
-def test_what_is_refused_leaves_no_lease_behind(
+def test_refused_scenario_leaves_no_lease_behind(
     fake: FakeCluster, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     """The cluster is the one of KUBECONFIG."""

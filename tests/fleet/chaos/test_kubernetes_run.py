@@ -1,7 +1,6 @@
 """`diloco chaos run --injector kubernetes` from its command line to its verdict.
 
-Through the real client of a cluster's API, web sockets and gRPC; the cluster and what its pods say
-are a few lines, which behave as a fleet that is well does.
+Uses the real Kubernetes client, WebSockets and gRPC against a fake cluster with a healthy fleet.
 """
 
 from __future__ import annotations
@@ -75,7 +74,7 @@ recovery_s = 60
 
 
 class Run:
-    """A run in the pods of a cluster that has none; whoever is struck comes back.
+    """A simulated run in the pods of a fake cluster. Every target recovers.
 
     Args:
         fake: the cluster.
@@ -145,14 +144,14 @@ class Run:
         lines.append(json.dumps({"kind": kind, "time": time.time(), **values}) + "\n")
 
     def written(self, pod: str) -> tuple[int, str]:
-        """What is told of the files of a pod."""
+        """Returns the output of reading a pod's files."""
         if pod in self._journal:
             return 0, "\n==> /state/journal.jsonl <==\n" + "".join(self._journal[pod])
         name = f"local-{pod.split('-')[1]}"
         return 0, f"\n==> /run/diloco/metrics/{name}.jsonl <==\n" + "".join(self._steps[name])
 
     def status(self, name: str) -> admin_pb2.GetStatusResponse:
-        """What a synchronizer says."""
+        """Returns a synchronizer's status."""
         with self._lock:  # each synchronizer is asked in a thread of its own
             self.go_on()
             return self._status(name)

@@ -1,4 +1,4 @@
-"""A strike on who leads concerns every learner, not only whom it names."""
+"""A fault in the leader affects the recovery of every learner."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ LEADER = "the leader"
 
 
 def struck(fault: Fault, *others: Fault, away_s: float, state: str = "disconnected") -> Record:
-    """What becomes of a strike on the leader, from which on learner-2 is away for so long."""
+    """Returns the record of a leader fault after which learner-2 is away for a given time."""
     world = World()
     conductor = conducted(world, fault, *others, duration_s=16.0)
 
@@ -30,7 +30,7 @@ def struck(fault: Fault, *others: Fault, away_s: float, state: str = "disconnect
 
 
 @pytest.mark.parametrize("fault", [kill(LEADER), freeze(LEADER)], ids=["kill", "freeze"])
-def test_a_fleet_that_has_lost_a_learner_with_its_leader_is_not_as_before(fault: Fault) -> None:
+def test_fleet_has_not_recovered_while_a_learner_is_missing(fault: Fault) -> None:
     record = struck(fault, away_s=math.inf)
     assert record.merging_s is not None
     assert record.recovered_s is None
@@ -40,10 +40,10 @@ def test_recovery_lasts_until_the_last_learner_has_found_the_new_leader() -> Non
     assert struck(kill(LEADER), away_s=9.0).recovery_s == pytest.approx(9.5, abs=0.5)
 
 
-def test_who_leaves_for_good_meanwhile_is_not_waited_for() -> None:
+def test_departed_learner_is_not_awaited() -> None:
     assert struck(kill(LEADER), away_s=math.inf, state="drained").recovered_s is not None
 
 
-def test_who_is_held_by_another_strike_is_the_matter_of_that_one() -> None:
+def test_target_of_another_injection_is_not_awaited() -> None:
     frozen = freeze("learner-2", at_s=1.0, duration_s=14.0)
     assert struck(kill(LEADER), frozen, away_s=13.0).recovery_s == pytest.approx(2.0, abs=0.5)

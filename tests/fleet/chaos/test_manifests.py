@@ -1,6 +1,4 @@
-"""Manifests of experiments: the Role grants what the injector asks for, and Chaos Mesh is told of
-the same scenarios at the same times.
-"""
+"""The chaos Role and the Chaos Mesh workflows match the injector and the shipped scenarios."""
 
 from __future__ import annotations
 
@@ -76,7 +74,7 @@ def test_policies_pass_over_the_label_by_which_pods_are_cut_off() -> None:
 
 @pytest.fixture(scope="module")
 def builds() -> Callable[[str], list[dict[str, Any]]]:
-    """What folders of k8s/ come to."""
+    """Returns the kustomize builds of folders in k8s/."""
     require_builder()
     return build
 
@@ -149,7 +147,7 @@ def seconds(template: dict[str, Any]) -> int:
 def strikes(
     templates: dict[str, dict[str, Any]], name: str, at_s: int = 0
 ) -> Iterator[tuple[int, dict[str, Any]]]:
-    """Every strike of a template, with its time."""
+    """Lists every injection of a template with its time."""
     template = templates[name]
     kind = template["templateType"]
     if kind in {"Serial", "Parallel"}:
@@ -171,7 +169,7 @@ def test_every_shipped_scenario_has_its_manifest() -> None:
 
 
 @pytest.mark.parametrize("name", SHIPPED)
-def test_a_manifest_strikes_at_the_times_of_its_scenario(name: str) -> None:
+def test_manifest_injects_at_the_times_of_its_scenario(name: str) -> None:
     scenario = load_scenario(name)
     entry, templates = workflow(name)
     assert seconds(templates[entry]) == scenario.duration_s
@@ -189,7 +187,7 @@ def test_a_manifest_strikes_at_the_times_of_its_scenario(name: str) -> None:
 
 
 @pytest.mark.parametrize("name", SHIPPED)
-def test_a_manifest_strikes_the_fleet_alone_and_has_an_end(name: str) -> None:
+def test_manifest_targets_only_the_fleet_and_has_a_deadline(name: str) -> None:
     entry, templates = workflow(name)
     used = {entry}
     for template in templates.values():

@@ -1,4 +1,4 @@
-"""Packets that wait in user space: what is said to the kernel and heard of it, who goes when."""
+"""Packet delay in user space: netlink messages, release times and iptables rules."""
 
 from __future__ import annotations
 
@@ -95,18 +95,18 @@ def test_a_message_of_another_kind_is_passed_over() -> None:
     ],
     ids=["header", "cut", "size", "no-number", "no-code", "small-attribute", "large-attribute"],
 )
-def test_what_is_no_message_is_an_error_and_ends(datagram: bytes) -> None:
+def test_malformed_message_is_an_error(datagram: bytes) -> None:
     with pytest.raises(ValueError, match=r"message|packet|answer|attribute"):
         list(decode(datagram))
 
 
 @given(st.binary(max_size=200))
-def test_whatever_comes_is_read_to_its_end_or_refused(datagram: bytes) -> None:
+def test_arbitrary_bytes_are_decoded_or_rejected(datagram: bytes) -> None:
     with suppress(ValueError):
         assert len(list(decode(datagram))) <= len(datagram) // 16 + 1
 
 
-# -- who goes when --------------------------------------------------------------------------------
+# -- release times --------------------------------------------------------------------------------
 
 
 @given(
@@ -117,7 +117,7 @@ def test_whatever_comes_is_read_to_its_end_or_refused(datagram: bytes) -> None:
 def test_every_packet_goes_once_in_order_and_never_early(
     delay_s: float, share: float, gaps: list[tuple[float, float]]
 ) -> None:
-    """Or is lost; and the line asks to be looked at no later than the next one is due."""
+    """A packet may also be dropped. The reported wait never passes the next due time."""
     line = DelayLine(delay_s=delay_s, share=share)
     now_s, arrivals, went = 0.0, dict[int, float](), list[int]()
 
@@ -179,7 +179,7 @@ class Recording(Host):
 
 
 def test_rules_stand_where_a_bridge_passes_packets_on() -> None:
-    """Each way in a chain of its own: what one fault lets go may be another one's, too."""
+    """Each direction has its own chain, because one packet may be subject to two faults."""
     rules = make_rules(77, ["veth1"], both=True, ipv6=False)
     assert [" ".join(rule.command("--append")) for rule in rules] == [
         "iptables --wait 10 --table mangle --append FORWARD -m physdev --physdev-is-bridged "
@@ -208,7 +208,7 @@ def test_a_rule_that_is_not_there_is_not_deleted_and_one_that_stays_is_an_error(
 
 @pytest.fixture
 def bridges(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """A machine on which packets can be held, by what can be seen of it."""
+    """Fakes a machine that supports holding packets."""
     monkeypatch.setattr(docker_host.os, "geteuid", lambda: 0)
     monkeypatch.setattr(docker_host.shutil, "which", lambda name: f"/usr/sbin/{name}")
     monkeypatch.setattr(packet_delay, "_BRIDGES", tmp_path)
@@ -228,7 +228,7 @@ class FakeQueue:
         pass
 
 
-def test_where_everything_is_there_it_can_be_done(bridges: Path) -> None:
+def test_supported_host_is_not_refused(bridges: Path) -> None:
     assert packet_delay.refusal(Recording()) == ""
 
 

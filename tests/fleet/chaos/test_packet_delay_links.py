@@ -1,4 +1,4 @@
-"""Packets that are held on real links, between network namespaces: what they carry arrives late."""
+"""Packet delay on real links between network namespaces."""
 
 from __future__ import annotations
 
@@ -97,10 +97,8 @@ def send(near: socket.socket, far: socket.socket, num_packets: int) -> list[int]
     return arrived
 
 
-def test_what_a_container_sends_and_gets_is_late_and_nothing_else(
-    bridged: Bridged, links: Links, undo: Undo
-) -> None:
-    """Each way as long as it says; others, and who watches from the host, notice nothing."""
+def test_only_the_targets_traffic_is_delayed(bridged: Bridged, links: Links, undo: Undo) -> None:
+    """Each direction has the configured delay. Other containers and the host are unaffected."""
     links.disturb(0, LATE, bridged.containers[0], lambda x: undo.add(0, x))
     assert 2 * DELAY_S <= bridged.rtt_s(0, 1) < 4 * DELAY_S
     assert 2 * DELAY_S <= bridged.rtt_s(2, 0) < 4 * DELAY_S
@@ -270,7 +268,7 @@ def test_a_holder_that_is_killed_holds_nothing_up_and_is_noticed(
         links.check(0)
 
 
-def test_a_holder_that_cannot_begin_says_why_and_leaves_nothing(
+def test_holder_that_cannot_start_reports_why_and_leaves_no_rules(
     bridged: Bridged, links: Links, undo: Undo, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for program in ("ip", "nsenter"):
@@ -284,7 +282,7 @@ def test_a_holder_that_cannot_begin_says_why_and_leaves_nothing(
     assert queues() == 0
 
 
-def test_a_rate_is_real_both_ways_and_not_put_over_somebody_elses(
+def test_rate_limit_applies_both_ways_and_keeps_foreign_qdiscs(
     bridged: Bridged, links: Links, undo: Undo
 ) -> None:
     links.disturb(0, SLOW, bridged.containers[0], lambda x: undo.add(0, x))
@@ -307,13 +305,13 @@ def test_a_rate_is_real_both_ways_and_not_put_over_somebody_elses(
     assert "tbf" not in Host().run("tc", "qdisc", "show", "dev", "v0")
 
 
-def test_a_queue_that_somebody_has_is_not_taken(bridged: Bridged) -> None:
+def test_bound_queue_is_not_taken(bridged: Bridged) -> None:
     with packet_delay.bind(30_000) as one, packet_delay.bind(30_000) as other:
         assert (one.number, other.number) == (30_000, 30_001)
 
 
 def test_a_container_in_the_network_of_the_host_is_refused(links: Links, bridged: Bridged) -> None:
-    """Its links are everybody's."""
+    """Shaping its links would affect the whole host."""
     process = subprocess.Popen(["sleep", "600"])
     try:
         mine = LinkedContainer(name="learner-9", container_id="/", pid=process.pid, ipv6=False)

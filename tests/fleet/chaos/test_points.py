@@ -1,4 +1,4 @@
-"""What processes do to themselves, what is seen of a fleet, and disks of their own."""
+"""Fault points, samples and temporary disks."""
 
 from __future__ import annotations
 
@@ -37,14 +37,14 @@ def points(tmp_path: Path) -> PointFaults:
 
 
 def process(points: PointFaults, environment: dict[str, str], name: str) -> tuple[Faults, list]:
-    """The script as a process has it, which only notes what it would do."""
+    """Returns a process's view of the script, which records its actions instead of acting."""
     faults = Faults.parse(for_process(environment[VARIABLE], name))
     acted: list[str] = []
     faults.act = lambda fault: acted.append(f"{fault.action} {name}")
     return faults, acted
 
 
-def test_nobody_strikes_itself_before_it_is_armed_and_one_does_after(points: PointFaults) -> None:
+def test_fault_point_fires_only_once_armed(points: PointFaults) -> None:
     environment = points.environment()
     learner, by_learner = process(points, environment, "learner-1")
     leader, by_leader = process(points, environment, "synchronizer-0")
@@ -59,7 +59,7 @@ def test_nobody_strikes_itself_before_it_is_armed_and_one_does_after(points: Poi
     assert points.struck() == {0: "learner-1"}
 
 
-def test_what_is_disarmed_happens_no_more(points: PointFaults) -> None:
+def test_disarmed_fault_point_does_not_fire(points: PointFaults) -> None:
     learner, by_learner = process(points, points.environment(), "learner-1")
     points.arm(0, "learner-*")
     points.disarm(0)
@@ -118,7 +118,7 @@ def learner(accepted: int, state: str = "live") -> admin_pb2.LearnerStatus:
     )  # fmt: skip
 
 
-def test_who_leads_by_the_highest_term_tells_what_is_seen() -> None:
+def test_sample_comes_from_the_leader_with_the_highest_term() -> None:
     sync = admin_pb2.ReplicationStatus(
         lease_held=True, replicas=[admin_pb2.ReplicaStatus(standby_id="s", in_sync=True)]
     )
@@ -132,7 +132,7 @@ def test_who_leads_by_the_highest_term_tells_what_is_seen() -> None:
     assert sample.learners["learner-0"].accepted == 3
 
 
-def test_a_fleet_in_which_nobody_leads_is_seen_as_such() -> None:
+def test_sample_of_a_leaderless_fleet_has_no_leader() -> None:
     sample = make_sample({"synchronizer-0": seen("following", 1)}, at_s=1.0, running=[])
     assert sample.leader is None
     assert make_sample({}, at_s=1.0, running=[]).leader is None
@@ -158,7 +158,7 @@ def test_contributions_add_up_over_leaders() -> None:
     assert progress.events == {"learner-back"}
 
 
-def test_what_a_leader_counted_before_anybody_looked_is_no_progress() -> None:
+def test_counts_before_the_first_sample_are_not_progress() -> None:
     """A fleet that runs already may stand still: its first answer is where counting begins."""
 
     def at(at_s: float, accepted: int) -> Sample:
@@ -180,7 +180,7 @@ def test_what_a_leader_counted_before_anybody_looked_is_no_progress() -> None:
 def test_a_full_disk_is_full_until_there_is_room(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Writing ends at the first error of each size; what others remove meanwhile is taken, too."""
+    """Writing stops at the first error for each size. Space that is freed later is filled too."""
     sizes: list[int] = []
     again = threading.Event()
 
@@ -206,7 +206,9 @@ def test_a_full_disk_is_full_until_there_is_room(
     assert not list(tmp_path.iterdir())
 
 
-def test_who_may_mount_nothing_is_told_why(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_missing_mount_permission_is_reported(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     program = tmp_path / "unshare"
     program.write_text("#!/bin/sh\necho 'unshare failed: Operation not permitted' >&2; exit 1\n")
     program.chmod(0o755)
@@ -219,7 +221,7 @@ def test_who_may_mount_nothing_is_told_why(tmp_path: Path, monkeypatch: pytest.M
 
 @pytest.fixture
 def two_disks(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> tuple[disks.Disks, list[Path]]:
-    """Disks that nobody has to mount, with something on them."""
+    """Returns two fake disks with content."""
     monkeypatch.setattr(disks, "_run", lambda *_: None)
     mine, folders = disks.Disks(), [tmp_path / "store", tmp_path / "store-1"]
     mine._folders += folders
@@ -229,7 +231,7 @@ def two_disks(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> tuple[disks.Di
     return mine, folders
 
 
-def test_what_could_not_be_kept_is_kept_by_a_second_call(
+def test_failed_disk_copy_is_retried_by_a_second_call(
     two_disks: tuple[disks.Disks, list[Path]], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     mine, folders = two_disks

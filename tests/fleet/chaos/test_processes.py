@@ -1,4 +1,4 @@
-"""Faults of processes: nothing is done to nobody, and what was done is undone whatever happens."""
+"""Process faults: an injection needs a real target, and healing works despite failures."""
 
 from __future__ import annotations
 
@@ -66,7 +66,7 @@ def test_a_partition_that_would_cut_no_link_is_no_fault(tmp_path: Path) -> None:
         bench.close()
 
 
-def test_who_is_frozen_is_let_go_on_though_its_fleet_is_known_no_more(tmp_path: Path) -> None:
+def test_frozen_process_is_resumed_without_the_fleet_file(tmp_path: Path) -> None:
     """The file of a fleet that was attached to may be gone by then; its processes are not."""
     bench = Processes(tmp_path)
     try:
@@ -81,8 +81,8 @@ def test_who_is_frozen_is_let_go_on_though_its_fleet_is_known_no_more(tmp_path: 
         bench.close()
 
 
-def test_who_is_frozen_goes_on_when_whoever_froze_it_is_killed(tmp_path: Path) -> None:
-    """Kill -9 leaves nobody to heal, and a fleet that was attached to goes on."""
+def test_frozen_process_resumes_if_the_injector_is_killed(tmp_path: Path) -> None:
+    """A killed injector cannot heal, and an attached fleet must keep running."""
     bench = Processes(tmp_path)
     victim = bench.popens["learner-1"].pid
     script = (
@@ -102,7 +102,7 @@ def test_who_is_frozen_goes_on_when_whoever_froze_it_is_killed(tmp_path: Path) -
         bench.close()
 
 
-def test_who_may_not_be_frozen_leaves_no_guard(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_failed_freeze_leaves_no_guard(monkeypatch: pytest.MonkeyPatch) -> None:
     def refuse(*_: object) -> None:
         raise PermissionError(1, "Operation not permitted")
 
@@ -115,8 +115,8 @@ def test_who_may_not_be_frozen_leaves_no_guard(monkeypatch: pytest.MonkeyPatch) 
     os.close(process)
 
 
-def test_healing_one_who_stopped_itself_leaves_another_one_alone(tmp_path: Path) -> None:
-    """And is done also where it got to its point just before it was disarmed."""
+def test_healing_a_fault_point_resumes_only_its_own_process(tmp_path: Path) -> None:
+    """This also holds if the process reached the point just before it was disarmed."""
     stop = Fault(fault=FaultKind.FREEZE, who="random learner", on="mid_push", duration_s=5.0)
     chosen = Scenario(
         name="x", about="", duration_s=9.0, faults=(stop, stop), steady=Hypothesis(expired=0)
@@ -159,7 +159,7 @@ def test_a_link_that_cannot_be_healed_is_tried_again(tmp_path: Path) -> None:
         bench.close()
 
 
-def test_a_pid_that_is_somebody_elses_gets_no_signal(tmp_path: Path) -> None:
+def test_reused_pid_gets_no_signal(tmp_path: Path) -> None:
     """The file of a fleet may name a pid that another process has by now."""
     bench = Processes(tmp_path)
     try:
@@ -172,8 +172,8 @@ def test_a_pid_that_is_somebody_elses_gets_no_signal(tmp_path: Path) -> None:
         bench.close()
 
 
-def test_to_ask_for_the_end_once_more_kills(monkeypatch: pytest.MonkeyPatch) -> None:
-    """As it says when it drains; Ctrl-C at the beginning of a scenario is no second one."""
+def test_further_stop_request_kills_the_draining_fleet(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Only a request during the drain counts, not the Ctrl-C that interrupted the scenario."""
     ended, requests = threading.Event(), list[int]()
 
     def request_stop() -> None:

@@ -1,4 +1,4 @@
-"""The TCP proxy with real sockets: what gets through is whole and in order, what is cut is cut."""
+"""The TCP proxy with real sockets: ordered delivery, cuts, delays and rate limits."""
 
 from __future__ import annotations
 
@@ -64,7 +64,7 @@ def proxies() -> Iterator[Proxies]:
 
 @pytest.fixture
 def pair(server: Server, proxies: Proxies) -> Iterator[tuple[Link, socket.socket, socket.socket]]:
-    """A link, who connected through it, and who was connected to."""
+    """Returns a link with its client and server sockets."""
     link = proxies.link("test", server.address)
     near = connect(link)
     far = server.accept()
@@ -91,7 +91,7 @@ def drained(end: socket.socket) -> bytes:
 
 
 def silent(end: socket.socket) -> bool:
-    """Nothing arrives for a moment; that something would have is what the callers have seen."""
+    """Checks that nothing arrives for a moment. Callers first show that the link works."""
     end.settimeout(MOMENT_S)
     try:
         end.recv(1)
@@ -230,7 +230,7 @@ def test_a_black_hole_in_one_direction_lets_the_other_through(pair: Pair) -> Non
     assert receive(near, 4) == b"down"
 
 
-def test_a_death_behind_a_black_hole_is_not_heard_of_until_it_is_healed(pair: Pair) -> None:
+def test_close_behind_a_black_hole_arrives_only_after_healing(pair: Pair) -> None:
     link, near, far = pair
     link.cut(Cut.BLACKHOLE)
     far.close()
@@ -239,7 +239,9 @@ def test_a_death_behind_a_black_hole_is_not_heard_of_until_it_is_healed(pair: Pa
     assert near.recv(1) == b""
 
 
-def test_a_new_connection_into_a_black_hole_hears_nothing(server: Server, proxies: Proxies) -> None:
+def test_new_connection_into_a_black_hole_receives_nothing(
+    server: Server, proxies: Proxies
+) -> None:
     link = proxies.link("test", server.address)
     link.cut(Cut.BLACKHOLE)
     near = connect(link)
@@ -287,7 +289,7 @@ def test_a_target_that_is_not_there_breaks_the_connection(proxies: Proxies) -> N
     assert is_refused(proxies.link("test", "127.0.0.1:1"))
 
 
-def test_what_cannot_be_is_refused(proxies: Proxies, server: Server) -> None:
+def test_invalid_link_settings_are_refused(proxies: Proxies, server: Server) -> None:
     link = proxies.link("test", server.address)
     for wrong in (
         lambda: link.delay(-1.0),

@@ -1,4 +1,4 @@
-"""Running a scenario: what is begun is healed, whatever happens on the way."""
+"""The runner heals every injected fault, whatever fails on the way."""
 
 from __future__ import annotations
 
@@ -65,21 +65,21 @@ def test_a_fleet_that_holds_passes(injector: WorldInjector) -> None:
     assert injector.done[-3:] == ["heal all", "settle", "metrics"]
 
 
-def test_what_is_waited_for_is_said_every_now_and_then(injector: WorldInjector) -> None:
+def test_current_wait_is_logged_periodically(injector: WorldInjector) -> None:
     injector.world.away["learner-2"] = injector.world.now_s + 25.0
     _, said = run(injector, KILL)
     assert said.count("         learner-2 did not contribute") == 2
     assert not [line for line in said if "not as before" in line], "that took no ten seconds"
 
 
-def test_what_lasts_is_healed_at_the_end(injector: WorldInjector) -> None:
+def test_active_fault_is_healed_at_the_end(injector: WorldInjector) -> None:
     result, _ = run(injector, FREEZE)
     assert injector.done == ["freeze learner-1", "heal", "heal all", "settle", "metrics"]
     assert result.verdict is Verdict.PASSED
 
 
-def test_steps_that_are_under_way_at_the_end_are_waited_for(injector: WorldInjector) -> None:
-    """A fleet that goes on has not written them yet, and nobody would have been stepping."""
+def test_steps_in_flight_at_the_end_are_awaited(injector: WorldInjector) -> None:
+    """A running fleet has not recorded them yet, so they would count as downtime."""
 
     def written(until: float) -> RunMetrics:
         step = Step(
@@ -145,7 +145,7 @@ def test_a_fault_that_cannot_be_done_after_all_fails_and_the_rest_goes_on(
     assert sum(line.startswith("kill") for line in injector.done) == 2
 
 
-def test_what_cannot_be_healed_is_said_and_never_passes(injector: WorldInjector) -> None:
+def test_unhealed_fault_is_reported_and_fails_the_run(injector: WorldInjector) -> None:
     injector.stubborn = {0}
     result, said = run(injector, FREEZE)
     assert result.verdict is Verdict.FAILED
@@ -162,14 +162,14 @@ def test_a_fleet_that_wrote_nothing_does_not_pass(injector: WorldInjector) -> No
 
 
 def test_a_scenario_of_which_nothing_happened_does_not_pass(injector: WorldInjector) -> None:
-    """Chance drew strikes, and there was nobody to strike: that breaks nothing, and shows none."""
+    """Random injections without a target fail no check of their own, but prove nothing."""
     nobody = Fault(fault=FaultKind.KILL, who="random learner", mtbf_s=5.0, spare=3)
     result, _ = run(injector, nobody)
     assert result.verdict is Verdict.FAILED
     assert [check.name for check in result.checks if not check.holds] == ["strikes"]
 
 
-def test_a_fleet_that_nobody_can_look_at_any_more_ends_as_aborted(injector: WorldInjector) -> None:
+def test_unobservable_fleet_aborts_the_scenario(injector: WorldInjector) -> None:
     def gone() -> Sample:
         raise DilocoError(Reason.ENGINE_UNAVAILABLE, "the engine does not answer")
 
@@ -183,7 +183,7 @@ def test_a_fleet_that_nobody_can_look_at_any_more_ends_as_aborted(injector: Worl
     assert not injector.open
 
 
-def test_a_fleet_that_cannot_settle_has_a_result_that_says_so(injector: WorldInjector) -> None:
+def test_failure_to_settle_is_recorded_in_the_result(injector: WorldInjector) -> None:
     def settle() -> None:
         raise DilocoError(Reason.STORAGE_FAILED, "the disk is gone")
 
@@ -194,7 +194,7 @@ def test_a_fleet_that_cannot_settle_has_a_result_that_says_so(injector: WorldInj
     assert "the disk is gone" in said
 
 
-def test_what_cannot_be_done_is_refused_before_anything_begins(injector: WorldInjector) -> None:
+def test_impossible_fault_is_refused_before_the_start(injector: WorldInjector) -> None:
     lost = Fault(fault=FaultKind.LOSS, who="learner-1", share=0.1, at_s=(2.0,), duration_s=5.0)
     with pytest.raises(UsageError, match="cannot do it: a world loses no packets") as caught:
         refuse_impossible(injector, scenario(lost))

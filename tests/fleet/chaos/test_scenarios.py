@@ -1,4 +1,4 @@
-"""Scenarios as files: what is shipped is right, what is wrong is refused by name, seeds decide."""
+"""Scenario files: shipped scenarios, validation, schedules and targets."""
 
 from __future__ import annotations
 
@@ -55,8 +55,8 @@ def cut(between: str) -> str:
 
 @pytest.mark.parametrize("short", [False, True])
 @pytest.mark.parametrize("name", SHIPPED)
-def test_what_is_shipped_can_be_run(name: str, short: bool) -> None:
-    """Settings included; and a Poisson process that draws nothing would show nothing."""
+def test_shipped_scenarios_can_be_run(name: str, short: bool) -> None:
+    """Their settings must be valid, and a Poisson process must draw at least one injection."""
     scenario = load_scenario(name, short=short)
     assert draw_schedule(scenario, 0)
     assert scenario.steady.rounds_lost == 0
@@ -130,7 +130,7 @@ DEEP = ".".join("a" * 3000)
         (changed("[steady]", f"[fleet.run]\nsync_interval.{DEEP} = 1\n[steady]"), ["each other"]),
     ],
 )
-def test_what_is_wrong_is_refused_by_name(text: str, words: list[str]) -> None:
+def test_invalid_scenario_is_refused_with_the_cause(text: str, words: list[str]) -> None:
     with pytest.raises(UsageError) as caught:
         parse(text)
     assert caught.value.exit_code == EXIT_USAGE
@@ -211,12 +211,14 @@ def test_a_poisson_process_has_gaps_of_its_mean_that_are_drawn_anew() -> None:
         ("redis", 0.0, ("redis",)),
     ],
 )
-def test_a_target_is_who_it_is_now(target: str, pick: float, found: tuple[str, ...]) -> None:
+def test_target_resolves_to_current_processes(
+    target: str, pick: float, found: tuple[str, ...]
+) -> None:
     check_target(target, "here")
     assert resolve_target(target, NAMES, "synchronizer-1", pick) == found
 
 
-def test_nobody_leads_and_nobody_follows_while_no_leader_is_known() -> None:
+def test_leader_and_follower_are_empty_without_a_leader() -> None:
     assert resolve_target("the leader", NAMES, None, 0.0) == ()
     assert resolve_target("the follower", NAMES, None, 0.0) == ()
 
@@ -232,7 +234,7 @@ def test_nobody_leads_and_nobody_follows_while_no_leader_is_known() -> None:
         ([["the leader"], ["synchronizer-1"]], (("synchronizer-1",), ())),
     ],
 )
-def test_nobody_is_on_both_sides_and_a_group_is_whole_or_nobody(
+def test_groups_are_disjoint_and_complete_or_empty(
     groups: list[list[str]], found: tuple[tuple[str, ...], ...]
 ) -> None:
     assert resolve_groups(groups, NAMES, "synchronizer-1", 0.0) == found
@@ -250,7 +252,7 @@ def test_a_target_that_a_fleet_does_not_have_is_refused(target: str) -> None:
 
 
 def test_the_catalogue_of_faults_is_that_of_the_documents() -> None:
-    """A fault that nobody can name in a scenario would be none."""
+    """Users must be able to find every kind of fault."""
     text = (Path(__file__).parents[3] / "docs/chaos.md").read_text(encoding="utf-8")
     for kind in FaultKind:
         assert f"`{kind}`" in text

@@ -1,4 +1,4 @@
-"""What has to wait in a scenario: for its event, for whom it strikes, and not beyond the end."""
+"""Postponed injections: waiting for an event or a target, but not beyond the end."""
 
 from __future__ import annotations
 
@@ -8,8 +8,8 @@ from tests.support.chaos.fake_fleet import World
 from tests.support.chaos.play import conducted, over, play
 
 
-def test_what_had_to_wait_until_the_end_does_not_happen_any_more() -> None:
-    """It would be healed at once, and would have been no fault."""
+def test_injection_postponed_until_the_end_is_skipped() -> None:
+    """It would be healed immediately and have no effect."""
     world = World(in_sync=True)
     cut = Fault(
         fault=FaultKind.PARTITION, between=("the follower", "rest"), at_s=(2.0,), duration_s=5.0
@@ -25,8 +25,8 @@ def test_what_had_to_wait_until_the_end_does_not_happen_any_more() -> None:
     assert conductor.records[0].began_s is None
 
 
-def test_what_waits_for_a_point_is_disarmed_at_the_end() -> None:
-    """Who got there just before that is let go on at once."""
+def test_armed_fault_point_is_disarmed_at_the_end() -> None:
+    """A process that reached the point just before is resumed immediately."""
     world = World()
     stop = Fault(
         fault=FaultKind.FREEZE, who="learner-1", on="mid_push", duration_s=9.0, first_s=1.0
@@ -38,7 +38,7 @@ def test_what_waits_for_a_point_is_disarmed_at_the_end() -> None:
     assert [type(action) for action in conductor.handle(world.sample())] == [Heal]
 
 
-def test_what_has_to_wait_after_its_event_needs_no_other_one() -> None:
+def test_postponed_injection_needs_no_second_event() -> None:
     world = World()
     after = Fault(fault=FaultKind.KILL, who="the leader", on="leader-change")
     conductor = conducted(world, after)
@@ -49,7 +49,7 @@ def test_what_has_to_wait_after_its_event_needs_no_other_one() -> None:
     play(conductor, world, lambda: conductor.records[0].began_s is not None)
 
 
-def test_who_is_nobody_now_holds_up_the_whole_group() -> None:
+def test_missing_target_postpones_the_whole_group() -> None:
     """A datacenter without its learner would be another fault than was planned."""
     world = World()
     cut = Fault(

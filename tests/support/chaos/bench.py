@@ -1,4 +1,4 @@
-"""Fleets of sleeping processes and of pretended containers, for tests of injectors."""
+"""Fleets of sleeping processes and fake containers, for testing injectors."""
 
 from __future__ import annotations
 
@@ -59,17 +59,17 @@ def until(condition: Callable[[], bool], what: str) -> None:
 
 
 class Bench(ABC):
-    """A fleet that is struck."""
+    """A fleet into which tests inject faults."""
 
     hands: ProcessFaults | DockerInjector | KubernetesInjector
 
     @abstractmethod
     def disturbed(self) -> set[str]:
-        """What is not as it should be."""
+        """Returns the faults that are in effect."""
 
     @abstractmethod
     def renewed(self, name: str) -> bool:
-        """Whether a process has ended, or begun a new life."""
+        """Returns whether a process has exited or restarted."""
 
     @abstractmethod
     def end(self, name: str) -> None:
@@ -81,7 +81,7 @@ class Bench(ABC):
 
     @abstractmethod
     def close(self) -> None:
-        """Ends what is there."""
+        """Releases the fleet's resources."""
 
 
 def strike_pods(hands: KubernetesInjector, fault: Fault, *names: str, number: int = 0) -> None:
@@ -188,7 +188,7 @@ def is_frozen(pid: int) -> bool:
 
 
 class Containers(Bench):
-    """An engine of a few dictionaries."""
+    """Containers of a fake engine."""
 
     def __init__(self) -> None:
         self.engine = FakeEngine()
@@ -218,7 +218,7 @@ class Containers(Bench):
 
 
 class Pods(Bench):
-    """A cluster of a few dictionaries, behind the real client."""
+    """Pods of a fake cluster, behind the real client."""
 
     def __init__(self) -> None:
         self.fake = FakeCluster()

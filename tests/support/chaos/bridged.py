@@ -1,7 +1,7 @@
-"""Containers as the network knows them: processes with a network of their own, links, a bridge.
+"""Stand-ins for containers: processes with their own network namespaces on a bridge.
 
-All of it is in a network namespace of its own, which the calling thread enters: nothing of the
-machine's is touched, and everything is gone with the processes.
+The bridge is in a private namespace that the calling thread enters. The machine's network is
+untouched, and everything disappears with the processes.
 """
 
 from __future__ import annotations

@@ -1,6 +1,4 @@
-"""The API of a cluster of a few dictionaries, over HTTP, for the real client. Pods that are ended
-are made anew at once.
-"""
+"""A fake Kubernetes API over HTTP for the real client. Deleted pods are recreated at once."""
 
 from __future__ import annotations
 
@@ -48,9 +46,9 @@ class FakeCluster:
         objects: by kind and name.
         executed: pod and command of everything that was run in a pod.
         held_up: pods that a disruption budget keeps where they are.
-        forbidden: what nobody may do: verb and resource.
+        forbidden: verb and resource of operations that are not permitted.
         refused: verb and resource of requests that fail, with their status.
-        answers: what a program answers in a pod, by a word of its command.
+        answers: a program's output in a pod, keyed by an argument of its command.
         asked: method and path of every request.
     """
 
@@ -143,11 +141,11 @@ class FakeCluster:
         }
 
     def end(self, hostname: str) -> None:
-        """A pod is gone, and nobody makes it anew."""
+        """Removes a pod without recreating it."""
         del self.objects["Pod"][self.pod(hostname)["metadata"]["name"]]
 
     def renew(self, pod: Object) -> None:
-        """A pod is gone, and its workload makes it anew."""
+        """Removes a pod and lets its workload recreate it."""
         del self.objects["Pod"][pod["metadata"]["name"]]
         [owner] = pod["metadata"]["ownerReferences"]
         index = int(pod["spec"]["hostname"].rpartition("-")[2])
@@ -258,7 +256,7 @@ class FakeCluster:
 
 
 class RefusedError(Exception):
-    """The API says no."""
+    """The API rejects a request."""
 
     def __init__(self, status: int, message: str) -> None:
         super().__init__(message)

@@ -1,4 +1,4 @@
-"""A container engine of a few dictionaries, as its SDK shows it, and the host beneath it."""
+"""A fake container engine with the SDK's interface, and its host."""
 
 from __future__ import annotations
 
@@ -220,7 +220,7 @@ class FakeHost(Host):
     """A host whose processes are those of an engine's containers.
 
     Attributes:
-        why_not: what it answers where it is asked whether it can.
+        why_not: the refusal that it returns.
         without: disciplines that its kernel lacks.
         shaped: devices that are shaped, each with how.
         failing: devices that cannot be shaped.

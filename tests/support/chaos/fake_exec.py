@@ -1,4 +1,4 @@
-"""How a cluster tells what became of a command in a pod, or of a connection to one."""
+"""Responses of a fake cluster to exec and port-forward requests."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ class NotRun:
     """A command that never began.
 
     Attributes:
-        why: the cluster's words.
+        why: the cluster's message.
         status: with which the web socket is refused; 0 where it is opened first.
     """
 
@@ -46,7 +46,7 @@ async def tell(request: web.Request, answer: Answer) -> web.StreamResponse:
 
 
 async def break_off(request: web.Request, socket: web.WebSocketResponse) -> web.StreamResponse:
-    """Nobody listens in the pod: the connection is reset under whoever writes to it."""
+    """Resets the connection on the first write, like a pod whose port is closed."""
     await socket.receive()
     if request.transport is not None:
         at_once = struct.pack("ii", 1, 0)

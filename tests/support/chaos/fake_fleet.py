@@ -1,4 +1,4 @@
-"""A fleet of a few numbers, for what conducts scenarios: it heals by itself after some seconds."""
+"""A fake fleet for conductor and runner tests. It recovers by itself after a few seconds."""
 
 from __future__ import annotations
 
@@ -12,19 +12,19 @@ from diloco_fleet.chaos.scenario import Fault, FaultKind
 from diloco_fleet.report.records import Round, RunMetrics, Step
 
 UNKNOWN = "unknown"
-"""State of a learner of which who leads has never heard."""
+"""The state of a learner that the leader has never seen."""
 LEARNERS = ("learner-0", "learner-1", "learner-2")
 NAMES = frozenset([*LEARNERS, "synchronizer-0", "synchronizer-1", "redis", "evaluator"])
 
 
 @dataclass
 class World:
-    """A clock, and a fleet at it; a test changes what it is to see.
+    """A fake fleet with its own clock. Tests change its state directly.
 
     Attributes:
         now_s: the clock.
-        away: who does not contribute, until when.
-        dead: who does not run, until when.
+        away: the time until which each learner does not contribute.
+        dead: the time until which each process is down.
         joined: the term in which each learner has last joined.
     """
 
@@ -53,7 +53,7 @@ class World:
         return self.now_s
 
     def sleep(self, seconds: float) -> None:
-        """A second passes, whatever is asked: rounds are merged, who was away comes back."""
+        """Advances one second regardless of the argument, merging rounds and restoring learners."""
         self.now_s += max(seconds, 0.5)
         for name in [name for name, until in self.dead.items() if until <= self.now_s]:
             del self.dead[name]
@@ -83,7 +83,7 @@ class World:
         )  # fmt: skip
 
     def sample(self) -> Sample:
-        """What is seen now."""
+        """Returns the current sample."""
         learners = {
             name: LearnerSeen(
                 state=self.states.get(name, "live"),
@@ -118,14 +118,14 @@ class World:
 
 
 class WorldInjector(Injector):
-    """Does faults to a world, and remembers what was done.
+    """Injects faults into a fake fleet and records the calls.
 
     Attributes:
         done: everything that was asked, in order.
-        open: strikes that are not healed.
-        stubborn: strikes that cannot be healed.
+        open: injections that are not healed.
+        stubborn: injections that cannot be healed.
         broken: whether looking fails.
-        written: what is read of the fleet's metrics, look by look; then what it has written.
+        written: the metrics to return on successive reads, before the fleet's own.
     """
 
     name = "world"

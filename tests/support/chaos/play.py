@@ -1,4 +1,4 @@
-"""Conducts scenarios on a world of a few numbers, for tests."""
+"""Runs scenarios on a fake fleet."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def play(
     until: Callable[[], bool],
     act: Callable[[Action], None] = lambda _: None,
 ) -> list[Action]:
-    """Lets time pass until something is so; returns what was to be done."""
+    """Advances time until a condition holds, and returns the actions."""
     done: list[Action] = []
     for _ in range(400):
         for action in conductor.handle(world.sample()):
