@@ -25,7 +25,7 @@ class Phase(StrEnum):
     """The phase of a scenario."""
 
     STEADYING = "steadying"
-    STRIKING = "injecting"
+    INJECTING = "injecting"
     SETTLING = "settling"
     OVER = "over"
 
@@ -112,7 +112,7 @@ class Conductor:
 
     def __post_init__(self) -> None:
         faults = self.scenario.faults
-        self.records = [Record(strike=x, fault=faults[x.fault_index]) for x in self.schedule]
+        self.records = [Record(injection=x, fault=faults[x.fault_index]) for x in self.schedule]
 
     @property
     def zero_s(self) -> float:
@@ -141,7 +141,7 @@ class Conductor:
     @property
     def crashes(self) -> dict[str, int]:
         """Exits per process that no injected fault explains."""
-        planned = Counter(name for x in self.records if x.ends_lives for name in x.affected)
+        planned = Counter(name for x in self.records if x.terminated_targets for name in x.affected)
         ends = Counter(self.restarts)
         if self.progress is not None:
             # A missing process has exited, but is not counted as a restart yet.
@@ -155,7 +155,7 @@ class Conductor:
         if self.progress is None:
             return ""
         if self.phase is Phase.STEADYING:
-            return self._lacks
+            return self._why_not_steady
         if self.phase is not Phase.SETTLING:
             return ""
         pending = [record for record in self.records if record.is_pending]
@@ -172,17 +172,17 @@ class Conductor:
             return self.stop(f"the fleet has ended: {sample.ended}")
         if self.phase is Phase.STEADYING:
             self._steady(sample.at_s)
-        if self.phase in (Phase.STRIKING, Phase.SETTLING):
+        if self.phase in (Phase.INJECTING, Phase.SETTLING):
             self._watch()
         actions: list[Action] = []
-        if self.phase is Phase.STRIKING and self._now >= self.scenario.duration_s:
+        if self.phase is Phase.INJECTING and self._now >= self.scenario.duration_s:
             self.phase, self._settling_s = Phase.SETTLING, self._now
             actions = self._heal_all()
-        elif self.phase is Phase.STRIKING:
+        elif self.phase is Phase.INJECTING:
             actions = self._abort_if_due()
             # Inject nothing after an abort, because some faults cannot be undone.
             if not self.is_over:
-                actions = [*self._heal_due(), *self._strike_due()]
+                actions = [*self._heal_due(), *self._inject_due()]
         elif self.phase is Phase.SETTLING:
             # A process may have reached a fault point just before it was disarmed.
             actions = self._heal_all()
@@ -215,9 +215,9 @@ class Conductor:
     # -- steady state -----------------------------------------------------------------------------
 
     def _steady(self, at_s: float) -> None:
-        seen, lacks = self._seen, self._lacks
+        seen, lacks = self._seen, self._why_not_steady
         if not lacks:
-            self.phase, self._zero_s = Phase.STRIKING, at_s
+            self.phase, self._zero_s = Phase.INJECTING, at_s
             self._restarts, self._merges_before = seen.sample.restarts, seen.merges
             self._running_before = seen.sample.running
             return
@@ -226,7 +226,7 @@ class Conductor:
             self.stop(f"no steady state within {self.scenario.ready_s:g} s: {lacks}")
 
     @property
-    def _lacks(self) -> str:
+    def _why_not_steady(self) -> str:
         """Describes why the fleet is not steady; empty if it is."""
         seen = self._seen
         missing = [x for x in self.names if is_learner(x) and not seen.contributions.get(x)]
@@ -242,18 +242,18 @@ class Conductor:
 
     # -- injecting --------------------------------------------------------------------------------
 
-    def _strike_due(self) -> list[Action]:
+    def _inject_due(self) -> list[Action]:
         actions: list[Action] = []
         for record in self.records:
-            strike, fault = record.strike, record.fault
-            done = record.began_s is not None or record.problem or strike.number in self._armed
-            if done or self._now < strike.at_s:
+            injection, fault = record.injection, record.fault
+            done = record.began_s is not None or record.problem or injection.number in self._armed
+            if done or self._now < injection.at_s:
                 continue
-            if strike.on and not fault.at_point:
+            if injection.on and not fault.at_point:
                 # Remember the event, so that a postponed injection does not need another one.
-                if strike.on in self._seen.events:
-                    self._due.add(strike.number)
-                if strike.number not in self._due:
+                if injection.on in self._seen.events:
+                    self._due.add(injection.number)
+                if injection.number not in self._due:
                     continue
             found = self._arm(record) if fault.at_point else self._begin(record)
             actions += [] if found is None else [found]
@@ -261,25 +261,25 @@ class Conductor:
 
     def _begin(self, record: Record) -> Begin | None:
         groups = self._groups(record)
-        why = self._held(record.fault, record.whom, groups)
+        why = self._why_postponed(record.fault, record.target_text, groups)
         if why:
             record.held = why
             return None
         record.begin(groups, self._now, self._seen)
-        return Begin(number=record.strike.number, fault=record.fault, groups=groups)
+        return Begin(number=record.injection.number, fault=record.fault, groups=groups)
 
     def _arm(self, record: Record) -> Arm | None:
         fault = record.fault
-        leader, pick = self._seen.sample.leader, record.strike.pick
-        found = resolve_target(fault.who, self._free(), leader, pick)
+        leader, pick = self._seen.sample.leader, record.injection.pick
+        found = resolve_target(fault.who, self._available(), leader, pick)
         if not found and fault.who != DONOR:
             record.held = f"no target available: {fault.who}"
             return None
-        self._armed.add(record.strike.number)
+        self._armed.add(record.injection.number)
         process = "learner-*" if fault.who == DONOR else found[0]
-        return Arm(number=record.strike.number, fault=fault, process=process)
+        return Arm(number=record.injection.number, fault=fault, process=process)
 
-    def _free(self) -> frozenset[str]:
+    def _available(self) -> frozenset[str]:
         """Returns the running processes that no fault affects."""
         return self._seen.sample.running - self._down()
 
@@ -289,11 +289,11 @@ class Conductor:
         return frozenset(name for record in pending for name in record.affected)
 
     def _groups(self, record: Record) -> tuple[tuple[str, ...], ...]:
-        fault, pick = record.fault, record.strike.pick
+        fault, pick = record.fault, record.injection.pick
         if fault.fault in _REDIS_FAULTS:
             return (("redis",),)
         wanted = fault.groups or ((fault.who,),)
-        groups = resolve_groups(wanted, self._free(), self._seen.sample.leader, pick)
+        groups = resolve_groups(wanted, self._available(), self._seen.sample.leader, pick)
         if fault.fault is FaultKind.DRAIN:
             groups = tuple(self._with_neighbours(group) for group in groups)
         named = {name for group in groups for name in group}
@@ -309,15 +309,17 @@ class Conductor:
         others = {name for name, node in nodes.items() if node in emptied}
         return tuple(sorted(others.union(names)))
 
-    def _held(self, fault: Fault, whom: str, groups: tuple[tuple[str, ...], ...]) -> str:
+    def _why_postponed(
+        self, fault: Fault, target_text: str, groups: tuple[tuple[str, ...], ...]
+    ) -> str:
         """Returns why an injection must wait; empty if it can begin.
 
         The fleet guarantees to survive only one synchronizer or Redis fault at a time.
         """
         if not all(groups):
-            return f"no target available: {whom}"
-        struck = {name for group in groups[:1] for name in group}
-        left = self._seen.sample.running - self._down() - struck
+            return f"no target available: {target_text}"
+        targeted = {name for group in groups[:1] for name in group}
+        left = self._seen.sample.running - self._down() - targeted
         num_left = sum(map(is_learner, left))
         if num_left < fault.spare:
             return f"only {num_left} learners would keep training, but spare is {fault.spare}"
@@ -340,7 +342,12 @@ class Conductor:
 
     def _heal_all(self) -> list[Action]:
         waiting = [number for number in self._armed if self.records[number].began_s is None]
-        dead = [name for x in self.records if x.is_pending and x.ends_lives for name in x.affected]
+        dead = [
+            name
+            for x in self.records
+            if x.is_pending and x.terminated_targets
+            for name in x.affected
+        ]
         if not self.is_over and any(map(is_learner, dead)):
             # Keep donor faults armed: the killed learner may restart after the scenario's end.
             waiting = [number for number in waiting if self.records[number].fault.who != DONOR]
@@ -353,7 +360,7 @@ class Conductor:
 
     def _heal(self, record: Record) -> Action:
         record.heal(self._now, self._seen)
-        return Heal(number=record.strike.number)
+        return Heal(number=record.injection.number)
 
     # -- watching ---------------------------------------------------------------------------------
 
@@ -361,12 +368,17 @@ class Conductor:
         seen = self._seen
         still_s = seen.sample.at_s - max(seen.merged_at_s, self._zero_s)
         self.longest_without_merging_s = max(self.longest_without_merging_s, still_s)
-        for number, name in seen.sample.struck.items():
+        for number, name in seen.sample.triggered.items():
             if self.records[number].began_s is None:
                 self.records[number].begin(((name,),), self._now, seen)
-        struck = {name for x in self.records if x.is_pending for name in x.affected | x.left_alone}
+        targeted = {
+            name
+            for x in self.records
+            if x.is_pending
+            for name in x.affected | x.cut_off_from_leader
+        }
         for record in self.records:
-            record.watch(self._now, seen, struck)
+            record.watch(self._now, seen, targeted)
         if seen.sample.leader is not None:
             self._watch_others()
 
@@ -377,7 +389,7 @@ class Conductor:
             name
             for record in self.records
             if record.began_s is not None and record.fault.fault not in gentle
-            for name in record.affected | record.left_alone
+            for name in record.affected | record.cut_off_from_leader
         }
         for name, learner in self._seen.sample.learners.items():
             if name in rough:

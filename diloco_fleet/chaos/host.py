@@ -102,8 +102,8 @@ class Host:
         except (OSError, subprocess.TimeoutExpired) as error:
             raise DilocoError(Reason.FAULT_IMPOSSIBLE, f"{command[0]}: {error}") from error
         if done.returncode != 0:
-            said = " ".join(done.stderr.split()) or f"exit code {done.returncode}"
-            raise DilocoError(Reason.FAULT_IMPOSSIBLE, f"{command[0]}: {said}")
+            output = " ".join(done.stderr.split()) or f"exit code {done.returncode}"
+            raise DilocoError(Reason.FAULT_IMPOSSIBLE, f"{command[0]}: {output}")
         return done.stdout
 
 

@@ -124,6 +124,6 @@ def refuse_impossible(injector: Injector, scenario: Scenario) -> None:
                 check_exists(target, names, where)
 
 
-def strikes_at_points(scenario: Scenario, schedule: Sequence[Strike]) -> list[Strike]:
+def injections_at_points(scenario: Scenario, schedule: Sequence[Strike]) -> list[Strike]:
     """Returns the injections that processes perform on themselves at fault points."""
-    return [strike for strike in schedule if scenario.faults[strike.fault_index].at_point]
+    return [injection for injection in schedule if scenario.faults[injection.fault_index].at_point]

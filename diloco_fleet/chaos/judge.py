@@ -99,14 +99,14 @@ def compute_figures(
     window_s = max(end - begin, 1e-9)
     covered_s = length(union([span for spans in stepping for span in spans]))
     inside = _report(_within(metrics, begin, end), num_learners)
-    standing = final_rounds(metrics.rounds, leaderships(metrics))
+    final = final_rounds(metrics.rounds, leaderships(metrics))
     return Figures(
         window_s=end - begin,
         goodput=sum(map(length, stepping)) / (num_learners * window_s) if stepping else None,
         uptime=covered_s / window_s if stepping else None,
         participation=inside.participation,
         measured_h=inside.measured_h,
-        rounds=sum(begin <= entry.time <= end for entry in standing),
+        rounds=sum(begin <= entry.time <= end for entry in final),
         rounds_lost=whole.rounds_lost if metrics.steps else None,
         leader_changes=sum(begin <= change.time <= end for change in whole.leader_changes),
         tokens=inside.tokens,
@@ -158,7 +158,7 @@ def check_all(conductor: Conductor, figures: Figures, sync_interval: int | None)
     return [
         *check_evidence(conductor, figures),
         *check_hypothesis(scenario.steady, found),
-        *(check_strike(record, scenario.duration_s) for record in conductor.records),
+        *(check_injection(record, scenario.duration_s) for record in conductor.records),
     ]
 
 
@@ -171,7 +171,7 @@ def check_evidence(conductor: Conductor, figures: Figures) -> list[Check]:
     """
     num_learners = sum(map(is_learner, conductor.names))
     num_records, num_rounds = len(conductor.records), figures.rounds or 0
-    struck = sum(record.happened for record in conductor.records)
+    num_injected = sum(record.happened for record in conductor.records)
     checks = [
         Check(
             name="rounds",
@@ -193,8 +193,10 @@ def check_evidence(conductor: Conductor, figures: Figures) -> list[Check]:
         ),
     ]
     if conductor.scenario.faults:
-        found = f"{struck} of {num_records}"
-        checks.append(Check(name="strikes", wanted="at least 1", found=found, holds=struck > 0))
+        found = f"{num_injected} of {num_records}"
+        checks.append(
+            Check(name="strikes", wanted="at least 1", found=found, holds=num_injected > 0)
+        )
     return checks
 
 
@@ -221,7 +223,7 @@ def check_hypothesis(steady: Hypothesis, found: Mapping[str, float | None]) -> l
     return checks
 
 
-def check_strike(record: Record, end_s: float) -> Check:
+def check_injection(record: Record, end_s: float) -> Check:
     """Checks that a fault was injected and that the fleet recovered within its bound.
 
     A randomly scheduled injection that found no target does not fail the check.
@@ -231,14 +233,14 @@ def check_strike(record: Record, end_s: float) -> Check:
         end_s: the scenario's end, at which all faults are healed, in seconds since the steady
             state.
     """
-    name = f"{record.fault.fault} {record.strike.number}"
+    name = f"{record.fault.fault} {record.injection.number}"
     bound_s = record.fault.recovery_s
     wanted = f"recovers within {bound_s:g} s"
     if record.problem:
         return Check(name=name, wanted="happens and is healed", found=record.problem, holds=False)
     if record.began_s is None:
         why = record.held or (
-            f"no {record.strike.on}" if record.strike.on else "the scenario ended"
+            f"no {record.injection.on}" if record.injection.on else "the scenario ended"
         )
         by_chance = record.fault.mtbf_s is not None
         return Check(name=name, wanted="happens", found=f"did not: {why}", holds=by_chance)
@@ -259,7 +261,7 @@ def _cut_short(record: Record, end_s: float) -> str:
     assert record.began_s is not None, "see above"
     assert record.healed_s is not None, "see above"
     lasted_s = record.healed_s - record.began_s
-    planned_s = min(fault.duration_s, end_s - record.strike.at_s)
+    planned_s = min(fault.duration_s, end_s - record.injection.at_s)
     if lasted_s >= _LEAST_SHARE * planned_s:
         return ""
     return f"{lasted_s:.1f} s of {planned_s:.1f} s: {record.held or 'it was healed early'}"

@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from diloco_fleet.chaos.sample import Progress
-from diloco_fleet.chaos.scenario import ENDS_LIVES, Fault
+from diloco_fleet.chaos.scenario import TERMINATING, Fault
 from diloco_fleet.chaos.schedule import Strike
 from diloco_fleet.chaos.targets import is_learner
 
@@ -41,7 +41,7 @@ class Record:
     Times are seconds since the fleet became steady, or None if the event has not happened.
 
     Attributes:
-        strike: the planned injection.
+        injection: the planned injection.
         fault: the fault to inject.
         targets: the affected processes, in groups. A partition cuts the first group off from the
             second.
@@ -56,7 +56,7 @@ class Record:
         problem: why injecting or healing failed.
     """
 
-    strike: Strike
+    injection: Strike
     fault: Fault
     targets: tuple[tuple[str, ...], ...] = ()
     began_s: float | None = None
@@ -68,7 +68,7 @@ class Record:
     _baseline: _Baseline | None = None
 
     @property
-    def whom(self) -> str:
+    def target_text(self) -> str:
         """The planned target, as the scenario names it."""
         return self.fault.who or " from ".join(self.fault.between)
 
@@ -85,7 +85,7 @@ class Record:
         return self.recovered_s - self.healed_s
 
     @property
-    def left_alone(self) -> frozenset[str]:
+    def cut_off_from_leader(self) -> frozenset[str]:
         """The other processes that the fault partitioned from the leader."""
         base, others = self._baseline, self.targets[1:]
         cut_off = base is not None and base.leader in self.affected
@@ -97,13 +97,13 @@ class Record:
         return self.began_s is not None and not self.problem
 
     @property
-    def ends_lives(self) -> bool:
+    def terminated_targets(self) -> bool:
         """Whether the fault terminated its targets."""
-        return self.happened and self._ends_lives
+        return self.happened and self._terminates
 
     @property
-    def _ends_lives(self) -> bool:
-        return self.fault.fault in ENDS_LIVES
+    def _terminates(self) -> bool:
+        return self.fault.fault in TERMINATING
 
     @property
     def is_open(self) -> bool:
@@ -128,7 +128,7 @@ class Record:
             merges=seen.merges,
             term=sample.term,
             leader=sample.leader,
-            led=self._ends_lives and sample.leader in self.affected,
+            led=self._terminates and sample.leader in self.affected,
             in_sync=sample.in_sync,
             lease_held=sample.lease_held,
         )
@@ -142,13 +142,13 @@ class Record:
         self._baseline.contributions = dict(seen.contributions)
         self._baseline.merges = seen.merges
 
-    def watch(self, now_s: float, seen: Progress, struck: Set[str]) -> None:
+    def watch(self, now_s: float, seen: Progress, targeted: Set[str]) -> None:
         """Checks whether the fleet has recovered.
 
         Args:
             now_s: seconds since the fleet became steady.
             seen: the fleet's progress so far.
-            struck: the targets of all pending injections. Each injection waits for its own.
+            targeted: the targets of all pending injections. Each injection waits for its own.
         """
         if not self.is_pending or self.healed_s is None or now_s < self.healed_s + STALE_S:
             return
@@ -157,9 +157,9 @@ class Record:
         led_anew = not base.led or seen.sample.term > base.term
         if self.merging_s is None and seen.merges > base.merges and led_anew:
             self.merging_s = now_s
-        named = self.affected | self.left_alone
+        named = self.affected | self.cut_off_from_leader
         if base.leader in self.affected:
-            named |= base.at_work - struck - _left_for_good(seen)
+            named |= base.at_work - targeted - _left_for_good(seen)
         learners = [name for name in named if is_learner(name) and name in base.at_work]
         back = [self._contributes(name, base, seen) for name in learners]
         in_sync = seen.sample.in_sync or not base.in_sync
@@ -169,7 +169,7 @@ class Record:
             self.recovered_s = now_s
 
     def _contributes(self, name: str, base: _Baseline, seen: Progress) -> bool:
-        if self._ends_lives and name not in base.renewed:
+        if self._terminates and name not in base.renewed:
             learner = seen.sample.learners.get(name)
             if learner is None or learner.incarnation <= base.incarnations[name]:
                 return False

@@ -53,7 +53,7 @@ class Result:
     def recovery_s(self) -> dict[str, float | None]:
         """Seconds from healing to recovery, by injection."""
         return {
-            f"{record.fault.fault} {record.strike.number}": _rounded(record.recovery_s)
+            f"{record.fault.fault} {record.injection.number}": _rounded(record.recovery_s)
             for record in self.records
             if record.began_s is not None
         }
@@ -72,7 +72,7 @@ class Result:
             **{name: _rounded(value, 6) for name, value in figures.items()},
             "recovery_s": self.recovery_s,
             "checks": [asdict(check) for check in self.checks],
-            "strikes": [_strike(record) for record in self.records],
+            "strikes": [_injection_dict(record) for record in self.records],
             "unhealed": list(self.unhealed),
             "unreadable": list(self.unreadable),
             "begin": self.begin,
@@ -80,13 +80,13 @@ class Result:
         }
 
 
-def _strike(record: Record) -> dict[str, Any]:
+def _injection_dict(record: Record) -> dict[str, Any]:
     return {
-        "number": record.strike.number,
+        "number": record.injection.number,
         "fault": str(record.fault.fault),
-        "who": record.whom,
-        "planned_s": _rounded(record.strike.at_s),
-        "on": record.strike.on,
+        "who": record.target_text,
+        "planned_s": _rounded(record.injection.at_s),
+        "on": record.injection.on,
         "targets": [list(group) for group in record.targets],
         "began_s": _rounded(record.began_s),
         "healed_s": _rounded(record.healed_s),
@@ -149,16 +149,16 @@ def markdown(result: Result) -> str:
 
 
 def _row(record: Record) -> str:
-    whom = " from ".join(", ".join(group) for group in record.targets) or record.whom
+    target_text = " from ".join(", ".join(group) for group in record.targets) or record.target_text
     times = (
-        record.strike.at_s,
+        record.injection.at_s,
         record.began_s,
         record.healed_s,
         record.merging_s,
         record.recovered_s,
     )
     shown = ["" if moment is None else f"{moment:.1f}" for moment in times]
-    return _cells(str(record.fault.fault), whom, *shown, record.problem or record.held)
+    return _cells(str(record.fault.fault), target_text, *shown, record.problem or record.held)
 
 
 def _cells(*texts: str) -> str:

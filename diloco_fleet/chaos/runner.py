@@ -20,7 +20,7 @@ from diloco_fleet.report.records import RunMetrics
 LOOK_S: Final = 0.2
 """Time between two samples."""
 
-_SAY_S: Final = 10.0
+_LOG_S: Final = 10.0
 """Time between two log lines about what the scenario is waiting for."""
 
 _STEP_LOOKS: Final = 10
@@ -148,7 +148,7 @@ def _metrics_beyond(end: float, injector: Injector, world: World) -> RunMetrics:
 
 def _conduct(conductor: Conductor, injector: Injector, world: World) -> float:
     """Runs the conductor to its end. Returns the Unix time of the steady state, or the start."""
-    begin = said = world.wall()
+    begin = logged_at = world.wall()
     while not conductor.is_over:
         if world.interruption.why:
             world.say(f"{world.interruption.why}: healing everything")
@@ -160,12 +160,12 @@ def _conduct(conductor: Conductor, injector: Injector, world: World) -> float:
             except DilocoError as error:
                 actions = conductor.stop(f"cannot observe the fleet: {error.message}")
             if before is Phase.STEADYING:
-                begin = world.wall() if conductor.phase is Phase.STRIKING else begin
-            _say_phase(world, conductor, before)
+                begin = world.wall() if conductor.phase is Phase.INJECTING else begin
+            _log_phase(world, conductor, before)
             if conductor.phase is not before or not conductor.awaited:
-                said = world.wall()
-            elif world.wall() >= said + _SAY_S:
-                said = world.wall()
+                logged_at = world.wall()
+            elif world.wall() >= logged_at + _LOG_S:
+                logged_at = world.wall()
                 world.say(f"         {conductor.awaited}")
         for action in actions:
             _act(action, injector, conductor, world)
@@ -174,13 +174,13 @@ def _conduct(conductor: Conductor, injector: Injector, world: World) -> float:
     return begin
 
 
-def _say_phase(world: World, conductor: Conductor, before: Phase) -> None:
+def _log_phase(world: World, conductor: Conductor, before: Phase) -> None:
     if conductor.phase is before:
         return
-    if conductor.phase is Phase.STRIKING:
-        num_strikes = len(conductor.schedule)
-        strikes = f"{num_strikes} fault{'' if num_strikes == 1 else 's'}"
-        world.say(f"the fleet is steady; {strikes} in {conductor.scenario.duration_s:g} s")
+    if conductor.phase is Phase.INJECTING:
+        num_injections = len(conductor.schedule)
+        injections = f"{num_injections} fault{'' if num_injections == 1 else 's'}"
+        world.say(f"the fleet is steady; {injections} in {conductor.scenario.duration_s:g} s")
     elif conductor.phase is Phase.SETTLING:
         world.say(
             f"no more faults; waiting for recoveries, {conductor.scenario.settle_s:g} s at most"
@@ -193,8 +193,8 @@ def _act(action: Action, injector: Injector, conductor: Conductor, world: World)
     record = conductor.records[action.number]
     try:
         if isinstance(action, Begin):
-            whom = " from ".join(", ".join(group) for group in action.groups)
-            world.say(f"{record.began_s:6.1f} s  {action.fault.fault} {whom}")
+            target_text = " from ".join(", ".join(group) for group in action.groups)
+            world.say(f"{record.began_s:6.1f} s  {action.fault.fault} {target_text}")
             injector.begin(action)
         elif isinstance(action, Arm):
             world.say(f"         armed: {action.fault.fault} {action.process} at {action.fault.on}")

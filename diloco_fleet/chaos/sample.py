@@ -39,7 +39,7 @@ class Sample:
         lease_held: whether the leader holds the leader lease.
         learners: the leader's view of each learner.
         restarts: restarts per process.
-        struck: the process that triggered each fault point, by injection number.
+        triggered: the process that triggered each fault point, by injection number.
         ended: why the fleet has ended; empty while it runs.
         nodes: the node of each process; empty outside Kubernetes.
     """
@@ -53,7 +53,7 @@ class Sample:
     lease_held: bool = False
     learners: Mapping[str, LearnerSeen] = field(default_factory=dict)
     restarts: Mapping[str, int] = field(default_factory=dict)
-    struck: Mapping[int, str] = field(default_factory=dict)
+    triggered: Mapping[int, str] = field(default_factory=dict)
     ended: str = ""
     nodes: Mapping[str, str] = field(default_factory=dict)
 
@@ -85,9 +85,9 @@ class Progress:
 
 def begin(sample: Sample) -> Progress:
     """Returns the progress at the first sample."""
-    lives = {name: seen.incarnation for name, seen in sample.learners.items()}
+    incarnations = {name: seen.incarnation for name, seen in sample.learners.items()}
     led = sample.leader is not None
-    return Progress(sample=sample, merged_at_s=sample.at_s, incarnations=lives, led=led)
+    return Progress(sample=sample, merged_at_s=sample.at_s, incarnations=incarnations, led=led)
 
 
 def advance(before: Progress, sample: Sample) -> Progress:
@@ -113,14 +113,14 @@ def advance(before: Progress, sample: Sample) -> Progress:
     new_term = sample.term != old.term
     rose = sample.global_step > old.global_step
     contributions, steps = dict(before.contributions), dict(before.steps)
-    lives = dict(before.incarnations)
+    incarnations = dict(before.incarnations)
     for name, seen in sample.learners.items():
         last = old.learners.get(name)
         # Each leader counts only the contributions that it accepted itself.
         since = 0 if new_term or last is None else last.accepted
         gained = seen.accepted - since if seen.accepted >= since else seen.accepted
         contributions[name] = contributions.get(name, 0) + gained
-        lives[name] = max(lives.get(name, seen.incarnation), seen.incarnation)
+        incarnations[name] = max(incarnations.get(name, seen.incarnation), seen.incarnation)
         stepped = max(seen.local_step - last.local_step, 0) if last is not None else 0
         steps[name] = steps.get(name, 0) + stepped
     return Progress(
@@ -129,7 +129,7 @@ def advance(before: Progress, sample: Sample) -> Progress:
         merges=before.merges + max(sample.global_step - old.global_step, 0),
         contributions=contributions,
         steps=steps,
-        incarnations=lives,
+        incarnations=incarnations,
         events=frozenset(_events(old, sample)),
         led=True,
     )

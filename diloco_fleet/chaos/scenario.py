@@ -12,10 +12,10 @@ from typing import Any, Final
 
 from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.fault_points import FaultPoint
-from diloco_fleet.chaos.targets import DONOR, REDIS, REST, check_target, speaks_of_synchronizers
+from diloco_fleet.chaos.targets import DONOR, REDIS, REST, check_target, targets_synchronizers
 
 _LONGEST_S: Final = 7 * 86400.0
-_MOST_STRIKES: Final = 10_000
+_MAX_INJECTIONS: Final = 10_000
 
 
 class FaultKind(StrEnum):
@@ -54,7 +54,9 @@ AT_ONCE: Final = frozenset(
 )
 """Faults without a duration. The fleet heals them itself."""
 
-ENDS_LIVES: Final = frozenset({FaultKind.KILL, FaultKind.RESTART, FaultKind.EVICT, FaultKind.DRAIN})
+TERMINATING: Final = frozenset(
+    {FaultKind.KILL, FaultKind.RESTART, FaultKind.EVICT, FaultKind.DRAIN}
+)
 """Faults that terminate their targets, which then restart."""
 
 OF_NODES: Final = frozenset({FaultKind.EVICT, FaultKind.DRAIN})
@@ -138,7 +140,7 @@ class Fault:
 
     def __post_init__(self) -> None:
         where = f"fault {self.fault}"
-        self._check_whom(where)
+        self._check_targets(where)
         self._check_when(where)
         self._check_figures(where)
 
@@ -160,7 +162,7 @@ class Fault:
             for group in self.between
         )
 
-    def _check_whom(self, where: str) -> None:
+    def _check_targets(self, where: str) -> None:
         if self.fault is FaultKind.PARTITION:
             if len(self.between) != 2 or not all(self.groups):
                 raise _wrong(where, 'give its two groups, as in between = ["learner-0", "rest"]')
@@ -172,7 +174,7 @@ class Fault:
                 raise _wrong(where, f"who is {self.who!r}, but this fault takes no target")
         elif not self.who:
             raise _wrong(where, "who is missing: the leader, random learner, learner-0, ...")
-        elif self.fault is FaultKind.DISK_FULL and not speaks_of_synchronizers(self.who):
+        elif self.fault is FaultKind.DISK_FULL and not targets_synchronizers(self.who):
             raise _wrong(where, f"who is {self.who!r}, but only synchronizers have a store")
         elif self.fault is FaultKind.CLOCK_SKEW and self.who == REDIS:
             raise _wrong(where, "the clock of Redis cannot be skewed")
@@ -369,10 +371,10 @@ class Scenario:
                     where, f"{fault.fault} at {late[0]:g} s is after its end, {self.duration_s:g} s"
                 )
         by_chance = sum(self.duration_s / x.mtbf_s for x in self.faults if x.mtbf_s is not None)
-        num_strikes = by_chance + sum(len(x.at_s) for x in self.faults)
-        if num_strikes > _MOST_STRIKES:
+        num_injections = by_chance + sum(len(x.at_s) for x in self.faults)
+        if num_injections > _MAX_INJECTIONS:
             raise _wrong(
                 where,
-                f"about {num_strikes:.0f} injections exceed the limit of {_MOST_STRIKES}; increase "
-                "mtbf_s or reduce duration_s",
+                f"about {num_injections:.0f} injections; the limit is {_MAX_INJECTIONS}, so "
+                "increase mtbf_s or reduce duration_s",
             )

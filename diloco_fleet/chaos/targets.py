@@ -33,7 +33,7 @@ REST: Final = "rest"
 _ROLES: Final = (LEARNER, "synchronizer")
 _HOWS: Final = ("random", "every")
 _NAMED: Final = re.compile(r"(learner-\d+|synchronizer(-\d+)?|redis)")
-_WORDS: Final = (
+_KNOWN_TARGETS: Final = (
     LEADER, FOLLOWER, DONOR, REDIS, "learner-0", "synchronizer-0",
     *(f"{how} {role}" for how in _HOWS for role in _ROLES),
 )  # fmt: skip
@@ -45,14 +45,14 @@ def check_target(target: str, where: str) -> None:
     Raises:
         UsageError: CONFIG_INVALID with the closest valid target.
     """
-    if target in _WORDS or _NAMED.fullmatch(target):
+    if target in _KNOWN_TARGETS or _NAMED.fullmatch(target):
         return
-    near = difflib.get_close_matches(target, _WORDS, n=1, cutoff=0.5)
-    hint = f"did you mean {near[0]!r}?" if near else f"one of {', '.join(_WORDS)}"
+    near = difflib.get_close_matches(target, _KNOWN_TARGETS, n=1, cutoff=0.5)
+    hint = f"did you mean {near[0]!r}?" if near else f"one of {', '.join(_KNOWN_TARGETS)}"
     raise UsageError(Reason.CONFIG_INVALID, f"{where}: unknown target {target!r}; {hint}")
 
 
-def speaks_of_synchronizers(target: str) -> bool:
+def targets_synchronizers(target: str) -> bool:
     """Returns whether a target can only resolve to synchronizers."""
     role = target.rpartition(" ")[2]
     return target in {LEADER, FOLLOWER} or is_synchronizer(role)

@@ -36,14 +36,14 @@ def write_timeline(folder: Path, result: Result, metrics: RunMetrics) -> None:
 def draw_timeline(result: Result, metrics: RunMetrics) -> Figure:
     """Returns the figure. Its time axis is in seconds since the fleet became steady."""
     learners = sorted(name for name in metrics.steps if is_learner(name))
-    struck = [record for record in result.records if record.began_s is not None]
-    rows_of_faults = min(0.3 * len(struck), _TALLEST_FAULTS)
+    injected = [record for record in result.records if record.began_s is not None]
+    rows_of_faults = min(0.3 * len(injected), _TALLEST_FAULTS)
     heights = (2.2, 0.35 * len(learners) + 0.4, rows_of_faults + 0.4, 0.9)
     figure = new_figure(10, sum(heights) + 1.2)
     steps, stepping, faults, leader = figure.subplots(4, 1, sharex=True, height_ratios=heights)
     _draw_steps(steps, result, metrics, learners)
     _draw_stepping(stepping, result, metrics, learners)
-    _draw_faults(faults, struck, result)
+    _draw_faults(faults, injected, result)
     _draw_leader(leader, result, metrics)
     steps.set_title(f"{result.scenario.name}: {result.verdict}")
     leader.set_xlabel("seconds since the fleet was steady")
@@ -51,7 +51,7 @@ def draw_timeline(result: Result, metrics: RunMetrics) -> Figure:
     for axes in (steps, stepping, faults, leader):
         axes.grid(visible=True, axis="x", alpha=0.3)
         axes.vlines(
-            [record.began_s or 0.0 for record in struck], 0.0, 1.0,
+            [record.began_s or 0.0 for record in injected], 0.0, 1.0,
             transform=axes.get_xaxis_transform(), colors="tab:red", linestyles=":", linewidth=0.8,
         )  # fmt: skip
     return figure
@@ -85,10 +85,10 @@ def _draw_stepping(
     axes.set_ylabel("stepping")
 
 
-def _draw_faults(axes: Axes, struck: Sequence[Record], result: Result) -> None:
+def _draw_faults(axes: Axes, injected: Sequence[Record], result: Result) -> None:
     """Draws each fault in red while it lasts, then in yellow until recovery."""
     end_s = result.end - result.begin
-    for row, record in enumerate(struck):
+    for row, record in enumerate(injected):
         began_s = record.began_s or 0.0
         healed_s = end_s if record.healed_s is None else record.healed_s
         as_before_s = end_s if record.recovered_s is None else record.recovered_s
@@ -99,9 +99,9 @@ def _draw_faults(axes: Axes, struck: Sequence[Record], result: Result) -> None:
             (row - 0.35, 0.7),
             color="gold",
         )
-    names = [f"{x.fault.fault} {', '.join(x.targets[0])}" for x in struck]
-    axes.set_yticks(range(len(struck)), names, fontsize="x-small")
-    axes.set_ylim(-0.6, max(len(struck), 1) - 0.4)
+    names = [f"{x.fault.fault} {', '.join(x.targets[0])}" for x in injected]
+    axes.set_yticks(range(len(injected)), names, fontsize="x-small")
+    axes.set_ylim(-0.6, max(len(injected), 1) - 0.4)
     axes.set_ylabel("faults")
 
 

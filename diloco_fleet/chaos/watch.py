@@ -105,7 +105,7 @@ def make_sample(
     at_s: float,
     running: Sequence[str],
     restarts: Mapping[str, int] = MappingProxyType({}),
-    struck: Mapping[int, str] = MappingProxyType({}),
+    triggered: Mapping[int, str] = MappingProxyType({}),
     ended: str = "",
     nodes: Mapping[str, str] = MappingProxyType({}),
 ) -> Sample:
@@ -116,25 +116,25 @@ def make_sample(
         at_s: the time of the sample.
         running: names of the running processes.
         restarts: see `Sample`.
-        struck: see `Sample`.
+        triggered: see `Sample`.
         ended: see `Sample`.
         nodes: see `Sample`.
     """
     leading = find_leader(list(answers.values()))
     name = next((name for name, seen in answers.items() if seen is leading), None)
-    nobody = Sample(
+    leaderless = Sample(
         at_s=at_s,
         running=frozenset(running),
         restarts=restarts,
-        struck=struck,
+        triggered=triggered,
         ended=ended,
         nodes=nodes,
     )
     if leading is None or leading.status is None or name is None:
-        return nobody
+        return leaderless
     status = leading.status
     return replace(
-        nobody,
+        leaderless,
         leader=name,
         term=leading.term,
         global_step=status.global_step,

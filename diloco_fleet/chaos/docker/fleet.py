@@ -148,7 +148,7 @@ class ComposedFleet:
             if not entries:
                 raise UsageError(
                     Reason.TARGET_NOT_FOUND,
-                    f"{name} publishes no port, so it cannot be watched from here; publish its port "
+                    f"{name} publishes no port, so it cannot be watched; publish its port "
                     "on 127.0.0.1, and check that it is running",
                 )
             host = _EVERYWHERE.get(entries[0]["HostIp"], entries[0]["HostIp"])
@@ -176,7 +176,7 @@ class ComposedFleet:
             folder = setting(container, "run_dir")
             if folder and not texts:
                 texts = self._read(container, f"{folder}/metrics")
-                # Read synchronizers last, so their journals hold every round a learner applied.
+                # Read synchronizers last, so their journals hold every applied round.
                 later = self._read(container, f"{folder}/metrics").items()
                 texts |= {name: text for name, text in later if is_synchronizer(_stem(name))}
         named = {_stem(name): text for name, text in texts.items() if _stem(name) != name}

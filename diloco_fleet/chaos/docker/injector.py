@@ -294,9 +294,9 @@ class DockerInjector(Injector):
         self._undo.add(number, make_room)
         command = ["dd", "if=/dev/zero", f"of={filler}", "bs=64k"]
         done = call_engine(lambda: container.exec_run(command), name)
-        said = " ".join(done.output.decode(errors="replace").split())
-        if "No space left" not in said:
-            raise DilocoError(Reason.FAULT_IMPOSSIBLE, f"dd in {name}: {said}")
+        output = " ".join(done.output.decode(errors="replace").split())
+        if "No space left" not in output:
+            raise DilocoError(Reason.FAULT_IMPOSSIBLE, f"dd in {name}: {output}")
         # A store frees space by deleting old files, so keep filling it.
         again = f"{' '.join(command)} oflag=append conv=nocreat,notrunc"
         keep_full = f"while [ -e {filler} ]; do {again}; sleep 0.1; done"
@@ -306,5 +306,5 @@ class DockerInjector(Injector):
     def _execute(container: Container, name: str, command: list[str]) -> None:
         done = call_engine(lambda: container.exec_run(command), name)
         if done.exit_code != 0:
-            said = " ".join(done.output.decode(errors="replace").split())
-            raise DilocoError(Reason.FAULT_IMPOSSIBLE, f"{command[0]} in {name}: {said}")
+            output = " ".join(done.output.decode(errors="replace").split())
+            raise DilocoError(Reason.FAULT_IMPOSSIBLE, f"{command[0]} in {name}: {output}")

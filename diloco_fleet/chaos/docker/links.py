@@ -211,7 +211,7 @@ class PacketDelay:
             *self._devices,
         ]
         self.process: subprocess.Popen[bytes] | None = None
-        self._said = b""
+        self._output = b""
 
     def begin(self) -> None:
         """Starts the process; returns once packets are held.
@@ -230,14 +230,14 @@ class PacketDelay:
         give_up = time.monotonic() + _BEGIN_S
         output = self.process.stdout
         assert output is not None, "a pipe"
-        while f"\n{READY}\n".encode() not in self._said:
+        while f"\n{READY}\n".encode() not in self._output:
             wait_s = max(give_up - time.monotonic(), 0.0)
             if not select.select([output], [], [], wait_s)[0]:
                 raise _impossible(f"packets of {self._name} are not held within {_BEGIN_S:g} s")
-            said = os.read(output.fileno(), 1024)
-            if not said:
-                raise _impossible(f"packets of {self._name} cannot be held: {self._last_words()}")
-            self._said += said
+            chunk = os.read(output.fileno(), 1024)
+            if not chunk:
+                raise _impossible(f"packets of {self._name} cannot be held: {self._last_error()}")
+            self._output += chunk
 
     def end(self) -> None:
         """Ends the process and removes any rules that it left behind.
@@ -249,10 +249,10 @@ class PacketDelay:
         if process is None:
             return
         if process.returncode is None and process.poll() is not None:
-            self.problem = f"packets of {self._name} were not held to the end: {self._last_words()}"
+            self.problem = f"packets of {self._name} were not held to the end: {self._last_error()}"
         self._end(process)
         # A killed process could not remove its own rules.
-        queue = self._said.partition(b"\n")[0]
+        queue = self._output.partition(b"\n")[0]
         if process.returncode != 0 and queue.isdigit():
             rules = make_rules(int(queue), self._devices, both=self._both, ipv6=self._ipv6)
             remove_rules(self._host, rules)
@@ -266,13 +266,13 @@ class PacketDelay:
             process.kill()
             process.communicate()
 
-    def _last_words(self) -> str:
+    def _last_error(self) -> str:
         assert self.process is not None, "it was started"
         assert self.process.stderr is not None, "a pipe"
-        said = self.process.stderr.read().decode(errors="replace").split("\n")
+        lines = self.process.stderr.read().decode(errors="replace").split("\n")
         self.process.wait()
         return next(
-            (line for line in reversed(said) if line), f"exit code {self.process.returncode}"
+            (line for line in reversed(lines) if line), f"exit code {self.process.returncode}"
         )
 
 

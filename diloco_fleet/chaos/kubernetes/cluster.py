@@ -281,12 +281,12 @@ class Cluster:
                     )
                 end = connection.read_channel(_ERRORS)
                 # Some client versions return "" instead of bytes for empty output.
-                said = (connection.read_stdout() or b"") + (connection.read_stderr() or b"")
+                output = (connection.read_stdout() or b"") + (connection.read_stderr() or b"")
             finally:
                 connection.close()
                 # close() leaves the socket open if the other side closed first.
                 connection.sock.shutdown()
-            return _exit_code(end, pod), said.decode(errors="replace")
+            return _exit_code(end, pod), output.decode(errors="replace")
 
         try:
             result: tuple[int | None, str] = call_cluster(run, f"pod {pod}")

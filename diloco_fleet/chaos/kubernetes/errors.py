@@ -49,55 +49,55 @@ def call_cluster(work: Callable[[], Any], what: str) -> Any:  # noqa: ANN401 - w
     try:
         return work()
     except ApiException as error:
-        raise _in_our_words(error, what) from error
+        raise _translate(error, what) from error
     except (urllib3.exceptions.HTTPError, OSError) as error:
         raise DilocoError(
             Reason.ENGINE_UNAVAILABLE, f"the cluster does not answer for {what}: {error}"
         ) from error
 
 
-def command_not_run(what: str, said: str) -> DilocoError:
+def command_not_run(what: str, text: str) -> DilocoError:
     """Returns the error for a command that the cluster accepted but could not run.
 
     The reason is TARGET_NOT_FOUND if the container is not running, otherwise FAULT_IMPOSSIBLE.
     """
-    if _says_not_running(said):
-        return DilocoError(Reason.TARGET_NOT_FOUND, f"{what} does not run now: {said}")
-    return DilocoError(Reason.FAULT_IMPOSSIBLE, f"no command can be run in {what}: {said}")
+    if _is_not_running(text):
+        return DilocoError(Reason.TARGET_NOT_FOUND, f"{what} does not run now: {text}")
+    return DilocoError(Reason.FAULT_IMPOSSIBLE, f"no command can be run in {what}: {text}")
 
 
-def _says_not_running(said: str) -> bool:
-    return any(words in said for words in _NOT_RUNNING)
+def _is_not_running(text: str) -> bool:
+    return any(words in text for words in _NOT_RUNNING)
 
 
-def _in_our_words(error: Any, what: str) -> DilocoError:  # noqa: ANN401 - its package may be missing
-    said = _message(error)
-    status = error.status or _status_of_handshake(said)
-    if _says_not_running(said):
-        return command_not_run(what, said)
+def _translate(error: Any, what: str) -> DilocoError:  # noqa: ANN401 - its package may be missing
+    text = _message(error)
+    status = error.status or _status_of_handshake(text)
+    if _is_not_running(text):
+        return command_not_run(what, text)
     if status == _NOT_FOUND:
-        return DilocoError(Reason.TARGET_NOT_FOUND, f"{what} is gone: {said}")
+        return DilocoError(Reason.TARGET_NOT_FOUND, f"{what} is gone: {text}")
     if status == _CONFLICT:
-        return ConflictError(Reason.CONFIG_CONFLICT, f"{what} has changed: {said}")
+        return ConflictError(Reason.CONFIG_CONFLICT, f"{what} has changed: {text}")
     if status == _HELD_UP:
-        return HeldUpError(Reason.FAULT_IMPOSSIBLE, f"{what} cannot be evicted now: {said}")
+        return HeldUpError(Reason.FAULT_IMPOSSIBLE, f"{what} cannot be evicted now: {text}")
     if status == _FORBIDDEN:
-        return DilocoError(Reason.FAULT_IMPOSSIBLE, f"no permission for {what}: {said}")
+        return DilocoError(Reason.FAULT_IMPOSSIBLE, f"no permission for {what}: {text}")
     if not status or status >= 500 or status == 401:
         return DilocoError(
-            Reason.ENGINE_UNAVAILABLE, f"the cluster does not answer for {what}: {said}"
+            Reason.ENGINE_UNAVAILABLE, f"the cluster does not answer for {what}: {text}"
         )
-    return DilocoError(Reason.FAULT_IMPOSSIBLE, f"the cluster rejected a call for {what}: {said}")
+    return DilocoError(Reason.FAULT_IMPOSSIBLE, f"the cluster rejected a call for {what}: {text}")
 
 
 def _message(error: Any) -> str:  # noqa: ANN401 - see above
-    said = _message_in(error.body)
-    if not said:
+    text = _message_in(error.body)
+    if not text:
         # A rejected WebSocket handshake reports its status, headers and body in one string.
-        said, *rest = str(error.reason).split(" -+-+- ", 2)
+        text, *rest = str(error.reason).split(" -+-+- ", 2)
         if len(rest) == 2:
-            said += f": {_message_in(rest[1]) or rest[1]}"
-    return " ".join(said.split())
+            text += f": {_message_in(rest[1]) or rest[1]}"
+    return " ".join(text.split())
 
 
 def _message_in(body: str | bytes | None) -> str:
@@ -108,9 +108,9 @@ def _message_in(body: str | bytes | None) -> str:
         return ""
 
 
-def _status_of_handshake(said: str) -> int:
+def _status_of_handshake(text: str) -> int:
     """Returns the HTTP status of a rejected WebSocket handshake; 0 if it is unknown."""
-    words = said.split()
+    words = text.split()
     found = [
         int(after) for before, after in pairwise(words) if before == "status" and after.isdigit()
     ]

@@ -40,7 +40,7 @@ class KubernetesFleet:
         self._places = name_places(_places(cluster.workloads()))
         self._pods: dict[str, Object] = {}
         self._there: set[str] = set()
-        self._lives: Counter[str] = Counter()
+        self._restarts: Counter[str] = Counter()
         self._awaited: Counter[str] = Counter()
         self._lines: dict[str, dict[str, None]] = {}
         self._read: dict[str, dict[str, int]] = {}
@@ -68,11 +68,11 @@ class KubernetesFleet:
         for name, pod in here.items():
             before = self._pods.get(name)
             if before is not None and _meta(before, "uid") != _meta(pod, "uid"):
-                self._lives[name] += num_restarts(before)
+                self._restarts[name] += num_restarts(before)
                 if self._awaited[name] > 0:
                     self._awaited[name] -= 1
                 else:
-                    self._lives[name] += 1
+                    self._restarts[name] += 1
         self._there = set(here)
         self._pods |= here
 
@@ -112,7 +112,7 @@ class KubernetesFleet:
 
     def restarts(self) -> dict[str, int]:
         """Returns the restarts per process at the last `refresh`, including new pods."""
-        return {name: self._lives[name] + num_restarts(pod) for name, pod in self._pods.items()}
+        return {name: self._restarts[name] + num_restarts(pod) for name, pod in self._pods.items()}
 
     def await_another(self, name: str) -> None:
         """Marks the next pod of a name as expected, so that it does not count as a crash."""
@@ -170,18 +170,18 @@ class KubernetesFleet:
             read = self._read.setdefault(_meta(pod, "uid"), {})
             command = ["sh", "-c", _reading(files, read)]
             try:
-                _, said = self._cluster.execute(
+                _, output = self._cluster.execute(
                     _meta(pod, "name"), main_container(pod)["name"], command
                 )
             except DilocoError as error:
                 if error.reason is Reason.ENGINE_UNAVAILABLE:
                     raise
                 continue
-            self._keep(name, said, read)
+            self._keep(name, output, read)
 
-    def _keep(self, name: str, said: str, read: dict[str, int]) -> None:
+    def _keep(self, name: str, output: str, read: dict[str, int]) -> None:
         """Stores new lines without duplicates. A file may outlive its pod and be read again."""
-        parts = _HEADER.split(said)[1:]
+        parts = _HEADER.split(output)[1:]
         for path, text in zip(parts[::2], parts[1::2], strict=True):
             writer = name if is_synchronizer(name) else _stem(path)
             # An incomplete last line is read again next time, or lost with its pod.

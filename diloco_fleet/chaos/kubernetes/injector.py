@@ -25,7 +25,7 @@ from diloco_fleet.chaos.kubernetes.partition import KubernetesPartitions
 from diloco_fleet.chaos.kubernetes.pods import empty_redis, freeze, scale_away, signal_pod
 from diloco_fleet.chaos.naming import parse_named, with_names
 from diloco_fleet.chaos.sample import Sample
-from diloco_fleet.chaos.scenario import ENDS_LIVES, Fault, FaultKind
+from diloco_fleet.chaos.scenario import TERMINATING, Fault, FaultKind
 from diloco_fleet.chaos.targets import LEARNER, REDIS, is_learner
 from diloco_fleet.chaos.undo import Undo
 from diloco_fleet.chaos.watch import Watch, ask_sync_interval, make_sample
@@ -112,7 +112,7 @@ class KubernetesInjector(Injector):
             return _NEVER[kind]
         return (
             self._lacks_right(fault)
-            or (self._heeds_no_signal(fault) if kind is FaultKind.FREEZE else "")
+            or (self._freeze_refusal(fault) if kind is FaultKind.FREEZE else "")
             or (self._partitions.refusal() if kind is FaultKind.PARTITION else "")
             or (self._not_scalable() if kind is FaultKind.REDIS_LOSS else "")
         )
@@ -140,9 +140,9 @@ class KubernetesInjector(Injector):
         extra = "-nodes" if any("nodes" in x for x in lacking) else ""
         return f"no permission to {', '.join(lacking)}; see k8s/components/chaos{extra}"
 
-    def _heeds_no_signal(self, fault: Fault) -> str:
+    def _freeze_refusal(self, fault: Fault) -> str:
         """Returns a message if a possible target cannot be frozen; otherwise empty."""
-        for name, pod in self._fleet.pods(self._whom(fault)).items():
+        for name, pod in self._fleet.pods(self._possible_targets(fault)).items():
             if not shares_processes(pod):
                 return (
                     f"the process of {name} is PID 1 of its container, which ignores "
@@ -150,7 +150,7 @@ class KubernetesInjector(Injector):
                 )
         return ""
 
-    def _whom(self, fault: Fault) -> list[str]:
+    def _possible_targets(self, fault: Fault) -> list[str]:
         """Returns all processes that a fault may target."""
         names, who = self._fleet.names(), fault.who
         if who in names:
@@ -226,8 +226,8 @@ class KubernetesInjector(Injector):
         try:
             self._fleet.refresh()
             self._has_ended = self._fleet.has_ended()
-            self._partitions.keep_up()
-            self._drains.go_on()
+            self._partitions.label_new_pods()
+            self._drains.retry_evictions()
         except DilocoError as error:
             if error.reason is not Reason.ENGINE_UNAVAILABLE or now > self._seen_at_s + _PATIENCE_S:
                 raise
@@ -250,8 +250,8 @@ class KubernetesInjector(Injector):
         """See `Injector.begin`."""
         kind, names, number = action.fault.fault, action.groups[0], action.number
         keep = partial(self._undo.add, number)
-        if kind in ENDS_LIVES:
-            self._end_lives(kind, names, number)
+        if kind in TERMINATING:
+            self._terminate(kind, names, number)
         elif kind is FaultKind.FREEZE:
             for name in names:
                 freeze(self._cluster, self._fleet.pod(name), keep)
@@ -264,7 +264,7 @@ class KubernetesInjector(Injector):
         else:
             empty_redis(self._cluster, self._fleet.pod(REDIS))
 
-    def _end_lives(self, kind: FaultKind, names: Sequence[str], number: int) -> None:
+    def _terminate(self, kind: FaultKind, names: Sequence[str], number: int) -> None:
         # Their journals may vanish with the pods.
         self._fleet.collect(names)
         if kind is FaultKind.DRAIN:
@@ -289,7 +289,7 @@ class KubernetesInjector(Injector):
     def heal(self, number: int) -> None:
         """See `Injector.heal`."""
         self._undo.heal(number)
-        problems = [self._partitions.heard(number), self._drains.kept(number)]
+        problems = [self._partitions.leaks(number), self._drains.kept(number)]
         if any(problems):
             raise DilocoError(Reason.FAULT_IMPOSSIBLE, "; ".join(filter(None, problems)))
 

@@ -173,7 +173,7 @@ class _Renewal:
                 self._lease = self._renewed_one()
             except DilocoError as error:
                 if isinstance(error, ConflictError) or error.reason is Reason.TARGET_NOT_FOUND:
-                    self._tell()
+                    self._report_loss()
             else:
                 self._renewed_s = asked_s
 
@@ -190,9 +190,9 @@ class _Renewal:
     def _watch(self) -> None:
         while not self._stop.wait(_LOOK_S):
             if time.monotonic() - self._renewed_s > _LASTS_S - _RENEW_S:
-                self._tell()
+                self._report_loss()
 
-    def _tell(self) -> None:
+    def _report_loss(self) -> None:
         if not self._stop.is_set():
             self._stop.set()
             self._lost(f"loss of Lease {LEASE}")

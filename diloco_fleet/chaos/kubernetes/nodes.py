@@ -55,9 +55,9 @@ class Drains:
             )
         keep(lambda: self._end(number))
         self._waiting[number] = list(pods)
-        self.go_on()
+        self.retry_evictions()
 
-    def go_on(self) -> None:
+    def retry_evictions(self) -> None:
         """Retries the evictions that a disruption budget has blocked.
 
         Raises:

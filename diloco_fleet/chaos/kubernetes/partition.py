@@ -43,14 +43,14 @@ class _Cut:
         other: the group that it cannot reach.
         rest: the processes in neither group, which can reach both.
         began_s: start time on the samples' clock; None before the first sample.
-        heard: learners that reached the leader despite the partition.
+        leaks: learners that reached the leader despite the partition.
     """
 
     one: frozenset[str]
     other: frozenset[str]
     rest: frozenset[str]
     began_s: float | None = None
-    heard: set[str] = field(default_factory=set)
+    leaks: set[str] = field(default_factory=set)
 
 
 class KubernetesPartitions:
@@ -65,7 +65,7 @@ class KubernetesPartitions:
         self._cluster = cluster
         self._fleet = fleet
         self._cuts: dict[int, _Cut] = {}
-        self._heard: dict[int, set[str]] = {}
+        self._leaks: dict[int, set[str]] = {}
 
     def refusal(self) -> str:
         """Names a policy that would let traffic cross a partition; empty if there is none."""
@@ -104,9 +104,9 @@ class KubernetesPartitions:
         keep(lambda: self._unmark(CUT, str(number)))
         self._cuts[number] = _Cut(one, other, self._fleet.names() - one - other)
         keep(lambda: self._end(number))
-        self.keep_up()
+        self.label_new_pods()
 
-    def keep_up(self) -> None:
+    def label_new_pods(self) -> None:
         """Labels the pods that lack their partition label, such as recreated ones."""
         for number, cut in self._cuts.items():
             self._mark(cut.rest, {_meets(number): str(number)})
@@ -121,26 +121,26 @@ class KubernetesPartitions:
             far = cut.other if sample.leader in cut.one else cut.one
             if sample.leader not in cut.one | cut.other:
                 continue
-            cut.heard.update(
+            cut.leaks.update(
                 name
                 for name in filter(is_learner, far)
                 if name in sample.learners and sample.learners[name].silent_s < elapsed_s
             )
 
-    def heard(self, number: int) -> str:
+    def leaks(self, number: int) -> str:
         """Names the learners that crossed a finished partition; empty if none did."""
-        heard = self._heard.pop(number, None)
-        if not heard:
+        leaks = self._leaks.pop(number, None)
+        if not leaks:
             return ""
         return (
-            f"{', '.join(sorted(heard))} reached the leader despite the partition: the cluster's "
+            f"{', '.join(sorted(leaks))} reached the leader despite the partition: the cluster's "
             "network plug-in does not enforce NetworkPolicy, or not on open connections"
         )
 
     def _end(self, number: int) -> None:
         """Ends a partition, so that new pods are no longer labelled."""
         if number in self._cuts:
-            self._heard[number] = self._cuts.pop(number).heard
+            self._leaks[number] = self._cuts.pop(number).leaks
 
     def _mark(self, names: Iterable[str], labels: Mapping[str, str]) -> None:
         for pod in self._fleet.pods(names).values():

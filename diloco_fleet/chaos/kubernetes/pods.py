@@ -53,7 +53,7 @@ def signal_pod(cluster: Cluster, pod: Object, signal: str) -> None:
     name = pod["metadata"]["name"]
     program = _PROGRAMS[role_of(pod)][:_NAME_LENGTH]
     command = ["sh", "-c", SIGNAL, "sh", signal, program]
-    code, said = cluster.execute(name, main_container(pod)["name"], command)
+    code, output = cluster.execute(name, main_container(pod)["name"], command)
     if signal == "KILL" and code in _ENDED_WITH_IT:
         return
     if code is None:
@@ -63,7 +63,7 @@ def signal_pod(cluster: Cluster, pod: Object, signal: str) -> None:
     if code:
         raise DilocoError(
             Reason.TARGET_NOT_FOUND,
-            f"no process {program} of pod {name} was reached: {' '.join(said.split())}",
+            f"no process {program} of pod {name} was reached: {' '.join(output.split())}",
         )
 
 
@@ -130,10 +130,10 @@ def empty_redis(cluster: Cluster, pod: Object) -> None:
     """
     name = pod["metadata"]["name"]
     command = ["redis-cli", *_redis_options(pod), "flushall"]
-    code, said = cluster.execute(name, main_container(pod)["name"], command)
-    said = " ".join(said.split())
-    if code != 0 or said != "OK":
-        raise DilocoError(Reason.FAULT_IMPOSSIBLE, f"redis-cli in pod {name}: {said}")
+    code, output = cluster.execute(name, main_container(pod)["name"], command)
+    output = " ".join(output.split())
+    if code != 0 or output != "OK":
+        raise DilocoError(Reason.FAULT_IMPOSSIBLE, f"redis-cli in pod {name}: {output}")
 
 
 def _redis_options(pod: Object) -> list[str]:

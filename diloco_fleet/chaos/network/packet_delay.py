@@ -189,11 +189,11 @@ def main(arguments: Sequence[str]) -> int:
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(128 + signal.SIGTERM))
     try:
         with bind(random.choice(_QUEUES)) as queue:
-            _say(str(queue.number))
+            _print_line(str(queue.number))
             rules += make_rules(queue.number, options.device, both=options.both, ipv6=options.ipv6)
             for rule in rules:
                 host.run(*rule.command("--append"))
-            _say(READY)
+            _print_line(READY)
             _serve(queue, line)
     except DilocoError as error:
         return _failed(error.message)
@@ -234,7 +234,7 @@ def _failed(why: str) -> int:
     return 1
 
 
-def _say(text: str) -> None:
+def _print_line(text: str) -> None:
     os.write(sys.stdout.fileno(), f"{text}\n".encode())
 
 

@@ -230,13 +230,13 @@ class PacketQueue:
         if sender[0] != 0:
             return []  # not the kernel
         packets = []
-        for heard in decode(datagram):
-            if isinstance(heard, Arrived):
-                packets.append(heard.packet)
-            elif heard.code == 0:
-                self._answered = heard.sequence
-            elif heard.code != errno.ENOENT:
-                raise OSError(heard.code, os.strerror(heard.code))
+        for message in decode(datagram):
+            if isinstance(message, Arrived):
+                packets.append(message.packet)
+            elif message.code == 0:
+                self._answered = message.sequence
+            elif message.code != errno.ENOENT:
+                raise OSError(message.code, os.strerror(message.code))
             # ENOENT: the packet went with its interface.
         return packets
 

@@ -24,7 +24,7 @@ With a delay, a connection therefore carries at most this much per delay.
 
 @dataclass(slots=True)
 class Direction:
-    """What happens to the bytes of all connections of a link in one direction.
+    """The delay, rate and hold that apply to one direction of a link.
 
     Attributes:
         delay_s: shared rate of all connections; None for no limit.

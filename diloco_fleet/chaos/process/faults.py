@@ -20,7 +20,7 @@ from diloco_fleet.chaos.process import disks
 from diloco_fleet.chaos.process.point_faults import PointFaults
 from diloco_fleet.chaos.process.wiring import Wiring
 from diloco_fleet.chaos.scenario import OF_NODES, Fault, FaultKind
-from diloco_fleet.chaos.targets import REST, speaks_of_synchronizers
+from diloco_fleet.chaos.targets import REST, targets_synchronizers
 from diloco_fleet.chaos.undo import Undo
 from diloco_fleet.local.process_tree import descendants, parent_of
 from diloco_fleet.run_files import RunFiles
@@ -70,7 +70,7 @@ def no_such_fault_because(fault: Fault, *, attached: bool) -> str:
     if fault.fault is FaultKind.PARTITION and not attached:
         named = [target for group in fault.groups for target in group]
         # Every link has a synchronizer at one end.
-        if not any(x == REST or speaks_of_synchronizers(x) for x in named):
+        if not any(x == REST or targets_synchronizers(x) for x in named):
             return _NO_LINK
     if attached and fault.fault in _ON_LINKS:
         return "the links of a running fleet are direct; run without --attach"
@@ -215,8 +215,8 @@ class ProcessFaults:
 
     def _thaw_at_points(self, number: int | None) -> None:
         """Resumes processes that stopped themselves at a fault point, even after healing."""
-        struck = self._points.struck() if self._points is not None else {}
-        for name in [who for x, who in struck.items() if number in {None, x}]:
+        triggered = self._points.triggered() if self._points is not None else {}
+        for name in [who for x, who in triggered.items() if number in {None, x}]:
             # A process that has exited needs no signal.
             with suppress(DilocoError):
                 self._each_in_tree(name, lambda x: signal.pidfd_send_signal(x, signal.SIGCONT))

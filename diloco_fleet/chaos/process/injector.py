@@ -18,7 +18,7 @@ from typing import ClassVar
 from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.fault_points import FaultPoint
 from diloco_fleet.chaos.conductor import Arm, Begin
-from diloco_fleet.chaos.injector import Injector, strikes_at_points
+from diloco_fleet.chaos.injector import Injector, injections_at_points
 from diloco_fleet.chaos.process.faults import (
     ProcessFaults,
     ProcessFleet,
@@ -31,7 +31,7 @@ from diloco_fleet.chaos.process.skew import with_true_times
 from diloco_fleet.chaos.sample import Sample
 from diloco_fleet.chaos.scenario import Fault, FaultKind, Scenario
 from diloco_fleet.chaos.schedule import Strike
-from diloco_fleet.chaos.targets import speaks_of_synchronizers
+from diloco_fleet.chaos.targets import targets_synchronizers
 from diloco_fleet.chaos.watch import Watch, make_sample
 from diloco_fleet.local.plan import check_machine
 from diloco_fleet.local.process import Restart
@@ -82,7 +82,7 @@ class _Processes(Injector):
             at_s=time.monotonic(),
             running=[name for name, pid in pids.items() if pid is not None],
             restarts=self._fleet.restarts(),
-            struck=self._points.struck() if self._points is not None else {},
+            triggered=self._points.triggered() if self._points is not None else {},
             ended=self._fleet.ended,
         )
         self._note(sample)
@@ -159,7 +159,7 @@ class ProcessInjector(_Processes):
 
     def refusal(self, fault: Fault) -> str:
         """See `Injector.refusal`."""
-        in_snapshot = fault.on == FaultPoint.MID_SNAPSHOT and not speaks_of_synchronizers(fault.who)
+        in_snapshot = fault.on == FaultPoint.MID_SNAPSHOT and not targets_synchronizers(fault.who)
         if in_snapshot and self._resolved.command:
             return "only the shipped trainer writes a learner checkpoint for a snapshot"
         return no_such_fault_because(fault, attached=False)
@@ -194,7 +194,7 @@ class ProcessInjector(_Processes):
 
     def _start(self) -> None:
         kinds = {fault.fault for fault in self._scenario.faults}
-        at_points = strikes_at_points(self._scenario, self._schedule)
+        at_points = injections_at_points(self._scenario, self._schedule)
 
         def script(files: RunFiles) -> dict[str, str]:
             if not at_points and FaultKind.CLOCK_SKEW not in kinds:

@@ -237,8 +237,8 @@ class OwnFleet:
                 if times_asked() > before:
                     self._supervisor.request_stop()
                     before = times_asked()
-            word = self._outcome.name if self._outcome is not None else "failed"
-            self._journal.record("end", outcome=word)
+            outcome = self._outcome.name if self._outcome is not None else "failed"
+            self._journal.record("end", outcome=outcome)
             self._disks.keep()
 
     def close(self) -> None:

@@ -43,7 +43,7 @@ class PointFaults:
     Args:
         folder: directory for the log, the arming files and the clock offsets.
         scenario: the scenario to run.
-        strikes: the injections at fault points.
+        injections: the injections at fault points.
         wall: returns Unix time.
     """
 
@@ -51,7 +51,7 @@ class PointFaults:
         self,
         folder: Path,
         scenario: Scenario,
-        strikes: Sequence[Strike],
+        injections: Sequence[Strike],
         wall: Callable[[], float] = time.time,
     ) -> None:
         self._folder = folder
@@ -60,12 +60,12 @@ class PointFaults:
         self._skews: list[Skew] = []
         self._faults = [
             PointFault(
-                name=str(strike.number),
-                point=FaultPoint(strike.on),
-                action=_ACTIONS[scenario.faults[strike.fault_index].fault],
-                after=folder / f"arm-{strike.number}",
+                name=str(injection.number),
+                point=FaultPoint(injection.on),
+                action=_ACTIONS[scenario.faults[injection.fault_index].fault],
+                after=folder / f"arm-{injection.number}",
             )
-            for strike in strikes
+            for injection in injections
         ]
 
     @property
@@ -90,7 +90,7 @@ class PointFaults:
         """Disarms an injection."""
         (self._folder / f"arm-{number}").unlink(missing_ok=True)
 
-    def struck(self) -> dict[int, str]:
+    def triggered(self) -> dict[int, str]:
         """Returns the process that triggered each injection, by injection number."""
         try:
             lines = self._log.read_text(encoding="utf-8").splitlines()

@@ -42,7 +42,7 @@ def cluster(fake: FakeCluster) -> Iterator[Cluster]:
 
 
 @pytest.fixture
-def striker(cluster: Cluster) -> Iterator[KubernetesInjector]:
+def pod_injector(cluster: Cluster) -> Iterator[KubernetesInjector]:
     """Returns an injector for the pods of `fake`."""
     with KubernetesInjector(cluster, NOWHERE) as made:
         yield made

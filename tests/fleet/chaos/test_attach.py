@@ -109,7 +109,7 @@ def test_attached_fleet_refuses_only_link_faults(files: RunFiles) -> None:
             except UsageError as error:
                 refused[name] = error.message
     assert set(refused) == {"redis-kill", "datacenter-partition", "slow-link", "everything"}
-    assert all("let it start its own fleet" in message for message in refused.values())
+    assert all("run without --attach" in message for message in refused.values())
 
 
 def test_kill_is_refused_without_a_restart_policy(files: RunFiles) -> None:
@@ -162,7 +162,7 @@ def test_deleted_run_directory_means_the_fleet_has_ended(
 def test_external_redis_is_not_emptied(files: RunFiles) -> None:
     empty = Fault(fault=FaultKind.REDIS_EMPTY, at_s=(1.0,))
     with hold_run(files):
-        assert "not the fleet's own" in AttachedInjector(files).refusal(empty)
+        assert "uses an external Redis" in AttachedInjector(files).refusal(empty)
         files.redis.mkdir()
         files.redis_config.write_text("bind 127.0.0.1\nport 7000\nrequirepass secret\n")
         assert AttachedInjector(files).refusal(empty) == ""

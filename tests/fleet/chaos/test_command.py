@@ -20,13 +20,12 @@ from diloco_fleet.chaos.exclusive import alone_at
 from diloco_fleet.chaos.runner import Interruption, World
 from diloco_fleet.cli import main
 from diloco_fleet.commands import chaos
-from tests.support.chaos.fake_fleet import World as Fleet
-from tests.support.chaos.fake_fleet import WorldInjector
+from tests.support.chaos.fake_fleet import FakeFleet, FakeInjector
 
 
 @pytest.fixture
-def injector() -> WorldInjector:
-    return WorldInjector(Fleet())
+def injector() -> FakeInjector:
+    return FakeInjector(FakeFleet())
 
 
 GOOD = """
@@ -42,7 +41,7 @@ at_s = [2]
 
 
 @pytest.fixture
-def at_world(monkeypatch: pytest.MonkeyPatch, injector: WorldInjector) -> WorldInjector:
+def faked(monkeypatch: pytest.MonkeyPatch, injector: FakeInjector) -> FakeInjector:
     """Makes the command run on a fake fleet."""
     monkeypatch.setattr(chaos, "_make_injector", lambda *_: injector)
     # The timeline is slow to draw and has its own tests.
@@ -51,8 +50,8 @@ def at_world(monkeypatch: pytest.MonkeyPatch, injector: WorldInjector) -> WorldI
     def make_world(interruption: Interruption) -> World:
         return World(
             say=click.echo,
-            wall=injector.world.now,
-            sleep=injector.world.sleep,
+            wall=injector.fleet.now,
+            sleep=injector.fleet.sleep,
             interruption=interruption,
         )
 
@@ -68,7 +67,7 @@ def invoke(*arguments: str) -> tuple[int, str]:
 
 
 def test_the_command_writes_the_result_and_its_exit_code_is_the_verdict(
-    at_world: WorldInjector, tmp_path: Path
+    faked: FakeInjector, tmp_path: Path
 ) -> None:
     file, out = tmp_path / "mine.toml", tmp_path / "out"
     file.write_text(GOOD)
@@ -82,34 +81,34 @@ def test_the_command_writes_the_result_and_its_exit_code_is_the_verdict(
     assert "BROKEN  participation" in output
 
 
-def test_signals_end_the_command_as_interrupted(at_world: WorldInjector, tmp_path: Path) -> None:
+def test_signals_end_the_command_as_interrupted(faked: FakeInjector, tmp_path: Path) -> None:
     file = tmp_path / "mine.toml"
     file.write_text(GOOD)
     before = signal.getsignal(signal.SIGTERM)
-    sleep = at_world.world.sleep
+    sleep = faked.fleet.sleep
 
     def interrupted(seconds: float) -> None:
         signal.raise_signal(signal.SIGTERM)
         sleep(seconds)
 
-    at_world.world.sleep = interrupted  # type: ignore[method-assign]
+    faked.fleet.sleep = interrupted  # type: ignore[method-assign]
     code, output = invoke("run", str(file), "--out", str(tmp_path / "out"))
     assert code == 143
     assert "mine: interrupted, by SIGTERM" in output
     assert signal.getsignal(signal.SIGTERM) is before
 
 
-def test_a_signal_that_is_ignored_stays_so(at_world: WorldInjector, tmp_path: Path) -> None:
+def test_a_signal_that_is_ignored_stays_so(faked: FakeInjector, tmp_path: Path) -> None:
     """Under nohup, closing the terminal does not end the command."""
     file = tmp_path / "mine.toml"
     file.write_text(GOOD)
-    sleep = at_world.world.sleep
+    sleep = faked.fleet.sleep
 
     def hung_up(seconds: float) -> None:
         signal.raise_signal(signal.SIGHUP)
         sleep(seconds)
 
-    at_world.world.sleep = hung_up  # type: ignore[method-assign]
+    faked.fleet.sleep = hung_up  # type: ignore[method-assign]
     before = signal.signal(signal.SIGHUP, signal.SIG_IGN)
     try:
         code, output = invoke("run", str(file), "--out", str(tmp_path / "out"))
@@ -119,7 +118,7 @@ def test_a_signal_that_is_ignored_stays_so(at_world: WorldInjector, tmp_path: Pa
 
 
 def test_result_is_written_if_closing_the_injector_fails(
-    at_world: WorldInjector, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    faked: FakeInjector, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     file, out = tmp_path / "mine.toml", tmp_path / "out"
     file.write_text(GOOD)
@@ -128,14 +127,14 @@ def test_result_is_written_if_closing_the_injector_fails(
         if out.exists():
             raise DilocoError(Reason.STORAGE_FAILED, "its disk cannot be kept")
 
-    monkeypatch.setattr(WorldInjector, "__exit__", leave)
+    monkeypatch.setattr(FakeInjector, "__exit__", leave)
     with pytest.raises(DilocoError, match="its disk cannot be kept"):
         invoke("run", str(file), "--out", str(out))
     assert json.loads((out / "chaos.json").read_text())["verdict"] == "passed"
 
 
 def test_failing_scenario_does_not_stop_the_others(
-    at_world: WorldInjector, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    faked: FakeInjector, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """This holds for a failed verdict and for an error. The exit code reports both."""
     monkeypatch.chdir(tmp_path)
@@ -145,38 +144,38 @@ def test_failing_scenario_does_not_stop_the_others(
     assert code == 1
     assert output.splitlines()[-3:] == ["bad: failed", "good: passed", "good: passed"]
     assert len(list((tmp_path / "runs").iterdir())) == 3
-    enter = WorldInjector.__enter__
+    enter = FakeInjector.__enter__
     lives = iter([DilocoError(Reason.STORAGE_FAILED, "no disk"), None])
 
-    def entered(self: WorldInjector) -> WorldInjector:
+    def entered(self: FakeInjector) -> FakeInjector:
         if (error := next(lives)) is not None:
             raise error
         return enter(self)
 
-    monkeypatch.setattr(WorldInjector, "__enter__", entered)
+    monkeypatch.setattr(FakeInjector, "__enter__", entered)
     code, output = invoke("run", "bad.toml", "good.toml")
     assert code == 1
     assert output.splitlines()[-2:] == ["bad: STORAGE_FAILED", "good: passed"]
 
 
-def test_nothing_starts_if_one_scenario_is_refused(at_world: WorldInjector, tmp_path: Path) -> None:
+def test_nothing_starts_if_one_scenario_is_refused(faked: FakeInjector, tmp_path: Path) -> None:
     good, bad = tmp_path / "good.toml", tmp_path / "bad.toml"
     good.write_text(GOOD)
     bad.write_text(GOOD.replace("learner-1", "learner-9"))
     with pytest.raises(UsageError, match="no learner-9"):
         invoke("run", str(good), str(bad))
-    assert set(at_world.done) <= {"heal all"}
+    assert set(faked.done) <= {"heal all"}
 
 
-def test_seed_without_injections_is_refused(at_world: WorldInjector, tmp_path: Path) -> None:
+def test_seed_without_injections_is_refused(faked: FakeInjector, tmp_path: Path) -> None:
     file = tmp_path / "mine.toml"
     file.write_text(GOOD.replace("at_s = [2]", "mtbf_s = 1e5"))
-    with pytest.raises(UsageError, match="seed 3 draws no strike within 30 s"):
+    with pytest.raises(UsageError, match="seed 3 schedules no fault within 30 s"):
         invoke("run", str(file), "--seed", "3")
 
 
 def test_closed_terminal_does_not_interrupt_the_run(
-    monkeypatch: pytest.MonkeyPatch, tmp_path: Path, at_world: WorldInjector
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path, faked: FakeInjector
 ) -> None:
     file, out = tmp_path / "mine.toml", tmp_path / "out"
     file.write_text(GOOD)
@@ -189,7 +188,7 @@ def test_closed_terminal_does_not_interrupt_the_run(
         chaos,
         "_make_world",
         lambda x: World(
-            say=chaos._say, wall=at_world.world.now, sleep=at_world.world.sleep, interruption=x
+            say=chaos._say, wall=faked.fleet.now, sleep=faked.fleet.sleep, interruption=x
         ),
     )
     code, _ = invoke("run", str(file), "--out", str(out))
@@ -202,7 +201,7 @@ def test_all_selects_every_shipped_scenario(tmp_path: Path) -> None:
         invoke("run", "all", "--out", str(tmp_path))
 
 
-def test_a_fleet_takes_one_experiment_at_a_time(at_world: WorldInjector, tmp_path: Path) -> None:
+def test_a_fleet_takes_one_experiment_at_a_time(faked: FakeInjector, tmp_path: Path) -> None:
     """Two would heal each other's faults, and take each other's recoveries for their own."""
     file = tmp_path / "mine.toml"
     file.write_text(GOOD)
@@ -210,7 +209,7 @@ def test_a_fleet_takes_one_experiment_at_a_time(at_world: WorldInjector, tmp_pat
     attached = ("run", str(file), "--out", str(tmp_path / "out"), "--attach", str(tmp_path))
     with alone_at("project a"), alone_at(f"{tmp_path.resolve()}"):
         for arguments in ((*docker, "a", "--out", str(tmp_path / "a")), attached):
-            with pytest.raises(UsageError, match="another `diloco chaos run` is at work on"):
+            with pytest.raises(UsageError, match="another `diloco chaos run` is running on"):
                 invoke(*arguments)
         assert invoke(*docker, "b", "--out", str(tmp_path / "b"))[0] == 0
     assert invoke(*attached)[0] == 0
@@ -225,7 +224,7 @@ def test_a_fleet_takes_one_experiment_at_a_time(at_world: WorldInjector, tmp_pat
         (["run"], ["SCENARIO"]),
         (["run", "all", "learner-kill"], ["give it alone"]),
         (["run", "learner-kill", "--out", "."], ["already exists", "--out"]),
-        (["run", "learner-kill", "--out", "/dev/null"], ["no folder", "--out"]),
+        (["run", "learner-kill", "--out", "/dev/null"], ["not a folder", "--out"]),
         (["run", "learner-kill", "--out", "x" * 300], ["CONFIG_INVALID", "name too long"]),
         (["run", "learner-kill", "--attach", "x" * 300], ["CONFIG_INVALID", "name too long"]),
     ],

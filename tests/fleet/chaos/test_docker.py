@@ -27,7 +27,7 @@ from tests.support.chaos.fake_engine import (
     FakeContainer,
     FakeEngine,
     FakeHost,
-    strike,
+    inject,
 )
 
 AT: dict[str, Any] = {"at_s": (1.0,)}
@@ -142,7 +142,7 @@ def test_a_command_that_fails_in_a_container_is_an_error(
     engine.by_service("redis").exit_code = 1
     empty = Fault(fault=FaultKind.REDIS_EMPTY, **AT)
     with pytest.raises(DilocoError, match="redis-cli in redis: what it said"):
-        strike(injector, empty, "redis")
+        inject(injector, empty, "redis")
 
 
 # -- containers that come and go ------------------------------------------------------------------
@@ -164,7 +164,7 @@ def test_recreated_container_keeps_its_name(
     assert fleet.learner_ids() == {
         "amber": "learner-0", "birch": "learner-1", "dogwood": "learner-2"
     }  # fmt: skip
-    strike(injector, KILL, "learner-2")
+    inject(injector, KILL, "learner-2")
     assert [name for name, _ in host.signals] == [anew.id]
 
 
@@ -178,7 +178,7 @@ def test_missing_container_does_not_stop_sampling(
     assert "learner-2" not in fleet.running()
     assert fleet.restarts()["learner-2"] == 0
     with pytest.raises(DilocoError, match="the container of learner-2 is gone") as caught:
-        strike(injector, KILL, "learner-2")
+        inject(injector, KILL, "learner-2")
     assert caught.value.reason is Reason.TARGET_NOT_FOUND
 
 
@@ -193,9 +193,9 @@ def test_newer_of_two_containers_gets_the_name(engine: FakeEngine) -> None:
 def test_faults_are_healed_after_containers_are_recreated(
     engine: FakeEngine, host: FakeHost, injector: DockerInjector
 ) -> None:
-    strike(injector, FREEZE, "learner-0", 0)
-    strike(injector, SLOW, "learner-1", 1)
-    strike(injector, NO_REDIS, "redis", 2)
+    inject(injector, FREEZE, "learner-0", 0)
+    inject(injector, SLOW, "learner-1", 1)
+    inject(injector, NO_REDIS, "redis", 2)
     injector.begin(Begin(number=3, fault=CUT, groups=GROUPS))
     for service in ("learner", "learner-b", "redis", "standby"):
         engine.make_anew(service)
@@ -307,11 +307,11 @@ def test_disk_full_requires_a_tmpfs_store(engine: FakeEngine, injector: DockerIn
     assert injector.refusal(full) == ""
     filled, other = engine.by_service("synchronizer"), engine.by_service("standby")
     filled.output = b"dd: error writing '/store/.filler': No space left on device"
-    strike(injector, full, "synchronizer-0", 0)
+    inject(injector, full, "synchronizer-0", 0)
     injector.heal(0)
     assert [x[0] for x in filled.executed] == ["dd", "sh", "rm"], "and it is kept full meanwhile"
     with pytest.raises(DilocoError, match="dd in synchronizer-1: what it said"):
-        strike(injector, full, "synchronizer-1", 1)
+        inject(injector, full, "synchronizer-1", 1)
     other.kill()
     injector.heal(1)
     assert [x[0] for x in other.executed] == ["dd"], "its disk went with it"
@@ -355,14 +355,14 @@ def test_a_signal_reaches_processes_of_the_container_alone(monkeypatch: pytest.M
     """The pid may have been reused, or may belong to a process outside the container."""
     with subprocess.Popen(["sleep", "600"]) as process:
         try:
-            with pytest.raises(DilocoError, match="none of the container's") as caught:
+            with pytest.raises(DilocoError, match="is not in the container") as caught:
                 Host().signal(process.pid, "0123456789ab", signal.SIGKILL)
             assert caught.value.reason is Reason.TARGET_NOT_FOUND
             assert process.poll() is None
             monkeypatch.setattr(Host, "owns", lambda *_: True)
             Host().signal(process.pid, "0123456789ab", signal.SIGTERM)
             assert process.wait() == -signal.SIGTERM
-            with pytest.raises(DilocoError, match="none of the container's"):
+            with pytest.raises(DilocoError, match="is not in the container"):
                 Host().signal(process.pid, "0123456789ab", signal.SIGTERM)
         finally:
             process.kill()

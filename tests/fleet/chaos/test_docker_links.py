@@ -21,7 +21,7 @@ from tests.support.chaos.fake_engine import (
     FakeEngine,
     FakeHold,
     FakeHost,
-    strike,
+    inject,
 )
 
 LOSSY = Fault(fault=FaultKind.LOSS, share=0.05, **ANYONE)
@@ -30,7 +30,7 @@ LOSSY = Fault(fault=FaultKind.LOSS, share=0.05, **ANYONE)
 def test_restarted_container_needs_no_link_healing(
     engine: FakeEngine, injector: DockerInjector
 ) -> None:
-    strike(injector, SLOW, "learner-0")
+    inject(injector, SLOW, "learner-0")
     engine.by_service("learner").start()
     injector.heal(0)
     assert injector.heal_all() == []
@@ -39,12 +39,12 @@ def test_restarted_container_needs_no_link_healing(
 def test_a_limit_of_bandwidth_is_put_on_both_ends_and_loss_on_one(
     host: FakeHost, injector: DockerInjector
 ) -> None:
-    strike(injector, SLOW, "learner-0")
+    inject(injector, SLOW, "learner-0")
     assert host.shaped == dict.fromkeys(
         ("eth0", "veth9"), "tbf rate 10000kbit burst 32kb latency 400ms"
     )
     injector.heal(0)
-    strike(injector, LOSSY, "learner-0", 1)
+    inject(injector, LOSSY, "learner-0", 1)
     assert host.shaped == {"eth0": "netem limit 20000 loss 5%"}
 
 
@@ -57,7 +57,7 @@ def test_without_netem_packets_are_held_in_user_space(
     for number, (fault, name, how) in enumerate(
         ((LATE, "learner-0", "latency 0.1 IPv4"), (LOSSY, "learner-2", "loss 0.05 IPv46"))
     ):
-        strike(injector, fault, name, number)
+        inject(injector, fault, name, number)
         assert host.shaped == {"veth9": how}
         injector.heal(number)
         assert not host.shaped
@@ -73,7 +73,7 @@ def test_packets_that_were_not_held_to_the_end_are_reported_and_nothing_is_left(
 
     host.without = {"netem"}
     injector = DockerInjector(cast("Any", engine), PROJECT, host, Links(host, Broken))
-    strike(injector, LATE, "learner-0")
+    inject(injector, LATE, "learner-0")
     with pytest.raises(DilocoError, match="not held to the end"):
         injector.heal(0)
     assert not host.shaped
@@ -83,7 +83,7 @@ def test_packets_that_were_not_held_to_the_end_are_reported_and_nothing_is_left(
 def test_partial_injection_is_undone(host: FakeHost, injector: DockerInjector) -> None:
     host.failing = {"veth9"}
     with pytest.raises(DilocoError, match="veth9 says no"):
-        strike(injector, SLOW, "learner-0")
+        inject(injector, SLOW, "learner-0")
     assert set(host.shaped) == {"eth0"}
     assert injector.heal_all() == []
     assert not host.shaped
@@ -94,7 +94,7 @@ def test_foreign_qdiscs_are_neither_replaced_nor_removed(
 ) -> None:
     host.shaped["eth0"] = "tbf of an overlay"
     with pytest.raises(DilocoError, match="eth0 of learner-0 is shaped already"):
-        strike(injector, SLOW, "learner-0")
+        inject(injector, SLOW, "learner-0")
     assert injector.heal_all() == []
     assert host.shaped == {"eth0": "tbf of an overlay"}
 
@@ -117,7 +117,7 @@ def test_links_that_do_not_end_on_this_host_are_not_taken_for_others(
     host = Elsewhere(engine)
     injector = DockerInjector(cast("Any", engine), PROJECT, host)
     with pytest.raises(DilocoError, match=words):
-        strike(injector, SLOW, "learner-0")
+        inject(injector, SLOW, "learner-0")
     assert not host.shaped
 
 

@@ -45,7 +45,7 @@ def test_lasting_fault_is_visible_until_healed(bench: Bench, fault: Fault) -> No
     if fault in (SLOW, LATE) and isinstance(bench, Pods):
         assert bench.hands.refusal(fault)
         return
-    bench.strike(0, fault)
+    bench.inject(0, fault)
     until(lambda: bool(bench.disturbed()), "it shows")
     bench.hands.heal(0)
     until(lambda: not bench.disturbed(), "it is gone")
@@ -54,18 +54,18 @@ def test_lasting_fault_is_visible_until_healed(bench: Bench, fault: Fault) -> No
 
 
 def test_kill_terminates_the_target_and_leaves_nothing_to_heal(bench: Bench) -> None:
-    bench.strike(0, KILL)
+    bench.inject(0, KILL)
     until(lambda: bench.renewed("learner-1"), "it is dead")
     assert bench.hands.heal_all() == []
     assert not bench.disturbed()
 
 
 def test_one_healing_leaves_the_other_faults_alone(bench: Bench) -> None:
-    bench.strike(0, FREEZE if isinstance(bench, Pods) else SLOW)
+    bench.inject(0, FREEZE if isinstance(bench, Pods) else SLOW)
     until(lambda: bool(bench.disturbed()), "it shows")
     first = bench.disturbed()
-    bench.strike(1, NO_REDIS)
-    bench.strike(2, CUT)
+    bench.inject(1, NO_REDIS)
+    bench.inject(2, CUT)
     bench.hands.heal(2)
     bench.hands.heal(1)
     assert bench.disturbed() == first
@@ -76,13 +76,13 @@ def test_one_healing_leaves_the_other_faults_alone(bench: Bench) -> None:
 def test_everything_is_healed_at_once(bench: Bench) -> None:
     slow = () if isinstance(bench, Pods) else (SLOW,)
     for number, fault in enumerate((*slow, CUT, FREEZE, NO_REDIS)):
-        bench.strike(number, fault)
+        bench.inject(number, fault)
     assert bench.hands.heal_all() == []
     until(lambda: not bench.disturbed(), "all is as before")
 
 
 def test_healing_tolerates_a_frozen_target_that_died(bench: Bench) -> None:
-    bench.strike(0, FREEZE)
+    bench.inject(0, FREEZE)
     bench.end("learner-1")
     bench.hands.heal(0)
     assert bench.hands.heal_all() == []
@@ -91,7 +91,7 @@ def test_healing_tolerates_a_frozen_target_that_died(bench: Bench) -> None:
 def test_missing_target_is_an_error(bench: Bench) -> None:
     bench.end("learner-1")
     with pytest.raises(DilocoError) as caught:
-        bench.strike(0, KILL)
+        bench.inject(0, KILL)
     assert caught.value.reason is Reason.TARGET_NOT_FOUND
     assert "learner-1" in caught.value.message
 

@@ -15,7 +15,7 @@ from diloco_fleet.chaos.judge import (
     Verdict,
     check_all,
     check_hypothesis,
-    check_strike,
+    check_injection,
     compute_figures,
     decide,
 )
@@ -27,18 +27,18 @@ from diloco_fleet.chaos.scenario import Fault, FaultKind, Hypothesis, Scenario
 from diloco_fleet.chaos.schedule import Strike, draw_schedule
 from diloco_fleet.chaos.timeline import draw_timeline, write_timeline
 from diloco_fleet.report.records import RunMetrics, parse_metrics
-from tests.support.chaos.fake_fleet import NAMES, World
+from tests.support.chaos.fake_fleet import NAMES, FakeFleet
 
 KILL = Fault(fault=FaultKind.KILL, who="learner-1", at_s=(2.0,), recovery_s=10.0)
 BEGIN = 1000.0
 
 
 def record(**more: object) -> Record:
-    strike = Strike(number=0, fault_index=0, at_s=2.0, on="", pick=0.0)
-    return Record(strike=strike, fault=KILL, **more)  # type: ignore[arg-type]
+    injection = Strike(number=0, fault_index=0, at_s=2.0, on="", pick=0.0)
+    return Record(injection=injection, fault=KILL, **more)  # type: ignore[arg-type]
 
 
-def struck(recovered_s: float | None) -> Record:
+def injected(recovered_s: float | None) -> Record:
     return record(
         targets=(("learner-1",),),
         began_s=2.0, healed_s=2.0, merging_s=3.0, recovered_s=recovered_s,
@@ -148,12 +148,12 @@ def test_a_query_holds_or_does_not(
 
 
 def test_injection_must_happen_and_recover_within_its_bound() -> None:
-    assert check_strike(struck(recovered_s=11.0), 60.0).holds
-    assert not check_strike(struck(recovered_s=13.0), 60.0).holds
-    assert not check_strike(struck(recovered_s=None), 60.0).holds
-    assert not check_strike(record(held="nobody to strike"), 60.0).holds
-    assert "nobody to strike" in check_strike(record(held="nobody to strike"), 60.0).found
-    assert not check_strike(record(problem="no permission"), 60.0).holds
+    assert check_injection(injected(recovered_s=11.0), 60.0).holds
+    assert not check_injection(injected(recovered_s=13.0), 60.0).holds
+    assert not check_injection(injected(recovered_s=None), 60.0).holds
+    assert not check_injection(record(held="no target available"), 60.0).holds
+    assert "no target available" in check_injection(record(held="no target available"), 60.0).found
+    assert not check_injection(record(problem="no permission"), 60.0).holds
 
 
 def test_fault_that_was_cut_short_fails() -> None:
@@ -165,26 +165,26 @@ def test_fault_that_was_cut_short_fails() -> None:
             began_s=began_s, healed_s=healed_s, merging_s=healed_s, recovered_s=healed_s + 2.0,
         )  # fmt: skip
         found.fault = Fault(fault=FaultKind.FREEZE, who="learner-1", at_s=(at_s,), duration_s=20.0)
-        found.strike = Strike(number=0, fault_index=0, at_s=at_s, on="", pick=0.0)
+        found.injection = Strike(number=0, fault_index=0, at_s=at_s, on="", pick=0.0)
         return found
 
-    late = check_strike(cut(5.0, 58.0, 60.0), 60.0)
+    late = check_injection(cut(5.0, 58.0, 60.0), 60.0)
     assert not late.holds
     assert late.found == "2.0 s of 20.0 s: no standby is in sync"
-    assert check_strike(cut(5.0, 45.0, 60.0), 60.0).holds
-    assert check_strike(cut(57.0, 57.1, 60.0), 60.0).holds
+    assert check_injection(cut(5.0, 45.0, 60.0), 60.0).holds
+    assert check_injection(cut(57.0, 57.1, 60.0), 60.0).holds
 
 
 def test_run_without_injections_or_metrics_fails() -> None:
     """The hypothesis would hold vacuously."""
-    world = World()
+    fleet = FakeFleet()
     chosen = Scenario(
         name="test", about="", duration_s=60.0, faults=(KILL,), steady=Hypothesis(expired=0)
     )
     conductor = Conductor(scenario=chosen, schedule=draw_schedule(chosen, 0), names=NAMES)
     while conductor.phase is Phase.STEADYING or conductor.merges < 50:
-        conductor.handle(world.sample())
-        world.sleep(0.5)
+        conductor.handle(fleet.sample())
+        fleet.sleep(0.5)
     conductor.stop("")
     fine = {"rounds": 40, "tokens": 100}
 
@@ -192,7 +192,7 @@ def test_run_without_injections_or_metrics_fails() -> None:
         checks = check_all(conductor, figures(**{**fine, **found}), 8)
         return {check.name for check in checks if not check.holds}
 
-    assert broken() == {"kill 0"}, "this world does not come back"
+    assert broken() == {"kill 0"}, "this fleet does not come back"
     assert broken(rounds=None, tokens=None) == {"kill 0", "rounds", "tokens"}
     assert broken(rounds=10) == {"kill 0", "rounds"}, "most of them are missing"
     assert broken(learners=2) == {"kill 0", "learners"}, "a round lost with one is not seen"
@@ -202,9 +202,9 @@ def test_run_without_injections_or_metrics_fails() -> None:
 
 
 def test_random_injection_without_a_target_passes() -> None:
-    by_chance = record(held="nobody to strike")
+    by_chance = record(held="no target available")
     by_chance.fault = Fault(fault=FaultKind.KILL, who="learner-1", mtbf_s=3.0)
-    assert check_strike(by_chance, 60.0).holds
+    assert check_injection(by_chance, 60.0).holds
 
 
 def test_the_verdict() -> None:
@@ -223,7 +223,7 @@ def result(**more: object) -> Result:
     )  # fmt: skip
     values = {
         "scenario": scenario, "injector": "process", "seed": 3, "verdict": Verdict.PASSED,
-        "stopped": "", "figures": figures(), "records": (struck(8.0),), "unhealed": (),
+        "stopped": "", "figures": figures(), "records": (injected(8.0),), "unhealed": (),
         "unreadable": (),
         "checks": (Check(name="rounds_lost", wanted="at most 0", found="0", holds=True),),
         "begin": BEGIN, "end": BEGIN + 60.0, **more,
@@ -244,9 +244,9 @@ def test_the_result_as_json_has_verdict_figures_and_recoveries(tmp_path: Path) -
 
 def test_result_lists_failed_checks_and_unhealed_faults() -> None:
     broken = Check(name="uptime", wanted="at least 1", found="0.9", holds=False)
-    bad = result(checks=(broken,), verdict=Verdict.FAILED, unhealed=("strike 0: gone",))
+    bad = result(checks=(broken,), verdict=Verdict.FAILED, unhealed=("injection 0: gone",))
     assert "| uptime | at least 1 | 0.9 | **no** |" in markdown(bad)
-    assert "strike 0: gone" in markdown(bad)
+    assert "injection 0: gone" in markdown(bad)
     lines = summary_lines(bad)
     assert "BROKEN  uptime: 0.9 (at least 1)" in lines
     assert lines[-1] == "test: failed"
@@ -274,7 +274,7 @@ def test_json_and_tables_hold_whatever_is_found(tmp_path: Path) -> None:
 
 
 def test_hundreds_of_injections_fit_the_timeline(tmp_path: Path) -> None:
-    many = result(records=(struck(8.0),) * 300)
+    many = result(records=(injected(8.0),) * 300)
     assert draw_timeline(many, fleet_metrics()).get_figheight() < 70.0
 
 

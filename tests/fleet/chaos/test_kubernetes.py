@@ -31,7 +31,7 @@ from tests.support.chaos.bench import (
     KILL,
     NO_REDIS,
     RESTART,
-    strike_pods,
+    inject_into_pods,
     until,
 )
 from tests.support.chaos.bench import CUT as CUT_OFF
@@ -88,13 +88,15 @@ def test_of_two_pods_of_one_index_the_one_that_runs_counts(
 
 def test_a_namespace_without_learners_is_refused(fake: FakeCluster, cluster: Cluster) -> None:
     del fake.objects["Job"]["learner"]
-    with pytest.raises(UsageError, match="namespace diloco has no Job of learners") as caught:
+    with pytest.raises(
+        UsageError, match="namespace diloco has no active Job of learners"
+    ) as caught:
         KubernetesFleet(cluster)
     assert caught.value.exit_code == EXIT_USAGE
 
 
 def test_learners_are_matched_to_pods_by_host_label(
-    striker: KubernetesInjector, monkeypatch: pytest.MonkeyPatch
+    pod_injector: KubernetesInjector, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     learners = [
         admin_pb2.LearnerStatus(learner_id="dc-a-1", labels={"host": "learner-1"}, local_step=7),
@@ -103,7 +105,7 @@ def test_learners_are_matched_to_pods_by_host_label(
     status = admin_pb2.GetStatusResponse(role="leading", learners=learners)
     seen = {"synchronizer-1": Seen(address="x", status=status)}
     monkeypatch.setattr(Watch, "answers", lambda _: seen)
-    sample = striker.look()
+    sample = pod_injector.look()
     assert sample.leader == "synchronizer-1"
     assert {name: learner.local_step for name, learner in sample.learners.items()} == {
         "learner-1": 7
@@ -111,26 +113,26 @@ def test_learners_are_matched_to_pods_by_host_label(
     assert sample.nodes["learner-2"] == "node-b"
 
 
-def test_a_fleet_ends_with_its_jobs(fake: FakeCluster, striker: KubernetesInjector) -> None:
+def test_a_fleet_ends_with_its_jobs(fake: FakeCluster, pod_injector: KubernetesInjector) -> None:
     for index in range(3):
         fake.end(f"learner-{index}")
-    assert not striker.look().ended, "their next pods are still to come"
+    assert not pod_injector.look().ended, "their next pods are still to come"
     fake.objects["Job"]["learner"]["status"]["conditions"] = [{"type": "Failed", "status": "True"}]
-    until(lambda: "no learner runs" in striker.look().ended, "its end is noticed")
+    until(lambda: "no learner runs" in pod_injector.look().ended, "its end is noticed")
 
 
 def test_a_cluster_that_is_away_for_a_moment_ends_nothing(
-    fake: FakeCluster, striker: KubernetesInjector
+    fake: FakeCluster, pod_injector: KubernetesInjector
 ) -> None:
     fake.refused["GET", "pods"] = 503
-    assert "learner-1" in striker.look().running
+    assert "learner-1" in pod_injector.look().running
 
 
 # -- metrics --------------------------------------------------------------------------------------
 
 
 def test_journals_are_read_before_pods_are_deleted(
-    fake: FakeCluster, striker: KubernetesInjector, tmp_path: Path
+    fake: FakeCluster, pod_injector: KubernetesInjector, tmp_path: Path
 ) -> None:
     """Uses a real shell. A line is kept once across restarts, and an incomplete one never.
 
@@ -161,13 +163,13 @@ def test_journals_are_read_before_pods_are_deleted(
         return 0, done.stdout
 
     fake.answers["tail"] = answer
-    strike_pods(striker, RESTART)
-    strike_pods(striker, EVICT, "synchronizer-0")
+    inject_into_pods(pod_injector, RESTART)
+    inject_into_pods(pod_injector, EVICT, "synchronizer-0")
     files["learner-1-x4"].write_text(start + again)
     files["synchronizer-0"].write_text(start + again + '{"kind": "sta')
     for _ in range(2):
         asked.clear()
-        metrics = striker.metrics()
+        metrics = pod_injector.metrics()
         assert asked.index("synchronizer-0") > asked.index("learner-1-x4")
     assert not metrics.problems
     times = {name: [mark.time for mark in marks] for name, marks in metrics.marks.items()}
@@ -179,103 +181,105 @@ def test_journals_are_read_before_pods_are_deleted(
 
 
 def test_kill_signals_the_process_or_else_deletes_the_pod(
-    fake: FakeCluster, striker: KubernetesInjector
+    fake: FakeCluster, pod_injector: KubernetesInjector
 ) -> None:
     before = fake.pod("redis-0")["metadata"]["uid"]
-    strike_pods(striker, KILL, "synchronizer-1", number=0)
-    strike_pods(striker, KILL, "redis", number=1)
+    inject_into_pods(pod_injector, KILL, "synchronizer-1", number=0)
+    inject_into_pods(pod_injector, KILL, "redis", number=1)
     [[pod, command]] = [x for x in fake.executed if "KILL" in x[1]]
     assert (pod, command[-1]) == ("synchronizer-1", "diloco-synchron"), "as the kernel cuts it"
     assert fake.pod("redis-0")["metadata"]["uid"] != before
 
 
 @pytest.mark.parametrize("fault", [RESTART, EVICT], ids=lambda x: str(x.fault))
-def test_pod_is_recreated(fake: FakeCluster, striker: KubernetesInjector, fault: Fault) -> None:
+def test_pod_is_recreated(
+    fake: FakeCluster, pod_injector: KubernetesInjector, fault: Fault
+) -> None:
     before = fake.pod("learner-1")["metadata"]["uid"]
-    strike_pods(striker, fault)
+    inject_into_pods(pod_injector, fault)
     assert fake.pod("learner-1")["metadata"]["uid"] != before
-    assert striker.heal_all() == []
+    assert pod_injector.heal_all() == []
 
 
 def test_eviction_blocked_by_a_disruption_budget_is_an_error(
-    fake: FakeCluster, striker: KubernetesInjector
+    fake: FakeCluster, pod_injector: KubernetesInjector
 ) -> None:
     fake.held_up = {"synchronizer-0"}
     with pytest.raises(DilocoError, match="cannot be evicted now"):
-        strike_pods(striker, EVICT, "synchronizer-0")
+        inject_into_pods(pod_injector, EVICT, "synchronizer-0")
 
 
 def test_drained_node_is_cordoned_until_healed(
-    fake: FakeCluster, striker: KubernetesInjector
+    fake: FakeCluster, pod_injector: KubernetesInjector
 ) -> None:
     """Blocked evictions are retried. A node that was already cordoned stays cordoned."""
     fake.objects["Node"]["node-b"]["spec"]["unschedulable"] = True
     fake.held_up = {"synchronizer-1"}
     node, other = fake.objects["Node"]["node-a"], fake.objects["Node"]["node-b"]
     before = fake.pod("synchronizer-1")["metadata"]["uid"]
-    strike_pods(striker, DRAIN, "learner-0", "learner-1", "synchronizer-1")
+    inject_into_pods(pod_injector, DRAIN, "learner-0", "learner-1", "synchronizer-1")
     assert node["spec"]["unschedulable"]
     assert fake.pod("synchronizer-1")["metadata"]["uid"] == before
     fake.held_up.clear()
-    striker.look()
+    pod_injector.look()
     assert fake.pod("synchronizer-1")["metadata"]["uid"] != before
-    striker.heal(0)
+    pod_injector.heal(0)
     assert "unschedulable" not in node["spec"]
     assert other["spec"]["unschedulable"]
     assert not fake.marks()
 
 
 def test_blocked_evictions_are_reported_on_healing(
-    fake: FakeCluster, striker: KubernetesInjector
+    fake: FakeCluster, pod_injector: KubernetesInjector
 ) -> None:
     fake.held_up = {"synchronizer-0"}
-    strike_pods(striker, DRAIN, "synchronizer-0")
-    with pytest.raises(DilocoError, match="has kept synchronizer-0"):
-        striker.heal(0)
+    inject_into_pods(pod_injector, DRAIN, "synchronizer-0")
+    with pytest.raises(DilocoError, match="blocked the eviction of synchronizer-0"):
+        pod_injector.heal(0)
     assert not fake.marks()
-    assert striker.heal_all() == []
+    assert pod_injector.heal_all() == []
 
 
 def test_redis_is_away_and_back_and_that_is_no_crash(
-    fake: FakeCluster, cluster: Cluster, striker: KubernetesInjector
+    fake: FakeCluster, cluster: Cluster, pod_injector: KubernetesInjector
 ) -> None:
-    strike_pods(striker, NO_REDIS)
+    inject_into_pods(pod_injector, NO_REDIS)
     assert fake.replicas("redis") == 0
-    striker.heal(0)
+    pod_injector.heal(0)
     assert fake.replicas("redis") == 1
-    assert striker.look().restarts["redis"] == 0
+    assert pod_injector.look().restarts["redis"] == 0
 
 
 @pytest.mark.parametrize("answer", [(0, "NOAUTH Authentication required."), (1, "no")])
 def test_failed_redis_flush_is_an_error(
-    fake: FakeCluster, striker: KubernetesInjector, answer: tuple[int, str]
+    fake: FakeCluster, pod_injector: KubernetesInjector, answer: tuple[int, str]
 ) -> None:
     fake.answers["flushall"] = lambda _: (0, "OK\n")
-    strike_pods(striker, EMPTY, "redis")
+    inject_into_pods(pod_injector, EMPTY, "redis")
     fake.answers["flushall"] = lambda _: answer
     with pytest.raises(DilocoError, match=f"redis-cli in pod redis-0: {answer[1]}"):
-        strike_pods(striker, EMPTY, "redis")
+        inject_into_pods(pod_injector, EMPTY, "redis")
 
 
 def test_a_redis_that_speaks_tls_is_emptied_with_its_own_certificate(
-    fake: FakeCluster, striker: KubernetesInjector
+    fake: FakeCluster, pod_injector: KubernetesInjector
 ) -> None:
     fake.answers["flushall"] = lambda _: (0, "OK\n")
     files = ["--tls-cert-file", "/t/crt", "--tls-key-file", "/t/key", "--tls-ca-cert-file", "/t/ca"]
     fake.pod("redis-0")["spec"]["containers"][0]["args"] = ["--tls-port", "6379", *files]
-    strike_pods(striker, EMPTY, "redis")
+    inject_into_pods(pod_injector, EMPTY, "redis")
     [(_, command)] = fake.executed
     options = ["--tls", "-p", "6379", "--cacert", "/t/ca", "--cert", "/t/crt", "--key", "/t/key"]
     assert command == ["redis-cli", *options, "flushall"]
 
 
 def test_missing_process_in_a_pod_is_an_error(
-    fake: FakeCluster, striker: KubernetesInjector
+    fake: FakeCluster, pod_injector: KubernetesInjector
 ) -> None:
     fake.answers["STOP"] = lambda _: (1, "")
     with pytest.raises(DilocoError, match="no process diloco-learner of pod learner-1-x2"):
-        strike_pods(striker, FREEZE)
-    assert striker.heal_all() == []
+        inject_into_pods(pod_injector, FREEZE)
+    assert pod_injector.heal_all() == []
     assert not fake.marks()
 
 
@@ -308,7 +312,7 @@ def test_isolated_pod_reaches_its_own_group_and_not_the_other(
     assert not fake.marks()
 
 
-@pytest.mark.parametrize(("silent_s", "said"), [(1.0, "learner-1 was heard"), (25.0, "")])
+@pytest.mark.parametrize(("silent_s", "said"), [(1.0, "learner-1 reached the leader"), (25.0, "")])
 def test_ineffective_partition_is_detected(cluster: Cluster, silent_s: float, said: str) -> None:
     partitions, undoings = KubernetesPartitions(cluster, KubernetesFleet(cluster)), []
     partitions.cut(0, (("learner-1",), ("synchronizer-0",)), undoings.append)
@@ -370,10 +374,10 @@ def test_ineffective_partition_is_detected(cluster: Cluster, silent_s: float, sa
     ],
 )
 def test_policies_that_would_bypass_a_partition_are_named(
-    fake: FakeCluster, striker: KubernetesInjector, spec: dict[str, Any], refused: bool
+    fake: FakeCluster, pod_injector: KubernetesInjector, spec: dict[str, Any], refused: bool
 ) -> None:
     fake.add("NetworkPolicy", "theirs", spec=spec)
-    assert ("NetworkPolicy theirs" in striker.refusal(CUT_OFF)) == refused
+    assert ("NetworkPolicy theirs" in pod_injector.refusal(CUT_OFF)) == refused
 
 
 @pytest.mark.parametrize("name", ["x" * 40, "short"])
@@ -382,16 +386,16 @@ def test_signal_reaches_only_processes_of_the_named_program(tmp_path: Path, name
     own = f"{os.getpid() % 10000:04d}{name}"[:30]
     program = tmp_path / own
     program.symlink_to(shutil.which("sleep") or "")
-    with subprocess.Popen([program, "600"]) as struck, subprocess.Popen(["sleep", "600"]) as other:
+    with subprocess.Popen([program, "600"]) as victim, subprocess.Popen(["sleep", "600"]) as other:
         try:
-            until(lambda: comm_of(struck.pid) == own[:15], "it runs")
+            until(lambda: comm_of(victim.pid) == own[:15], "it runs")
             command = ["sh", "-c", SIGNAL, "sh", "KILL"]
             assert subprocess.run([*command, own[:15]], check=False).returncode == 0
-            assert struck.wait(60) == -signal.SIGKILL
+            assert victim.wait(60) == -signal.SIGKILL
             assert subprocess.run([*command, own[:15]], check=False).returncode == 1
             assert other.poll() is None
         finally:
-            struck.kill()
+            victim.kill()
             other.kill()
 
 

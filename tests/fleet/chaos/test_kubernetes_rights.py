@@ -35,7 +35,7 @@ from tests.support.chaos.bench import (
     NO_REDIS,
     PATIENCE_S,
     SLOW,
-    strike_pods,
+    inject_into_pods,
     until,
 )
 from tests.support.chaos.fake_cluster import NAMESPACE, NOWHERE, FakeCluster, serving, write_config
@@ -47,21 +47,23 @@ NOT_POSSIBLE = {"slow-link", "everything"}
 
 
 @pytest.mark.parametrize("name", sorted(set(SHIPPED) - NOT_POSSIBLE))
-def test_shipped_scenarios_can_be_done(name: str, striker: KubernetesInjector) -> None:
-    refuse_impossible(striker, load_scenario(name))
+def test_shipped_scenarios_can_be_done(name: str, pod_injector: KubernetesInjector) -> None:
+    refuse_impossible(pod_injector, load_scenario(name))
 
 
 @pytest.mark.parametrize("name", sorted(NOT_POSSIBLE))
-def test_scenarios_that_shape_links_are_refused(name: str, striker: KubernetesInjector) -> None:
+def test_scenarios_that_shape_links_are_refused(
+    name: str, pod_injector: KubernetesInjector
+) -> None:
     with pytest.raises(UsageError, match="Chaos Mesh"):
-        refuse_impossible(striker, load_scenario(name))
+        refuse_impossible(pod_injector, load_scenario(name))
 
 
 @pytest.mark.parametrize(
     ("fault", "words"),
     [
-        (SLOW, "shapes none"),
-        (LATE, "shapes none"),
+        (SLOW, "cannot shape traffic"),
+        (LATE, "cannot shape traffic"),
         (Fault(fault=FaultKind.CLOCK_SKEW, who="learner-0", offset_s=60.0, **LASTS), "process"),
         (Fault(fault=FaultKind.DISK_FULL, who="synchronizer-0", **LASTS), "volume"),
         (Fault(fault=FaultKind.FREEZE, who="learner-0", on="mid_push", duration_s=5.0), "process"),
@@ -70,9 +72,9 @@ def test_scenarios_that_shape_links_are_refused(name: str, striker: KubernetesIn
     ids=lambda x: str(getattr(x, "fault", "")),
 )
 def test_unsupported_fault_is_refused_with_the_reason(
-    striker: KubernetesInjector, fault: Fault, words: str
+    pod_injector: KubernetesInjector, fault: Fault, words: str
 ) -> None:
-    assert words in striker.refusal(fault)
+    assert words in pod_injector.refusal(fault)
 
 
 @pytest.mark.parametrize(
@@ -87,11 +89,11 @@ def test_unsupported_fault_is_refused_with_the_reason(
     ids=lambda x: str(getattr(x, "fault", "")),
 )
 def test_a_right_that_is_missing_is_named_before_anything_begins(
-    fake: FakeCluster, striker: KubernetesInjector, fault: Fault, right: tuple[str, str]
+    fake: FakeCluster, pod_injector: KubernetesInjector, fault: Fault, right: tuple[str, str]
 ) -> None:
-    assert striker.refusal(fault) == ""
+    assert pod_injector.refusal(fault) == ""
     fake.forbidden.add(right)
-    assert f"no right to {' '.join(right)}" in striker.refusal(fault)
+    assert f"no permission to {' '.join(right)}" in pod_injector.refusal(fault)
 
 
 def test_missing_package_error_names_what_to_install(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -144,7 +146,7 @@ def test_one_namespace_takes_one_experiment(fake: FakeCluster, cluster: Cluster)
 
     with (
         alone_in(cluster, lost=quiet, say=quiet),
-        pytest.raises(UsageError, match="at work in namespace diloco") as caught,
+        pytest.raises(UsageError, match="is running in namespace diloco") as caught,
         alone_in(cluster, lost=quiet, say=quiet, sleep=renew),
     ):
         pass
@@ -161,11 +163,11 @@ def test_the_lease_is_given_back(fake: FakeCluster, cluster: Cluster) -> None:
 
 def test_next_experiment_cleans_up_after_a_killed_one(fake: FakeCluster, cluster: Cluster) -> None:
     """It also takes over the Lease once that has expired."""
-    striker = KubernetesInjector(cluster, NOWHERE)
-    strike_pods(striker, NO_REDIS, number=0)
-    strike_pods(striker, CUT_OFF, number=1)
-    strike_pods(striker, FREEZE, "learner-0", number=2)
-    strike_pods(striker, DRAIN, "learner-2", number=3)
+    pod_injector = KubernetesInjector(cluster, NOWHERE)
+    inject_into_pods(pod_injector, NO_REDIS, number=0)
+    inject_into_pods(pod_injector, CUT_OFF, number=1)
+    inject_into_pods(pod_injector, FREEZE, "learner-0", number=2)
+    inject_into_pods(pod_injector, DRAIN, "learner-2", number=3)
     fake.add("Lease", LEASE, spec={"holderIdentity": "who was killed"})
     said: list[str] = []
     waited: list[float] = []
@@ -194,7 +196,7 @@ def test_pods_that_go_while_they_are_labelled_end_no_experiment(
     fake: FakeCluster, cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A pod may be recreated under another name between listing and labelling."""
-    striker, listed = KubernetesInjector(cluster, NOWHERE), cluster.pods
+    pod_injector, listed = KubernetesInjector(cluster, NOWHERE), cluster.pods
 
     def renew() -> None:
         for hostname in ("learner-0", "learner-1"):
@@ -205,18 +207,18 @@ def test_pods_that_go_while_they_are_labelled_end_no_experiment(
         renew()
         return found
 
-    with striker:
-        for undo in (lambda: striker.heal(0), lambda: clear_up(cluster, quiet)):
-            strike_pods(striker, CUT_OFF)
+    with pod_injector:
+        for undo in (lambda: pod_injector.heal(0), lambda: clear_up(cluster, quiet)):
+            inject_into_pods(pod_injector, CUT_OFF)
             with monkeypatch.context() as patch:
                 patch.setattr(cluster, "pods", outdated)
                 undo()
             assert not fake.marks()
-        strike_pods(striker, CUT_OFF)
+        inject_into_pods(pod_injector, CUT_OFF)
         renew()
         with monkeypatch.context() as patch:
             patch.setattr(cluster, "pods", outdated)
-            assert "learner-1" in striker.look().running
+            assert "learner-1" in pod_injector.look().running
 
 
 def test_lost_lease_is_reported(
@@ -339,4 +341,4 @@ def test_refused_scenario_leaves_no_lease_behind(
 def test_addresses_are_for_clusters_alone() -> None:
     arguments = ["run", "leader-kill", "--injector", "docker", "--address", "a:1"]
     result = CliRunner().invoke(chaos.command, arguments, standalone_mode=False)
-    assert "--address goes with --injector kubernetes" in str(result.exception)
+    assert "--address requires --injector kubernetes" in str(result.exception)

@@ -125,10 +125,10 @@ def test_the_component_lets_the_shipped_fleet_be_cut(
     refused: bool,
 ) -> None:
     lay_out(fake, builds(folder))
-    striker = KubernetesInjector(cluster, NOWHERE)
-    assert ("k8s/components/chaos" in striker.refusal(CUT_OFF)) == refused
+    pod_injector = KubernetesInjector(cluster, NOWHERE)
+    assert ("k8s/components/chaos" in pod_injector.refusal(CUT_OFF)) == refused
     if not refused:
-        assert striker.refusal(FREEZE) == striker.refusal(NO_REDIS) == ""
+        assert pod_injector.refusal(FREEZE) == pod_injector.refusal(NO_REDIS) == ""
 
 
 # -- Chaos Mesh -----------------------------------------------------------------------------------
@@ -144,7 +144,7 @@ def seconds(template: dict[str, Any]) -> int:
     return int(template["deadline"].removesuffix("s"))
 
 
-def strikes(
+def injections(
     templates: dict[str, dict[str, Any]], name: str, at_s: int = 0
 ) -> Iterator[tuple[int, dict[str, Any]]]:
     """Lists every injection of a template with its time."""
@@ -152,7 +152,7 @@ def strikes(
     kind = template["templateType"]
     if kind in {"Serial", "Parallel"}:
         for child in template["children"]:
-            yield from strikes(templates, child, at_s)
+            yield from injections(templates, child, at_s)
             at_s += seconds(templates[child]) if kind == "Serial" else 0
     elif kind != "Suspend":
         yield at_s, template
@@ -174,7 +174,7 @@ def test_manifest_injects_at_the_times_of_its_scenario(name: str) -> None:
     entry, templates = workflow(name)
     assert seconds(templates[entry]) == scenario.duration_s
     found, by_chance = set(), set()
-    for at_s, template in strikes(templates, entry):
+    for at_s, template in injections(templates, entry):
         if template["templateType"] == "Schedule":
             by_chance.add(float(template["schedule"]["schedule"].split()[1].removesuffix("s")))
         else:

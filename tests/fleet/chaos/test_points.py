@@ -49,14 +49,14 @@ def test_fault_point_fires_only_once_armed(points: PointFaults) -> None:
     learner, by_learner = process(points, environment, "learner-1")
     leader, by_leader = process(points, environment, "synchronizer-0")
     learner.reach(FaultPoint.MID_RECOVERY)
-    assert points.struck() == {}
+    assert points.triggered() == {}
     points.arm(0, "learner-*")
     leader.reach(FaultPoint.MID_RECOVERY)
     learner.reach(FaultPoint.MID_PUSH)
     learner.reach(FaultPoint.MID_RECOVERY)
     learner.reach(FaultPoint.MID_RECOVERY)
     assert (by_learner, by_leader) == (["kill learner-1"], [])
-    assert points.struck() == {0: "learner-1"}
+    assert points.triggered() == {0: "learner-1"}
 
 
 def test_disarmed_fault_point_does_not_fire(points: PointFaults) -> None:

@@ -39,7 +39,7 @@ from tests.support.chaos.bench import (
 def test_a_partition_cuts_no_link_within_a_group(tmp_path: Path) -> None:
     bench = Processes(tmp_path)
     try:
-        bench.strike(0, CUT)
+        bench.inject(0, CUT)
         cut = {link.name for link in bench.proxies.links if link.state}
         assert cut == {
             "learner-1 to synchronizer-0", "learner-0 to synchronizer-1",
@@ -70,7 +70,7 @@ def test_frozen_process_is_resumed_without_the_fleet_file(tmp_path: Path) -> Non
     """The file of a fleet that was attached to may be gone by then; its processes are not."""
     bench = Processes(tmp_path)
     try:
-        bench.strike(0, FREEZE)
+        bench.inject(0, FREEZE)
         until(lambda: "learner-1" in bench.disturbed(), "it is frozen")
         everybody = bench.pids
         bench.pids = dict  # type: ignore[method-assign, assignment]
@@ -147,7 +147,7 @@ def test_healing_a_fault_point_resumes_only_its_own_process(tmp_path: Path) -> N
 def test_a_link_that_cannot_be_healed_is_tried_again(tmp_path: Path) -> None:
     bench = Processes(tmp_path)
     try:
-        bench.strike(0, SLOW)
+        bench.inject(0, SLOW)
         link = next(x for x in bench.proxies.links if x.state)
         heal, link.heal = link.heal, lambda: 1 / 0  # type: ignore[method-assign, assignment, return-value]
         with pytest.raises(DilocoError, match="not healed: ZeroDivisionError"):
@@ -165,7 +165,7 @@ def test_reused_pid_gets_no_signal(tmp_path: Path) -> None:
     try:
         type(bench).parent_pid = property(lambda _: 1)  # type: ignore[method-assign, assignment]
         with pytest.raises(DilocoError, match="learner-1 is not running"):
-            bench.strike(0, KILL)
+            bench.inject(0, KILL)
         assert not bench.renewed("learner-1")
     finally:
         type(bench).parent_pid = property(lambda _: os.getpid())  # type: ignore[method-assign, assignment]
@@ -187,6 +187,7 @@ def test_further_stop_request_kills_the_draining_fleet(monkeypatch: pytest.Monke
     fleet._supervisor = SimpleNamespace(request_stop=request_stop)
     fleet._journal = SimpleNamespace(record=lambda *_, **__: None)
     fleet._disks, fleet._outcome = Disks(), None
+    fleet.resolved = SimpleNamespace(command=())
     fleet._thread.start()
     asked = [1, 1, 1, 2]
     fleet.drain(lambda: asked.pop(0) if len(asked) > 1 else asked[0])

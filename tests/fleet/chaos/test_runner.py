@@ -15,8 +15,7 @@ from diloco_fleet.chaos.sample import Sample
 from diloco_fleet.chaos.scenario import Fault, FaultKind, Hypothesis, Scenario
 from diloco_fleet.chaos.schedule import draw_schedule
 from diloco_fleet.report.records import RunMetrics, Step
-from tests.support.chaos.fake_fleet import World as Fleet
-from tests.support.chaos.fake_fleet import WorldInjector
+from tests.support.chaos.fake_fleet import FakeFleet, FakeInjector
 
 
 def scenario(*faults: Fault) -> Scenario:
@@ -32,7 +31,7 @@ EMPTY = Fault(fault=FaultKind.REDIS_EMPTY, at_s=(2.0,))
 
 
 def run(
-    injector: WorldInjector,
+    injector: FakeInjector,
     *faults: Fault,
     on_line: Callable[[str, Interruption], None] = lambda _line, _interruption: None,
 ) -> tuple[Result, list[str]]:
@@ -45,8 +44,8 @@ def run(
     chosen = scenario(*faults)
     world = World(
         say=say,
-        wall=injector.world.now,
-        sleep=injector.world.sleep,
+        wall=injector.fleet.now,
+        sleep=injector.fleet.sleep,
         interruption=interruption,
     )
     result, _ = run_scenario(chosen, draw_schedule(chosen, 0), injector, world, seed=0)
@@ -54,31 +53,33 @@ def run(
 
 
 @pytest.fixture
-def injector() -> WorldInjector:
-    return WorldInjector(Fleet())
+def injector() -> FakeInjector:
+    return FakeInjector(FakeFleet())
 
 
-def test_a_fleet_that_holds_passes(injector: WorldInjector) -> None:
+def test_a_fleet_that_holds_passes(injector: FakeInjector) -> None:
     result, said = run(injector, KILL)
     assert result.verdict is Verdict.PASSED, said
     assert list(result.recovery_s) == ["kill 0", "kill 1"]
     assert injector.done[-3:] == ["heal all", "settle", "metrics"]
 
 
-def test_current_wait_is_logged_periodically(injector: WorldInjector) -> None:
-    injector.world.away["learner-2"] = injector.world.now_s + 25.0
+def test_current_wait_is_logged_periodically(injector: FakeInjector) -> None:
+    injector.fleet.away["learner-2"] = injector.fleet.now_s + 25.0
     _, said = run(injector, KILL)
     assert said.count("         learner-2 did not contribute") == 2
-    assert not [line for line in said if "not as before" in line], "that took no ten seconds"
+    assert not [line for line in said if "waiting for recovery from" in line], (
+        "that took no ten seconds"
+    )
 
 
-def test_active_fault_is_healed_at_the_end(injector: WorldInjector) -> None:
+def test_active_fault_is_healed_at_the_end(injector: FakeInjector) -> None:
     result, _ = run(injector, FREEZE)
     assert injector.done == ["freeze learner-1", "heal", "heal all", "settle", "metrics"]
     assert result.verdict is Verdict.PASSED
 
 
-def test_steps_in_flight_at_the_end_are_awaited(injector: WorldInjector) -> None:
+def test_steps_in_flight_at_the_end_are_awaited(injector: FakeInjector) -> None:
     """A running fleet has not recorded them yet, so they would count as downtime."""
 
     def written(until: float) -> RunMetrics:
@@ -98,7 +99,7 @@ def test_steps_in_flight_at_the_end_are_awaited(injector: WorldInjector) -> None
     assert injector.done.count("metrics") == 3
 
 
-def test_an_interruption_heals_at_once_and_is_no_verdict(injector: WorldInjector) -> None:
+def test_an_interruption_heals_at_once_and_is_no_verdict(injector: FakeInjector) -> None:
     def interrupt(line: str, interruption: Interruption) -> None:
         if "freeze learner-1" in line:
             interruption.why = "SIGTERM"
@@ -114,7 +115,7 @@ def test_an_interruption_heals_at_once_and_is_no_verdict(injector: WorldInjector
     "line",
     ["waiting for a steady state", "the fleet is steady", "no more faults", "everything is healed"],
 )
-def test_an_interruption_ends_every_phase(injector: WorldInjector, line: str) -> None:
+def test_an_interruption_ends_every_phase(injector: FakeInjector, line: str) -> None:
     def interrupt(said: str, interruption: Interruption) -> None:
         if line in said:
             interruption.why = "SIGHUP"
@@ -126,7 +127,7 @@ def test_an_interruption_ends_every_phase(injector: WorldInjector, line: str) ->
     assert any(line in x for x in said)
 
 
-def test_a_runner_that_fails_half_way_heals_first(injector: WorldInjector) -> None:
+def test_a_runner_that_fails_half_way_heals_first(injector: FakeInjector) -> None:
     def blind(line: str, _: Interruption) -> None:
         injector.broken = injector.broken or "freeze learner-1" in line
 
@@ -137,7 +138,7 @@ def test_a_runner_that_fails_half_way_heals_first(injector: WorldInjector) -> No
 
 
 def test_a_fault_that_cannot_be_done_after_all_fails_and_the_rest_goes_on(
-    injector: WorldInjector,
+    injector: FakeInjector,
 ) -> None:
     result, _ = run(injector, EMPTY, KILL)
     assert result.verdict is Verdict.FAILED
@@ -145,15 +146,15 @@ def test_a_fault_that_cannot_be_done_after_all_fails_and_the_rest_goes_on(
     assert sum(line.startswith("kill") for line in injector.done) == 2
 
 
-def test_unhealed_fault_is_reported_and_fails_the_run(injector: WorldInjector) -> None:
+def test_unhealed_fault_is_reported_and_fails_the_run(injector: FakeInjector) -> None:
     injector.stubborn = {0}
     result, said = run(injector, FREEZE)
     assert result.verdict is Verdict.FAILED
-    assert result.unhealed == ("strike 0",)
-    assert any("not healed: strike 0" in line for line in said)
+    assert result.unhealed == ("injection 0",)
+    assert any("not healed: injection 0" in line for line in said)
 
 
-def test_a_fleet_that_wrote_nothing_does_not_pass(injector: WorldInjector) -> None:
+def test_a_fleet_that_wrote_nothing_does_not_pass(injector: FakeInjector) -> None:
     injector.written = [RunMetrics()] * 99
     result, _ = run(injector, KILL)
     assert result.verdict is Verdict.FAILED
@@ -161,7 +162,7 @@ def test_a_fleet_that_wrote_nothing_does_not_pass(injector: WorldInjector) -> No
     assert broken == {"rounds", "tokens", "learners"}
 
 
-def test_a_scenario_of_which_nothing_happened_does_not_pass(injector: WorldInjector) -> None:
+def test_a_scenario_of_which_nothing_happened_does_not_pass(injector: FakeInjector) -> None:
     """Random injections without a target fail no check of their own, but prove nothing."""
     nobody = Fault(fault=FaultKind.KILL, who="random learner", mtbf_s=5.0, spare=3)
     result, _ = run(injector, nobody)
@@ -169,7 +170,7 @@ def test_a_scenario_of_which_nothing_happened_does_not_pass(injector: WorldInjec
     assert [check.name for check in result.checks if not check.holds] == ["strikes"]
 
 
-def test_unobservable_fleet_aborts_the_scenario(injector: WorldInjector) -> None:
+def test_unobservable_fleet_aborts_the_scenario(injector: FakeInjector) -> None:
     def gone() -> Sample:
         raise DilocoError(Reason.ENGINE_UNAVAILABLE, "the engine does not answer")
 
@@ -183,7 +184,7 @@ def test_unobservable_fleet_aborts_the_scenario(injector: WorldInjector) -> None
     assert not injector.open
 
 
-def test_failure_to_settle_is_recorded_in_the_result(injector: WorldInjector) -> None:
+def test_failure_to_settle_is_recorded_in_the_result(injector: FakeInjector) -> None:
     def settle() -> None:
         raise DilocoError(Reason.STORAGE_FAILED, "the disk is gone")
 
@@ -194,9 +195,9 @@ def test_failure_to_settle_is_recorded_in_the_result(injector: WorldInjector) ->
     assert "the disk is gone" in said
 
 
-def test_impossible_fault_is_refused_before_the_start(injector: WorldInjector) -> None:
+def test_impossible_fault_is_refused_before_the_start(injector: FakeInjector) -> None:
     lost = Fault(fault=FaultKind.LOSS, who="learner-1", share=0.1, at_s=(2.0,), duration_s=5.0)
-    with pytest.raises(UsageError, match="cannot do it: a world loses no packets") as caught:
+    with pytest.raises(UsageError, match="cannot do it: a fake fleet loses no packets") as caught:
         refuse_impossible(injector, scenario(lost))
     assert caught.value.reason is Reason.FAULT_IMPOSSIBLE
     ghost = Fault(fault=FaultKind.KILL, who="learner-9", at_s=(2.0,))

@@ -94,23 +94,26 @@ DEEP = ".".join("a" * 3000)
         (changed('"kill"', '"kil"'), ["unknown fault kil", "did you mean kill?"]),
         (changed("rounds_lost", "round_lost"), ["[steady]", "did you mean rounds_lost?"]),
         (changed("who =", "whom ="), ["fault 1", "did you mean who?"]),
-        (changed("random learner", "random lerner"), ["nobody is called", "'random learner'"]),
+        (changed("random learner", "random lerner"), ["unknown target", "'random learner'"]),
         (changed("random learner", "the donor"), ["donor", "mid_recovery"]),
         (changed("at_s = [10, 20]", "mtbf_s = 3\nat_s = [10, 20]"), ["give one of"]),
         (changed("at_s = [10, 20]", "at_s = [10, 70]"), ["70 s is after its end"]),
-        (changed("at_s = [10, 20]", "first_s = 1\nat_s = [10, 20]"), ["first_s", "no use"]),
+        (changed("at_s = [10, 20]", "first_s = 1\nat_s = [10, 20]"), ["first_s", "no effect"]),
         (changed("at_s = [10, 20]", "at_s = [nan]"), ["at_s is nan"]),
         (changed("at_s = [10, 20]", "at_s = [-1]"), ["at_s is -1"]),
         (changed("at_s = [10, 20]", f"at_s = [1{'0' * 400}]"), ["more than 64 bits"]),
         (changed("rounds_lost = 0", f"rounds_lost = 1{'0' * 400}"), ["more than 64 bits"]),
-        (changed("at_s = [10, 20]", "mtbf_s = 0.1").replace("60", "6000"), ["about 60000 strikes"]),
-        (changed("at_s = [10, 20]", f"at_s = {[1] * 10001}"), ["10001 strikes"]),
-        (changed('"kill"', '"clock-skew"\nduration_s = 3\noffset_s = 0'), ["no wrong clock"]),
+        (
+            changed("at_s = [10, 20]", "mtbf_s = 0.1").replace("60", "6000"),
+            ["about 60000 injections"],
+        ),
+        (changed("at_s = [10, 20]", f"at_s = {[1] * 10001}"), ["10001 injections"]),
+        (changed('"kill"', '"clock-skew"\nduration_s = 3\noffset_s = 0'), ["must not be 0"]),
         (changed("short = { at_s", "short = { at_z"), ["short: unknown key at_z", "at_s?"]),
         (cut('["learner-0", "learner-0"]'), ["learner-0 is named twice"]),
         (cut('["learner-0, redis", "redis, learner-1"]'), ["redis is named twice"]),
-        (cut('["rest, learner-0", "learner-1"]'), ["the rest", "alone"]),
-        (cut('["rest", "rest"]'), ["one group at most"]),
+        (cut('["rest, learner-0", "learner-1"]'), ["rest means", "alone"]),
+        (cut('["rest", "rest"]'), ["only one group"]),
         (cut('["the donor", "rest"]'), ["donor", "mid_recovery"]),
         (cut('["learner-0", " , "]'), ["two groups"]),
         (changed("at_s = [10, 20]", "at_s = 10"), ["at_s is 10; expected a list"]),
@@ -119,15 +122,15 @@ DEEP = ".".join("a" * 3000)
         (changed('"kill"', '"partition"'), ["two groups"]),
         (changed('"kill"', '"disk-full"\nduration_s = 3'), ["only synchronizers have a store"]),
         (changed('"kill"', '"latency"\nduration_s = 3'), ["delay_s is missing"]),
-        (changed('"kill"', '"kill"\nmbit_per_s = 3'), ["mbit_per_s", "no use"]),
+        (changed('"kill"', '"kill"\nmbit_per_s = 3'), ["mbit_per_s", "no effect"]),
         (changed("rounds_lost = 0\n", ""), ["no query"]),
         (changed("rounds_lost = 0", "uptime = 1.5"), ["uptime is 1.5"]),
         (changed("[short]\nduration_s", "[short]\nduration"), ["[short]", "did you mean"]),
         (GOOD.split("[[faults]]", maxsplit=1)[0], ["no fault"]),
         ("duration_s = = 3", ["test.toml"]),
-        (changed('"random learner"', f"{{ {DEEP} = 1 }}"), ["within each other"]),
-        (changed("[short]", f"[short]\nfleet.{DEEP} = 1"), ["within each other"]),
-        (changed("[steady]", f"[fleet.run]\nsync_interval.{DEEP} = 1\n[steady]"), ["each other"]),
+        (changed('"random learner"', f"{{ {DEEP} = 1 }}"), ["are nested more than"]),
+        (changed("[short]", f"[short]\nfleet.{DEEP} = 1"), ["are nested more than"]),
+        (changed("[steady]", f"[fleet.run]\nsync_interval.{DEEP} = 1\n[steady]"), ["nested"]),
     ],
 )
 def test_invalid_scenario_is_refused_with_the_cause(text: str, words: list[str]) -> None:
@@ -162,7 +165,7 @@ def test_settings_of_the_fleet_are_those_of_diloco_run() -> None:
             resolve_shape(parse(GOOD + f"[fleet.run]\n{line}\n").fleet, "test", {})
         assert "[fleet] of the scenario" in caught.value.message, "and no file that is gone"
     own = parse(GOOD + "[fleet.run]\nnum_learners = 2\n").fleet
-    with pytest.raises(UsageError, match="scenario's own"):
+    with pytest.raises(UsageError, match="is set by the scenario"):
         resolve_shape(own, "test", {})
 
 
@@ -187,7 +190,7 @@ def test_one_fault_does_not_move_where_another_is_changed() -> None:
 def test_a_poisson_process_has_gaps_of_its_mean_that_are_drawn_anew() -> None:
     """Exponential: mean and deviation are alike, and no gap is the one before."""
     text = changed("at_s = [10, 20]", "mtbf_s = 20").replace("duration_s = 60", "duration_s = 1e5")
-    times = [strike.at_s for strike in draw_schedule(parse(text), 0)]
+    times = [injection.at_s for injection in draw_schedule(parse(text), 0)]
     gaps = [b - a for a, b in itertools.pairwise(times)]
     assert statistics.mean(gaps) == pytest.approx(20.0, rel=0.1)
     assert statistics.stdev(gaps) == pytest.approx(20.0, rel=0.1)

@@ -75,7 +75,7 @@ class Bench(ABC):
     def end(self, name: str) -> None:
         """A process ends, and does not come back."""
 
-    def strike(self, number: int, fault: Fault) -> None:
+    def inject(self, number: int, fault: Fault) -> None:
         groups = GROUPS.get(fault.fault, (ONE,))
         self.hands.begin(Begin(number=number, fault=fault, groups=groups))
 
@@ -84,7 +84,7 @@ class Bench(ABC):
         """Releases the fleet's resources."""
 
 
-def strike_pods(hands: KubernetesInjector, fault: Fault, *names: str, number: int = 0) -> None:
+def inject_into_pods(hands: KubernetesInjector, fault: Fault, *names: str, number: int = 0) -> None:
     """Begins a fault of some pods, or of the usual ones."""
     groups = GROUPS.get(fault.fault, (names or ONE,))
     hands.begin(Begin(number=number, fault=fault, groups=groups))

@@ -15,7 +15,7 @@ import yaml
 from aiohttp import WSMsgType, web
 
 from diloco_fleet.chaos.kubernetes.cluster import Cluster
-from tests.support.chaos.fake_exec import Answer, break_off, tell
+from tests.support.chaos.fake_exec import Answer, break_off, respond
 
 NAMESPACE = "diloco"
 NOWHERE = ("127.0.0.1:9", "127.0.0.1:9")
@@ -291,7 +291,7 @@ class _Server:
             return web.json_response({"message": f"pods {parts[-2]} not found"}, status=404)
         if parts[-1] == "exec":
             answer = self._fake.execute(parts[-2], request.query.getall("command"))
-            return await tell(request, answer)
+            return await respond(request, answer)
         if parts[-1] == "portforward":
             return await self._forward(request, parts[-2])
         # Of JSON patches, which are lists, nothing is known here.

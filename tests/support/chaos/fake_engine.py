@@ -25,7 +25,7 @@ SLOW = Fault(fault=FaultKind.BANDWIDTH, mbit_per_s=10.0, **ANYONE)
 LATE = Fault(fault=FaultKind.LATENCY, delay_s=0.1, **ANYONE)
 
 
-def strike(injector: DockerInjector, fault: Fault, name: str, number: int = 0) -> None:
+def inject(injector: DockerInjector, fault: Fault, name: str, number: int = 0) -> None:
     """Begins a fault of one container."""
     injector.begin(Begin(number=number, fault=fault, groups=((name,),)))
 

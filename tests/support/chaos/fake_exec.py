@@ -30,7 +30,7 @@ Answer = tuple[int | None, str] | NotRun
 """Exit code, None where the connection ends without one, and output; or why there are none."""
 
 
-async def tell(request: web.Request, answer: Answer) -> web.StreamResponse:
+async def respond(request: web.Request, answer: Answer) -> web.StreamResponse:
     """Answers a request to run a command."""
     if isinstance(answer, NotRun) and answer.status:
         return web.Response(text=answer.why, status=answer.status)

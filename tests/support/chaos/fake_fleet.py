@@ -18,7 +18,7 @@ NAMES = frozenset([*LEARNERS, "synchronizer-0", "synchronizer-1", "redis", "eval
 
 
 @dataclass
-class World:
+class FakeFleet:
     """A fake fleet with its own clock. Tests change its state directly.
 
     Attributes:
@@ -42,7 +42,7 @@ class World:
     states: dict[str, str] = field(default_factory=dict)
     silent_s: dict[str, float] = field(default_factory=dict)
     restarts: dict[str, int] = field(default_factory=dict)
-    struck: dict[int, str] = field(default_factory=dict)
+    triggered: dict[int, str] = field(default_factory=dict)
     ended: str = ""
     nodes: dict[str, str] = field(default_factory=dict)
     steps: dict[str, list[Step]] = field(default_factory=dict)
@@ -100,7 +100,7 @@ class World:
             at_s=self.now_s,
             running=NAMES - set(self.dead),
             restarts=dict(self.restarts),
-            struck=dict(self.struck),
+            triggered=dict(self.triggered),
             ended=self.ended,
             nodes=self.nodes,
         )
@@ -117,7 +117,7 @@ class World:
         )
 
 
-class WorldInjector(Injector):
+class FakeInjector(Injector):
     """Injects faults into a fake fleet and records the calls.
 
     Attributes:
@@ -130,8 +130,8 @@ class WorldInjector(Injector):
 
     name = "world"
 
-    def __init__(self, world: World) -> None:
-        self.world = world
+    def __init__(self, fleet: FakeFleet) -> None:
+        self.fleet = fleet
         self.done: list[str] = []
         self.open: set[int] = set()
         self.stubborn: set[int] = set()
@@ -139,12 +139,12 @@ class WorldInjector(Injector):
         self.written: list[RunMetrics] = []
 
     def refusal(self, fault: Fault) -> str:
-        return "a world loses no packets" if fault.fault is FaultKind.LOSS else ""
+        return "a fake fleet loses no packets" if fault.fault is FaultKind.LOSS else ""
 
     def names(self) -> frozenset[str]:
         return NAMES
 
-    def __enter__(self) -> WorldInjector:
+    def __enter__(self) -> FakeInjector:
         return self
 
     def __exit__(self, *_: object) -> None:
@@ -153,18 +153,18 @@ class WorldInjector(Injector):
     def look(self) -> Sample:
         if self.broken:
             raise OSError("the eye is broken")
-        return self.world.sample()
+        return self.fleet.sample()
 
     def begin(self, action: Begin) -> None:
         names = [name for group in action.groups for name in group]
         self.done.append(f"{action.fault.fault} {' '.join(names)}")
         if action.fault.fault is FaultKind.KILL:
-            self.world.dead |= dict.fromkeys(names, self.world.now_s + 3.0)
+            self.fleet.dead |= dict.fromkeys(names, self.fleet.now_s + 3.0)
         elif action.fault.fault is FaultKind.REDIS_EMPTY:
             raise DilocoError(Reason.MEMBERSHIP_UNAVAILABLE, "Redis is not there")
         else:
             self.open.add(action.number)
-            self.world.away |= dict.fromkeys(action.groups[0], 1e9)
+            self.fleet.away |= dict.fromkeys(action.groups[0], 1e9)
 
     def arm(self, action: Arm) -> None:
         self.done.append(f"arm {action.process}")
@@ -174,13 +174,13 @@ class WorldInjector(Injector):
         if number in self.stubborn:
             raise DilocoError(Reason.INTERNAL, "it will not")
         self.open.discard(number)
-        self.world.away.clear()
+        self.fleet.away.clear()
 
     def heal_all(self) -> list[str]:
         self.done.append("heal all")
         self.open &= self.stubborn
-        self.world.away.clear()
-        return [f"strike {number}" for number in sorted(self.open)]
+        self.fleet.away.clear()
+        return [f"injection {number}" for number in sorted(self.open)]
 
     def settle(self) -> None:
         self.done.append("settle")
@@ -189,8 +189,8 @@ class WorldInjector(Injector):
         self.done.append("metrics")
         if self.written:
             return self.written.pop(0)
-        steps = {name: tuple(steps) for name, steps in self.world.steps.items()}
-        return RunMetrics(steps=steps, rounds=tuple(self.world.rounds))
+        steps = {name: tuple(steps) for name, steps in self.fleet.steps.items()}
+        return RunMetrics(steps=steps, rounds=tuple(self.fleet.rounds))
 
     def sync_interval(self) -> int:
         return 8

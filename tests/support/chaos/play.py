@@ -7,7 +7,7 @@ from collections.abc import Callable
 from diloco_fleet.chaos.conductor import Action, Begin, Conductor, Phase
 from diloco_fleet.chaos.scenario import Fault, FaultKind, Hypothesis, Scenario
 from diloco_fleet.chaos.schedule import draw_schedule
-from tests.support.chaos.fake_fleet import NAMES, World
+from tests.support.chaos.fake_fleet import NAMES, FakeFleet
 
 
 def scenario(*faults: Fault, **more: object) -> Scenario:
@@ -17,26 +17,26 @@ def scenario(*faults: Fault, **more: object) -> Scenario:
     )
 
 
-def conducted(world: World, *faults: Fault, **more: object) -> Conductor:
+def conducted(fleet: FakeFleet, *faults: Fault, **more: object) -> Conductor:
     chosen = scenario(*faults, **more)
     return Conductor(scenario=chosen, schedule=draw_schedule(chosen, 0), names=NAMES)
 
 
 def play(
     conductor: Conductor,
-    world: World,
+    fleet: FakeFleet,
     until: Callable[[], bool],
     act: Callable[[Action], None] = lambda _: None,
 ) -> list[Action]:
     """Advances time until a condition holds, and returns the actions."""
     done: list[Action] = []
     for _ in range(400):
-        for action in conductor.handle(world.sample()):
+        for action in conductor.handle(fleet.sample()):
             done.append(action)
             act(action)
         if until():
             return done
-        world.sleep(0.5)
+        fleet.sleep(0.5)
     raise AssertionError(f"it did not come to that: {conductor}")
 
 
@@ -52,9 +52,9 @@ def freeze(who: str = "learner-1", at_s: float = 2.0, duration_s: float = 4.0) -
     return Fault(fault=FaultKind.FREEZE, who=who, at_s=(at_s,), duration_s=duration_s)
 
 
-def dies(world: World, for_s: float) -> Callable[[Action], None]:
+def dies(fleet: FakeFleet, for_s: float) -> Callable[[Action], None]:
     def act(action: Action) -> None:
         if isinstance(action, Begin):
-            world.dead[action.groups[0][0]] = world.now_s + for_s
+            fleet.dead[action.groups[0][0]] = fleet.now_s + for_s
 
     return act
