@@ -256,7 +256,7 @@ def test_no_fault_is_injected_after_an_abort() -> None:
     fleet = FakeFleet()
     conductor = conducted(fleet, kill(at_s=0.0), abort=AbortWhen(learners_below=4))
     assert play(conductor, fleet, over(conductor)) == []
-    assert conductor.stopped == "3 learners are running"
+    assert conductor.stopped == "only 3 learners are running"
     assert conductor.records[0].began_s is None
 
 

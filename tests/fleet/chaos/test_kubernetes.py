@@ -299,7 +299,7 @@ def test_isolated_pod_reaches_its_own_group_and_not_the_other(
     fake.renew(fake.pod("learner-1"))
     fake.renew(fake.pod("learner-2"))
     fleet.refresh()
-    partitions.keep_up()
+    partitions.label_new_pods()
     labels = {x["spec"]["hostname"]: x["metadata"]["labels"] for x in fake.objects["Pod"].values()}
     assert {x for x in labels if selects(policy["spec"]["podSelector"], labels[x])} == {"learner-1"}
     met = {x for x in labels if any(selects(y["podSelector"], labels[x]) for y in peers)}
@@ -330,7 +330,7 @@ def test_ineffective_partition_is_detected(cluster: Cluster, silent_s: float, sa
         )
     for undoing in reversed(undoings):
         undoing()
-    heard = partitions.heard(0)
+    heard = partitions.leaks(0)
     assert said in heard
     assert bool(said) == bool(heard)
 

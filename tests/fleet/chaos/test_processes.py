@@ -177,7 +177,7 @@ def test_further_stop_request_kills_the_draining_fleet(monkeypatch: pytest.Monke
     ended, requests = threading.Event(), list[int]()
 
     def request_stop() -> None:
-        requests.append(len(asked))
+        requests.append(answers[-1])
         if len(requests) > 1:
             ended.set()
 
@@ -189,6 +189,11 @@ def test_further_stop_request_kills_the_draining_fleet(monkeypatch: pytest.Monke
     fleet._disks, fleet._outcome = Disks(), None
     fleet.resolved = SimpleNamespace(command=())
     fleet._thread.start()
-    asked = [1, 1, 1, 2]
-    fleet.drain(lambda: asked.pop(0) if len(asked) > 1 else asked[0])
-    assert requests == [4, 1], "not before it was asked for once more"
+    asked, answers = iter([1, 1, 1]), list[int]()
+
+    def times_asked() -> int:
+        answers.append(next(asked, 2))
+        return answers[-1]
+
+    fleet.drain(times_asked)
+    assert requests == [1, 2], "one stop to drain, and another only after the second request"
