@@ -59,18 +59,18 @@ def ours() -> Spoken:
     return Spoken(max(PROTOCOL_VERSION - 1, 1), PROTOCOL_VERSION)
 
 
-def spoken_from(oldest: int, newest: int, *, unsaid: int = 0) -> Spoken:
+def spoken_from(oldest: int, newest: int, *, fallback: int = 0) -> Spoken:
     """Parses the version range that a peer sent.
 
     Args:
         oldest: its `protocol_version`.
         newest: its `newest_protocol_version`; 0 if it supports only one version.
-        unsaid: the version assumed if the peer sends none; 0 if the field is required.
+        fallback: the version assumed if the peer sends none; 0 if the field is required.
 
     Raises:
         DilocoError: MALFORMED where the newest is below the oldest.
     """
-    oldest = oldest or unsaid
+    oldest = oldest or fallback
     if newest and newest < oldest:
         raise DilocoError(
             Reason.MALFORMED,

@@ -237,7 +237,7 @@ class Follower:
         leader = spoken_from(
             first.challenge.protocol_version,
             first.challenge.newest_protocol_version,
-            unsaid=UNNEGOTIATED,
+            fallback=UNNEGOTIATED,
         )
         agree(leader, us="the standby", them="the leader")
         handshake = Handshake(

@@ -207,7 +207,7 @@ class ReplicationLeader:
     def _agree(self, hello: pb.ReplicateHello) -> int:
         """The version of the protocol that is spoken with a standby from now on."""
         theirs = spoken_from(
-            hello.protocol_version, hello.newest_protocol_version, unsaid=UNNEGOTIATED
+            hello.protocol_version, hello.newest_protocol_version, fallback=UNNEGOTIATED
         )
         protocol = agree(theirs, us="the leader", them=f"standby {hello.standby_id}")
         self._says.log(hello.standby_id, "protocol", f"{hello.standby_id}: protocol {protocol}")

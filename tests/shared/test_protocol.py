@@ -83,7 +83,7 @@ def test_a_range_upside_down_is_malformed(oldest: int, newest: int) -> None:
 
 def test_missing_version_means_zero_or_the_fallback() -> None:
     assert agreed(ours(), spoken_from(0, 0)) is None, "who must say one"
-    assert spoken_from(0, 0, unsaid=UNNEGOTIATED) == Spoken(1, 1)
+    assert spoken_from(0, 0, fallback=UNNEGOTIATED) == Spoken(1, 1)
 
 
 def test_an_answer_that_was_not_offered_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:

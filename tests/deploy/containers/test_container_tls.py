@@ -184,7 +184,7 @@ def test_a_learner_of_another_authority_is_refused_and_the_fleet_goes_on(
         *("--env", "DILOCO_TLS_POOL=/other/*", "learner"),
     ).split()[-1]
     try:
-        refused = "TLS_FAILED.*no authority of tls_ca"
+        refused = "TLS_FAILED.*not an authority in tls_ca"
         command = ("docker", "logs", stranger)
         wait_for("it is refused", lambda: re.search(refused, _said(*command)))
         secured.rises()

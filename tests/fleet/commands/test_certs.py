@@ -168,7 +168,7 @@ def test_no_certificate_outlives_its_authority(issued: Path) -> None:
 
 def test_expired_authority_signs_nothing(issued: Path) -> None:
     folder = folder_at(issued, Existing.OVERWRITE, days=366.0)
-    with pytest.raises(UsageError, match=r"ended on 2027-01-01 00:00 UTC.*--overwrite") as caught:
+    with pytest.raises(UsageError, match=r"expired on 2027-01-01 00:00 UTC.*--overwrite") as caught:
         folder.issue(LEARNER, (), days=30.0)
     assert caught.value.reason is Reason.CONFIG_INVALID
 
@@ -182,10 +182,10 @@ def test_invalid_certificates_get_distinct_errors(issued: Path, tmp_path: Path) 
 
     assert why(cert, 1.0) == ""
     assert "expired on 2026-01-31 00:00 UTC" in why(cert, 31.0)
-    assert "valid from" in why(cert, -1.0)
+    assert "not valid until" in why(cert, -1.0)
     other = folder_at(tmp_path / "other")
     other.make_authority("other", days=365.0)
-    assert "no authority of tls_ca" in why(
+    assert "not an authority in tls_ca" in why(
         cert, 1.0, (tmp_path / "other/authority/ca.crt").read_bytes()
     )
 
@@ -224,7 +224,7 @@ def test_invalid_host_is_refused(issued: Path, host: str) -> None:
 
 
 def test_client_roles_cannot_have_hosts(issued: Path) -> None:
-    with pytest.raises(UsageError, match="nobody dials a learner"):
+    with pytest.raises(UsageError, match="role learner is client-only"):
         folder_at(issued, Existing.OVERWRITE).issue(LEARNER, ("host",), days=1.0)
 
 

@@ -93,7 +93,7 @@ REFUSALS = {
     ),
     "the client is of another authority": (
         lambda a, root: (a.server(), other(root).learner(trusts=a)),
-        "no authority of tls_ca",
+        "not an authority in tls_ca",
     ),
     "the server's certificate has expired": (
         lambda a, _: (a.server(is_expired=True), a.learner()),
@@ -117,9 +117,9 @@ REFUSALS = {
     ),
     "plaintext to TLS": (
         lambda a, _: (a.server(), PLAINTEXT),
-        "speaks TLS",
+        "uses TLS",
     ),
-    "TLS to plaintext": (lambda a, _: (PLAINTEXT, a.learner()), "it speaks plaintext"),
+    "TLS to plaintext": (lambda a, _: (PLAINTEXT, a.learner()), "it uses plaintext"),
 }
 
 
@@ -178,7 +178,7 @@ def test_a_learner_reports_that_all_synchronizers_reject_its_certificate(tmp_pat
         with ThreadPoolExecutor(1) as pool:
             entering = pool.submit(learner.__enter__)
             try:
-                first.wait(lambda: is_refused(learner, "no authority of tls_ca"), PATIENCE_S)
+                first.wait(lambda: is_refused(learner, "not an authority in tls_ca"), PATIENCE_S)
             finally:
                 learner.close()
                 with contextlib.suppress(DilocoError):

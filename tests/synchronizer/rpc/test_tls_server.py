@@ -77,9 +77,9 @@ def test_tls_server_answers_only_callers_with_a_certificate(
     with OperatorClient(address, authority.security(Role.OPERATOR, "ada")) as operator:
         assert operator.status().quorum == 1
     for security, words in (
-        (PLAINTEXT, "speaks TLS"),
-        (other.security(Role.VIEWER, "eve", trusts=authority), "no authority of tls_ca"),
-        (authority.security(Role.VIEWER, "eve", trusts=other), "not to be trusted"),
+        (PLAINTEXT, "uses TLS"),
+        (other.security(Role.VIEWER, "eve", trusts=authority), "not an authority in tls_ca"),
+        (authority.security(Role.VIEWER, "eve", trusts=other), "is not trusted"),
     ):
         with closing(StatusClient(address, security)) as client:
             assert_refused(client.look, words)
@@ -142,7 +142,7 @@ async def test_a_standby_follows_over_tls_and_says_why_it_cannot(
             error = await stranger.follow_once(led.address)
             while error.reason is not Reason.TLS_FAILED:
                 error = await stranger.follow_once(led.address)
-        assert "no authority of tls_ca" in error.message
+        assert "not an authority in tls_ca" in error.message
         stranger.runner.close()
 
 

@@ -274,5 +274,5 @@ async def test_a_snapshot_is_chosen_by_name_by_step_or_as_the_latest() -> None:
         assert caught.value.reason is Reason.SNAPSHOT_NOT_FOUND
     with pytest.raises(UsageError, match="there are: none"):
         choose([], "latest")
-    with pytest.raises(UsageError, match="names no snapshot"):
+    with pytest.raises(UsageError, match="is not a snapshot name"):
         choose(there, "newest")
