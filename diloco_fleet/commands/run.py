@@ -409,6 +409,8 @@ def finish(files: RunFiles, screen: Screen, outcome: str) -> None:
         screen.show(line)
     results = "report and plot" if report.export_command else "report, plot and model"
     screen.show(f"{results}: {files.root}")
+    if outcome == "drained":
+        screen.show(f"to continue: diloco run --resume --run-dir {files.root}")
 
 
 def _interrupt() -> None:

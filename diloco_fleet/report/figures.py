@@ -82,6 +82,7 @@ class Report:
         training_loss_first: see `training_losses`; None for the shipped trainer.
         training_loss_last: likewise.
         export_command: writes the model of a run that has no evaluator; empty for other runs.
+        given_up: processes that failed and were not started again.
     """
 
     run_id: str
@@ -118,6 +119,7 @@ class Report:
     training_loss_first: float | None = None
     training_loss_last: float | None = None
     export_command: str = ""
+    given_up: tuple[str, ...] = ()
 
     def to_dict(self) -> dict[str, Any]:
         """Returns the content of ``report.json``."""
@@ -177,6 +179,7 @@ def compute_report(
         fleet_starts=len(metrics.marks_of(FLEET, "start")),
         restarts=sum(restarts.values()),
         restarts_by_process=restarts,
+        given_up=_given_up(metrics),
         step_overhead=step_overhead(metrics.steps),
         tokens_per_second=_rate(tokens, stepping),
         data=compute_ledger(entry.data for entry in rounds),
@@ -223,6 +226,12 @@ def count_restarts(metrics: RunMetrics) -> dict[str, int]:
         if process != EVALUATOR
     }
     return {process: count - 1 for process, count in sorted(num_starts.items()) if count > 1}
+
+
+def _given_up(metrics: RunMetrics) -> tuple[str, ...]:
+    last_exits = {mark.values.get("process"): mark for mark in metrics.marks_of(FLEET, "exit")}
+    failed = (name for name, mark in last_exits.items() if mark.values.get("state") == "failed")
+    return tuple(sorted(map(str, failed)))
 
 
 def step_overhead(steps: Mapping[str, Sequence[Step]]) -> StepOverhead | None:

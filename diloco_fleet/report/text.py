@@ -42,7 +42,8 @@ _DEFINITIONS: Final = f"""\
   fragments. Bytes down count every watcher, the evaluator too.
 - **step overhead**: time inside `learner.step` beyond the user's own step, over all inner steps;
   its share is of the whole loop.
-- **tokens merged**: tokens of the contributions, over the number of fragments.
+- **tokens merged**: tokens of the contributions, over the number of fragments. It omits the
+  steps made while a fragment was in flight, so it is far below **tokens** when steps are very fast.
 - **data** (where it is leased): a sample is merged once it is in every fragment; open samples were
   on lease, or waited for a new holder, when the run ended. Samples that a learner gave back, since
   it died or left, are trained by another one; at most these were trained by two.
@@ -125,6 +126,7 @@ def _figures(report: Report) -> list[tuple[str, str]]:
         ("leader changes", _changes(report)),
         *([("starts of the fleet", str(report.fleet_starts))] if report.fleet_starts > 1 else []),
         ("restarts", f"{report.restarts}{_by_process(report.restarts_by_process)}"),
+        *([("failed, not restarted", ", ".join(report.given_up))] if report.given_up else []),
         (
             "step overhead",
             "-"

@@ -10,7 +10,6 @@ import math
 from collections.abc import Mapping, Sequence
 from typing import Final, Protocol, runtime_checkable
 
-import safetensors.torch
 import torch
 from safetensors import SafetensorError
 from torch import nn
@@ -18,7 +17,7 @@ from torch.optim import LBFGS, Optimizer
 
 from decoupled_diloco.codecs.base import Payload
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
-from learner_client.model import lbfgs_state
+from learner_client.model import lbfgs_state, safetensors_io
 from learner_client.model.optimizers import (
     Slots,
     first_slots,
@@ -138,11 +137,13 @@ class OptimizerState:
             UsageError: ``LAYOUT_MISMATCH`` if names, keys, shapes or dtypes do not match this
                 optimizer, ``NON_FINITE`` if a value is NaN or infinite.
         """
-        known, local = self._parameters(), self._local_parameters()
+        # A restarted script may not have added a parameter group yet; its state starts fresh.
+        known = {plain_name(name) for name, _ in self._model.named_parameters()}
+        local = self._local_parameters()
         given = _by_parameter(state)
         for name in given:
             if name not in known:
-                raise _mismatch(f"the state of {name!r} matches no parameter of this optimizer")
+                raise _mismatch(f"the state of {name!r} matches no parameter of this model")
         checked = {name: _checked(name, given[name], *local[name]) for name in local.keys() & given}
         for name, (optimizer, parameter) in local.items():
             if name not in checked:
@@ -218,9 +219,9 @@ class OptimizerState:
         return named
 
 
-def encode_state(state: Mapping[str, torch.Tensor]) -> bytes:
+def encode_state(state: Mapping[str, torch.Tensor]) -> Payload:
     """Encodes a captured state as one safetensors payload."""
-    return safetensors.torch.save(dict(state))
+    return safetensors_io.encode(state)
 
 
 def decode_state(payload: Payload) -> dict[str, torch.Tensor]:
@@ -230,7 +231,7 @@ def decode_state(payload: Payload) -> dict[str, torch.Tensor]:
         DilocoError: ``CORRUPT`` if it is not valid safetensors.
     """
     try:
-        return safetensors.torch.load(bytes(payload))
+        return safetensors_io.decode(payload)
     except (SafetensorError, ValueError, KeyError, TypeError, RuntimeError) as error:
         raise DilocoError(
             Reason.CORRUPT, f"inner state of {len(payload)} bytes is not safetensors: {error}"

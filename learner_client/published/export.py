@@ -6,19 +6,17 @@ import json
 import os
 import re
 from collections.abc import Callable, Iterator
-from dataclasses import dataclass
-from functools import cache, partial
-from math import prod
+from functools import partial
 from pathlib import Path
 from typing import BinaryIO, Final
 
 import safetensors
-import safetensors.torch
 import torch
 
 from decoupled_diloco.errors import Reason, UsageError
 from learner_client.checkpoint.files import fsync_path, storage_errors
 from learner_client.errors import some_of
+from learner_client.model.safetensors_io import Entry, iter_file
 from learner_client.published.model import PublishedModel
 
 MODEL_FILE: Final = "model.safetensors"
@@ -26,20 +24,6 @@ INDEX_FILE: Final = "model.safetensors.index.json"
 MAX_SHARD_BYTES: Final = 5 * 10**9
 
 _WEIGHTS: Final = re.compile(r"model(-\d{5,}-of-\d{5,})?\.safetensors")
-
-
-@dataclass(frozen=True, slots=True)
-class _Entry:
-    """A tensor to be written; ``load`` reads its values."""
-
-    name: str
-    shape: tuple[int, ...]
-    dtype: torch.dtype
-    load: Callable[[], torch.Tensor]
-
-    @property
-    def num_bytes(self) -> int:
-        return prod(self.shape) * self.dtype.itemsize
 
 
 def write_export(
@@ -86,19 +70,19 @@ def write_export(
     return [directory / name for name in writers]
 
 
-def _entries(model: PublishedModel, as_float32: bool) -> Iterator[_Entry]:
+def _entries(model: PublishedModel, as_float32: bool) -> Iterator[Entry]:
     for spec in model.layout.tensors:
         dtype = torch.float32 if as_float32 else getattr(torch, spec.dtype)
         for name in (spec.name, *spec.aliases):
-            yield _Entry(name, spec.shape, dtype, partial(model.parameter, spec, dtype))
+            yield Entry(name, spec.shape, dtype, partial(model.parameter, spec, dtype))
     for name, tensor in sorted(model.buffers.items()):
         dtype = torch.float32 if as_float32 and tensor.is_floating_point() else tensor.dtype
-        yield _Entry(name, tuple(tensor.shape), dtype, partial(tensor.to, dtype))
+        yield Entry(name, tuple(tensor.shape), dtype, partial(tensor.to, dtype))
 
 
-def _sharded(entries: Iterator[_Entry], max_shard_bytes: int) -> dict[str, list[_Entry]]:
+def _sharded(entries: Iterator[Entry], max_shard_bytes: int) -> dict[str, list[Entry]]:
     """Fills files in order; returns their tensors by file name."""
-    shards: list[list[_Entry]] = []
+    shards: list[list[Entry]] = []
     room = 0
     for entry in entries:
         if not shards or entry.num_bytes > room:
@@ -114,39 +98,16 @@ def _sharded(entries: Iterator[_Entry], max_shard_bytes: int) -> dict[str, list[
     }
 
 
-def _index(shards: dict[str, list[_Entry]]) -> bytes:
+def _index(shards: dict[str, list[Entry]]) -> bytes:
     total = sum(entry.num_bytes for entries in shards.values() for entry in entries)
     files = {entry.name: name for name, entries in shards.items() for entry in entries}
     index = {"metadata": {"total_size": total}, "weight_map": files}
     return (json.dumps(index, indent=2) + "\n").encode()
 
 
-def _write_safetensors(entries: list[_Entry], metadata: dict[str, str], file: BinaryIO) -> None:
+def _write_safetensors(entries: list[Entry], metadata: dict[str, str], file: BinaryIO) -> None:
     """Streams the tensors; the safetensors library needs all of them in memory."""
-    entries = sorted(entries, key=lambda entry: -entry.dtype.itemsize)  # keeps each one aligned
-    header: dict[str, object] = {"__metadata__": metadata}
-    start = 0
-    for entry in entries:
-        offsets = [start, start + entry.num_bytes]
-        header[entry.name] = {
-            "dtype": _dtype_code(entry.dtype),
-            "shape": entry.shape,
-            "data_offsets": offsets,
-        }
-        start = offsets[1]
-    text = json.dumps(header, separators=(",", ":")).encode()
-    text += b" " * (-len(text) % 8)
-    file.write(len(text).to_bytes(8, "little") + text)
-    for entry in entries:
-        if entry.num_bytes:
-            file.write(entry.load().reshape(-1).view(torch.uint8).numpy().data)
-
-
-@cache
-def _dtype_code(dtype: torch.dtype) -> str:
-    """The name that safetensors has for a dtype, such as ``BF16``."""
-    sample = safetensors.torch.save({"sample": torch.empty(1, dtype=dtype)})
-    return str(json.loads(sample[8 : -dtype.itemsize])["sample"]["dtype"])
+    file.writelines(iter_file(entries, metadata))
 
 
 def _check_no_base_model(model: PublishedModel, old: list[Path]) -> None:

@@ -13,6 +13,7 @@ from dataclasses import dataclass, field
 import torch
 
 from decoupled_diloco.codecs import chunk_message, iter_chunks, payload_digest
+from decoupled_diloco.codecs.base import Payload
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.fault_points import FaultPoint, crosses_half, reach
 from decoupled_diloco.rpc.wire import INNER_STATE_CODEC, incarnation_to
@@ -139,7 +140,7 @@ class Donor:
             donor=True,
             recovery_id=donate.recovery_id,
         )
-        payload = b""
+        payload: Payload = b""
         try:
             if self._copier.can_give:
                 payload = await self._copy(donate, hello)
@@ -155,11 +156,11 @@ class Donor:
 
     async def _copy(
         self, donate: synchronizer_pb2.Donate, hello: synchronizer_pb2.RecoverHello
-    ) -> bytes:
+    ) -> Payload:
         """Waits for the copy, encodes it and describes it in ``hello``."""
         copied = await asyncio.wrap_future(self._copier.ask(tuple(donate.known_global_steps)))
 
-        def encode() -> tuple[bytes, bytes]:
+        def encode() -> tuple[Payload, bytes]:
             payload = encode_state(copied.state)
             return payload, payload_digest(payload)
 
@@ -177,7 +178,7 @@ class Donor:
         )
         return payload
 
-    async def _send(self, hello: synchronizer_pb2.RecoverHello, payload: bytes) -> None:
+    async def _send(self, hello: synchronizer_pb2.RecoverHello, payload: Payload) -> None:
         """Sends hello and payload; a hello without a payload declines."""
         requests = _requests(hello, payload)
         async with contextlib.aclosing(self._link.transport.recover(requests)) as responses:
@@ -186,7 +187,7 @@ class Donor:
 
 
 async def _requests(
-    hello: synchronizer_pb2.RecoverHello, payload: bytes
+    hello: synchronizer_pb2.RecoverHello, payload: Payload
 ) -> AsyncGenerator[synchronizer_pb2.RecoverRequest, None]:
     yield synchronizer_pb2.RecoverRequest(hello=hello)
     offset = 0

@@ -229,7 +229,9 @@ class RecoveryRelay:
         self._send_to(effect.learner_id, effect.incarnation, pb.ReportResponse(donate=donate))
 
     def _drop(self, relay: Relay, effect: fx.DropDonor) -> None:
-        logger.info(
+        logger.log(
+            # A donor without any inner state declines, which is no fault.
+            logging.INFO if effect.reason is Reason.NO_DONOR else logging.WARNING,
             "%s failed to send its inner state to %s, %s: %s",
             effect.learner_id,
             relay.learner_id,

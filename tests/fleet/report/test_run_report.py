@@ -210,6 +210,17 @@ def test_restarts_come_from_the_supervisor_where_it_recorded() -> None:
     assert report.restarts_by_process == {"learner-0": 2, "synchronizer": 1}
 
 
+def test_a_process_that_was_given_up_is_named_unless_a_resumed_run_completed_it() -> None:
+    files = undisturbed()
+    files["fleet"] += text(
+        mark("exit", 105.0, process="learner-0", state="failed"),
+        mark("exit", 106.0, process="learner-1", state="failed"),
+        mark("exit", 120.0, process="learner-0", state="done"),
+    )
+    [line] = [x for x in summary_lines(report_of(files)) if x.startswith("failed, not restarted")]
+    assert line.split()[-1] == "learner-1"
+
+
 def test_restarts_are_counted_from_starts_without_a_supervisor_journal() -> None:
     files = undisturbed()
     del files["fleet"]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import pytest
+import safetensors.torch
 import torch
 from torch import nn
 from torch.optim.lr_scheduler import LambdaLR
@@ -207,3 +208,25 @@ def test_invalid_safetensors_bytes_are_corrupt(payload):
     with pytest.raises(DilocoError) as refused:
         decode_state(payload)
     assert refused.value.reason is Reason.CORRUPT
+
+
+def test_state_of_a_group_that_is_not_added_yet_is_left_out():
+    model = nn.Sequential(nn.Linear(2, 2), nn.Linear(2, 2))
+    donor, taker = torch.optim.AdamW(model.parameters()), torch.optim.AdamW(model[0].parameters())
+    model(torch.ones(2)).sum().backward()
+    donor.step()
+    OptimizerState(model, taker).restore(OptimizerState(model, donor).capture())
+    assert len(taker.state) == 2
+    assert torch.equal(*(x.state[model[0].weight]["exp_avg"] for x in (donor, taker)))
+
+
+def test_payloads_are_interchangeable_with_those_of_the_safetensors_library():
+    state = {
+        "flag": torch.tensor(True),
+        "odd": torch.arange(3, dtype=torch.bfloat16),
+        "empty": torch.empty(0, 2),
+        "count": torch.tensor(7),
+        "matrix": torch.arange(6.0).view(2, 3),
+    }
+    torch.testing.assert_close(safetensors.torch.load(bytes(encode_state(state))), state)
+    torch.testing.assert_close(decode_state(safetensors.torch.save(state)), state)
