@@ -89,7 +89,7 @@ def live(folder: Path, num_rounds: int, pace: float) -> str:
     path = os.pathsep.join(filter(None, [str(folder), str(ROOT), os.environ.get("PYTHONPATH")]))
     resolved = resolve_shape(FleetShape(learners=4, standby=False, settings=settings), RUN_ID, {})
     fleet = OwnFleet(
-        folder / "run", resolved, faults=lambda _: {"PYTHONPATH": path}, disks=False, say=print
+        folder / "run", resolved, faults=lambda _: {"PYTHONPATH": path}, disks=False, echo=print
     )
     with closing(fleet):
         for victim, num_processes in (("learner-1", 4), ("synchronizer", 5), ("learner-2", 5)):

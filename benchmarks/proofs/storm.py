@@ -37,7 +37,7 @@ from decoupled_diloco.settings import RunSettings
 from diloco_fleet.chaos.judge import Verdict
 from diloco_fleet.chaos.process.injector import ProcessInjector
 from diloco_fleet.chaos.result import Result, write_result
-from diloco_fleet.chaos.runner import Interruption, World, run_scenario
+from diloco_fleet.chaos.runner import Interruption, Runtime, run_scenario
 from diloco_fleet.chaos.scenario import Fault, FaultKind, FleetShape, Hypothesis, Scenario
 from diloco_fleet.chaos.schedule import draw_schedule
 from diloco_fleet.chaos.timeline import write_timeline
@@ -89,10 +89,10 @@ def play(
     folder: Path, chosen: Scenario, seed: int, interruption: Interruption
 ) -> tuple[Result, RunMetrics]:
     schedule = draw_schedule(chosen, seed)
-    world = World(say=lambda line: print(f"  {line}"), interruption=interruption)
+    runtime = Runtime(echo=lambda line: print(f"  {line}"), interruption=interruption)
     injector = ProcessInjector(chosen, schedule, folder, os.environ, lambda _: None)
     with injector:
-        result, metrics = run_scenario(chosen, schedule, injector, world, seed=seed)
+        result, metrics = run_scenario(chosen, schedule, injector, runtime, seed=seed)
     write_result(folder, result)
     write_timeline(folder, result, metrics)
     if result.verdict is Verdict.INTERRUPTED:

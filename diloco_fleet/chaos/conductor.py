@@ -14,7 +14,7 @@ from enum import StrEnum
 from diloco_fleet.chaos.record import Record
 from diloco_fleet.chaos.sample import Progress, Sample, advance, begin
 from diloco_fleet.chaos.scenario import Fault, FaultKind, Scenario
-from diloco_fleet.chaos.schedule import Strike
+from diloco_fleet.chaos.schedule import Injection
 from diloco_fleet.chaos.targets import DONOR, REST, is_learner, resolve_groups, resolve_target
 from diloco_fleet.run_files import is_synchronizer
 
@@ -92,7 +92,7 @@ class Conductor:
     """
 
     scenario: Scenario
-    schedule: Sequence[Strike]
+    schedule: Sequence[Injection]
     names: frozenset[str]
     phase: Phase = Phase.STEADYING
     records: list[Record] = field(default_factory=list)

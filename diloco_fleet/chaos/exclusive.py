@@ -13,7 +13,7 @@ from decoupled_diloco.errors import Reason, UsageError
 
 
 @contextmanager
-def alone_at(fleet: str) -> Iterator[None]:
+def lock_fleet(fleet: str) -> Iterator[None]:
     """Locks a fleet against other experiments on this machine.
 
     The lock is an abstract socket. It needs no world-writable file, and the kernel releases it when

@@ -10,7 +10,7 @@ from decoupled_diloco.errors import Reason, UsageError
 from diloco_fleet.chaos.conductor import Arm, Begin
 from diloco_fleet.chaos.sample import Sample
 from diloco_fleet.chaos.scenario import Fault, FaultKind, Scenario
-from diloco_fleet.chaos.schedule import Strike
+from diloco_fleet.chaos.schedule import Injection
 from diloco_fleet.chaos.targets import REST, check_exists
 from diloco_fleet.local.standby import REDIS
 from diloco_fleet.report.records import RunMetrics
@@ -124,6 +124,6 @@ def refuse_impossible(injector: Injector, scenario: Scenario) -> None:
                 check_exists(target, names, where)
 
 
-def injections_at_points(scenario: Scenario, schedule: Sequence[Strike]) -> list[Strike]:
+def injections_at_points(scenario: Scenario, schedule: Sequence[Injection]) -> list[Injection]:
     """Returns the injections that processes perform on themselves at fault points."""
     return [injection for injection in schedule if scenario.faults[injection.fault_index].at_point]

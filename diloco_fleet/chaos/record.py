@@ -8,7 +8,7 @@ from typing import Final
 
 from diloco_fleet.chaos.sample import Progress
 from diloco_fleet.chaos.scenario import TERMINATING, Fault
-from diloco_fleet.chaos.schedule import Strike
+from diloco_fleet.chaos.schedule import Injection
 from diloco_fleet.chaos.targets import is_learner
 
 STALE_S: Final = 1.5
@@ -56,7 +56,7 @@ class Record:
         problem: why injecting or healing failed.
     """
 
-    injection: Strike
+    injection: Injection
     fault: Fault
     targets: tuple[tuple[str, ...], ...] = ()
     began_s: float | None = None

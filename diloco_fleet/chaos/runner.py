@@ -13,7 +13,7 @@ from diloco_fleet.chaos.injector import Injector
 from diloco_fleet.chaos.judge import Verdict, check_all, compute_figures, decide
 from diloco_fleet.chaos.result import Result
 from diloco_fleet.chaos.scenario import Scenario
-from diloco_fleet.chaos.schedule import Strike
+from diloco_fleet.chaos.schedule import Injection
 from diloco_fleet.chaos.targets import is_learner
 from diloco_fleet.report.records import RunMetrics
 
@@ -41,17 +41,17 @@ class Interruption:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class World:
+class Runtime:
     """The runner's output, clock and stop request; replaced in tests.
 
     Attributes:
-        say: prints a line for the user.
+        echo: prints a line for the user.
         wall: returns Unix time.
         sleep: sleeps for a number of seconds.
         interruption: the request to end the scenario.
     """
 
-    say: Callable[[str], None]
+    echo: Callable[[str], None]
     wall: Callable[[], float] = time.time
     sleep: Callable[[float], None] = time.sleep
     interruption: Interruption = field(default_factory=Interruption)
@@ -59,9 +59,9 @@ class World:
 
 def run_scenario(
     scenario: Scenario,
-    schedule: Sequence[Strike],
+    schedule: Sequence[Injection],
     injector: Injector,
-    world: World,
+    runtime: Runtime,
     *,
     seed: int,
 ) -> tuple[Result, RunMetrics]:
@@ -71,22 +71,22 @@ def run_scenario(
         scenario: the scenario to run.
         schedule: the injections drawn from the scenario.
         injector: an injector that has been entered.
-        world: output, clock and stop request.
+        runtime: output, clock and stop request.
         seed: the schedule's seed, which is stored in the result.
 
     Returns:
         The result and the fleet's metrics.
     """
     conductor = Conductor(scenario=scenario, schedule=schedule, names=injector.names())
-    begin = world.wall()
+    begin = runtime.wall()
     try:
-        world.say(f"{scenario.name}: waiting for a steady state, {scenario.ready_s:g} s at most")
-        begin = _conduct(conductor, injector, world)
+        runtime.echo(f"{scenario.name}: waiting for a steady state, {scenario.ready_s:g} s at most")
+        begin = _conduct(conductor, injector, runtime)
     finally:
         unhealed = injector.heal_all()
-    end = world.wall()
-    world.say(f"not healed: {'; '.join(unhealed)}" if unhealed else "everything is healed")
-    metrics = _settled(end, injector, world)
+    end = runtime.wall()
+    runtime.echo(f"not healed: {'; '.join(unhealed)}" if unhealed else "everything is healed")
+    metrics = _settled(end, injector, runtime)
     num_learners = sum(is_learner(name) for name in injector.names())
     figures = compute_figures(
         metrics,
@@ -96,7 +96,7 @@ def run_scenario(
         restarts=sum(conductor.restarts.values()),
     )
     checks = check_all(conductor, figures, injector.sync_interval())
-    verdict = decide(checks, stopped=conductor.stopped, interrupted=bool(world.interruption.why))
+    verdict = decide(checks, stopped=conductor.stopped, interrupted=bool(runtime.interruption.why))
     if unhealed and verdict is Verdict.PASSED:
         verdict = Verdict.FAILED
     result = Result(
@@ -116,17 +116,17 @@ def run_scenario(
     return result, metrics
 
 
-def _settled(end: float, injector: Injector, world: World) -> RunMetrics:
+def _settled(end: float, injector: Injector, runtime: Runtime) -> RunMetrics:
     """Settles the fleet and returns its metrics.
 
     An error is returned as a problem of the metrics, so that the result is still written.
     """
     try:
         injector.settle()
-        return _metrics_beyond(end, injector, world)
+        return _metrics_beyond(end, injector, runtime)
     except (DilocoError, OSError) as error:
         message = _message(error)
-        world.say(message)
+        runtime.echo(message)
         return RunMetrics(problems=(message,))
 
 
@@ -134,25 +134,25 @@ def _message(error: DilocoError | OSError) -> str:
     return error.message if isinstance(error, DilocoError) else str(error)
 
 
-def _metrics_beyond(end: float, injector: Injector, world: World) -> RunMetrics:
+def _metrics_beyond(end: float, injector: Injector, runtime: Runtime) -> RunMetrics:
     """Reads the metrics, waiting briefly for steps that were in flight at the end."""
     metrics = injector.metrics()
     for _ in range(_STEP_LOOKS):
         newest = max((steps[-1].time for steps in metrics.steps.values()), default=end)
         if newest >= end:
             break
-        world.sleep(_STEP_LOOK_S)
+        runtime.sleep(_STEP_LOOK_S)
         metrics = injector.metrics()
     return metrics
 
 
-def _conduct(conductor: Conductor, injector: Injector, world: World) -> float:
+def _conduct(conductor: Conductor, injector: Injector, runtime: Runtime) -> float:
     """Runs the conductor to its end. Returns the Unix time of the steady state, or the start."""
-    begin = logged_at = world.wall()
+    begin = logged_at = runtime.wall()
     while not conductor.is_over:
-        if world.interruption.why:
-            world.say(f"{world.interruption.why}: healing everything")
-            actions = conductor.stop(f"by {world.interruption.why}")
+        if runtime.interruption.why:
+            runtime.echo(f"{runtime.interruption.why}: healing everything")
+            actions = conductor.stop(f"by {runtime.interruption.why}")
         else:
             before = conductor.phase
             try:
@@ -160,44 +160,46 @@ def _conduct(conductor: Conductor, injector: Injector, world: World) -> float:
             except DilocoError as error:
                 actions = conductor.stop(f"cannot observe the fleet: {error.message}")
             if before is Phase.STEADYING:
-                begin = world.wall() if conductor.phase is Phase.INJECTING else begin
-            _log_phase(world, conductor, before)
+                begin = runtime.wall() if conductor.phase is Phase.INJECTING else begin
+            _log_phase(runtime, conductor, before)
             if conductor.phase is not before or not conductor.awaited:
-                logged_at = world.wall()
-            elif world.wall() >= logged_at + _LOG_S:
-                logged_at = world.wall()
-                world.say(f"         {conductor.awaited}")
+                logged_at = runtime.wall()
+            elif runtime.wall() >= logged_at + _LOG_S:
+                logged_at = runtime.wall()
+                runtime.echo(f"         {conductor.awaited}")
         for action in actions:
-            _act(action, injector, conductor, world)
+            _act(action, injector, conductor, runtime)
         if not conductor.is_over:
-            world.sleep(LOOK_S)
+            runtime.sleep(LOOK_S)
     return begin
 
 
-def _log_phase(world: World, conductor: Conductor, before: Phase) -> None:
+def _log_phase(runtime: Runtime, conductor: Conductor, before: Phase) -> None:
     if conductor.phase is before:
         return
     if conductor.phase is Phase.INJECTING:
         num_injections = len(conductor.schedule)
         injections = f"{num_injections} fault{'' if num_injections == 1 else 's'}"
-        world.say(f"the fleet is steady; {injections} in {conductor.scenario.duration_s:g} s")
+        runtime.echo(f"the fleet is steady; {injections} in {conductor.scenario.duration_s:g} s")
     elif conductor.phase is Phase.SETTLING:
-        world.say(
+        runtime.echo(
             f"no more faults; waiting for recoveries, {conductor.scenario.settle_s:g} s at most"
         )
     elif conductor.stopped:
-        world.say(conductor.stopped)
+        runtime.echo(conductor.stopped)
 
 
-def _act(action: Action, injector: Injector, conductor: Conductor, world: World) -> None:
+def _act(action: Action, injector: Injector, conductor: Conductor, runtime: Runtime) -> None:
     record = conductor.records[action.number]
     try:
         if isinstance(action, Begin):
             target_text = " from ".join(", ".join(group) for group in action.groups)
-            world.say(f"{record.began_s:6.1f} s  {action.fault.fault} {target_text}")
+            runtime.echo(f"{record.began_s:6.1f} s  {action.fault.fault} {target_text}")
             injector.begin(action)
         elif isinstance(action, Arm):
-            world.say(f"         armed: {action.fault.fault} {action.process} at {action.fault.on}")
+            runtime.echo(
+                f"         armed: {action.fault.fault} {action.process} at {action.fault.on}"
+            )
             injector.arm(action)
         elif isinstance(action, Heal):
             injector.heal(action.number)
@@ -205,8 +207,8 @@ def _act(action: Action, injector: Injector, conductor: Conductor, world: World)
             when = "        " if armed else f"{record.healed_s:6.1f} s"
             # The failed injection was already logged. It is healed in case it partly succeeded.
             if not record.problem:
-                world.say(f"{when}  {'disarmed' if armed else 'healed'}: {record.fault.fault}")
+                runtime.echo(f"{when}  {'disarmed' if armed else 'healed'}: {record.fault.fault}")
     except (DilocoError, OSError) as error:
         message = _message(error)
-        world.say(f"         {message}")
+        runtime.echo(f"         {message}")
         conductor.failed(action.number, message)

@@ -9,7 +9,7 @@ from diloco_fleet.chaos.scenario import Scenario
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Strike:
+class Injection:
     """One planned injection of a fault.
 
     Attributes:
@@ -28,7 +28,7 @@ class Strike:
     pick: float
 
 
-def draw_schedule(scenario: Scenario, seed: int) -> tuple[Strike, ...]:
+def draw_schedule(scenario: Scenario, seed: int) -> tuple[Injection, ...]:
     """Draws a schedule, sorted by time.
 
     Each fault has its own random generator, so changing one fault does not move the others. Times
@@ -51,6 +51,6 @@ def draw_schedule(scenario: Scenario, seed: int) -> tuple[Strike, ...]:
             moments = [fault.first_s]
         drawn += [(moment, index, fault.on, chance.random()) for moment in moments]
     return tuple(
-        Strike(number=number, fault_index=index, at_s=at_s, on=on, pick=pick)
+        Injection(number=number, fault_index=index, at_s=at_s, on=on, pick=pick)
         for number, (at_s, index, on, pick) in enumerate(sorted(drawn))
     )

@@ -16,10 +16,10 @@ import click
 from decoupled_diloco.errors import EXIT_DRAINED, EXIT_OK, DilocoError, Reason, UsageError
 from decoupled_diloco.security.credentials import Security
 from diloco_fleet.admin.security_options import security_of, security_options
-from diloco_fleet.chaos.exclusive import alone_at
+from diloco_fleet.chaos.exclusive import lock_fleet
 from diloco_fleet.chaos.scenario import Scenario
 from diloco_fleet.chaos.scenario_file import SHIPPED, load_scenario
-from diloco_fleet.chaos.schedule import Strike, draw_schedule
+from diloco_fleet.chaos.schedule import Injection, draw_schedule
 from diloco_fleet.local.command_argument import TakesCommand
 from diloco_fleet.run_files import RUNS_FOLDER, RunFiles
 
@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from diloco_fleet.chaos.injector import Injector
     from diloco_fleet.chaos.kubernetes.cluster import Cluster
     from diloco_fleet.chaos.result import Result
-    from diloco_fleet.chaos.runner import Interruption, World
+    from diloco_fleet.chaos.runner import Interruption, Runtime
 
 EXIT_NOT_PASSED: Final = 1
 """Exit code of a scenario whose verdict is failed or aborted."""
@@ -166,25 +166,25 @@ def _run_all(loaded: list[Scenario], fleet: _Fleet, seed: int, out: Path | None)
     """Runs scenarios, one after the other; returns the exit code."""
     interruption = _not_interrupted()
     with _alone(fleet, interruption) as cluster, _interruptible(interruption):
-        world = _make_world(interruption)
+        runtime = _make_runtime(interruption)
 
         def begin(scenario: Scenario, number: int) -> _Experiment:
             name = scenario.name if number == 0 else f"{scenario.name}-{number}"
             folder = out or RUNS_FOLDER / f"chaos-{name}-{datetime.now():%Y%m%d-%H%M%S}"
             schedule = draw_schedule(scenario, seed)
-            injector = _make_injector(fleet, cluster, scenario, schedule, folder, world)
+            injector = _make_injector(fleet, cluster, scenario, schedule, folder, runtime)
             return _Experiment(scenario, seed, schedule, injector, folder)
 
         # Validate every scenario before the first one begins.
         for scenario in loaded:
             _refuse(begin(scenario, 0))
         verdicts = [
-            _run_one(begin(scenario, loaded[:place].count(scenario)), world, of=len(loaded))
+            _run_one(begin(scenario, loaded[:place].count(scenario)), runtime, of=len(loaded))
             for place, scenario in enumerate(loaded)
             if not interruption.why
         ]
     for scenario, verdict in zip(loaded, verdicts, strict=False) if len(loaded) > 1 else ():
-        world.say(f"{scenario.name}: {verdict}")
+        runtime.echo(f"{scenario.name}: {verdict}")
     if interruption.why:
         return EXIT_DRAINED
     return EXIT_OK if all(x == "passed" for x in verdicts) else EXIT_NOT_PASSED
@@ -202,21 +202,21 @@ def _alone(fleet: _Fleet, interruption: Interruption) -> Iterator[Cluster | None
             yield cluster
         return
     name = f"{fleet.attach.resolve()}" if fleet.attach is not None else f"project {fleet.project}"
-    with nullcontext() if fleet.is_new else alone_at(name):
+    with nullcontext() if fleet.is_new else lock_fleet(name):
         yield None
 
 
 @contextmanager
 def _alone_in_cluster(fleet: _Fleet, interruption: Interruption) -> Iterator[Cluster]:
     from diloco_fleet.chaos.kubernetes.cluster import open_cluster
-    from diloco_fleet.chaos.kubernetes.lease import alone_in
+    from diloco_fleet.chaos.kubernetes.lease import lock_namespace
 
     def lost(why: str) -> None:
         interruption.why = why
 
     with (
         closing(open_cluster(fleet.namespace, fleet.context)) as cluster,
-        alone_in(cluster, lost=lost, say=_say),
+        lock_namespace(cluster, lost=lost, echo=_echo),
     ):
         yield cluster
 
@@ -227,7 +227,7 @@ class _Experiment:
 
     scenario: Scenario
     seed: int
-    schedule: tuple[Strike, ...]
+    schedule: tuple[Injection, ...]
     injector: Injector
     folder: Path
 
@@ -250,21 +250,21 @@ def _refuse(experiment: _Experiment) -> None:
         )
 
 
-def _run_one(experiment: _Experiment, world: World, *, of: int) -> str:
+def _run_one(experiment: _Experiment, runtime: Runtime, *, of: int) -> str:
     """Runs one scenario and writes its result; returns its verdict.
 
     If there are several scenarios, an error in one does not stop the others.
     """
     try:
-        return str(_run(experiment, world).verdict)
+        return str(_run(experiment, runtime).verdict)
     except DilocoError as error:
         if of == 1:
             raise
-        world.say(f"error: {error}")
+        runtime.echo(f"error: {error}")
         return f"{error.reason}"
 
 
-def _run(experiment: _Experiment, world: World) -> Result:
+def _run(experiment: _Experiment, runtime: Runtime) -> Result:
     # Imported late, so that `diloco chaos list` does not import torch.
     from diloco_fleet.chaos.result import summary_lines, write_result
     from diloco_fleet.chaos.runner import run_scenario
@@ -276,14 +276,14 @@ def _run(experiment: _Experiment, world: World) -> Result:
         with storage_errors(folder, "creating"):
             folder.mkdir(parents=True, exist_ok=True)
         result, metrics = run_scenario(
-            scenario, experiment.schedule, injector, world, seed=experiment.seed
+            scenario, experiment.schedule, injector, runtime, seed=experiment.seed
         )
         # Write the result before closing the injector, which may fail.
         for line in summary_lines(result):
-            world.say(line)
+            runtime.echo(line)
         write_result(folder, result)
         write_timeline(folder, result, metrics)
-        world.say(f"result: {folder}")
+        runtime.echo(f"result: {folder}")
     return result
 
 
@@ -291,9 +291,9 @@ def _make_injector(  # noqa: PLR0917 - each injector needs different arguments
     fleet: _Fleet,
     cluster: Cluster | None,
     scenario: Scenario,
-    schedule: tuple[Strike, ...],
+    schedule: tuple[Injection, ...],
     folder: Path,
-    world: World,
+    runtime: Runtime,
 ) -> Injector:
     attach = fleet.attach
     _check_folder(folder, is_new=fleet.is_new)
@@ -314,8 +314,8 @@ def _make_injector(  # noqa: PLR0917 - each injector needs different arguments
         schedule,
         folder,
         os.environ,
-        world.say,
-        times_asked=lambda: world.interruption.times,
+        runtime.echo,
+        times_asked=lambda: runtime.interruption.times,
         command=fleet.command,
     )
 
@@ -357,13 +357,13 @@ def _not_interrupted() -> Interruption:
     return Interruption()
 
 
-def _make_world(interruption: Interruption) -> World:
-    from diloco_fleet.chaos.runner import World
+def _make_runtime(interruption: Interruption) -> Runtime:
+    from diloco_fleet.chaos.runner import Runtime
 
-    return World(say=_say, interruption=interruption)
+    return Runtime(echo=_echo, interruption=interruption)
 
 
-def _say(line: str) -> None:
+def _echo(line: str) -> None:
     # A closed terminal or pipe must not abort a scenario.
     with suppress(OSError):
         click.echo(line)

@@ -28,11 +28,11 @@ _LOOK_S: Final = 1.0
 
 
 @contextmanager
-def alone_in(
+def lock_namespace(
     cluster: Cluster,
     *,
     lost: Callable[[str], None],
-    say: Callable[[str], None],
+    echo: Callable[[str], None],
     sleep: Callable[[float], None] = time.sleep,
 ) -> Iterator[None]:
     """Locks a namespace against other experiments, and cleans up after earlier ones.
@@ -42,7 +42,7 @@ def alone_in(
     Args:
         cluster: the namespace.
         lost: called from another thread with the reason if the Lease is lost.
-        say: prints a line for the user.
+        echo: prints a line for the user.
         sleep: sleeps for a number of seconds.
 
     Raises:
@@ -50,17 +50,17 @@ def alone_in(
         DilocoError: the cluster is unreachable, or the cleanup failed.
     """
     holder = f"{socket.gethostname()}-{os.getpid()}-{secrets.token_hex(4)}"
-    lease = _acquire(cluster, holder, say, sleep)
+    lease = _acquire(cluster, holder, echo, sleep)
     renewal = _Renewal(cluster, lease, lost)
     renewal.start()
     try:
-        clear_up(cluster, say)
+        clear_up(cluster, echo)
         yield
     finally:
         renewal.stop()
 
 
-def clear_up(cluster: Cluster, say: Callable[[str], None]) -> None:
+def clear_up(cluster: Cluster, echo: Callable[[str], None]) -> None:
     """Undoes the faults that a killed experiment left behind.
 
     Raises:
@@ -69,30 +69,30 @@ def clear_up(cluster: Cluster, say: Callable[[str], None]) -> None:
     for policy in cluster.policies():
         name = policy["metadata"]["name"]
         if MANAGED in (policy["metadata"].get("labels") or {}):
-            say(f"left by an earlier experiment: NetworkPolicy {name}; removing it")
+            echo(f"left by an earlier experiment: NetworkPolicy {name}; removing it")
             cluster.delete_policy(name)
     for pod in cluster.pods():
         name = pod["metadata"]["name"]
         marks = [x for x in pod["metadata"].get("labels") or {} if x.startswith(f"{MARK}/")]
         if FROZEN in marks:
-            say(f"left by an earlier experiment: {name} is frozen; resuming it")
+            echo(f"left by an earlier experiment: {name} is frozen; resuming it")
             thaw(cluster, name)
         if marks:
             cluster.mark_pod(name, dict.fromkeys(marks))
     for workload in cluster.workloads():
         if SCALED in (workload["metadata"].get("labels") or {}):
             name = workload["metadata"]["name"]
-            say(f"left by an earlier experiment: {name} is scaled down; starting it")
+            echo(f"left by an earlier experiment: {name} is scaled down; starting it")
             scale_back(cluster, name)
     if cluster.may("list", "nodes", whole=True):
         for node in cluster.nodes(f"{CORDONED}={cluster.namespace}"):
             name = node["metadata"]["name"]
-            say(f"left by an earlier experiment: node {name} is cordoned; uncordoning it")
+            echo(f"left by an earlier experiment: node {name} is cordoned; uncordoning it")
             uncordon(cluster, name)
 
 
 def _acquire(
-    cluster: Cluster, holder: str, say: Callable[[str], None], sleep: Callable[[float], None]
+    cluster: Cluster, holder: str, echo: Callable[[str], None], sleep: Callable[[float], None]
 ) -> Object:
     fresh = {
         "apiVersion": "coordination.k8s.io/v1",
@@ -105,7 +105,7 @@ def _acquire(
     try:
         before = cluster.lease(LEASE)
         other = before["spec"].get("holderIdentity", "")
-        say(f"{other} holds Lease {LEASE}; waiting {_LASTS_S:g} s for it to expire")
+        echo(f"{other} holds Lease {LEASE}; waiting {_LASTS_S:g} s for it to expire")
         for _ in range(int(_LASTS_S / _LOOK_S)):
             sleep(_LOOK_S)
             now = cluster.lease(LEASE)

@@ -30,7 +30,7 @@ from diloco_fleet.chaos.process.point_faults import PointFaults
 from diloco_fleet.chaos.process.skew import with_true_times
 from diloco_fleet.chaos.sample import Sample
 from diloco_fleet.chaos.scenario import Fault, FaultKind, Scenario
-from diloco_fleet.chaos.schedule import Strike
+from diloco_fleet.chaos.schedule import Injection
 from diloco_fleet.chaos.targets import targets_synchronizers
 from diloco_fleet.chaos.watch import Watch, make_sample
 from diloco_fleet.local.plan import check_machine
@@ -121,7 +121,7 @@ class ProcessInjector(_Processes):
         schedule: the planned injections.
         root: run directory of the fleet; it must not exist.
         environ: this process's environment.
-        say: prints a line for the user.
+        echo: prints a line for the user.
         times_asked: returns the number of stop requests so far.
         command: the user's command that each learner runs; empty for the shipped trainer.
 
@@ -132,10 +132,10 @@ class ProcessInjector(_Processes):
     def __init__(
         self,
         scenario: Scenario,
-        schedule: Sequence[Strike],
+        schedule: Sequence[Injection],
         root: Path,
         environ: Mapping[str, str],
-        say: Callable[[str], None],
+        echo: Callable[[str], None],
         *,
         times_asked: Callable[[], int] = lambda: 0,
         command: Sequence[str] = (),
@@ -144,7 +144,7 @@ class ProcessInjector(_Processes):
         self._scenario = scenario
         self._schedule = schedule
         self._root = root
-        self._say = say
+        self._echo = echo
         self._times_asked = times_asked
         # A scenario's file name may contain characters that a run id may not.
         run_id = re.sub(r"[^\w.-]+", "-", root.name)
@@ -207,12 +207,12 @@ class ProcessInjector(_Processes):
             self._resolved,
             faults=script,
             disks=FaultKind.DISK_FULL in kinds,
-            say=self._say,
+            echo=self._echo,
         )
         self._stack.callback(self._own.close)
         if self._resolved.command:
             for line in describe_command(self._own.files, self._environ):
-                self._say(line)
+                self._echo(line)
         plan = self._own.plan
         faults = ProcessFaults(
             self._own,

@@ -118,7 +118,7 @@ class OwnFleet:
         resolved: settings.
         faults: returns extra environment variables for the processes, given the run directory.
         disks: whether to put the stores on small temporary disks.
-        say: prints a line for the user.
+        echo: prints a line for the user.
 
     Raises:
         UsageError: as ``diloco run`` does.
@@ -131,7 +131,7 @@ class OwnFleet:
         *,
         faults: Callable[[RunFiles], Mapping[str, str]],
         disks: bool,
-        say: Callable[[str], None],
+        echo: Callable[[str], None],
     ) -> None:
         self._stack = ExitStack()
         self._disks = Disks()
@@ -151,7 +151,7 @@ class OwnFleet:
         try:
             self._stack.enter_context(hold_run(files))
             self.wiring = Wiring(self._stack.enter_context(Proxies()), self.plan)
-            self._journal = FleetJournal(files.metrics_of(FLEET), say)
+            self._journal = FleetJournal(files.metrics_of(FLEET), echo)
             self._stack.callback(self._journal.close)
             self._supervisor = self._make_supervisor(self.plan)
             self._journal.record("start", address=self.plan.address, pid=os.getpid())

@@ -15,7 +15,7 @@ from typing import Final
 from decoupled_diloco.fault_points import VARIABLE, FaultAction, FaultPoint, Faults
 from decoupled_diloco.fault_points import Fault as PointFault
 from diloco_fleet.chaos.scenario import FaultKind, Scenario
-from diloco_fleet.chaos.schedule import Strike
+from diloco_fleet.chaos.schedule import Injection
 
 _ACTIONS: Final = {FaultKind.KILL: FaultAction.KILL, FaultKind.FREEZE: FaultAction.STOP}
 
@@ -51,7 +51,7 @@ class PointFaults:
         self,
         folder: Path,
         scenario: Scenario,
-        injections: Sequence[Strike],
+        injections: Sequence[Injection],
         wall: Callable[[], float] = time.time,
     ) -> None:
         self._folder = folder

@@ -16,8 +16,8 @@ from matplotlib.figure import Figure
 
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
 from diloco_fleet.chaos import timeline
-from diloco_fleet.chaos.exclusive import alone_at
-from diloco_fleet.chaos.runner import Interruption, World
+from diloco_fleet.chaos.exclusive import lock_fleet
+from diloco_fleet.chaos.runner import Interruption, Runtime
 from diloco_fleet.cli import main
 from diloco_fleet.commands import chaos
 from tests.support.chaos.fake_fleet import FakeFleet, FakeInjector
@@ -47,15 +47,15 @@ def faked(monkeypatch: pytest.MonkeyPatch, injector: FakeInjector) -> FakeInject
     # The timeline is slow to draw and has its own tests.
     monkeypatch.setattr(timeline, "draw_timeline", lambda *_: Figure())
 
-    def make_world(interruption: Interruption) -> World:
-        return World(
-            say=click.echo,
+    def make_runtime(interruption: Interruption) -> Runtime:
+        return Runtime(
+            echo=click.echo,
             wall=injector.fleet.now,
             sleep=injector.fleet.sleep,
             interruption=interruption,
         )
 
-    monkeypatch.setattr(chaos, "_make_world", make_world)
+    monkeypatch.setattr(chaos, "_make_runtime", make_runtime)
     return injector
 
 
@@ -186,9 +186,9 @@ def test_closed_terminal_does_not_interrupt_the_run(
     monkeypatch.setattr(chaos.click, "echo", echo)
     monkeypatch.setattr(
         chaos,
-        "_make_world",
-        lambda x: World(
-            say=chaos._say, wall=faked.fleet.now, sleep=faked.fleet.sleep, interruption=x
+        "_make_runtime",
+        lambda x: Runtime(
+            echo=chaos._echo, wall=faked.fleet.now, sleep=faked.fleet.sleep, interruption=x
         ),
     )
     code, _ = invoke("run", str(file), "--out", str(out))
@@ -207,7 +207,7 @@ def test_a_fleet_takes_one_experiment_at_a_time(faked: FakeInjector, tmp_path: P
     file.write_text(GOOD)
     docker = ("run", str(file), "--injector", "docker", "--project")
     attached = ("run", str(file), "--out", str(tmp_path / "out"), "--attach", str(tmp_path))
-    with alone_at("project a"), alone_at(f"{tmp_path.resolve()}"):
+    with lock_fleet("project a"), lock_fleet(f"{tmp_path.resolve()}"):
         for arguments in ((*docker, "a", "--out", str(tmp_path / "a")), attached):
             with pytest.raises(UsageError, match="another `diloco chaos run` is running on"):
                 invoke(*arguments)

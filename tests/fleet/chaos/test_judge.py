@@ -24,7 +24,7 @@ from diloco_fleet.chaos.process.skew import with_true_times
 from diloco_fleet.chaos.record import Record
 from diloco_fleet.chaos.result import Result, markdown, summary_lines, write_result
 from diloco_fleet.chaos.scenario import Fault, FaultKind, Hypothesis, Scenario
-from diloco_fleet.chaos.schedule import Strike, draw_schedule
+from diloco_fleet.chaos.schedule import Injection, draw_schedule
 from diloco_fleet.chaos.timeline import draw_timeline, write_timeline
 from diloco_fleet.report.records import RunMetrics, parse_metrics
 from tests.support.chaos.fake_fleet import NAMES, FakeFleet
@@ -34,7 +34,7 @@ BEGIN = 1000.0
 
 
 def record(**more: object) -> Record:
-    injection = Strike(number=0, fault_index=0, at_s=2.0, on="", pick=0.0)
+    injection = Injection(number=0, fault_index=0, at_s=2.0, on="", pick=0.0)
     return Record(injection=injection, fault=KILL, **more)  # type: ignore[arg-type]
 
 
@@ -165,7 +165,7 @@ def test_fault_that_was_cut_short_fails() -> None:
             began_s=began_s, healed_s=healed_s, merging_s=healed_s, recovered_s=healed_s + 2.0,
         )  # fmt: skip
         found.fault = Fault(fault=FaultKind.FREEZE, who="learner-1", at_s=(at_s,), duration_s=20.0)
-        found.injection = Strike(number=0, fault_index=0, at_s=at_s, on="", pick=0.0)
+        found.injection = Injection(number=0, fault_index=0, at_s=at_s, on="", pick=0.0)
         return found
 
     late = check_injection(cut(5.0, 58.0, 60.0), 60.0)

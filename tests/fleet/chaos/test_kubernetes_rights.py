@@ -19,7 +19,7 @@ from diloco_fleet.chaos.injector import refuse_impossible
 from diloco_fleet.chaos.kubernetes.cluster import Cluster, Object, open_cluster
 from diloco_fleet.chaos.kubernetes.forward import Forward
 from diloco_fleet.chaos.kubernetes.injector import KubernetesInjector
-from diloco_fleet.chaos.kubernetes.lease import LEASE, alone_in, clear_up
+from diloco_fleet.chaos.kubernetes.lease import LEASE, clear_up, lock_namespace
 from diloco_fleet.chaos.kubernetes.nodes import Drains
 from diloco_fleet.chaos.scenario import Fault, FaultKind
 from diloco_fleet.chaos.scenario_file import SHIPPED, load_scenario
@@ -145,9 +145,9 @@ def test_one_namespace_takes_one_experiment(fake: FakeCluster, cluster: Cluster)
         lease["metadata"]["resourceVersion"] += "0"
 
     with (
-        alone_in(cluster, lost=quiet, say=quiet),
+        lock_namespace(cluster, lost=quiet, echo=quiet),
         pytest.raises(UsageError, match="is running in namespace diloco") as caught,
-        alone_in(cluster, lost=quiet, say=quiet, sleep=renew),
+        lock_namespace(cluster, lost=quiet, echo=quiet, sleep=renew),
     ):
         pass
     assert caught.value.exit_code == EXIT_USAGE
@@ -156,7 +156,7 @@ def test_one_namespace_takes_one_experiment(fake: FakeCluster, cluster: Cluster)
 
 def test_the_lease_is_given_back(fake: FakeCluster, cluster: Cluster) -> None:
     for _ in range(2):
-        with alone_in(cluster, lost=quiet, say=quiet):
+        with lock_namespace(cluster, lost=quiet, echo=quiet):
             assert LEASE in fake.objects["Lease"]
         assert not fake.objects["Lease"]
 
@@ -171,7 +171,7 @@ def test_next_experiment_cleans_up_after_a_killed_one(fake: FakeCluster, cluster
     fake.add("Lease", LEASE, spec={"holderIdentity": "who was killed"})
     said: list[str] = []
     waited: list[float] = []
-    with alone_in(cluster, lost=quiet, say=said.append, sleep=waited.append):
+    with lock_namespace(cluster, lost=quiet, echo=said.append, sleep=waited.append):
         assert sum(waited) == 30.0
         assert not fake.marks()
         assert not fake.pod("learner-0").get("frozen")
@@ -188,7 +188,7 @@ def test_a_node_that_another_namespace_drains_stays_closed(
     cluster.namespace = "elsewhere"
     Drains(cluster).begin(0, [fake.pod("learner-0")], quiet)
     cluster.namespace = NAMESPACE
-    with alone_in(cluster, lost=quiet, say=quiet):
+    with lock_namespace(cluster, lost=quiet, echo=quiet):
         assert fake.objects["Node"]["node-a"]["spec"]["unschedulable"]
 
 
@@ -226,7 +226,7 @@ def test_lost_lease_is_reported(
 ) -> None:
     monkeypatch.setattr("diloco_fleet.chaos.kubernetes.lease._RENEW_S", 0.01)
     told: list[str] = []
-    with alone_in(cluster, lost=told.append, say=quiet):
+    with lock_namespace(cluster, lost=told.append, echo=quiet):
         taken = copy.deepcopy(fake.objects["Lease"][LEASE])
         taken["metadata"]["resourceVersion"] = "another"
         taken["spec"]["holderIdentity"] = "another"
@@ -245,7 +245,7 @@ def test_a_lease_that_was_renewed_without_an_answer_is_still_held(
 ) -> None:
     monkeypatch.setattr("diloco_fleet.chaos.kubernetes.lease._RENEW_S", 0.01)
     told: list[str] = []
-    with alone_in(cluster, lost=told.append, say=quiet):
+    with lock_namespace(cluster, lost=told.append, echo=quiet):
         lease = copy.deepcopy(fake.objects["Lease"][LEASE])
         lease["metadata"]["resourceVersion"] = "unanswered"
         fake.objects["Lease"][LEASE] = lease
@@ -275,7 +275,7 @@ def test_a_lease_is_lost_before_it_ends_though_its_renewal_hangs(
         return write(lease)
 
     monkeypatch.setattr(cluster, "write_lease", hang)
-    with alone_in(cluster, lost=told.append, say=quiet):
+    with lock_namespace(cluster, lost=told.append, echo=quiet):
         until(lambda: bool(told), "it is told")
         answers.set()
     assert told == [f"loss of Lease {LEASE}"]

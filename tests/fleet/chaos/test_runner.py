@@ -10,7 +10,7 @@ from decoupled_diloco.errors import DilocoError, Reason, UsageError
 from diloco_fleet.chaos.injector import refuse_impossible
 from diloco_fleet.chaos.judge import Verdict
 from diloco_fleet.chaos.result import Result
-from diloco_fleet.chaos.runner import Interruption, World, run_scenario
+from diloco_fleet.chaos.runner import Interruption, Runtime, run_scenario
 from diloco_fleet.chaos.sample import Sample
 from diloco_fleet.chaos.scenario import Fault, FaultKind, Hypothesis, Scenario
 from diloco_fleet.chaos.schedule import draw_schedule
@@ -37,18 +37,18 @@ def run(
 ) -> tuple[Result, list[str]]:
     interruption, said = Interruption(), []
 
-    def say(line: str) -> None:
+    def echo(line: str) -> None:
         said.append(line)
         on_line(line, interruption)
 
     chosen = scenario(*faults)
-    world = World(
-        say=say,
+    runtime = Runtime(
+        echo=echo,
         wall=injector.fleet.now,
         sleep=injector.fleet.sleep,
         interruption=interruption,
     )
-    result, _ = run_scenario(chosen, draw_schedule(chosen, 0), injector, world, seed=0)
+    result, _ = run_scenario(chosen, draw_schedule(chosen, 0), injector, runtime, seed=0)
     return result, said
 
 
