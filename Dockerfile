@@ -9,15 +9,15 @@
 # A torch wheel in wheels/ is taken instead of the index's; it enters no layer.
 ARG BASE=python:3.11-slim-bookworm
 
-# Everything pinned that the project needs, and nothing of the project: this layer changes with the lock.
+# Only the pinned dependencies, so this layer changes only with the lock file.
 FROM ${BASE} AS dependencies
 ARG TORCH_INDEX=https://download.pytorch.org/whl/cpu
 ENV PIP_DISABLE_PIP_VERSION_CHECK=1 PIP_ROOT_USER_ACTION=ignore
 WORKDIR /build
 COPY pyproject.toml requirements.lock ./
 COPY scripts/image_requirements.py scripts/
-# Compiled here: on a read-only root every start would compile torch anew. What of torch is for building
-# against it, or for its own tests, stays out.
+# Compile bytecode now: on a read-only root, every start would recompile torch. The parts of torch
+# that serve only extension builds and its own tests are left out.
 RUN --mount=type=bind,source=wheels,target=/wheels \
     --mount=type=cache,target=/root/.cache/pip \
     set -eu; \
@@ -45,8 +45,8 @@ COPY diloco_fleet diloco_fleet
 RUN pip wheel --quiet --no-deps --no-build-isolation --wheel-dir /dist .
 
 FROM ${BASE} AS runtime
-# Numeric, so that orchestrators can verify that it is not root. The folders are mount points: a new
-# volume takes their owner.
+# The user is numeric so that orchestrators can verify that it is not root. The folders are mount
+# points, and a new volume inherits their owner.
 RUN groupadd --gid 10001 diloco \
  && useradd --uid 10001 --gid 10001 --no-create-home --home-dir /tmp --shell /usr/sbin/nologin diloco \
  && install --directory --owner 10001 --group 10001 --mode 0750 /var/lib/diloco \
@@ -72,7 +72,8 @@ WORKDIR /var/lib/diloco
 USER 10001:10001
 STOPSIGNAL SIGTERM
 
-# For slow links alone: it runs as root with NET_ADMIN, and nothing else, in another container's network.
+# Only for simulating slow links. It runs in another container's network, as root with only
+# NET_ADMIN.
 FROM ${BASE} AS link
 RUN apt-get update \
  && apt-get install --yes --no-install-recommends iproute2 \

@@ -1,4 +1,4 @@
-# Everything here makes its own environment in .venv when it is first needed; see `make help`.
+# Every target creates the environment in .venv when it first needs it. See `make help`.
 
 SHELL := bash
 .SHELLFLAGS := -euo pipefail -c
@@ -7,23 +7,23 @@ SHELL := bash
 
 VENV := .venv
 BIN := $(VENV)/bin
-# The libraries of integrations, laid over it.
+# A second environment that adds the integrations' libraries to .venv.
 LAYER := .venv-integrations
 
-# Which torch: cpu, cuda or existing. Without a word, what the environment was made with.
+# Which torch: cpu, cuda or existing. Defaults to the choice that the environment was made with.
 TORCH ?= $(or $(shell cat $(VENV)/diloco-torch 2>/dev/null),cpu)
 ifeq ($(filter cpu cuda existing,$(TORCH)),)
 $(error TORCH is '$(TORCH)'; one of cpu, cuda, existing)
 endif
 
-# Shortest inner step of `make run`, seconds: four learners share two cores at equal speeds with it.
+# Minimum inner step of `make run`, seconds. It keeps four learners on two cores equally fast.
 PACE ?= 0.2
 
-# More for the command: make run ARGS="--learners 2", make test ARGS="-k layout"
+# Extra arguments: make run ARGS="--learners 2", make test ARGS="-k layout"
 ARGS ?=
 
-# The packages are installed without bytecode; every process of a fleet would compile torch anew where
-# the surrounding shell forbids to write it. It lies in the environment, never beside the sources.
+# The packages are installed without bytecode. If the shell forbade writing it, every process of a
+# fleet would recompile torch. The bytecode goes into the environment, not beside the sources.
 export PYTHONDONTWRITEBYTECODE :=
 export PYTHONPYCACHEPREFIX := $(CURDIR)/$(VENV)/bytecode
 
@@ -86,9 +86,9 @@ help:
 run: $(STAMP)
 	@$(BIN)/diloco run --pace $(PACE) $(ARGS)
 
-# Two workers at most: the tests start real processes. A file's tests stay together and in order, and
-# files begin in the order that tests/conftest.py gives them: the long ones first.
-# Plugins are named: with TORCH=existing, those of the surrounding Python would join in.
+# At most two workers, because the tests start real processes. A file's tests stay together and in
+# order. Files start in the order set by tests/conftest.py, longest first.
+# Plugins are listed because TORCH=existing would also load those of the surrounding Python.
 PYTEST_ENV := OMP_NUM_THREADS=1 PYTEST_DISABLE_PLUGIN_AUTOLOAD=1
 PYTEST := -m pytest -p xdist -p asyncio -p timeout -p pytest_cov -p hypothesispytest \
 	-q -n 2 --dist loadfile --no-loadscope-reorder
@@ -106,8 +106,8 @@ test-integrations: $(LAYER)/.installed
 	@$(PYTEST_ENV) $(LAYER)/bin/python $(PYTEST) \
 		tests/extras tests/compatibility/test_released_surface.py $(ARGS)
 
-# One part after the other, also with -j: each needs the machine to itself. A failure does not stop
-# the later parts, so that one long run shows everything.
+# The parts run in sequence, even with -j, because each needs the whole machine. A failure does not
+# stop later parts, so one long run shows every failure.
 .PHONY: test-release
 test-release:
 	@failed=; for part in $(RELEASE_PARTS); do \
@@ -175,7 +175,7 @@ protos: $(STAMP)
 	@PATH="$(CURDIR)/$(BIN):$$PATH" $(BIN)/python -m grpc_tools.protoc -I protos \
 		--python_out=protos --grpc_python_out=protos --mypy_out=protos --mypy_grpc_out=protos $(PROTOS)
 
-# What the messages of a released version are; `make lint` lets nobody break them.
+# Records the protobuf messages of a release. `make lint` rejects changes that break them.
 .PHONY: released-protos
 released-protos: $(STAMP)
 	@$(BIN)/buf build protos --exclude-source-info --output "protos/released/$$(PYTHONPATH=protos \
@@ -198,7 +198,7 @@ paper-%: FORCE
 quality: $(STAMP)
 	@OMP_NUM_THREADS=1 $(BIN)/python -u -m benchmarks.quality $(ARGS)
 
-# One after the other, also with -j: each needs the machine to itself.
+# These run in sequence, even with -j, because each needs the whole machine.
 .PHONY: bench
 bench:
 	@for name in $(BENCHMARKS); do $(MAKE) --no-print-directory "bench-$$name"; done

@@ -12,7 +12,7 @@ services:
       context: ..
       target: link
     network_mode: service:learner-b
-    # The kernel lets root with NET_ADMIN alone change the network; this container holds nothing else.
+    # Changing the network requires root with NET_ADMIN. This container has no other capability.
     user: "0:0"
     cap_drop: [ALL]
     cap_add: [NET_ADMIN]
@@ -28,7 +28,8 @@ services:
         trap 'tc qdisc del dev eth0 root; exit 0' TERM INT
         tc qdisc replace dev eth0 root tbf rate ${LINK_RATE:-10mbit} burst 32kbit latency ${LINK_LATENCY:-400ms}
         tc qdisc show dev eth0
-        # Who is started again has a network of its own: so is this one, to follow it there.
+        # A restarted learner gets a new network namespace, so this container must restart to follow
+        # it.
         while tc qdisc show dev eth0 | grep -q tbf; do sleep 2 & wait $$!; done
         exit 1
     healthcheck:

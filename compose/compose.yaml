@@ -1,11 +1,11 @@
-# A whole fleet on one machine: `docker compose up --build` in this folder. docs/deploy-compose.md tells
-# the rest; .env.example lists what can be set.
+# A whole fleet on one machine: run `docker compose up --build` in this folder. See
+# docs/deploy-compose.md, and .env.example for the settings.
 #
-#   hub    Redis and the synchronizers; nobody else reaches Redis
+#   hub    Redis and the synchronizers; no other service reaches Redis
 #   dc-a   a datacenter: synchronizers, evaluator, learners of service `learner`
 #   dc-b   another one: synchronizers, learners of service `learner-b`
 #
-# Learners dial the synchronizers and nobody dials them, so each datacenter needs no more than that.
+# Learners only make outbound connections, to the synchronizers.
 name: decoupled-diloco
 
 x-hardened: &hardened
@@ -26,15 +26,15 @@ x-synchronizer: &synchronizer
     target: synchronizer
     args: {TORCH_INDEX: "${TORCH_INDEX:-https://download.pytorch.org/whl/cpu}"}
   restart: unless-stopped
-  # Longer than --drain-s: rounds in flight are finished, then the lease is given back.
+  # Longer than --drain-s, so the leader can finish rounds in flight and release its lease.
   stop_grace_period: 30s
   networks: [hub, dc-a, dc-b]
   labels: {org.decoupled-diloco.role: synchronizer}
   environment:
     DILOCO_ADDRESS: 0.0.0.0:50051
-    # Said aloud: see x-learner.
+    # Allows plaintext; see x-learner.
     DILOCO_INSECURE: "true"
-    # Status page and metrics: they only show.
+    # The status page and metrics are read-only.
     DILOCO_HTTP_ADDRESS: 0.0.0.0:8080
     DILOCO_STORE: /var/lib/diloco/store
     DILOCO_SNAPSHOTS: /var/lib/diloco/run/snapshots
@@ -63,8 +63,8 @@ x-trainer: &trainer
 
 x-learner: &learner
   <<: *trainer
-  # Containers under --scale are told apart by the id that each keeps in a volume of its own (`self`); with
-  # leased data any number of them may come and go. A drained learner ends with 0, so that it stays away.
+  # Under --scale, each container keeps its learner id in its own volume (`self`). With leased data,
+  # any number of them may join and leave. A drained learner exits with 0, so it is not restarted.
   command:
     - train
     - --address=synchronizer:50051,standby:50051
@@ -75,12 +75,12 @@ x-learner: &learner
     - --metrics-address=0.0.0.0:8080
     - --pace=${PACE:-0}
   environment: &dials
-    # Said aloud: gradients and settings cross dc-a and dc-b in plaintext and nobody is asked who they are.
-    # That is for networks that are yours alone, such as those of one machine; tls.yaml for all others.
+    # Allows plaintext: gradients and settings cross dc-a and dc-b unencrypted and unauthenticated.
+    # Use this only on a private network, such as within one machine. Otherwise use tls.yaml.
     DILOCO_INSECURE: "true"
     OMP_NUM_THREADS: ${OMP_NUM_THREADS:-1}
   restart: on-failure
-  # The inner step under way is finished, and the synchronizer hears a goodbye.
+  # Enough to finish the current inner step and notify the synchronizer.
   stop_grace_period: 30s
   volumes:
     - run:/var/lib/diloco/run
@@ -88,7 +88,7 @@ x-learner: &learner
   depends_on:
     prepare: {condition: service_completed_successfully}
     synchronizer: {condition: service_healthy}
-    # Not awaited, but told to stop after this one.
+    # Not awaited at startup. The dependency only makes it stop after this service.
     standby: {condition: service_started}
   healthcheck:
     test:
@@ -107,8 +107,9 @@ services:
   redis:
     <<: *hardened
     image: redis:7-bookworm
-    # No password: the network `hub` is the synchronizers' alone. Every write is forced out before it is
-    # answered: a Redis that forgot its last second could name a standby as in sync that no longer is.
+    # No password, because only the synchronizers are on the `hub` network. Redis syncs every write
+    # to disk before it answers. If it lost its last second, it could list a standby as in sync that
+    # no longer is.
     command: [redis-server, --appendonly, "yes", --appendfsync, always, --save, "", --protected-mode, "no"]
     user: redis
     restart: unless-stopped
@@ -122,7 +123,7 @@ services:
       timeout: 5s
       retries: 5
 
-  # Writes settings, corpus and the synchronizers' key, or takes those that are there, and ends.
+  # Writes the settings, the corpus and the synchronizers' key unless they exist, then exits.
   prepare:
     <<: *trainer
     entrypoint: [diloco, prepare]
@@ -133,7 +134,7 @@ services:
       DILOCO_DATA: ${DATA_DIR:+/data}
       DILOCO_DATA_MODE: leases
       DILOCO_NUM_LEARNERS: ${DILOCO_NUM_LEARNERS:-3}
-      # Without a value: as in the shell or in .env, else not given.
+      # A variable without a value comes from the shell or .env, or stays unset.
       DILOCO_TOTAL_GLOBAL_STEPS:
       DILOCO_QUORUM:
       DILOCO_SYNC_INTERVAL:
@@ -167,7 +168,7 @@ services:
     ports: ["127.0.0.1:${SYNCHRONIZER_PORT:-50051}:50051", "127.0.0.1:${STATUS_PORT:-8080}:8080"]
     volumes: [run:/var/lib/diloco/run, key:/var/lib/diloco/key:ro, store-0:/var/lib/diloco/store]
 
-  # The same, with a store of its own: whichever of the two does not lead is the standby.
+  # A second synchronizer with its own store. Either may lead; the other is the standby.
   standby:
     <<: *synchronizer
     command:
@@ -191,7 +192,7 @@ services:
     networks: [dc-b]
     labels: {org.decoupled-diloco.role: learner, org.decoupled-diloco.datacenter: b}
 
-  # Measures the published copy now and then, and writes the model at the end of the run.
+  # Evaluates the published copy periodically and writes the model at the end of the run.
   evaluator:
     <<: *trainer
     command:
@@ -201,7 +202,7 @@ services:
       - --every=${EVALUATE_EVERY:-50}
     environment: *dials
     restart: on-failure
-    # Told to stop, it writes the model first.
+    # It writes the model before it stops.
     stop_grace_period: 60s
     networks: [dc-a]
     labels: {org.decoupled-diloco.role: evaluator}

@@ -1,6 +1,6 @@
 # Prometheus and Grafana with the dashboard:
 #   docker compose -f compose.yaml -f observability.yaml up
-# Both are on 127.0.0.1 alone, and Grafana shows everything to whoever reaches it, and changes nothing.
+# Both listen only on 127.0.0.1. Grafana is read-only and needs no login.
 x-hardened: &hardened
   init: true
   read_only: true

@@ -1,7 +1,7 @@
-# TLS on every connection, with certificates of an authority of the fleet's own:
+# Mutual TLS on every connection, with certificates from the fleet's own authority:
 #   docker compose -f compose.yaml -f tls.yaml up
-# Each process shows who it is. Learners under --scale take one certificate each of those of their datacenter,
-# MAX_LEARNERS of them, and are whom it names. Redis has a certificate and a user for the synchronizers.
+# Each datacenter has MAX_LEARNERS certificates. A learner under --scale claims one and uses its
+# name as learner id. Redis has a certificate, and a user for the synchronizers.
 x-hardened: &hardened
   init: true
   read_only: true
@@ -36,8 +36,9 @@ x-viewer: &viewer
     DILOCO_TLS_CA: /var/lib/diloco/certs/viewer/evaluator/ca.crt
 
 services:
-  # Makes what is missing or has less than a third of its time left, and ends. To renew later, at any time:
-  # docker compose -f compose.yaml -f tls.yaml run --rm certs; nobody needs a restart.
+  # Issues certificates that are missing or have less than a third of their validity left, then
+  # exits. To renew at any time, without restarting the fleet:
+  #   docker compose -f compose.yaml -f tls.yaml run --rm certs
   certs:
     <<: *hardened
     image: decoupled-diloco/learner:${IMAGE_TAG:-dev}
@@ -52,7 +53,7 @@ services:
     network_mode: none
     labels: {org.decoupled-diloco.role: certs}
     volumes:
-      # The key of the authority, which nobody else sees.
+      # The authority's key. No other service mounts it.
       - authority:/var/lib/diloco/certs/authority
       - synchronizer-certs:/var/lib/diloco/certs/synchronizer
       - learner-certs:/var/lib/diloco/certs/learner
@@ -61,8 +62,8 @@ services:
       - redis-certs:/var/lib/diloco/certs/redis
     healthcheck: {disable: true}
 
-  # Its certificate, and the password of the synchronizers, come from `certs`, whose files its group may read.
-  # It reads them once, so it ends when they are newer than itself, and is started again; rounds go on meanwhile.
+  # Redis reads its certificate and the synchronizers' password from `certs`, through its group. It
+  # reads them only once, so it exits and restarts when they change. Rounds continue meanwhile.
   redis:
     group_add: ["10001"]
     command:
@@ -85,7 +86,7 @@ services:
     depends_on: *certified
     volumes: [./redis/users.acl:/etc/diloco/users.acl:ro, redis-certs:/var/lib/diloco/certs/redis:ro]
     healthcheck:
-      # Nobody may do more without the password of the synchronizers.
+      # Anything more requires the synchronizers' password.
       test:
         - CMD-SHELL
         - >-
@@ -96,7 +97,7 @@ services:
     <<: *synchronizer
     environment:
       DILOCO_INSECURE: "false"
-      # Status page and metrics only show.
+      # The status page and metrics are read-only.
       DILOCO_HTTP_INSECURE: "true"
       DILOCO_HEALTH_ADDRESS: 127.0.0.1:50059
       DILOCO_DENIED_FILE: /var/lib/diloco/certs/synchronizer/denied

@@ -1,17 +1,17 @@
 #!/usr/bin/env python3
-"""Says why each package of requirements.lock is there, asks for advisories, lists what images hold.
+"""Explains each package in requirements.lock, checks for advisories and lists image contents.
 
-Run it with the environment's Python, whose packages say what they need (`make audit`). Writes to
-artifacts/ (or --output):
+Run it with the environment's Python (`make audit`), since it reads the installed packages'
+metadata. It writes to artifacts/ (or --output):
 
-    packages.txt            every pinned version, its license, who asks for it and in which range
-    advisories.json         what pip-audit found, where an advisory database can be reached
-    sbom-NAME.cdx.json      CycloneDX: `environment` is the whole lock; the images that are built;
-                            `deployment` are those that compose/ and k8s/ take from elsewhere
+    packages.txt            every pinned version, its license, its dependents and their ranges
+    advisories.json         pip-audit's findings, if an advisory database can be reached
+    sbom-NAME.cdx.json      CycloneDX: `environment` is the whole lock, each built image has one,
+                            and `deployment` lists third-party images in compose/ and k8s/
 
-What the base images hold is not in it: that is what a scanner of images reads off a built one.
+The contents of the base images are not listed. Use an image scanner for those.
 
-Exit code 1 where an advisory concerns a pinned version, a package has no reason to be there, or the
+Exits with 1 if an advisory concerns a pinned version, nothing requires a pinned package, or the
 lock and the environment differ.
 """
 
@@ -76,7 +76,7 @@ class Package:
 
     @property
     def reason(self) -> str:
-        """Why it is there; empty where nobody wants it."""
+        """Why the package is pinned; empty if nothing requires it."""
         asked = [f"asked for: {x}" for x in self.asked]
         needed = [f"{name} {taken}".strip() for name, taken in sorted(self.needed_by.items())]
         return "; ".join([*asked, *([f"needed by {', '.join(needed)}"] if needed else [])])
@@ -90,7 +90,7 @@ def read_lock(text: str) -> dict[str, str]:
 
 
 def asked_for() -> list[tuple[Requirement, str]]:
-    """What pyproject.toml asks for, with where it says so."""
+    """Returns the requirements of pyproject.toml, each with the section that lists it."""
     document = tomllib.loads((ROOT / "pyproject.toml").read_text())
     project = document["project"]
     parts = {"dependencies": project["dependencies"]}
@@ -107,7 +107,7 @@ def asked_for() -> list[tuple[Requirement, str]]:
 def explained(
     pinned: Mapping[str, str], roots: Iterable[tuple[Requirement, str]]
 ) -> dict[str, Package]:
-    """Every pinned package with who wants it, by name."""
+    """Returns every pinned package with its dependents, by name."""
     packages = {name: Package(name, version) for name, version in pinned.items()}
     pending: list[tuple[str, frozenset[str]]] = []
     for requirement, where in roots:
@@ -133,7 +133,7 @@ def explained(
 
 
 def needs_of(name: str, extras: frozenset[str]) -> list[Requirement]:
-    """What an installed package needs here, with some of its extras."""
+    """Returns the requirements of an installed package and the given extras on this platform."""
     try:
         texts = importlib.metadata.distribution(name).requires or []
     except importlib.metadata.PackageNotFoundError:
@@ -163,7 +163,7 @@ def license_of(name: str) -> str:
 
 
 def problems(packages: Mapping[str, Package]) -> list[str]:
-    """Where lock and environment differ, and pins that nobody asks for."""
+    """Lists differences between lock and environment, and pins that nothing requires."""
     found = [f"{x.name}=={x.version}: nobody asks for it; run make lock"
              for x in packages.values() if not x.reason]  # fmt: skip
     for package in packages.values():
@@ -207,13 +207,13 @@ def targets_of(dockerfile: str) -> dict[str, list[str]]:
 
 
 def debian_packages(stage: str) -> list[str]:
-    """What a stage of the Dockerfile installs with apt-get."""
+    """Returns the packages that a stage of the Dockerfile installs with apt-get."""
     commands = re.findall(r"apt-get install ([^&;\n]+)", stage)
     return [x for command in commands for x in command.split() if not x.startswith("-")]
 
 
 def base_of(dockerfile: str) -> str:
-    """The image that all of them begin with."""
+    """Returns the base image of all targets."""
     return re.findall(r"(?m)^ARG BASE=(\S+)$", dockerfile)[0]
 
 
@@ -261,7 +261,7 @@ def package_component(package: Package) -> Component:
 def bill(
     name: str, version: str, packages: Mapping[str, Package], others: Iterable[Component] = ()
 ) -> Bom:
-    """A bill of materials with who needs what."""
+    """Builds a bill of materials, including the dependency graph."""
     bom = Bom()
     bom.metadata.component = Component(
         type=ComponentType.APPLICATION, name=name, version=version, bom_ref=name
@@ -304,7 +304,7 @@ def bills(packages: Mapping[str, Package], version: str) -> dict[str, Bom]:
 
 
 def is_reachable(url: str) -> bool:
-    """Whether a server answers, whatever it says."""
+    """Whether a server answers, with any status."""
     try:
         urllib.request.urlopen(url, timeout=PROBE_TIMEOUT_S).close()
     except urllib.error.HTTPError:
@@ -334,7 +334,7 @@ def ask_advisories(tool: Path, output: Path) -> int:
 
 
 def main() -> int:
-    """Writes everything; the exit code."""
+    """Writes all reports and returns the exit code."""
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("--output", type=Path, default=ROOT / "artifacts")
     parser.add_argument("--offline", action="store_true", help="ask nobody")

@@ -23,7 +23,7 @@ export DEBIAN_FRONTEND=noninteractive RUNLEVEL=1 # packages start no services
 
 say() { echo "container-engine: $*"; }
 
-# Ends with 69: whoever calls may go on without containers.
+# Exits with 69, so that the caller can continue without containers.
 unavailable() {
     [[ $# -lt 2 || ! -f $2 ]] || tail -n 20 "$2" >&2
     say "no container engine: $1" >&2
@@ -46,7 +46,7 @@ mirror() {
     apt-get indextargets --format '$(SITE)' 'Release: bookworm' 'Created-By: Packages' | sed -n 1p
 }
 
-# Waits where somebody else is installing.
+# Waits if another installation is running.
 apt_install() {
     apt-get -o DPkg::Lock::Timeout=300 install -y -q --no-install-recommends "$@"
 }
@@ -107,7 +107,7 @@ make_base() {
         unavailable "debootstrap cannot be installed" "$STATE/apt.log"
     local folder=$STATE site
     site=$(mirror)
-    # In memory where there is room: debootstrap forces thousands of small files out.
+    # Use memory if there is room, because debootstrap syncs thousands of small files.
     if [[ $(df -m --output=avail /dev/shm | tail -n 1) -gt 1000 ]] &&
         ! grep -qE ' /dev/shm [^ ]+ [^ ]*(noexec|nodev)' /proc/mounts; then
         folder=/dev/shm
@@ -173,7 +173,7 @@ EOF
 make_standins() {
     has_image "$BASE_IMAGE" || make_base
     rm -rf "$STATE/standin" && mkdir -p "$STATE/standin/ca" && touch "$STATE/standin/ca/.keep"
-    # What this machine trusts beside the usual authorities, so that pip in a build trusts it, too.
+    # This machine's extra certificate authorities, so that pip in a build trusts them too.
     cp /usr/local/share/ca-certificates/*.crt "$STATE/standin/ca/" 2>/dev/null || true
     local image
     for image in "$@"; do
@@ -204,7 +204,7 @@ down() {
     local pid
     pid=$(cat "$STATE/dockerd.pid.ours")
     rm -f "$STATE/dockerd.pid.ours"
-    # Not another process that has the number by now.
+    # Make sure that the pid has not been reused by another process.
     [[ $(cat "/proc/$pid/comm" 2>/dev/null) == dockerd ]] || return 0
     kill "$pid"
     for _ in $(seq 120); do

@@ -75,7 +75,7 @@ trap 'exit 130' INT TERM
 step "building images"
 scripts/build-images.sh "$IMAGE_TAG"
 step "running tests"
-# In the background: who ends this script does not wait for them.
+# Run in the background, so that a signal to this script is handled at once.
 PYTEST_DISABLE_PLUGIN_AUTOLOAD=1 CONTAINER_TESTS=1 "$PYTHON" -m pytest -p timeout -p asyncio -q \
     tests/deploy/containers "$@" &
 tests=$!

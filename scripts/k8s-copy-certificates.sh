@@ -21,11 +21,11 @@ if [[ -z $names ]]; then
         "learner-certificates.yaml, and are the Certificates ready?" >&2
     exit 1
 fi
-# Made where it is missing, and never applied: that would take from it the labels of the overlay.
+# Create the namespace only if it is missing. Applying it would remove the overlay's labels.
 kubectl --context "$there" get namespace "$namespace" >/dev/null 2>&1 ||
     kubectl --context "$there" create namespace "$namespace" >/dev/null
 for name in $names; do
-    # The three files alone: nothing else of the Secret is of use there.
+    # Copy only the data. The Secret's metadata is of no use in the other cluster.
     files=$(kubectl --context "$hub" --namespace "$namespace" get secret "$prefix$name" --output \
         'go-template={{range $key, $value := .data}}{{printf "  %s: %s\n" $key $value}}{{end}}')
     printf 'apiVersion: v1\nkind: Secret\ntype: kubernetes.io/tls\nmetadata:\n  name: %s\ndata:\n%s\n' \

@@ -14,11 +14,11 @@ if [[ $# -lt 2 || $# -gt 3 ]]; then
 fi
 hub=$1 there=$2 namespace=${3:-diloco}
 
-# Made where it is missing, and never applied: that would take from it the labels of the overlay.
+# Create the namespace only if it is missing. Applying it would remove the overlay's labels.
 kubectl --context "$there" get namespace "$namespace" >/dev/null 2>&1 ||
     kubectl --context "$there" create namespace "$namespace" >/dev/null
 for name in synchronizer synchronizer-2-tls; do
-    # What it holds alone: nothing else of the Secret is of use there.
+    # Copy only the data. The Secret's metadata is of no use in the other cluster.
     if ! files=$(kubectl --context "$hub" --namespace "$namespace" get secret "$name" --output \
         'go-template={{range $key, $value := .data}}{{printf "  %s: %s\n" $key $value}}{{end}}'); then
         echo "error: the hub has no Secret $name in namespace $namespace: is it overlays/hub-standby, and is" \

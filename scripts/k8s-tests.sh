@@ -18,7 +18,7 @@ if [[ -z ${KUBECONFIG:-} ]]; then
     echo "cluster tests: SKIPPED, no KUBECONFIG is given: make test-k8s KUBECONFIG=FILE IMAGE=NAME:TAG"
     exit 0
 fi
-# As it was meant where this was called: it is a list, as PATH is.
+# Resolve paths against the caller's directory. The value is a list, like PATH.
 files= found=
 IFS=: read -r -a given <<<"$KUBECONFIG"
 for file in "${given[@]}"; do
@@ -36,14 +36,14 @@ cd "$(dirname "$0")/.."
 export IMAGE=${IMAGE:-decoupled-diloco/learner:dev}
 export REDIS_IMAGE=${REDIS_IMAGE:-redis:7-bookworm}
 PYTHON=${PYTHON:-$PWD/.venv/bin/python}
-# A number of a process alone has another run, of another machine or container, too.
+# A pid alone could collide with a run on another machine or in another container.
 export K8S_NAMESPACE=${TEST_NAMESPACE:-diloco-test-$(date +%Y%m%d-%H%M%S)-$$-$RANDOM}
 OURS=app.kubernetes.io/part-of=decoupled-diloco
 TEST=decoupled-diloco/test
 
 step() { echo "cluster tests: $* ($SECONDS s)"; }
 
-# Everything that a run of these tests has made in a namespace that was there before, and its claims.
+# Everything that these tests create in an existing namespace, including volume claims.
 clear_namespace() {
     kubectl --namespace "$K8S_NAMESPACE" delete --selector "$TEST" --cascade=foreground --timeout=600s \
         statefulsets,jobs,pods,services,configmaps,secrets,serviceaccounts,poddisruptionbudgets,networkpolicies >/dev/null &&
@@ -54,7 +54,7 @@ remove() {
     local code=$?
     trap - EXIT
     trap '' INT TERM
-    if [[ -n ${tests:-} ]]; then # which open again what nodes they have closed
+    if [[ -n ${tests:-} ]]; then # the tests uncordon the nodes that they cordoned
         kill "$tests" 2>/dev/null || true
         wait "$tests" || true
     fi
@@ -62,7 +62,7 @@ remove() {
     if [[ $code != 0 ]]; then
         kubectl --namespace "$K8S_NAMESPACE" get pods,jobs,pvc,pdb --output wide || true
         kubectl --namespace "$K8S_NAMESPACE" get events --sort-by=.lastTimestamp | tail -n 40 || true
-        # One that has not begun to run yet has none, and the others have.
+        # A pod that has not started has no logs, but the others do.
         kubectl --namespace "$K8S_NAMESPACE" logs --prefix --tail 40 --all-containers --ignore-errors \
             --selector "$OURS" || true
     fi
@@ -112,7 +112,7 @@ else
     kubectl label namespace "$K8S_NAMESPACE" pod-security.kubernetes.io/enforce=restricted >/dev/null
 fi
 step "running tests in namespace $K8S_NAMESPACE"
-# In the background: who ends this script does not wait for them.
+# Run in the background, so that a signal to this script is handled at once.
 PYTEST_DISABLE_PLUGIN_AUTOLOAD=1 "$PYTHON" -m pytest -p timeout -p asyncio -q --timeout 7200 tests/deploy/k8s "$@" &
 tests=$!
 wait "$tests"

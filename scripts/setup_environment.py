@@ -181,7 +181,7 @@ def say(text: str) -> None:
 
 
 def stop(text: str) -> None:
-    """Ends with one line that says why."""
+    """Exits with a one-line reason."""
     sys.exit(f"error: {text}")
 
 

@@ -1,6 +1,6 @@
-"""Writes what k8s/components/monitoring has of compose/observability: alerts, dashboard.
+"""Copies the alerts and dashboard from compose/observability to k8s/components/monitoring.
 
-kustomize takes no files from outside a folder of its own, so these are copies; a test compares.
+kustomize cannot read files outside its own folder. A test checks that the copies are current.
 """
 
 from __future__ import annotations
@@ -53,7 +53,7 @@ def manifests() -> dict[Path, str]:
 
 
 def main() -> int:
-    """Writes them."""
+    """Writes the manifests."""
     for path, content in manifests().items():
         path.write_text(content, encoding="utf-8")
         print(f"wrote {path.relative_to(ROOT)}")

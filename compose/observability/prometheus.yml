@@ -1,4 +1,4 @@
-# Whoever leads exports the fleet, who follows exports itself, and every learner exports itself.
+# The leader exports the fleet's metrics. Standbys and learners export their own.
 global:
   scrape_interval: 5s
   evaluation_interval: 5s
@@ -10,7 +10,7 @@ scrape_configs:
     static_configs:
       - targets: ["synchronizer:8080", "standby:8080"]
 
-  # Learners come and go: every address that these names have is one of them.
+  # Learners join and leave, so every address of these DNS names is scraped.
   - job_name: learner
     dns_sd_configs:
       - names: [learner, learner-b]

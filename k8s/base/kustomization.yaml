@@ -1,5 +1,5 @@
-# One fleet in one namespace of one cluster. It says neither how connections are secured nor which image is
-# meant: components/tls or components/plaintext, and an overlay, do.
+# One fleet in one namespace of one cluster. Add components/tls or components/plaintext to choose
+# the connection security, and an overlay to choose the images.
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 namespace: diloco

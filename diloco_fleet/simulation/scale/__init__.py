@@ -1,1 +1,4 @@
-"""Fleets of millions of chips in virtual time: the real cores, without tensors (paper 3.3, E.1)."""
+"""Simulates millions of chips in virtual time, with the real cores and no tensors.
+
+See sections 3.3 and E.1 of the paper.
+"""

@@ -12,13 +12,13 @@ from diloco_fleet.simulation.scale.timeline import Floats, Span, Timeline
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Availability:
-    """What became of the time.
+    """Goodput and uptime of one simulation.
 
     Attributes:
-        goodput: share of the allocated time of all chips that went into completed steps; a step
-            without some slices counts less.
+        goodput: share of the allocated chip time that went into completed steps. A step with
+            missing slices counts proportionally less.
         uptime: share of the time in which at least one learner was stepping.
-        downtime_s: time in which none was, seconds.
+        downtime_s: time in which no learner was stepping, seconds.
     """
 
     goodput: float
@@ -29,11 +29,11 @@ class Availability:
 def measure_availability(
     timelines: Sequence[Timeline], training: Sequence[Sequence[Span]], until_s: float
 ) -> Availability:
-    """Adds up the first ``until_s`` seconds.
+    """Measures goodput and uptime over the first ``until_s`` seconds.
 
     Args:
-        timelines: what the chips of each learner could do.
-        training: when each learner had a process that had joined and recovered.
+        timelines: the steps that each learner's chips could complete.
+        training: the spans in which each learner's process had joined and recovered.
         until_s: end of the simulated time.
     """
     useful_s = allocated_s = 0.0
@@ -51,7 +51,7 @@ def measure_availability(
 
 
 def summarize(goodput: float, stepping: Floats, until_s: float) -> Availability:
-    """Adds the time that none of ``stepping`` ([spans, 2], seconds, in any order) covers."""
+    """Computes uptime from ``stepping`` ([spans, 2], seconds, in any order)."""
     begins = np.append(np.sort(stepping[:, 0]), until_s)
     ends = np.append(0.0, np.sort(stepping[:, 1]))
     downtime_s = float(np.sum((begins - ends).clip(min=0.0)))

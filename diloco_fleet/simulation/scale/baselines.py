@@ -1,7 +1,7 @@
-"""Methods in which workers wait for each other, on the same chips, links and failures.
+"""Synchronous baselines, on the same chips, links and failures as the simulated fleet.
 
-These are models: no code of this project runs in them. Each of the planned learners stands for a
-datacenter in a ring. Crashes of whole learners, scavenging and faults of the hub are left out.
+These are models and run none of this project's training code. Each planned learner stands for a
+datacenter in a ring. Learner crashes, scavenging and hub faults are not modelled.
 """
 
 from __future__ import annotations
@@ -27,14 +27,14 @@ _BACKWARD_SHARE: Final = 2 / 3
 
 
 def all_reduce_s(model: FleetModel, bits: float, num_sites: int) -> float:
-    """A ring all-reduce: 2 (D - 1) hops, each with one D-th of ``bits``; seconds."""
+    """Returns the seconds of a ring all-reduce: 2 (D - 1) hops of ``bits`` / D each."""
     return 2 * (num_sites - 1) * (model.transfer_s(bits / num_sites) + model.latency)
 
 
 def data_parallel(model: FleetModel, run: RunSettings, *, elastic: bool) -> Availability:
-    """One job on all chips: every failure stops all, and every step waits for the slowest site.
+    """Models one job on all chips, which stops on any failure and waits for the slowest site.
 
-    Gradients are reduced in bf16, from the start of the backward pass on.
+    Gradients are reduced in bf16, starting with the backward pass.
     """
     sites = [StepTimes(model, index, run.num_learners) for index in range(run.num_learners)]
     reduce_s = all_reduce_s(model, model.fragment_bits("bf16", 1), len(sites))
@@ -55,10 +55,10 @@ def data_parallel(model: FleetModel, run: RunSettings, *, elastic: bool) -> Avai
 
 
 def diloco(model: FleetModel, run: RunSettings, *, streaming: bool) -> Availability:
-    """Islands that fail on their own, but merge only when all have made the same steps.
+    """Models islands that fail independently but merge only after all reach the same step.
 
-    Synchronous DiLoCo reduces the whole model every H steps while everybody waits; Streaming DiLoCo
-    reduces one of P fragments at a time and waits for it tau steps later.
+    Synchronous DiLoCo blocks every H steps to reduce the whole model. Streaming DiLoCo reduces one
+    of P fragments at a time and waits for the result tau steps later.
     """
     count, interval = run.num_learners, run.sync_interval
     num_fragments, overlap = (run.num_fragments, run.overlap) if streaming else (1, 0)

@@ -1,4 +1,4 @@
-"""What the synchronizer decided, as tables, and the figures that follow from them."""
+"""Tables of the synchronizer's merge decisions, and the statistics derived from them."""
 
 from __future__ import annotations
 
@@ -13,12 +13,12 @@ import numpy as np
 from diloco_fleet.simulation.scale.timeline import Floats, Integers
 
 ROUND_COLUMNS: Final = ("published_at", "num_live", "measured_h")
-"""Of a round; the measured H is -1 where its fragment was not merged before."""
+"""Columns of a round. The measured H is -1 for the first merge of a fragment."""
 
 CONTRIBUTION_COLUMNS: Final = (
     "global_step", "base", "local_step", "num_steps", "num_tokens", "staleness",
 )  # fmt: skip
-"""Of a contribution; its weight follows from steps and tokens."""
+"""Columns of a contribution. Its weight follows from its steps and tokens."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -26,16 +26,17 @@ class Merging:
     """The published rounds of a simulation.
 
     Attributes:
-        num_rounds: how many there are.
-        num_contributions: pushes that they merged.
-        num_updates: updates sent: one to every live learner in every round.
-        participation: contributors over live learners; one that stands still is live.
-        measured_h: mean inner steps between two merges of a fragment; None without a second one.
+        num_rounds: number of published rounds.
+        num_contributions: number of merged pushes.
+        num_updates: updates sent, one to every live learner in every round.
+        participation: contributors divided by live learners. A stalled learner counts as live.
+        measured_h: mean inner steps between two merges of a fragment. None if no fragment was
+            merged twice.
         longest_gap_s: longest time without a published round, seconds.
-        contributors: rounds by their number of contributors.
-        staleness: contributions by the global steps from the newest update that their learner had
-            applied to the round that merged them; 1 is the least.
-        dropped: learners that were asked and left out, by reason.
+        contributors: histogram of the number of contributors per round.
+        staleness: histogram of the global steps between the newest update that a learner had
+            applied and the round that merged its contribution. The minimum is 1.
+        dropped: number of learners that were pulled but not merged, by reason.
         digest: SHA-256 over all columns of all rounds and contributions.
     """
 
@@ -54,12 +55,12 @@ class Merging:
 def tally(
     rounds: Floats, contributions: Iterable[Integers], dropped: Mapping[str, int], until_s: float
 ) -> Merging:
-    """Adds the tables up.
+    """Summarizes the tables of rounds and contributions.
 
     Args:
-        rounds: float64 [rounds, ROUND_COLUMNS], from global step 1 on.
-        contributions: int64 [n, CONTRIBUTION_COLUMNS] of one learner after the other.
-        dropped: see `Merging`; read after the last of ``contributions``.
+        rounds: float64 [rounds, ROUND_COLUMNS], starting at global step 1.
+        contributions: one int64 [n, CONTRIBUTION_COLUMNS] table per learner.
+        dropped: see `Merging`. It is read only after ``contributions`` is exhausted.
         until_s: end of the simulated time.
     """
     digest = hashlib.sha256(rounds.tobytes())

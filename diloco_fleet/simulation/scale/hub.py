@@ -1,4 +1,4 @@
-"""The synchronizer of a simulated fleet: the server's core, and what its effects take in time."""
+"""The synchronizer of a simulated fleet: the real core, with simulated delays for its effects."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 
 
 def version_of(term: int, global_step: int) -> Version:
-    """Without tensors, the global step stands for the digest."""
+    """Returns a version whose digest is the global step, since there are no tensors."""
     return Version(term, global_step, global_step.to_bytes(DIGEST_BYTES, "little"))
 
 
@@ -35,14 +35,14 @@ class Hub:
     """Leader, standby and Redis. The standby has every published round (replication ``one``).
 
     Attributes:
-        core: of who leads, or led last.
-        feed: gives that core an event; what reaches it after its leader's death is lost.
-        term: in which somebody leads; 0 while nobody does.
-        learners: all that there may be, by id.
-        connected: those whom the leader has let in.
-        rounds: rows of `ROUND_COLUMNS`, flat.
-        dropped: learners left out of them, by reason.
-        completed_at: when the last round of the run was published, seconds; infinite until then.
+        core: the core of the current or most recent leader.
+        feed: passes an event to that core. Events that arrive after the leader died are lost.
+        term: the current term, or 0 while there is no leader.
+        learners: all learners, connected or not, by id.
+        connected: the learners that the leader has admitted.
+        rounds: flattened rows of `ROUND_COLUMNS`.
+        dropped: number of learners left out of rounds, by reason.
+        completed_at: when the run's last round was published, seconds. Infinite until then.
     """
 
     def __init__(
@@ -102,13 +102,13 @@ class Hub:
         self.kernel.schedule(self.kernel.now + seconds, self.feed, event)
 
     def admit(self, learner: SimulatedLearner) -> Incarnation:
-        """Join, and the opening of the report stream."""
+        """Joins a learner and opens its report stream. Returns its new incarnation."""
         name = learner.learner_id
-        life = self.core.state.roster.next_incarnation(name, self.term)
-        self.feed(ev.LearnerJoined(learner_id=name, incarnation=life, shard=learner.index))
-        self.feed(ev.StreamOpened(learner_id=name, incarnation=life))
+        incarnation = self.core.state.roster.next_incarnation(name, self.term)
+        self.feed(ev.LearnerJoined(learner_id=name, incarnation=incarnation, shard=learner.index))
+        self.feed(ev.StreamOpened(learner_id=name, incarnation=incarnation))
         self.connected[name] = learner
-        return life
+        return incarnation
 
     def _set_timer(self) -> None:
         self._tick_at = self.core.calm_until
@@ -117,7 +117,7 @@ class Hub:
 
     def _tick(self, at: float) -> None:
         if at != self._tick_at:
-            return  # an earlier timer took its place
+            return  # an earlier timer replaced this one
         if at < self.core.calm_until:
             self._set_timer()
         else:
@@ -128,14 +128,14 @@ class Hub:
         if self.model.loss:
             for learner in self.connected.values():
                 learner.announce(schedule)
-        else:  # nothing holds it up: it reaches all at once
+        else:  # without packet loss, it reaches all learners at the same time
             arrival = (self.kernel.now + on_grid(self.model.latency), schedule)
             for learner in self.connected.values():
                 learner.schedules.append(arrival)
 
     def _pull(self, effect: ef.SendPull) -> None:
         request, step = self._request, effect.global_step
-        if request is None or request.global_step != step:  # all learners of a round get the same
+        if request is None or request.global_step != step:  # one request object per round
             request = self._request = PullRequest(
                 term=self.term, group=0, global_step=step, fragment=effect.fragment
             )
@@ -161,7 +161,7 @@ class Hub:
     def _complete(self, _: ef.Completed) -> None:
         self.completed_at = self.kernel.now
 
-    # -- fail-over -------------------------------------------------------------------------------
+    # -- failover --------------------------------------------------------------------------------
 
     def _lead(self, term: int, restored: Restored) -> None:
         self.term, self._tick_at, self._request = term, math.inf, None
@@ -178,7 +178,7 @@ class Hub:
         self.kernel.at(self.model.failover_every * self._deaths.expovariate(1.0), self._die)
 
     def _die(self) -> None:
-        """The standby leads once the lease has run out, and Redis is there to grant another."""
+        """Kills the leader. The standby takes over once the lease has expired and Redis is up."""
         self.term, self._tick_at = 0, math.inf
         for learner in list(self.connected.values()):
             learner.disconnect()
@@ -186,9 +186,9 @@ class Hub:
         while self._redis_away[1] <= at:
             self._redis_away = next(self._redis)
         begin, end = self._redis_away
-        self.kernel.schedule(end if begin <= at else at, self._take_over, self.kernel.now)
+        self.kernel.schedule(end if begin <= at else at, self._fail_over, self.kernel.now)
 
-    def _take_over(self, died_at: float) -> None:
+    def _fail_over(self, died_at: float) -> None:
         state = self.core.state
         restored = Restored(
             global_step=state.committed,

@@ -1,4 +1,4 @@
-"""A learner of a simulated fleet: the client's core, a timeline for its loop, pipes for gRPC."""
+"""A learner of a simulated fleet: the real core, driven by a timeline over simulated links."""
 
 from __future__ import annotations
 
@@ -19,21 +19,21 @@ from synchronizer_server.core.records import ContributionRecord
 
 
 class SimulatedLearner:
-    """One learner id through all its lives.
+    """One learner id across all its incarnations.
 
-    Schedules and updates matter at a boundary only: they wait in queues with the time of their
-    arrival, and are no events. Nothing of a stamp changes between two boundaries, so a copy is
-    stamped when it is asked for: most never are.
+    Schedules and updates only matter at a step boundary, so they wait in queues with their arrival
+    times and are not kernel events. A stamp cannot change between two boundaries, so a copy is
+    stamped only when it is pulled. Most copies never are.
 
     Attributes:
-        core: of its present process, or the last.
-        training: when it had joined and recovered.
-        contributions: rows of `CONTRIBUTION_COLUMNS`, flat.
-        schedules: those not taken yet, each with when it arrives, seconds.
-        num_steps: inner steps of all lives.
+        core: the core of the current or most recent process.
+        training: the spans in which the learner had joined and recovered.
+        contributions: flattened rows of `CONTRIBUTION_COLUMNS`.
+        schedules: unprocessed schedules, each with its arrival time in seconds.
+        num_steps: inner steps of all incarnations.
     """
 
-    # From 30 attributes on, Python is slower at reaching those that are no slots.
+    # Without slots, attribute access is slower on objects with 30 or more attributes.
     __slots__ = (
         "_bulk_down", "_bulk_up", "_connection", "_copied", "_down", "_ends", "_ends_at", "_hub",
         "_is_beating", "_is_connected", "_is_training", "_kernel", "_push_s", "_pushes",
@@ -58,7 +58,7 @@ class SimulatedLearner:
             Pipe(hub.model, rng) for _ in range(4)
         )
         self._push_s, self._update_s = hub.model.fragment_s(hub.run)
-        # A heartbeat decides nothing while reports come: only those are played that bridge a gap.
+        # Reports prove liveness too, so heartbeats are simulated only in gaps between reports.
         self._silence_s = hub.run.heartbeat_timeout_s / 2
         self.schedules: deque[tuple[float, ef.SendSchedule]] = deque()
         self._updates: deque[tuple[float, int, Version]] = deque()
@@ -73,25 +73,27 @@ class SimulatedLearner:
             self._kernel.schedule(begin, self._start, end)
             self._kernel.schedule(end, self._stop, "its chips are due" if end in dawns else "")
 
-    # -- lives and connections -------------------------------------------------------------------
+    # -- processes and connections ---------------------------------------------------------------
 
     def _start(self, ends_at: float) -> None:
         self._ends_at, self._reports_at = ends_at, math.inf
         self.recovery.began_at = self._kernel.now
         self.connect()
 
-    def _stop(self, goodbye: str) -> None:
-        name, life = self.learner_id, self.incarnation
+    def _stop(self, leave_reason: str) -> None:
+        name, incarnation = self.learner_id, self.incarnation
         self._is_training = False
         self._updates.clear()
         if self._is_connected:
             self.disconnect()
             self.recovery.end()
-            left = ev.LearnerLeft(learner_id=name, incarnation=life, reason=goodbye)
-            self._send(left if goodbye else ev.StreamClosed(learner_id=name, incarnation=life))
+            left = ev.LearnerLeft(learner_id=name, incarnation=incarnation, reason=leave_reason)
+            self._send(
+                left if leave_reason else ev.StreamClosed(learner_id=name, incarnation=incarnation)
+            )
 
     def connect(self) -> None:
-        """Joins, where there is a process and a leader."""
+        """Joins the run if the learner's process is running and there is a leader."""
         hub = self._hub
         if not hub.term or self._kernel.now >= self._ends_at:
             return
@@ -106,7 +108,7 @@ class SimulatedLearner:
         self._keep_alive()
 
     def disconnect(self) -> None:
-        """Pulls and pushes under way are lost."""
+        """Disconnects from the leader. Pulls and pushes in flight are lost."""
         del self._hub.connected[self.learner_id]
         self._is_connected = False
         self._connection += 1
@@ -115,12 +117,12 @@ class SimulatedLearner:
         self.recovery.break_off()
 
     def reopen(self) -> None:
-        """The synchronizer took it for silent and closed its report stream."""
+        """Reopens the report stream after the synchronizer closed it on a heartbeat timeout."""
         if self._is_connected:
             self._send(ev.StreamOpened(learner_id=self.learner_id, incarnation=self.incarnation))
 
     def train(self, donor: SimulatedLearner | None) -> None:
-        """Begins to step from the published copy, with the inner state of ``donor``."""
+        """Starts stepping from the published copy, with the inner state of ``donor``."""
         hub, now = self._hub, self._kernel.now
         self.core = LearnerCore(
             num_fragments=hub.run.num_fragments,
@@ -163,7 +165,7 @@ class SimulatedLearner:
         self._keep_alive()
 
     def _cross(self, position: int) -> None:
-        """The inner-step boundary, in the order of design section 4."""
+        """Runs a step boundary: counts the step, applies updates, copies fragments, reports."""
         core, now, tape = self.core, self._kernel.now, self._hub.tape
         num_tokens = self._samples[position] * self._hub.model.sequence_length
         if tape is not None:
@@ -195,34 +197,34 @@ class SimulatedLearner:
             self._send(reported, STEP + self.index)
         self._await_step(position + 1)
 
-    # -- what the synchronizer sends -------------------------------------------------------------
+    # -- messages from the synchronizer ----------------------------------------------------------
 
     def announce(self, schedule: ef.SendSchedule) -> None:
-        """A schedule sets out."""
+        """Sends a schedule to this learner."""
         self.schedules.append((self._down.send(self._kernel.now), schedule))
 
     def update(self, fragment: int, version: Version) -> None:
-        """An update sets out."""
+        """Sends an update to this learner."""
         arrives_at = self._bulk_down.send(self._kernel.now, self._update_s)
         self._updates.append((arrives_at, fragment, version))
 
     def pull(self, pull: PullRequest) -> None:
-        """A pull sets out."""
+        """Sends a pull to this learner."""
         if self._is_connected:
             arrives_at = self._down.send(self._kernel.now)
             self._kernel.schedule(arrives_at, self._answer, (self._connection, pull))
 
     def accept(self, key: ev.PushKey) -> None:
-        """A push is accepted."""
+        """Records that the synchronizer accepted a push."""
         self.core.accepted(self._pushes.pop(key.global_step))
 
     def drop(self, key: ev.PushKey) -> None:
-        """A push is not wanted; where no other one is under way, the link is free at once."""
+        """Cancels a rejected push. If no other push is in flight, the link is free at once."""
         if self._pushes.pop(key.global_step, None) is not None and not self._pushes:
             self._bulk_up.free_at = self._kernel.now
 
     def credit(self, global_step: int, x: ContributionRecord) -> None:
-        """A round with a contribution of this learner is published."""
+        """Records this learner's contribution to a published round."""
         staleness = self._staleness.pop(global_step)
         row = [global_step, x.base.global_step, x.local_step, x.num_steps, x.num_tokens, staleness]
         self.contributions.fromlist(row)
@@ -231,7 +233,7 @@ class SimulatedLearner:
         connection, pull = message
         if connection != self._connection:
             return
-        name, life, step = self.learner_id, self.incarnation, pull.global_step
+        name, incarnation, step = self.learner_id, self.incarnation, pull.global_step
         core, fragment = self.core, pull.fragment
         if fragment in self._copied:
             core.copied(core.stamp(fragment))
@@ -241,12 +243,14 @@ class SimulatedLearner:
         if not isinstance(answer, AnswerPush):
             why = answer.reason
             self._send(
-                ev.PullDeclined(learner_id=name, incarnation=life, global_step=step, reason=why)
+                ev.PullDeclined(
+                    learner_id=name, incarnation=incarnation, global_step=step, reason=why
+                )
             )
             return
         stamp = self._pushes[step] = answer.stamp
         self._staleness[step] = step - core.global_step
-        key = ev.PushKey(name, life, step, fragment)
+        key = ev.PushKey(name, incarnation, step, fragment)
         counters = answer.counters
         header = ev.PushOpened(
             key, pull.term, stamp.base, stamp.local_step, counters.num_tokens, counters.num_steps
@@ -261,6 +265,6 @@ class SimulatedLearner:
         kernel.schedule(ends, self._deliver, (step, stamp, ev.PushStaged(key)))
 
     def _deliver(self, message: tuple[int, Stamp, ev.Event]) -> None:
-        global_step, stamp, part = message
+        global_step, stamp, event = message
         if self._pushes.get(global_step) is stamp:
-            self._to_leader(part)
+            self._to_leader(event)

@@ -1,4 +1,4 @@
-"""What is refused before it is simulated: it cannot be, or would not fit into memory."""
+"""Rejects simulations that are impossible or would not fit into memory."""
 
 from __future__ import annotations
 
@@ -12,13 +12,13 @@ MOST_STEPS_OF_ONE: Final = 2e7
 _MOST_STEPS: Final = 1e8
 _MOST_STEPS_ON_TAPE: Final = 5e6  # 0.8 kB of memory each
 _MOST_FAILURES: Final = 1e7
-_MOST_LIVES: Final = 1e6
+_MOST_PROCESSES: Final = 1e6
 _MOST_LEARNERS: Final = 1e4
 _MOST_OF_RUN: Final = {"num_fragments": 1e4, "sync_interval": 1e12, "total_global_steps": 1e12}
 
 
 def check_run(run: RunSettings) -> None:
-    """Raises `UsageError` for settings that only a real run can have."""
+    """Raises `UsageError` for run settings that the simulator does not support."""
     if run.data_mode != "shards" or run.snapshot_every:
         raise UsageError(
             Reason.CONFIG_CONFLICT,
@@ -30,7 +30,7 @@ def check_run(run: RunSettings) -> None:
 
 
 def check_pushes(model: FleetModel, run: RunSettings) -> None:
-    """Raises `UsageError` where every push would come too late."""
+    """Raises `UsageError` if every push would time out."""
     if (seconds := model.pull_s(run)) >= run.push_timeout_s:
         raise UsageError(
             Reason.CONFIG_CONFLICT,
@@ -41,7 +41,7 @@ def check_pushes(model: FleetModel, run: RunSettings) -> None:
 
 
 def check_size(model: FleetModel, num_learners: int, *, is_taped: bool = False) -> None:
-    """Raises `UsageError` where there cannot be so many planned learners, or too much happens."""
+    """Raises `UsageError` if ``num_learners`` is impossible or the simulation is too large."""
     if not model.stragglers <= num_learners <= model.chips:
         raise UsageError(
             Reason.CONFIG_CONFLICT,
@@ -61,7 +61,7 @@ def check_size(model: FleetModel, num_learners: int, *, is_taped: bool = False) 
         (steps, min(_MOST_STEPS, count * MOST_STEPS_OF_ONE), "inner steps", "step"),
         (failures, _MOST_FAILURES, "failures", "mtbi, downscale and upscale"),
         (slowdowns, _MOST_FAILURES, "slowdowns", "slowdown_every"),
-        (crashes + nights, _MOST_LIVES, "new processes", "crash_every, day and night"),
+        (crashes + nights, _MOST_PROCESSES, "new processes", "crash_every, day and night"),
     ):
         _at_most(number, most, what, f"shorten duration, or check {names}")
 

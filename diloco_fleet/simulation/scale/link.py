@@ -1,4 +1,4 @@
-"""One direction of a connection, and the order of what happens at one instant."""
+"""One direction of a connection, and the order of simultaneous events."""
 
 from __future__ import annotations
 
@@ -13,14 +13,14 @@ MESSAGE: Final = 0
 STEP: Final = 1
 """Ranks for `Kernel.schedule`; steps and reports of learner i have STEP + i."""
 
-_RETRANSMISSION_S: Final = 0.2  # the least that TCP waits on Linux, beyond a round trip
+_RETRANSMISSION_S: Final = 0.2  # Linux's minimum TCP retransmission delay, beyond a round trip
 
 
 class Pipe:
-    """Carries one thing at a time, in order; a lost packet holds up whatever follows it.
+    """Carries one message at a time, in order. A lost packet delays everything behind it.
 
     Attributes:
-        latency_s: one way.
+        latency_s: one-way latency, seconds.
         free_at: when everything sent so far has left, seconds.
     """
 
@@ -32,7 +32,7 @@ class Pipe:
         self.free_at = 0.0
 
     def send(self, now: float, transfer_s: float = 0.0) -> float:
-        """Returns when the last byte arrives of what keeps the link busy for ``transfer_s``."""
+        """Occupies the link for ``transfer_s`` and returns when the last byte arrives."""
         while self._loss and self._rng.random() < self._loss:
             now += _RETRANSMISSION_S + 2 * self.latency_s
         self.free_at = (now if now > self.free_at else self.free_at) + transfer_s  # noqa: FURB136

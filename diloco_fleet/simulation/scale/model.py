@@ -1,4 +1,4 @@
-"""What a simulated fleet is made of and what befalls it; `RunSettings` says what it does."""
+"""The hardware and faults of a simulated fleet. `RunSettings` configures the training."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ COUNT: Final = {"k": 1e3, "m": 1e6, "M": 1e6, "B": 1e9, "T": 1e12}
 RATE: Final = {"kbit": 1e3, "Mbit": 1e6, "Gbit": 1e9, "Tbit": 1e12}
 
 CODEC_BITS: Final = {"fp32": 32.0, "bf16": 16.0, "int8": 8.125, "int4": 4.125, "e3m0": 4.125}
-"""Bits per parameter on the wire; the blockwise codecs with a 16-bit scale per block of 128."""
+"""Bits per parameter on the wire. Blockwise codecs include a 16-bit scale per block of 128."""
 
 PARAMETER_BITS: Final = 32.0
 INNER_STATE_BITS: Final = 64.0
@@ -37,14 +37,14 @@ class FleetModel:
     chips: float = quantity(600e3, COUNT, "chips, shared equally by the planned learners")
     params: float = quantity(5e9, COUNT, "parameters of the model")
     duration: float = quantity(DAY_S, TIME, "simulated time")
-    seed: int = setting(0, "decides everything that is drawn")
+    seed: int = setting(0, "seed of all random draws")
 
     mtbi: float = quantity(TIME["y"], TIME, "mean time between interruptions of one chip")
     slice_chips: int = setting(4096, "chips that fail and return together")
-    elastic: bool = setting(True, "a learner goes on without the slices that it has lost")
-    downscale: float = quantity(12.0, TIME, "a learner stands still when it loses a slice")
-    upscale: float = quantity(9.0, TIME, "a learner stands still when it takes a slice back")
-    restart: float = quantity(78.0, TIME, "after a crash, or a failure without elasticity")
+    elastic: bool = setting(True, "a learner keeps training without its failed slices")
+    downscale: float = quantity(12.0, TIME, "pause when a learner loses a slice")
+    upscale: float = quantity(9.0, TIME, "pause when a learner adds a repaired slice")
+    restart: float = quantity(78.0, TIME, "pause after a crash or a non-elastic failure")
     return_scale: float = quantity(
         133.0, TIME, "a slice is back within x with chance (1 - exp(-(x / scale)^shape))^power"
     )
@@ -52,7 +52,7 @@ class FleetModel:
     return_power: float = setting(1.0, "see --return-scale; 1 is the Weibull distribution")
     crash_every: float = quantity(math.inf, TIME, "mean time until a whole learner dies")
 
-    step: float = quantity(2.0, TIME, "an inner step")
+    step: float = quantity(2.0, TIME, "duration of an inner step")
     batch_size: int = setting(1024, "samples of an inner step with all slices")
     sequence_length: int = setting(2048, "tokens of a sample")
     chip_jitter: float = setting(
@@ -65,20 +65,20 @@ class FleetModel:
     stragglers: int = setting(0, "learners that are slowed down all the time")
     slowdown: float = setting(3.0, "factor by which a step takes longer when slowed down")
     slowdown_every: float = quantity(math.inf, TIME, "mean time until a learner is slowed down")
-    slowdown_for: float = quantity(60.0, TIME, "how long it stays so")
+    slowdown_for: float = quantity(60.0, TIME, "duration of a slowdown")
 
-    link: float = quantity(10e9, RATE, "per second and direction, of each learner")
-    latency: float = quantity(0.02, TIME, "of a link, one way")
+    link: float = quantity(10e9, RATE, "a learner's bandwidth per second and direction")
+    latency: float = quantity(0.02, TIME, "one-way latency of a link")
     loss: float = setting(0.0, "share of the packets that are lost and sent again")
-    commit: float = quantity(0.1, TIME, "outer step and persisting of a round")
+    commit: float = quantity(0.1, TIME, "time for a round's outer step and persistence")
 
-    scavenged: int = setting(0, "learners beyond the planned ones, there at night only")
-    day: float = quantity(DAY_S / 2, TIME, "they are away for so long, from the start")
-    night: float = quantity(DAY_S / 2, TIME, "then they are there for so long")
+    scavenged: int = setting(0, "extra learners that are available only at night")
+    day: float = quantity(DAY_S / 2, TIME, "length of a day; the run starts with one")
+    night: float = quantity(DAY_S / 2, TIME, "length of a night")
 
     failover_every: float = quantity(math.inf, TIME, "mean time until the leader dies")
     redis_loss_every: float = quantity(math.inf, TIME, "mean time until Redis is lost")
-    redis_loss_for: float = quantity(60.0, TIME, "how long it stays away: nobody takes over then")
+    redis_loss_for: float = quantity(60.0, TIME, "duration of a Redis outage; it delays failover")
 
     def __post_init__(self) -> None:
         for (low, high), names in _BOUNDS.items():
@@ -103,18 +103,18 @@ class FleetModel:
         return self.params * CODEC_BITS[codec] / num_fragments
 
     def fragment_s(self, run: RunSettings) -> tuple[float, float]:
-        """`transfer_s` of a push, and of an update."""
+        """Returns the transfer times of a push and of an update, seconds."""
         up, down = (
             self.fragment_bits(x, run.num_fragments) for x in (run.codec_up, run.codec_down)
         )
         return self.transfer_s(up), self.transfer_s(down)
 
     def pull_s(self, run: RunSettings) -> float:
-        """From asking a learner until its push is in, on a free link; seconds."""
+        """Returns the seconds from sending a pull to receiving the push, on an idle link."""
         return self.fragment_s(run)[0] + 2 * self.latency
 
     def transfer_s(self, bits: float) -> float:
-        """How long ``bits`` keep a link busy, with what has to be sent again."""
+        """Returns the seconds for which ``bits`` occupy a link, including retransmissions."""
         return bits / (self.link * (1.0 - self.loss))
 
 

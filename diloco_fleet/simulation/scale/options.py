@@ -15,7 +15,7 @@ from decoupled_diloco.settings import RunSettings
 from diloco_fleet.simulation.scale.model import FleetModel
 
 ENV_PREFIX: Final = "DILOCOSIM_"
-"""Not DILOCO_: the settings of a real fleet and of a simulated one stay apart in one shell."""
+"""Differs from DILOCO_, so that one shell can configure both a real and a simulated fleet."""
 
 _SECTIONS: Final[Mapping[str, type]] = {"model": FleetModel, "run": RunSettings}
 _OF_RUN: Final = (

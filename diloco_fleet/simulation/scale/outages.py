@@ -1,7 +1,7 @@
-"""When the slices of a learner fail and return, and when it is stepping (paper section 3.3, E.1).
+"""Slice failures and repairs, and the resulting stepping times (paper sections 3.3 and E.1).
 
-Chips are not simulated one by one: the first of many independent exponential times is exponential,
-so that one draw says when a learner loses its next slice.
+Chips are not simulated individually. The minimum of independent exponential times is exponential,
+so one draw gives the time at which a learner loses its next slice.
 """
 
 from __future__ import annotations
@@ -16,15 +16,16 @@ from diloco_fleet.simulation.scale.model import FleetModel
 
 
 def draw_away_s(model: FleetModel, rng: random.Random) -> float:
-    """How long a slice that fails now is away, seconds: exponentiated Weibull."""
-    # The inverse of the distribution; 1 - u ** (1 / a) without losing what is close to 1.
+    """Draws the repair time of a failed slice from an exponentiated Weibull, in seconds."""
+    # Inverse CDF. expm1 computes 1 - u ** (1 / a) without losing precision near 1.
     survives = -math.expm1(math.log(1.0 - rng.random()) / model.return_power)
     return model.return_scale * math.pow(-math.log(survives), 1.0 / model.return_shape)
 
 
 def episodes(every_s: float, for_s: float, rng: random.Random) -> Iterator[tuple[float, float]]:
-    """Yields (begin, end) of what lasts ``for_s``, with exponential times of mean ``every_s``
-    in between; seconds, without end, and infinite for what never happens.
+    """Yields an endless series of (begin, end) episodes that last ``for_s`` seconds each.
+
+    The gaps are exponential with mean ``every_s``. If that is infinite, so are the times.
     """
     end = 0.0
     while True:
@@ -35,13 +36,13 @@ def episodes(every_s: float, for_s: float, rng: random.Random) -> Iterator[tuple
 
 @dataclass(frozen=True, slots=True)
 class Stretch:
-    """A time in which a learner steps without a change.
+    """An interval in which a learner steps with a fixed set of slices.
 
     Attributes:
-        begin_s: when it begins, seconds.
-        end_s: when it ends.
-        share: of the slices, those that take part.
-        is_cut: whether a failure ends it: the step under way is lost then.
+        begin_s: start, seconds.
+        end_s: end, seconds.
+        share: share of the learner's slices that take part.
+        is_cut: whether a failure ends the interval, which loses the step in progress.
     """
 
     begin_s: float
@@ -53,16 +54,16 @@ class Stretch:
 def stretches(
     model: FleetModel, chips: float, until_s: float, rng: random.Random
 ) -> Iterator[Stretch]:
-    """Yields when a learner steps, in order; in between it does not.
+    """Yields, in order, the intervals in which a learner steps.
 
-    It begins with all slices. A failure stops it at once, for `downscale` or `restart`; slices that
-    are back are taken up at the end of a step, for `upscale`. What fails or returns in a stop is
-    taken out or up by that stop; without any slice it waits for one. The last stretch ends at
-    `until_s`, uncut.
+    The learner starts with all slices. A failure stops it immediately, for `downscale` or `restart`
+    seconds. Repaired slices are added at the end of a step, which stops it for `upscale` seconds.
+    Failures and repairs during a stop cause no further stop. A learner without slices waits for
+    one. The last stretch ends at `until_s`, uncut.
 
     Args:
-        model: how chips fail.
-        chips: those of the learner; it is cut into equal slices.
+        model: the failure model.
+        chips: the learner's chips, which are divided into equal slices.
         until_s: end of the simulated time, seconds.
         rng: source of randomness.
     """
@@ -90,15 +91,15 @@ class _Learner:
 
     @property
     def can_step(self) -> bool:
-        """Whether any slice is there."""
+        """Whether at least one slice is up."""
         return self._num_up > 0
 
     def wait(self) -> None:
-        """Until the first slice is back, and taken up."""
+        """Waits until the first slice is repaired and added."""
         self._stop(max(self._returns[0] - self.now, 0.0) + self._model.upscale)
 
     def step_on(self, until_s: float) -> Stretch:
-        """Steps until something changes, and stops for that."""
+        """Steps until a slice fails or returns, then pauses to reconfigure."""
         begin, num_up = self.now, self._num_up
         end = min(self._fails_at, until_s)
         if self._returns:
@@ -116,7 +117,7 @@ class _Learner:
         return Stretch(begin, end, num_up / self._num_slices, is_cut)
 
     def _stop(self, seconds: float) -> None:
-        """Lets time pass without a step; slices fail in it, too, and those that are back join."""
+        """Advances time without stepping. Slices still fail, and repaired ones rejoin."""
         end = self.now + seconds
         while self._fails_at <= end:
             heapq.heappush(self._returns, self._fails_at + draw_away_s(self._model, self._rng))
@@ -132,6 +133,6 @@ class _Learner:
             self._draw()
 
     def _draw(self) -> None:
-        """When the next slice fails: exponential times remember nothing, so at any change anew."""
+        """Draws the next failure time. It is memoryless, so any change may redraw it."""
         rate = self._num_up / self._slice_mtbi_s
         self._fails_at = self.now + self._rng.expovariate(rate) if rate else math.inf

@@ -1,4 +1,4 @@
-"""How to cut a number of chips into learners, and how to run them."""
+"""Recommends how to divide chips into learners, and the settings to run them with."""
 
 from __future__ import annotations
 
@@ -19,10 +19,10 @@ LEARNERS: Final = (1, 2, 4, 8, 16, 32, 64)
 CODECS: Final = ("bf16", "int8", "int4")
 
 GOODPUT_GIVEN_UP: Final = 0.02
-"""Fewer learners train a better model on equal tokens; that is worth this much goodput."""
+"""Goodput that the planner gives up for fewer learners, which train better on equal tokens."""
 
 _MOST_OF_LINK: Final = 0.9
-_LEAST_PARTICIPATION: Final = 0.7  # these two: "what counts", design section 4
+_LEAST_PARTICIPATION: Final = 0.7  # a recommended option must meet this and _H_TOLERANCE
 _H_TOLERANCE: Final = 0.2
 _CYCLES: Final = 8
 _DOUBLINGS: Final = 6
@@ -37,14 +37,15 @@ class Option:
         num_learners: M.
         quorum: K.
         sync_interval: H.
-        codec: of both directions.
-        goodput: see `Availability`; M decides it, and what H and codec leave for recoveries.
-        uptime: the same.
-        link_bits_per_s: what a learner sends, and receives, at this H; the hub has M times that.
+        codec: the codec of both directions.
+        goodput: see `Availability`. It depends on M, and on the bandwidth that H and the codec
+            leave for recoveries.
+        uptime: see `Availability`.
+        link_bits_per_s: a learner's traffic in each direction. The hub has M times as much.
         synchronizer_bytes: memory of one synchronizer.
-        participation: over the first 8 H steps; None where no round was simulated.
-        measured_h: the same; also None where no fragment was merged twice.
-        objection: why it is not recommended; empty where it may be.
+        participation: measured over the first 8 H steps. None if no round was simulated.
+        measured_h: measured likewise. Also None if no fragment was merged twice.
+        objection: why the option is not recommended, or empty if it is eligible.
     """
 
     num_learners: int
@@ -70,20 +71,20 @@ def survey(
     intervals: Sequence[int] = (),
     codecs: Sequence[str] = (),
 ) -> Iterator[Option]:
-    """Yields every combination; those of one M from the most preferred to the least.
+    """Yields every combination of settings, for each M in order of preference.
 
     Args:
         model: chips, links and faults.
         run: all other settings of the run.
-        exhaustive: simulate the rounds of those, too, that could not be recommended anyway.
-        learners: M; by default those of `LEARNERS` for which there are chips.
-        quorums: K, where it is at most M; by default 1, M / 2 and M.
-        intervals: H; by default that of ``run``, its first doubling at which links and rounds keep
-            up with the largest codec, and twice that.
-        codecs: by default `CODECS`.
+        exhaustive: also simulate the rounds of options that cannot be recommended.
+        learners: values of M. Defaults to those of `LEARNERS` for which there are enough chips.
+        quorums: values of K; those above M are skipped. Defaults to 1, M / 2 and M.
+        intervals: values of H. Defaults to the H of ``run``, its first doubling at which links and
+            rounds keep up with the largest codec, and twice that.
+        codecs: defaults to `CODECS`.
 
     Raises:
-        UsageError: CONFIG_INVALID or CONFIG_CONFLICT for what cannot be simulated.
+        UsageError: CONFIG_INVALID or CONFIG_CONFLICT if the settings cannot be simulated.
     """
     codecs = sorted(set(codecs or CODECS), key=CODEC_BITS.__getitem__, reverse=True)
     check_run(replace(run, sync_interval=max([run.sync_interval, *intervals])))
@@ -109,8 +110,10 @@ def survey(
 
 
 def recommend(options: Sequence[Option]) -> Option | None:
-    """Of each M the lowest H, lowest K and most exact codec, and of those the fewest learners: each
-    time within `GOODPUT_GIVEN_UP` of the best. None where every option has an objection.
+    """Returns the preferred option, or None if every option has an objection.
+
+    For each M it prefers the lowest H, the lowest K and the most exact codec. Among those it
+    prefers the fewest learners. Each choice stays within `GOODPUT_GIVEN_UP` of the best goodput.
     """
     sound = [x for x in options if not x.objection]
     counts = {x.num_learners for x in sound}
@@ -127,7 +130,7 @@ def _preferred(sound: Sequence[Option]) -> Option:
 
 
 def synchronizer_bytes(model: FleetModel, run: RunSettings) -> float:
-    """The formula of docs/deploy-kubernetes.md, Sizing, for any codec and overlap."""
+    """Estimates a synchronizer's memory as in docs/deploy-kubernetes.md, for any codec and tau."""
     wire_bytes = model.fragment_bits(run.codec_down, 1) / 8
     kept = 16 * model.params + run.retained_updates * wire_bytes
     sums = 8 * model.params / run.num_fragments * (run.overlap + 1)
@@ -146,7 +149,7 @@ def _fits(model: FleetModel, codec: str, interval: int) -> bool:
 
 
 def _intervals(model: FleetModel, run: RunSettings) -> list[int]:
-    # A round needs a new step, and only tau of them are under way at once.
+    # A round needs a new step, and at most tau rounds are in flight.
     steps_per_round = max((model.pull_s(run) + model.commit) / run.overlap / model.step, 1.0)
     least = run.num_fragments * steps_per_round / (1.0 + _H_TOLERANCE)
     doubled = [run.sync_interval * 2**n for n in range(_DOUBLINGS + 1)]
@@ -197,5 +200,5 @@ def _play(model: FleetModel, run: RunSettings, option: Option) -> Option:
         option,
         participation=merging.participation,
         measured_h=merging.measured_h,
-        objection=next((words for words, holds in objections.items() if holds), ""),
+        objection=next((text for text, holds in objections.items() if holds), ""),
     )

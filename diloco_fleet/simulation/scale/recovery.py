@@ -1,4 +1,4 @@
-"""How a new process gets parameters and a peer's inner state (paper E.3); the core picks who."""
+"""Recovery of a new process: fetching parameters and a donor's inner state (paper E.3)."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ _LEAST_SHARE: Final = 0.1
 
 
 def usual_recovery_s(model: FleetModel, run: RunSettings) -> float:
-    """What a `Recovery` takes where a donor is free and rounds keep their pace, seconds."""
+    """Returns the seconds that a `Recovery` takes if a donor is free and rounds keep their pace."""
     bit_s = model.params / _free_bits_per_s(model, run)
     inner_s = INNER_STATE_BITS * bit_s if run.num_learners + model.scavenged > 1 else 0.0
     void_s = (run.sync_interval + 1) * model.step * max(run.sync_interval / run.num_fragments, 1)
@@ -32,13 +32,13 @@ def _free_bits_per_s(model: FleetModel, run: RunSettings) -> float:
 
 
 class Recovery:
-    """The recoveries of one learner id, which also names them.
+    """The recoveries of one learner. The learner id also serves as the recovery id.
 
-    State travels in the share of the link that updates leave free, a tenth at least.
+    State uses the bandwidth that updates leave free, and at least a tenth of the link.
 
     Attributes:
-        done: (seconds that it took, whether a peer's inner state came) of each that is over.
-        relayed_bits: inner state that went up from donors and down to this learner.
+        done: (seconds, whether a donor's inner state arrived) for each finished recovery.
+        relayed_bits: inner state relayed from donors to this learner.
         began_at: when the newest process started, seconds.
     """
 
@@ -50,26 +50,26 @@ class Recovery:
         self._bits_per_s = _free_bits_per_s(hub.model, hub.run)
 
     def fetch_parameters(self) -> None:
-        """The process has joined, with nothing."""
+        """Starts the parameter download of a process that has just joined."""
         model = self._hub.model
         self._num_attempts = 0
         self._after(2 * model.latency + model.params * PARAMETER_BITS / self._bits_per_s, self._ask)
 
     def begin(self, donor_id: str) -> None:
-        """The core has asked a donor."""
+        """Starts relaying inner state from the donor that the core chose."""
         self._relay(self._hub.learners[donor_id], self._hub.model.params * INNER_STATE_BITS)
 
     def break_off(self) -> None:
-        """What is under way does not arrive."""
+        """Cancels the transfer in flight."""
         self._transfer += 1
 
     def end(self) -> None:
-        """The learner wants no more."""
+        """Ends the recovery and notifies the core."""
         self._hub.feed(ev.RecoveryEnded(recovery_id=self._id))
         self.break_off()
 
     def fail(self, reason: Reason) -> None:
-        """An attempt came to nothing: another one follows, or training without inner state."""
+        """Handles a failed attempt: retries, or starts training without inner state."""
         self.break_off()
         if reason is Reason.NO_DONOR or self._num_attempts >= RECOVERY_ATTEMPTS:
             self._after(self._hub.model.latency, lambda: self._finish(None))

@@ -1,4 +1,4 @@
-"""Runs a simulated fleet and says what became of it."""
+"""Runs a simulated fleet and returns its outcome."""
 
 from __future__ import annotations
 
@@ -34,12 +34,12 @@ Mode = Literal["auto", "exact", "skip"]
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Effort:
-    """What a simulation took.
+    """The cost of running a simulation.
 
     Attributes:
         mode: ``exact`` or ``skip``.
-        why_exact: what kept rounds from being skipped, where that was tried.
-        num_events: events played; none where rounds were skipped.
+        why_exact: why rounds could not be skipped, if skipping was tried.
+        num_events: events processed; 0 if rounds were skipped.
         cpu_s: processor time, seconds.
     """
 
@@ -51,18 +51,19 @@ class Effort:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Outcome:
-    """What became of a simulated fleet; two are equal whatever their effort.
+    """The result of a simulation. Equality ignores ``effort``.
 
     Attributes:
-        until_s: simulated time, seconds: the duration, or less where the run was complete.
-        availability: what the chips did.
-        merging: what the synchronizer did.
+        until_s: simulated seconds: the duration, or less if the run completed earlier.
+        availability: goodput and uptime.
+        merging: statistics of the published rounds.
         num_steps: inner steps of all learners.
         up_bits_per_s: mean rate into the synchronizer: contributions and inner state.
-        down_bits_per_s: out of it: updates, and the state that new processes get.
-        num_failovers: leaders that were replaced.
-        recoveries: of each new process, seconds until it trained, and whether a peer's state came.
-        effort: what it took to find out.
+        down_bits_per_s: mean rate out of it: updates, and state for new processes.
+        num_failovers: number of leader changes.
+        recoveries: for each new process, the seconds until it trained and whether a donor's inner
+            state arrived.
+        effort: the cost of running the simulation.
     """
 
     until_s: float
@@ -83,13 +84,15 @@ def simulate(
 
     Args:
         model: chips, links and faults.
-        run: settings of the run, as a real synchronizer takes them.
-        mode: ``exact`` plays every event through the cores; ``skip`` plays none, for fleets whose
-            rounds are all undisturbed; ``auto`` skips where it can. The outcome is the same.
-        tape: records what happens; that takes the exact mode.
+        run: settings of the run, as for a real synchronizer.
+        mode: ``exact`` passes every event through the cores. ``skip`` computes rounds in closed
+            form and requires that all are undisturbed. ``auto`` skips if it can. The outcome is the
+            same in every mode.
+        tape: records the simulation. This requires the exact mode.
 
     Raises:
-        UsageError: CONFIG_INVALID or CONFIG_CONFLICT for what cannot be simulated, or not so.
+        UsageError: CONFIG_INVALID or CONFIG_CONFLICT if the settings cannot be simulated in
+            ``mode``.
     """
     began = time.process_time()
     check_run(run)
@@ -106,17 +109,17 @@ def simulate(
         raise UsageError(
             Reason.CONFIG_CONFLICT, f"rounds cannot be skipped: {why_exact}; use mode auto or exact"
         )
-    # Every learner has a data shard; the first round does not wait for those that come at night.
+    # Every learner has a data shard, but the first round does not wait for scavenged learners.
     if model.scavenged:
         run = replace(run, num_learners=len(timelines), startup_wait_s=model.step)
     return _play(Hub(Kernel(), model, run, tape), timelines, began, why_exact)
 
 
 def make_timelines(model: FleetModel, num_learners: int) -> list[Timeline]:
-    """Those of the planned learners, then of the scavenged ones.
+    """Returns the timelines of the planned learners, followed by those of the scavenged ones.
 
     Raises:
-        UsageError: CONFIG_CONFLICT where they cannot be, or would not fit into memory.
+        UsageError: CONFIG_CONFLICT if the fleet is impossible or would not fit into memory.
     """
     check_size(model, num_learners)
     count = num_learners + model.scavenged

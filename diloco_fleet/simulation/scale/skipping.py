@@ -1,9 +1,10 @@
-"""Undisturbed rounds in closed form: none of their events is played.
+"""Computes undisturbed rounds in closed form, without processing their events.
 
-A round is undisturbed where everybody stays connected, and whoever is asked pushes in time against
-the current base or has nothing to push. Learners may stand still or be slow. Its instants then
-follow from the reports alone, by the server's own `Pace`, and its contributions from its instants.
-Every assumption is checked for every round; tests hold the result against the exact mode.
+A round is undisturbed if all learners stay connected, and every pulled learner either pushes in
+time against the current base or has nothing to push. Learners may stall or be slow. The round's
+times then follow from the reports alone, through the server's own `Pace`, and its contributions
+follow from those times. Every assumption is checked for every round. Tests compare the result with
+the exact mode.
 """
 
 from __future__ import annotations
@@ -29,17 +30,17 @@ from synchronizer_server.core.pacing import RECENT_STEPS, Pace, fleet_step_s
 from synchronizer_server.core.weights import MAX_TOKENS
 
 Instant = tuple[float, int]
-"""Time in seconds and rank: the order of the kernel."""
+"""Time in seconds and rank. The kernel orders events by this pair."""
 
 Report = tuple[float, int, float]
-"""Its instant, and the step time that its learner has from then on; 0 where that stays."""
+"""A report's `Instant`, followed by its learner's new step time, or 0 if that is unchanged."""
 
 _NEVER: Final[Instant] = (math.inf, TIMER)
 _REPORTS_AT_ONCE: Final = 200_000
 
 
 class DisturbedError(Exception):
-    """A round needs the exact mode; the text says why."""
+    """A round needs the exact mode. The message gives the reason."""
 
 
 def _require(holds: ArrayLike, otherwise: str) -> None:
@@ -70,11 +71,11 @@ def skip_rounds(
 
 
 class _Reports:
-    """The reports of all learners in the order of their arrival.
+    """The reports of all learners in order of arrival.
 
     Attributes:
-        pace: with all that were taken.
-        fresh: ranks of the learners that have reported since it was cleared.
+        pace: the pacing state after all reports consumed so far.
+        fresh: ranks of the learners that have reported since the set was cleared.
     """
 
     def __init__(self, model: FleetModel, run: RunSettings, timelines: Sequence[Timeline]) -> None:
@@ -86,7 +87,7 @@ class _Reports:
         self._median_s: float | None = None
 
     def take(self, now: Instant, until: Instant, enough: float = math.inf) -> Instant:
-        """Takes reports until ``enough`` learners are fresh, ``until`` at most; returns when."""
+        """Consumes reports until ``enough`` learners are fresh or ``until``. Returns that time."""
         fresh, pace = self.fresh, self.pace
         at, rank = now
         while len(fresh) < enough:
@@ -119,7 +120,7 @@ def _batches(model: FleetModel, timelines: Sequence[Timeline]) -> Iterator[Itera
 
 
 def _step_changes(ends: Floats, low: int) -> Floats:
-    """A learner's own step time at each report from ``low`` on; 0 where it stays."""
+    """Returns a learner's step time at each report from ``low`` on, or 0 where it is unchanged."""
     first = max(low - RECENT_STEPS, 0)
     intervals = np.diff(ends[first:])
     own = np.zeros(len(ends) - first)
@@ -132,7 +133,7 @@ def _step_changes(ends: Floats, low: int) -> Floats:
 
 
 def _instants(model: FleetModel, run: RunSettings, reports: _Reports) -> Floats:
-    """[6, rounds]: opened, asked and its rank, pushes in, published, update at the learners."""
+    """Returns [6, rounds]: opened, pulled, the pull's rank, staged, published, delivered."""
     pace, rows = reports.pace, array("d")
     up, down = (Pipe(model, source(model, "loss")) for _ in range(2))
     up_s, down_s = model.fragment_s(run)
@@ -166,7 +167,7 @@ def _instants(model: FleetModel, run: RunSettings, reports: _Reports) -> Floats:
 
 
 class _Rounds:
-    """Reads off the instants of all rounds what each learner gave to them."""
+    """Derives each learner's contributions from the times of all rounds."""
 
     def __init__(self, model: FleetModel, run: RunSettings, instants: Floats) -> None:
         self._model, self._run = model, run
@@ -188,7 +189,7 @@ class _Rounds:
         return np.stack([self.published[:count], live, steps[:, len(timelines) // 2]], axis=1)
 
     def contributions(self, timelines: Sequence[Timeline]) -> Iterator[Integers]:
-        """Those of each learner, for `tally`; then checks what `_instants` has assumed of them."""
+        """Yields each learner's table for `tally`, then checks the assumptions of `_instants`."""
         up_s, _ = self._model.fragment_s(self._run)
         num_pushes, last_in = np.zeros((2, len(self._asked)))
         for index, timeline in enumerate(timelines):
@@ -203,7 +204,7 @@ class _Rounds:
         _require(abs(last_in - self._staged) < 1e-7, "pushes overtake those of an earlier round")
 
     def _reported(self, index: int, timeline: Timeline) -> Integers:
-        """Local step that the synchronizer knows when each round asks."""
+        """Returns the learner's last reported local step at each round's pull."""
         arrivals = np.append(timeline.ends + self._latency_s, math.inf)
         earlier = np.searchsorted(arrivals, self._asked)
         just_in = (arrivals[earlier] == self._asked) & (STEP + index <= self._rank)

@@ -35,15 +35,15 @@ def on_grid(seconds: _SecondsT) -> _SecondsT:
 
 
 def source(model: FleetModel, purpose: str, index: int = 0) -> random.Random:
-    """Randomness for one purpose and learner: adding a fault or a learner changes no other."""
+    """Returns a generator for one purpose and learner, so adding others changes no draws."""
     return random.Random(f"{model.seed}/{purpose}/{index}")
 
 
 class StepTimes:
-    """How long the steps of learner ``index`` of ``num_learners`` planned ones take.
+    """Step durations of learner ``index`` in a fleet of ``num_learners`` planned learners.
 
     Attributes:
-        is_constant: True where every one takes `FleetModel.step`.
+        is_constant: True if every step takes `FleetModel.step`.
     """
 
     def __init__(self, model: FleetModel, index: int, num_learners: int) -> None:
@@ -61,7 +61,7 @@ class StepTimes:
         self.is_constant = self._usual_s == model.step and not varies
 
     def draw(self, now: float) -> float:
-        """Duration of a step that begins ``now``, seconds; ``now`` never goes back."""
+        """Draws the seconds of a step that begins at ``now``, which must never decrease."""
         model, seconds = self._model, self._usual_s
         while self._slow[1] <= now:
             self._slow = next(self._slowdowns)
@@ -70,21 +70,21 @@ class StepTimes:
         if model.step_jitter:
             seconds *= self._rng.lognormvariate(-(model.step_jitter**2) / 2, model.step_jitter)
         if model.chip_jitter:
-            # The slowest of n chips by one draw: its distribution is the n-th power of a chip's.
+            # One draw gives the slowest of n chips: its CDF is the n-th power of a chip's.
             above = -math.expm1(-self._rng.expovariate(1.0) / self._chips)
             seconds *= math.exp(-model.chip_jitter * NormalDist().inv_cdf(above))
         return seconds
 
 
 class StepClock:
-    """Fits steps into the stretches of a learner: a failure voids one, other stops pause it."""
+    """Fits steps into a learner's stretches. A failure voids a step; other stops pause it."""
 
     def __init__(self, stepping: Iterable[Stretch]) -> None:
         self._stretches = iter(stepping)
         self._current = next(self._stretches, None)
 
     def step(self, begin_s: float, seconds: float) -> tuple[float, float]:
-        """End of a step and the share of the slices that made it; (inf, 0) once time is up."""
+        """Returns a step's end and the share of slices that ran it, or (inf, 0) if time is up."""
         left_s = seconds
         while (stretch := self._current) is not None:
             begin_s = max(begin_s, stretch.begin_s)
@@ -97,14 +97,14 @@ class StepClock:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Timeline:
-    """What the chips of one learner do, whether or not a process is there to use them.
+    """The steps that one learner's chips can complete, whether or not a process runs on them.
 
     Attributes:
-        ends: [steps], when each step ends, seconds.
-        samples: [steps], its batch, smaller by the slices that are missing.
-        stepping: [stretches, 4]: begin, end, end of what was not lost (seconds), share of slices.
-        allocated: when the chips belong to the run.
-        alive: when a process runs on them.
+        ends: [steps], end of each step, seconds.
+        samples: [steps], batch size of each step, reduced in proportion to missing slices.
+        stepping: [stretches, 4]: begin, end, end of the work kept (seconds), share of slices.
+        allocated: the spans in which the chips belong to the run.
+        alive: the spans in which a process runs on them.
     """
 
     ends: Floats
@@ -127,7 +127,7 @@ def make_timeline(model: FleetModel, index: int, num_learners: int) -> Timeline:
         shares = np.repeat(share, counts)
     else:
         ends, shares = _one_by_one(times, StepClock(drawn))
-    # A step that a stop only pauses is lost all the same where a failure comes before its end.
+    # A paused step is still lost if a failure comes before its end.
     num_done = np.searchsorted(ends, end, side="right")
     next_cut = np.minimum.accumulate(np.where(is_cut, end, math.inf)[::-1])[::-1]
     is_lost = next_cut < np.append(ends, math.inf)[num_done]

@@ -1,4 +1,4 @@
-# What every cluster of a run has, whether synchronizers or learners live there.
+# Resources that every cluster of a run needs, whether it hosts synchronizers or learners.
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 namespace: diloco
@@ -10,8 +10,8 @@ labels:
   - pairs:
       app.kubernetes.io/name: decoupled-diloco
       app.kubernetes.io/part-of: decoupled-diloco
-# Without a suffix: settings are changed while the fleet is stopped (docs/deploy-kubernetes.md), and a new name
-# would start one synchronizer after the other with them.
+# No hash suffix: settings are changed while the fleet is stopped (docs/deploy-kubernetes.md), and a
+# new name would trigger a rolling restart of the synchronizers.
 generatorOptions:
   disableNameSuffixHash: true
 configMapGenerator:

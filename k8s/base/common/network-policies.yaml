@@ -1,4 +1,4 @@
-# Nobody speaks to anybody, but for what a policy beside a workload allows; names may be looked up.
+# Denies all traffic except DNS. Each workload has a policy that allows what it needs.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:

@@ -1,5 +1,5 @@
-# A synchronizer holds everybody's merges, a learner only its own work: where room is short, learners go.
-# Together with the namespace these are all that is not namespaced; components/namespaced does without.
+# Every merge depends on a synchronizer, so learners are preempted first when capacity is short.
+# These and the namespace are the only cluster-scoped resources; components/namespaced omits them.
 apiVersion: scheduling.k8s.io/v1
 kind: PriorityClass
 metadata:

@@ -1,4 +1,4 @@
-# Measures the published copy now and then, and writes the model at the end of the run or when it is stopped.
+# Evaluates the published copy periodically. Writes the model when the run ends or the pod stops.
 apiVersion: batch/v1
 kind: Job
 metadata:
@@ -6,7 +6,7 @@ metadata:
 spec:
   backoffLimit: 50
   podReplacementPolicy: Failed
-  podFailurePolicy: # as of the learners
+  podFailurePolicy: # same as for learners
     rules:
       - action: Ignore
         onPodConditions:

@@ -1,5 +1,6 @@
-# The learners of one datacenter. They dial out and nobody dials them. Learner I is `$DATACENTER-I` in all its
-# lives, whatever pod it is; there is no disruption budget, since no learner is ever waited for.
+# The learners of one datacenter. They only make outbound connections. Index I has the learner id
+# `$DATACENTER-I` across pod restarts. There is no disruption budget, since the run never waits for
+# a learner.
 apiVersion: batch/v1
 kind: Job
 metadata:
@@ -10,25 +11,26 @@ spec:
   # Elastic: `kubectl patch job learner -p '{"spec":{"parallelism":4,"completions":4}}'`
   completions: 2
   parallelism: 2
-  # Every index for itself: what ends one learner for good ends no other.
+  # Failures count per index, so one learner's permanent failure stops no other.
   backoffLimitPerIndex: 50
-  # Two pods never are the same learner: the first is gone before the second begins.
+  # A replacement starts only after the old pod is gone, so two pods never share a learner id.
   podReplacementPolicy: Failed
-  # By the exit codes of decoupled_diloco.errors; the first rule that fits decides. What none names counts
-  # towards backoffLimitPerIndex: 70 (internal), 74 (disk), 137 (killed, as for memory).
+  # The exit codes are those of decoupled_diloco.errors, and the first matching rule applies. Other
+  # codes count towards backoffLimitPerIndex: 70 (internal), 74 (disk), 137 (killed, e.g. out of
+  # memory).
   podFailurePolicy:
     rules:
-      # Evicted, drained, preempted, or its node is gone: nobody's fault.
+      # Evicted, drained, preempted or node lost: not counted as a failure.
       - action: Ignore
         onPodConditions:
           - {type: DisruptionTarget, status: "True"}
-      # 64 settings, 65 another model, corpus or run, or fenced: it would end like this again. 80: an
-      # operator has told it to leave, and its own training loop ends with the code for that.
+      # A restart would fail again after 64 (bad settings) or 65 (wrong model, corpus or run, or
+      # fenced). A custom training loop exits with 80 when an operator drains it.
       - action: FailIndex
         onExitCodes:
           operator: In
           values: [64, 65, 80]
-      # 75: nobody to join within join_timeout_s. 143: it was told to stop, such as by `kubectl delete pod`.
+      # 75: no leader within join_timeout_s. 143: SIGTERM, e.g. from `kubectl delete pod`.
       - action: Ignore
         onExitCodes:
           operator: In
@@ -44,9 +46,9 @@ spec:
       enableServiceLinks: false
       shareProcessNamespace: true
       priorityClassName: diloco-learner
-      # The inner step under way is finished, and the synchronizer hears a goodbye.
+      # Enough to finish the current inner step and notify the synchronizer.
       terminationGracePeriodSeconds: 60
-      # For nodes that have no zone: there the scheduler drops both wishes for spread below.
+      # For nodes without a zone, where the scheduler ignores both spread constraints below.
       affinity:
         podAntiAffinity:
           preferredDuringSchedulingIgnoredDuringExecution:
@@ -129,8 +131,8 @@ spec:
             - {name: OMP_NUM_THREADS, value: "1"}
           ports:
             - {name: metrics, containerPort: 8080}
-          # Ready: it has made a step within a minute. There is no liveness probe: a learner that is cut
-          # off and out of leased data waits, and starting it anew would throw its work away.
+          # Ready means a step within the last minute. There is no liveness probe: a partitioned
+          # learner waits when its leased data runs out, and a restart would discard its work.
           readinessProbe:
             exec:
               command:

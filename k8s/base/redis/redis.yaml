@@ -1,5 +1,6 @@
-# Membership and the lease of leadership. One is enough: while it is away, rounds go on, and what it held is
-# in the round records. Its password is key `redis-password` of Secret `synchronizer`.
+# Redis holds the membership and the leader lease. One replica is enough: rounds continue while it
+# is down, and the round records hold its state. Its password is key `redis-password` of Secret
+# `synchronizer`.
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
@@ -21,7 +22,7 @@ spec:
       enableServiceLinks: false
       priorityClassName: diloco-synchronizer
       terminationGracePeriodSeconds: 30
-      affinity: # a node that is lost takes one of them
+      affinity: # a lost node takes down only one of them
         podAntiAffinity:
           preferredDuringSchedulingIgnoredDuringExecution:
             - weight: 20
@@ -43,8 +44,8 @@ spec:
           image: redis:7-bookworm
           imagePullPolicy: IfNotPresent
           command: [redis-server]
-          # Every write is forced out before it is answered: a Redis that forgot its last second could name
-          # a standby as in sync that no longer is.
+          # Redis syncs every write to disk before it answers. If it lost its last second, it could
+          # list a standby as in sync that no longer is.
           args:
             - --port
             - "6379"
@@ -54,7 +55,7 @@ spec:
             - "yes"
             - --appendfsync
             - always
-            # The file is written anew long before it fills its volume.
+            # Rewrite the append-only file long before it fills its volume.
             - --auto-aof-rewrite-min-size
             - 8mb
             - --save
@@ -62,7 +63,7 @@ spec:
             - --requirepass
             - $(REDISCLI_AUTH)
           env:
-            - name: REDISCLI_AUTH # of redis-cli, too
+            - name: REDISCLI_AUTH # redis-cli reads it too
               valueFrom:
                 secretKeyRef: {name: synchronizer, key: redis-password}
           ports:

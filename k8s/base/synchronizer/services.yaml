@@ -1,4 +1,4 @@
-# Of all synchronizers, for the StatefulSet and for scraping.
+# Selects all synchronizers, for the StatefulSet and for scraping.
 apiVersion: v1
 kind: Service
 metadata:
@@ -15,8 +15,8 @@ spec:
     - {name: grpc, port: 50051, targetPort: grpc}
     - {name: http, port: 8080, targetPort: http}
 ---
-# One each: who leads is asked of the process itself, so that no Service balances between them. Also one that
-# is not ready is asked.
+# One Service per synchronizer: clients ask each process whether it leads, so there must be no load
+# balancing. A synchronizer that is not ready is reachable too.
 apiVersion: v1
 kind: Service
 metadata:

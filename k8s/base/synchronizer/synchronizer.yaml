@@ -1,7 +1,7 @@
-# Two synchronizers with stores of their own. One leads, the other follows and takes over; both are ready, and
-# learners know both by a Service each.
+# Two synchronizers, each with its own store. One leads and the other is the standby. Both are
+# Ready, and learners reach each through its own Service.
 #
-# Secret `synchronizer`: `key` signs claims of leadership, `redis-password` is Redis's.
+# Secret `synchronizer`: `key` signs leadership claims, and `redis-password` is Redis's password.
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
@@ -9,9 +9,9 @@ metadata:
 spec:
   serviceName: synchronizer
   replicas: 2
-  # They find each other by themselves: none waits for the other.
+  # They discover each other, so neither waits for the other to start.
   podManagementPolicy: Parallel
-  # An update takes the other one when the new one is in sync (Ready), and stays so.
+  # A rolling update replaces the second pod only after the first has stayed in sync (Ready).
   minReadySeconds: 10
   selector:
     matchLabels:
@@ -26,16 +26,17 @@ spec:
       automountServiceAccountToken: false
       # A Service called diloco-... would become variables DILOCO_..., which no setting knows.
       enableServiceLinks: false
-      # Process 1 ignores SIGTERM until it has a handler; so it is the pod's, and a stop is heard at once.
+      # PID 1 ignores SIGTERM until it has a handler. With the pause container as PID 1, a stop
+      # works at once.
       shareProcessNamespace: true
       priorityClassName: diloco-synchronizer
-      # Longer than drain_s (10 s): rounds in flight are finished, then the lease is given back.
+      # Longer than drain_s (10 s), so the leader can finish rounds in flight and release its lease.
       terminationGracePeriodSeconds: 60
       affinity:
         podAntiAffinity:
           preferredDuringSchedulingIgnoredDuringExecution:
-            # Away from each other first, also where an overlay makes the spread below a wish: the scheduler
-            # drops all wishes for spread on nodes that have no zone.
+            # Prefer separate nodes even if an overlay makes the spread below optional: the
+            # scheduler ignores optional spread constraints on nodes without a zone.
             - weight: 100
               podAffinityTerm:
                 topologyKey: kubernetes.io/hostname
@@ -86,12 +87,14 @@ spec:
             - {name: OMP_NUM_THREADS, value: "1"}
           resources: &resources
             # Memory: 0.5 GiB for Python and torch
-            #   + 24 B per parameter: two published copies, residual and momentum in fp32, 4 updates in bf16
-            #   + 8 B per parameter of a fragment, tau + 1 times: sums under way
-            #   + DILOCO_MAX_STAGED_MB: pushes under way
+            #   + 24 B per parameter: two published copies, residual and momentum in fp32, 4 updates
+            #       in bf16
+            #   + 8 B per parameter of a fragment, tau + 1 times: sums in flight
+            #   + DILOCO_MAX_STAGED_MB: pushes in flight
             #   + 12 B per parameter, up to 1 GiB: freed buffers that the allocator keeps
-            # For 100M parameters in 24 fragments: 0.5 + 2.3 + 0.1 + 0.5 + 1 GiB. Request = limit: who may be
-            # killed for memory at any time is no leader. docs/deploy-kubernetes.md has a table.
+            # For 100M parameters in 24 fragments: 0.5 + 2.3 + 0.1 + 0.5 + 1 GiB. The request equals
+            # the limit, so node memory pressure does not evict the leader.
+            # docs/deploy-kubernetes.md has a table.
             requests: {cpu: 500m, memory: 1536Mi, ephemeral-storage: 512Mi}
             limits: {cpu: "2", memory: 1536Mi, ephemeral-storage: 4Gi}
           securityContext: &container-security
@@ -105,7 +108,7 @@ spec:
         - name: synchronizer
           image: decoupled-diloco/synchronizer
           imagePullPolicy: IfNotPresent
-          # The peer of one is the other.
+          # Each synchronizer's peer is the other one.
           command: [sh, -c]
           args:
             - |
@@ -126,7 +129,7 @@ spec:
                 secretKeyRef: {name: synchronizer, key: redis-password}
             - {name: DILOCO_REDIS, value: "redis://:$(REDIS_PASSWORD)@redis:6379"}
             - {name: DILOCO_ADDRESS, value: "0.0.0.0:50051"}
-            # Status page, metrics and probes: plaintext, and it only shows.
+            # Status page, metrics and probes: plaintext and read-only.
             - {name: DILOCO_HTTP_ADDRESS, value: "0.0.0.0:8080"}
             - {name: DILOCO_STORE, value: /var/lib/diloco/state/store}
             - {name: DILOCO_JOURNAL, value: /var/lib/diloco/state/journal.jsonl}
@@ -136,9 +139,10 @@ spec:
           ports:
             - {name: grpc, containerPort: 50051}
             - {name: http, containerPort: 8080}
-          # Alive is whoever answers, from the first second on, however large the store is that is being read;
-          # neither asks Redis: it stopping is no reason to start anybody again. Ready is who leads, and who
-          # follows with a store that is in sync: a drain and an update take the other one only then.
+          # Liveness passes from the first second, even while a large store is loading. Neither
+          # probe checks Redis, since a Redis outage is no reason for a restart. The leader and an
+          # in-sync standby are Ready. A drain or an update waits for that before it takes the other
+          # pod.
           startupProbe:
             httpGet: {path: /healthz, port: http}
             periodSeconds: 5

@@ -1,4 +1,4 @@
-# Nodes are in no namespace, so that this is a ClusterRole: it closes and opens nodes.
+# Nodes are cluster-scoped, so cordoning and uncordoning them needs a ClusterRole.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
 metadata:

@@ -1,5 +1,5 @@
-# What `diloco chaos run` may do, and nothing beside: within the namespace of the fleet. No pod has it; people
-# get it by a token (README.md).
+# The permissions of `diloco chaos run`, limited to the fleet's namespace. No pod has them;
+# operators get them through a token (README.md).
 apiVersion: v1
 kind: ServiceAccount
 metadata:
@@ -19,11 +19,11 @@ metadata:
     app.kubernetes.io/part-of: decoupled-diloco
     app.kubernetes.io/component: chaos
 rules:
-  # Who is there; labels of who is struck; crash where no signal reaches, and restart.
+  # List pods, label fault targets, and delete pods to restart them or where a signal cannot reach.
   - apiGroups: [""]
     resources: [pods]
     verbs: [get, list, patch, delete]
-  # What they wrote, and signals to them. Web sockets begin as a get.
+  # Read logs and send signals. A WebSocket starts as a get.
   - apiGroups: [""]
     resources: [pods/exec, pods/portforward]
     verbs: [get, create]
@@ -33,7 +33,7 @@ rules:
   - apiGroups: [apps]
     resources: [statefulsets]
     verbs: [list]
-  # Redis is away while it has no replica.
+  # Scaling Redis to zero simulates an outage.
   - apiGroups: [apps]
     resources: [statefulsets]
     resourceNames: [redis]

@@ -1,5 +1,6 @@
-# For a cluster that has no storage class: state lives as long as its pod. A synchronizer that lost its store
-# is filled by the other one; where both are gone at once, the run is. Redis forgets with its pod.
+# For a cluster without a storage class: state lasts only as long as its pod, in Redis too. A
+# synchronizer that lost its store refills it from the other one. If both are lost at once, so is
+# the run.
 apiVersion: kustomize.config.k8s.io/v1alpha1
 kind: Component
 patches:

@@ -11,14 +11,14 @@ spec:
     - name: synchronizers
       protocol: TLS
       port: 50051
-      # TLS goes through: the synchronizer itself sees who a learner is.
+      # TLS passthrough: the synchronizer itself authenticates the learner.
       tls: {mode: Passthrough}
       allowedRoutes:
         namespaces: {from: Same}
         kinds:
           - {group: gateway.networking.k8s.io, kind: TLSRoute}
 ---
-# Told apart by the name that a learner asks for (SNI), which is that of the Service.
+# Routed by the server name (SNI) that a learner requests, which is the Service's name.
 apiVersion: gateway.networking.k8s.io/v1
 kind: TLSRoute
 metadata:

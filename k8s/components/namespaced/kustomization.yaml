@@ -1,5 +1,5 @@
-# For whoever has a namespace and no rights beyond it: without Namespace and PriorityClasses. The namespace may
-# have other pods: deny-all leaves them alone.
+# For users with rights in one namespace only: omits the Namespace and the PriorityClasses. The
+# deny-all policy does not affect other pods in the namespace.
 apiVersion: kustomize.config.k8s.io/v1alpha1
 kind: Component
 patches:

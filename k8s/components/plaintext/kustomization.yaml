@@ -1,5 +1,5 @@
-# Says --insecure aloud, for every process: gradients and settings cross the network in plaintext and nobody
-# is asked who they are. That is for a cluster that is yours alone.
+# Sets --insecure for every process: gradients and settings cross the network unencrypted and
+# unauthenticated. Use this only in a private cluster.
 apiVersion: kustomize.config.k8s.io/v1alpha1
 kind: Component
 patches:

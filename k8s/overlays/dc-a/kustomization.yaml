@@ -1,6 +1,6 @@
-# Learners of datacenter a, in a cluster of their own. They dial the hub and nobody dials them.
+# Learners of datacenter a, in their own cluster. They only make outbound connections, to the hub.
 #
-#   scripts/k8s-copy-certificates.sh HUB-CONTEXT THIS-CONTEXT dc-a    # and again before they run out
+#   scripts/k8s-copy-certificates.sh HUB-CONTEXT THIS-CONTEXT dc-a    # repeat before they expire
 #   kubectl apply -k k8s/overlays/dc-a
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
@@ -19,7 +19,8 @@ configMapGenerator:
     behavior: merge
     literals:
       - DILOCO_NUM_LEARNERS=4
-      # A learner has about two leases in hand: with 8192 samples each, thousands of steps without the hub.
+      # A learner holds about two data leases. At 8192 samples each, that is thousands of steps
+      # without the hub.
       - DILOCO_DATA_LEASE_LENGTH=8192
   - name: learner
     behavior: merge

@@ -10,7 +10,8 @@ spec:
   type: ExternalName
   externalName: redis.hub.example.com
 ---
-# One that does not lead follows the hub; in both ways, better than 0.0.0.0/0, the addresses of the other clusters.
+# As a standby it follows the hub. In both directions, replace 0.0.0.0/0 with the other clusters'
+# addresses.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:

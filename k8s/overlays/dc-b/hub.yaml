@@ -1,5 +1,5 @@
-# The hub's synchronizers under the names that they have at home, which their certificates carry and which they
-# tell learners: put the DNS names of their load balancers here.
+# Aliases for the hub's synchronizers, under the names that are in their certificates and that they
+# advertise to learners. Put the DNS names of their load balancers here.
 apiVersion: v1
 kind: Service
 metadata:
@@ -22,7 +22,7 @@ spec:
   type: ExternalName
   externalName: synchronizer-1.hub.example.com
 ---
-# And here, better than 0.0.0.0/0, their addresses.
+# Replace 0.0.0.0/0 with the addresses of those load balancers.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:

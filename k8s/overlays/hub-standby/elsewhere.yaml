@@ -26,8 +26,8 @@ spec:
   privateKey: {algorithm: ECDSA, encoding: PKCS8, size: 256, rotationPolicy: Always}
   issuerRef: {group: cert-manager.io, kind: Issuer, name: diloco}
 ---
-# Redis for synchronizer-2: TLS, a certificate of this run and the password are asked for. Better, let nobody but
-# that datacenter in (loadBalancerSourceRanges, or a private link).
+# Exposes Redis to synchronizer-2. It requires TLS, a certificate of this run and the password.
+# Preferably admit only that datacenter (loadBalancerSourceRanges, or a private link).
 apiVersion: v1
 kind: Service
 metadata:
@@ -63,7 +63,7 @@ spec:
       ports:
         - {protocol: TCP, port: 6379}
 ---
-# They ask synchronizer-2 where it stands, and follow it where it leads.
+# The hub's synchronizers query synchronizer-2's state, and follow it if it leads.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:

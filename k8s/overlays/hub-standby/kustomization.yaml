@@ -9,7 +9,7 @@ resources:
   - ../hub
   - elsewhere.yaml
 patches:
-  # Peers of each are the other one, and the one elsewhere.
+  # Each synchronizer's peers are the other one in the hub and synchronizer-2.
   - target: {kind: StatefulSet, name: synchronizer}
     patch: |-
       - op: replace

@@ -1,5 +1,5 @@
-# Learners of other clusters: who they are is for their certificates to show. Better, put the addresses from
-# which those clusters come in place of 0.0.0.0/0.
+# Admits learners from other clusters, which authenticate with their certificates. Preferably
+# replace 0.0.0.0/0 with those clusters' egress addresses.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:

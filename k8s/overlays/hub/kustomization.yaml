@@ -27,7 +27,8 @@ configMapGenerator:
     behavior: merge
     literals:
       - DILOCO_NUM_LEARNERS=4
-      # A learner has about two leases in hand: with 8192 samples each, thousands of steps without the hub.
+      # A learner holds about two data leases. At 8192 samples each, that is thousands of steps
+      # without the hub.
       - DILOCO_DATA_LEASE_LENGTH=8192
 patches:
   # Layer 4: TLS ends at the synchronizer. One that cuts idle connections must wait for more than 30 s; what

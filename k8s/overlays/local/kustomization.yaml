@@ -25,7 +25,7 @@ configMapGenerator:
   - name: learner
     behavior: merge
     literals: [PACE=0.5]
-# Known to everybody who reads this: for this overlay alone, where nothing else is secret either.
+# This value is public. Use it only in this overlay, which has no other secrets either.
 secretGenerator:
   - name: synchronizer
     literals:

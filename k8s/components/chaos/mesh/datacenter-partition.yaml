@@ -1,5 +1,5 @@
-# Synchronizer 1 and learner 0 are cut off from all others, silently, and come back.
-# Chaos Mesh does not know who follows: where synchronizer 1 leads, another term begins.
+# Synchronizer 1 and learner 0 are silently partitioned from all others, then reconnected.
+# Chaos Mesh does not know which one leads. If synchronizer 1 does, a new term begins.
 apiVersion: chaos-mesh.org/v1alpha1
 kind: Workflow
 metadata:

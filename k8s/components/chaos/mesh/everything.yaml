@@ -1,5 +1,5 @@
-# Learners die again and again, while a synchronizer is killed, Redis is lost and links are slow or cut.
-# Chaos Mesh does not know who leads: it may strike the one that follows.
+# Learners die repeatedly, while a synchronizer is killed, Redis is lost and links are slow or cut.
+# Chaos Mesh does not know which synchronizer leads, so it may hit the standby.
 apiVersion: chaos-mesh.org/v1alpha1
 kind: Workflow
 metadata:

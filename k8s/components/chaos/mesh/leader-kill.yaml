@@ -1,5 +1,5 @@
 # A synchronizer is killed: its standby leads within the bound, with every published round.
-# Chaos Mesh does not know who leads: it may strike the one that follows.
+# Chaos Mesh does not know which synchronizer leads, so it may hit the standby.
 apiVersion: chaos-mesh.org/v1alpha1
 kind: Workflow
 metadata:

@@ -1,4 +1,4 @@
-# Learners are killed again and again, every 20 s. Chaos Mesh knows no chance here: it is like clockwork.
+# A learner is killed every 20 s. The interval is fixed, because Chaos Mesh cannot randomize it.
 apiVersion: chaos-mesh.org/v1alpha1
 kind: Workflow
 metadata:

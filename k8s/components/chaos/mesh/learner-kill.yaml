@@ -1,4 +1,4 @@
-# Learners are killed, one at a time: the others train and merge on, and each comes back.
+# Learners are killed one at a time. The others keep training and merging, and each one rejoins.
 apiVersion: chaos-mesh.org/v1alpha1
 kind: Workflow
 metadata:

@@ -1,4 +1,5 @@
-# Redis is killed, then away for longer than a lease: nothing changes while the standby lives.
+# Redis is killed, then down for longer than the leader lease. Nothing changes while the standby is
+# up.
 apiVersion: chaos-mesh.org/v1alpha1
 kind: Workflow
 metadata:

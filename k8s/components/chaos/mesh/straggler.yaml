@@ -1,5 +1,5 @@
-# A learner is slow for longer than a heartbeat time-out, again and again.
-# Chaos Mesh freezes nobody: others take its cores instead.
+# A learner is repeatedly slow for longer than the heartbeat timeout.
+# Chaos Mesh cannot freeze a process, so CPU stress takes its cores instead.
 apiVersion: chaos-mesh.org/v1alpha1
 kind: Workflow
 metadata:

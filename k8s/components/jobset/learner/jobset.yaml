@@ -1,6 +1,7 @@
-# One learner. Today it is one pod; a learner that spans pods raises completions and parallelism, and finds
-# its first pod as $JOBSET-learner-0-0.$JOBSET. Every learner has a JobSet of its own: within one, a child that
-# fails starts all others again, too (its action RestartJob does not, but needs JobSet 0.12 and a feature gate).
+# One learner, by default in one pod. For a learner that spans pods, raise completions and
+# parallelism; its first pod is $JOBSET-learner-0-0.$JOBSET. Each learner has its own JobSet,
+# because a failed child restarts all others in the set (the action RestartJob does not, but needs
+# JobSet 0.12 and a feature gate).
 apiVersion: jobset.x-k8s.io/v1alpha2
 kind: JobSet
 metadata:
@@ -16,7 +17,7 @@ spec:
   failurePolicy:
     maxRestarts: 10
     rules:
-      # What no restart heals, see podFailurePolicy.
+      # Failures that a restart cannot fix; see podFailurePolicy.
       - name: hopeless
         action: FailJobSet
         onJobFailureReasons: [PodFailurePolicy]
@@ -30,7 +31,7 @@ spec:
           parallelism: 1
           backoffLimit: 50
           podReplacementPolicy: Failed
-          podFailurePolicy: # as of the Job that it replaces
+          podFailurePolicy: # same as in the Job that this replaces
             rules:
               - action: Ignore
                 onPodConditions:
@@ -56,9 +57,9 @@ spec:
               enableServiceLinks: false
               shareProcessNamespace: true
               priorityClassName: diloco-learner
-              # The inner step under way is finished, and the synchronizer hears a goodbye.
+              # Enough to finish the current inner step and notify the synchronizer.
               terminationGracePeriodSeconds: 60
-              # For nodes that have no zone: there the scheduler drops both wishes for spread below.
+              # For nodes without a zone, where the scheduler ignores both spread constraints below.
               affinity:
                 podAntiAffinity:
                   preferredDuringSchedulingIgnoredDuringExecution:
@@ -139,11 +140,12 @@ spec:
                     - {name: DILOCO_TLS_CERT, value: /etc/diloco/tls/tls.crt}
                     - {name: DILOCO_TLS_KEY, value: /etc/diloco/tls/tls.key}
                     - {name: DILOCO_TLS_CA, value: /etc/diloco/tls/ca.crt}
-                    - {name: DILOCO_HTTP_INSECURE, value: "true"} # metrics alone
+                    - {name: DILOCO_HTTP_INSECURE, value: "true"} # metrics only
                   ports:
                     - {name: metrics, containerPort: 8080}
-                  # Ready: it has made a step within a minute. There is no liveness probe: a learner that is cut
-                  # off and out of leased data waits, and starting it anew would throw its work away.
+                  # Ready means a step within the last minute. There is no liveness probe: a
+                  # partitioned learner waits when its leased data runs out, and a restart would
+                  # discard its work.
                   readinessProbe:
                     exec:
                       command:

@@ -1,4 +1,4 @@
-# Where the synchronizers are. Elsewhere these alerts would miss a leader.
+# For the synchronizers' cluster only. Elsewhere these alerts would report a missing leader.
 apiVersion: kustomize.config.k8s.io/v1alpha1
 kind: Component
 resources: [scrape.yaml, alerts.yaml]

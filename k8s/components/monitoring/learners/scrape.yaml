@@ -15,7 +15,7 @@ spec:
   podMetricsEndpoints:
     - {port: metrics, path: /metrics, interval: 15s, scrapeTimeout: 10s}
 ---
-# From the namespace where Prometheus is, and nobody else.
+# Only from Prometheus's namespace.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:

@@ -1,4 +1,5 @@
-# A StatefulSet for its names alone: an owner keeps nothing. No disruption budget: a run needs none of them.
+# A StatefulSet only for its stable names, since an owner is stateless. There is no disruption
+# budget, because a run continues without owners.
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
@@ -20,7 +21,7 @@ spec:
       automountServiceAccountToken: false
       enableServiceLinks: false
       shareProcessNamespace: true
-      # Not that of synchronizers: no learner is to be evicted for an owner.
+      # Not the synchronizers' priority: an owner must not preempt a learner.
       priorityClassName: diloco-learner
       terminationGracePeriodSeconds: 60
       affinity:
@@ -77,7 +78,7 @@ spec:
             timeoutSeconds: 10
             failureThreshold: 6
           resources:
-            # Those of a synchronizer, which holds all that an owner does and the model, too.
+            # Same as for a synchronizer, which holds everything that an owner does plus the model.
             requests: {cpu: 500m, memory: 1536Mi, ephemeral-storage: 64Mi}
             limits: {cpu: "2", memory: 1536Mi, ephemeral-storage: 512Mi}
           securityContext:

@@ -1,4 +1,4 @@
-# An authority of this run's own. Its key stays in Secret `diloco-ca`: whoever has it can be anybody.
+# The run's own certificate authority. Its key, in Secret `diloco-ca`, can impersonate any process.
 apiVersion: cert-manager.io/v1
 kind: Issuer
 metadata:

@@ -1,4 +1,5 @@
-# They serve, and dial each other and Redis. By `localhost` an operator reaches one through a port-forward.
+# Synchronizers are servers, and clients of each other and Redis. `localhost` is for
+# port-forwarding.
 apiVersion: cert-manager.io/v1
 kind: Certificate
 metadata:

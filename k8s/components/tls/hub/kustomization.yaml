@@ -1,8 +1,9 @@
-# The side of the synchronizers: an own authority and certificates by cert-manager, TLS for Redis.
+# TLS for the hub: an authority and certificates from cert-manager, and TLS for Redis.
 apiVersion: kustomize.config.k8s.io/v1alpha1
 kind: Component
 resources: [authority.yaml, certificates.yaml]
-# Peers that synchronizers refuse, one ROLE/NAME per line. No hash in its name: a change restarts nobody.
+# Peers that synchronizers reject, one ROLE/NAME per line. No hash suffix, so a change restarts no
+# pod.
 configMapGenerator:
   - name: denied
     literals: ["names="]

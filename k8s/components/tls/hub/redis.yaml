@@ -1,5 +1,6 @@
-# TLS on its only port, and nobody without a certificate. It reads its files once: after a renewal (20 days),
-# `kubectl -n diloco rollout restart statefulset/redis`; nothing stops meanwhile.
+# Redis requires TLS and a client certificate on its only port. It reads its files once, so after a
+# renewal (20 days) run `kubectl -n diloco rollout restart statefulset/redis`. Training continues
+# meanwhile.
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
@@ -28,19 +29,21 @@ spec:
             - "yes"
             - --appendfsync
             - always
-            # The file is written anew long before it fills its volume.
+            # Rewrite the append-only file long before it fills its volume.
             - --auto-aof-rewrite-min-size
             - 8mb
             - --save
             - ""
-            # Nobody can be this user. Redis reads its append-only file under these rules.
+            # No client can log in as this user. Redis replays its append-only file under these
+            # rules.
             - --user
             - default
             - "off"
             - resetpass
             - "~*"
             - +@all
-            # What the scripts of membership and lease call, on the keys of runs alone.
+            # Only the commands that the membership and lease scripts call, and only on the keys of
+            # runs.
             - --user
             - synchronizer
             - "on"

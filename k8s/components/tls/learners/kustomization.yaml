@@ -1,4 +1,4 @@
-# The side of the learners: each takes its certificate from Secret learner-tls-INDEX, whoever made it.
+# TLS for learners: each reads its certificate from Secret learner-tls-INDEX, from any issuer.
 apiVersion: kustomize.config.k8s.io/v1alpha1
 kind: Component
 patches:

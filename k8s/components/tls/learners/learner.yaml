@@ -1,6 +1,6 @@
-# A volume of a Job is the same for all its pods: each sees the keys of all learners of its Job, and uses its
-# own. Missing ones are left out, so that fewer learners need fewer Secrets, and come later; for more than eight,
-# add some.
+# All pods of a Job share one volume definition, so each sees the keys of all learners of its Job
+# and uses its own. Missing Secrets are skipped and may be created later. For more than eight
+# learners, add entries.
 apiVersion: batch/v1
 kind: Job
 metadata:
@@ -9,7 +9,7 @@ spec:
   template:
     spec:
       initContainers:
-        # Without its certificate a learner would end for good; so it is waited for.
+        # Waits for the certificate, because a learner would fail permanently without it.
         - name: certificate
           image: decoupled-diloco/learner
           imagePullPolicy: IfNotPresent
@@ -43,7 +43,7 @@ spec:
             - {name: DILOCO_TLS_CERT, value: /etc/diloco/tls/$(LEARNER_INDEX)/tls.crt}
             - {name: DILOCO_TLS_KEY, value: /etc/diloco/tls/$(LEARNER_INDEX)/tls.key}
             - {name: DILOCO_TLS_CA, value: /etc/diloco/tls/$(LEARNER_INDEX)/ca.crt}
-            - {name: DILOCO_HTTP_INSECURE, value: "true"} # metrics alone
+            - {name: DILOCO_HTTP_INSECURE, value: "true"} # metrics only
           volumeMounts:
             - {name: tls, mountPath: /etc/diloco/tls, readOnly: true}
       volumes:

@@ -22,7 +22,7 @@ spec:
             - {name: DILOCO_REDIS_CERT, value: $(DILOCO_TLS_CERT)}
             - {name: DILOCO_REDIS_KEY, value: $(DILOCO_TLS_KEY)}
             - {name: DILOCO_REDIS_CA, value: $(DILOCO_TLS_CA)}
-            # Probes, status page and metrics alone; the network policies say who reaches them.
+            # Only probes, status page and metrics. The network policies control access.
             - {name: DILOCO_HTTP_INSECURE, value: "true"}
           volumeMounts:
             - {name: tls, mountPath: /etc/diloco/tls, readOnly: true}
