@@ -337,7 +337,7 @@ def main() -> int:
     """Writes all reports and returns the exit code."""
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("--output", type=Path, default=ROOT / "artifacts")
-    parser.add_argument("--offline", action="store_true", help="ask nobody")
+    parser.add_argument("--offline", action="store_true", help="skip the advisory database")
     args = parser.parse_args()
     output: Path = args.output
     output.mkdir(parents=True, exist_ok=True)
@@ -354,7 +354,7 @@ def main() -> int:
     print("\n".join(wrong), end="\n" if wrong else "")
     found = 0
     if args.offline or not is_reachable(DATABASE):
-        why = "nobody was asked" if args.offline else f"{DATABASE} cannot be reached"
+        why = "--offline was given" if args.offline else f"{DATABASE} cannot be reached"
         print(f"no advisories: {why}; packages.txt is what there is to look through")
     else:
         found = ask_advisories(audit_tool(ROOT / ".make" / "audit"), output / "advisories.json")

@@ -76,7 +76,7 @@ install_plugins() {
             apt-get "${options[@]}" update -q &&
             apt-get "${options[@]}" download docker-compose docker-buildx &&
             apt_install ./docker-compose_*.deb ./docker-buildx_*.deb
-    ) >"$STATE/plugins.log" 2>&1 || unavailable "they cannot be installed" "$STATE/plugins.log"
+    ) >"$STATE/plugins.log" 2>&1 || unavailable "docker-compose and docker-buildx cannot be installed" "$STATE/plugins.log"
 }
 
 start_engine() {

@@ -8,7 +8,7 @@ groups:
         for: 30s
         labels: {severity: critical}
         annotations:
-          summary: No synchronizer leads; learners train on, nothing is merged.
+          summary: There is no leader. Learners keep training, but nothing is merged.
           runbook_url: docs/operations.md#diloconoleader
 
       - alert: DilocoTwoLeaders
@@ -16,7 +16,7 @@ groups:
         for: 30s
         labels: {severity: critical}
         annotations:
-          summary: "{{ $value }} synchronizers of {{ $labels.job }} say that they lead."
+          summary: "{{ $value }} synchronizers of {{ $labels.job }} claim to be the leader."
           runbook_url: docs/operations.md#dilocotwoleaders
 
       - alert: DilocoSynchronizerDown
@@ -43,7 +43,7 @@ groups:
         for: 30s
         labels: {severity: critical}
         annotations:
-          summary: "A round waits for its quorum, for {{ $value | humanizeDuration }} now."
+          summary: "A round has been waiting for its quorum for {{ $value | humanizeDuration }}."
           runbook_url: docs/operations.md#dilocoquorumnotmet
 
       - alert: DilocoMergingHeld
@@ -91,7 +91,7 @@ groups:
           reason=~"UNAUTHENTICATED|PERMISSION_DENIED|IDENTITY_MISMATCH"}[10m])) > 0
         labels: {severity: warning}
         annotations:
-          summary: "Somebody is refused {{ $labels.method }}: {{ $labels.reason }}."
+          summary: "Calls to {{ $labels.method }} are refused: {{ $labels.reason }}."
           runbook_url: docs/operations.md#dilococallsrefused
 
       - alert: DilocoPushesLate
@@ -109,7 +109,7 @@ groups:
         expr: diloco_heartbeat_age_seconds > 60
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.learner }} was not heard for {{ $value | humanizeDuration }}."
+          summary: "{{ $labels.learner }} has been silent for {{ $value | humanizeDuration }}."
           runbook_url: docs/operations.md#dilocolearnersilent
 
       - alert: DilocoLearnerQuarantined
@@ -125,7 +125,7 @@ groups:
         for: 10s
         labels: {severity: critical}
         annotations:
-          summary: The store refuses what it is given; merging waits.
+          summary: Writes to the store are failing, so merging is paused.
           runbook_url: docs/operations.md#dilocostorefailing
 
       - alert: DilocoRedisUnreachable
@@ -133,7 +133,7 @@ groups:
         for: 30s
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} cannot reach Redis; a leader that dies now has no successor."
+          summary: "{{ $labels.instance }} cannot reach Redis; automatic failover is unavailable."
           runbook_url: docs/operations.md#dilocoredisunreachable
 
       - alert: DilocoNoStandbyInSync
@@ -141,7 +141,7 @@ groups:
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: Nobody could take over with every published round.
+          summary: No standby has every published round.
           runbook_url: docs/operations.md#diloconostandbyinsync
 
       - alert: DilocoUnsafeRounds
@@ -149,7 +149,7 @@ groups:
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: "A take-over now would lose {{ $value }} published rounds."
+          summary: "A failover now would lose {{ $value }} published rounds."
           runbook_url: docs/operations.md#dilocounsaferounds
 
       - alert: DilocoSnapshotOld
@@ -173,7 +173,7 @@ groups:
           diloco_certificate_not_before_timestamp_seconds), 30 * 86400)
         labels: {severity: warning}
         annotations:
-          summary: "A certificate ({{ $labels.certificate }}) of {{ $labels.instance }} ends in {{ $value | humanizeDuration }}."
+          summary: "A certificate ({{ $labels.certificate }}) of {{ $labels.instance }} expires in {{ $value | humanizeDuration }}."
           runbook_url: docs/operations.md#dilococertificateexpires
 
       - alert: DilocoCertificateNearlyExpired
@@ -183,7 +183,7 @@ groups:
           diloco_certificate_not_before_timestamp_seconds), 3 * 86400)
         labels: {severity: critical}
         annotations:
-          summary: "A certificate ({{ $labels.certificate }}) of {{ $labels.instance }} ends in {{ $value | humanizeDuration }}, then nobody connects."
+          summary: "A certificate ({{ $labels.certificate }}) of {{ $labels.instance }} expires in {{ $value | humanizeDuration }}; new connections will then fail."
           runbook_url: docs/operations.md#dilococertificatenearlyexpired
 
   - name: decoupled-diloco-learner
@@ -193,7 +193,7 @@ groups:
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.learner }} trains on without a synchronizer."
+          summary: "{{ $labels.learner }} is training without a synchronizer."
           runbook_url: docs/operations.md#dilocolearneroffline
 
       - alert: DilocoLearnerWaitsForData
@@ -228,5 +228,5 @@ groups:
           diloco_learner_certificate_not_before_timestamp_seconds), 30 * 86400)
         labels: {severity: warning}
         annotations:
-          summary: "A certificate ({{ $labels.certificate }}) of {{ $labels.learner }} ends in {{ $value | humanizeDuration }}."
+          summary: "A certificate ({{ $labels.certificate }}) of {{ $labels.learner }} expires in {{ $value | humanizeDuration }}."
           runbook_url: docs/operations.md#dilocolearnercertificateexpires

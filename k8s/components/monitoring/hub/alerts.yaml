@@ -15,7 +15,7 @@ spec:
           for: 30s
           labels: {severity: critical}
           annotations:
-            summary: No synchronizer leads; learners train on, nothing is merged.
+            summary: There is no leader. Learners keep training, but nothing is merged.
             runbook_url: docs/operations.md#diloconoleader
 
         - alert: DilocoTwoLeaders
@@ -23,7 +23,7 @@ spec:
           for: 30s
           labels: {severity: critical}
           annotations:
-            summary: "{{ $value }} synchronizers of {{ $labels.job }} say that they lead."
+            summary: "{{ $value }} synchronizers of {{ $labels.job }} claim to be the leader."
             runbook_url: docs/operations.md#dilocotwoleaders
 
         - alert: DilocoSynchronizerDown
@@ -50,7 +50,7 @@ spec:
           for: 30s
           labels: {severity: critical}
           annotations:
-            summary: "A round waits for its quorum, for {{ $value | humanizeDuration }} now."
+            summary: "A round has been waiting for its quorum for {{ $value | humanizeDuration }}."
             runbook_url: docs/operations.md#dilocoquorumnotmet
 
         - alert: DilocoMergingHeld
@@ -98,7 +98,7 @@ spec:
             reason=~"UNAUTHENTICATED|PERMISSION_DENIED|IDENTITY_MISMATCH"}[10m])) > 0
           labels: {severity: warning}
           annotations:
-            summary: "Somebody is refused {{ $labels.method }}: {{ $labels.reason }}."
+            summary: "Calls to {{ $labels.method }} are refused: {{ $labels.reason }}."
             runbook_url: docs/operations.md#dilococallsrefused
 
         - alert: DilocoPushesLate
@@ -116,7 +116,7 @@ spec:
           expr: diloco_heartbeat_age_seconds > 60
           labels: {severity: warning}
           annotations:
-            summary: "{{ $labels.learner }} was not heard for {{ $value | humanizeDuration }}."
+            summary: "{{ $labels.learner }} has been silent for {{ $value | humanizeDuration }}."
             runbook_url: docs/operations.md#dilocolearnersilent
 
         - alert: DilocoLearnerQuarantined
@@ -132,7 +132,7 @@ spec:
           for: 10s
           labels: {severity: critical}
           annotations:
-            summary: The store refuses what it is given; merging waits.
+            summary: Writes to the store are failing, so merging is paused.
             runbook_url: docs/operations.md#dilocostorefailing
 
         - alert: DilocoRedisUnreachable
@@ -140,7 +140,7 @@ spec:
           for: 30s
           labels: {severity: warning}
           annotations:
-            summary: "{{ $labels.instance }} cannot reach Redis; a leader that dies now has no successor."
+            summary: "{{ $labels.instance }} cannot reach Redis; automatic failover is unavailable."
             runbook_url: docs/operations.md#dilocoredisunreachable
 
         - alert: DilocoNoStandbyInSync
@@ -148,7 +148,7 @@ spec:
           for: 1m
           labels: {severity: warning}
           annotations:
-            summary: Nobody could take over with every published round.
+            summary: No standby has every published round.
             runbook_url: docs/operations.md#diloconostandbyinsync
 
         - alert: DilocoUnsafeRounds
@@ -156,7 +156,7 @@ spec:
           for: 1m
           labels: {severity: warning}
           annotations:
-            summary: "A take-over now would lose {{ $value }} published rounds."
+            summary: "A failover now would lose {{ $value }} published rounds."
             runbook_url: docs/operations.md#dilocounsaferounds
 
         - alert: DilocoSnapshotOld
@@ -180,7 +180,7 @@ spec:
             diloco_certificate_not_before_timestamp_seconds), 30 * 86400)
           labels: {severity: warning}
           annotations:
-            summary: "A certificate ({{ $labels.certificate }}) of {{ $labels.instance }} ends in {{ $value | humanizeDuration }}."
+            summary: "A certificate ({{ $labels.certificate }}) of {{ $labels.instance }} expires in {{ $value | humanizeDuration }}."
             runbook_url: docs/operations.md#dilococertificateexpires
 
         - alert: DilocoCertificateNearlyExpired
@@ -190,5 +190,5 @@ spec:
             diloco_certificate_not_before_timestamp_seconds), 3 * 86400)
           labels: {severity: critical}
           annotations:
-            summary: "A certificate ({{ $labels.certificate }}) of {{ $labels.instance }} ends in {{ $value | humanizeDuration }}, then nobody connects."
+            summary: "A certificate ({{ $labels.certificate }}) of {{ $labels.instance }} expires in {{ $value | humanizeDuration }}; new connections will then fail."
             runbook_url: docs/operations.md#dilococertificatenearlyexpired

@@ -15,7 +15,7 @@ spec:
           for: 1m
           labels: {severity: warning}
           annotations:
-            summary: "{{ $labels.learner }} trains on without a synchronizer."
+            summary: "{{ $labels.learner }} is training without a synchronizer."
             runbook_url: docs/operations.md#dilocolearneroffline
 
         - alert: DilocoLearnerWaitsForData
@@ -50,5 +50,5 @@ spec:
             diloco_learner_certificate_not_before_timestamp_seconds), 30 * 86400)
           labels: {severity: warning}
           annotations:
-            summary: "A certificate ({{ $labels.certificate }}) of {{ $labels.learner }} ends in {{ $value | humanizeDuration }}."
+            summary: "A certificate ({{ $labels.certificate }}) of {{ $labels.learner }} expires in {{ $value | humanizeDuration }}."
             runbook_url: docs/operations.md#dilocolearnercertificateexpires
