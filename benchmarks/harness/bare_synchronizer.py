@@ -1,4 +1,4 @@
-"""What gRPC alone costs: holds the streams of learners and throws their bytes away.
+"""Measures the cost of gRPC alone: holds the learners' streams and discards their bytes.
 
 python -m benchmarks.harness.bare_synchronizer serve --address HOST:PORT; other flags are ignored.
 """

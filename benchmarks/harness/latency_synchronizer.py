@@ -29,7 +29,7 @@ def read_delays(file: Path) -> np.ndarray:
 
 
 def p99_ms(delays: np.ndarray) -> int:
-    """What 99 of 100 reports stayed below."""
+    """The 99th percentile of the reports' latency."""
     return 1 + int(np.searchsorted(delays.cumsum(), 0.99 * delays.sum()))
 
 

@@ -90,7 +90,7 @@ def conclusion(results: Results, num_steps: int) -> str:
 def write(
     config: Config, facts: dict[str, Any], results: Results, missing: list[Run], to: Path
 ) -> None:
-    """Writes JSON and Markdown; the Markdown says nothing that is not in the JSON."""
+    """Writes JSON and Markdown. The Markdown contains only data from the JSON."""
     runs = [asdict(run) | {"held_out_nats_per_byte": round(loss, 5)} for run, loss in results]
     document = {"config": asdict(config), "facts": facts, "runs": runs}
     to.with_suffix(".json").write_text(json.dumps(document, indent=1) + "\n")

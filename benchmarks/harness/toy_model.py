@@ -27,7 +27,7 @@ NUM_HELD_OUT_WINDOWS = 512
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Config:
-    """What all runs of a sweep share."""
+    """Settings shared by all runs of a sweep."""
 
     num_learners: int = 4
     num_fragments: int = 24

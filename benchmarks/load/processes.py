@@ -135,7 +135,7 @@ def stub_processes(
 
 def _run(plan: Plan, go: Event, stop: Event, results: SimpleQueue[Tally]) -> None:
     signal.signal(signal.SIGINT, signal.SIG_IGN)
-    # Who is killed in the midst of a call would say on stderr that its connection was closed.
+    # A learner killed during a call would log to stderr that its connection was closed.
     logging.getLogger().addHandler(logging.NullHandler())
     try:
         results.put(run_stubs(plan, go, stop))

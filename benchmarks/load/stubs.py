@@ -45,19 +45,19 @@ _LATELY_S = 10.0
 
 @dataclass(slots=True)
 class Tally:
-    """What became of the learners of one process.
+    """Counters for the learners of one process.
 
     Attributes:
         lives: times that a learner was started.
-        killed: lives that ended without a word.
-        left: lives that ended with a goodbye, in the midst of the run.
+        killed: incarnations that were killed.
+        left: incarnations that left cleanly during the run.
         steps: inner steps.
         accepted: pushes accepted.
         dropped: pushes left out with nothing wrong with the learner, by reason.
         refused: pushes that were wrong, by reason.
         declined: pulls that learners did not meet, by reason.
         errors: calls that ended with an error, by RPC and reason.
-        failures: learners that could not go on, in words.
+        failures: learners that failed, as error messages.
         digest_mismatches: updates that were not what they claimed.
         join_s: from the start of a learner to its first step.
         late_s: by how much the process was late at most, of any ten seconds.
@@ -92,7 +92,7 @@ class Tally:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Plan:
-    """What one process of learners does.
+    """The plan for one process of learners.
 
     Attributes:
         address: of the synchronizer.
@@ -100,7 +100,7 @@ class Plan:
         number: how many it runs.
         pace_s: duration of an inner step.
         churn_s: interval in which a tenth of them goes and comes back; 0 for never.
-        seed: of who goes, and when it comes back.
+        seed: decides which learners leave and when they return.
     """
 
     address: str
@@ -155,7 +155,7 @@ class TinyModel(nn.Module):
 
 
 class Life:
-    """One life of a learner: its connections, and what it is told.
+    """One incarnation of a learner: its connections and the answers that it receives.
 
     Args:
         tally: counts it.
@@ -170,13 +170,13 @@ class Life:
         self._calls: list[CountedTransport] = []
 
     def connect(self, address: str) -> CountedTransport:
-        """Opens connections of this life."""
+        """Opens connections of this incarnation."""
         calls = CountedTransport(address, self)
         self._calls.append(calls)
         return calls
 
     async def kill(self) -> None:
-        """Ends its connections as the death of a process does: nobody says goodbye."""
+        """Closes its connections abruptly, as the death of a process does."""
         self.is_dead = True
         self.over.set()
         for calls in self._calls:
@@ -203,7 +203,7 @@ class CountedTransport:
 
     Args:
         address: of the synchronizer.
-        life: whose it is.
+        life: the incarnation that uses it.
     """
 
     def __init__(self, address: str, life: Life) -> None:
@@ -311,7 +311,7 @@ class Stubs:
         await asyncio.gather(*tasks)
 
     async def _churn(self) -> None:
-        """A tenth goes: every other one without a word."""
+        """Removes a tenth of the learners: half are killed, half leave cleanly."""
         number = max(1, round(CHURN_SHARE * self._plan.number))
         here = [i for i, life in self._lives.items() if not life.over.is_set()]
         for count, index in enumerate(self._rng.sample(here, min(number, len(here)))):
@@ -324,7 +324,7 @@ class Stubs:
                 await life.kill()
 
     async def _learner(self, index: int) -> None:
-        """Lives again and again. Who is cancelled says goodbye, where its calls still go out."""
+        """Restarts a learner in a loop. If cancelled, it leaves cleanly unless it was killed."""
         rng = random.Random(f"{self._plan.seed} {index}")
         await asyncio.sleep(rng.uniform(0.0, self._plan.pace_s))
         while not self._ends:

@@ -1,4 +1,4 @@
-"""What the experiments with trained models share: options, seeds, table and picture."""
+"""Shared parts of the training experiments: options, seeds, table and plot."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ class Row:
 
 
 Results = dict[Trial, list[Trained]]
-"""Of every trial, what came of it with each seed."""
+"""The results of every trial, one per seed."""
 
 
 def data_parallel(trial: Trial) -> Trial:

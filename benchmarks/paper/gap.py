@@ -1,4 +1,4 @@
-"""What was tried to close the gap to data-parallel that `make paper-failures` shows."""
+"""Variants that might close the gap to data-parallel shown by `make paper-failures`."""
 
 from __future__ import annotations
 

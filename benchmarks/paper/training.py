@@ -80,7 +80,7 @@ class Trial:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Trained:
-    """What came of a trial; None is what data-parallel training does not have.
+    """The result of a trial. Fields that do not apply to data-parallel training are None.
 
     Attributes:
         loss: held-out nats per byte of the published copy.

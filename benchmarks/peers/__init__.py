@@ -1,1 +1,1 @@
-"""What `make bench-peers` and `make bench-churn` run: three systems in the same loop."""
+"""Three systems in the same training loop, for `make bench-peers` and `make bench-churn`."""

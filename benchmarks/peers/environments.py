@@ -24,7 +24,7 @@ environments_option = click.option(
 
 
 def lock_of(peer: str) -> Path:
-    """The pins of a peer; a copy in its environment says that they are installed."""
+    """The pins of a peer. A copy in its environment marks them as installed."""
     return _HERE / f"{peer}.lock"
 
 

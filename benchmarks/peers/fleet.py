@@ -37,7 +37,7 @@ LOOK_S: Final = 0.05
 _ROOT: Final = Path(__file__).parents[2]
 _ENVIRONMENT: Final = {
     "OMP_NUM_THREADS": "1",
-    # What `tune_allocator` does, for everybody.
+    # The effect of `tune_allocator`, applied to every system.
     "MALLOC_MMAP_THRESHOLD_": str(32 << 20),
     "MALLOC_TRIM_THRESHOLD_": str(1 << 30),
     "MALLOC_TOP_PAD_": str(64 << 20),
@@ -64,7 +64,7 @@ def is_possible(name: str, environments: Path, peers: Iterable[str]) -> bool:
 
 
 def synchronizer_flags(job: Job) -> list[str]:
-    """What differs from the defaults, or must equal the peers' settings."""
+    """The flags that differ from the defaults or must equal the peers' settings."""
     settings: dict[str, object] = {
         "address": f"{HUB}:{PORT}",
         "store": Path(job.folder, "store"),
@@ -78,7 +78,7 @@ def synchronizer_flags(job: Job) -> list[str]:
     }
     if job.step_s:
         settings |= {"num-fragments": STREAMED_FRAGMENTS, "sync-interval": SYNC_INTERVAL}
-    else:  # rounds are not paced, and nobody is dropped when the link changes
+    else:  # rounds are not paced, and no learner is dropped when the link changes
         settings |= {"sync-interval": 1, "push-floor-s": 60}
     return ["--insecure", "--error-feedback", *(f"--{k}={v}" for k, v in settings.items())]
 
@@ -110,7 +110,7 @@ class Process:
         """Forgets its answers, and asks for the next."""
         assert self._process.stdin is not None
         self._answers = []
-        with suppress(BrokenPipeError):  # who waits for the answer finds it dead
+        with suppress(BrokenPipeError):  # the caller notices when it reads the answer
             self._process.stdin.write(b"\n")
 
     def answers(self) -> list[dict[str, Any]]:

@@ -1,4 +1,4 @@
-"""What a worker is told; it is read in the peers' environments too."""
+"""A worker's job description. The peers' environments import this module too."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ class Job:
         system: ours, torchft or hivemind.
         step_s: seconds of an inner step; 0 where it only synchronises, on request.
         codec: ours, both ways.
-        life: a number that no other process of the fleet has, or had.
+        life: a number that no other process of the fleet has, or had before.
         hub: address of the host of synchronizer or lighthouse.
         folder: shared by the fleet.
     """
@@ -42,5 +42,5 @@ class Job:
 
     @property
     def quorum(self) -> int:
-        """Training goes on alone; a full synchronisation takes everybody."""
+        """Training needs one worker; a full synchronisation needs all."""
         return 1 if self.step_s else self.workers

@@ -37,7 +37,7 @@ class Node:
             Host().run(*self.enter, *command.split())
 
     def bytes_sent(self) -> int:
-        """What has left it, headers and acknowledgements included."""
+        """Bytes sent, including headers and acknowledgements."""
         counters = Path(f"/proc/{self.pid}/net/dev").read_text().partition("eth0:")[2]
         return int(counters.split()[8])
 
@@ -58,7 +58,7 @@ class Network:
                 f"ip link set port{index} master switch up",
             )
             host.run(
-                f"hostname {address}",  # torchft and gloo tell it to their peers
+                f"hostname {address}",  # torchft and gloo advertise it to their peers
                 f"ip address add {address}/24 dev eth0",
                 "ip link set eth0 up",
                 "ip link set lo up",

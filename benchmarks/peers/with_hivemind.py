@@ -35,7 +35,7 @@ def _join(job: Job) -> hivemind.DHT:
 
 
 class Member:
-    """Has joined, for the life of the process."""
+    """A worker that stays joined until its process exits."""
 
     def __init__(self, job: Job, model: StandIn) -> None:
         self._locals = [x.detach() for x in model.matrices]
@@ -53,7 +53,7 @@ class Member:
         self._outer = outer_optimizer(self._bases)
 
     def synchronise(self) -> float:
-        """Seconds of standstill; the averager is another process, which nobody need wait for."""
+        """Returns the seconds stalled. The averager is a separate process and need not block."""
         still_s = seconds_of(self._subtract)
         self._averager.step(timeout=LIMIT_S)
         return still_s + seconds_of(self._apply)

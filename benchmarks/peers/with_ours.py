@@ -15,7 +15,7 @@ _LOOK_S: Final = 0.003
 
 
 class Member:
-    """Has joined, for the life of the process."""
+    """A worker that stays joined until its process exits."""
 
     def __init__(self, job: Job, model: StandIn) -> None:
         self._learner = Learner(

@@ -29,7 +29,7 @@ class _Group(ProcessGroupGloo):  # type: ignore[misc]
 
 
 class Member:
-    """Has joined, for the life of the process."""
+    """A worker that stays joined until its process exits."""
 
     def __init__(self, job: Job, model: StandIn) -> None:
         timeout = timedelta(seconds=2 * job.heartbeat_timeout_s if job.step_s else LIMIT_S)

@@ -71,7 +71,7 @@ def synchronisations(
 def training(job: Job, model: StandIn, step: Callable[[], int]) -> Iterator[Answer]:
     """An answer after each inner step; ``step`` returns the number of the newest merge applied.
 
-    Each life moves one element of each tensor that nobody else does, so the parameters show whose
+    Each process changes its own element of each tensor, so the parameters show whose
     work has reached them.
     """
     marks = [x.detach().view(-1)[::_BLOCK][:MOST_LIVES] for x in model.matrices]

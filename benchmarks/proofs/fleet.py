@@ -1,8 +1,8 @@
-"""A fleet on this machine, undisturbed and under blows, side by side: the long form.
+"""A fleet on this machine, undisturbed and under faults, side by side: the long form.
 
 Two runs of `diloco run`, four learners each, the default corpus, the same settings. The second one
 has a learner at half speed, loses three learners to kill -9 and its synchronizer to kill -9 and to
-SIGTERM. Prints what both came to, and of every blow what the others did meanwhile; writes
+SIGTERM. Prints both results and the effect of each fault; writes
 fleet.json beside this file. Exit code 1 if anything is not as promised.
 
     make proof-fleet
@@ -44,7 +44,7 @@ FIGURES = (
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Blow:
-    """What is done to the fleet, and when: at a share of its global steps."""
+    """A planned fault, due at a share of the run's global steps."""
 
     at: float
     process: str
@@ -62,19 +62,19 @@ BLOWS = (
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Aftermath:
-    """What a blow did, read from the metrics.
+    """The effect of one fault, read from the metrics.
 
     Attributes:
-        process: what was struck.
-        signal: with what.
+        process: the target.
+        signal: the signal sent.
         global_step: last committed global step at that moment.
-        away_s: from the blow until the process was back: a learner had joined, a synchronizer
+        away_s: from the fault until the process was back: a learner had joined, a synchronizer
             had started.
-        steps_meanwhile: inner steps of the learners that were not struck, until then.
+        steps_meanwhile: inner steps of the learners other than the target, until then.
         rounds_meanwhile: rounds committed until then.
-        steps_to_next_merge: inner steps of survivors from the blow to the first merge that began
+        steps_to_next_merge: inner steps of survivors from the fault to the first merge that began
             after it (the second one committed); 0 for a synchronizer.
-        waits_naming_it: waits that were told after its death was noticed and that name it.
+        waits_naming_it: waits that were reported after its death was noticed and that name it.
         contributions_after: rounds to which it contributed once back; for a synchronizer, the
             learners that contributed to its rounds.
     """
@@ -92,7 +92,7 @@ class Aftermath:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Strike:
-    """A blow that was dealt."""
+    """A fault that was injected."""
 
     blow: Blow
     time: float
@@ -125,7 +125,7 @@ def committed(files: RunFiles) -> int:
 
 
 def strike(files: RunFiles, blow: Blow, global_step: int) -> Strike | None:
-    """Deals a blow; None while the process is not there to be struck."""
+    """Injects a fault; returns None while the target is not running."""
     pid = next(x.pid for x in read_fleet(files.fleet).processes if x.name == blow.process)
     if pid is None:
         return None
@@ -135,14 +135,14 @@ def strike(files: RunFiles, blow: Blow, global_step: int) -> Strike | None:
 
 
 def recovered(files: RunFiles, struck: Strike) -> bool:
-    """Whether what was struck takes part again, so that blows do not blur into one another."""
+    """Whether the target takes part again, so that faults do not overlap."""
     after = aftermath(read_metrics(files.metrics), struck)
     wanted = NUM_LEARNERS if struck.blow.process == SYNCHRONIZER else 1
     return after.contributions_after >= wanted
 
 
 def play(root: Path, arguments: list[str], num_steps: int, blows: tuple[Blow, ...]) -> list[Strike]:
-    """Runs a fleet to its end and deals the blows at their times; what it says lies beside it."""
+    """Runs a fleet to completion and injects the faults on time. Its log is kept beside it."""
     files, strikes, left = RunFiles(root), [], list(blows)
     root.parent.mkdir(parents=True, exist_ok=True)
     said = root.with_suffix(".txt")
@@ -171,7 +171,7 @@ def play(root: Path, arguments: list[str], num_steps: int, blows: tuple[Blow, ..
 
 
 def aftermath(metrics: RunMetrics, struck: Strike) -> Aftermath:
-    """Reads what followed a blow."""
+    """Reads the effect of a fault from the metrics."""
     name, when = struck.blow.process, struck.time
     is_learner = name != SYNCHRONIZER
     noticed, back = (

@@ -2,16 +2,16 @@
 
 One synchronizer process as it ships, and learners without training in a few other processes: each
 is the shipped library over gRPC, with a model of a few hundred numbers. Every --churn seconds a
-tenth of them goes, every other one without a word, and is started again under its id. Prints
-participation and measured H, without which no figure here means anything; what was refused; the
-slope of the synchronizer's memory, how late its event loop was, and its share of a core. Writes
-load.json beside this file.
+tenth of them goes, half of them killed, and is started again under its id. Prints participation and
+measured H, without which no figure here means anything; what was refused; the slope of the
+synchronizer's memory, how late its event loop was, and its share of a core. Writes load.json beside
+this file.
 
 Exit code 1 if anything is not as promised: a call that ended with an error, or that the
 synchronizer refused or held back; a push that was dropped or refused, or a pull that was not met,
-for a reason that is not in `POLICY`; a learner that could not go on; memory that grows; an event
-loop that is late. Of pushes that did not come it says which were those of a process of learners
-that was held up itself, as on a machine that is too slow; they are not as promised either.
+for a reason that is not in `POLICY`; a learner that failed; memory that grows; an event loop that
+is late. Missing pushes from a learner process that was itself stalled, as on a slow machine, are
+reported separately and also fail the run.
 
     make proof-load
     make load                            # a minute of it, which writes nothing
@@ -48,8 +48,9 @@ MAX_DELAY_S = 0.5
 """Lateness of the event loop that 99 of 100 looks stay below: half a heartbeat's interval, and a
 tenth of what makes a learner count as silent."""
 MAX_GROWTH_MB = 5.0
-"""Most by which memory may grow in the second half, by its slope: 1 MiB a minute in ten of them. A
-life that leaves 10 KB behind (its streams take 42 each) is seen: 600 of them begin in that time."""
+"""Maximum memory growth in the second half, by its slope: 1 MiB a minute in a ten-minute run. This
+detects a leak of 10 KB per incarnation (a stream takes 42 KB), since 600 start in that time.
+"""
 
 DROPPED = {
     str(Reason.TOO_LATE): "the round did not wait any longer, or its learner was started again",
@@ -65,7 +66,7 @@ POLICY = {"dropped": DROPPED, "refused": REFUSED, "not met": NOT_MET}
 
 @dataclass(slots=True)
 class Measured:
-    """What was seen of the synchronizer while its learners came and went.
+    """Measurements of the synchronizer under learner churn.
 
     Attributes:
         before: its metrics when it began.
@@ -107,7 +108,7 @@ class Measured:
         return {"dropped": tally.dropped, "refused": tally.refused, "not met": tally.declined}
 
     def figures(self) -> dict[str, float]:
-        """What is printed, by name."""
+        """The printed figures, by name."""
         live = self.grown("diloco_round_live_total")
         merges = self.grown("diloco_inner_steps_per_merge_count")
         half = [x for x in self.memory if x[0] >= self.window_s / 2] or self.memory
@@ -224,7 +225,7 @@ def _all_merge(synchronizer: Synchronizer, learners: int) -> bool:
 
 
 def problems(measured: Measured, figures: Mapping[str, float], sync_interval: int) -> list[str]:
-    """What is not as promised, in words."""
+    """Describes each violated guarantee."""
     tally = measured.tally
     found = [f"{number} x {what}" for what, number in sorted(tally.errors.items())]
     found += [f"{number:g} x {what}" for what, number in sorted(measured.refused_calls().items())]

@@ -28,7 +28,7 @@ FIGURES = (
 
 
 def checks(files: RunFiles, preset: str, optimizer: str, mode: str) -> Iterator[tuple[str, bool]]:
-    """What is promised, and whether it holds."""
+    """Each guarantee, and whether it holds."""
 
     def diloco(*words: str) -> subprocess.CompletedProcess[str]:
         command = [*DILOCO, *words, str(files.root)]

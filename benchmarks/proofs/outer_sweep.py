@@ -4,7 +4,7 @@ One process simulates M learners and the synchronizer in lock-step (participatio
 the layout, the codecs and the merge that the synchronizer runs. A byte-level transformer of 0.1M
 parameters trains on English text of the standard library; the M learners are one batched model.
 Every finished run is written at once to outer-sweep.json and outer-sweep.md beside this file; a
-second call with the same configuration, text, Python and torch goes on from there, any other
+second call with the same configuration, text, Python and torch resumes from there, any other
 starts anew.
 
     make proof-outer-sweep                      # the whole sweep, about 20 minutes on a core

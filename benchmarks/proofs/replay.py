@@ -106,7 +106,7 @@ def live(folder: Path, num_rounds: int, pace: float) -> str:
 
 
 def diloco(folder: Path, *arguments: str) -> str:
-    """Runs a command; prints and returns what it said."""
+    """Runs a command; prints and returns its output."""
     command = [sys.executable, "-m", "diloco_fleet.cli", *arguments]
     done = subprocess.run(command, cwd=folder, capture_output=True, text=True, check=False)
     said = done.stdout + (done.stderr if done.returncode else "")

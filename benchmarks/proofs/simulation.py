@@ -42,7 +42,7 @@ CODE = (
     "learner_client",
     "diloco_fleet/simulation",
 )
-"""What fleets are made of; another byte there is another proof."""
+"""The sources of the simulated fleets. Any change to them starts a new proof."""
 
 
 @dataclass(slots=True)
@@ -86,13 +86,13 @@ class Sums:
         _add(self.measured_h, kind, outcome.measured_h)
 
     def to_json(self, code: str) -> str:
-        """What a later call goes on from."""
+        """Serializes the state from which a later call resumes."""
         sums = {each.name: getattr(self, each.name) for each in fields(self)}
         return json.dumps({"code": code, "sums": sums}, indent=1, sort_keys=True) + "\n"
 
     @classmethod
     def from_json(cls, text: str, code: str) -> Sums:
-        """What an earlier call of the same code came to; empty where it was another's."""
+        """Loads the results of an earlier call; empty if the code has changed."""
         kept = json.loads(text) if text else {}
         if kept.get("code") != code:
             return cls()

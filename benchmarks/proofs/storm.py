@@ -153,7 +153,7 @@ class Play:
     losses: Losses
 
     def problems(self, sync_interval: int) -> list[str]:
-        """What is not as promised, but for the loss, in words."""
+        """Describes each violated guarantee, apart from the loss."""
         num_kills = sum(record.began_s is not None for record in self.storm.records)
         h = self.quiet.figures.measured_h
         checks = {
@@ -199,7 +199,7 @@ def is_within(losses: Sequence[Losses]) -> bool:
 
 
 def problems(plays: Sequence[Play], sync_interval: int) -> list[str]:
-    """What is not as promised, in words."""
+    """Describes each violated guarantee."""
     found = [what for each in plays for what in each.problems(sync_interval)]
     losses = [each.losses for each in plays]
     if not is_within(losses):

@@ -1,6 +1,6 @@
 """Decoupled DiLoCo beside tuned data-parallel training on equal tokens: text, experts, vision.
 
-Every finished run is kept at once, and the next call goes on from there, the most important cells
+Every finished run is kept at once, and the next call resumes from there, the most important cells
 first. benchmarks/README.md describes the method.
 """
 
@@ -34,7 +34,7 @@ ROOT: Final = Path(__file__).parents[2]
 FOLDERS: Final = {"short": "artifacts/quality", "full": "benchmarks/quality_results"}
 MIN_TEXT_BYTES: Final = 10_000_000
 _LEFT_OUT: Final = ("test", "site-packages", "dist-packages", "config-", "_sysconfigdata")
-"""Of the standard library: what is malformed on purpose, or differs between installations."""
+"""Standard library files that are malformed on purpose or differ between installations."""
 
 
 def _standard_library() -> list[str]:

@@ -1,7 +1,7 @@
 """The cells of `make quality` by importance, and which runs each needs, given those that exist.
 
 Nothing is trained or remembered here. Learning rates follow from the finished runs alone, which is
-why the suite can stop and go on after any run.
+why the suite can stop and resume after any run.
 """
 
 from __future__ import annotations
@@ -114,7 +114,7 @@ class NotYetError(Exception):
 
 
 def _with(run: Run, changes: Changes) -> Run:
-    """What the run sets itself stands."""
+    """The run's own settings take precedence."""
     return replace(run, changes=tuple(sorted({**changes, **dict(run.changes)}.items())))
 
 
@@ -199,7 +199,7 @@ def _tuned_outer(run: Run, form: Form, results: Results) -> Changes:
 
 
 def measure(cell: Cell, form: Form, results: Results) -> Measured:
-    """What came of a cell.
+    """The result of a cell.
 
     Raises:
         NotYetError: the runs that it needs next.

@@ -79,7 +79,7 @@ def _points(complete: Complete, table: str) -> Points:
 
 
 def trend(points: Points, name: str) -> str:
-    """A power law through the mean gaps and what it says beyond them, or why there is none."""
+    """Fits a power law to the mean gaps and extrapolates it, or explains why it cannot."""
     means = {x: statistics.fmean(gaps) for x, gaps in points.items()}
     if len(means) < 3 or not all(0.0 < gap < math.inf for gap in means.values()):
         return "No extrapolation: a power law takes three gaps or more, all above 0."

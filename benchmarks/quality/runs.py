@@ -114,7 +114,7 @@ def _under_churn(run: Run, corpus: Corpus, files: RunFiles, pace: float) -> Trai
         "run": asdict(trial.run) | {"total_global_steps": run.steps},
         "trainer": asdict(settings_for(trial, run.steps)),
         "fleet": {
-            "pace": pace,  # one core trains; the other is for who starts again
+            "pace": pace,  # one core trains; the other is for restarts
             "device": "cpu",
             "tape": "off",
             "evaluate_every": run.steps,

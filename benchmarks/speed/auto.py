@@ -1,4 +1,4 @@
-"""What the codec `auto` chooses while a link slows down and recovers, beside plain bf16."""
+"""The choices of codec `auto` while a link slows down and recovers, compared with bf16."""
 
 from __future__ import annotations
 
@@ -55,7 +55,7 @@ def train(address: str) -> list[tuple[int, int]]:
 
 
 def stretch_of(name: str, rounds: list[TapeRound]) -> Stretch:
-    """What the tape says of these rounds."""
+    """The tape's figures for these rounds."""
     pushes = [item for x in rounds for item in x.contributions]
     chosen = Counter(x.codec for x in pushes) + Counter(x.codec for x in rounds)
     return Stretch(

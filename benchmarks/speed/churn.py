@@ -20,7 +20,7 @@ from benchmarks.speed.measuring import Goal, bars, goals_table, summary
 from diloco_fleet.report.text import markdown_table
 
 SYSTEMS: Final = {OURS: (OURS, 5.0), "torchft": ("torchft", 5.0), "torchft-1s": ("torchft", 1.0)}
-"""What runs, and its heartbeat time-out: 5 s is the default of both."""
+"""The systems and their heartbeat timeouts. Both default to 5 s."""
 PEERS: Final = tuple(x for x in SYSTEMS if x != OURS)
 WORKERS: Final = 2
 STEP_S: Final = 0.25
@@ -31,7 +31,7 @@ BACK: Final = "kill until the new process's work is in the survivor's model, s"
 SHARE: Final = "steps of both, of the undisturbed run's"
 
 Steps = Sequence[Mapping[str, Any]]
-"""What one process said after each of its steps; see `benchmarks.peers.worker.training`."""
+"""One process's output after each step; see `benchmarks.peers.worker.training`."""
 Figures = dict[str, list[float]]
 
 
@@ -48,7 +48,7 @@ def figures(
     kills: Sequence[float],
     ended: float,
 ) -> Figures:
-    """From the lives of both fleets, the survivor first; one value for the run, or one per kill."""
+    """Computes figures from both fleets' processes, survivor first: one per run or per kill."""
 
     def count(lives: Sequence[Steps]) -> int:
         return sum(began < x["at"] <= ended for steps in lives for x in steps)

@@ -44,7 +44,7 @@ Sync = list[list[Tensor]]
 
 @dataclass(frozen=True, slots=True)
 class Coded:
-    """What a codec does.
+    """Measurements of one codec.
 
     Attributes:
         bytes_per_parameter: of a learner, both ways, for each synchronisation.

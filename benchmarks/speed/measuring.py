@@ -1,4 +1,4 @@
-"""What the benchmarks share: interleaved repeats, ratios within a repeat, goals, a picture."""
+"""Shared parts of the benchmarks: interleaved repeats, ratios within a repeat, goals, plots."""
 
 from __future__ import annotations
 

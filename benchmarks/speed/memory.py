@@ -38,7 +38,7 @@ PEAK: Final = "peak, GB"
 
 @dataclass(frozen=True, slots=True)
 class Run:
-    """What was seen: figures, pushes by answer, and resident GB by merges of each fragment."""
+    """Measurements: figures, pushes by answer, and resident GB by merges of each fragment."""
 
     figures: dict[str, float]
     answers: dict[str, int]

@@ -50,7 +50,7 @@ class Round:
             self._add(number)
 
     def finish(self) -> Tensor:
-        """What is left to do when the last push arrives; returns the new parameters."""
+        """Does the work that remains after the last push; returns the new parameters."""
         self._add(len(self._payloads))
         return outer_step(self.parameters, self._momentum, self._book.take_sum(1), OUTER)[0]
 

@@ -49,7 +49,7 @@ Figures = dict[str, float]
 
 @dataclass(slots=True)
 class Fleet:
-    """Synchronizers by the file of their stages, and learners, which rest unless told to step."""
+    """Synchronizers by the file of their stages, and learners, which step only on request."""
 
     servers: dict[Path, Synchronizer]
     learners: list[tuple[StandIn, Learner]]

@@ -74,7 +74,7 @@ class Cell:
 
 
 def least_cosine(probes: Sequence[Mapping[str, Any]]) -> float:
-    """Between a model's move and the mean of everybody's work, over workers and tensors."""
+    """The lowest cosine between a model's move and the mean work, over workers and tensors."""
     own, moved = (torch.tensor([x[key] for x in probes]) for key in ("own", "moved"))
     return float(torch.cosine_similarity(moved, own.mean(dim=0), dim=-1).min())
 

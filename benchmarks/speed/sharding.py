@@ -34,7 +34,7 @@ LEADER: Final = "leader, CPU ms per round"
 
 @dataclass(slots=True)
 class Fleet:
-    """A leader with its journal, its owners, and stubs that rest unless told to step."""
+    """A leader with its journal, its owners, and stubs that step only on request."""
 
     leader: Synchronizer
     journal: Path
@@ -85,7 +85,7 @@ class Fleet:
 
 
 async def start(stack: AsyncExitStack, processes: int, learners: int, millions: float) -> Fleet:
-    """A fleet in which everybody has joined; it ends with the stack."""
+    """Starts a fleet and waits until all have joined. It ends with the stack."""
     folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
     write_key(folder / "key")
     key, journal = ("--key-file", str(folder / "key")), folder / "journal"

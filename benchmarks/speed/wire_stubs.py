@@ -67,9 +67,9 @@ class Crowd:
 
     Attributes:
         answers: pushes by the reason of their answer; the empty one for those accepted.
-        global_step: the newest round that any stub has heard of.
-        versions: global step and digest of every update that any has heard of.
-        on_pull: hears of every pull.
+        global_step: the newest round that any stub has received.
+        versions: global step and digest of every update that any has received.
+        on_pull: called for every pull.
     """
 
     def __init__(

@@ -1,4 +1,4 @@
-"""What compose/ and the Dockerfile promise, as far as it can be read: no engine is needed."""
+"""Static checks of compose/ and the Dockerfile. No container engine is needed."""
 
 from __future__ import annotations
 
@@ -62,7 +62,7 @@ def seconds(text: str) -> int:
 
 
 def entrypoint(values: Service) -> list[str]:
-    """What a service of ours runs: entry point and command."""
+    """The entry point and command of one of our services."""
     default = "diloco-synchronizer" if "/synchronizer:" in values["image"] else "diloco-learner"
     return [*values.get("entrypoint", [default]), *values.get("command", [])]
 
@@ -81,7 +81,7 @@ def check_command(line: list[str]) -> None:
 
 
 @pytest.mark.parametrize("name", SERVICES)
-def test_every_service_is_hardened_and_says_its_role(name: str) -> None:
+def test_every_service_is_hardened_and_declares_its_role(name: str) -> None:
     values = SERVICES[name]
     assert values["labels"][ROLE]
     assert values["read_only"] is True
@@ -93,7 +93,7 @@ def test_every_service_is_hardened_and_says_its_role(name: str) -> None:
 
 
 @pytest.mark.parametrize("name", SERVICES)
-def test_what_is_long_lived_is_checked_and_started_again(name: str) -> None:
+def test_long_running_services_are_health_checked_and_restarted(name: str) -> None:
     values = SERVICES[name]
     if name in ENDS:
         assert values["healthcheck"] == {"disable": True}
@@ -176,8 +176,8 @@ def certs_of(environment: dict[str, str], prefix: str = "DILOCO_TLS") -> str:
     return folder.removeprefix(CERTS)
 
 
-def test_with_the_tls_overlay_everybody_shows_a_certificate_of_their_own(tmp_path: Path) -> None:
-    """What `certs` issues is what the others are given, and nobody is left in plaintext."""
+def test_the_tls_overlay_gives_every_service_its_own_certificate(tmp_path: Path) -> None:
+    """Every service mounts what `certs` issues, and none uses plaintext."""
     [_, _, *words], variables = entrypoint(SERVICES["certs"]), {"MAX_LEARNERS": 2}
     line = " ".join(words).replace(f"--dir={CERTS.rstrip('/')}", f"--dir={tmp_path}")
     line = re.sub(r"\$\{(\w+):-(\w+)\}", lambda m: str(variables.get(m[1], m[2])), line)
@@ -223,7 +223,7 @@ def test_with_the_tls_overlay_redis_knows_the_synchronizers_alone() -> None:
     script = overlay["redis"]["command"][-1]
     for words in ("--port 0 ", "--tls-auth-clients yes", "--aclfile /tmp/users.acl"):
         assert words in script
-    # What the plain one promises of its writes, too.
+    # It must sync its writes like the plaintext one.
     plain = " ".join(services("compose")["redis"]["command"])
     assert "--appendonly yes --appendfsync always --save " in plain
     assert "--appendonly yes --appendfsync always --save " in script

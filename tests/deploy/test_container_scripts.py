@@ -1,4 +1,4 @@
-"""The scripts round the container tests, with programs in place of Docker that do as told."""
+"""The scripts of the container tests, with scripted fakes in place of Docker."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ import yaml
 ROOT = Path(__file__).resolve().parents[2]
 SCRIPTS = ROOT / "scripts"
 
-# What compose and buildx are asked is whether they are there.
+# compose and buildx are only checked for presence.
 NO_ENGINE = 'case "$1" in compose | buildx) ;; *) exit 1 ;; esac'
 ENGINE = 'case "$*" in *"{{.Client.Version}}"*) echo version ;; esac'
 
@@ -63,7 +63,7 @@ class Machine:
         return self.asked_file.read_text().splitlines()
 
 
-def test_where_no_engine_can_be_started_the_tests_are_skipped_and_the_last_line_says_so(
+def test_the_tests_report_a_skip_if_no_engine_can_be_started(
     tmp_path: Path,
 ) -> None:
     machine = Machine(tmp_path, NO_ENGINE)
@@ -79,7 +79,7 @@ def test_where_no_engine_can_be_started_the_tests_are_skipped_and_the_last_line_
         assert "no cgroups here" in done.stderr, "what dockerd said"
 
 
-def test_an_engine_that_cannot_be_had_is_told_from_one_that_fails(tmp_path: Path) -> None:
+def test_an_unavailable_engine_is_distinguished_from_a_failing_one(tmp_path: Path) -> None:
     machine = Machine(tmp_path, NO_ENGINE)
     assert machine.run(SCRIPTS / "container-engine.sh", "up").returncode == 69
     for wrong in ([], ["up", "grafana"], ["away"]):
@@ -88,7 +88,7 @@ def test_an_engine_that_cannot_be_had_is_told_from_one_that_fails(tmp_path: Path
 
 
 @pytest.mark.parametrize(("arguments", "wanted"), [(["up"], False), (["up", "prometheus"], True)])
-def test_what_is_there_is_taken_and_prometheus_looked_for_only_when_asked(
+def test_existing_images_are_reused_and_prometheus_is_optional(
     tmp_path: Path, arguments: list[str], wanted: bool
 ) -> None:
     machine = Machine(tmp_path, ENGINE)
@@ -119,7 +119,7 @@ def test_stand_ins_have_the_names_that_dockerfile_and_compose_ask_for() -> None:
 
 
 def script_alone(machine: Machine, *, engine: str = "", build: str = "") -> Path:
-    """A copy whose neighbours do as they are told."""
+    """A copy of the script, with fakes for the scripts that it calls."""
     folder = machine.folder / "scripts"
     folder.mkdir()
     for name, script in (("container-engine", engine), ("build-images", build)):
@@ -158,7 +158,7 @@ def test_the_short_form_selects_marked_tests_and_needs_no_prometheus(tmp_path: P
     assert "tests/deploy/containers -m integration -x" in done.stdout
 
 
-def test_what_is_left_behind_is_a_failure(tmp_path: Path) -> None:
+def test_leftover_resources_fail_the_run(tmp_path: Path) -> None:
     machine = Machine(tmp_path, 'case "$*" in "network ls"*) echo forgotten ;; esac')
     machine.program("python", "exit 0")
     done = machine.run(script_alone(machine))

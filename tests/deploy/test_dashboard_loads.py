@@ -36,7 +36,7 @@ def _plugins() -> None:
 
 
 def unknown(given: object, known: object, where: str = "") -> Iterator[str]:
-    """What a dashboard says that the model has not kept."""
+    """Fields of a dashboard that the model does not keep."""
     if isinstance(given, dict) and isinstance(known, dict):
         for key, value in given.items():
             if key not in known:
@@ -52,7 +52,7 @@ def unknown(given: object, known: object, where: str = "") -> Iterator[str]:
 
 
 def mistyped(value: object, hint: Any, where: str = "") -> Iterator[str]:
-    """Values that are not of the type that the model says they have."""
+    """Values whose type differs from the model's."""
     origin, inner = typing.get_origin(hint), typing.get_args(hint)
     if type(value).__module__.startswith("grafana_foundation_sdk") and not isinstance(value, Enum):
         hints = typing.get_type_hints(type(value))
@@ -78,13 +78,13 @@ def mistyped(value: object, hint: Any, where: str = "") -> Iterator[str]:
 
 
 def problems(text: dict[str, Any]) -> list[str]:
-    """What is wrong with a dashboard."""
+    """Lists the problems of a dashboard."""
     loaded = Dashboard.from_json(text)
     written = json.loads(json.dumps(loaded, cls=JSONEncoder))
     return [*unknown(text, written), *mistyped(loaded, Dashboard)]
 
 
-def test_grafana_knows_everything_that_the_dashboard_says() -> None:
+def test_grafana_knows_every_field_of_the_dashboard() -> None:
     assert problems(DASHBOARD) == []
 
 

@@ -30,7 +30,7 @@ def test_the_commands_for_one_cluster_fit_what_runs_there() -> None:
     assert {*loaded.split()} == images
     pulled = {*re.findall(r"docker pull (\S+)", DEPLOY)}
     assert {x for x in images if not x.startswith("decoupled-diloco/")} == pulled
-    # kubectl follows five at a time, unless it is told otherwise.
+    # By default kubectl follows only five logs at a time.
     [number] = re.findall(r"logs --follow .*--max-log-requests (\d+)", DEPLOY)
     workloads = (x["spec"] for kind in ("StatefulSet", "Job") for x in of_kind(resources, kind))
     assert int(number) >= sum(x.get("replicas", x.get("parallelism", 1)) for x in workloads) > 5
@@ -68,7 +68,7 @@ def test_an_upgrade_takes_away_the_jobs_that_it_applies() -> None:
 
 @pytest.mark.parametrize("folder", FOLDERS)
 def test_every_role_has_a_service_account(folder: str) -> None:
-    """Into which whoever has a registry of their own patches its password."""
+    """Users with a private registry patch its credentials into that account."""
     resources = build(folder)
     accounts = {x["metadata"]["name"] for x in of_kind(resources, "ServiceAccount")}
     assert {pod.spec["serviceAccountName"] for pod in pods(resources)} <= accounts

@@ -1,7 +1,7 @@
-"""The tests of a cluster run from end to end, with the real kubectl, on one that has no pods.
+"""Runs the cluster tests end to end, with the real kubectl against a fake cluster.
 
-Workloads, deletion, eviction, budgets and nodes are as in a real one, only faster; what runs in the
-pods is told by a few lines. So what the tests of a cluster ask and do is right before there is one.
+Workloads, deletion, eviction, budgets and nodes behave as in a real cluster, only faster. A small
+model stands in for the pods' processes. This checks the cluster tests themselves without a cluster.
 """
 
 from __future__ import annotations
@@ -89,13 +89,13 @@ class Double:
         )  # fmt: skip
 
     def run(self, *arguments: str, **environ: str) -> tuple[int, str]:
-        """Runs it to its end: its exit code, and what it says."""
+        """Runs the script to completion; returns its exit code and output."""
         with self.up(), self.start(*arguments, **environ) as running:
             said, _ = running.communicate(timeout=850)
         return running.returncode, said
 
     def left(self) -> list[Any]:
-        """What the tests have left behind."""
+        """The resources that the tests have left behind."""
         nodes = [x["metadata"]["name"] for x in self.api.store.all("nodes") if x["spec"]]
         return [*nodes, *self.api.store.all("namespaces"), *self.api.store.all("pods")]
 
@@ -130,7 +130,7 @@ def test_a_namespace_that_is_given_is_as_it_was_afterwards(tmp_path: Path) -> No
     assert not [x for x in asked if "/nodes" in x or "/storageclasses" in x]
 
 
-def test_a_drain_that_evicts_nobody_is_a_failure(tmp_path: Path) -> None:
+def test_a_drain_that_evicts_no_pod_is_a_failure(tmp_path: Path) -> None:
     double = Double(tmp_path)
 
     def evict(*_: object) -> None:
@@ -145,7 +145,7 @@ def test_a_drain_that_evicts_nobody_is_a_failure(tmp_path: Path) -> None:
 
 
 def test_an_image_that_is_nowhere_is_named_before_long(tmp_path: Path) -> None:
-    """And once for all tests: nobody waits for each of them."""
+    """The error is raised once for all tests, so they do not each wait for a timeout."""
     double = Double(tmp_path)
     double.api.controllers.images = {"redis:7-bookworm"}
     began = time.monotonic()
@@ -181,7 +181,7 @@ def test_certificates_are_copied_from_the_hub_and_again(tmp_path: Path) -> None:
     ("script", "datacenter"),
     [("k8s-copy-certificates.sh", ["dc-a"]), ("k8s-copy-standby.sh", [])],
 )
-def test_what_is_copied_again_leaves_the_namespace_as_the_overlay_has_made_it(
+def test_copying_again_leaves_the_namespace_as_the_overlay_made_it(
     tmp_path: Path, script: str, datacenter: list[str]
 ) -> None:
     """Its labels are what restricts pods there."""
@@ -203,7 +203,7 @@ def test_what_is_copied_again_leaves_the_namespace_as_the_overlay_has_made_it(
     assert labels["pod-security.kubernetes.io/enforce"] == "restricted"
 
 
-def test_an_operator_gets_its_certificate_as_the_document_says(tmp_path: Path) -> None:
+def test_an_operator_gets_its_certificate_as_documented(tmp_path: Path) -> None:
     document = (ROOT / "docs/deploy-kubernetes.md").read_text(encoding="utf-8")
     [script] = re.findall(r"(?ms)^mkdir .*?^done$", document)
     hub = Double(tmp_path / "hub")
@@ -218,7 +218,7 @@ def test_an_operator_gets_its_certificate_as_the_document_says(tmp_path: Path) -
     assert found == {"tls.crt": "A", "tls.key": "B", "ca.crt": "C"}
 
 
-def test_who_stops_the_tests_leaves_nothing(tmp_path: Path) -> None:
+def test_stopping_the_tests_leaves_nothing_behind(tmp_path: Path) -> None:
     """Neither a namespace nor a closed node."""
     double = Double(tmp_path)
     double.api.controllers.stop_s = 3600.0

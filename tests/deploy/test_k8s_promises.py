@@ -1,4 +1,4 @@
-"""k8s/ says what programs, settings, exit codes, compose/ and documents say."""
+"""k8s/ agrees with the programs, settings, exit codes, compose/ and the docs."""
 
 from __future__ import annotations
 
@@ -133,7 +133,7 @@ def test_the_addresses_are_such_as_are_read(folder: str) -> None:
 
 
 @pytest.mark.parametrize("folder", FOLDERS)
-def test_plaintext_is_said_aloud_or_there_are_certificates(folder: str) -> None:
+def test_connections_use_certificates_or_explicit_plaintext(folder: str) -> None:
     for _, container in containers(folder):
         if container["name"] in SETTINGS:
             variables = environment(container)
@@ -157,7 +157,7 @@ def test_exit_codes_decide_what_becomes_of_a_learner(folder: str) -> None:
 
 
 @pytest.mark.parametrize("name", ["synchronizer-0", "synchronizer-1"])
-def test_each_synchronizer_is_told_the_other_one(tmp_path: Path, name: str) -> None:
+def test_each_synchronizer_has_the_other_as_peer(tmp_path: Path, name: str) -> None:
     [pod] = [x for x in pods(build("overlays/local")) if x.name == "StatefulSet/synchronizer"]
     [container] = pod.spec["containers"]
     program = tmp_path / "diloco-synchronizer"
@@ -189,7 +189,7 @@ def test_each_owner_advertises_a_name_of_its_own_that_its_certificate_has() -> N
     assert asked == {parse_address(variables["DILOCO_HEALTH_ADDRESS"]).port}
 
 
-def test_the_standby_elsewhere_and_the_hub_are_told_each_other() -> None:
+def test_the_remote_standby_and_the_hub_are_each_others_peers() -> None:
     """By names that each finds there, and that are in the certificates of the hub."""
     hub, there = build("overlays/hub-standby"), build("overlays/dc-b-standby")
     [far] = [x for x in pods(there) if x.name == "StatefulSet/synchronizer"]
@@ -208,7 +208,7 @@ def test_the_standby_elsewhere_and_the_hub_are_told_each_other() -> None:
     assert runs[0] == runs[1], "a standby is refused whose settings differ"
 
 
-def test_a_learner_waits_for_its_certificate_and_says_so(tmp_path: Path) -> None:
+def test_a_learner_logs_that_it_waits_for_its_certificate(tmp_path: Path) -> None:
     container = pod_container(build("overlays/dc-a"), "certificate")
     script = container["args"][0].replace("/etc/diloco/tls", str(tmp_path))
     # Nothing there at first; the wait brings it.
@@ -298,7 +298,7 @@ def test_a_namespace_suffices() -> None:
     assert all("namespace" in x["metadata"] for x in build("tests/local-namespaced"))
 
 
-def test_what_is_copied_from_compose_is_the_same() -> None:
+def test_copies_from_compose_are_current() -> None:
     written = runpy.run_path(str(ROOT / "scripts/write_manifests.py"))["manifests"]()
     assert len(written) == 3
     for path, content in written.items():
@@ -329,7 +329,7 @@ def kustomizations(part: str) -> list[Path]:
     return sorted((K8S / part).glob("*/kustomization.yaml"))
 
 
-def test_every_component_says_what_it_is_and_is_built_somewhere() -> None:
+def test_every_component_is_documented_and_built_somewhere() -> None:
     used = set()
     for part in ("overlays", "tests"):
         for path in kustomizations(part):

@@ -1,4 +1,4 @@
-"""Redis as the tls component starts it, for real: who may do what."""
+"""Access rules of a real Redis, started as the tls component starts it."""
 
 from __future__ import annotations
 
@@ -58,7 +58,7 @@ class RedisPod:
         )  # fmt: skip
 
     def ask(self, *words: str) -> str:
-        """What redis-cli says, with the options that `diloco chaos` gives it."""
+        """Runs redis-cli with the options that `diloco chaos` uses and returns its output."""
         pod = {"metadata": {}, "spec": {"containers": [self._container]}}
         return self.execute("redis-cli", *map(self.local, _redis_options(pod)), *words).stdout
 

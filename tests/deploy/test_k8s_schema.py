@@ -26,7 +26,7 @@ def newest() -> tuple[str, ...]:
 
 @functools.cache
 def problem(version: str, text: str) -> str:
-    """What a schema finds in a resource, as JSON; nothing where there is no schema of its kind."""
+    """A resource's schema errors, as JSON; nothing if its kind has no schema."""
     try:
         kubernetes_validate.validate(json.loads(text), version, strict=True)
     except kubernetes_validate.ValidationError as error:
@@ -65,7 +65,7 @@ def test_a_build_fits_the_two_newest_schemas(folder: str) -> None:
     assert not found, "\n".join(found)
 
 
-def test_what_does_not_fit_is_caught() -> None:
+def test_schema_violations_are_caught() -> None:
     [resource] = [x for x in build("overlays/local") if name_of(x) == "Job/learner"]
     resource["spec"]["completionMod"] = "Indexed"
     assert len(newest()) == 2

@@ -1,4 +1,4 @@
-"""What cluster tests and scripts do, with a `kubectl` that does as told: no cluster is needed."""
+"""The cluster tests' helpers and scripts, with a fake `kubectl` instead of a cluster."""
 
 from __future__ import annotations
 
@@ -63,7 +63,7 @@ class Machine:
         return [line for line in lines if all(word in line for word in words)]
 
 
-def test_without_a_cluster_the_tests_are_skipped_and_say_how_they_run(tmp_path: Path) -> None:
+def test_without_a_cluster_the_tests_are_skipped_with_instructions(tmp_path: Path) -> None:
     machine = Machine(tmp_path, "exit 1")
     done = machine.run("k8s-tests.sh")
     assert done.returncode == 0, done.stderr
@@ -101,8 +101,8 @@ def test_a_kubeconfig_is_found_where_the_script_was_called(tmp_path: Path) -> No
     assert done.stderr == "error: there is no file nowhere/config\n"
 
 
-def test_a_cluster_that_says_nothing_is_given_up(tmp_path: Path) -> None:
-    """By kubectl itself, which also never waits for somebody to type a name."""
+def test_an_unresponsive_cluster_times_out(tmp_path: Path) -> None:
+    """kubectl itself times out, and never prompts for a name."""
     machine = Machine(tmp_path, "exit 1")
     machine.run("k8s-tests.sh", KUBECONFIG=str(machine.config))
     [asked] = machine.asked("kubectl")
@@ -144,7 +144,7 @@ def test_a_namespace_that_is_not_of_this_run_is_left_alone(tmp_path: Path) -> No
 
 
 @pytest.mark.parametrize("code", [0, 3])
-def test_whoever_may_make_no_namespace_gives_one(tmp_path: Path, code: int) -> None:
+def test_an_existing_namespace_can_be_given(tmp_path: Path, code: int) -> None:
     machine = Machine(tmp_path, "exit 0", f"exit {code}")
     done = machine.run("k8s-tests.sh", KUBECONFIG=str(machine.config), TEST_NAMESPACE="mine")
     assert done.returncode == code, done.stderr
@@ -196,7 +196,7 @@ def test_certificates_of_a_datacenter_are_copied_under_the_names_that_learners_a
     assert all("--context there" in x for x in machine.asked("apply"))
 
 
-def test_what_a_standby_elsewhere_needs_is_copied(tmp_path: Path) -> None:
+def test_the_secrets_of_a_remote_standby_are_copied(tmp_path: Path) -> None:
     machine = Machine(tmp_path, COPYING)
     done = machine.run("k8s-copy-standby.sh", "hub", "there")
     assert done.returncode == 0, done.stderr
@@ -206,7 +206,7 @@ def test_what_a_standby_elsewhere_needs_is_copied(tmp_path: Path) -> None:
     assert all(x["data"] == {"tls.crt": "QQ==", "tls.key": "Qg=="} for x in given)
 
 
-def test_a_hub_without_a_standby_elsewhere_is_said(tmp_path: Path) -> None:
+def test_a_hub_without_a_remote_standby_is_reported(tmp_path: Path) -> None:
     done = Machine(tmp_path, "exit 1").run("k8s-copy-standby.sh", "hub")
     assert (done.returncode, "usage:" in done.stderr) == (64, True)
     failing = COPYING.replace("printf '  tls.crt", "exit 1; printf '  tls.crt")
@@ -220,7 +220,7 @@ def test_a_hub_without_a_standby_elsewhere_is_said(tmp_path: Path) -> None:
     ("arguments", "code", "why"),
     [(["hub"], 64, "usage:"), (["hub", "there", "dc-c"], 1, "has no Secret dc-c-learner-tls")],
 )
-def test_what_cannot_be_copied_is_said(
+def test_a_failed_copy_reports_the_reason(
     tmp_path: Path, arguments: list[str], code: int, why: str
 ) -> None:
     done = Machine(tmp_path, COPYING).run("k8s-copy-certificates.sh", *arguments)
@@ -237,7 +237,7 @@ def cluster(monkeypatch: pytest.MonkeyPatch) -> Cluster:
 
 
 @pytest.mark.parametrize("has_storage", [True, False])
-def test_what_the_cluster_tests_apply_holds_together(
+def test_the_manifests_of_the_cluster_tests_are_consistent(
     cluster: Cluster, has_storage: bool, tmp_path: Path
 ) -> None:
     command, missing = builder()
@@ -349,7 +349,7 @@ def test_an_api_that_is_away_for_a_moment_breaks_no_test(
         assert ask()
 
 
-def test_an_image_that_is_nowhere_is_given_up_whatever_is_said_of_it_in_turn(
+def test_a_missing_image_fails_although_its_pull_errors_alternate(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     says = itertools.cycle(["ErrImagePull: not found", "ImagePullBackOff: waits"])
@@ -362,7 +362,7 @@ def test_an_image_that_is_nowhere_is_given_up_whatever_is_said_of_it_in_turn(
     assert next(clock) < PATIENCE_S, "before all patience is over"
 
 
-def test_who_leads_is_who_leads_the_highest_term(
+def test_the_leader_is_the_pod_with_the_highest_term(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     looks = {"synchronizer-0": said("leading", 1), "synchronizer-1": said("leading", 2)}
@@ -376,7 +376,9 @@ def test_who_leads_is_who_leads_the_highest_term(
     assert found[0] == "synchronizer-0"
 
 
-def test_what_a_fleet_lacks_is_said(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_missing_parts_of_a_fleet_are_reported(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
     looks = {"synchronizer-0": said("leading", 1), "synchronizer-1": None}
     there = {"redis": 1, "synchronizer": 2, "learner": NUM_LEARNERS}
     monkeypatch.setattr(cluster, "look", looks.get)

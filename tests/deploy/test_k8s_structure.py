@@ -1,4 +1,4 @@
-"""What schemas miss of the built manifests of k8s/, and that each check catches what it is for."""
+"""Structural checks of the built manifests of k8s/, and that each check catches its fault."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def test_a_build_holds_together(folder: str) -> None:
     assert not found, "\n".join(found)
 
 
-def test_whom_a_network_policy_lets_in_or_out_is_somebody() -> None:
+def test_every_network_policy_peer_matches_a_pod() -> None:
     everybody = list(pods(build("tests/local-owners")))
     for folder in FOLDERS:
         for policy in of_kind(build(folder), "NetworkPolicy"):
@@ -212,7 +212,7 @@ BREAKS: dict[str, tuple[str, Break]] = {
 
 
 @pytest.mark.parametrize("what", BREAKS)
-def test_what_does_not_hold_together_is_caught(what: str) -> None:
+def test_inconsistent_manifests_are_caught(what: str) -> None:
     check, broken = BREAKS[what]
     resources = build("tests/tls-monitoring")
     broken(resources)

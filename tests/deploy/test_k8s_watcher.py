@@ -1,4 +1,4 @@
-"""What the tests of a cluster conclude from their looks at the global step."""
+"""The conclusions that cluster tests draw from observations of the global step."""
 
 import pytest
 

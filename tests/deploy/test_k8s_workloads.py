@@ -220,7 +220,7 @@ BREAKS: dict[str, tuple[Callable[[list[Resource]], Any], Break]] = {
 
 
 @pytest.mark.parametrize("what", BREAKS)
-def test_what_would_not_run_there_is_caught(what: str) -> None:
+def test_workloads_that_would_not_run_are_caught(what: str) -> None:
     check, broken = BREAKS[what]
     resources = build("tests/tls" if check is checks.files else "tests/local-chaos")
     broken(resources)

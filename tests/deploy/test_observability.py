@@ -81,7 +81,7 @@ LABEL_VALUES = {
 
 
 def problems(expression: str) -> Iterator[str]:
-    """What in a query the code does not export, in words."""
+    """Describes the parts of a query that the code does not export."""
     for name in re.findall(r"\bdiloco_\w+", expression):
         if name not in SPECS:
             yield f"{name}: no such metric"
@@ -203,7 +203,7 @@ def test_the_dashboard_is_found_by_its_uid_and_asks_the_data_source_that_is_chos
     assert all(x == {"type": "prometheus", "uid": "${datasource}"} for x in sources(DASHBOARD))
 
 
-def test_panels_say_what_they_show_and_do_not_cover_each_other():
+def test_panels_are_described_and_do_not_overlap():
     ids = [panel["id"] for panel in DASHBOARD["panels"]]
     assert len(ids) == len(set(ids))
     taken: set[tuple[int, int]] = set()
@@ -227,7 +227,7 @@ def test_panels_say_what_they_show_and_do_not_cover_each_other():
             assert shown <= asked, panel["title"]
 
 
-def test_what_is_provisioned_is_what_is_mounted():
+def test_provisioned_paths_match_the_mounts():
     [provider] = yaml.safe_load(
         (FOLDER / "grafana/provisioning/dashboards/diloco.yml").read_text()
     )["providers"]

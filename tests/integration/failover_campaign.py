@@ -47,10 +47,10 @@ class Kill:
 
     Attributes:
         time: unix time.
-        process: name of who led.
+        process: name of the killed leader.
         without_merging_s: from the last round before to the first round of a later term; None
             where none followed.
-        took_over: name of who led next; empty where nobody did.
+        took_over: name of the next leader; empty if there was none.
         steps_meanwhile: inner steps of all learners between those two rounds.
     """
 
@@ -63,14 +63,14 @@ class Kill:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Evidence:
-    """What the metrics of a run say.
+    """Evidence from the metrics of a run.
 
     Attributes:
         kills: every kill.
         lost: rounds, as term and global step, that were applied and are not on the lineage.
         doubled: global steps of which learners applied more than one version.
         redone: global steps that were committed and then given up for another commit.
-        network_calls: calls of all learners, over lives that ended in order.
+        network_calls: calls of all learners, in processes that exited cleanly.
         network_calls_in_training: those that a training thread made.
     """
 
@@ -122,7 +122,7 @@ def followed(metrics: RunMetrics, when: float, process: str) -> Kill:
 def problems(
     found: Evidence, undisturbed: dict[str, Any], disturbed: dict[str, Any], num_kills: int
 ) -> list[str]:
-    """What is not as promised, in words."""
+    """Describes each violated guarantee."""
     run = undisturbed["settings"]["run"]
     bound_s = run["lease_timeout_s"] + SLACK_S
     times = [kill.without_merging_s for kill in found.kills]

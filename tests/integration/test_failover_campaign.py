@@ -1,4 +1,4 @@
-"""What the proof of fail-over reads from metrics, and what it refuses."""
+"""How the failover campaign reads metrics, and which results it rejects."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ def one(time: float, term: int, global_step: int, digest: str = "aa") -> dict[st
 
 
 def written(*applied: list[object]) -> dict[str, str]:
-    """A take-over from synchronizer-0 to synchronizer-1 after global step 2, at 2.0 to 6.0."""
+    """A failover from synchronizer-0 to synchronizer-1 after global step 2, at 2.0 to 6.0."""
     return {
         "synchronizer-0": text(
             mark("start", 0.0, term=1, global_step=0), one(1.0, 1, 1), one(2.0, 1, 2)
@@ -38,7 +38,7 @@ def found_in(files: dict[str, str]) -> Evidence:
 GOOD = ([1, 1, 1, "aa"], [0, 1, 2, "aa"], [1, 2, 3, "aa"])
 
 
-def test_a_clean_take_over_is_measured() -> None:
+def test_a_clean_failover_is_measured() -> None:
     found = found_in(written(*GOOD))
     assert (found.lost, found.doubled, found.redone) == ((), (), ())
     (kill,) = found.kills
@@ -68,7 +68,7 @@ def report(**values: object) -> dict[str, Any]:
     }
 
 
-def test_what_is_promised_is_checked() -> None:
+def test_the_guarantees_are_checked() -> None:
     found = found_in(written(*GOOD))
     assert problems(found, report(), report(), 1) == []
     assert problems(found, report(), report(), 2) == ["1 kills of 2"]
@@ -80,7 +80,7 @@ def test_what_is_promised_is_checked() -> None:
     assert len(problems(found, alone, report(), 1)) == 2
 
 
-def test_a_kill_without_a_take_over_and_a_call_in_training_are_problems() -> None:
+def test_a_kill_without_a_failover_and_a_call_in_training_are_problems() -> None:
     files = written(*GOOD)
     del files["synchronizer-1"]
     files["learner-0"] = files["learner-0"].replace('_in_training": 0', '_in_training": 1')

@@ -46,7 +46,7 @@ def the_fleet_goes_on(fleet: Fleet) -> Iterator[None]:
 
 
 @pytest.mark.usefixtures("the_fleet_goes_on")
-def test_a_learner_with_another_model_is_told_which_tensor_differs(fleet: Fleet) -> None:
+def test_a_model_mismatch_names_the_tensor_that_differs(fleet: Fleet) -> None:
     setup = load_setup(fleet.state().address, fleet.files.root, timeout_s=60.0, security=PLAINTEXT)
     model = setup.build_model()
     name = next(name for name, p in model.named_parameters() if p.dim() == 2 and "layers.1" in name)
@@ -86,7 +86,7 @@ def test_another_version_of_the_protocol_is_refused(fleet: Fleet) -> None:
 
 @pytest.mark.usefixtures("the_fleet_goes_on")
 def test_a_learner_gone_mad_is_refused_and_never_merged(fleet: Fleet) -> None:
-    """NaN in its parameters: its outer gradients never reach a sum, the others go on."""
+    """A learner has NaN parameters. Its outer gradients are never merged; the others continue."""
     killed = fleet.kill("learner-1")
     fleet.wait_until(
         lambda: any(line["time"] > killed and line["live"] == ["learner-0"]

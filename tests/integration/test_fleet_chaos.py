@@ -1,4 +1,4 @@
-"""One scenario on a real fleet: struck, healed, judged, and nothing left behind."""
+"""One scenario on a real fleet: faults are injected, healed and judged, then cleaned up."""
 
 from __future__ import annotations
 
@@ -69,7 +69,7 @@ recovery_s = 120
 """
 
 
-def test_a_scenario_strikes_heals_and_judges(
+def test_a_scenario_injects_heals_and_judges(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """By time, at a point of the protocol, and until the end; what it wrote is all that is left."""

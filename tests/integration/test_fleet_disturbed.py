@@ -1,4 +1,4 @@
-"""One fleet that loses learners and its synchronizer, with two slow learners, one test per blow.
+"""A fleet with two slow learners loses learners and its synchronizer, one test per fault.
 
 The tests share the fleet and run in order; each waits until the fleet has recovered.
 """
@@ -47,7 +47,7 @@ def num_contributions(fleet: Fleet, index: int, since: float = 0.0) -> int:
 
 
 def learner_states(fleet: Fleet, index: int, since: float) -> list[dict[str, Any]]:
-    """What the synchronizer wrote about a learner after a time."""
+    """The synchronizer's records about a learner after a given time."""
     return [
         line
         for line in fleet.lines("synchronizer", "learner")
@@ -75,8 +75,8 @@ def assert_no_wait_names(fleet: Fleet, index: int, begin: float, end: float) -> 
     assert not named
 
 
-def test_slow_learners_hold_nobody_and_still_contribute(fleet: Fleet) -> None:
-    """Half speed and one twentieth: rounds go on between their contributions, not at their pace."""
+def test_slow_learners_contribute_without_delaying_others(fleet: Fleet) -> None:
+    """Learners at half and one twentieth of the speed do not slow the rounds down."""
     fleet.wait_until(lambda: num_contributions(fleet, CRAWLING) >= 3, "the slowest to contribute")
     rounds = fleet.rounds()
     assert num_contributions(fleet, HALF_SPEED) > num_contributions(fleet, CRAWLING)
@@ -120,7 +120,7 @@ def test_a_killed_learner_is_not_waited_for_and_comes_back(fleet: Fleet) -> None
 
 
 def test_no_status_names_the_dead(fleet: Fleet) -> None:
-    """What `diloco status` shows as waiting, sampled while a learner is dead."""
+    """Samples the waits in `diloco status` while a learner is dead."""
     killed = fleet.kill("learner-0")
     samples = []
 
@@ -140,7 +140,7 @@ def test_no_status_names_the_dead(fleet: Fleet) -> None:
 
 
 def test_one_survivor_goes_on_alone(fleet: Fleet) -> None:
-    """kill -9 of all learners but one: merges of one, then everybody is back."""
+    """After kill -9 of all learners but one, it merges alone until the others return."""
     dead = (1, HALF_SPEED, CRAWLING)
     killed = [fleet.kill(f"learner-{index}") for index in dead]
     alone = fleet.wait_until(
@@ -179,7 +179,7 @@ def test_a_frozen_learner_is_left_out_and_goes_on(fleet: Fleet) -> None:
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGKILL], ids=lambda n: n.name)
 def test_learners_train_on_without_a_synchronizer(fleet: Fleet, number: signal.Signals) -> None:
-    """Local steps go on while it is away; no merged round is lost; versions go on; all rejoin."""
+    """Local steps continue, no merged round is lost, versions continue, and all rejoin."""
     starts = len(fleet.lines("synchronizer", "start"))
     published = max(step["global_step"] for step in fleet.steps(0))
     killed = fleet.kill("synchronizer", number)
@@ -214,7 +214,7 @@ def test_learners_train_on_without_a_synchronizer(fleet: Fleet, number: signal.S
 
 
 def test_an_interrupt_drains_and_reports(fleet: Fleet) -> None:
-    """Ctrl-C: everybody leaves, the report counts every blow, no process is left."""
+    """After Ctrl-C all learners leave, the report counts every fault, and no process is left."""
     evaluations = fleet.lines("evaluator", "evaluation")
     fleet.interrupt()
     assert fleet.wait() == 143, fleet.text()

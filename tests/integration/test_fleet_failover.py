@@ -61,7 +61,7 @@ def doubled(metrics: RunMetrics) -> set[int]:
     return {t for (_, t), versions in seen.items() if len(versions) > 1}
 
 
-def test_every_leader_that_is_killed_is_replaced_and_nobody_waits(fleet: Fleet) -> None:
+def test_every_killed_leader_is_replaced_and_no_learner_waits(fleet: Fleet) -> None:
     for _ in range(NUM_KILLS):
         leader, term = ready(fleet), term_of(fleet)
         killed = fleet.kill(leader)
@@ -119,7 +119,7 @@ def test_a_store_that_is_deleted_under_its_synchronizer_is_filled_again(
     assert "STORE_REMOVED" in fleet.files.log_of(name).read_text()
 
 
-def test_a_leader_that_is_told_to_stop_hands_over(fleet: Fleet) -> None:
+def test_a_leader_hands_over_when_stopped(fleet: Fleet) -> None:
     leader, term = ready(fleet), term_of(fleet)
     fleet.kill(leader, signal.SIGTERM)
     fleet.wait_until(lambda: term_of(fleet) > term, "a leader of a later term")

@@ -56,7 +56,7 @@ def struck(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Struck]:
 
 
 def settle(fleet: Fleet) -> str:
-    """Waits until rounds go on with a standby in sync; returns who leads."""
+    """Waits until rounds advance with a standby in sync; returns the leader."""
     fleet.wait_for_rounds(4)
     fleet.wait_until(fleet.in_sync, "a standby in sync")
     return fleet.wait_until(fleet.leader, "a leader")
@@ -109,7 +109,7 @@ def test_a_standby_that_dies_costs_nothing(struck: Struck, point: FaultPoint) ->
     assert_nothing_lost_or_doubled(fleet)
 
 
-def test_the_report_tells_all_of_it(struck: Struck) -> None:
+def test_the_report_covers_the_whole_run(struck: Struck) -> None:
     struck.faults.assert_all_hit()
     struck.fleet.interrupt()
     assert struck.fleet.wait() == 143, struck.fleet.text()

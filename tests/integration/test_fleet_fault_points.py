@@ -31,7 +31,7 @@ PLACES = [
 
 
 MORE = {FaultPoint.BEFORE_PERSIST: (0,), FaultPoint.AFTER_PERSIST: (1,)}
-"""Rounds beyond those written down that are durable at a death; elsewhere one may be under way."""
+"""Durable rounds beyond the logged ones at a death. At other points one may be in flight."""
 
 
 @dataclass(frozen=True)
@@ -88,7 +88,7 @@ def assert_one_lineage(fleet: Fleet) -> None:
 
 
 def wait_for_contributions(fleet: Fleet, when: float) -> None:
-    """Waits until everybody contributes to rounds that were merged after a time."""
+    """Waits until every learner contributes to rounds merged after a given time."""
 
     def helpers() -> set[str]:
         return {name for x in fleet.rounds() if x["time"] > when for name in x["contributors"]}

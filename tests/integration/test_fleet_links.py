@@ -1,4 +1,4 @@
-"""A fleet whose links are cut, delayed and healed: who is cut off is left out and comes back."""
+"""A fleet whose links are cut, delayed and healed: a partitioned learner drops out and rejoins."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def with_learner_1(rounds: Lines) -> Lines:
 
 
 def states(fleet: WiredFleet, since: float) -> list[str]:
-    """What the synchronizer wrote about learner-1 after a time."""
+    """The synchronizer's records about learner-1 after a given time."""
     lines = fleet.lines("synchronizer", "learner")
     return [x["state"] for x in lines if x["learner_id"] == "learner-1" and x["time"] > since]
 

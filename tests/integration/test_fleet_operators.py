@@ -25,7 +25,7 @@ FRAGMENT = 1
 
 @pytest.fixture(scope="module")
 def fleet(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Fleet]:
-    # A member outlives the leader that heard it: a lease ends well within a heartbeat time-out.
+    # Membership survives a failover: the leader lease expires well within a heartbeat timeout.
     settings = small().replace("heartbeat_timeout_s = 3.0", "heartbeat_timeout_s = 8.0")
     fleet = Fleet(
         tmp_path_factory.mktemp("operators"),
@@ -48,7 +48,7 @@ def operate(fleet: Fleet, *arguments: str) -> subprocess.CompletedProcess[str]:
 
 
 def settle(fleet: Fleet) -> tuple[str, int]:
-    """Waits until rounds go on with a standby in sync; returns who leads, and its term."""
+    """Waits until rounds advance with a standby in sync; returns the leader and its term."""
     rounds = fleet.wait_for_rounds(4)
     fleet.wait_until(fleet.in_sync, "a standby in sync")
     return fleet.wait_until(fleet.leader, "a leader"), rounds[-1]["term"]
@@ -83,13 +83,13 @@ def states(status: dict[str, Any]) -> dict[str, str]:
 
 
 def quorum_wait(fleet: Fleet, *words: str) -> dict[str, Any] | None:
-    """The wait for a quorum that says all of this, once the status shows it."""
+    """Waits until the status shows a quorum wait with all these details, and returns it."""
     waits = [x for x in fleet.status().get("waits", ()) if x["reason"] == "quorum"]
     return next((x for x in waits if all(word in x["detail"] for word in words)), None)
 
 
 def test_a_quorum_and_its_members_outlive_their_leader(fleet: Fleet) -> None:
-    """The next leader knows K and who was alive, and does not merge with fewer than K."""
+    """The next leader knows K and the live learners, and does not merge with fewer than K."""
     wait_for_merges(fleet, EVERYBODY)
     assert operate(fleet, "quorum", "set", "3").stdout == "quorum 3, 3 learners live\n"
     leader, term = settle(fleet)
@@ -114,7 +114,7 @@ def test_the_next_leader_takes_another_quorum(fleet: Fleet) -> None:
     wait_for_merges(fleet, EVERYBODY, when=fleet.thaw("learner-2"))
 
 
-def test_a_fragment_is_put_back_for_everybody_and_by_a_later_leader(fleet: Fleet) -> None:
+def test_a_fragment_rollback_reaches_all_learners_and_a_later_leader(fleet: Fleet) -> None:
     settle(fleet)
     said = operate(fleet, "rollback", str(FRAGMENT), "--reason", "test").stdout
     rounds = fleet.wait_until(
@@ -151,7 +151,7 @@ def test_a_learner_that_is_drained_leaves_for_good(fleet: Fleet) -> None:
 
 
 def test_a_learner_that_dies_with_its_leader_comes_back(fleet: Fleet) -> None:
-    """With the inner state of a peer, or without one and says so; never does it wait for ever."""
+    """It gets a peer's inner state or logs that it has none. It never waits forever."""
     leader, term = settle(fleet)
     life = len(fleet.lines("learner-0", "start"))
     killed = fleet.kill("learner-0")

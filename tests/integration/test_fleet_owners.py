@@ -17,7 +17,7 @@ pytestmark = pytest.mark.integration
 
 
 def wait_for_merges(fleet: Fleet, life: int) -> None:
-    """Waits until a life of the owner has merged pushes that learners sent straight to it."""
+    """Waits until an owner process has merged pushes that learners sent straight to it."""
 
     def has_joined() -> bool:
         return sum(x["what"] == "joined" for x in fleet.synchronizer_lines("owner")) >= life
@@ -36,7 +36,7 @@ def has_no_owner(fleet: Fleet) -> bool:
     return bool(status) and not status.get("owners")
 
 
-def test_whatever_befalls_an_owner_no_round_is_lost_and_it_merges_again(tmp_path: Path) -> None:
+def test_owner_faults_lose_no_round_and_the_owner_merges_again(tmp_path: Path) -> None:
     faults = FaultScript(tmp_path)
     dies = faults.at(FaultPoint.BEFORE_PERSIST, process="owner-0")
     arguments = ("--learners", "2", "--owners", "1", "--global-steps", "0", "--pace", "0.2")

@@ -1,4 +1,4 @@
-"""A quorum of everybody, and one of them dead: the fleet waits and says what for."""
+"""The quorum needs every learner and one is dead: the fleet waits and reports why."""
 
 from __future__ import annotations
 
@@ -36,15 +36,15 @@ def quorum_wait(fleet: Fleet) -> dict[str, Any] | None:
     return None
 
 
-def test_a_round_needs_everybody(fleet: Fleet) -> None:
+def test_a_round_needs_every_learner(fleet: Fleet) -> None:
     rounds = fleet.wait_for_rounds(8)
     everybody = {f"learner-{index}" for index in range(4)}
     for line in rounds:
         assert set(line["contributors"]) == everybody, line["dropped"]
 
 
-def test_it_waits_for_the_dead_and_says_so(fleet: Fleet) -> None:
-    """Status and live lines name the quorum and who is missing; nothing is merged meanwhile."""
+def test_it_waits_for_the_dead_learner_and_reports_it(fleet: Fleet) -> None:
+    """Status and live lines name the quorum and the missing learner; nothing is merged."""
     fleet.kill("learner-2")
     fleet.wait_until(lambda: quorum_wait(fleet), "the wait to be told")
     global_step = fleet.global_step()
@@ -82,7 +82,7 @@ def test_it_goes_on_when_the_missing_one_is_back(fleet: Fleet) -> None:
     fleet.wait_until(lambda: quorum_wait(fleet), "the wait to be told again")
 
 
-def test_what_is_taken_is_refused(fleet: Fleet) -> None:
+def test_resources_of_a_running_fleet_are_refused(fleet: Fleet) -> None:
     """The port, the store, the run directory and the shards of a running fleet."""
     address, root = fleet.state().address, str(fleet.files.root)
     port = address.rpartition(":")[2]

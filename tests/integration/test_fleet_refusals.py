@@ -50,7 +50,7 @@ def test_bad_input_is_one_clear_error(
     before = sorted(tmp_path.iterdir())
     monkeypatch.setenv("PYTHONPATH", PATHS)
     if not reason.startswith("DATA_"):
-        # Nobody waits for torch, which takes seconds, to hear of a slip in the settings.
+        # A mistake in the settings is reported before torch is imported, which takes seconds.
         monkeypatch.setenv("PYTHONPATH", os.pathsep.join((str(tmp_path / "no-torch"), PATHS)))
     monkeypatch.chdir(tmp_path)
     assert_refused(diloco("run", "--device", "cpu", *arguments), reason, *words)
@@ -58,7 +58,7 @@ def test_bad_input_is_one_clear_error(
     assert not [path for folder in left for path in folder.iterdir()], "no run is left behind"
 
 
-def test_a_disk_too_small_for_the_run_is_told_before_anything_starts(tmp_path: Path) -> None:
+def test_a_disk_too_small_for_the_run_is_reported_before_anything_starts(tmp_path: Path) -> None:
     disk = tmp_path / "disk"
     disk.mkdir()
     command = ["mount", "-t", "tmpfs", "-o", "size=64k", "tmpfs", str(disk)]

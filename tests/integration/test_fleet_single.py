@@ -1,4 +1,4 @@
-"""A fleet of one learner through its whole life: trained, killed, resumed, short of disk, damaged.
+"""A run with one learner: trained, killed, resumed, short of disk, damaged.
 
 The tests share one run directory and run in order.
 """
@@ -49,8 +49,8 @@ def test_one_learner_is_a_fleet(fleet: Fleet) -> None:
     assert report["evaluation_loss_after"] < report["evaluation_loss_before"] - 0.5
 
 
-def test_the_seed_is_measured_whoever_comes_first(fleet: Fleet) -> None:
-    """Nobody waits for the evaluator, so the first copy that it sees may be of a later step."""
+def test_the_seed_is_measured_in_any_start_order(fleet: Fleet) -> None:
+    """The run does not wait for the evaluator, whose first copy may be of a later step."""
     evaluations = fleet.lines("evaluator", "evaluation")
     steps = [line["global_step"] for line in evaluations]
     assert steps[0] == 0
@@ -58,7 +58,7 @@ def test_the_seed_is_measured_whoever_comes_first(fleet: Fleet) -> None:
     assert evaluations[0]["loss"] == fleet.report()["evaluation_loss_before"]
 
 
-def test_a_process_that_still_waits_ends_when_it_is_told(fleet: Fleet) -> None:
+def test_a_waiting_process_exits_when_stopped(fleet: Fleet) -> None:
     """SIGTERM before there is a synchronizer: there is no step to finish."""
     with socket.socket() as nobody:
         nobody.bind(("127.0.0.1", 0))
@@ -74,7 +74,7 @@ def test_a_process_that_still_waits_ends_when_it_is_told(fleet: Fleet) -> None:
                 assert process.wait(timeout=PATIENCE_S) == 143
 
 
-def test_its_status_page_is_where_it_says(fleet: Fleet) -> None:
+def test_its_status_page_is_at_the_printed_address(fleet: Fleet) -> None:
     fleet.start("--resume", "--global-steps", str(SECOND))
     fleet.wait_until(lambda: fleet.global_step() >= FIRST + 10, "the resumed run to go on")
     (page,) = fleet.state().pages
@@ -118,7 +118,7 @@ def small_disk(folder: Path, num_bytes: int) -> Iterator[None]:
 
 
 def test_a_full_disk_stops_merging_alone_and_damages_nothing(fleet: Fleet) -> None:
-    """The store says DISK_FULL and tries again; the learner trains on; with room it all goes on."""
+    """The store reports DISK_FULL and retries, the learner keeps training, and merging resumes."""
     log = fleet.files.log_of("synchronizer")
     with small_disk(fleet.files.store, 64 << 20):
         fleet.start("--resume")
@@ -184,10 +184,7 @@ def test_a_damaged_store_is_refused_and_left_alone(fleet: Fleet) -> None:
 
 
 def contents(store: Path) -> dict[Path, bytes]:
-    """What is in a store, without the name of who locked it last.
-
-    What was being written as its process ended is no part of it.
-    """
+    """The contents of a store, without the last lock holder's name and unfinished writes."""
     files = (path for path in store.rglob("*") if path.is_file() and path.name != "lock")
     files = (path for path in files if path.suffix != ".tmp")
     return {path: path.read_bytes() for path in files}

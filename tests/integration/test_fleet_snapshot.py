@@ -38,7 +38,7 @@ def loss_of(fleet: Fleet, index: int, first: int, last: int, life: int) -> float
 
 @dataclass(frozen=True)
 class Struck:
-    """A fleet, its script, and who is to die in the middle of a snapshot."""
+    """A fleet, its fault script, and the process to kill during a snapshot."""
 
     fleet: Fleet
     faults: FaultScript
@@ -71,7 +71,7 @@ def fleet(struck: Struck) -> Fleet:
 
 
 def listed(fleet: Fleet) -> list[str]:
-    """What ``diloco snapshot list`` says."""
+    """The output of ``diloco snapshot list``."""
     return diloco("snapshot", "list", "--run-dir", str(fleet.files.root)).stdout.splitlines()
 
 
@@ -83,9 +83,9 @@ def damage(path: Path) -> None:
 
 
 def assert_goes_on(fleet: Fleet, name: SnapshotName, newest: int) -> None:
-    """The synchronizer goes on at the cut, and says what is given up."""
+    """Asserts that the synchronizer resumes at the cut and reports what it discards."""
     [given_up] = [line for line in fleet.text().splitlines() if "restored snapshot" in line]
-    # What was committed last may not have been written down any more.
+    # The last commit may not have been logged.
     lost = newest - name.global_step
     assert any(f" {lost + more} newer rounds are discarded" in given_up for more in (0, 1))
     start = fleet.lines("synchronizer", "start")[-1]

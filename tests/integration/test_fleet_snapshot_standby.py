@@ -14,14 +14,14 @@ pytestmark = pytest.mark.integration
 
 
 def settle(fleet: Fleet) -> tuple[str, int]:
-    """Waits until rounds go on with a standby in sync; returns who leads, and its term."""
+    """Waits until rounds advance with a standby in sync; returns the leader and its term."""
     rounds = fleet.wait_for_rounds(4)
     fleet.wait_until(fleet.in_sync, "a standby in sync")
     return fleet.wait_until(fleet.leader, "a leader"), rounds[-1]["term"]
 
 
 def fail_over(fleet: Fleet) -> None:
-    """Kills who leads, and waits until the other one merges and the killed one follows it."""
+    """Kills the leader, then waits until the other one merges and the killed one follows it."""
     leader, term = settle(fleet)
     pid = fleet.process_pid(leader)
     assert pid is not None

@@ -83,7 +83,7 @@ def test_the_loss_falls(report: dict[str, Any]) -> None:
     assert report["evaluation_global_step"] == GLOBAL_STEPS
 
 
-def test_everybody_takes_part_at_the_interval_that_was_set(report: dict[str, Any]) -> None:
+def test_every_learner_takes_part_at_the_configured_interval(report: dict[str, Any]) -> None:
     """The counting rule's floor for participation, 0.7: two cores are busy with other tests, too.
 
     The figure for a machine of its own, 0.9, is asserted by the long form, ``make proof-fleet``.
@@ -107,7 +107,7 @@ def test_the_wire_carries_two_bytes_per_parameter_each_way(report: dict[str, Any
     )
 
 
-def test_the_time_inside_step_is_told(fleet: Fleet, report: dict[str, Any]) -> None:
+def test_the_time_inside_step_is_reported(fleet: Fleet, report: dict[str, Any]) -> None:
     overhead = report["step_overhead"]
     assert set(overhead) == {"median_s", "p99_s", "share"}
     assert 0.0 < overhead["median_s"] <= overhead["p99_s"]

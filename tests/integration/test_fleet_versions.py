@@ -37,7 +37,7 @@ def spoken(fleet: Fleet) -> dict[str, int]:
     """Versions that the leader speaks with its learners and its standby."""
     status = fleet.status()
     if not status.get("replication"):
-        return {}  # nobody leads at this moment
+        return {}  # no leader at this moment
     found = {x["learner_id"]: x["protocol_version"] for x in status["learners"]}
     replicas = status["replication"]["replicas"]
     standbys = [x["protocol_version"] for x in replicas if x["connected"]]
@@ -45,7 +45,7 @@ def spoken(fleet: Fleet) -> dict[str, int]:
 
 
 def expected(leader: str) -> dict[str, int]:
-    """What is spoken under a leader: what the older of each two speaks."""
+    """The expected protocol versions under a leader: the older one of each pair."""
     with_learners = {
         name: ours().oldest if {name, leader} & OLDER else PROTOCOL_VERSION
         for name in ("learner-0", "learner-1")
@@ -54,7 +54,7 @@ def expected(leader: str) -> dict[str, int]:
 
 
 def at_work(fleet: Fleet, leader: str) -> None:
-    """That everybody contributes under a leader, and a standby is in sync."""
+    """Checks that every learner contributes under a leader and a standby is in sync."""
     fleet.wait_until(lambda: fleet.leader() == leader, f"{leader} to lead")
     fleet.wait_until(fleet.in_sync, "a standby in sync")
     rounds = fleet.wait_for_rounds(2)

@@ -33,7 +33,7 @@ def audit() -> Any:
 
 @pytest.fixture(scope="module")
 def written(audit: Any, tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """Everything that it writes, without asking anybody."""
+    """The files that an offline audit writes."""
     folder = tmp_path_factory.mktemp("audit")
     sys_argv, sys.argv = sys.argv, ["audit", "--offline", "--output", str(folder)]
     try:
@@ -66,7 +66,7 @@ def test_every_pinned_package_is_listed_with_a_reason(written: Path) -> None:
     assert "asked for: extra chaos, docker>=" in rows[f"docker=={pins()['docker']}"]
 
 
-def test_the_bill_of_the_environment_is_the_lock_with_who_needs_what(written: Path) -> None:
+def test_the_bill_of_the_environment_is_the_lock_with_its_dependencies(written: Path) -> None:
     document = bill(written, "environment")
     assert (document["bomFormat"], document["specVersion"]) == ("CycloneDX", "1.6")
     assert purls(document) == {f"pkg:pypi/{name}@{version}" for name, version in pins().items()}
@@ -119,7 +119,7 @@ def test_an_image_is_named_as_package_urls_name_it(audit: Any, reference: str, p
     assert audit.image_component(reference).purl.to_string() == purl
 
 
-def test_a_pin_that_nobody_asks_for_or_that_is_not_installed_is_told(audit: Any) -> None:
+def test_an_unneeded_or_uninstalled_pin_is_reported(audit: Any) -> None:
     version = importlib.metadata.version("click")
     pinned = {"click": version, "grpcio": "0.1", "no-such-package": "1.0"}
     packages = audit.explained(pinned, [(Requirement("grpcio"), "here")])
@@ -166,5 +166,5 @@ def test_advisories_are_asked_for_where_a_database_answers_and_decide_the_exit_c
     assert "no advisories: https://api.osv.dev/ cannot be reached" in capsys.readouterr().out
 
 
-def test_a_database_that_nobody_serves_is_out_of_reach(audit: Any) -> None:
+def test_a_database_without_a_server_is_unreachable(audit: Any) -> None:
     assert not audit.is_reachable("http://127.0.0.1:9/")

@@ -1,4 +1,4 @@
-"""The contract: generated modules match their protos, and buf has nothing to say."""
+"""The generated modules match their protos, and buf reports no problems."""
 
 from __future__ import annotations
 
@@ -60,7 +60,7 @@ def test_the_declared_protobuf_range_starts_where_generated_code_does(fresh):
 @pytest.mark.parametrize(
     "arguments", [["lint"], ["format", "--diff", "--exit-code"]], ids=["lint", "format"]
 )
-def test_buf_has_nothing_to_say(arguments):
+def test_buf_reports_no_problems(arguments):
     command = [PROGRAMS / "buf", *arguments, "protos"]
     done = subprocess.run(command, check=False, cwd=ROOT, capture_output=True, text=True)
     assert done.returncode == 0, done.stdout + done.stderr
@@ -72,14 +72,14 @@ RELEASED = PROTOS / "released"
 
 
 def broken(protos: Path, image: Path) -> str:
-    """What buf says against protos that follow a released version; empty where nothing is."""
+    """The breaking changes that buf finds against a released version; empty if none."""
     command = [PROGRAMS / "buf", "breaking", protos, "--against", image]
     done = subprocess.run(command, check=False, cwd=ROOT, capture_output=True, text=True)
     assert (done.returncode == 0) == (not done.stdout), done.stderr
     return done.stdout
 
 
-def test_the_version_before_is_kept_and_those_that_nobody_speaks_are_not():
+def test_the_previous_version_is_kept_and_unsupported_ones_are_not():
     kept = {int(path.stem) for path in RELEASED.iterdir()}
     assert kept in ({ours().oldest}, {ours().oldest, ours().newest}), "make released-protos"
 
@@ -98,7 +98,7 @@ def test_nothing_breaks_the_wire_of_a_version_that_is_still_spoken(image):
         ("uint64 own_step = 3;", "uint64 step = 3;"),
     ],
 )
-def test_who_breaks_it_is_told(before, after, tmp_path):
+def test_breaking_changes_are_reported(before, after, tmp_path):
     protos = tmp_path / "protos"
     shutil.copytree(PROTOS, protos, ignore=shutil.ignore_patterns("*.py*", "released"))
     path = protos / "decoupled_diloco" / "v1" / "types.proto"

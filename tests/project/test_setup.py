@@ -39,9 +39,7 @@ def test_the_range_of_torch_is_read_as_pip_reads_it(setup, version):
     assert setup.in_range(version, wanted) is (version in SpecifierSet(wanted))
 
 
-def test_a_torch_that_is_missing_or_out_of_range_is_left_alone_with_a_clear_word(
-    setup, monkeypatch
-):
+def test_a_missing_or_unsupported_torch_is_left_alone_with_a_clear_error(setup, monkeypatch):
     answers = {"missing": (1, ""), "old": (0, '"1.13.1+cu117"'), "good": (0, '"2.9.0+cu130"')}
 
     def answer(name):

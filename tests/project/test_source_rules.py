@@ -44,7 +44,7 @@ def too_long(text: str) -> Iterator[str]:
 
 
 def unsafe(text: str) -> Iterator[str]:
-    """What in one source could run code that came as data."""
+    """Finds constructs in a source file that could execute data as code."""
     for node in ast.walk(parsed(text)):
         if isinstance(node, ast.Import):
             names = {alias.name.partition(".")[0] for alias in node.names}
@@ -74,7 +74,7 @@ def test_functions_are_short():
     assert not found, found
 
 
-def test_what_is_too_long_is_caught():
+def test_an_overlong_function_is_caught():
     long_function = "def f():\n" + "    pass\n" * MAX_FUNCTION_LINES
     assert list(too_long(long_function)) == ["function f of 61 lines"]
 
@@ -95,7 +95,7 @@ def test_nothing_loads_a_pickle_or_runs_data():
         "exec('1')",
     ],
 )
-def test_what_is_unsafe_is_caught(text):
+def test_unsafe_source_is_caught(text):
     assert list(unsafe(text))
 
 

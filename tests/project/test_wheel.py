@@ -1,4 +1,4 @@
-"""What a user installs is complete: packages, type information and protos."""
+"""The wheel is complete: packages, type information and protos."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Chips that fail and return: the distribution, what is lost, and what a step-wise count says."""
+"""Chip failures and repairs: their distribution, the lost work, and a step-by-step cross-check."""
 
 from __future__ import annotations
 

@@ -112,7 +112,7 @@ def test_its_first_contributions_have_small_weight_and_its_parameters_are_the_pu
     play(story)
 
 
-def test_in_a_fresh_fleet_nobody_is_asked_and_it_is_said_once(caplog):
+def test_a_fresh_fleet_asks_no_donor_and_logs_that_once(caplog):
     caplog.set_level(logging.INFO, "learner_client")
 
     async def story(fleet: ScriptedFleet) -> None:
@@ -122,7 +122,7 @@ def test_in_a_fresh_fleet_nobody_is_asked_and_it_is_said_once(caplog):
 
     play(story)
     lines = [r for r in caplog.records if "only the published parameters" in r.getMessage()]
-    # The first seeds the run, and has nobody to ask.
+    # The first learner seeds the run and has no donor.
     assert [r.levelname for r in lines] == ["INFO", "INFO"]
     assert all("NO_DONOR" in r.getMessage() for r in lines)
 
@@ -271,7 +271,7 @@ def _learner(fleet: ScriptedFleet, index: int) -> Learner:
 
 
 def _stop_at(patch: pytest.MonkeyPatch, phase: str) -> None:
-    """The connection of whoever joins lets nothing through from this phase on."""
+    """Blocks a joining learner's connection from this phase on."""
     original = ScriptedLearner.join
 
     async def join(self: ScriptedLearner, part: Path | None = None) -> None:
@@ -287,7 +287,7 @@ def _stop_at(patch: pytest.MonkeyPatch, phase: str) -> None:
 
 
 def _load_first(patch: pytest.MonkeyPatch, state: TrainingState) -> None:
-    """Whoever joins goes on from this state."""
+    """Makes a joining learner resume from this state."""
     original = ScriptedLearner.join
 
     async def join(self: ScriptedLearner, part: Path | None = None) -> None:

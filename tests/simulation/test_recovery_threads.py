@@ -97,7 +97,7 @@ async def test_the_donor_copies_between_two_steps_and_its_training_makes_no_call
     assert num_calls() > 0
 
 
-async def test_with_nobody_to_give_it_trains_all_the_same() -> None:
+async def test_a_learner_trains_without_a_donor() -> None:
     settings = make_settings(
         num_learners=2, num_fragments=3, sync_interval=50, overlap=1, startup_wait_s=0.1
     )

@@ -47,7 +47,7 @@ def test_the_cores_are_those_of_server_and_client() -> None:
     assert learner.LearnerCore is exchange.LearnerCore
 
 
-def test_skipping_decides_as_the_cores_do_or_says_that_it_cannot(monkeypatch) -> None:
+def test_skipping_matches_the_exact_mode_or_refuses(monkeypatch) -> None:
     monkeypatch.setattr(skipping, "_REPORTS_AT_ONCE", 100)
     num_skipped = num_declined = 0
     for seed in range(80):
@@ -67,12 +67,12 @@ def test_sixteen_learners_on_millions_of_chips_can_be_skipped() -> None:
     assert simulate(*fleet, mode="skip") == simulate(*fleet, mode="exact")
 
 
-def test_what_cannot_be_skipped_is_refused_with_the_reason() -> None:
+def test_skip_mode_refuses_disturbed_rounds_with_the_reason() -> None:
     with pytest.raises(UsageError, match="cannot be skipped: leaders die"):
         simulate(replace(CALM, failover_every=100.0), RUN, mode="skip")
 
 
-def test_undisturbed_everybody_takes_part_and_sends_the_model_once_in_h_steps() -> None:
+def test_undisturbed_learners_all_take_part_and_send_the_model_once_in_h_steps() -> None:
     outcome = play()
     assert (outcome.merging.participation, outcome.merging.measured_h) == (1.0, 24.0)
     assert outcome.num_steps == 4 * 200

@@ -77,7 +77,7 @@ def test_the_hub_sends_no_more_than_the_links_carry() -> None:
         ({"chips": 1e9, "mtbi": 3e7, "slice_chips": 1, "downscale": 3e7}, {}, "downscale"),
     ],
 )
-def test_what_cannot_be_simulated_is_refused_at_once(model, run, words: str) -> None:
+def test_impossible_simulations_are_refused_at_once(model, run, words: str) -> None:
     with pytest.raises(UsageError, match=words):
         simulate(replace(CALM, **model), RunSettings(**run), tape=SyntheticTape())
 

@@ -62,7 +62,7 @@ def test_a_wrong_line_is_named_with_its_number(line, what):
     assert caught.value.reason is Reason.CONFIG_INVALID
 
 
-def test_a_steady_schedule_steps_everybody_at_its_own_pace():
+def test_a_steady_schedule_steps_each_learner_at_its_own_pace():
     schedule = steady_schedule(2, 6, tick_s=0.5, every=(1, 3))
     assert schedule[:2] == (Join(learner=0), Join(learner=1))
     assert schedule.count(Step(learner=0)) == 6
@@ -72,7 +72,7 @@ def test_a_steady_schedule_steps_everybody_at_its_own_pace():
 
 @given(seed=st.integers(0, 2**32), num_learners=st.integers(1, 5))
 def test_a_rough_schedule_can_be_played(seed, num_learners):
-    """Nobody joins twice, steps or dies while away; somebody is always there, and the end is up."""
+    """Actions are valid, a learner is always alive, and the synchronizer ends up running."""
     schedule = rough_schedule(seed, num_learners, 40, fault_rate=0.5)
     assert schedule == rough_schedule(seed, num_learners, 40, fault_rate=0.5)
     alive: set[int] = set()

@@ -72,7 +72,7 @@ def rough() -> FleetResult:
 
 
 def check_lineage(result: FleetResult) -> None:
-    """No round twice, none left out, and everybody there holds the published copy."""
+    """No round is repeated or missing, and every present learner holds the published copy."""
     assert [x.global_step for x in result.rounds] == list(range(1, len(result.rounds) + 1))
     assert all(a.term <= b.term for a, b in pairwise(result.rounds))
     for number, version in enumerate(result.versions):
@@ -82,7 +82,7 @@ def check_lineage(result: FleetResult) -> None:
             assert result.published_sha256[number] == newest[-1].result_sha256
 
 
-def test_an_undisturbed_fleet_has_everybody_in_every_round_and_h_as_set():
+def test_an_undisturbed_fleet_has_full_participation_and_h_as_set():
     result = run_fleet(fleet_of(4), steady_schedule(4, 24))
     names = tuple(f"learner-{i}" for i in range(4))
     assert result.participation == 1.0
@@ -105,7 +105,7 @@ def test_the_same_seed_and_schedule_give_the_same_bits_through_deaths_and_restar
     assert again.sha256 == rough.sha256
 
 
-def test_what_a_rough_schedule_must_keep(rough):
+def test_a_rough_schedule_keeps_the_invariants(rough):
     result = rough
     check_lineage(result)
     assert [x.term for x in result.rounds][-1] == 3
@@ -144,7 +144,7 @@ def test_another_seed_or_another_schedule_gives_another_result(changed, rough):
     assert run_fleet(*changed).sha256 != rough.sha256
 
 
-def test_a_straggler_contributes_with_its_own_weight_and_holds_nobody():
+def test_a_straggler_contributes_with_its_own_weight_and_delays_no_other():
     result = run_fleet(SPEC, steady_schedule(3, 36, every=(1, 1, 2)))
     slow = [
         (x.weights[i], x.num_tokens[i], x.num_steps[i])
@@ -159,7 +159,7 @@ def test_a_straggler_contributes_with_its_own_weight_and_holds_nobody():
     for x in full:
         assert x.num_steps[2] < x.num_steps[0]
         assert x.weights[2] < x.weights[0], "fewer tokens weigh less"
-    # The first round of a run waits for everybody's first step: one tick more.
+    # The first round waits for every learner's first step, which takes one more tick.
     assert len(result.rounds) == 35, "a round per step of the fast ones"
     assert result.learners[2].local_step == 18 + 1
     check_lineage(result)
@@ -214,7 +214,7 @@ def test_a_fleet_of_one_publishes_what_its_learner_has():
     assert run_in_virtual_time(main()) == 12
 
 
-def test_a_run_with_an_end_ends_for_everybody():
+def test_a_finite_run_ends_for_every_learner():
     result = run_fleet(fleet_of(3, total_global_steps=8), steady_schedule(3, 12))
     assert len(result.rounds) == 8
     for learner in result.learners:
@@ -238,7 +238,7 @@ def test_a_goodbye_is_noticed_at_once_and_the_last_learner_may_be_any():
     assert result.participation == 1.0, "the dead are not counted as live"
 
 
-def test_a_learner_trains_on_while_nobody_answers():
+def test_a_learner_keeps_training_while_no_synchronizer_answers():
     async def main() -> None:
         async with scripted_fleet(SPEC) as fleet:
             await fleet.apply(Join(learner=0))

@@ -40,7 +40,7 @@ BACK = (GoBack(), StartSynchronizer())
 
 
 def spec(path: Path, **settings: object) -> FleetSpec:
-    """Three learners; a directory of its own, since it lives on a real disk."""
+    """Three learners, in a separate directory because the store is on a real disk."""
     defaults = {
         "num_learners": 3, "quorum": 3, "num_fragments": 6, "sync_interval": 6,
         "data_mode": "leases", "data_length": LENGTH, "data_lease_length": 7,
@@ -64,9 +64,9 @@ def positions(ranges: list[tuple[int, int, int]]) -> set[Sample]:
 
 
 class Played:
-    """A run: what each local step of each learner trained on, as far as it counts, and its records.
+    """A run's records, and the samples that count for each local step of each learner.
 
-    A step that was trained again after going back replaces the one before.
+    A step that was repeated after a snapshot restore replaces the earlier one.
     """
 
     def __init__(self, fleet_spec: FleetSpec, *schedule: Action) -> None:
@@ -109,12 +109,12 @@ class Played:
 
     @property
     def merged(self) -> set[Sample]:
-        """What is merged at the end."""
+        """The samples that are merged at the end."""
         return merged_in(self.records[-1])
 
 
 def merged_in(record: RoundRecord) -> set[Sample]:
-    """What a record says is merged: issued, and neither on lease nor given back."""
+    """The samples that a record counts as merged: issued, and neither on lease nor returned."""
     data = record.data
     issued = positions(
         [*((e, 0, LENGTH) for e in range(data.epoch)), (data.epoch, 0, data.position)]
@@ -158,10 +158,10 @@ def test_a_fleet_killed_whole_and_resumed_trains_and_merges_each_sample_as_if_ne
     assert end_of(again) == end_of(whole)
 
 
-def test_a_restart_of_the_synchronizer_just_after_going_back_changes_nothing(
+def test_a_synchronizer_restart_just_after_a_restore_changes_nothing(
     tmp_path: Path, whole: Played
 ) -> None:
-    """Before any record of the new term: who is back claims again under its new incarnation."""
+    """Before the new term's first record, a returning learner claims under its new incarnation."""
     again = Played(
         spec(tmp_path), *TAKEN, *ticks(3), *KILL_ALL, *resumed(*EVERYBODY), StopSynchronizer(),
         StartSynchronizer(), Advance(seconds=6.0), *ticks(12),
@@ -192,7 +192,9 @@ def is_merged_once(played: Played) -> bool:
     return (ledger.twice, ledger.skipped, ledger.unlisted) == (0, 0, 0)
 
 
-def test_what_a_learner_had_that_is_left_out_is_trained_by_the_others(tmp_path: Path) -> None:
+def test_samples_of_a_learner_left_out_of_a_snapshot_are_trained_by_the_others(
+    tmp_path: Path,
+) -> None:
     """It died between the cut and its marker."""
     played = Played(
         spec(tmp_path, quorum=2), *JOIN, *ticks(8), TakeSnapshot(), *ticks(1), Step(learner=0),
@@ -209,7 +211,7 @@ def test_what_a_learner_had_that_is_left_out_is_trained_by_the_others(tmp_path: 
     assert played.num_lost == 0
 
 
-def test_who_lived_on_past_the_cut_claims_nothing(tmp_path: Path) -> None:
+def test_a_learner_that_ran_past_the_cut_claims_nothing(tmp_path: Path) -> None:
     """The synchronizer alone went back: what is in its model was trained on rounds given up."""
     played = Played(
         spec(tmp_path), *TAKEN, *ticks(6), StopSynchronizer(), *BACK, *ticks(30),

@@ -1,4 +1,5 @@
-"""A scripted fleet on leased data: every sample counts once, whoever dies, restarts or comes late.
+"""A scripted fleet on leased data: every sample counts once, despite deaths, restarts and late
+joins.
 
 What is merged is worked out from the round records alone: a sample that was handed out is on
 lease, given back, or merged.
@@ -49,7 +50,7 @@ def ticks(count: int, *learners: int) -> tuple[Action, ...]:
 
 
 def merged_in(record: RoundRecord) -> set[Sample]:
-    """Positions that a record says are merged: all that were handed out but those that wait."""
+    """The positions that a record counts as merged: all issued ones except those still pending."""
     data = record.data
     issued = {(e, i) for e in range(data.epoch) for i in range(LENGTH)}
     issued |= {(data.epoch, i) for i in range(data.position)}
@@ -127,7 +128,7 @@ def test_an_undisturbed_fleet_trains_every_sample_once_and_never_waits():
     assert (watched.num_waits, watched.num_lost) == (0, 0)
 
 
-def test_what_a_dead_learner_had_not_merged_is_trained_by_the_others():
+def test_unmerged_samples_of_a_dead_learner_are_trained_by_the_others():
     watched = Watched().play(
         Join(learner=0), Join(learner=1), *ticks(15, 0, 1), Kill(learner=1), *ticks(35, 0)
     )
@@ -148,7 +149,7 @@ def test_a_learner_that_leaves_gives_back_at_once_and_its_id_goes_on_with_other_
 
 
 @pytest.mark.parametrize("drain", [False, True])
-def test_after_a_restart_of_the_synchronizer_everybody_goes_on_with_its_leases(drain):
+def test_all_learners_keep_their_data_leases_after_a_synchronizer_restart(drain):
     watched = Watched().play(
         Join(learner=0), Join(learner=1), *ticks(10, 0, 1), StopSynchronizer(drain=drain),
         *ticks(2, 0, 1), StartSynchronizer(), *ticks(20, 0, 1),
@@ -160,7 +161,7 @@ def test_after_a_restart_of_the_synchronizer_everybody_goes_on_with_its_leases(d
     assert set(times.values()) == {1}, "nobody trained on anything twice"
 
 
-def test_who_dies_while_the_synchronizer_is_away_keeps_its_leases_until_they_expire():
+def test_a_learner_that_dies_during_a_synchronizer_outage_keeps_its_leases_until_expiry():
     watched = Watched().play(
         Join(learner=0), Join(learner=1), *ticks(10, 0, 1), StopSynchronizer(), Kill(learner=1),
         *ticks(2, 0), StartSynchronizer(), *ticks(2, 0),
@@ -187,7 +188,7 @@ def test_learners_beyond_the_plan_join_late_and_share_the_data():
 
 
 def is_published(scripted: ScriptedLearner) -> bool:
-    """Whether the model is what it last heard to be published."""
+    """Whether the model equals the last published copy that it received."""
     parameters = ModuleParameters(scripted.model)
     published = saved_state_from(scripted.learner.state_dict()).published
     layout = scripted.learner._exchange.layout

@@ -1,4 +1,4 @@
-"""Snapshots of a whole scripted fleet: what is resumed goes on bit for bit."""
+"""Snapshots of a whole scripted fleet: a resumed run continues bit for bit."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ COUNT = itertools.count()
 
 
 def spec(path: Path, **settings: object) -> FleetSpec:
-    """Three learners; a directory of its own, since it lives on a real disk."""
+    """Three learners, in a separate directory because the store is on a real disk."""
     defaults = {"num_learners": 3, "quorum": 3, "num_fragments": 6, "sync_interval": 6}
     return FleetSpec(
         seed=5, settings=RunSettings(**(defaults | settings)), snapshots=path / str(next(COUNT))
@@ -66,7 +66,7 @@ def resumed(*learners: int) -> tuple[Action, ...]:
 
 
 def end_of(result: FleetResult) -> tuple[object, ...]:
-    """What must agree, bit for bit; terms and past lives may differ."""
+    """The state that must match bit for bit. Terms and earlier incarnations may differ."""
     present = [x for x in result.learners if x.is_present]
     return (
         result.published_sha256,
@@ -131,7 +131,7 @@ def test_taking_one_changes_nothing_and_it_may_be_resumed_again_and_again(tmp_pa
 
 
 class Watched:
-    """A fleet, and what its synchronizer says of its snapshots."""
+    """A fleet, with its synchronizer's snapshot reports."""
 
     def __init__(self, fleet: ScriptedFleet) -> None:
         self._fleet = fleet
@@ -151,7 +151,7 @@ class Watched:
         return list(self._fleet.synchronizer.engine.snapshots.status().awaited)
 
     def complete(self) -> dict[str, dict[str, str]]:
-        """Who was left out of each complete snapshot, and why."""
+        """The learners left out of each complete snapshot, with the reasons."""
         return {str(m.name): dict(m.left_out) for m in self._fleet.store.snapshots()}
 
 
@@ -240,7 +240,7 @@ def test_updates_above_the_cut_wait_for_a_learner_that_has_not_recorded_yet(
         assert saved.cut.name == SnapshotName(1, cut)
 
 
-def test_what_was_accepted_above_the_cut_counts_as_not_accepted(
+def test_pushes_accepted_above_the_cut_count_as_not_accepted(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The cut is held up by the store while the round above it already accepts."""
@@ -272,7 +272,7 @@ def test_what_was_accepted_above_the_cut_counts_as_not_accepted(
     assert 13 in accepted, "accepted before the cut was there"
     for index in EVERYBODY:
         saved = part_of(fleet, SnapshotName(1, 12), index)
-        # Fragment 1 of round 13 was merged last in round 7; whoever resumes has trained since.
+        # Fragment 1 of round 13 was merged last in round 7; a resuming learner has trained since.
         assert saved.published[1][0].global_step == 7
         assert saved.counters.origins == saved.counters.applied_origins
         assert saved.counters.of(1).num_steps >= 6
@@ -283,7 +283,7 @@ SEEDS = range(4)
 
 @pytest.mark.integration
 @pytest.mark.parametrize("seed", SEEDS)
-def test_whatever_happens_a_complete_snapshot_holds_nothing_above_its_cut_and_can_be_resumed(
+def test_a_complete_snapshot_holds_nothing_above_its_cut_and_resumes_under_any_faults(
     tmp_path: Path, seed: int
 ) -> None:
     fleet = spec(tmp_path, quorum=1, snapshot_every=7, keep_snapshots=3)

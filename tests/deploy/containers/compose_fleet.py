@@ -35,7 +35,7 @@ NETWORKS = {
 
 
 def require_containers() -> None:
-    """Skips a module where nobody has started an engine and built the images."""
+    """Skips a module unless an engine is running and the images are built."""
     if os.environ.get("CONTAINER_TESTS") != "1":
         pytest.skip("run scripts/container-tests.sh", allow_module_level=True)
 
@@ -106,7 +106,7 @@ class ComposeFleet:
         return result
 
     def status(self) -> dict[str, Any] | None:
-        """What `diloco status` knows; None while nobody answers."""
+        """The output of `diloco status`; None while no synchronizer answers."""
         try:
             seen = json.loads(self.diloco("status", "--json"))
         except (AssertionError, ValueError):
@@ -114,13 +114,13 @@ class ComposeFleet:
         return seen if seen["status"] is not None else None
 
     def page(self, path: str) -> str:
-        """What the synchronizer's HTTP port on this machine answers."""
+        """Fetches a page from the synchronizer's local HTTP port."""
         url = f"http://127.0.0.1:{self.page_port}{path}"
         with urllib.request.urlopen(url, timeout=10) as response:
             return str(response.read().decode())
 
     def leader(self) -> tuple[str, int] | None:
-        """Service that leads, and its term; None while nobody does."""
+        """The leading service and its term; None while there is no leader."""
         seen = self.status()
         leading = [x for x in seen["synchronizers"] if x["role"] == "leading"] if seen else []
         if not leading:
@@ -141,12 +141,12 @@ class ComposeFleet:
         return any(x["connected"] and x["in_sync"] for x in replicas)
 
     def rises(self, steps: int = 5) -> None:
-        """The global step goes on."""
+        """Waits for the global step to advance."""
         before = wait_for("a global step", lambda: max(self.global_step(), 0) or None)
         wait_for(f"{steps} more global steps", lambda: self.global_step() >= before + steps)
 
     def global_step(self) -> int:
-        """Last committed global step; -1 while nobody leads."""
+        """Last committed global step; -1 while there is no leader."""
         seen = self.status()
         return int(seen["status"]["global_step"]) if seen and self.leads(seen) else -1
 
@@ -168,14 +168,14 @@ class ComposeFleet:
         return found.split()
 
     def wait_whole(self) -> None:
-        """Waits until everybody is well, live and where compose has put it, and in sync."""
+        """Waits until every service is healthy, live, on its networks and in sync."""
         try:
             wait_for("the fleet is whole", lambda: not self.missing())
         except AssertionError as error:
             raise AssertionError(f"{error}: {', '.join(self.missing())}") from None
 
     def missing(self) -> list[str]:
-        """What the fleet lacks, in words."""
+        """Describes what the fleet still lacks."""
         found = []
         for role, number in SERVICES.items():
             containers = self.containers(role)
@@ -196,7 +196,7 @@ class ComposeFleet:
 
 
 def inspect(container: str) -> dict[str, Any]:
-    """What the engine knows of a container."""
+    """The engine's description of a container."""
     (known,) = json.loads(run("docker", "inspect", container))
     return dict(known)
 

@@ -19,8 +19,7 @@ SETTINGS = {
 """Small steps at an even pace, so that two cores carry the fleet; the run has no end."""
 
 ORDER = ("images", "fleet", "metrics", "chaos", "end", "disks", "tls")
-"""What is built, what works, what is seen, what is broken; then what changes the fleet for good,
-and another fleet in its place."""
+"""Order: images, basic operation, metrics, faults, permanent changes, then a replacement fleet."""
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:

@@ -30,7 +30,7 @@ require_containers()
 
 ARTIFACTS = Path(os.environ.get("ARTIFACTS", ROOT / "artifacts"))
 QUEUES = Path("/proc/self/net/netfilter/nfnetlink_queue")
-"""Queues of packets that somebody listens to."""
+"""Packet queues that have a listener."""
 # Longer than the longest scenario waits, so that its own words are seen first.
 pytestmark = pytest.mark.timeout(600)
 
@@ -63,7 +63,7 @@ def links(fleet: ComposeFleet) -> Iterator[tuple[tuple[str, ...], list[str]]]:
 
 
 def disciplines(fleet: ComposeFleet) -> list[str]:
-    """What shapes the links of the fleet, at either end."""
+    """The queueing disciplines at both ends of the fleet's links."""
     found = []
     for inside, ends in links(fleet):
         found += run(*inside, "tc", "qdisc", "show").splitlines()
@@ -73,7 +73,7 @@ def disciplines(fleet: ComposeFleet) -> list[str]:
 
 
 def holding_rules(fleet: ComposeFleet) -> list[str]:
-    """Rules that hand packets to user space: of the fleet's links, or of gone ones to nobody."""
+    """Rules that queue packets to user space, for the fleet's links or left by removed ones."""
     found, own = [], set()
     savers = [x for x in ("iptables-save", "ip6tables-save") if shutil.which(x)]
     for inside, ends in links(fleet):
@@ -96,12 +96,12 @@ def queueing(rules: str) -> list[str]:
 
 
 def leads(fleet: ComposeFleet) -> tuple[str, int]:
-    """Who leads, in which term."""
+    """Returns the leader and its term."""
     return wait_for("a leader", fleet.leader)
 
 
 def found_by(result: dict[str, Any], name: str) -> float:
-    """What was found for a query of the hypothesis."""
+    """The result of a query of the hypothesis."""
     [found] = [check["found"] for check in result["checks"] if check["name"] == name]
     return float(found.split()[0])
 
@@ -200,7 +200,7 @@ WITHOUT_NET_ADMIN = ("setpriv", "--bounding-set=-net_admin", "--inh-caps=-net_ad
 
 
 def lives(fleet: ComposeFleet) -> dict[str, tuple[int, bool, list[str]]]:
-    """What a fault would change of each container."""
+    """The properties of each container that a fault would change."""
     found = [inspect(container) for role in SERVICES for container in fleet.containers(role)]
     return {
         x["Name"]: (
@@ -213,7 +213,7 @@ def lives(fleet: ComposeFleet) -> dict[str, tuple[int, bool, list[str]]]:
 
 
 def refused(fleet: ComposeFleet, scenario: str, *, by: tuple[str, ...] = (), **environ: str) -> str:
-    """What is said of a scenario that is refused before anything begins."""
+    """The error for a scenario that is refused before it starts."""
     before = lives(fleet)
     project = environ.pop("project", fleet.project)
     command = (*by, *CHAOS, scenario, "--short", "--project", project)

@@ -34,7 +34,7 @@ recovery_s = 60
 
 
 def test_a_fleet_changes_over_to_small_disks_one_at_a_time(fleet: ComposeFleet) -> None:
-    """As docs/deploy-compose.md says: who has no store is filled by the other one."""
+    """As in docs/deploy-compose.md, a synchronizer without a store refills from the other."""
     fleet.wait_whole()
     known = set(fleet.learners("live"))
     before, (leader, term) = fleet.global_step(), wait_for("a leader", fleet.leader)

@@ -1,4 +1,4 @@
-"""A fleet of containers is told to stop, goes on where it was, and leaves what a run leaves."""
+"""A fleet of containers stops, resumes where it was, and leaves the usual run files."""
 
 from __future__ import annotations
 

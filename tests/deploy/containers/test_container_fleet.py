@@ -24,7 +24,7 @@ require_containers()
 
 
 def processes(container: str) -> list[dict[str, str]]:
-    """What the kernel says of the first process of a container, and of all below it.
+    """The kernel's view of a container's first process and its descendants.
 
     Not of health checks: the engine enters as root for each, and they end at any moment.
     """
@@ -68,7 +68,7 @@ def test_nothing_runs_as_root_has_a_capability_or_writes_its_root(fleet: Compose
                 assert "0" not in status["Uid"].split(), role
                 assert int(status["CapEff"], 16) == 0, role
                 assert status["NoNewPrivs"] == "1", role
-            # As root, whom nothing but the file system itself refuses.
+            # As root, so that only the file system itself can refuse the write.
             attempt = ("sh", "-c", "touch /opt/x 2>&1 || true")
             refusal = run("docker", "exec", "--user", "0", container, *attempt)
             assert "Read-only file system" in refusal, role
@@ -99,7 +99,7 @@ def test_the_standby_leads_once_the_leader_is_killed_and_the_old_one_comes_back(
     service, term = wait_for("a leader", fleet.leader)
     other = {"synchronizer": "standby", "standby": "synchronizer"}[service]
     container = fleet.container(service)
-    # The engine does not start again what it was told to kill: the other must lead.
+    # The engine does not restart a container that it killed, so the other one must lead.
     run("docker", "kill", container)
 
     wait_for(f"{other} leads", lambda: fleet.leads_after(term) == other)
@@ -170,7 +170,7 @@ def test_the_link_of_a_datacenter_is_slow_until_the_overlay_is_taken_away(
     image = inspect(link)["Config"]["Image"]
     show = ("docker", "run", "--rm", *attach, image, "qdisc", "show", "dev", "eth0")
     assert "tbf" in run(*show)
-    # Who is started again has another network, in which nothing is slow yet.
+    # A restarted container has a new network namespace, which is not throttled yet.
     os.kill(inspect(fleet.container("learner-b"))["State"]["Pid"], signal.SIGKILL)
     wait_for("the link was made anew", lambda: inspect(link)["RestartCount"] > 0)
     wait_for("the link is slow again", lambda: "tbf" in run(*show, check=False))

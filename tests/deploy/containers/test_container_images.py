@@ -1,4 +1,4 @@
-"""What is in the images: no root, no compiler, no secret, and only what the lock says."""
+"""The images have no root user, compiler or secret, and only the locked packages."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def inside(image: str, *command: str) -> str:
 
 
 @pytest.mark.parametrize("image", IMAGES)
-def test_an_image_runs_as_a_numeric_user_says_what_it_is_and_how_it_is_checked(image: str) -> None:
+def test_an_image_has_a_numeric_user_labels_and_a_health_check(image: str) -> None:
     config = configuration(image)
     assert config["User"] == "10001:10001"
     assert config["StopSignal"] == "SIGTERM"

@@ -32,7 +32,7 @@ QUERIES = [
 ] + [(entry["name"], entry["expr"]) for entry in DASHBOARD["annotations"]["list"]]
 QUIET = {
     "Take-overs",
-    # What waits now, and pushes that were left out.
+    # Current waits, and pushes that were left out.
     *("What waits, A", "Waits, A", "Left out, and why, A"),
     # The fleet takes no snapshots.
     *("Newest snapshot, A", "Rounds since, A"),
@@ -60,7 +60,7 @@ class Prometheus:
         return dict(answer["data"])
 
     def query(self, expression: str) -> list[Any]:
-        """What a query of the dashboard finds now."""
+        """The current result of a dashboard query."""
         plain = re.sub(r"\$__\w*interval", "1m", expression).replace("$learner", ".*")
         return list(self.ask("query", query=plain)["result"])
 
@@ -77,7 +77,7 @@ def prometheus(fleet: ComposeFleet) -> Iterator[Prometheus]:
 
 
 def addresses(fleet: ComposeFleet) -> set[str]:
-    """Where everybody exports metrics."""
+    """The metrics addresses of all processes."""
     networks = [
         inspect(container)["NetworkSettings"]["Networks"]
         for container in fleet.containers("learner")
@@ -122,9 +122,7 @@ def test_every_query_of_the_dashboard_is_accepted_and_finds_something(
         raise AssertionError(f"{error} of {sorted(missing)}") from None
 
 
-def test_what_prometheus_knows_is_what_the_fleet_does(
-    fleet: ComposeFleet, prometheus: Prometheus
-) -> None:
+def test_prometheus_metrics_match_the_fleet(fleet: ComposeFleet, prometheus: Prometheus) -> None:
     def value(expression: str) -> float:
         [found] = prometheus.query(expression)
         return float(found["value"][1])

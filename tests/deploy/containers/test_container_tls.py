@@ -74,14 +74,14 @@ def secured(tmp_path_factory: pytest.TempPathFactory) -> TlsFleet:
     fleet.compose("down", "--volumes", "--remove-orphans", "--timeout", "5")
     fleet.compose("up", "--detach", "--no-build", "--quiet-pull")
     folder = tmp_path_factory.mktemp("operator")
-    # As docs/deploy-compose.md says.
+    # As described in docs/deploy-compose.md.
     fleet.compose("--profile", "tools", "create", "--no-build", "operator")
     fleet.compose("--profile", "tools", "cp", f"operator:{CERTS}/operator/operator/.", str(folder))
     fleet.shown = {f"DILOCO_TLS_{part}": str(folder / file) for part, file in OPERATOR.items()}
     return fleet
 
 
-def test_it_trains_and_learners_are_whom_their_certificates_name(secured: TlsFleet) -> None:
+def test_it_trains_and_learner_ids_come_from_certificates(secured: TlsFleet) -> None:
     names = {"learner-a-0", "learner-a-1", "learner-b-0"}
     wait_for("three live learners", lambda: set(secured.learners("live")) == names)
     secured.wait_whole()
@@ -96,7 +96,7 @@ def test_it_trains_and_learners_are_whom_their_certificates_name(secured: TlsFle
     assert secured.metric("diloco_lease_keeper_up") == 1, "Redis is used"
 
 
-def test_nothing_is_said_to_who_has_no_certificate(
+def test_a_client_without_a_certificate_gets_no_answer(
     secured: TlsFleet, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(secured, "shown", {})
@@ -119,7 +119,7 @@ def test_redis_takes_no_command_without_a_password_and_no_plaintext(secured: Tls
         assert re.search(words, run("docker", "exec", redis, "sh", "-c", script)), flags
 
 
-def test_all_certificates_change_while_it_trains_and_nobody_is_cut_off(secured: TlsFleet) -> None:
+def test_all_certificates_rotate_during_training_without_a_disconnect(secured: TlsFleet) -> None:
     secured.wait_whole()
     lives, started = secured.lives(), {x: inspect(x)["State"]["StartedAt"] for x in _ours(secured)}
     name = "certificate_not_before_timestamp_seconds"
@@ -169,7 +169,7 @@ def _totals(fleet: TlsFleet) -> dict[str, int]:
 def test_a_learner_of_another_authority_is_refused_and_the_fleet_goes_on(
     secured: TlsFleet, tmp_path: Path
 ) -> None:
-    """It trusts whom the others trust, and shows what its own authority has signed."""
+    """It trusts the fleet's authority but presents a certificate from its own."""
     folder = tmp_path / "other"
     issued = CliRunner().invoke(
         diloco, ["certs", "fleet", "--dir", str(folder), "--learners", "learner-a=1"]

@@ -1,4 +1,4 @@
-"""A fleet on a cluster as a test sees it: kubectl, and what the processes say of themselves."""
+"""A test's view of a fleet on a cluster, through kubectl and the processes' status."""
 
 from __future__ import annotations
 
@@ -77,7 +77,7 @@ class Cluster:
     def insist(
         self, *arguments: str, given: str = "", timeout_s: float = 120.0
     ) -> subprocess.CompletedProcess[str]:
-        """What the cluster answers, again and again while its API is away."""
+        """Calls kubectl, retrying while the cluster's API is unavailable."""
         give_up = time.monotonic() + PATIENCE_S
         while True:
             done = self.attempt(*arguments, given=given, timeout_s=timeout_s)
@@ -100,16 +100,16 @@ class Cluster:
             return subprocess.CompletedProcess(command, _TIMED_OUT, "", str(error))
 
     def get(self, *arguments: str) -> dict[str, Any]:
-        """What the cluster knows of something."""
+        """Fetches a resource from the cluster."""
         return dict(json.loads(self.run("get", *arguments, "--output=json")))
 
     def may(self, verb: str, what: str, *options: str) -> bool:
-        """Whether whoever runs the tests has a right."""
+        """Whether the user running the tests has a permission."""
         return self.attempt("auth", "can-i", verb, what, *options).stdout.strip().startswith("yes")
 
     @functools.cached_property
     def has_storage(self) -> bool:
-        """Whether claims are served without naming a class, as far as is told or can be seen."""
+        """Whether volume claims without a storage class are served, as configured or detected."""
         if "K8S_STORAGE" in os.environ:
             return os.environ["K8S_STORAGE"] != "0"
         if not self.may("list", "storageclasses"):
@@ -175,7 +175,7 @@ class Cluster:
         return _names(filter(is_ready, self.pods(component)))
 
     def staying(self, component: str) -> list[str]:
-        """Names of its pods that run, and were not told to end, whether they are ready or not."""
+        """Names of its pods that are running and not terminating, ready or not."""
         running = [x for x in self.pods(component) if x["status"]["phase"] == "Running"]
         return _names(x for x in running if "deletionTimestamp" not in x["metadata"])
 
@@ -184,12 +184,12 @@ class Cluster:
         return str(self.get("pod", pod)["spec"]["nodeName"])
 
     def is_gone(self, pod: str, uid: str) -> bool:
-        """Whether a pod of this life is over."""
+        """Whether this instance of a pod is gone."""
         shown = ("--ignore-not-found", "--output=jsonpath={.metadata.uid}")
         return self.run("get", "pod", pod, *shown) != uid
 
     def look(self, pod: str) -> dict[str, Any] | None:
-        """What a synchronizer says of itself; None while it says nothing."""
+        """A synchronizer's own status; None while it does not answer."""
         try:
             done = self.attempt("exec", pod, "--", "python", "-c", _ASK, timeout_s=30)
             return dict(json.loads(done.stdout)["status"])
@@ -197,7 +197,7 @@ class Cluster:
             return None
 
     def leader(self) -> tuple[str, dict[str, Any]] | None:
-        """The pod that leads with the highest term, and what it says; None while nobody does."""
+        """The pod that leads with the highest term, and its status; None without a leader."""
         seen = [(pod, self.look(pod)) for pod in SYNCHRONIZERS]
         leading = [
             (pod, said)
@@ -207,12 +207,12 @@ class Cluster:
         return max(leading, key=lambda x: int(x[1]["claim"]["term"]), default=None)
 
     def global_step(self) -> int | None:
-        """Last committed global step; None while nobody leads."""
+        """Last committed global step; None while there is no leader."""
         found = self.leader()
         return int(found[1]["global_step"]) if found else None
 
     def rises(self, steps: int = 5) -> None:
-        """The global step goes on."""
+        """Waits for the global step to advance."""
         before = wait_for("a leader", self.global_step)
 
         def has_risen() -> bool:
@@ -222,7 +222,7 @@ class Cluster:
         wait_for(f"{steps} global steps after {before}", has_risen)
 
     def missing(self) -> list[str]:
-        """What the fleet lacks, in words."""
+        """Describes what the fleet still lacks."""
         found, pods = [], self._all_pods()
         for component, number in {"redis": 1, "synchronizer": 2, "learner": NUM_LEARNERS}.items():
             ready = list(filter(is_ready, pods.get(component, [])))
@@ -238,7 +238,7 @@ class Cluster:
         return found if in_sync else [*found, "no standby is in sync"]
 
     def wait_whole(self) -> None:
-        """Waits until everybody is ready, live and in sync."""
+        """Waits until every process is ready, live and in sync."""
         try:
             wait_for("the fleet is whole", lambda: not self.missing())
         except AssertionError as error:
@@ -252,7 +252,7 @@ class Cluster:
         def has_started() -> bool:
             waiting = self.why_not_started()
             now = time.monotonic()
-            # Of a pod, whatever it says: ErrImagePull and ImagePullBackOff take turns.
+            # Per pod, whatever the reason: ErrImagePull and ImagePullBackOff alternate.
             hopeless = {x.partition(": ")[0]: x for x in waiting if is_hopeless(x)}
             lasting = {pod: since.get(pod, now) for pod in hopeless}
             since.clear()
@@ -267,7 +267,7 @@ class Cluster:
             raise AssertionError(f"{error}: {'; '.join(self.why_not_started())}") from None
 
     def why_not_started(self) -> list[str]:
-        """What every process waits for that has not begun, in words."""
+        """Describes why each pending process has not started."""
         found, pods = [], self._all_pods()
         for component in COMPONENTS:
             there = pods.get(component, [])
@@ -331,7 +331,7 @@ class Cluster:
 
 
 def is_ready(pod: Object) -> bool:
-    """Whether a pod is ready, and was not told to end."""
+    """Whether a pod is ready and not terminating."""
     conditions = pod["status"].get("conditions", [])
     return "deletionTimestamp" not in pod["metadata"] and any(
         x["type"] == "Ready" and x["status"] == "True" for x in conditions

@@ -1,4 +1,4 @@
-"""The fleet that all cluster tests share, and who watches it meanwhile."""
+"""The fleet that all cluster tests share, and its watcher."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ def _interrupt(_signal: int, _frame: FrameType | None) -> None:
 
 @pytest.fixture(scope="session", autouse=True)
 def _nodes_are_opened_again() -> Iterator[None]:
-    """Whoever stops the tests by SIGTERM, as their script does, leaves no node closed."""
+    """Uncordons the nodes even if SIGTERM stops the tests, as their script does."""
     before = signal.signal(signal.SIGTERM, _interrupt)
     yield
     signal.signal(signal.SIGTERM, before)

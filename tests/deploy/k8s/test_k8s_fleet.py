@@ -56,7 +56,7 @@ def learner_of(fleet: Cluster, index: str) -> str:
 
 @contextlib.contextmanager
 def draining(fleet: Cluster, node: str) -> Iterator[tuple[Callable[[], bool], Callable[[], str]]]:
-    """Drains a node, and opens it again; yields whether that is over, and what kubectl said."""
+    """Drains a node, then uncordons it; yields whether the drain is over, and its output."""
     command = (
         "kubectl", "drain", node, f"--pod-selector={fleet.own}", "--ignore-daemonsets",
         "--delete-emptydir-data", f"--timeout={PATIENCE_S / 2:.0f}s",
@@ -131,7 +131,7 @@ def test_a_budget_lets_one_synchronizer_go_at_a_time(fleet: Cluster, watcher: Wa
     fleet.keep(*SYNCHRONIZERS)
     assert fleet.evict(pod) == ""
     refused = fleet.evict(other)
-    # Whoever asks so slowly that the first is back may take the other one.
+    # If the first pod is back before the second request, evicting the other is allowed.
     assert "disruption budget" in refused or fleet.is_gone(pod, life)
     wait_for(f"a leader after {pod}", lambda: (leader_of(fleet)[1] > term) or None)
     fleet.rises()
@@ -170,8 +170,8 @@ def test_draining_the_leaders_node_loses_nothing(fleet: Cluster, watcher: Watche
     fleet.keep()
     node = fleet.node(leader_of(fleet)[0])
     lives = {pod: uid_of(fleet, pod) for pod in SYNCHRONIZERS if fleet.node(pod) == node}
-    # Volumes may be tied to the node: then its pods wait, the budget holds a synchronizer that is
-    # there, too, and with Redis there nobody can take over.
+    # Volumes may be tied to the node. Then its pods stay pending, the budget keeps a synchronizer
+    # there, and if Redis is there too, no failover is possible.
     is_redis_here = fleet.node("redis-0") == node
     with draining(fleet, node) as (is_over, said):
         with never(NO_BUDGET, lambda: not fleet.staying("synchronizer")) as look:
@@ -216,7 +216,7 @@ def test_a_rolling_update_stops_nothing(fleet: Cluster, watcher: Watcher) -> Non
 def test_a_drained_learner_stays_away_and_its_job_goes_on(fleet: Cluster) -> None:
     fleet.wait_whole()
     fleet.keep()
-    # Of itself: some networks do not lead a pod to itself by its Service.
+    # Ask the pod directly: some networks do not route a pod to itself through its Service.
     drain = ("diloco", "drain", "local-2", "--insecure", "--address=127.0.0.1:50051")
     fleet.run("exec", leader_of(fleet)[0], "--", *drain)
 

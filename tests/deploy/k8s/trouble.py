@@ -1,4 +1,4 @@
-"""Why a pod does not start, in words for whoever runs the tests."""
+"""Explains to the user running the tests why a pod does not start."""
 
 from __future__ import annotations
 
@@ -22,12 +22,12 @@ _AWAY = (
 
 
 def is_away(said: str) -> bool:
-    """Whether kubectl says that the API is away for a moment, as those of small clusters are."""
+    """Whether kubectl reports a brief API outage, which is common in small clusters."""
     return any(words in said for words in _AWAY)
 
 
 def not_started(pod: dict[str, Any]) -> list[str]:
-    """What a pod waits for that does not run yet; nothing where it does."""
+    """The reasons why a pod has not started; empty if it is running."""
     name, status, spec = pod["metadata"]["name"], pod["status"], pod["spec"]
     if status["phase"] == "Running":
         return []
@@ -52,5 +52,5 @@ def not_started(pod: dict[str, Any]) -> list[str]:
 
 
 def is_hopeless(words: str) -> bool:
-    """Whether what `not_started` says is such as no waiting heals."""
+    """Whether waiting cannot fix the reason from `not_started`."""
     return any(f": {reason}: " in words for reason in _NEVER)

@@ -1,4 +1,4 @@
-"""Who leads on a cluster and how far the run is, seen all the while a test disturbs it."""
+"""Tracks the leader and the global step on a cluster while a test injects faults."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ _WATCH_S = 2.5 * POLL_S
 
 @dataclass(frozen=True, slots=True)
 class Look:
-    """Who led at some time.
+    """One observation of the leader.
 
     Attributes:
         time: monotonic, seconds.
@@ -27,10 +27,10 @@ class Look:
 
 
 class Watcher(threading.Thread):
-    """Looks at the global step all the time.
+    """Polls the global step continuously.
 
     Attributes:
-        seen: look by look; none while nobody leads.
+        seen: the observations; none is added while there is no leader.
     """
 
     def __init__(self, cluster: Cluster) -> None:

@@ -1,4 +1,4 @@
-"""What the schemas of Kubernetes miss: each check yields what is wrong, in words."""
+"""Checks beyond the Kubernetes schemas. Each check yields descriptions of problems."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from tests.support.deploy.manifests import (
 )
 
 OUTSIDE = {"synchronizer", "synchronizer-2-tls", "learner-tls-0", "learner-tls-1"}
-"""Secrets that somebody makes by hand or by script, where a build has none of that name."""
+"""Secrets that are created manually or by a script, unless the build has them."""
 
 REQUIRED = {
     "Certificate": ("secretName", "issuerRef.name", "issuerRef.kind", "usages", "privateKey"),
@@ -67,7 +67,7 @@ def selectors(resources: list[Resource]) -> Iterator[str]:
 
 
 def ports(resources: list[Resource]) -> Iterator[str]:
-    """Ports have names; whoever names one means one that is there, and every one is used."""
+    """Ports are named, every reference resolves, and every port is used."""
     workloads = list(pods(resources))
     numbers = {p["containerPort"] for x in workloads for _, c in x.containers() for p in _ports(c)}
     for service in of_kind(resources, "Service"):
@@ -106,7 +106,7 @@ def _ports_of(pod: Pod, resources: list[Resource]) -> Iterator[str]:
                     used.add(probe[way]["port"])
                     if probe[way]["port"] not in {p["name"] for p in _ports(container)}:
                         yield f"{name}: {kind} asks at a port that is not there"
-    # Learners are scraped where somebody scrapes, and by no Service.
+    # Learners are scraped only where monitoring is installed, and not through a Service.
     yield from (f"{pod.name}: nobody uses port {x}" for x in named - used - {"metrics"})
 
 
@@ -148,7 +148,7 @@ def hardening(resources: list[Resource]) -> Iterator[str]:
 
 
 def bounds(resources: list[Resource]) -> Iterator[str]:
-    """Every container says what it needs and what it gets at most; memory is promised whole."""
+    """Every container has requests and limits, and its memory request equals its limit."""
     for pod in pods(resources):
         for name, container in pod.containers():
             asked, most = (container["resources"].get(x, {}) for x in ("requests", "limits"))
@@ -172,14 +172,14 @@ def budgets(resources: list[Resource]) -> Iterator[str]:
         for pod in pods(resources):
             if not pod.matches(spec["selector"]):
                 continue
-            # Of a Job, the number that there should be is unknown: maxUnavailable allows nothing.
+            # A Job has no expected replica count, so maxUnavailable would allow no eviction.
             allowed = spec.get("maxUnavailable", pod.replicas - spec.get("minAvailable", 0))
             if not isinstance(allowed, int) or allowed < 1 or pod.replicas == 0:
                 yield f"{name} holds up every drain of a node of {pod.name}"
 
 
 def references(resources: list[Resource]) -> Iterator[str]:
-    """What a pod refers to is there: Secrets and ConfigMaps with their keys, accounts, volumes."""
+    """Every Secret, ConfigMap, key, account and volume that a pod refers to exists."""
     content: dict[str, dict[str, set[str] | None]] = {"Secret": {}, "ConfigMap": {}}
     for kind, known in content.items():
         for resource in of_kind(resources, kind):
@@ -299,7 +299,7 @@ def _scraped(resources: list[Resource]) -> Iterator[str]:
 
 
 def rights(resources: list[Resource]) -> Iterator[str]:
-    """Little is made beyond the namespace, and nobody has rights there, but for those to nodes."""
+    """Few resources are cluster-scoped, and the only cluster-wide permissions concern nodes."""
     for resource in resources:
         kind, name = resource["kind"], name_of(resource)
         if "namespace" not in resource["metadata"] and kind not in CLUSTER_WIDE:

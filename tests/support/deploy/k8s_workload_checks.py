@@ -1,4 +1,4 @@
-"""What workloads of k8s/ need on slow, small or strict clusters, each check in words."""
+"""Checks that the workloads of k8s/ can run on slow, small or strict clusters."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ def starting(resources: list[Resource]) -> Iterator[str]:
 
 
 def probes(resources: list[Resource]) -> Iterator[str]:
-    """Who serves is asked, patiently; who trains is never started anew for being slow."""
+    """Servers have tolerant probes, and a slow learner is never restarted."""
     for pod in pods(resources):
         serves = pod.name.startswith("StatefulSet/")
         for container in pod.spec["containers"]:
@@ -127,7 +127,7 @@ def volumes(resources: list[Resource]) -> Iterator[str]:
             for kind in ("secret", "projected"):
                 if kind in volume and volume[kind].get("defaultMode") != _READ_ONLY_MODE:
                     yield f"{name} is readable for others"
-        # What is in emptyDirs counts towards what its containers may take.
+        # The contents of emptyDirs count towards the containers' limits.
         if room > sum(limits):
             yield f"{pod.name} would be evicted before its volumes are full"
         secret = {x["name"] for x in pod.spec.get("volumes", []) if {"secret", "projected"} & {*x}}
@@ -165,7 +165,7 @@ def _selects_role(selector: Resource, name: str) -> bool:
 
 
 def jobs(resources: list[Resource]) -> Iterator[str]:
-    """Two pods never are the same learner, and what a rule is about is what it says."""
+    """Two pods never share a learner id, and each rule refers to the right thing."""
     for resource in resources:
         for job in jobs_of(resource):
             name = name_of(resource)
@@ -195,7 +195,7 @@ def accounts(resources: list[Resource]) -> Iterator[str]:
 
 
 def both_ends(resources: list[Resource]) -> Iterator[str]:
-    """Whoever may dial somebody of the fleet is let in there, and whoever is let in may dial."""
+    """Every egress rule within the fleet has a matching ingress rule, and vice versa."""
     everybody = list(pods(resources))
     ways: dict[str, set[tuple[str, str, int]]] = {"ingress": set(), "egress": set()}
     for policy in of_kind(resources, "NetworkPolicy"):

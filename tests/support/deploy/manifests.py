@@ -59,14 +59,14 @@ def require_builder() -> None:
 
 @functools.cache
 def _text(folder: str) -> str:
-    """What is built, as JSON."""
+    """The built manifests, as JSON."""
     command, missing = builder()
     assert command, missing
     done = subprocess.run(
         (*command, str(K8S / folder)), capture_output=True, text=True, check=False
     )
     assert done.returncode == 0, f"{folder}: {done.stderr}"
-    # Deprecated fields are told here.
+    # Deprecated fields are reported here.
     assert not done.stderr, f"{folder}: {done.stderr}"
     loader = getattr(yaml, "CSafeLoader", yaml.SafeLoader)
     # JSON is read many times faster.
@@ -158,7 +158,7 @@ def find(resources: list[Resource], kind: str, name: str) -> Resource:
 
 
 def matches(selector: Mapping[str, Any], labels: Labels) -> bool:
-    """Whether a label selector takes who has some labels."""
+    """Whether a label selector matches a set of labels."""
     for key, value in selector.get("matchLabels", {}).items():
         if labels.get(key) != value:
             return False
@@ -174,7 +174,7 @@ def matches(selector: Mapping[str, Any], labels: Labels) -> bool:
 
 
 def environment(resource: Resource) -> dict[str, str]:
-    """What is said of every variable of a container: its value, or where it is from."""
+    """The value or source of every environment variable of a container."""
     return {
         x["name"]: x.get("value", json.dumps(x.get("valueFrom"))) for x in resource.get("env", [])
     }

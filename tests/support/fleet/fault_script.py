@@ -1,4 +1,4 @@
-"""Scripts of faults for a fleet of real processes: named points, armed when a test says so.
+"""Scripts of faults for a fleet of real processes: named points, which a test arms.
 
 ::
 
@@ -6,7 +6,7 @@
     dies = faults.at(FaultPoint.AFTER_PERSIST, FaultAction.KILL, process="synchronizer*")
     fleet = Fleet(folder, ..., faults=faults)
     ...
-    hit = faults.strike(fleet, dies)     # arms it, waits for it; what was written down of it
+    hit = faults.strike(fleet, dies)     # arms it, waits for it; returns its record
 """
 
 from __future__ import annotations
@@ -49,7 +49,7 @@ class FaultScript:
         return fault
 
     def environment(self) -> dict[str, str]:
-        """What the fleet gets into its environment."""
+        """The environment variables for the fleet."""
         return {VARIABLE: Faults(log=self.log, faults=self._faults).to_text()}
 
     @property
@@ -66,11 +66,11 @@ class FaultScript:
         self._armed.append(fault)
 
     def hits(self) -> list[dict[str, Any]]:
-        """What has happened: name, time, point, action, process and pid, in order."""
+        """The faults that have fired, in order: name, time, point, action, process and pid."""
         return read_lines(self.log)
 
     def hit(self, fault: Fault) -> dict[str, Any] | None:
-        """What was written down of a fault; None while it has not happened."""
+        """The record of a fault; None until it has fired."""
         return next((line for line in self.hits() if line["name"] == fault.name), None)
 
     def strike(self, fleet: FleetView, fault: Fault, process: str = "") -> dict[str, Any]:

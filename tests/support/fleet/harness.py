@@ -74,7 +74,7 @@ def small(interval: int = 8, trainer: str = "") -> str:
 
 
 def run_command(*arguments: str, timeout_s: float = PATIENCE_S) -> subprocess.CompletedProcess[str]:
-    """Runs ``python -m ...`` to its end and returns what it said."""
+    """Runs ``python -m ...`` to completion and returns its output."""
     return subprocess.run(
         [sys.executable, "-m", *arguments],
         capture_output=True,
@@ -135,7 +135,7 @@ def lower_versions(
 
 
 class Fleet(FleetView):
-    """One ``diloco run`` and what it leaves.
+    """One ``diloco run`` and its files.
 
     Args:
         folder: takes the settings and the run directory.
@@ -143,7 +143,7 @@ class Fleet(FleetView):
         settings: content of the settings file; `small` without it.
         standby: True for two synchronizers and a Redis of the fleet's own.
         faults: script of faults for its processes.
-        older: who speaks only the version of the protocol before, see `lower_versions`.
+        older: processes limited to the previous protocol version, see `lower_versions`.
     """
 
     def __init__(
@@ -190,18 +190,18 @@ class Fleet(FleetView):
         return self._popen.pid
 
     def ended(self) -> str:
-        """That `diloco run` has ended, with what it said."""
+        """A message with the output of `diloco run` if it has exited."""
         assert self._popen is not None
         code = self._popen.poll()
         return "" if code is None else f"diloco run ended with {code}:\n{self.text()}"
 
     def text(self) -> str:
-        """What ``diloco run`` has said so far."""
+        """The output of ``diloco run`` so far."""
         return self.output.read_text(errors="replace")
 
     @contextmanager
     def start_other(self, *arguments: str, output: Path) -> Iterator[subprocess.Popen[bytes]]:
-        """Runs one more process beside the fleet, as somebody would by hand, and kills it."""
+        """Runs an extra process beside the fleet, as a user would, and kills it afterwards."""
         with output.open("wb") as file:
             popen = subprocess.Popen(
                 [sys.executable, "-m", *arguments],
@@ -224,11 +224,11 @@ class Fleet(FleetView):
         return self._popen.wait(timeout=PATIENCE_S)
 
     def kill_everything(self) -> None:
-        """Ends every process at once, ``diloco run`` too, without a word."""
+        """Kills every process at once, including ``diloco run``."""
         assert self._popen is not None
         self._kill_all()
         self._popen.wait(timeout=PATIENCE_S)
-        # What was being started meanwhile goes, too; `diloco run` starts nothing any more.
+        # Also kill processes that were starting meanwhile. `diloco run` starts no more.
         wait_for(lambda: not self._kill_all(), "the end of every process")
 
     def _kill_all(self) -> set[int]:

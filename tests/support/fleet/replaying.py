@@ -10,7 +10,7 @@ from tests.support.fleet.harness import Fleet
 
 
 def said(fleet: Fleet, *arguments: str) -> str:
-    """What a command prints for the run directory; it succeeds."""
+    """The output of a command for the run directory. The command must succeed."""
     done = CliRunner().invoke(diloco, [*arguments, str(fleet.files.root)], catch_exceptions=False)
     assert done.exit_code == 0, done.output
     return done.output

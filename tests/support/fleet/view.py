@@ -1,4 +1,4 @@
-"""A real fleet for tests, however it was started: read through its files, struck by pid."""
+"""A real fleet for tests, however it was started: read through its files, signalled by pid."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def wait_for(condition: Callable[[], T], what: str, *, alive: Callable[[], str] 
     Args:
         condition: what is waited for.
         what: the same in words.
-        alive: says why the condition can no longer come true; empty while it can.
+        alive: explains why the condition can no longer come true; empty while it can.
     """
     give_up = time.monotonic() + PATIENCE_S
     while True:
@@ -48,7 +48,7 @@ def wait_for(condition: Callable[[], T], what: str, *, alive: Callable[[], str] 
 
 
 def read_lines(path: Path) -> Lines:
-    """Reads JSON lines; the last one may be half written, and that of a killed life torn."""
+    """Reads JSON lines. The last line, and the last of a killed process, may be incomplete."""
     lines: Lines = []
     try:
         text = path.read_text(encoding="utf-8", errors="replace")
@@ -63,7 +63,7 @@ def read_lines(path: Path) -> Lines:
 
 
 class FleetView(ABC):
-    """What tests look at and do to the processes of a fleet.
+    """Inspects and controls the processes of a fleet.
 
     Args:
         files: the run directory.
@@ -85,7 +85,7 @@ class FleetView(ABC):
     # -- looking ----------------------------------------------------------------------------------
 
     def state(self) -> FleetFile:
-        """What ``fleet.json`` says."""
+        """The contents of ``fleet.json``."""
         return read_fleet(self.files.fleet)
 
     def lines(self, process: str, *kinds: str) -> Lines:
@@ -123,7 +123,7 @@ class FleetView(ABC):
         return self.rounds()[before:]
 
     def status(self) -> dict[str, Any]:
-        """What the synchronizer sees now, by its admin service; empty while it does not answer."""
+        """The status from the synchronizer's admin service; empty while it does not answer."""
         client = StatusClient(self.state().address)
         try:
             plain = to_plain(client.status())
@@ -165,7 +165,7 @@ class FleetView(ABC):
         return next((name for name, found in self.roles().items() if found == role), None)
 
     def in_sync(self) -> bool:
-        """Whether a take-over now would lose nothing: a standby is in sync, says the leader."""
+        """Whether the leader reports a standby in sync, so that a failover would lose nothing."""
         replication = self.status().get("replication") or {}
         return any(x["connected"] and x["in_sync"] for x in replication.get("replicas", ()))
 
@@ -182,7 +182,7 @@ class FleetView(ABC):
 
     def kill(self, name: str, number: signal.Signals = signal.SIGKILL) -> float:
         """Sends a signal to a process of this fleet; returns the unix time just before."""
-        # What is being started has no command line yet; what has ended may still be written down.
+        # A starting process has no command line yet, and an exited one may still be listed.
         pid = self.wait_until(lambda: self._own_pid(name), f"{name} to run")
         now = time.time()
         os.kill(pid, number)
@@ -198,17 +198,17 @@ class FleetView(ABC):
         return self.kill(name, signal.SIGSTOP)
 
     def thaw(self, name: str) -> float:
-        """Lets a frozen process go on; returns the unix time just before."""
+        """Resumes a frozen process; returns the unix time just before."""
         return self.kill(name, signal.SIGCONT)
 
     def hold_back(self, name: str, pid: int) -> None:
-        """Stops the next life of a process as it begins; `thaw` lets it go on.
+        """Freezes a process as soon as it restarts; `thaw` resumes it.
 
-        It then neither follows nor bids, however long the other one takes to lead.
+        It then neither follows nor acquires the lease, however long the other one takes to lead.
 
         Args:
             name: the process.
-            pid: of the life that has ended.
+            pid: of the process that has exited.
         """
         self.wait_until(lambda: self.process_pid(name) not in {None, pid}, f"{name} to come back")
         self.freeze(name)
@@ -242,7 +242,7 @@ class FleetView(ABC):
 
 
 def pids_naming(word: str) -> Iterator[int]:
-    """Processes with a word in their command line or that work below a folder of that name.
+    """Processes with a string in their command line, or working below a folder of that name.
 
     A zombie has neither; a redis-server writes a command line of its own.
     """

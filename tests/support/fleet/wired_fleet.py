@@ -87,7 +87,7 @@ class WiredFleet(FleetView):
         self._outcome = self._supervisor.run(lambda: None)
 
     def ended(self) -> str:
-        """That the supervisor has ended, with what it said."""
+        """A message with the supervisor's output if it has exited."""
         return "" if self._thread.is_alive() else f"{self._outcome}: {self.said}"
 
     # -- disturbing -------------------------------------------------------------------------------
@@ -103,12 +103,12 @@ class WiredFleet(FleetView):
             link.cut(how)
 
     def mute(self, one: str, other: str) -> None:
-        """Lets nothing that the first process says get to the other one; it still hears it."""
+        """Blocks traffic from the first process to the other one, but not the reverse."""
         for link, connects in self._between(one, other):
             link.cut(Cut.BLACKHOLE, Way.UP if connects else Way.DOWN)
 
     def isolate(self, process: str, *, but: set[str] | None = None) -> None:
-        """Cuts a process off from everybody, or from all but some."""
+        """Partitions a process from all others, or from all but some."""
         for other in self.wiring.peers_of(process) - (but or set()):
             self.cut(process, other)
 

@@ -26,7 +26,7 @@ from tests.support.k8s_double.objects import (
 )
 
 Execute = Callable[[Object, list[str]], tuple[int, str]]
-"""What a command in a pod answers: its exit code, and what it says."""
+"""The result of a command in a pod: its exit code and output."""
 _STEP_S = 0.02
 
 
@@ -41,7 +41,7 @@ class Api:
     Attributes:
         store: the objects.
         controllers: what moves them.
-        forbidden: verb and resource of what nobody may do.
+        forbidden: verb and resource of forbidden requests.
         asked: method and path of every request, with its query.
     """
 
@@ -55,7 +55,7 @@ class Api:
         self._closing = asyncio.Event()
 
     async def run(self) -> None:
-        """Lets the cluster go on, until it is closed."""
+        """Advances the cluster until it is closed."""
         while not self._closing.is_set():
             self.controllers.step()
             self.step()
@@ -182,7 +182,7 @@ class Api:
     async def _watch(
         self, request: web.Request, resource: Resource, namespace: str
     ) -> web.StreamResponse:
-        """Tells of every change, until nobody listens."""
+        """Streams every change until the client disconnects."""
         response = web.StreamResponse(headers={"Content-Type": "application/json"})
         await response.prepare(request)
         told: dict[str, Object] = {}
@@ -204,7 +204,7 @@ async def _tell(response: web.StreamResponse, kind: str, found: Object) -> None:
 
 
 def _discovery(parts: list[str]) -> Any:
-    """What is told of the API itself; None for what is no question about it."""
+    """Answers an API discovery request; returns None for any other request."""
     groups = sorted({x.group for x in RESOURCES})
     match parts:
         case ["version"]:
@@ -254,7 +254,7 @@ def _told(resource: Resource) -> Iterator[Object]:
 
 
 def _schema(group: str) -> Object:
-    """Of OpenAPI, what kubectl looks for: that fields are validated by the server."""
+    """The part of OpenAPI that kubectl checks: that the server validates fields."""
     parameters = [{"in": "query", "name": "fieldValidation", "schema": {"type": "string"}}]
     paths = {}
     for resource in [x for x in RESOURCES if x.group == group]:

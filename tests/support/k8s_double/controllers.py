@@ -1,4 +1,4 @@
-"""What turns workloads into pods, and pods into processes: scheduler, kubelets, controllers."""
+"""The scheduler, kubelets and controllers, which turn workloads into pods and processes."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ _REVISION = "controller-revision-hash"
 
 
 class Controllers:
-    """Brings a cluster nearer to what is wanted, at every `step`.
+    """Moves a cluster towards its desired state, at every `step`.
 
     Args:
         store: the objects.
@@ -36,8 +36,7 @@ class Controllers:
         images: on the nodes; empty for all.
         start_s: how long a pod takes to become ready.
         stop_s: how long it takes to end.
-        exits: with which code the process of a pod ends when it is told to, by pod uid; 143 for all
-            others.
+        exits: exit code of a terminated pod, by pod uid; 143 by default.
     """
 
     def __init__(self, store: Store, speed: float) -> None:
@@ -67,7 +66,7 @@ class Controllers:
     # -- deletion ---------------------------------------------------------------------------------
 
     def delete(self, plural: str, found: Object, options: Object) -> None:
-        """What a DELETE does."""
+        """Handles a DELETE."""
         wanted = (options.get("preconditions") or {}).get("uid")
         if wanted not in (None, found["metadata"]["uid"]):
             raise RefusedError(409, "Conflict", "the UID in the precondition does not match")
@@ -87,7 +86,7 @@ class Controllers:
                 self.delete("pods", pod, {})
 
     def evict(self, pod: Object, options: Object) -> None:
-        """What an eviction does."""
+        """Handles an eviction."""
         wanted = (options.get("preconditions") or {}).get("uid")
         if wanted not in (None, pod["metadata"]["uid"]):
             raise RefusedError(409, "Conflict", "the UID in the precondition does not match")
@@ -167,7 +166,7 @@ class Controllers:
             self.store.changed(pod)
 
     def _end(self, pod: Object) -> None:
-        """Its process is over, and so is the pod where nobody has to count it first."""
+        """Ends a pod's process, and removes the pod unless a controller must count it first."""
         if not is_over(pod):
             self.finish(pod, self.exits.get(pod["metadata"]["uid"], 143))
         if not pod["metadata"].get("finalizers"):
@@ -336,7 +335,7 @@ def _add(status: Object, key: str, index: int) -> None:
 
 
 def _action(rules: list[Object], pod: Object) -> str:
-    """What the first rule that fits says of a pod that has failed."""
+    """The action of the first rule that matches a failed pod."""
     codes = {x["state"]["terminated"]["exitCode"] for x in pod["status"]["containerStatuses"]}
     conditions = {(x["type"], x["status"]) for x in pod["status"]["conditions"]}
     for rule in rules:

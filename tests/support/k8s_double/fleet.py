@@ -1,4 +1,4 @@
-"""What the processes of a fleet would do and say in the pods of a cluster that has none."""
+"""A model of a fleet's processes, for a fake cluster that runs none."""
 
 from __future__ import annotations
 
@@ -15,14 +15,14 @@ COMPONENT = "app.kubernetes.io/component"
 
 
 class Fleet:
-    """Rounds that are merged while somebody leads and somebody learns.
+    """A model fleet that merges rounds while it has a leader and a learner.
 
     Args:
         store: where the pods are.
 
     Attributes:
-        loses: rounds that every take-over forgets; a fleet that is well loses none.
-        drained: uids of pods of learners that were told to leave.
+        loses: rounds that every failover loses; a healthy fleet loses none.
+        drained: uids of the pods of drained learners.
     """
 
     def __init__(self, store: Store) -> None:
@@ -95,13 +95,13 @@ class Fleet:
 
     @staticmethod
     def name(pod: Object) -> str:
-        """What a learner is called in the run."""
+        """A learner's id in the run."""
         return f"local-{pod['metadata']['labels'][INDEX]}"
 
     # -- what is asked in a pod -------------------------------------------------------------------
 
     def execute(self, pod: Object, command: list[str]) -> tuple[int, str]:
-        """What a command in a pod answers."""
+        """Answers a command executed in a pod."""
         text, name = " ".join(command), pod["metadata"]["name"]
         if command[0] == "python":
             assert "127.0.0.1:8080/status.json" in text, text

@@ -1,4 +1,4 @@
-"""What a cluster keeps, and how its API names it."""
+"""The objects that a cluster stores, and their names in its API."""
 
 from __future__ import annotations
 
@@ -57,7 +57,7 @@ BY_PLURAL = {x.plural: x for x in RESOURCES}
 
 
 class RefusedError(Exception):
-    """The API says no.
+    """The API rejects a request.
 
     Args:
         status: of HTTP.
@@ -70,7 +70,7 @@ class RefusedError(Exception):
         self.status, self.reason = status, reason
 
     def body(self) -> Object:
-        """What the API answers."""
+        """The body of the API's response."""
         return {
             "kind": "Status", "apiVersion": "v1", "metadata": {}, "status": "Failure",
             "message": str(self), "reason": self.reason, "code": self.status,
@@ -151,7 +151,7 @@ class Store:
 
 
 def _frozen(plural: str, found: Object) -> object:
-    """What no patch may change."""
+    """The fields that no patch may change."""
     spec = found.get("spec", {})
     if plural == "jobs":
         return spec["template"]
@@ -205,7 +205,7 @@ def is_over(pod: Object) -> bool:
 
 
 def is_ending(pod: Object) -> bool:
-    """Whether it was told to end."""
+    """Whether it is terminating."""
     return "deletionTimestamp" in pod["metadata"]
 
 

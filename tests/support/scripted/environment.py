@@ -1,8 +1,8 @@
-"""The world of a scripted fleet: time, connections, a synchronizer's lives and its store.
+"""The environment of a scripted fleet: time, connections, synchronizer processes and the store.
 
-Virtual time is an event loop whose clock moves only when nothing is left to do at this moment.
-What runs in it is the code that ships, with its real timers; an hour of heartbeats and back-offs
-passes in no time, and the order in which things happen depends on nothing outside.
+Virtual time is an event loop whose clock advances only when no task is ready. It runs the shipped
+code with its real timers. An hour of heartbeats and back-offs passes at once, and the order of
+events is deterministic.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ _MAX_TURNS: Final = 1_000_000
 
 
 class _RestlessSelector(selectors.DefaultSelector):
-    """Never waits: where the loop would, it says for how long instead."""
+    """A selector that reports how long the loop would wait, instead of waiting."""
 
     on_rest: Callable[[float | None], None] | None = None
     num_turns = 0
@@ -63,8 +63,8 @@ class _RestlessSelector(selectors.DefaultSelector):
 class VirtualLoop(asyncio.SelectorEventLoop):
     """An event loop with a clock of its own, seconds from 0.
 
-    The loop rests when nothing is ready. Whoever waits in ``settle`` goes on then; only where
-    nobody does, the clock jumps to the next timer.
+    When nothing is ready, tasks waiting in ``settle`` resume. If there are none, the clock jumps to
+    the next timer.
     """
 
     def __init__(self) -> None:
@@ -204,13 +204,13 @@ class SynchronizerLife:
 
 @dataclass(slots=True)
 class Address:
-    """Where learners find the synchronizer; nobody is there between two lives."""
+    """The address at which learners find the synchronizer. It is vacant during a restart."""
 
     life: SynchronizerLife | None = None
 
 
 class Line:
-    """A learner's connection to whoever is at an address; see ``Transport``.
+    """A learner's connection to the synchronizer at an address; see ``Transport``.
 
     Args:
         address: where it leads.
@@ -223,13 +223,13 @@ class Line:
         self._is_cut = False
 
     async def drop(self) -> None:
-        """Breaks every call under way; new calls reach whoever is there then."""
+        """Breaks every call in flight. New calls reach the synchronizer that is there by then."""
         calls, self._calls, self._life = self._calls, None, None
         if calls is not None:
             await calls.aclose()
 
     async def cut(self) -> None:
-        """Breaks every call under way; nothing passes any more."""
+        """Breaks every call in flight and blocks new ones."""
         self._is_cut = True
         await self.drop()
 

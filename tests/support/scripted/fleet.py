@@ -50,7 +50,7 @@ _COME_BACK_S: Final = 60
 
 
 class ScriptedFleet:
-    """A fleet that does what it is told; see ``scripted_fleet`` and ``run_fleet``.
+    """A fleet that follows a script; see ``scripted_fleet`` and ``run_fleet``.
 
     Args:
         spec: what the fleet is.
@@ -112,7 +112,7 @@ class ScriptedFleet:
             raise life.engine.failure
 
     async def finish(self) -> FleetResult:
-        """Drains the synchronizer, applies what it published, and says what there is.
+        """Drains the synchronizer, applies what it published, and returns the result.
 
         Learners that were cut off get time to come back. Every learner takes one more inner step,
         at whose boundary the last updates land.
@@ -194,7 +194,7 @@ class ScriptedFleet:
         task = virtual_loop().create_task(scripted.join(part))
         self._joining[index] = (scripted, task)
         if self.spec.recover == "params":
-            await asyncio.wait((task,))  # nobody else has to do anything for it
+            await asyncio.wait((task,))  # it needs no other task to finish
 
     def _arrived(self) -> None:
         """Learners that have joined meanwhile are there.

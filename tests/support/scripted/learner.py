@@ -37,7 +37,7 @@ _SETTINGS: Final = RunSettings(num_fragments=6, sync_interval=6)
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class FleetSpec:
-    """What a scripted fleet is, beside its schedule.
+    """The configuration of a scripted fleet, apart from its schedule.
 
     Attributes:
         seed: models, data, jitter and ids of requests come from it.
@@ -62,7 +62,7 @@ class FleetSpec:
 def token_batch(spec: FleetSpec, shard: int, local_step: int) -> torch.Tensor:
     """The batch of one inner step: int64 ``[B, T + 1]``, a noisy walk over the vocabulary.
 
-    Depends on seed, shard and local step alone, so that a learner that comes back goes on with
+    Depends on seed, shard and local step alone, so that a learner that comes back continues with
     its data where it was.
     """
     size = spec.batch_sizes[shard % len(spec.batch_sizes)]
@@ -84,7 +84,7 @@ def leased_batch(spec: FleetSpec, samples: Iterable[tuple[int, int]]) -> torch.T
 
 
 class ScriptedLearner:
-    """One life of a learner: model, optimizer, and the real ``Learner`` round them.
+    """One learner process: model, optimizer, and the real ``Learner`` around them.
 
     Args:
         spec: the fleet.
@@ -136,7 +136,7 @@ class ScriptedLearner:
         self.changes.append(f"{now!r} {change.state} {mode} {change.reason}".rstrip())
 
     async def join(self, part: Path | None = None) -> None:
-        """Joins and gets the published parameters; goes on from a part of a snapshot, if given."""
+        """Joins and fetches the published parameters; resumes from a checkpoint, if given."""
         if part is not None:
             load_training_state(part).restore(self.model, self.inner_state, self.learner)
         await self._stack.enter_async_context(self.learner)
@@ -169,6 +169,6 @@ class ScriptedLearner:
         await self._stack.aclose()
 
     async def kill(self) -> None:
-        """Is gone: its connections break, and it never says a word again."""
+        """Kills the learner: its connections break and it sends nothing more."""
         await self.line.cut()
         await self._stack.aclose()

@@ -1,4 +1,4 @@
-"""What goes into a scripted fleet and what comes out: schedule and result, as plain data."""
+"""The input and output of a scripted fleet: schedule and result, as plain data."""
 
 from __future__ import annotations
 
@@ -39,14 +39,14 @@ class Step:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Leave:
-    """A learner says goodbye."""
+    """A learner leaves cleanly."""
 
     learner: int
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Kill:
-    """A learner's process is gone, without a word."""
+    """A learner's process dies without notifying the synchronizer."""
 
     learner: int
 
@@ -86,7 +86,7 @@ class GoBack:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Resume:
-    """A new process goes on from this learner's part of the newest snapshot."""
+    """A new process resumes from this learner's checkpoint in the newest snapshot."""
 
     learner: int
 
@@ -233,17 +233,17 @@ def _rough(
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LearnerResult:
-    """One life of a learner as it was at its end.
+    """The final state of one learner process.
 
     Attributes:
         learner_id: its id.
         incarnation: ``term.number``.
         is_present: True where the schedule ended with it there.
-        local_step: inner steps over all lives of this id.
+        local_step: inner steps over all incarnations of this id.
         model_sha256: over its parameters, in order.
         published_sha256: per fragment, over the published copy that it applied last.
-        pushes: answers to its pushes, by word.
-        losses: training loss of every inner step of this life, nats per token.
+        pushes: answers to its pushes, by reason.
+        losses: training loss of every inner step of this process, nats per token.
         changes: every change of its state: virtual time, state, mode, reason.
     """
 
@@ -319,7 +319,7 @@ class FleetResult:
     Attributes:
         versions: per fragment, ``term.global_step`` of the published copy.
         published_sha256: per fragment, over the published copy.
-        learners: every life of every learner, those that ended first.
+        learners: every learner process, starting with those that ended first.
         rounds: the lineage.
         participation: contributors over live learners.
         measured_h: inner steps between two merges of one fragment, mean; 0 before any.
@@ -354,9 +354,9 @@ def collect(
 
     Args:
         records: every record of the run, in order.
-        learners: every life of every learner.
-        ledgers: one per life of the synchronizer.
-        engine: the synchronizer's last life.
+        learners: every learner process.
+        ledgers: one per synchronizer process.
+        engine: that of the last synchronizer process.
     """
     num_live = sum(x.num_live for x in ledgers)
     num_measured = sum(x.measured_h_rounds for x in ledgers)
