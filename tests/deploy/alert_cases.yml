@@ -51,7 +51,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical, job: synchronizer}
             exp_annotations:
-              summary: No synchronizer leads; learners train on, nothing is merged.
+              summary: There is no leader. Learners keep training, but nothing is merged.
               runbook_url: docs/operations.md#diloconoleader
 
   - name: no synchronizer is there to be scraped
@@ -64,7 +64,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical}
             exp_annotations:
-              summary: No synchronizer leads; learners train on, nothing is merged.
+              summary: There is no leader. Learners keep training, but nothing is merged.
               runbook_url: docs/operations.md#diloconoleader
       - eval_time: 2m
         alertname: DilocoSynchronizerDown
@@ -85,7 +85,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical, job: synchronizer}
             exp_annotations:
-              summary: 2 synchronizers of synchronizer say that they lead.
+              summary: 2 synchronizers of synchronizer claim to be the leader.
               runbook_url: docs/operations.md#dilocotwoleaders
 
   - name: rounds stop while the fleet runs, and a run that is complete has none
@@ -145,7 +145,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, job: synchronizer, instance: a, method: Join, reason: IDENTITY_MISMATCH}
             exp_annotations:
-              summary: "Somebody is refused Join: IDENTITY_MISMATCH."
+              summary: "Calls to Join are refused: IDENTITY_MISMATCH."
               runbook_url: docs/operations.md#dilococallsrefused
       - {eval_time: 20m, alertname: DilocoCallsRefused, exp_alerts: []}
 
@@ -165,14 +165,14 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, job: synchronizer, instance: a, certificate: own}
             exp_annotations:
-              summary: "A certificate (own) of a ends in 5m 0s."
+              summary: "A certificate (own) of a expires in 5m 0s."
               runbook_url: docs/operations.md#dilococertificateexpires
       - eval_time: 25m
         alertname: DilocoLearnerCertificateExpires
         exp_alerts:
           - exp_labels: {severity: warning, job: learner, instance: b, learner: learner-0, certificate: own}
             exp_annotations:
-              summary: "A certificate (own) of learner-0 ends in 5m 0s."
+              summary: "A certificate (own) of learner-0 expires in 5m 0s."
               runbook_url: docs/operations.md#dilocolearnercertificateexpires
       - {eval_time: 25m, alertname: DilocoCertificateNearlyExpired, exp_alerts: []}
       - eval_time: 29m
@@ -180,7 +180,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical, job: synchronizer, instance: a, certificate: own}
             exp_annotations:
-              summary: "A certificate (own) of a ends in 1m 0s, then nobody connects."
+              summary: "A certificate (own) of a expires in 1m 0s; new connections will then fail."
               runbook_url: docs/operations.md#dilococertificatenearlyexpired
 
   - name: a quorum that is not met, a store that is full, a standby that is gone
@@ -197,7 +197,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical, job: synchronizer, instance: a, subject: round, reason: quorum}
             exp_annotations:
-              summary: A round waits for its quorum, for 2m 0s now.
+              summary: A round has been waiting for its quorum for 2m 0s.
               runbook_url: docs/operations.md#dilocoquorumnotmet
       - eval_time: 1m
         alertname: DilocoMergingHeld
@@ -211,14 +211,14 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical, job: synchronizer, instance: a}
             exp_annotations:
-              summary: The store refuses what it is given; merging waits.
+              summary: Writes to the store are failing, so merging is paused.
               runbook_url: docs/operations.md#dilocostorefailing
       - eval_time: 2m
         alertname: DilocoNoStandbyInSync
         exp_alerts:
           - exp_labels: {severity: warning, job: synchronizer, instance: a}
             exp_annotations:
-              summary: Nobody could take over with every published round.
+              summary: No standby has every published round.
               runbook_url: docs/operations.md#diloconostandbyinsync
 
   - name: a learner is cut off, and one has not begun
@@ -234,7 +234,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, job: learner, instance: x, learner: x}
             exp_annotations:
-              summary: x trains on without a synchronizer.
+              summary: x is training without a synchronizer.
               runbook_url: docs/operations.md#dilocolearneroffline
 
   - name: merges lie too far apart, and pushes come too late
@@ -276,7 +276,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, job: synchronizer, instance: a, learner: x}
             exp_annotations:
-              summary: x was not heard for 2m 0s.
+              summary: x has been silent for 2m 0s.
               runbook_url: docs/operations.md#dilocolearnersilent
       - eval_time: 3m
         alertname: DilocoLearnerQuarantined
@@ -300,14 +300,14 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, job: synchronizer, instance: a}
             exp_annotations:
-              summary: a cannot reach Redis; a leader that dies now has no successor.
+              summary: a cannot reach Redis; automatic failover is unavailable.
               runbook_url: docs/operations.md#dilocoredisunreachable
       - eval_time: 2m
         alertname: DilocoUnsafeRounds
         exp_alerts:
           - exp_labels: {severity: warning, job: synchronizer, instance: a}
             exp_annotations:
-              summary: A take-over now would lose 40 published rounds.
+              summary: A failover now would lose 40 published rounds.
               runbook_url: docs/operations.md#dilocounsaferounds
       - eval_time: 2m
         alertname: DilocoSnapshotOld
