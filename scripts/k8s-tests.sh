@@ -6,12 +6,12 @@
 #
 #   IMAGE         image of all roles, known to every node [decoupled-diloco/learner:dev]
 #   REDIS_IMAGE   image of Redis [redis:7-bookworm]
-#   TEST_NAMESPACE  one that is there, for whoever may make none; what a run that was killed has left there is removed
+#   TEST_NAMESPACE  an existing namespace, for users who cannot create one; leftovers of a killed run are removed
 #   K8S_STORAGE   0: claims are not served here; where it is not given, that is seen by the storage classes
 #   K8S_PATIENCE  seconds to wait for whatever should happen [600]
 #   K8S_ROUNDS    pods that are deleted one after the other [6]
 #
-# Nothing takes rights beyond a namespace, but for making one; whoever may not drain nodes has that test skipped.
+# Only creating the namespace needs cluster-wide rights. The drain test is skipped without the right to drain nodes.
 set -euo pipefail
 
 if [[ -z ${KUBECONFIG:-} ]]; then

@@ -1,4 +1,4 @@
-"""What the simulated synchronizers and learners share, and how the simulation observes them."""
+"""The environment that simulated synchronizers and learners share, with its observers."""
 
 from __future__ import annotations
 

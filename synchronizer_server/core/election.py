@@ -188,8 +188,6 @@ class PersistPromotion:
     Answer with `on_promotion_persisted` or `on_promotion_not_persisted`. If the term is not 0, do
     not follow any leader meanwhile.
 
-    Follow nobody meanwhile, if there is a word.
-
     Attributes:
         term: the term that this process is about to lead; 0 clears the promotion.
     """

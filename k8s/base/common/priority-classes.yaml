@@ -12,7 +12,7 @@ apiVersion: scheduling.k8s.io/v1
 kind: PriorityClass
 metadata:
   name: diloco-learner
-description: Learners of Decoupled DiLoCo. They may be preempted, and preempt nobody.
+description: Learners of Decoupled DiLoCo. They may be preempted, and never preempt other pods.
 value: 1000
 globalDefault: false
 preemptionPolicy: Never
