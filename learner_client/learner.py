@@ -96,7 +96,8 @@ class Learner(Batching):
         frozen_weights: how to treat parameters without ``requires_grad``. ``shared`` merges them
             like the others, so they may be unfrozen later. ``fixed`` never sends them and rejects a
             learner whose values differ. ``local`` lets them differ. ``auto`` compares them, and
-            shares them unless they are numerous.
+            shares them unless they are numerous. The default is ``auto``, or ``fixed`` if
+            ``learner_id`` is passed.
         weight_copies: a mapping or function from a parameter to its copies, master weights first.
             Needed if the optimizer or loop keeps copies that the library cannot find.
         check_updates: whether to raise an error if the loop keeps undoing the fleet's updates.
@@ -189,7 +190,7 @@ class Learner(Batching):
         self._set_up_state(inner_state, recover, snapshots, training_state)
         options = optimizer_options(inner_state, self._hooks, weight_copies)
         options |= {"embedding_names": embedding_names, "check_updates": check_updates}
-        self._set_up_model(model, frozen_weights or defaults.frozen_weights, options)
+        self._set_up_model(model, frozen_weights or defaults.frozen_mode(learner_id), options)
         if self._uses_grpc:
             self._set_up_search(address, security, transport, connect)
 
@@ -613,7 +614,7 @@ class Learner(Batching):
         self._capture = None if training_state is None else (lambda: training_state(self))
 
     def _set_up_model(
-        self, model: nn.Module | Parameters, frozen_weights: str, options: Mapping[str, Any]
+        self, model: nn.Module | Parameters, frozen_weights: str | None, options: Mapping[str, Any]
     ) -> None:
         if isinstance(model, nn.Module):
             check_single_process(model)

@@ -17,7 +17,15 @@ class ScriptSettings(ClientSettings):
 
     address: str = setting("", "host:port of the synchronizer, or several separated by commas")
     recover: str = setting("params", "params, or peer to take another learner's optimizer state")
-    frozen_weights: str = setting("auto", "auto, shared, fixed or local: see Learner")
+    frozen_weights: str = setting("", "auto, shared, fixed or local: see Learner")
+
+    def frozen_mode(self, learner_id: str | None) -> str | None:
+        """Returns the default of ``frozen_weights``, given the script's ``learner_id`` argument.
+
+        A script that passes an id also runs on version 0.1.0, whose learners cannot join a run that
+        shares frozen weights. Such a script therefore shares them only when it asks to.
+        """
+        return self.frozen_weights or ("auto" if learner_id is None else None)
 
     def required(self, name: str) -> str:
         """Returns ``address`` or ``learner_id``, which have no default.

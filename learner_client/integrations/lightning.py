@@ -67,12 +67,9 @@ class DilocoCallback(LearnerCallback, Callback):
     def on_fit_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Joins the run and writes the published parameters into the module."""
         unfreezes = any(isinstance(callback, BaseFinetuning) for callback in trainer.callbacks)
-        self._join(
-            trainer.model,
-            trainer.optimizers,
-            is_resumed=trainer.ckpt_path is not None,
-            frozen_weights="shared" if unfreezes else "auto",
-        )
+        usual = {"frozen_weights": "shared"} if unfreezes else {}
+        is_resumed = trainer.ckpt_path is not None
+        self._join(trainer.model, trainer.optimizers, is_resumed=is_resumed, **usual)
 
     def on_train_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Takes control of the schedulers, which Lightning has restored by this point."""

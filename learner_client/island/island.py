@@ -115,7 +115,7 @@ class Island(Batching):
             ranks,
             model,
             embedding_names,
-            frozen_weights=frozen_weights or defaults.frozen_weights,
+            frozen_weights=frozen_weights or defaults.frozen_mode(learner_id),
             check_updates=check_updates,
             **optimizer_options(inner_state, self._hooks, weight_copies),
         )

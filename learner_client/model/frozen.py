@@ -23,22 +23,31 @@ ALWAYS_SHARED_ELEMENTS: Final = 1 << 22
 _LOSSLESS_IN_FP32: Final = (torch.float32, torch.bfloat16, torch.float16)
 
 
-def check_frozen_mode(mode: str) -> None:
+def check_frozen_mode(mode: str | None) -> None:
     """Raises ``UsageError`` (``CONFIG_INVALID``) for an unknown value of ``frozen_weights``."""
-    if mode not in FROZEN_MODES:
+    if mode is not None and mode not in FROZEN_MODES:
         raise UsageError(
             Reason.CONFIG_INVALID, f"frozen_weights is {mode!r}; one of {', '.join(FROZEN_MODES)}"
         )
 
 
-def is_worth_sharing(model: nn.Module, parameters: Collection[Tensor]) -> bool:
-    """Decides ``frozen_weights="auto"``; warns where the frozen parameters must stay frozen."""
+def shares_frozen(
+    mode: str | None, model: nn.Module, parameters: Collection[Tensor], *, has_optimizer: bool
+) -> bool:
+    """Whether a new run is to share the frozen parameters after comparing them.
+
+    Warns before the first step if they must stay frozen and the user has not chosen that. Mode
+    None acts as ``fixed``; it warns if they are many, or if an optimizer could take them up later.
+    """
     num_frozen = sum(x.numel() for x in parameters if not x.requires_grad)
     num_trainable = sum(x.numel() for x in parameters if x.requires_grad)
-    if hasattr(model, "peft_config"):  # The base model of an adapter is never unfrozen.
+    # The base model of a PEFT adapter is never unfrozen.
+    if mode not in ("auto", None) or not num_frozen or hasattr(model, "peft_config"):
         return False
-    if num_frozen <= max(num_trainable, ALWAYS_SHARED_ELEMENTS):
+    if mode == "auto" and num_frozen <= max(num_trainable, ALWAYS_SHARED_ELEMENTS):
         return True
+    if num_frozen <= num_trainable and not has_optimizer:
+        return False
     _LOG.warning(
         "%d of %d parameters are frozen. They are not sent, so they cannot be unfrozen during the "
         'run. Pass frozen_weights="shared" if they will be, or "fixed" to silence this warning',

@@ -19,7 +19,7 @@ from learner_client.model.frozen import (
     can_share,
     check_frozen_mode,
     digest_of_weights,
-    is_worth_sharing,
+    shares_frozen,
 )
 from learner_client.model.side_stream import SideStream
 from learner_client.model.survival import SurvivalCheck
@@ -119,7 +119,7 @@ class ModuleParameters:
         embedding_names: Collection[str] | None = None,
         optimizers: Sequence[Optimizer] = (),
         weight_copies: WeightCopiesAdapter | None = None,
-        frozen_weights: str = "auto",
+        frozen_weights: str | None = None,
         check_updates: bool = True,
     ) -> None:
         check_frozen_mode(frozen_weights)
@@ -145,7 +145,9 @@ class ModuleParameters:
             for p, found in names.items()
             if p not in merged and frozen_weights != "local"
         }
-        self._shares_frozen = frozen_weights == "auto" and is_worth_sharing(model, names)
+        self._shares_frozen = shares_frozen(
+            frozen_weights, model, names, has_optimizer=bool(optimizers)
+        )
         self._copies = WeightCopies(optimizers, weight_copies)
         self._with_master: dict[int, set[str]] = {}
         # An L-BFGS step is a whole minimization, which may well return to the previous point.

@@ -98,7 +98,9 @@ def test_a_quorum_and_its_members_outlive_their_leader(fleet: Fleet) -> None:
     status = led_by_another(fleet, term)
     assert status["quorum"] == 3
     assert states(status)["learner-2"] == "expected", "it cannot have joined again"
-    fleet.wait_until(lambda: quorum_wait(fleet, "2 of 3", "learner-2"), "the wait to be told")
+    fleet.wait_until(
+        lambda: quorum_wait(fleet, "(quorum 3, 2 ready)", "learner-2"), "the wait to be told"
+    )
     before = len(fleet.steps(0)), len(fleet.steps(1))
     fleet.wait_until(
         lambda: all(len(fleet.steps(i)) >= before[i] + 10 for i in (0, 1)), "the others to train on"

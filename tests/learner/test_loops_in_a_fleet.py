@@ -115,12 +115,31 @@ async def test_many_frozen_weights_are_announced_before_the_first_step(monkeypat
     monkeypatch.setattr(frozen, "ALWAYS_SHARED_ELEMENTS", 0)
     model = partly_frozen()
     model[3].requires_grad_(False)
-    async with serving(settings=SETTINGS) as fleet, learner_of(fleet, "a", model) as learner:
+    async with (
+        serving(settings=SETTINGS) as fleet,
+        learner_of(fleet, "a", model, frozen_weights="auto") as learner,
+    ):
         assert 'cannot be unfrozen during the run. Pass frozen_weights="shared"' in caplog.text
         assert [x.name for x in fleet.engine.layout.tensors] == ["0.weight", "2.bias", "2.weight"]
         model.requires_grad_()
         with pytest.raises(UsageError, match='frozen_weights="shared"'):
             learner.step(num_tokens=1)
+
+
+@pytest.mark.parametrize("passes_id", [False, True])
+async def test_frozen_weights_are_shared_by_default_unless_older_peers_are_possible(
+    passes_id, caplog
+):
+    model = partly_frozen()
+    options = {"learner_id": "a"} if passes_id else {"environ": {"DILOCO_LEARNER_ID": "a"}}
+    async with (
+        serving(settings=SETTINGS) as fleet,
+        Learner(
+            model, AdamW(model.parameters()), address=fleet.address, tokens_per_step=1, **options
+        ),
+    ):
+        assert ("1.weight" in [x.name for x in fleet.engine.layout.tensors]) is not passes_id
+        assert ('Pass frozen_weights="shared"' in caplog.text) is passes_id
 
 
 def nan_step(model, optimizer):
