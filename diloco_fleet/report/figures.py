@@ -149,10 +149,9 @@ def compute_report(
     terms = leaderships(metrics)
     rounds = final_rounds(metrics.rounds, terms)
     num_bytes = count_bytes(metrics.rounds)
-    tokens = _tokens(metrics)
+    tokens, layout = _tokens(metrics), _layout(metrics)
     seed, last = _first_and_last_evaluation(metrics.evaluations)
     restarts = count_restarts(metrics)
-    layout = _layout(metrics)
     return Report(
         run_id=run_id,
         outcome=outcome,

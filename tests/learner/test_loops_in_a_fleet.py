@@ -53,7 +53,7 @@ async def test_other_frozen_weights_are_refused_by_name_also_after_a_restart(mod
     other[1].bias.data[0] += 1e-6
     async with serving(settings=SETTINGS, store=store) as fleet:
         with pytest.raises(
-            DilocoError, match=r"frozen tensor '1\.bias' has other values"
+            DilocoError, match=r"frozen tensor '1\.bias' differs between c and"
         ) as caught:
             await learner_of(fleet, "c", other, frozen_weights=mode).__aenter__()
         assert caught.value.reason is Reason.LAYOUT_MISMATCH

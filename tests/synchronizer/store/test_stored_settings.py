@@ -81,10 +81,14 @@ def make_store(root, settings: RunSettings, *, evidence: str = "file") -> None:
 def served(monkeypatch, tmp_path):
     """Runs the command line up to the server; returns the settings that the server would get."""
 
-    async def capture(run, _):
-        return run
+    class Server:
+        def __init__(self, run, _):
+            self.run = run
 
-    monkeypatch.setattr(cli, "_serve", capture)
+        async def serve(self):
+            return self.run
+
+    monkeypatch.setattr("synchronizer_server.server.Server", Server)
     monkeypatch.setattr(cli, "_tune_collector", lambda _: None)
     monkeypatch.setattr(cli, "configure_logging", lambda **_: None)
     command = ["serve", f"--store={tmp_path}", f"--run-id={RUN}"]
