@@ -360,7 +360,7 @@ def free_ports(*ports: int) -> list[int]:
 
 def _free_port(probes: ExitStack, port: int) -> int:
     # Random order, because other processes may be probing at the same time.
-    for candidate in () if port else random.sample(_OWN_PORTS, _TRIES):
+    for candidate in () if port else random.SystemRandom().sample(_OWN_PORTS, _TRIES):
         with suppress(UsageError):
             return _probe(probes, candidate)
     return _probe(probes, port)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import random
 from pathlib import Path
 from typing import Any
 
@@ -12,7 +13,7 @@ from decoupled_diloco.config.loading import load_settings
 from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.rpc.channel import is_loopback
 from decoupled_diloco.settings import RunSettings
-from diloco_fleet.local.plan import child_environment, make_plan
+from diloco_fleet.local.plan import child_environment, free_ports, make_plan
 from diloco_fleet.local.prepare import existing_run, new_run, with_corpus, write_run
 from diloco_fleet.local.process import ProcessSpec
 from diloco_fleet.local.settings import Resolved, resolve
@@ -217,3 +218,11 @@ def test_more_learners_than_a_machine_can_run_are_refused_before_anything_starts
     with pytest.raises(UsageError, match="at most 256 learners") as caught:
         make_plan(settled(num_learners=257), RunFiles(tmp_path), {})
     assert caught.value.reason is Reason.CONFIG_INVALID
+
+
+def test_free_ports_differ_between_scripts_with_the_same_seed() -> None:
+    def ports_after_seeding() -> list[int]:
+        random.seed(42)
+        return free_ports(0, 0, 0)
+
+    assert ports_after_seeding() != ports_after_seeding()
