@@ -33,7 +33,7 @@ QUERIES = [
 QUIET = {
     "Take-overs",
     # Current waits, and pushes that were left out.
-    *("What waits, A", "Waits, A", "Left out, and why, A"),
+    *("Longest waits, A", "Waits, A", "Left out, and why, A"),
     # The fleet takes no snapshots.
     *("Newest snapshot, A", "Rounds since, A"),
     "Calls refused, A",
