@@ -2,14 +2,12 @@
 
 from __future__ import annotations
 
-import ctypes
 import logging
 import multiprocessing
 import os
 import signal
 import subprocess
 import sys
-import time
 import urllib.request
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
@@ -19,6 +17,7 @@ from pathlib import Path
 
 from prometheus_client.parser import text_string_to_metric_families
 
+from benchmarks.harness.process import cpu_s_of
 from benchmarks.load.stubs import Plan, Tally, run_stubs
 from diloco_fleet.local.plan import free_ports
 
@@ -29,12 +28,18 @@ Values = dict[tuple[str, tuple[tuple[str, str], ...]], float]
 """Metrics: values by name and labels."""
 
 
-def cpu_s_of(pid: int) -> float:
-    """Processor time that a process has used."""
-    clock = ctypes.c_int()  # /proc counts in ticks of 10 ms: too coarse for an idle process
-    if error := ctypes.CDLL(None).clock_getcpuclockid(pid, ctypes.byref(clock)):
-        raise OSError(error, os.strerror(error))
-    return time.clock_gettime(clock.value)
+def scrape(url: str) -> Values:
+    """Reads a metrics page; empty if it does not answer."""
+    try:
+        with urllib.request.urlopen(url, timeout=10.0) as answer:
+            text = answer.read().decode()
+    except OSError:
+        return {}
+    return {
+        (sample.name, tuple(sorted(sample.labels.items()))): sample.value
+        for family in text_string_to_metric_families(text)
+        for sample in family.samples
+    }
 
 
 class Synchronizer:
@@ -71,26 +76,12 @@ class Synchronizer:
 
     def scrape(self) -> Values:
         """Its metrics; nothing before it answers."""
-        try:
-            with urllib.request.urlopen(self._page, timeout=10.0) as answer:
-                text = answer.read().decode()
-        except OSError:
-            return {}
-        return {
-            (sample.name, tuple(sorted(sample.labels.items()))): sample.value
-            for family in text_string_to_metric_families(text)
-            for sample in family.samples
-        }
+        return scrape(self._page)
 
     def memory_mb(self) -> float:
         """Its resident memory, MiB."""
         pages = int(Path(f"/proc/{self.process.pid}/statm").read_text().split()[1])
         return pages * os.sysconf("SC_PAGE_SIZE") / 2**20
-
-    def peak_memory_mb(self) -> float:
-        """The most that was ever resident, MiB."""
-        status = Path(f"/proc/{self.process.pid}/status").read_text()
-        return int(status.partition("VmHWM:")[2].split()[0]) / 2**10
 
     def cpu_s(self) -> float:
         """Processor time that it has used."""

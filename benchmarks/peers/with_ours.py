@@ -31,21 +31,26 @@ class Member:
         return self._learner.global_step
 
     def synchronise(self) -> float:
-        """Merges each fragment exactly once; seconds of standstill.
+        """Merges each fragment exactly once; returns the seconds of standstill."""
+        return merge_every_fragment(self._learner)
 
-        An inner step serves one round, so the next is taken when the push of the last is answered.
-        """
-        learner, still_s = self._learner, 0.0
-        fragments = learner.settings.num_fragments
-        updates = learner.status.num_updates + fragments
-        accepted = learner.status.pushes.get("ACCEPTED", 0) + fragments
-        stepped_at = -1
-        while (status := learner.status).num_updates < updates:
-            answers = sum(status.pushes.values()) + sum(status.declined.values())
-            if answers > stepped_at and status.pushes.get("ACCEPTED", 0) < accepted:
-                stepped_at = answers
-                still_s += seconds_of(self.step)
-            time.sleep(_LOOK_S)
-        while learner.global_step < accepted:
-            still_s += seconds_of(learner.adopt_published)
-        return still_s
+
+def merge_every_fragment(learner: Learner) -> float:
+    """Merges each fragment exactly once; returns the seconds of standstill.
+
+    An inner step serves one round, so the next is taken when the push of the last is answered.
+    """
+    still_s = 0.0
+    fragments = learner.settings.num_fragments
+    updates = learner.status.num_updates + fragments
+    accepted = learner.status.pushes.get("ACCEPTED", 0) + fragments
+    stepped_at = -1
+    while (status := learner.status).num_updates < updates:
+        answers = sum(status.pushes.values()) + sum(status.declined.values())
+        if answers > stepped_at and status.pushes.get("ACCEPTED", 0) < accepted:
+            stepped_at = answers
+            still_s += seconds_of(lambda: learner.step(num_tokens=1))
+        time.sleep(_LOOK_S)
+    while learner.global_step < accepted:
+        still_s += seconds_of(learner.adopt_published)
+    return still_s

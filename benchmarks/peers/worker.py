@@ -14,7 +14,7 @@ import signal
 import sys
 import threading
 import time
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Final
 
@@ -23,7 +23,9 @@ import torch
 from benchmarks.peers.job import MOST_LIVES, OUTER_LEARNING_RATE, OUTER_MOMENTUM, TENSORS, Job
 from benchmarks.speed.stand_in import StandIn
 
-_MOVE: Final = 1e-3
+MOVE: Final = 1e-3
+LEAST_COSINE: Final = 0.94
+"""With the true mean. int4 both ways gives 0.97; three workers of four give 0.87."""
 _BLOCK: Final = 128
 
 Answer = dict[str, Any]
@@ -59,13 +61,19 @@ def synchronisations(
     while True:
         before = _probe(model)
         for matrix, sign in zip(model.matrices, signs, strict=True):
-            matrix.detach().addcmul_(noise, sign, value=_MOVE)
+            matrix.detach().addcmul_(noise, sign, value=MOVE)
         own = _probe(model) - before
         yield {}
         began = time.monotonic()
         still_s = synchronise()
         yield {"began": began, "ended": time.monotonic(), "still_s": still_s}
         yield {"own": own.tolist(), "moved": (_probe(model) - before).tolist()}
+
+
+def least_cosine(probes: Sequence[Mapping[str, Any]]) -> float:
+    """The lowest cosine between a model's move and the mean work, over workers and tensors."""
+    own, moved = (torch.tensor([x[key] for x in probes]) for key in ("own", "moved"))
+    return float(torch.cosine_similarity(moved, own.mean(dim=0), dim=-1).min())
 
 
 def training(job: Job, model: StandIn, step: Callable[[], int]) -> Iterator[Answer]:
@@ -78,7 +86,7 @@ def training(job: Job, model: StandIn, step: Callable[[], int]) -> Iterator[Answ
     while True:
         time.sleep(job.step_s)
         for mark in marks:
-            mark[job.life] += _MOVE
+            mark[job.life] += MOVE
         merge = step()
         lives = torch.stack(marks).any(dim=0).nonzero().flatten().tolist()
         yield {"at": time.monotonic(), "merge": merge, "lives": lives}

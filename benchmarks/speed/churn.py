@@ -13,8 +13,9 @@ from typing import Any, Final
 import click
 
 from benchmarks.harness.output import publish
+from benchmarks.harness.process import POLL_S
 from benchmarks.peers.environments import environments_option, version_of
-from benchmarks.peers.fleet import LOOK_S, OURS, Fleet, is_possible, write_option
+from benchmarks.peers.fleet import OURS, Fleet, is_possible, write_option
 from benchmarks.peers.job import MOST_LIVES, STREAMED_FRAGMENTS, SYNC_INTERVAL, Job
 from benchmarks.speed.measuring import Goal, bars, goals_table, summary
 from diloco_fleet.report.text import markdown_table
@@ -90,7 +91,7 @@ def measure(calm: Fleet, rough: Fleet, num_kills: int, every_s: float) -> Figure
         while (now := time.monotonic()) < moment:
             calm.check()
             rough.check()
-            time.sleep(min(LOOK_S, moment - now))
+            time.sleep(min(POLL_S, moment - now))
         return now
 
     calm.wait(lambda: _has_averaged(calm))

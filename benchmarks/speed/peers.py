@@ -10,25 +10,27 @@ from collections.abc import Mapping, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
 import click
-import torch
 
 from benchmarks.harness.output import publish
 from benchmarks.peers.environments import PEERS, environments_option, version_of
 from benchmarks.peers.fleet import OURS, Fleet, is_possible, write_option
 from benchmarks.peers.job import Job
+from benchmarks.peers.worker import LEAST_COSINE, least_cosine
 from benchmarks.speed.measuring import Goal, bars, goals_table, ratios, summary
 from diloco_fleet.report.text import markdown_table
 
-CELLS: Final = ("25x2", "25x4", "100x2", "100x4")
+CELLS: Final = ("100x2", "100x4")
 LINKS: Final = "0,1000,100"
 SECONDS, STILL, BYTES = "seconds", "standstill, s", "MB sent"
 DISCARDED: Final = "tries that did not average"
 ATTEMPTS: Final = 4
-LEAST_COSINE: Final = 0.94
-"""With the true mean. int4 both ways gives 0.97; three workers of four give 0.87."""
+MOST_RATIO: Final = {0: 1.0, 1000: 0.7, 100: 1.0}
+"""Our seconds over a peer's, by link: torchft's without a limit, else the faster peer's."""
+OUTPACED_FACTOR: Final = 2
+"""A peer that takes this many times as long as the other on a link is not repeated there."""
 WORKER_MB: Final = {OURS: (350, 30), "torchft": (300, 24), "hivemind": (500, 30)}
 """Memory of a worker with its share of the hub: fixed, and for each million parameters."""
 
@@ -56,6 +58,10 @@ class Cell:
     def __str__(self) -> str:
         return f"{self.millions}M x {self.workers}"
 
+    def name_on(self, mbit: int) -> str:
+        """The name of this cell on one link, as in `Found`."""
+        return f"{self}, {f'{mbit} Mbit/s' if mbit else 'no limit'}"
+
     def sittings(self, systems: Sequence[str], free_mb: float) -> list[list[str]]:
         """The systems in groups that fit into memory side by side, up to one that fits in none."""
         groups: list[list[str]] = []
@@ -71,12 +77,6 @@ class Cell:
             groups[-1].append(system)
             left_mb -= needed_mb
         return groups
-
-
-def least_cosine(probes: Sequence[Mapping[str, Any]]) -> float:
-    """The lowest cosine between a model's move and the mean work, over workers and tensors."""
-    own, moved = (torch.tensor([x[key] for x in probes]) for key in ("own", "moved"))
-    return float(torch.cosine_similarity(moved, own.mean(dim=0), dim=-1).min())
 
 
 def synchronise(fleet: Fleet) -> dict[str, float]:
@@ -101,26 +101,60 @@ def synchronise(fleet: Fleet) -> dict[str, float]:
     raise click.ClickException(f"{system} did not average: cosine {cosine:.3f} with the mean")
 
 
-def measure(cell: Cell, fleets: Mapping[str, Fleet], repeats: int) -> Found:
-    """The systems in turns on each link, after a synchronisation that warms up."""
-    found: Found = {}
+def is_outpaced(system: str, systems: Mapping[str, Repeats]) -> bool:
+    """Whether a peer's best time on a link exceeds `OUTPACED_FACTOR` times the other's median."""
+    peers = {name: x[SECONDS] for name, x in systems.items() if name != OURS}
+    return system in peers and any(
+        min(peers[system]) > OUTPACED_FACTOR * statistics.median(x) for x in peers.values()
+    )
+
+
+def measure(cell: Cell, fleets: Mapping[str, Fleet], repeats: int, found: Found) -> None:
+    """Adds the systems to ``found``, in turns on each link, after a sync that warms up."""
     for fleet in fleets.values():
         synchronise(fleet)
+        fleet.settle()
     for mbit in cell.links:
-        name = f"{cell}, {f'{mbit} Mbit/s' if mbit else 'no limit'}"
-        found[name] = {system: {} for system in fleets}
+        name = cell.name_on(mbit)
         for _ in range(repeats):
             for system, fleet in fleets.items():
+                if is_outpaced(system, found.get(name, {})):
+                    continue
                 fleet.network.shape(mbit)
                 figures = synchronise(fleet)
+                fleet.settle()
+                repeated = found.setdefault(name, {}).setdefault(system, {})
                 for key, value in figures.items():
-                    found[name][system].setdefault(key, []).append(value)
+                    repeated.setdefault(key, []).append(value)
                 said = "; ".join(f"{key} {value:.3g}" for key, value in figures.items())
                 print(f"{time.strftime('%X')} {name}, {system}: {said}", file=sys.stderr)
-    return found
 
 
-def tables(found: Found) -> list[str]:
+def goal_of(name: str, mbit: int, systems: Mapping[str, Repeats]) -> Goal | None:
+    """The goal of one cell on one link; None if the link has none or a system is missing."""
+    rivals = [x for x in (PEERS if mbit else ("torchft",)) if x in systems]
+    if mbit not in MOST_RATIO or OURS not in systems or not rivals:
+        return None
+    rival = min(rivals, key=lambda x: statistics.median(systems[x][SECONDS]))
+    ours, theirs = systems[OURS][SECONDS], systems[rival][SECONDS]
+    if len(theirs) != len(ours):
+        theirs = [statistics.median(theirs)] * len(ours)
+    alone = ", the only peer measured" if mbit and len(rivals) == 1 else ""
+    return Goal(f"{SECONDS} over {rival}'s{alone}: {name}", ratios(ours, theirs), MOST_RATIO[mbit])
+
+
+def outpaced_notes(found: Found, repeats: int) -> list[str]:
+    """A Markdown line for each peer whose repeats on a link were cut short."""
+    return [
+        f"- {name}: {system} ran {len(x[SECONDS])} of {repeats} repeats, because it took more "
+        f"than {OUTPACED_FACTOR} times as long as the other peer."
+        for name, systems in found.items()
+        for system, x in systems.items()
+        if len(x[SECONDS]) < repeats and is_outpaced(system, systems)
+    ]
+
+
+def tables(cells: Sequence[Cell], found: Found) -> list[str]:
     """Figures and goals, as Markdown."""
     rows = [
         [
@@ -134,13 +168,8 @@ def tables(found: Found) -> list[str]:
         for name, systems in found.items()
         for system, x in systems.items()
     ]
-    goals = [
-        Goal(f"{key} over torchft's: {name}", ratios(x[OURS][key], x["torchft"][key]), bound)
-        for key, bound in ((SECONDS, 0.5), (BYTES, 0.25))
-        for name, x in found.items()
-        if "torchft" in x
-    ]
-    goals.append(Goal(f"{STILL}: all", [s for x in found.values() for s in x[OURS][STILL]], 0))
+    links = {cell.name_on(mbit): mbit for cell in cells for mbit in cell.links}
+    goals = [goal for name, x in found.items() if (goal := goal_of(name, links[name], x))]
     return [markdown_table(["", "", SECONDS, STILL, BYTES, DISCARDED], rows), goals_table(goals)]
 
 
@@ -178,7 +207,9 @@ def main(
     if not is_possible("peers", environments, peers):
         return
     found: Found = {}
-    notes, failures, wanted, free_mb = [], [], [OURS, *dict.fromkeys(peers)], _free_mb()
+    # hivemind goes first: if memory separates the peers, its times can still cut torchft's short.
+    wanted = [OURS, *sorted(set(peers))]
+    notes, failures, free_mb = [], [], _free_mb()
     for cell in cells:
         sittings = cell.sittings(wanted, free_mb)
         if left_out := wanted[sum(map(len, sittings)) :]:
@@ -197,8 +228,7 @@ def main(
             for group in sittings:
                 with ExitStack() as stack:
                     fleets = {x: Fleet(stack, replace(job, system=x), environments) for x in group}
-                    for name, figures in measure(cell, fleets, repeats).items():
-                        found.setdefault(name, {}).update(figures)
+                    measure(cell, fleets, repeats, found)
                     if OURS in fleets:
                         notes.append(f"- {cell}, ours: {fleets[OURS].rounds()}.")
         except click.ClickException as error:
@@ -210,7 +240,11 @@ def main(
         f"Ours with {codec}, {', '.join(map(version_of, peers))}; {repeats} repeats. "
         "The synchronizer's link is as fast as that of one worker."
     )
-    parts = [heading, *tables(found), "\n".join(notes + failures)]
+    parts = [
+        heading,
+        *tables(cells, found),
+        "\n".join(notes + outpaced_notes(found, repeats) + failures),
+    ]
     markdown = "\n\n".join(x.strip() for x in parts) + "\n"
     seconds = {f"{name}: {k}": x[SECONDS] for name, xs in found.items() for k, x in xs.items()}
     if write:

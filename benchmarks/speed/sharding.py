@@ -16,7 +16,8 @@ from typing import Final
 import click
 
 from benchmarks.harness.output import publish
-from benchmarks.load.processes import ROOT, Synchronizer, cpu_s_of
+from benchmarks.harness.process import cpu_s_of
+from benchmarks.load.processes import ROOT, Synchronizer
 from benchmarks.proofs.load import Measured
 from benchmarks.speed.measuring import Goal, bars, goals_table, ratios, summary
 from benchmarks.speed.wire_stubs import PATIENT, Crowd, until

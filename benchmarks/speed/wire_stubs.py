@@ -63,7 +63,6 @@ class Crowd:
         address: of the server.
         shape: of the model: fragments, and parameters of each.
         pace_s: between two reports of a stub.
-        fail_every: one push in so many fails; 0 for none.
 
     Attributes:
         answers: pushes by the reason of their answer; the empty one for those accepted.
@@ -72,10 +71,8 @@ class Crowd:
         on_pull: called for every pull.
     """
 
-    def __init__(
-        self, address: str, shape: tuple[int, int], pace_s: float, fail_every: int = 0
-    ) -> None:
-        self.address, self.pace_s, self.fail_every = address, pace_s, fail_every
+    def __init__(self, address: str, shape: tuple[int, int], pace_s: float) -> None:
+        self.address, self.pace_s = address, pace_s
         fragments, size = shape
         role = types_pb2.TENSOR_ROLE_BODY
         self.tensors = [
@@ -84,10 +81,8 @@ class Crowd:
         ]
         vector = 1e-3 * torch.randn(size, generator=torch.Generator().manual_seed(0))
         self.seed, self.good = (encode(vector, x, PROTOCOL_VERSION) for x in ("fp32", "bf16"))
-        self.not_finite = encode(torch.full((size,), math.nan), "bf16", PROTOCOL_VERSION)
         self.stubs: list[Stub] = []
         self.answers: Counter[str] = Counter()
-        self.num_pushes = 0
         self.global_step = 0
         self.versions: set[tuple[int, bytes]] = set()
         self.on_pull: Callable[[pb.Pull], None] = lambda _: None
@@ -225,15 +220,10 @@ class Stub:
         )
 
     async def _push(self, pull: pb.Pull) -> None:
-        """Failures take turns: not finite, other bytes than announced, given up half-way."""
+        """Answers a pull with the crowd's payload."""
         crowd = self._crowd
         crowd.on_pull(pull)
-        crowd.num_pushes += 1
         encoding, payload = crowd.good
-        if crowd.fail_every and crowd.num_pushes % crowd.fail_every == 0:
-            half = payload[: len(payload) // 2]
-            ways = crowd.not_finite, (encoding, crowd.not_finite[1]), (encoding, half)
-            encoding, payload = ways[crowd.num_pushes // crowd.fail_every % len(ways)]
         header = self._header(pb.PUSH_KIND_OUTER_GRADIENT, pull.fragment, encoding)
         header.global_step = pull.global_step
         answer = await _insisting(lambda: self.routes.push(pull.owner, header, payload, 0))

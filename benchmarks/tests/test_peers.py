@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import shutil
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import click
 import pytest
@@ -80,6 +81,44 @@ def test_systems_beyond_the_memory_follow_one_another_or_are_left_out():
     cell, systems = peers.Cell.parse("100x4"), ["ours", "torchft"]
     sittings = [cell.sittings(systems, x) for x in (1e3, 14e3, 1e5)]
     assert sittings == [[], [["ours"], ["torchft"]], [systems]]
+
+
+def timed(**seconds):
+    return {system: {peers.SECONDS: values} for system, values in seconds.items()}
+
+
+@pytest.mark.parametrize(
+    ("mbit", "rival", "values", "bound"),
+    [
+        (0, "torchft", [0.25, 0.5], 1.0),
+        (1000, "hivemind", [1, 0.5], 0.7),
+        (100, "hivemind", [1, 0.5], 1.0),
+    ],
+)
+def test_goal_compares_with_torchft_without_a_limit_and_else_the_faster(mbit, rival, values, bound):
+    goal = peers.goal_of("cell", mbit, timed(ours=[2, 4], torchft=[8], hivemind=[2, 8]))
+    assert (goal.what, goal.values, goal.bound) == (f"seconds over {rival}'s: cell", values, bound)
+
+
+def test_goal_needs_its_link_and_names_a_missing_peer():
+    assert peers.goal_of("cell", 0, timed(ours=[1], hivemind=[1])) is None
+    assert peers.goal_of("cell", 10, timed(ours=[1], torchft=[1])) is None
+    assert "only peer" in peers.goal_of("cell", 100, timed(ours=[1], torchft=[1])).what
+
+
+@pytest.mark.parametrize(
+    "groups", [[["ours", "hivemind", "torchft"]], [["ours"], ["hivemind"], ["torchft"]]]
+)
+@pytest.mark.parametrize(("torchft_s", "repeats"), [(20, 3), (21, 1)])
+def test_only_a_peer_over_twice_as_slow_is_cut_short(groups, torchft_s, repeats, monkeypatch):
+    seconds, found = {"ours": 99, "hivemind": 10, "torchft": torchft_s}, {}
+    monkeypatch.setattr(peers, "synchronise", lambda fleet: {peers.SECONDS: fleet.seconds})
+    for group in groups:
+        fleets = {x: Mock(seconds=seconds[x]) for x in group}
+        peers.measure(peers.Cell.parse("1x2:100"), fleets, 3, found)
+    expected = timed(ours=[99] * 3, hivemind=[10] * 3, torchft=[torchft_s] * repeats)
+    assert found == {"1M x 2, 100 Mbit/s": expected}
+    assert ("torchft ran 1 of 3" in "".join(peers.outpaced_notes(found, 3))) == (repeats == 1)
 
 
 @pytest.mark.parametrize("step_s", [0.0, 0.25])

@@ -11,13 +11,11 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
-COMMIT = "ec0a359"
-ROOT = Path(__file__).resolve().parents[2]
+from benchmarks.harness.released import COMMIT, ROOT, extract, import_variables
+
 RECORDED = Path(__file__).with_name(COMMIT)
 """The public surface of that commit and files that it wrote; see record.py."""
 PATIENCE_S = 280.0
-
-_ARCHIVED = ("protos", "synchronizer_server", "learner_client", "diloco_fleet", "docs")
 
 
 @dataclass(frozen=True)
@@ -28,10 +26,8 @@ class Source:
 
     def environment(self) -> dict[str, str]:
         """Variables that put this tree before the installed packages."""
-        path = os.pathsep.join(map(str, [self.root, self.root / "protos", ROOT]))
         return os.environ | {
-            "PYTHONPATH": path,
-            "PYTHONSAFEPATH": "1",
+            **import_variables(self.root),
             "OMP_NUM_THREADS": "1",
             # The same kernels on every x86-64 processor, so that a recorded tape replays anywhere.
             "ATEN_CPU_CAPABILITY": "default",
@@ -95,9 +91,5 @@ def extract_released(folder: Path) -> Source:
     Raises:
         FileNotFoundError: git is missing, or this clone does not have the commit.
     """
-    command = ["git", "-C", str(ROOT), "archive", COMMIT, *_ARCHIVED, "pyproject.toml"]
-    archive = subprocess.run(command, capture_output=True, check=False)
-    if archive.returncode:
-        raise FileNotFoundError(archive.stderr.decode().strip())
-    subprocess.run(["tar", "-xC", str(folder)], input=archive.stdout, check=True)
+    extract(folder)
     return Source(folder)

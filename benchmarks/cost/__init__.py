@@ -1,0 +1,1 @@
+"""The fleets and measurements of `make bench-cost`."""

@@ -1,0 +1,167 @@
+"""Synchronizer and learner processes of one source tree on loopback, observed from outside."""
+
+from __future__ import annotations
+
+import json
+import os
+import sys
+import tempfile
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager
+from dataclasses import asdict, dataclass, replace
+from pathlib import Path
+from typing import Any, Final
+
+import click
+
+from benchmarks.cost.learner import JOIN, NEXT, READY
+from benchmarks.harness.process import Process, ask, wait_for, wait_until_idle
+from benchmarks.harness.released import import_variables
+from benchmarks.load.processes import scrape
+from benchmarks.peers.fleet import ALLOCATOR_VARIABLES, OURS, run_flags
+from benchmarks.peers.job import Job
+from benchmarks.peers.worker import LEAST_COSINE, least_cosine
+from diloco_fleet.local.launch import launch_command
+from diloco_fleet.local.plan import free_ports
+from diloco_fleet.local.standby import find_redis_server, write_key
+
+_HOST: Final = "127.0.0.1"
+
+
+@dataclass(frozen=True, slots=True)
+class Server:
+    """A synchronizer process, with the URL of its metrics and the path of its journal."""
+
+    process: Process
+    metrics: str
+    journal: Path
+
+    def gauge(self, name: str) -> float:
+        """The value of a metric without labels; 0 if it is absent."""
+        return scrape(self.metrics).get((name, ()), 0.0)
+
+    def round_times(self) -> list[float]:
+        """Wall-clock times at which this process published its rounds."""
+        if not self.journal.exists():  # a standby opens it when it takes over
+            return []
+        *lines, _unfinished = self.journal.read_text().split("\n")
+        return [x["time"] for x in map(json.loads, lines) if x["kind"] == "round"]
+
+
+@dataclass(frozen=True, slots=True)
+class Sync:
+    """Wall time of a full sync, and the CPU time that all learners spent in it."""
+
+    seconds: float
+    learner_cpu_s: float
+
+
+class Fleet:
+    """A leader, perhaps a standby, and learners that are ready to join. See `running`."""
+
+    def __init__(self, stack: ExitStack, source: Path, job: Job, *, has_standby: bool) -> None:
+        self._stack, self._source = stack, source
+        self._folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="bench-cost-")))
+        self._job = replace(job, folder=str(self._folder))
+        self._processes: list[Process] = []
+        redis, *ports = free_ports(*[0] * (5 if has_standby else 3))
+        addresses, pages = ([f"{_HOST}:{x}" for x in ports[i::2]] for i in range(2))
+        shared = self._start_redis(redis) if has_standby else []
+        servers = []
+        for index, (address, page) in enumerate(zip(addresses, pages, strict=True)):
+            peers = [f"--peers={x}" for x in addresses if x != address]
+            servers.append(self._serve(index, page, [f"--address={address}", *peers, *shared]))
+        self.learners = [self._start_learner(rank, addresses) for rank in range(job.workers)]
+        ask(self.learners, self._processes, READY)
+        self.wait(lambda: any(x.gauge("diloco_leader") for x in servers))
+        self.leader = max(servers, key=lambda x: x.gauge("diloco_leader"))
+        self.standbys = [x for x in servers if x is not self.leader]
+
+    def join(self, rank: int) -> dict[str, Any]:
+        """Joins one learner; returns its answer to `JOIN`."""
+        return ask([self.learners[rank]], self._processes, JOIN)[0]
+
+    def join_all(self) -> dict[str, Any]:
+        """Joins the learners in turn and waits for the standby; returns the first answer."""
+        answers = [self.join(rank) for rank in range(len(self.learners))]
+        self.settle()
+        return answers[0]
+
+    def synchronise(self) -> Sync:
+        """Moves every parameter, and merges every fragment once.
+
+        Raises:
+            ClickException: the learners did not move along their mean.
+        """
+        ask(self.learners, self._processes, NEXT)
+        before = sum(x.cpu_s() for x in self.learners)
+        times = ask(self.learners, self._processes, NEXT)
+        cpu_s = sum(x.cpu_s() for x in self.learners) - before
+        if not (cosine := least_cosine(ask(self.learners, self._processes, NEXT))) >= LEAST_COSINE:
+            raise click.ClickException(f"the fleet did not average: cosine {cosine:.3f}")
+        return Sync(max(x["ended"] for x in times) - min(x["began"] for x in times), cpu_s)
+
+    def settle(self) -> None:
+        """Waits until the standby is in sync and background work, such as checkpoints, is done."""
+        self.wait_for_standby()
+        wait_until_idle([x.process for x in (self.leader, *self.standbys)])
+
+    def wait_for_standby(self) -> None:
+        """Waits until the standby, if any, is in sync; raises ClickException if it took over."""
+
+        def is_in_sync() -> bool:
+            if any(x.gauge("diloco_leader") for x in self.standbys):
+                raise click.ClickException("the standby took over from a running leader")
+            return self.leader.gauge("diloco_standbys_in_sync") == len(self.standbys)
+
+        self.wait(is_in_sync)
+
+    def kill_leader(self) -> None:
+        """Sends SIGKILL to the leader."""
+        self._processes.remove(self.leader.process)
+        self.leader.process.kill()
+
+    def wait(self, is_done: Callable[[], bool]) -> None:
+        """Polls a condition; raises ClickException if a process ends or time runs out."""
+        wait_for(is_done, self._processes)
+
+    def _start(self, name: str, command: Sequence[str]) -> Process:
+        # The launcher is today's, so it must start before the import path changes.
+        variables = import_variables(self._source) | {"OMP_NUM_THREADS": "1"}
+        bound = launch_command(["env", *(f"{k}={v}" for k, v in variables.items()), *command])
+        self._processes.append(Process(self._stack, bound, self._folder / name))
+        return self._processes[-1]
+
+    def _start_redis(self, port: int) -> list[str]:
+        """Returns the flags that both synchronizers need."""
+        program = find_redis_server(os.environ, otherwise="choose rows without a standby")
+        options = ["--bind", _HOST, "--port", str(port), "--save", "", "--dir", str(self._folder)]
+        self._start("redis", [program, *options])
+        write_key(self._folder / "key")
+        return [f"--redis=redis://{_HOST}:{port}", f"--key-file={self._folder / 'key'}"]
+
+    def _serve(self, index: int, page: str, flags: Sequence[str]) -> Server:
+        journal = self._folder / f"journal-{index}"
+        command = [
+            *(sys.executable, "-m", "synchronizer_server.cli", "serve"),
+            *(f"--store={self._folder / f'store-{index}'}", f"--journal={journal}"),
+            *(f"--http-address={page}", *flags, *run_flags(self._job)),
+        ]
+        process = self._start(f"synchronizer-{index}", command)
+        return Server(process, f"http://{page}/metrics", journal)
+
+    def _start_learner(self, rank: int, addresses: Sequence[str]) -> Process:
+        job = json.dumps(asdict(replace(self._job, rank=rank, life=rank)))
+        allocator = [f"{k}={v}" for k, v in ALLOCATOR_VARIABLES.items()]
+        command = [sys.executable, "-m", "benchmarks.cost.learner", job, *addresses]
+        return self._start(str(rank), ["env", *allocator, *command])
+
+
+@contextmanager
+def running(
+    source: Path, millions: float, codec: str, learners: int, *, has_standby: bool = False
+) -> Iterator[Fleet]:
+    """Starts a fleet from a source tree. On exit, kills its processes and removes its stores."""
+    job = Job(system=OURS, millions=millions, workers=learners, codec=codec, heartbeat_timeout_s=60)
+    with ExitStack() as stack:
+        yield Fleet(stack, source, job, has_standby=has_standby)

@@ -1,0 +1,132 @@
+"""The measurements of `make bench-cost`. Each starts and ends a fleet of its own."""
+
+from __future__ import annotations
+
+import statistics
+import time
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Final
+
+import click
+
+from benchmarks.cost.counters import peak_memory, received_by_connection, written_to_disk
+from benchmarks.cost.fleet import running
+from benchmarks.cost.learner import TRAIN
+from benchmarks.harness.released import ROOT
+
+LEARNERS: Final = 2
+LARGE_CODEC: Final = "int4"
+"""The codec of the rows that are measured with only one."""
+_SYNCS_BEFORE_KILL: Final = 2
+
+
+@dataclass(frozen=True, slots=True)
+class Cpu:
+    """CPU time in ns per parameter and sync, and the median wall time of a sync."""
+
+    synchronizer_ns: float
+    learner_ns: float
+    sync_s: float
+
+
+@dataclass(frozen=True, slots=True)
+class Footprint:
+    """Traffic in bytes per parameter and sync, and peak memory in bytes."""
+
+    parameters: int
+    leader_disk: float
+    standby_disk: float
+    to_standby: float
+    leader_peak: int
+    standby_peak: int
+
+
+@dataclass(frozen=True, slots=True)
+class Failover:
+    """Seconds until the new leader's first round, and the duration of the leader lease."""
+
+    since_last_round_s: float
+    since_kill_s: float
+    lease_s: float
+
+
+def cpu(source: Path, millions: float, codec: str, syncs: int) -> Cpu:
+    """Measures a synchronizer without a standby over some syncs, after one that warms up."""
+    with running(source, millions, codec, LEARNERS) as fleet:
+        work = fleet.join_all()["parameters"] * syncs
+        fleet.synchronise()
+        fleet.settle()
+        before = fleet.leader.process.cpu_s()
+        measured = [fleet.synchronise() for _ in range(syncs)]
+        fleet.settle()
+        return Cpu(
+            synchronizer_ns=1e9 * (fleet.leader.process.cpu_s() - before) / work,
+            learner_ns=1e9 * sum(x.learner_cpu_s for x in measured) / LEARNERS / work,
+            sync_s=statistics.median(x.seconds for x in measured),
+        )
+
+
+def footprint(millions: float, codec: str, syncs: int) -> Footprint:
+    """Measures traffic over some syncs, and memory from the start through a late join."""
+    with running(ROOT, millions, codec, LEARNERS, has_standby=True) as fleet:
+        parameters = fleet.join_all()["parameters"]
+        pids = leader, standby = fleet.leader.process.pid, fleet.standbys[0].process.pid
+        fleet.synchronise()
+        fleet.settle()
+        disk_before = [written_to_disk(x) for x in pids]
+        received = received_by_connection(standby)
+        received_before = sum(received.values())
+        for _ in range(syncs):
+            fleet.synchronise()
+            received |= received_by_connection(standby)  # keeps the counts of closed connections
+        fleet.settle()
+        received |= received_by_connection(standby)
+        disk = [written_to_disk(x) - before for x, before in zip(pids, disk_before, strict=True)]
+        if not all(disk):
+            raise click.ClickException("no write reached a disk; set TMPDIR to a folder on one")
+        fleet.join(LEARNERS - 1)
+        work = parameters * syncs
+        return Footprint(
+            parameters=parameters,
+            leader_disk=disk[0] / work,
+            standby_disk=disk[1] / work,
+            to_standby=(sum(received.values()) - received_before) / work,
+            leader_peak=peak_memory(leader),
+            standby_peak=peak_memory(standby),
+        )
+
+
+def first_join_s(source: Path, millions: float) -> float:
+    """Seconds from entering `Learner` on an empty synchronizer until it may train."""
+    with running(source, millions, LARGE_CODEC, 1) as fleet:
+        return float(fleet.join(0)["seconds"])
+
+
+def failover(millions: float, learners: int) -> Failover:
+    """Kills the leader of a training fleet whose standby is in sync."""
+    with running(ROOT, millions, LARGE_CODEC, learners, has_standby=True) as fleet:
+        joined = fleet.join_all()
+        old, new = fleet.leader, fleet.standbys[0]
+        for learner in fleet.learners:
+            learner.order(TRAIN)
+        rounds = _SYNCS_BEFORE_KILL * joined["fragments"]
+        fleet.wait(lambda: len(old.round_times()) + len(new.round_times()) >= rounds)
+        fleet.wait_for_standby()
+        killed_at = time.time()
+        fleet.kill_leader()
+        fleet.wait(lambda: bool(new.round_times()))
+        resumed_at = new.round_times()[0]
+        return Failover(
+            since_last_round_s=resumed_at - old.round_times()[-1],
+            since_kill_s=resumed_at - killed_at,
+            lease_s=joined["lease_s"],
+        )
+
+
+def sync_ns(millions: float, learners: int, syncs: int) -> list[float]:
+    """Wall time per parameter of each sync, in ns, after one that warms up."""
+    with running(ROOT, millions, LARGE_CODEC, learners) as fleet:
+        parameters = fleet.join_all()["parameters"]
+        fleet.synchronise()
+        return [1e9 * fleet.synchronise().seconds / parameters for _ in range(syncs)]

@@ -1,0 +1,35 @@
+"""The source of the released commit, for benchmarks and tests that compare it with today's."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+from pathlib import Path
+from typing import Final
+
+COMMIT: Final = "ec0a359"
+ROOT: Final = Path(__file__).resolve().parents[2]
+
+_ARCHIVED: Final = ("protos", "synchronizer_server", "learner_client", "diloco_fleet", "docs")
+
+
+def extract(folder: Path) -> None:
+    """Writes the released source from the git history into an existing folder.
+
+    Raises:
+        FileNotFoundError: git is missing, or this clone does not have the commit.
+    """
+    command = ["git", "-C", str(ROOT), "archive", COMMIT, *_ARCHIVED, "pyproject.toml"]
+    archive = subprocess.run(command, capture_output=True, check=False)
+    if archive.returncode:
+        raise FileNotFoundError(archive.stderr.decode().strip())
+    subprocess.run(["tar", "-xC", str(folder)], input=archive.stdout, check=True)
+
+
+def import_variables(source: Path) -> dict[str, str]:
+    """Environment variables that put a source tree before the installed packages.
+
+    Tests and benchmarks, which the released tree lacks, still come from this checkout.
+    """
+    path = os.pathsep.join(map(str, [source, source / "protos", ROOT]))
+    return {"PYTHONPATH": path, "PYTHONSAFEPATH": "1"}

@@ -1,0 +1,175 @@
+"""CPU, traffic, memory, first join, failover and scaling of real synchronizer processes."""
+
+from __future__ import annotations
+
+import signal
+import sys
+import tempfile
+import time
+from collections.abc import Callable, Sequence
+from contextlib import ExitStack
+from dataclasses import asdict, dataclass
+from pathlib import Path
+from typing import Any, Final
+
+import click
+
+from benchmarks.cost import measurements
+from benchmarks.cost.measurements import LARGE_CODEC, LEARNERS
+from benchmarks.cost.report import Report
+from benchmarks.harness.output import publish
+from benchmarks.harness.released import COMMIT, ROOT, extract
+from benchmarks.peers.fleet import write_option
+from benchmarks.speed.measuring import bars
+from decoupled_diloco.errors import DilocoError
+
+ROWS: Final = ("cpu", "bytes", "memory", "join", "failover", "scaling")
+CODECS: Final = ("bf16", "int4")
+RELEASED_SYNCS: Final = 2
+SCALING_SYNCS: Final = 4
+_MILLIONS: Final = click.FloatRange(0.1)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Plan:
+    """The options that select and size the measurements; see ``--help``."""
+
+    rows: Sequence[str]
+    codecs: Sequence[str]
+    syncs: int
+    millions: float
+    large_millions: float
+    scaling_millions: tuple[float, float]
+    large_learners: int
+
+
+class Benchmark:
+    """Runs a plan. ``released`` is the source tree of the released commit, or None to skip it."""
+
+    def __init__(self, plan: Plan, released: Path | None) -> None:
+        self._plan, self._released = plan, released
+        self._report = Report()
+
+    def run(self) -> Report:
+        """Measures the selected rows. A row that fails is reported, and the others still run."""
+        steps: dict[tuple[str, ...], Callable[[], None]] = {
+            ("cpu",): self._cpu,
+            ("bytes", "memory"): self._footprint,
+            ("join",): self._join,
+            ("failover",): self._failover,
+            ("scaling",): self._scaling,
+        }
+        for rows, step in steps.items():
+            if name := " and ".join(x for x in rows if x in self._plan.rows):
+                print(f"{time.strftime('%X')} measuring {name}", file=sys.stderr)
+                try:
+                    step()
+                except (click.ClickException, DilocoError, FileNotFoundError) as error:
+                    print(f"error: {error}", file=sys.stderr)
+                    self._report.failures.append(f"{name} failed: {str(error).splitlines()[0]}")
+        return self._report
+
+    def _cpu(self) -> None:
+        plan = self._plan
+        for codec in plan.codecs:
+            today = measurements.cpu(ROOT, plan.millions, codec, plan.syncs)
+            released = None
+            if self._released is not None:
+                released = measurements.cpu(self._released, plan.millions, codec, RELEASED_SYNCS)
+            self._report.add_cpu(_case(plan.millions, LEARNERS, codec), today, released)
+
+    def _footprint(self) -> None:
+        plan = self._plan
+        for codec in plan.codecs:
+            found = measurements.footprint(plan.millions, codec, plan.syncs)
+            case = _case(plan.millions, LEARNERS, codec)
+            if "bytes" in plan.rows:
+                self._report.add_traffic(case, found)
+            if "memory" in plan.rows:
+                self._report.add_memory(case, found)
+
+    def _join(self) -> None:
+        millions = self._plan.large_millions
+        today_s, released_s = measurements.first_join_s(ROOT, millions), None
+        if self._released is not None:
+            released_s = measurements.first_join_s(self._released, millions)
+        self._report.add_join(f"{millions:g}M", today_s, released_s)
+
+    def _failover(self) -> None:
+        size = self._plan.large_millions, self._plan.large_learners
+        self._report.add_failover(_case(*size), measurements.failover(*size))
+
+    def _scaling(self) -> None:
+        (small, large), learners = self._plan.scaling_millions, self._plan.large_learners
+        self._report.add_scaling(
+            _case(small, learners),
+            measurements.sync_ns(small, learners, SCALING_SYNCS),
+            _case(large, learners),
+            measurements.sync_ns(large, learners, SCALING_SYNCS),
+        )
+
+
+def _case(millions: float, learners: int, codec: str = LARGE_CODEC) -> str:
+    return f"{millions:g}M x {learners}, {codec}"
+
+
+def _released_source(stack: ExitStack) -> Path:
+    folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="bench-cost-")))
+    try:
+        extract(folder)
+    except FileNotFoundError as error:
+        remedy = "run `git fetch --unshallow`, or pass --no-released"
+        raise click.ClickException(f"cannot extract commit {COMMIT} ({error}); {remedy}") from error
+    return folder
+
+
+@click.command(help=__doc__, context_settings={"show_default": True})
+@click.option("--row", "rows", type=click.Choice(ROWS), multiple=True, default=ROWS)
+@click.option(
+    "--codec",
+    "codecs",
+    type=click.Choice(CODECS),
+    multiple=True,
+    default=CODECS,
+    help=f"Codecs of cpu, bytes and memory. The other rows use {LARGE_CODEC}.",
+)
+@click.option(
+    "--syncs",
+    type=click.IntRange(1),
+    default=16,
+    help="Full syncs of cpu, bytes and memory. Use a multiple of the checkpoint interval.",
+)
+@click.option("--millions", type=_MILLIONS, default=100, help="Model of cpu, bytes and memory.")
+@click.option("--large-millions", type=_MILLIONS, default=300, help="Model of join and failover.")
+@click.option(
+    "--scaling-millions", type=_MILLIONS, nargs=2, default=(50, 500), help="Models of scaling."
+)
+@click.option(
+    "--large-learners",
+    type=click.IntRange(1),
+    default=1,
+    help="Learners of failover and scaling. Two need more than 24 GiB at the default sizes.",
+)
+@click.option("--released/--no-released", default=True, help=f"Compare cpu and join with {COMMIT}.")
+@write_option
+def main(*, released: bool, write: bool, **options: Any) -> None:  # noqa: ANN401 - the fields of Plan
+    """Measures and publishes. Exits with 1 if a row could not be measured."""
+    plan = Plan(**options)
+    with ExitStack() as stack:
+        # SIGTERM must unwind the stacks too, because they remove gigabytes of stores.
+        previous = signal.signal(signal.SIGTERM, signal.default_int_handler)
+        stack.callback(signal.signal, signal.SIGTERM, previous)
+        is_compared = released and not {"cpu", "join"}.isdisjoint(plan.rows)
+        report = Benchmark(plan, _released_source(stack) if is_compared else None).run()
+    if write and report.goals:
+        shares = {x.what: [value / x.bound for value in x.values] for x in report.goals}
+        data = {**asdict(plan), **asdict(report)}
+        publish("cost", data, report.markdown(), bars("share of the bound", shares), kind="bench")
+    else:
+        print(report.markdown())
+    if report.failures:
+        sys.exit(1)
+
+
+if __name__ == "__main__":
+    main()
