@@ -52,7 +52,9 @@ def command(run_dir: Path, key_file: Path | None, config: Path | None) -> None:
         resolved = with_corpus(files, resolved)
         write_run(files, resolved)
         with storage_errors(files.synchronizer_config, "writing"):
-            files.synchronizer_config.write_text(resolved.run.to_toml(), encoding="utf-8")
+            # A standby of release 0.1.0 may read this file, and would refuse today's default.
+            text = resolved.run.to_toml().replace('strategy = "auto"\n', "")
+            files.synchronizer_config.write_text(text, encoding="utf-8")
         if key_file is not None:
             write_key(key_file)
     for line in resolved.describe():

@@ -66,10 +66,11 @@ class LocalRun:
         self._parameters = parameters
         self._settings = settings
         shared = [x.spec for x in frozen if x.spec and x.shared]
-        self._layout = layout_in(settings, [*parameters.tensors, *shared])
-        if saved is not None and saved.fingerprint != self._layout.fingerprint:
+        fingerprint = "" if saved is None else saved.fingerprint
+        self._layout = layout_in(settings, [*parameters.tensors, *shared], fingerprint)
+        if saved is not None and fingerprint != self._layout.fingerprint:
             # The state may come from a run that does not share frozen weights.
-            self._layout = layout_in(settings, parameters.tensors)
+            self._layout = layout_in(settings, parameters.tensors, fingerprint)
         begin_exchange(exchange, self._layout, settings, saved)
         core = exchange.core
         # Term 0 precedes every synchronizer's term, so a fleet's versions replace these.
@@ -78,7 +79,7 @@ class LocalRun:
             Grant(
                 incarnation=Incarnation(self._term, 1),
                 term=self._term,
-                settings=settings,
+                settings=settings.resolved(self._layout.strategy),
                 shard=0,
                 local_step=core.local_step,
                 global_step=core.global_step,

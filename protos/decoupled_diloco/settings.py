@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import math
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Final
 
 from decoupled_diloco.config.fields import setting
 from decoupled_diloco.errors import Reason, UsageError
-from decoupled_diloco.layout.parts import Strategy
+from decoupled_diloco.layout.parts import AUTO, Strategy
 
 MERGE_METHODS: Final = ("rda", "average")
 OUTER_OPTIMIZERS: Final = ("nesterov", "sgd", "heloco")
@@ -47,7 +47,9 @@ class RunSettings:
         2, "rounds in flight, and inner steps a round may take without delaying learners (tau)"
     )
     strategy: str = setting(
-        "balanced", "how tensors are assigned to fragments: layer, tensor, balanced or sub-tensor"
+        AUTO,
+        "how tensors are assigned to fragments: layer, tensor, balanced, sub-tensor, or auto, "
+        "which cuts tensors that are larger than a fragment and keeps the layout of a stored run",
     )
     grace: bool = setting(
         True, "after the quorum is met, use spare time to wait for more learners to contribute"
@@ -133,7 +135,7 @@ class RunSettings:
 
     def __post_init__(self) -> None:
         self._check_numbers()
-        _one_of("strategy", self.strategy, tuple(Strategy))
+        _one_of("strategy", self.strategy, (AUTO, *Strategy))
         _one_of("merge", self.merge, MERGE_METHODS)
         _one_of("outer_optimizer", self.outer_optimizer, OUTER_OPTIMIZERS)
         _one_of("granularity", self.granularity, GRANULARITIES)
@@ -164,6 +166,13 @@ class RunSettings:
                 f"push_timeout_s ({self.push_timeout_s}) is below push_floor_s "
                 f"({self.push_floor_s}); raise the timeout or lower the floor",
             )
+
+    def resolved(self, strategy: str = Strategy.BALANCED) -> RunSettings:
+        """Returns these settings with ``strategy`` in place of ``auto``.
+
+        Release 0.1.0 does not know ``auto``. Until the layout is fixed, its default stands in.
+        """
+        return replace(self, strategy=str(strategy)) if self.strategy == AUTO else self
 
     def check_owners(self) -> None:
         """Raises UsageError (CONFIG_CONFLICT) where only the leader can sum this run's rounds."""

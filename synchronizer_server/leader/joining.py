@@ -195,7 +195,6 @@ class JoinHandler:
     async def _check_layout(self, request: pb.JoinRequest) -> list[TensorSpec]:
         """Fixes the layout, or checks the learner's; returns its frozen tensors that are in it."""
         engine = self._engine
-        settings = engine.deps.settings
         check_tensors([*request.tensors, *(tensor.spec for tensor in request.frozen)])
         # Parsing many tensors is slow, so it must not block the event loop.
         runner = engine.deps.committer.store_runner
@@ -205,7 +204,13 @@ class JoinHandler:
         shared = shared_specs(frozen, engine.layout)
         tensors = trainable + shared
         if engine.layout is None:
-            layout = await runner.submit(lambda: layout_in(settings, tensors))
+            settings, replicas = engine.deps.settings, engine.deps.replicas
+            if replicas is not None and replicas.leader.has_old_standby:
+                # It computes the layout from its own settings, which the handshake has compared.
+                settings = settings.resolved()
+            layout = await runner.submit(
+                lambda: layout_in(settings, tensors, request.layout_fingerprint)
+            )
             self._check_fingerprint(request, layout)
             await self._fix_layout(layout, frozen)
             return shared
@@ -246,11 +251,16 @@ class JoinHandler:
         if engine.deps.replicas is not None:
             engine.deps.replicas.leader.describe(description)
         engine.layout = layout
-        tensors = FragmentStates(layout, engine.deps.settings, engine.core.state.term)
+        settings = engine.deps.settings.resolved(layout.strategy)
+        engine.deps.settings = engine.core.state.settings = settings
+        tensors = FragmentStates(layout, settings, engine.core.state.term)
         engine.deps.committer.begin(tensors)
         engine.core.fix_layout(layout.num_fragments)
         logger.info(
-            "layout: %d parameters in %d fragments", layout.num_parameters, layout.num_fragments
+            "layout: %d parameters in %d fragments, strategy %s",
+            layout.num_parameters,
+            layout.num_fragments,
+            layout.strategy,
         )
 
     async def _grant(self, learner_id: str, request: pb.JoinRequest, protocol: int) -> Incarnation:

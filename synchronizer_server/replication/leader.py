@@ -99,6 +99,8 @@ class ReplicationLeader:
         self._limits = StreamLimits(refusals)
         self._says = ChangeLogger(logger)
         self.num_unproven = 0
+        self.has_old_standby = False
+        """Whether a standby of release 0.1.0 has connected in this term."""
         self.protocols: dict[str, int] = {}
 
     # -- what is said to standbys -----------------------------------------------------------------
@@ -233,6 +235,7 @@ class ReplicationLeader:
         held = held_from(hello.held, num_fragments)
         outbox = Outbox(standby_id, held, behind=self._newest is not None)
         self._outboxes[standby_id], self.protocols[standby_id] = outbox, protocol
+        self.has_old_standby |= not hello.keeps_buffers
         self._events.connected(standby_id)
         return outbox
 

@@ -23,7 +23,7 @@ from decoupled_diloco.codecs import (
 from decoupled_diloco.codecs.base import bytes_of
 from decoupled_diloco.codecs.chunks import payload_digest
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
-from decoupled_diloco.layout import Layout
+from decoupled_diloco.layout import AUTO, Layout
 from decoupled_diloco.protocol import PROTOCOL_VERSION, UNNEGOTIATED, Spoken, ours
 from decoupled_diloco.rpc.claims import Claim, claim_from
 from decoupled_diloco.rpc.wire import malformed
@@ -34,6 +34,7 @@ from synchronizer_server.core.records import RoundRecord
 from synchronizer_server.core.strict_json import canonical_json, strict_json
 from synchronizer_server.merge.fragment_state import FragmentState
 from synchronizer_server.store.base import RunDescription
+from synchronizer_server.store.run_layout import settings_for
 
 TENSOR_NAMES: Final = ("published", "residual", "momentum")
 LOSSLESS: Final = ("fp32", "fp32+zstd")
@@ -105,7 +106,7 @@ def run_message(
     run = pb.ReplicateRun(
         claim=claim.to_proto(),
         description_json="" if description is None else canonical_json(description),
-        settings_json=canonical_json(_settings_text(settings, protocol)),
+        settings_json=canonical_json(_settings_text(settings_for(description, settings), protocol)),
         proof=proof,
         protocol_version=protocol,
     )
@@ -182,6 +183,8 @@ def check_settings(text: str, settings: RunSettings, leader: Spoken) -> None:
     elif leader.newest < ours().newest:
         unset = _settings_text(RunSettings(run_id=settings.run_id), ours().newest)
         theirs = {**unset, **theirs}
+    if settings.strategy == AUTO and "strategy" in theirs:
+        mine["strategy"] = theirs["strategy"]
     different = [
         f"{name} is {mine.get(name, 'not known')} here and {theirs.get(name, 'not known')} at the "
         "leader"

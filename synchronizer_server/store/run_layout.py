@@ -11,8 +11,16 @@ from decoupled_diloco.storage.store_format import described_tensors
 from synchronizer_server.store.base import RunDescription
 
 
+def settings_for(description: RunDescription | None, settings: RunSettings) -> RunSettings:
+    """Returns the settings with the described layout's strategy in place of ``auto``."""
+    kept: Any = (description or {}).get("layout")
+    return settings.resolved(kept["strategy"]) if kept else settings.resolved()
+
+
 def layout_from(description: RunDescription | None, settings: RunSettings) -> Layout:
     """Returns the stored layout, after checking that the settings reproduce it.
+
+    With ``strategy = auto``, the stored strategy applies.
 
     Raises:
         DilocoError: STORE_CORRUPT; UsageError CONFIG_CONFLICT where the settings changed.
@@ -27,7 +35,7 @@ def layout_from(description: RunDescription | None, settings: RunSettings) -> La
         ) from error
     problem = ""
     try:
-        layout = layout_in(settings, tensors)
+        layout = layout_in(settings, tensors, fingerprint)
     except UsageError as error:
         layout, problem = None, f" ({error.message})"
     if layout is None or layout.fingerprint != fingerprint:

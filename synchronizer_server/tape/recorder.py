@@ -9,6 +9,7 @@ from dataclasses import dataclass, field
 from typing import Any, Final
 
 from decoupled_diloco.rpc.wire import version_to
+from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.v1.tape_pb2 import TapeFrame, TapeNote, TapeRecord, TapeSeed, TapeTerm
 from decoupled_diloco.values.versions import Incarnation, Version
 from synchronizer_server.core import effects as fx
@@ -18,11 +19,16 @@ from synchronizer_server.core.state import CoreState
 _MAX_DETAIL: Final = 200
 
 
+def settings_json(settings: RunSettings) -> str:
+    """Returns the settings as the header of a term holds them."""
+    return json.dumps(dataclasses.asdict(settings))
+
+
 def term_record(state: CoreState) -> TapeRecord:
     """Returns the header record of a term. The core must not have handled an event yet."""
     term = TapeTerm(
         term=state.term,
-        settings_json=json.dumps(dataclasses.asdict(state.settings)),
+        settings_json=settings_json(state.settings),
         versions=[version_to(x) for x in state.lineage.vector()],
         quorum=state.quorum,
         norm_bound_follows=state.norm_bound_follows,

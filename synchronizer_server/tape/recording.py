@@ -15,6 +15,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
+from decoupled_diloco.layout import AUTO
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from decoupled_diloco.v1.tape_pb2 import TapeFrame, TapeInput
 from decoupled_diloco.v1.trace_pb2 import Platform, Trace, Traced
@@ -25,7 +26,7 @@ from synchronizer_server.core import events as ev
 from synchronizer_server.core.state import CoreState, Restored
 from synchronizer_server.runner import Runner
 from synchronizer_server.tape.inputs import to_json
-from synchronizer_server.tape.recorder import Recorder, term_record
+from synchronizer_server.tape.recorder import Recorder, settings_json, term_record
 from synchronizer_server.tape.writer import TapeWriter
 
 logger = logging.getLogger(__name__)
@@ -99,8 +100,9 @@ class TapeSession:
         record = term_record(state)
         record.term.platform.CopyFrom(options.platform)
         record.term.unix_time = time.time()
-        header = TapeFrame(records=[record]).SerializeToString()
-        self._writer = TapeWriter(options.folder, state.term, header, options.max_bytes)
+        self._header = record
+        self._options = options
+        self._writer: TapeWriter | None = None
         self._state = state
         self._runner = runner
         self.is_full = options.is_full
@@ -195,8 +197,20 @@ class TapeSession:
     def cut(self, *, sync: bool = False) -> Callable[[], bool]:
         """Takes the records so far and returns a job that writes them on the store's runner."""
         self._record_buffered()
-        payload = self._recorder.take()
-        return lambda: self._writer.write(payload, sync=sync)
+        if self._state.settings.strategy == AUTO and not self._state.num_fragments:
+            # The header names the strategy, which the first join chooses. A term that ends before
+            # that has nothing to replay, and leaves no tape.
+            return lambda: False
+        writer, payload = self._open(), self._recorder.take()
+        return lambda: writer.write(payload, sync=sync)
+
+    def _open(self) -> TapeWriter:
+        if self._writer is None:
+            state, options = self._state, self._options
+            self._header.term.settings_json = settings_json(state.settings.resolved())
+            header = TapeFrame(records=[self._header]).SerializeToString()
+            self._writer = TapeWriter(options.folder, state.term, header, options.max_bytes)
+        return self._writer
 
     async def run(self, send: Send) -> None:
         """Syncs periodically until cancelled."""
@@ -219,7 +233,8 @@ class TapeSession:
         self._gather()
         self._is_over = True
         self._runner.submit(self.cut(sync=True))
-        self._runner.submit(self._writer.close)
+        if self._writer is not None:
+            self._runner.submit(self._writer.close)
 
     def _gather(self) -> None:
         self._record_buffered()

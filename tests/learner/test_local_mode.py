@@ -93,3 +93,16 @@ def test_an_iterator_loses_no_batch_to_the_end_of_a_run_and_ends_the_loop():
 def test_an_empty_loader_is_refused_instead_of_spinning():
     with pytest.raises(UsageError, match="gave no batch"):
         seen([], 1)
+
+
+@pytest.mark.parametrize("strategy", ["auto", "balanced"])
+def test_default_settings_cut_a_large_tensor_unless_the_saved_state_has_it_whole(strategy):
+    model = torch.nn.Sequential(torch.nn.Embedding(1100, 1000), torch.nn.Linear(4, 4))
+    expected = "sub-tensor" if strategy == "auto" else strategy
+    with alone(model, settings=make_settings(strategy=strategy)) as first:
+        assert first.settings.strategy == expected
+        second = alone(model)
+        second.load_state_dict(first.state_dict())
+    with second:
+        assert second.settings.strategy == expected
+        assert second.status.versions == first.status.versions

@@ -12,20 +12,28 @@ without embeddings keeps the paper's fragment 0.
 
 from __future__ import annotations
 
+import contextlib
 import hashlib
 import json
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 from typing import Final, Protocol
 
+from decoupled_diloco.errors import UsageError
 from decoupled_diloco.layout.parts import (
+    AUTO,
     Fragment,
     Role,
     Strategy,
     TensorSpec,
     impossible,
 )
-from decoupled_diloco.layout.strategies import cut_roles, natural_key, whole_tensors
+from decoupled_diloco.layout.strategies import (
+    choose_strategy,
+    cut_roles,
+    natural_key,
+    whole_tensors,
+)
 
 _FINGERPRINT_FORMAT: Final = "layout/1"
 """Changes whenever the same tensors and settings give other fragments than before."""
@@ -120,7 +128,7 @@ class LayoutSettings(Protocol):
 
     @property
     def strategy(self) -> str:
-        """A value of `Strategy`."""
+        """A value of `Strategy`, or `AUTO`."""
 
     @property
     def num_fragments(self) -> int:
@@ -131,14 +139,34 @@ class LayoutSettings(Protocol):
         """Tau."""
 
 
-def layout_in(settings: LayoutSettings, tensors: Sequence[TensorSpec]) -> Layout:
-    """The layout that the settings of a run give to tensors; raises as `build_layout`."""
-    return build_layout(
-        tensors,
-        strategy=Strategy(settings.strategy),
-        num_fragments=settings.num_fragments,
-        overlap=settings.overlap,
-    )
+def layout_in(
+    settings: LayoutSettings, tensors: Sequence[TensorSpec], fingerprint: str = ""
+) -> Layout:
+    """The layout that the settings of a run give to tensors; raises as `build_layout`.
+
+    Args:
+        settings: settings of the run.
+        tensors: as for `build_layout`.
+        fingerprint: that of a layout which was fixed earlier, if any. `AUTO` then takes the
+            strategy that reproduces it, and chooses by size only if none does.
+    """
+
+    def build(strategy: Strategy) -> Layout:
+        return build_layout(
+            tensors,
+            strategy=strategy,
+            num_fragments=settings.num_fragments,
+            overlap=settings.overlap,
+        )
+
+    if settings.strategy != AUTO:
+        return build(Strategy(settings.strategy))
+    if fingerprint:
+        for strategy in (Strategy.BALANCED, Strategy.SUB_TENSOR, Strategy.TENSOR, Strategy.LAYER):
+            with contextlib.suppress(UsageError):
+                if (layout := build(strategy)).fingerprint == fingerprint:
+                    return layout
+    return build(choose_strategy(tensors, settings.num_fragments))
 
 
 def first_difference(ours: Sequence[TensorSpec], theirs: Sequence[TensorSpec]) -> str | None:

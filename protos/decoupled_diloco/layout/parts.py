@@ -30,6 +30,10 @@ class Strategy(StrEnum):
     SUB_TENSOR = "sub-tensor"
 
 
+AUTO: Final = "auto"
+"""The ``strategy`` setting that leaves the choice to `layout_in`. No layout has this strategy."""
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class TensorSpec:
     """One trainable tensor of the model. Tied tensors are one spec; ``aliases`` are the rest.

@@ -2,13 +2,30 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
+from typing import Final
 
 from decoupled_diloco.layout.partition import cut_evenly, fill_smallest, share_bins
 from decoupled_diloco.layout.parts import Piece, Role, Strategy, TensorSpec
 
 Bins = list[tuple[Role, list[Piece]]]
 """The role and pieces of each future fragment."""
+
+_MIN_CUT_ELEMENTS: Final = 1 << 20
+"""Up to this size, the fixed costs of a round outweigh what cutting a tensor would save."""
+
+
+def choose_strategy(tensors: Sequence[TensorSpec], num_fragments: int) -> Strategy:
+    """Returns ``sub-tensor`` if whole tensors would make one fragment too large, else ``balanced``.
+
+    The embeddings count together, because ``balanced`` puts them all into one fragment.
+    """
+    embedding = sum(x.num_elements for x in tensors if x.role is Role.EMBEDDING)
+    body = [x.num_elements for x in tensors if x.role is not Role.EMBEDDING]
+    largest = max([embedding, *body])
+    is_above_mean = largest * num_fragments > embedding + sum(body)
+    is_cut = is_above_mean and largest > _MIN_CUT_ELEMENTS
+    return Strategy.SUB_TENSOR if is_cut else Strategy.BALANCED
 
 
 def _number(component: str) -> int | None:

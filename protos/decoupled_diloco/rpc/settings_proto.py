@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from decoupled_diloco.codecs import check_codecs
+from decoupled_diloco.layout import AUTO
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.v1 import types_pb2
 
@@ -16,7 +17,8 @@ def settings_to_proto(settings: RunSettings) -> types_pb2.RunSettings:
         overlap=settings.overlap,
         quorum=settings.quorum,
         num_learners=settings.num_learners,
-        strategy=settings.strategy,
+        strategy=settings.resolved().strategy,
+        strategy_is_auto=settings.strategy == AUTO,
         codec_up=settings.codec_up,
         codec_down=settings.codec_down,
         error_feedback=settings.error_feedback,
@@ -45,7 +47,7 @@ def settings_from_proto(message: types_pb2.RunSettings) -> RunSettings:
         overlap=message.overlap,
         quorum=message.quorum,
         num_learners=message.num_learners,
-        strategy=message.strategy,
+        strategy=AUTO if message.strategy_is_auto else message.strategy,
         codec_up=message.codec_up,
         codec_down=message.codec_down,
         error_feedback=message.error_feedback,

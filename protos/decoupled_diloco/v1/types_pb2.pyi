@@ -334,6 +334,7 @@ class RunSettings(_message.Message):
     DATA_LENGTH_FIELD_NUMBER: _builtins.int
     DATA_LEASE_LENGTH_FIELD_NUMBER: _builtins.int
     ERROR_FEEDBACK_FIELD_NUMBER: _builtins.int
+    STRATEGY_IS_AUTO_FIELD_NUMBER: _builtins.int
     run_id: _builtins.str
     """Id of the run."""
     num_fragments: _builtins.int
@@ -374,6 +375,10 @@ class RunSettings(_message.Message):
     """Samples of one data lease."""
     error_feedback: _builtins.bool
     """True if learners add what the codec lost of an accepted push to their next one."""
+    strategy_is_auto: _builtins.bool
+    """True if the strategy will be chosen when the first learner joins. Until then, `strategy` is
+    balanced, for readers that do not know this field.
+    """
     def __init__(
         self,
         *,
@@ -396,10 +401,11 @@ class RunSettings(_message.Message):
         data_length: _builtins.int = ...,
         data_lease_length: _builtins.int = ...,
         error_feedback: _builtins.bool = ...,
+        strategy_is_auto: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["codec_down", b"codec_down", "codec_up", b"codec_up", "data", b"data", "data_lease_length", b"data_lease_length", "data_length", b"data_length", "error_feedback", b"error_feedback", "heartbeat_interval_seconds", b"heartbeat_interval_seconds", "heartbeat_timeout_seconds", b"heartbeat_timeout_seconds", "lease_timeout_seconds", b"lease_timeout_seconds", "num_fragments", b"num_fragments", "num_learners", b"num_learners", "overlap", b"overlap", "push_timeout_seconds", b"push_timeout_seconds", "quorum", b"quorum", "run_id", b"run_id", "strategy", b"strategy", "sync_interval", b"sync_interval", "total_global_steps", b"total_global_steps", "trainer_json", b"trainer_json"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["codec_down", b"codec_down", "codec_up", b"codec_up", "data", b"data", "data_lease_length", b"data_lease_length", "data_length", b"data_length", "error_feedback", b"error_feedback", "heartbeat_interval_seconds", b"heartbeat_interval_seconds", "heartbeat_timeout_seconds", b"heartbeat_timeout_seconds", "lease_timeout_seconds", b"lease_timeout_seconds", "num_fragments", b"num_fragments", "num_learners", b"num_learners", "overlap", b"overlap", "push_timeout_seconds", b"push_timeout_seconds", "quorum", b"quorum", "run_id", b"run_id", "strategy", b"strategy", "strategy_is_auto", b"strategy_is_auto", "sync_interval", b"sync_interval", "total_global_steps", b"total_global_steps", "trainer_json", b"trainer_json"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -165,7 +165,7 @@ class ScriptedSynchronizer(
         ]
         self.layout = self.layout or build_layout(
             tensors,
-            strategy=Strategy(self.settings.strategy),
+            strategy=Strategy(self.settings.resolved().strategy),
             num_fragments=self.settings.num_fragments,
             overlap=self.settings.overlap,
         )

@@ -68,7 +68,7 @@ def make_settings(**changes: object) -> RunSettings:
 def layout_of(settings: RunSettings) -> Layout:
     return build_layout(
         TENSORS,
-        strategy=Strategy(settings.strategy),
+        strategy=Strategy(settings.resolved().strategy),
         num_fragments=settings.num_fragments,
         overlap=settings.overlap,
     )

@@ -48,7 +48,7 @@ TENSORS = [
     TensorSpec(name="big", shape=(600, 512), dtype="float32"),  # two chunks
 ]
 LAYOUT: Layout = build_layout(
-    TENSORS, strategy=Strategy(SETTINGS.strategy), num_fragments=3, overlap=SETTINGS.overlap
+    TENSORS, strategy=Strategy.BALANCED, num_fragments=3, overlap=SETTINGS.overlap
 )
 DESCRIPTION: dict[str, object] = {"layout": layout_description(LAYOUT)}
 
