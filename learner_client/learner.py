@@ -48,6 +48,7 @@ from learner_client.step.batching import Batching
 from learner_client.step.boundary import Boundary
 from learner_client.step.divergence import DivergenceGuard
 from learner_client.step.hooks import GlobalSchedule, StepHooks, optimizer_options
+from learner_client.sync import join_wait
 from learner_client.sync.buffer_sync import BufferSync
 from learner_client.sync.inner_work import InnerWork
 from learner_client.sync.link import Identity
@@ -105,7 +106,8 @@ class Learner(Batching):
         recover: how a learner without a saved state starts. ``params`` takes only the published
             parameters. ``peer`` and ``checkpoint`` also fetch a peer's inner state.
         labels: key-value metadata for operators. The process id and host are added.
-        join_timeout_s: seconds to wait for the published parameters. None waits forever.
+        join_timeout_s: seconds that joining may go without progress. It does not expire while
+            the parameters or a peer's state are being transferred. None waits forever.
         security: TLS and authentication settings.
         metrics_address: ``host:port`` on which to serve Prometheus metrics while entered.
         journal: a file to which one JSON line is appended per inner step, for reports.
@@ -439,8 +441,9 @@ class Learner(Batching):
             termination.register(self._leave_on_sigterm)
             self._resources.callback(termination.unregister, self._leave_on_sigterm)
         try:
-            self._exchange.synced.result(self._join_timeout_s)
-            self._begin(self._buffers.fetch().result(self._join_timeout_s))
+            patience = self._exchange.join_progress, self._join_timeout_s
+            join_wait.wait_for(self._exchange.synced, *patience)
+            self._begin(join_wait.wait_for(self._buffers.fetch(), *patience))
         except TimeoutError:
             error = not_joined(self._exchange, self._join_timeout_s)
             self.close("gave up joining")
@@ -491,10 +494,9 @@ class Learner(Batching):
         if isinstance(worker := self._make_worker(), Worker):
             self._task = asyncio.get_running_loop().create_task(worker.run())
         try:
-            async with asyncio.timeout(self._join_timeout_s):
-                await asyncio.wrap_future(self._exchange.synced)
-                buffers = await asyncio.wrap_future(self._buffers.fetch())
-            self._begin(buffers)
+            patience = self._exchange.join_progress, self._join_timeout_s
+            await join_wait.await_for(self._exchange.synced, *patience)
+            self._begin(await join_wait.await_for(self._buffers.fetch(), *patience))
         except TimeoutError:
             error = not_joined(self._exchange, self._join_timeout_s)
             await self.aclose("gave up joining")
@@ -610,8 +612,10 @@ class Learner(Batching):
         self._inner = InnerWork(inner_state, recover)
         if (snapshots is None) != (training_state is None):
             raise UsageError(Reason.CONFIG_CONFLICT, "give snapshots and training_state together")
-        self._exchange.snapshots = SnapshotExchange(snapshots)
-        self._capture = None if training_state is None else (lambda: training_state(self))
+        self._exchange.snapshots = exchange = SnapshotExchange(snapshots)
+        self._capture: Callable[[], TrainingState] | None = None
+        if training_state is not None:
+            self._capture = exchange.tracked(lambda: training_state(self))
 
     def _set_up_model(
         self, model: nn.Module | Parameters, frozen_weights: str | None, options: Mapping[str, Any]

@@ -81,6 +81,7 @@ def _feed(tape: Iterable[TapeRecord], decided: Decided) -> None:
                 now=record.at,
             )
             core.state.norm_bound_follows = term.norm_bound_follows
+            core.state.recovery_by_progress = term.recovery_by_progress
             decided.num_terms += 1
             continue
         assert core is not None, "input 0 starts it"

@@ -5,13 +5,15 @@ from __future__ import annotations
 import errno
 import hashlib
 import os
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
 from decoupled_diloco.errors import DilocoError, Reason
+from learner_client.core.progress import note_progress
 
 _READ_BYTES = 1 << 20
+_UNSYNCED_BYTES = 256 << 20
 
 
 @contextmanager
@@ -69,6 +71,21 @@ def write_atomically(path: Path, write: Callable[[Path], None]) -> None:
         finally:
             temporary.unlink(missing_ok=True)
         fsync_path(path.parent)
+
+
+def write_slices(path: Path, slices: Iterable[memoryview]) -> None:
+    """Writes a file and notes progress after each slice.
+
+    It syncs as it goes, since one long sync at the end would look like a hanging disk.
+    """
+    with path.open("wb") as file:
+        num_unsynced = 0
+        for view in slices:
+            num_unsynced += file.write(view)
+            if num_unsynced >= _UNSYNCED_BYTES:
+                os.fsync(file.fileno())
+                num_unsynced = 0
+            note_progress()
 
 
 def sha256_of(path: Path) -> str:

@@ -2,7 +2,7 @@
 
 The training thread copies the state to the host at a step boundary. The background thread writes
 the copy. Only then do the learner's clocks report the snapshot's cut, which the synchronizer is
-waiting for.
+waiting for. Until then they report progress, which extends its wait.
 """
 
 from __future__ import annotations
@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import threading
+from collections.abc import Callable
 from pathlib import Path
 from typing import Final
 
@@ -20,6 +21,7 @@ from decoupled_diloco.v1 import types_pb2
 from decoupled_diloco.values.versions import Version
 from learner_client.checkpoint.files import fsync_path, storage_errors
 from learner_client.checkpoint.training_state import TrainingState, save_training_state
+from learner_client.core.progress import ProgressMeter
 from learner_client.core.snapshots import SnapshotMarks
 from learner_client.transport.runtime import Runtime
 
@@ -91,6 +93,7 @@ class SnapshotExchange:
         self._directory = directory
         self._captured: tuple[SnapshotName, TrainingState] | None = None
         self._missing: list[tuple[SnapshotName, str]] = []
+        self._meter = ProgressMeter()
 
     @property
     def records_parts(self) -> bool:
@@ -111,6 +114,21 @@ class SnapshotExchange:
         """The cut that this learner's clocks report as written."""
         with self._lock:
             return self._marks.recorded
+
+    @property
+    def progress(self) -> int:
+        """A number that changes while a checkpoint is copied or written, and is 0 afterwards."""
+        return self._meter.count
+
+    def tracked(self, capture: Callable[[], TrainingState]) -> Callable[[], TrainingState]:
+        """Returns a function that calls ``capture`` and counts its progress."""
+
+        def capture_tracked() -> TrainingState:
+            self._meter.advance()
+            with self._meter.tracking():
+                return capture()
+
+        return capture_tracked
 
     def joined(self, term: int, cut: int) -> None:
         """Handles a successful join."""
@@ -171,7 +189,8 @@ class SnapshotExchange:
         assert self._directory is not None, "captured with a directory only"
         name, state = captured
         try:
-            self._directory.write(name, learner_id, state)
+            with self._meter.tracking():
+                self._directory.write(name, learner_id, state)
         except DilocoError as error:
             _LOG.error(
                 "%s: could not write its checkpoint for snapshot %s: %s", learner_id, name, error
@@ -179,6 +198,8 @@ class SnapshotExchange:
             with self._lock:
                 self._missing.append((name, str(error)))
             return
+        finally:
+            self._meter.count = 0
         with self._lock:
             self._marks.written(name.term, name.global_step)
         _LOG.info("%s: wrote its checkpoint for snapshot %s", learner_id, name)

@@ -16,19 +16,21 @@ from typing import Any, Final, Protocol
 import numpy as np
 import torch
 from safetensors import SafetensorError, safe_open
-from safetensors.torch import save_file
 from torch import nn
 
 from decoupled_diloco.codecs.base import bytes_of
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
-from learner_client.checkpoint.files import storage_errors, write_atomically
+from learner_client.checkpoint.files import storage_errors, write_atomically, write_slices
 from learner_client.checkpoint.saved_state import saved_state_from
+from learner_client.core.progress import note_progress
+from learner_client.model import safetensors_io
 from learner_client.model.inner_state import InnerState
 from learner_client.model.parameters import plain_name
 
 _DIGEST: Final = "sha256"
 _PARTS: Final = ("model", "inner", "learner", "rng", "data")
 _MT19937_STATE_SIZE: Final = 624
+_SLICE_BYTES: Final = 4 << 20
 
 Tensors = dict[str, torch.Tensor]
 
@@ -142,15 +144,8 @@ def save_training_state(path: Path, state: TrainingState) -> None:
         DilocoError: ``DISK_FULL`` or ``STORAGE_FAILED``; ``path`` is then untouched.
     """
     tensors = state.to_dict()
-    metadata = {_DIGEST: _digest(tensors)}
-
-    def write(temporary: Path) -> None:
-        try:
-            save_file(tensors, temporary, metadata=metadata)
-        except SafetensorError as error:
-            raise OSError(str(error)) from error
-
-    write_atomically(path, write)
+    slices = safetensors_io.iter_slices(tensors, {_DIGEST: _digest(tensors)}, _SLICE_BYTES)
+    write_atomically(path, lambda temporary: write_slices(temporary, slices))
 
 
 def load_training_state(path: Path) -> TrainingState:
@@ -185,6 +180,7 @@ def _tensors_of(model: nn.Module) -> Tensors:
 
 
 def _on_host(tensor: torch.Tensor) -> torch.Tensor:
+    note_progress()
     return torch.empty(tensor.shape, dtype=tensor.dtype, device="cpu").copy_(tensor)
 
 
@@ -263,6 +259,7 @@ def _digest(tensors: Tensors) -> str:
         tensor = tensors[name]
         digest.update(f"{name} {tensor.dtype} {tuple(tensor.shape)}\n".encode())
         digest.update(bytes_of(tensor.reshape(-1)))
+        note_progress()
     return digest.hexdigest()
 
 

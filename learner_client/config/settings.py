@@ -97,7 +97,7 @@ class LearnerSettings(ClientSettings):
     tracker: tuple[str, ...] = setting(
         (), "log every step to tensorboard or wandb (offline), in the run directory"
     )
-    join_timeout_s: float = setting(300.0, "seconds to wait for the initial parameters")
+    join_timeout_s: float = setting(300.0, "seconds that joining may go without progress")
     checkpoint_every_s: float = setting(
         60.0, "seconds between checkpoints, with recover = checkpoint"
     )

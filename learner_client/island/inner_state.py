@@ -8,11 +8,19 @@ import torch
 from torch import Tensor
 
 from decoupled_diloco.errors import Reason, UsageError
+from learner_client.core.progress import note_progress
 from learner_client.island.blocks import Block, Box, blocks_of, fragment_of_tensor
 from learner_client.island.parameters import IslandParameters
 from learner_client.island.ranks import Ranks
 from learner_client.island.transfers import Gather, scatter
-from learner_client.model.inner_state import PREFIX, InnerState, OptimizerState, Repairable
+from learner_client.model.inner_state import (
+    PREFIX,
+    DisposableState,
+    InnerState,
+    OptimizerState,
+    Repairable,
+    is_finite,
+)
 
 _Kinds = Mapping[str, tuple[Sequence[int], str]]
 """Unsharded shape and dtype of each tensor in a state."""
@@ -59,7 +67,8 @@ class IslandInnerState:
         """See ``InnerState``."""
         # Validate before sharding, so that either all ranks restore or none does.
         for key, value in state.items():
-            if value.is_floating_point() and not bool(value.isfinite().all()):
+            note_progress()
+            if not is_finite(value):
                 raise UsageError(Reason.NON_FINITE, f"state {key} is not finite")
             name = self._sharded_like(key, value.shape)
             if name and value.shape != self._shapes[name]:
@@ -108,6 +117,7 @@ class IslandInnerState:
         """Puts the whole tensor into rank 0's ``state``."""
         gather = Gather(self._ranks, blocks, state.__getitem__, dtype)
         gather.wait()
+        note_progress()
         if self._ranks.is_root:
             state[key] = torch.empty(shape, dtype=dtype, device="cpu")
             gather.assemble(state[key].view(-1))
@@ -120,12 +130,15 @@ class IslandInnerState:
         return state
 
     def _take(self, kinds: _Kinds, whole: Mapping[str, Tensor] | None = None) -> None:
-        state: dict[str, Tensor] = {}
+        state = DisposableState()
         for key, (shape, dtype_name) in kinds.items():
             dtype = getattr(torch, dtype_name)
             state[key] = torch.empty(self._local_shape(key, shape), dtype=dtype, device="cpu")
             vector = None if whole is None else whole[key].reshape(-1)
             scatter(self._ranks, self._blocks(key, shape), state.__getitem__, dtype, vector)
+            if isinstance(whole, DisposableState):
+                del whole[key]
+            note_progress()
         self._ranks.on_each(lambda: self._local.restore(state))
 
     def _sharded_like(self, key: str, shape: Sequence[int]) -> str | None:

@@ -11,15 +11,16 @@ from collections.abc import Mapping, Sequence
 from typing import Final, Protocol, runtime_checkable
 
 import torch
-from safetensors import SafetensorError
 from torch import nn
 from torch.optim import LBFGS, Optimizer
 
 from decoupled_diloco.codecs.base import Payload
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
+from learner_client.core.progress import note_progress
 from learner_client.model import lbfgs_state, safetensors_io
 from learner_client.model.optimizers import (
     Slots,
+    blank_slots,
     first_slots,
     is_partitioned,
     layers_of,
@@ -31,6 +32,12 @@ from learner_client.model.tensors import local_tensor
 from learner_client.model.weight_copies import KNOWN_KEYS, WeightCopiesAdapter, adapted_copies
 
 PREFIX: Final = "optimizer."
+_CHECKED_AT_ONCE: Final = 1 << 20
+"""Elements per check for finiteness, whose temporaries are twice as large as its input."""
+
+
+class DisposableState(dict[str, torch.Tensor]):
+    """A state that the caller of ``restore`` does not use again, so its tensors need no copy."""
 
 
 class InnerState(Protocol):
@@ -144,7 +151,13 @@ class OptimizerState:
         for name in given:
             if name not in known:
                 raise _mismatch(f"the state of {name!r} matches no parameter of this model")
-        checked = {name: _checked(name, given[name], *local[name]) for name in local.keys() & given}
+        # An overriding method may still use the state after calling this one.
+        may_keep = isinstance(state, DisposableState)
+        may_keep = may_keep and type(self).restore is OptimizerState.restore
+        checked = {
+            name: _checked(name, given[name], *local[name], may_keep=may_keep)
+            for name in local.keys() & given
+        }
         for name, (optimizer, parameter) in local.items():
             if name not in checked:
                 optimizer.state.pop(parameter, None)
@@ -153,6 +166,7 @@ class OptimizerState:
             if not isinstance(optimizer, LBFGS):
                 slots = {key: _moved(given[name][key], target) for key, target in slots.items()}
             optimizer.state[parameter] = slots
+            note_progress()
 
     @property
     def is_partitioned(self) -> bool:
@@ -174,7 +188,7 @@ class OptimizerState:
         """See ``Repairable``. It writes in place, since CUDA graphs may refer to the memory."""
         for optimizer, parameter in self._local_parameters().values():
             slots = _flat_slots(optimizer, parameter)
-            broken = [key for key, value in slots.items() if not _is_finite(value)]
+            broken = [key for key, value in slots.items() if not is_finite(value)]
             if not broken:
                 continue
             if isinstance(optimizer, LBFGS):
@@ -232,15 +246,20 @@ def decode_state(payload: Payload) -> dict[str, torch.Tensor]:
     """
     try:
         return safetensors_io.decode(payload)
-    except (SafetensorError, ValueError, KeyError, TypeError, RuntimeError) as error:
-        raise DilocoError(
-            Reason.CORRUPT, f"inner state of {len(payload)} bytes is not safetensors: {error}"
-        ) from None
+    except ValueError as error:
+        raise not_safetensors(len(payload), error) from None
+
+
+def not_safetensors(num_bytes: int, error: ValueError) -> DilocoError:
+    """Returns the error for a payload that cannot be decoded."""
+    return DilocoError(
+        Reason.CORRUPT, f"inner state of {num_bytes} bytes is not safetensors: {error}"
+    )
 
 
 def _target(optimizer: Optimizer, parameter: torch.Tensor) -> Slots:
-    """Returns a parameter's state, or the state that a first step would create."""
-    return slots_of(optimizer, parameter) or first_slots(optimizer, parameter)
+    """Returns a parameter's state, or blank tensors for the state that a first step creates."""
+    return slots_of(optimizer, parameter) or blank_slots(optimizer, parameter)
 
 
 def _flat_slots(optimizer: Optimizer, parameter: torch.Tensor) -> Slots:
@@ -259,14 +278,24 @@ def _by_parameter(state: Mapping[str, torch.Tensor]) -> dict[str, dict[str, torc
 
 
 def _checked(
-    name: str, slots: dict[str, torch.Tensor], optimizer: Optimizer, parameter: torch.Tensor
+    name: str,
+    slots: dict[str, torch.Tensor],
+    optimizer: Optimizer,
+    parameter: torch.Tensor,
+    *,
+    may_keep: bool,
 ) -> Slots:
-    """Validates a given state and returns the slots to load it into. Changes nothing."""
+    """Validates a given state and returns the slots to load it into. Changes nothing.
+
+    With ``may_keep``, the given tensors themselves become the slots of a parameter without state,
+    where their device and layout fit. Existing slots stay, since CUDA graphs may refer to them.
+    """
+    note_progress()
     for key, value in slots.items():
-        if not _is_finite(value):
+        if not is_finite(value):
             raise UsageError(Reason.NON_FINITE, f"state {key} of {name!r} is not finite")
     if isinstance(optimizer, LBFGS):
-        return lbfgs_state.unflatten(slots, optimizer)
+        return lbfgs_state.unflatten(slots, optimizer, copy=not may_keep)
     target = _target(optimizer, parameter)
     # A wrapper such as Lookahead may add its copy of the weights later, and recreates it.
     if slots.keys() - (KNOWN_KEYS - target.keys()) != target.keys():
@@ -281,24 +310,42 @@ def _checked(
                 f"state {key} of {name!r} is {value.dtype} {tuple(value.shape)}, this optimizer "
                 f"keeps {wanted.dtype} {tuple(wanted.shape)}"
             )
+    if may_keep and not slots_of(optimizer, parameter):
+        return {k: slots[k] if _can_replace(x, slots[k]) else x for k, x in target.items()}
     return target
 
 
-def _is_finite(value: object) -> bool:
+def _can_replace(slot: object, value: torch.Tensor) -> bool:
+    return (
+        type(slot) is torch.Tensor
+        and (slot.device, slot.layout) == (value.device, value.layout)
+        and slot.stride() == value.stride()
+    )
+
+
+def is_finite(value: object) -> bool:
+    """Whether a tensor or number is free of NaN and infinity. Of a DTensor, this rank's shard."""
     if isinstance(value, torch.Tensor):
-        return not value.is_floating_point() or bool(local_tensor(value).isfinite().all())
+        if not value.is_floating_point():
+            return True
+        local = local_tensor(value)
+        is_flat = local.is_cpu and local.layout == torch.strided and local.is_contiguous()
+        slabs = local.view(-1).split(_CHECKED_AT_ONCE) if is_flat else [local]  # type: ignore[no-untyped-call]
+        return all(bool(slab.isfinite().all()) for slab in slabs)
     return not isinstance(value, float) or math.isfinite(value)
 
 
 def _moved(value: torch.Tensor, target: object) -> object:
     """Copies ``value`` into a tensor ``target``, or returns it as a Python number."""
     if isinstance(target, torch.Tensor):
-        local_tensor(target).copy_(value)
+        if target is not value:
+            local_tensor(target).copy_(value)
         return target
     return value.item()
 
 
 def _copied(value: object, name: str) -> torch.Tensor:
+    note_progress()
     tensor = _as_tensor(value, name).detach()
     return torch.empty(tensor.shape, dtype=tensor.dtype, device="cpu").copy_(tensor)
 

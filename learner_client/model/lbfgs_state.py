@@ -37,8 +37,10 @@ def flatten(slots: Slots) -> Slots:
     return flat
 
 
-def unflatten(flat: Mapping[str, torch.Tensor], optimizer: LBFGS) -> Slots:
+def unflatten(flat: Mapping[str, torch.Tensor], optimizer: LBFGS, *, copy: bool = True) -> Slots:
     """Reverses `flatten`, onto the device of the optimizer's parameters.
+
+    Without ``copy``, the result may share memory with ``flat``.
 
     Raises:
         UsageError: ``LAYOUT_MISMATCH`` if it is not the state of such an optimizer.
@@ -57,6 +59,6 @@ def unflatten(flat: Mapping[str, torch.Tensor], optimizer: LBFGS) -> Slots:
             "the state is not that of an LBFGS over these parameters; every learner needs the "
             "same optimizer",
         )
-    moved = {key: value.to(parameters[0].device, copy=True) for key, value in flat.items()}
+    moved = {key: value.to(parameters[0].device, copy=copy) for key, value in flat.items()}
     slots: Slots = {key: [moved.pop(name) for name in names] for key, names in history.items()}
     return slots | {key: x.item() if key in _NUMBERS else x for key, x in moved.items()}

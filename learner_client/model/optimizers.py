@@ -71,17 +71,44 @@ def slots_of(optimizer: Optimizer, parameter: torch.Tensor) -> Slots:
     return {key: value for key, value in slots.items() if value is not None}
 
 
-def first_slots(optimizer: Optimizer, parameter: torch.Tensor) -> Slots:
+def blank_slots(optimizer: Optimizer, parameter: torch.Tensor) -> Slots:
+    """As `first_slots`, but the tensors may be uninitialized.
+
+    Stepping a stand-in takes about six times the parameter's memory. The state of PyTorch's own
+    optimizers does not depend on size, so for them a tiny stand-in is stepped.
+    """
+    is_dense = type(parameter) in {nn.Parameter, torch.Tensor} and parameter.layout == torch.strided
+    if not is_dense or not type(optimizer).__module__.startswith("torch.optim."):
+        return first_slots(optimizer, parameter)
+    tiny = parameter.new_empty([min(size, 2) for size in parameter.shape])
+
+    def enlarged(value: object) -> object:
+        if not isinstance(value, torch.Tensor) or not value.ndim:
+            return value
+        if value.shape == tiny.shape:
+            return torch.empty_like(parameter, dtype=value.dtype)
+        # Adafactor's factors have size 1 in the dimensions that they average over.
+        sizes = zip(value.shape, parameter.shape, strict=True)
+        return value.new_empty([whole if size > 1 else size for size, whole in sizes])
+
+    return {key: enlarged(x) for key, x in first_slots(optimizer, parameter, tiny).items()}
+
+
+def first_slots(
+    optimizer: Optimizer, parameter: torch.Tensor, like: torch.Tensor | None = None
+) -> Slots:
     """Returns the state that a first step with a zero gradient creates for a parameter.
 
-    Only the optimizer knows its keys, shapes and dtypes, so a copy of it steps a stand-in.
+    Only the optimizer knows its keys, shapes and dtypes, so a copy of it steps a stand-in. The
+    stand-in is shaped as ``like``, by default as the parameter.
 
     Raises:
         UsageError: ``CONFIG_INVALID`` if the optimizer cannot step like that.
     """
     group = next(g for g in optimizer.param_groups if any(p is parameter for p in g["params"]))
-    stand_in = nn.Parameter(torch.zeros_like(parameter))
-    zeros = torch.zeros_like(parameter)
+    like = parameter if like is None else like
+    stand_in = nn.Parameter(torch.zeros_like(like))
+    zeros = torch.zeros_like(like)
     stand_in.grad = zeros.to_sparse() if isinstance(optimizer, SparseAdam) else zeros
     twin = _detached_copy(optimizer)
     options = {k: v.clone() if isinstance(v, torch.Tensor) else v for k, v in group.items()}

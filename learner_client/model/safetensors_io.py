@@ -6,18 +6,27 @@ state that stops the learner's heartbeats for longer than their timeout.
 
 from __future__ import annotations
 
+import contextlib
 import json
-import os
+import re
+import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import cache
 from math import prod
+from typing import Final
 
 import numpy as np
+import numpy.typing as npt
 import safetensors.torch
 import torch
 
 from decoupled_diloco.codecs.base import Payload
+
+_LENGTH_BYTES: Final = 8
+_MAX_HEADER_BYTES: Final = 100_000_000  # The library's limit.
+_MAX_DIMENSIONS: Final = 64
+_PLAIN_DTYPE: Final = re.compile(r"torch\.(bool|complex64|(u?int|b?float)(8|16|32|64)(_e\w+)?)")
 
 
 @dataclass(frozen=True, slots=True)
@@ -50,30 +59,141 @@ def iter_file(entries: Sequence[Entry], metadata: Mapping[str, str]) -> Iterator
         start = offsets[1]
     text = json.dumps(header, separators=(",", ":")).encode()
     text += b" " * (-len(text) % 8)
-    yield len(text).to_bytes(8, "little") + text
+    yield len(text).to_bytes(_LENGTH_BYTES, "little") + text
     for entry in entries:
         if entry.num_bytes:
             yield entry.load().reshape(-1).view(torch.uint8).numpy().data
 
 
+def iter_slices(
+    tensors: Mapping[str, torch.Tensor], metadata: Mapping[str, str], max_bytes: int
+) -> Iterator[memoryview]:
+    """Yields the safetensors file of CPU tensors as views of them, each at most ``max_bytes``."""
+    entries = [Entry(name, tuple(x.shape), x.dtype, x.contiguous) for name, x in tensors.items()]
+    for part in iter_file(entries, metadata):
+        view = memoryview(part)
+        for start in range(0, len(view), max_bytes):
+            yield view[start : start + max_bytes]
+
+
 def encode(tensors: Mapping[str, torch.Tensor]) -> memoryview:
     """Returns CPU tensors as one safetensors payload."""
-    entries = [Entry(name, tuple(x.shape), x.dtype, x.contiguous) for name, x in tensors.items()]
-    return np.concatenate([np.frombuffer(x, np.uint8) for x in iter_file(entries, {})]).data
+    slices = iter_slices(tensors, {}, sys.maxsize)
+    return np.concatenate([np.frombuffer(x, np.uint8) for x in slices]).data
 
 
 def decode(payload: Payload) -> dict[str, torch.Tensor]:
-    """Returns new tensors; raises what ``safetensors.safe_open`` raises for a damaged payload."""
-    # Only the library's file interface validates a payload without copying it.
-    with open(os.memfd_create("safetensors"), "wb") as file:
-        file.write(payload)
-        file.flush()
-        with safetensors.safe_open(f"/proc/self/fd/{file.fileno()}", "pt") as opened:
-            return {name: opened.get_tensor(name) for name in opened.keys()}  # noqa: SIM118
+    """Returns new tensors.
+
+    Raises:
+        ValueError: the payload is not valid safetensors.
+    """
+    reader = Reader(len(payload))
+    reader.feed(payload)
+    return reader.finish()
+
+
+class Reader:
+    """Reads an untrusted safetensors payload in pieces, straight into new CPU tensors.
+
+    A tensor is allocated when its first byte arrives.
+
+    Args:
+        num_bytes: size of the payload. It bounds the memory that the header can claim.
+    """
+
+    def __init__(self, num_bytes: int) -> None:
+        self._tensors: dict[str, torch.Tensor] = {}
+        # The generator does not refer to this object, so dropping it frees the tensors at once.
+        self._buffers = _buffers_to_fill(num_bytes, self._tensors)
+        self._unfilled = np.empty(0, np.uint8)
+
+    def feed(self, data: Payload) -> None:
+        """Takes the next bytes.
+
+        Raises:
+            ValueError: the payload is not valid safetensors.
+        """
+        rest = np.frombuffer(data, np.uint8)
+        while len(rest):
+            if not self._has_room():
+                raise ValueError("bytes follow the last tensor")
+            size = min(len(rest), len(self._unfilled))
+            self._unfilled[:size] = rest[:size]
+            self._unfilled, rest = self._unfilled[size:], rest[size:]
+
+    def finish(self) -> dict[str, torch.Tensor]:
+        """Returns the tensors by name.
+
+        Raises:
+            ValueError: the payload is incomplete or not valid safetensors.
+        """
+        if self._has_room():
+            raise ValueError("it ends early")
+        return self._tensors
+
+    def _has_room(self) -> bool:
+        """Moves on to the next buffer that is not full; returns False after the last."""
+        while not len(self._unfilled):
+            if (buffer := next(self._buffers, None)) is None:
+                return False
+            self._unfilled = buffer
+        return True
+
+
+def _buffers_to_fill(
+    num_bytes: int, tensors: dict[str, torch.Tensor]
+) -> Iterator[npt.NDArray[np.uint8]]:
+    """Yields the buffers for a payload in order. Each must be full before the next is taken."""
+    yield (length := np.empty(_LENGTH_BYTES, np.uint8))
+    header_bytes = int.from_bytes(length.tobytes(), "little")
+    if header_bytes > min(num_bytes - _LENGTH_BYTES, _MAX_HEADER_BYTES):
+        raise ValueError(f"its header claims {header_bytes} bytes")
+    yield (header := np.empty(header_bytes, np.uint8))
+    try:
+        specs = _read_header(header.tobytes(), num_bytes - _LENGTH_BYTES - header_bytes)
+    except (KeyError, TypeError, AttributeError, RecursionError) as error:
+        raise ValueError(f"its header is invalid ({type(error).__name__})") from None
+    for name, shape, dtype in specs:
+        try:
+            tensors[name] = tensor = torch.empty(shape, dtype=dtype, device="cpu")
+        except (RuntimeError, TypeError) as error:
+            raise ValueError(f"{name[:80]!r} cannot be allocated: {error}") from None
+        if tensor.numel():
+            yield tensor.view(-1).view(torch.uint8).numpy()
+
+
+def _read_header(text: bytes, data_bytes: int) -> list[tuple[str, list[int], torch.dtype]]:
+    """Returns name, shape and dtype in stored order. The tensors must tile the data exactly."""
+    header = {k: v for k, v in json.loads(text).items() if k != "__metadata__"}
+    specs, position = [], 0
+    for name, entry in sorted(header.items(), key=lambda item: item[1]["data_offsets"]):
+        shape, dtype = list(entry["shape"]), _dtypes_by_code()[entry["dtype"]]
+        if len(shape) > _MAX_DIMENSIONS or not all(type(n) is int and n >= 0 for n in shape):
+            raise ValueError(f"{name[:80]!r} has an invalid shape")
+        end = position + prod(shape) * dtype.itemsize
+        if entry["data_offsets"] != [position, end]:
+            raise ValueError(f"the offsets of {name[:80]!r} do not fit its shape and position")
+        specs.append((name, shape, dtype))
+        position = end
+    if position != data_bytes:
+        raise ValueError(f"its tensors do not add up to {data_bytes} bytes")
+    return specs
+
+
+@cache
+def _dtypes_by_code() -> dict[str, torch.dtype]:
+    """Returns the dtypes that both PyTorch and the installed safetensors support."""
+    found = {}
+    for dtype in {x for x in vars(torch).values() if isinstance(x, torch.dtype)}:
+        if _PLAIN_DTYPE.fullmatch(str(dtype)):
+            with contextlib.suppress(KeyError, ValueError, safetensors.SafetensorError):
+                found[_dtype_code(dtype)] = dtype
+    return found
 
 
 @cache
 def _dtype_code(dtype: torch.dtype) -> str:
     """Returns the name that safetensors has for a dtype, such as ``BF16``."""
-    sample = safetensors.torch.save({"sample": torch.empty(1, dtype=dtype)})
+    sample = safetensors.torch.save({"sample": torch.empty(1, dtype=dtype, device="cpu")})
     return str(json.loads(sample[8 : -dtype.itemsize])["sample"]["dtype"])

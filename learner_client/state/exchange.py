@@ -22,6 +22,7 @@ from learner_client.checkpoint.tracing import Tracer
 from learner_client.core.connection import Change, Connection, Event, State
 from learner_client.core.learner_core import AnswerDecline, LearnerCore, PullRequest, Stamp
 from learner_client.core.pending import PendingUpdates
+from learner_client.core.progress import ProgressMeter
 from learner_client.core.reports import StepReport
 from learner_client.data.leased_data import LeasedData
 from learner_client.data.leases import Progress
@@ -66,6 +67,8 @@ class Exchange:
         self.trace = Tracer()
         self.snapshots = SnapshotExchange()
         self.synced: Future[None] = Future()
+        self.join_progress = ProgressMeter()
+        """Advances while the initial parameters or a peer's inner state are transferred."""
         self.is_caught_up = False
         self.non_finite_step = -1
         """The local step of the newest copy that the synchronizer refused as not finite."""

@@ -53,6 +53,7 @@ class Link:
             own_step=core.local_step,
             known_global_steps=core.known_global_steps,
             snapshot=self.exchange.snapshots.recorded,
+            checkpoint_progress=self.exchange.snapshots.progress,
         )
 
     def inner_step(self, report: StepReport) -> synchronizer_pb2.InnerStep:

@@ -11,23 +11,18 @@ import asyncio
 import contextlib
 import logging
 from collections.abc import AsyncGenerator
+from functools import partial
 from typing import Final
 
-from decoupled_diloco.codecs import Stager
-from decoupled_diloco.codecs.base import Payload
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.fault_points import FaultPoint, crosses_half, reach
-from decoupled_diloco.rpc.wire import (
-    INNER_STATE_CODEC,
-    incarnation_to,
-    inner_state_limit,
-    malformed,
-)
+from decoupled_diloco.rpc.wire import incarnation_to, inner_state_limit, malformed
 from decoupled_diloco.v1 import synchronizer_pb2
 from learner_client.core.retry import RECOVERY_ATTEMPTS, REJOIN
-from learner_client.model.inner_state import InnerState, Repairable, decode_state
+from learner_client.model.inner_state import DisposableState, InnerState, Repairable
 from learner_client.state.grants import Grant
 from learner_client.sync.link import Link
+from learner_client.sync.state_transfer import IncomingState
 from learner_client.sync.watcher import Watcher
 
 _LOG = logging.getLogger("learner_client")
@@ -48,8 +43,8 @@ _NOT_RETRIED: Final = frozenset({Reason.NO_DONOR, Reason.UNIMPLEMENTED})
 class Recoverer:
     """Fetches a peer's inner state once, then lets training start.
 
-    Attempts are limited in number and duration. If all fail, training starts with only the
-    published parameters.
+    Attempts are limited in number, and each ends when it stops making progress. If all fail,
+    training starts with only the published parameters.
 
     Args:
         link: the learner's connection and shared state.
@@ -64,6 +59,7 @@ class Recoverer:
         self._held = asyncio.Event()
         self._is_over = False
         self._num_attempts = 0
+        self._writing: asyncio.Future[None] | None = None
 
     def may_train(self) -> bool:
         """Records that every fragment is held, and returns whether training may start."""
@@ -82,11 +78,14 @@ class Recoverer:
         if not grant.seed:  # The seeding learner is the first, so it has no peer.
             await self._held.wait()
             failure = await self._recover(grant)
+        if self._writing is not None:  # Training must not start while the model is being written.
+            await asyncio.gather(self._writing, return_exceptions=True)
         self._is_over = True
         learner_id = self._link.identity.learner_id
         if failure is not None:
+            had_peer = self._num_attempts > 1 or "donor" in failure.details
             _LOG.log(
-                logging.INFO if failure.reason in _NOT_RETRIED else logging.WARNING,
+                logging.WARNING if had_peer or failure.reason not in _NOT_RETRIED else logging.INFO,
                 "%s: starting with only the published parameters: %s",
                 learner_id,
                 failure,
@@ -105,74 +104,97 @@ class Recoverer:
             )
             self._num_attempts += 1  # A lost session counts too, so that recovery always ends.
             try:
-                header, payload = await self._receive(grant)
+                await self._attempt(grant)
             except DilocoError as error:
                 if error.reason in _SESSION_LOST:
                     raise
-                failure = error
+                # A copy without the traceback, whose frames hold the tensors received so far.
+                failure = DilocoError(error.reason, error.message)
+                failure.details = error.details
             else:
-                failure_here = await self._restore(payload)
-                if failure_here is None:
-                    self._link.exchange.trace.recovered(header)
-                    self._log_recovered(header.donor_id, payload)
-                    return None
-                failure = failure_here
+                return None
             if failure.reason in _NOT_RETRIED:
                 break
             _LOG.info("%s: recovery failed: %s", self._link.identity.learner_id, failure)
         return failure
 
-    def _log_recovered(self, donor: str, payload: Payload) -> None:
+    async def _attempt(self, grant: Grant) -> None:
+        """Receives and restores one peer's state.
+
+        Raises:
+            DilocoError: the attempt failed, and nothing was restored.
+        """
+        header, state = await self._receive(grant)
+        await self._restore(state)
+        self._link.exchange.trace.recovered(header)
         _LOG.info(
             "%s: has the inner state of %s, %d bytes",
             self._link.identity.learner_id,
-            donor,
-            len(payload),
+            header.donor_id,
+            header.encoding.payload_bytes,
         )
 
-    async def _restore(self, payload: Payload) -> DilocoError | None:
-        """Restores a peer's payload. Any error is returned, and fails only this attempt."""
-        layout = self._link.exchange.layout
+    async def _write_published(self, before: asyncio.Future[None] | None) -> None:
+        """Writes the published weights into the model, as they are when a donor starts to send.
+
+        The donor's weight copies match those weights. Later updates then shift the restored copies
+        by as much as the run has moved during the transfer.
+        """
+        if before is not None:
+            await asyncio.gather(before, return_exceptions=True)
+        link, layout = self._link, self._link.exchange.layout
         assert layout is not None, "joined"
-        published = [(x, self._watcher.vector(x.index)) for x in layout.fragments]
+        for fragment in layout.fragments:
+            if (vector := self._watcher.vector(fragment.index)) is not None:
+                await link.runtime.offload(
+                    partial(link.parameters.write_fragment, fragment, vector)
+                )
+                link.exchange.join_progress.advance()
+
+    async def _restore(self, state: DisposableState) -> None:
+        """Restores a peer's state. Every failure is raised as a ``DilocoError``."""
+        inner = self._inner_state
 
         def restore() -> None:
-            state, inner = decode_state(payload), self._inner_state
             if not state and not (isinstance(inner, Repairable) and inner.is_stateless()):
                 raise DilocoError(
                     Reason.LAYOUT_MISMATCH,
                     "the donor has trained but sent an empty optimizer state; its optimizer keeps "
                     "the state where the library cannot see it, so pass an inner_state of your own",
                 )
-            # Write the weights first. The donor's weight copies match the published weights, and
-            # overwriting the initial weights afterwards would shift those copies.
-            for fragment, vector in published:
-                if vector is not None:
-                    self._link.parameters.write_fragment(fragment, vector)
-            inner.restore(state)
+            with self._link.exchange.join_progress.tracking():
+                inner.restore(state)
 
+        writing, self._writing = self._writing, None
+        assert writing is not None, "a header has arrived"
         try:
+            await writing
             await self._link.runtime.offload(restore)
-        except DilocoError as error:
-            return error
         except Exception as error:
+            state.clear()
+            if isinstance(error, DilocoError):
+                raise
             _LOG.exception("%s: inner state not restored", self._link.identity.learner_id)
-            return DilocoError(Reason.INTERNAL, f"{type(error).__name__}: {error}; see the log")
-        return None
+            raise DilocoError(
+                Reason.INTERNAL, f"{type(error).__name__}: {error}; see the log"
+            ) from None
 
-    async def _receive(self, grant: Grant) -> tuple[synchronizer_pb2.RecoverHeader, Payload]:
-        """Returns the donor's header and its payload, verified by digest.
+    async def _receive(
+        self, grant: Grant
+    ) -> tuple[synchronizer_pb2.RecoverHeader, DisposableState]:
+        """Returns the donor's header and its state, verified by digest.
 
         Raises:
             DilocoError: the transfer failed.
         """
-        header, stager, payload_bytes = synchronizer_pb2.RecoverHeader(), None, 0
-        limit_s = _PATIENCE * grant.settings.push_timeout_s
-        requests = self._requests(grant)
-        async with contextlib.aclosing(self._link.transport.recover(requests)) as responses:
+        link, layout, settings = self._link, self._link.exchange.layout, grant.settings
+        assert layout is not None, "joined"
+        header, incoming = synchronizer_pb2.RecoverHeader(), None
+        limit_s = _PATIENCE * settings.push_timeout_s
+        async with contextlib.aclosing(link.transport.recover(self._requests(grant))) as responses:
             while True:
                 try:
-                    async with self._link.runtime.limit(limit_s):
+                    async with link.runtime.limit(limit_s):
                         response = await anext(responses, None)
                 except TimeoutError:
                     raise DilocoError(
@@ -180,31 +202,25 @@ class Recoverer:
                     ) from None
                 if response is None:
                     break
-                if response.WhichOneof("kind") == "header":
-                    header, stager = response.header, self._stager(response.header)
-                    payload_bytes = response.header.encoding.payload_bytes
-                elif stager is None:
+                link.exchange.join_progress.advance()
+                kind = response.WhichOneof("kind")
+                if kind == "waiting":
+                    continue
+                if kind == "header":
+                    header = response.header
+                    incoming = IncomingState(header.encoding, inner_state_limit(layout))
+                    self._writing = asyncio.ensure_future(self._write_published(self._writing))
+                elif incoming is None:
                     raise malformed("inner state came without a header")
                 else:
                     chunk = response.chunk
                     data = chunk.data  # every access copies
-                    if crosses_half(chunk.offset_bytes, len(data), payload_bytes):
+                    if crosses_half(chunk.offset_bytes, len(data), header.encoding.payload_bytes):
                         reach(FaultPoint.MID_RECOVERY)
-                    stager.add(chunk.offset_bytes, data)
-        if stager is None:
+                    incoming.add(chunk.offset_bytes, data)
+        if incoming is None:
             raise DilocoError(Reason.TRUNCATED, "the recovery ended without a header")
-        return header, stager.finish()
-
-    def _stager(self, header: synchronizer_pb2.RecoverHeader) -> Stager:
-        layout = self._link.exchange.layout
-        assert layout is not None, "joined"
-        encoding = header.encoding
-        if encoding.codec != INNER_STATE_CODEC:
-            raise DilocoError(
-                Reason.CODEC_MISMATCH,
-                f"inner state is encoded as {encoding.codec[:40]!r}, not {INNER_STATE_CODEC}",
-            )
-        return Stager(encoding.payload_bytes, encoding.digest, inner_state_limit(layout))
+        return header, incoming.finish()
 
     async def _requests(
         self, grant: Grant
@@ -217,5 +233,6 @@ class Recoverer:
             learner_id=self._link.identity.learner_id,
             incarnation=incarnation_to(grant.incarnation),
             clock=clock,
+            accepts_waiting=True,
         )
         yield synchronizer_pb2.RecoverRequest(hello=hello)

@@ -20,6 +20,7 @@ from decoupled_diloco.codecs import CHUNK_BYTES, Payload
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from decoupled_diloco.v1 import types_pb2
+from learner_client.core.progress import ProgressMeter
 from learner_client.sync.push_messages import send
 from learner_client.transport.base import Transport
 from learner_client.transport.tasks import cancel
@@ -54,9 +55,17 @@ class Routes:
         name: the learner, for log lines.
         leader: the transport to the leader.
         dial: opens a transport to an address from the leader, or raises if that is not allowed.
+        arrivals: advances when a watch gets further into a fragment than any before it.
     """
 
-    def __init__(self, name: str, leader: Transport, dial: Callable[[str], Transport]) -> None:
+    def __init__(
+        self,
+        name: str,
+        leader: Transport,
+        dial: Callable[[str], Transport],
+        arrivals: ProgressMeter | None = None,
+    ) -> None:
+        self._arrivals = arrivals or ProgressMeter()
         self._name, self._leader, self._dial = name, leader, dial
         self._routes: dict[str, _Route] = {}
         self._pushing: dict[tuple[str, int], asyncio.Event] = {}
@@ -125,6 +134,16 @@ class Routes:
             DilocoError: also TRUNCATED if an update is no longer stored. The caller should watch
                 again.
         """
+        fragment = 0
+        async with aclosing(self._watch(request)) as responses:
+            async for response in responses:
+                if response.HasField("header"):
+                    fragment = response.header.fragment
+                elif response.HasField("chunk"):
+                    self._arrivals.reach(fragment, response.chunk.offset_bytes)
+                yield response
+
+    async def _watch(self, request: pb.WatchRequest) -> AsyncGenerator[pb.WatchResponse, None]:
         request.fetches = True
         async with aclosing(self._leader.watch(request)) as responses:
             async for response in responses:

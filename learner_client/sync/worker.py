@@ -150,7 +150,12 @@ class Worker:
             exchange=self._exchange,
             parameters=self._parameters,
             transport=self._search.transport,
-            routes=Routes(self._identity.learner_id, self._search.transport, self._search.dial),
+            routes=Routes(
+                self._identity.learner_id,
+                self._search.transport,
+                self._search.dial,
+                self._exchange.join_progress,
+            ),
             runtime=self._runtime,
         )
         work = self._loop.create_task(self._serve(link))
@@ -271,6 +276,7 @@ class Worker:
                 self._parameters.read_fragment(fragment, vector)
             if not await pusher.seed(fragment.index, vector, grant):
                 break
+            self._exchange.join_progress.reach("seed", fragment.index)
         self._exchange.on_event(Event.SEEDED)
 
     async def _report(self, link: Link, grant: Grant, pusher: Pusher) -> None:

@@ -125,7 +125,7 @@ class RunSettings:
     )
     keep_snapshots: int = setting(2, "number of complete snapshots to keep")
     snapshot_timeout_s: float = setting(
-        300.0, "maximum wait for a learner's checkpoint during a snapshot"
+        300.0, "maximum wait for progress of a learner's checkpoint during a snapshot"
     )
     push_floor_s: float = setting(1.0, "lower bound of the adaptive push deadline")
     push_timeout_s: float = setting(60.0, "upper bound of the adaptive push deadline")
@@ -173,6 +173,11 @@ class RunSettings:
         Release 0.1.0 does not know ``auto``. Until the layout is fixed, its default stands in.
         """
         return replace(self, strategy=str(strategy)) if self.strategy == AUTO else self
+
+    @property
+    def recovery_notice_s(self) -> float:
+        """Seconds between the messages that show a peer recovery alive while no state flows."""
+        return min(self.heartbeat_interval_s, self.push_timeout_s / 4)
 
     def check_owners(self) -> None:
         """Raises UsageError (CONFIG_CONFLICT) where only the leader can sum this run's rounds."""

@@ -306,18 +306,20 @@ class RecoveryAsked:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class DonationProgressed:
-    """More of a donor's inner state arrived.
+    """More of a donor's inner state arrived, or the donor reported that it is copying.
 
     Attributes:
         learner_id: the donor.
         is_blocked: True if the transfer is waiting for the recipient to read.
         is_whole: True if the donor has sent everything.
+        is_copying: True if the donor has nothing to send yet.
     """
 
     recovery_id: str
     learner_id: str
     is_blocked: bool = False
     is_whole: bool = False
+    is_copying: bool = False
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -343,6 +345,19 @@ class SnapshotRecorded:
     incarnation: Incarnation
     global_step: int
     missing: str = ""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class SnapshotProgressed:
+    """A learner has copied or written more of its checkpoint for the pending snapshot.
+
+    Attributes:
+        progress: the learner's own count, which changes with every advance.
+    """
+
+    learner_id: str
+    incarnation: Incarnation
+    progress: int
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -375,7 +390,9 @@ class Tick:
 MembershipEvent = LearnerJoined | StreamOpened | StreamClosed | LearnerLeft
 PushEvent = PullDeclined | PushOpened | PushProgressed | PushStaged | PushFailed
 RecoveryEvent = RecoveryAsked | DonationProgressed | DonationFailed | RecoveryEnded
-SnapshotEvent = SnapshotWanted | SnapshotRecorded | SnapshotKept | SnapshotFailed
+SnapshotEvent = (
+    SnapshotWanted | SnapshotProgressed | SnapshotRecorded | SnapshotKept | SnapshotFailed
+)
 Event = (
     MembershipEvent
     | LearnerDrained

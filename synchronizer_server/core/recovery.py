@@ -1,8 +1,8 @@
 """Learner recovery: copying inner state from a donor to a recipient (paper 7.2).
 
 The shell relays the bytes. This module chooses the donor, limits each donor to one recipient at a
-time, and replaces a donor that fails. It cancels a recovery once more than ``sync_interval`` global
-steps have passed.
+time, and replaces a donor that fails. A recovery may take any time, and is late only when it
+stops making progress.
 """
 
 from __future__ import annotations
@@ -50,6 +50,7 @@ class Recovery:
         tried: ids of all donors asked so far.
         due_at: deadline for the next progress, seconds.
         is_blocked: True while the bytes wait for the recipient.
+        is_copying: True once the current donor has started to copy.
     """
 
     recovery_id: str
@@ -63,6 +64,7 @@ class Recovery:
     tried: list[str] = field(default_factory=list)
     due_at: float = 0.0
     is_blocked: bool = False
+    is_copying: bool = False
 
 
 class RecoveryTracker:
@@ -143,10 +145,13 @@ class RecoveryTracker:
         recovery = self._recoveries.get(event.recovery_id)
         if recovery is None or not _is_donor(recovery, event.learner_id):
             return
+        recovery.due_at = now + self._limit_s(event.learner_id)
+        if event.is_copying:
+            recovery.is_copying = True
+            return
         is_whole = event.is_whole or recovery.phase is Phase.DELIVERING
         recovery.phase = Phase.DELIVERING if is_whole else Phase.SENDING
         recovery.is_blocked = event.is_blocked or is_whole
-        recovery.due_at = now + self._limit_s(event.learner_id)
 
     # -- decisions ---------------------------------------------------------------------------------
 
@@ -159,7 +164,7 @@ class RecoveryTracker:
         num_passed = state.committed - recovery.committed
         if refusal is not None:
             self._end(recovery, *refusal)
-        elif num_passed > state.settings.sync_interval:
+        elif not state.recovery_by_progress and num_passed > state.settings.sync_interval:
             self._end(
                 recovery,
                 Reason.RECOVERY_VOID,
@@ -193,7 +198,7 @@ class RecoveryTracker:
         recovery.donor = (donor.learner_id, donor.incarnation)
         recovery.tried.append(donor.learner_id)
         recovery.phase = Phase.ASKED
-        recovery.is_blocked = False
+        recovery.is_blocked = recovery.is_copying = False
         recovery.due_at = now + self._limit_s(donor.learner_id)
         self._num_given[donor.learner_id] += 1
         self._state.effects.append(
@@ -230,11 +235,18 @@ class RecoveryTracker:
         return _is_donor(recovery, learner_id) and recovery.phase is not Phase.DELIVERING
 
     def _limit_s(self, donor_id: str) -> float:
-        """Time allowed without progress: a push's limit plus time to finish the inner step."""
+        """Time allowed without progress: a push's limit plus time to finish the inner step.
+
+        Its floor leaves room for a copying donor's notices, which come at the pace of heartbeats.
+        """
         donor = self._state.roster.find(donor_id)
         transfer_s = donor.transfer_s if donor is not None else None
         step_s = (donor.step_s if donor is not None else None) or 0.0
-        return self._state.pace.push_limit_s(transfer_s) + self._state.settings.overlap * step_s
+        state = self._state
+        limit_s = state.pace.push_limit_s(transfer_s) + state.settings.overlap * step_s
+        if not state.recovery_by_progress:
+            return limit_s
+        return max(limit_s, min(state.settings.heartbeat_timeout_s, state.settings.push_timeout_s))
 
     def _why_none(self, recovery: Recovery) -> str:
         if recovery.tried:
@@ -270,6 +282,8 @@ def _detail(recovery: Recovery) -> str:
     if recovery.donor is None:
         return "every possible donor is busy with another recovery"
     donor = recovery.donor[0]
+    if recovery.phase is Phase.ASKED and recovery.is_copying:
+        return f"{donor} is copying its inner state"
     if recovery.phase is Phase.ASKED:
         return f"{donor} copies its inner state at its next inner step"
     if recovery.phase is Phase.DELIVERING or recovery.is_blocked:

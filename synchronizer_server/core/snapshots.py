@@ -28,10 +28,11 @@ class PendingSnapshot:
     Attributes:
         global_step: its cut, S.
         begun_at: when record S was published, seconds.
-        deadline: learners that have not confirmed a checkpoint by then are left out, seconds.
+        deadline: learners that have reported no progress by then are left out, seconds.
         awaited: incarnation of every learner whose checkpoint is outstanding.
         recorded: incarnation of every learner that has written its checkpoint.
         left_out: the reason why each other learner is missing.
+        progress: the newest progress count of each learner, and when it arrived, seconds.
         keeping: True once its manifest is being written.
     """
 
@@ -41,7 +42,19 @@ class PendingSnapshot:
     awaited: dict[str, Incarnation]
     recorded: dict[str, Incarnation] = field(default_factory=dict)
     left_out: dict[str, str] = field(default_factory=dict)
+    progress: dict[str, tuple[int, float]] = field(default_factory=dict)
     keeping: bool = False
+
+    def deadline_of(self, learner_id: str) -> float:
+        """When a learner is left out, seconds. Each advance restarts the time that it has."""
+        if learner_id not in self.progress:
+            return self.deadline
+        return self.progress[learner_id][1] + (self.deadline - self.begun_at)
+
+    def is_advance(self, learner_id: str, progress: int) -> bool:
+        """Whether an awaited learner's progress count differs from its last one."""
+        last, _ = self.progress.get(learner_id, (0, 0.0))
+        return learner_id in self.awaited and progress not in {0, last}
 
 
 class Snapshots:
@@ -92,6 +105,8 @@ class Snapshots:
         match event:
             case ev.SnapshotWanted():
                 self.wanted = True
+            case ev.SnapshotProgressed():
+                self._progressed(event, now)
             case ev.SnapshotRecorded():
                 self._recorded(event, now)
             case ev.SnapshotKept():
@@ -137,7 +152,7 @@ class Snapshots:
         silent = [
             x.last_seen_at + self._silence_s for x in learners if x is not None and not x.live
         ]
-        return [pending.deadline, *silent]
+        return [*map(pending.deadline_of, pending.awaited), *silent]
 
     # -- helpers -----------------------------------------------------------------------------------
 
@@ -150,7 +165,7 @@ class Snapshots:
         return (global_step // every + 1) * every if every else None
 
     def _bound_s(self) -> float:
-        """Time allowed for checkpoints; based on measurements after the first snapshot."""
+        """Time allowed without progress; based on measurements after the first snapshot."""
         settings = self._state.settings
         if self._longest_s is None:
             return settings.snapshot_timeout_s
@@ -162,6 +177,13 @@ class Snapshots:
             self._silence_s,
         )
         return min(measured, settings.snapshot_timeout_s)
+
+    def _progressed(self, event: ev.SnapshotProgressed, now: float) -> None:
+        pending = self.pending
+        if pending is None or pending.awaited.get(event.learner_id) != event.incarnation:
+            return
+        if pending.is_advance(event.learner_id, event.progress):
+            pending.progress[event.learner_id] = (event.progress, now)
 
     def _recorded(self, event: ev.SnapshotRecorded, now: float) -> None:
         pending = self.pending
@@ -185,9 +207,12 @@ class Snapshots:
         if not learner.live and now >= learner.last_seen_at + self._silence_s:
             return str(learner.state)
         assert self.pending is not None, "asked while one is pending"
-        if now >= self.pending.deadline:
-            return f"no checkpoint within {self.pending.deadline - self.pending.begun_at:.1f} s"
-        return None
+        if now < self.pending.deadline_of(learner_id):
+            return None
+        bound_s = self.pending.deadline - self.pending.begun_at
+        if learner_id in self.pending.progress:
+            return f"its checkpoint made no progress for {bound_s:.1f} s"
+        return f"no checkpoint within {bound_s:.1f} s"
 
     def _has_given_back(self, learner_id: str, incarnation: Incarnation) -> bool:
         """Whether the learner's data was reclaimed, and so may be in another checkpoint too."""

@@ -86,6 +86,8 @@ class CoreState:
         quarantine: failure counts and quarantines.
         norm_bound_follows: False only in the replay of a tape from a version whose bound on norms
             did not follow the fleet.
+        recovery_by_progress: False only in the replay of a tape from a version that ended a peer
+            recovery after H global steps.
         now: time of the current event, seconds.
         rounds: rounds in flight, oldest first.
         last_opened: t of the newest round.
@@ -123,6 +125,7 @@ class CoreState:
     scale: NormScale
     quarantine: Quarantine
     norm_bound_follows: bool = True
+    recovery_by_progress: bool = True
     now: float = 0.0
     rounds: list[Round] = field(default_factory=list)
     last_opened: int = 0

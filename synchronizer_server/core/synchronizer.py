@@ -249,6 +249,7 @@ class SynchronizerCore:
                 self._recoveries.take(event, now)
             case (
                 ev.SnapshotWanted()
+                | ev.SnapshotProgressed()
                 | ev.SnapshotRecorded()
                 | ev.SnapshotKept()
                 | ev.SnapshotFailed()

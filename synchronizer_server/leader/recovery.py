@@ -80,8 +80,11 @@ class Relay:
 
     # -- the recipient's side --------------------------------------------------------------------
 
-    async def messages(self) -> AsyncIterator[pb.RecoverResponse]:
+    async def messages(self, keep_alive_s: float | None) -> AsyncIterator[pb.RecoverResponse]:
         """Yields headers and chunks until the state is complete. A new header restarts it.
+
+        Args:
+            keep_alive_s: seconds of silence after which ``Waiting`` is yielded. None never does.
 
         Raises:
             DilocoError: the recovery failed.
@@ -99,7 +102,11 @@ class Relay:
                 return
             else:
                 self._news.clear()
-                await self._news.wait()
+                try:
+                    async with asyncio.timeout(keep_alive_s):
+                        await self._news.wait()
+                except TimeoutError:
+                    yield pb.RecoverResponse(waiting=pb.Waiting())
 
     # -- the donor's side ------------------------------------------------------------------------
 
@@ -217,14 +224,18 @@ class RecoveryRelay:
             case fx.DropDonor():
                 self._drop(relay, effect)
             case fx.EndRecovery():
-                relay.end(DilocoError(effect.reason, effect.message))
+                # The detail lets the recipient tell a failed donor from the lack of a trained peer.
+                details = {"donor": relay.donation.learner_id} if relay.donation else {}
+                relay.end(DilocoError(effect.reason, effect.message, **details))
 
     def _ask(self, relay: Relay, effect: fx.AskDonor) -> None:
         logger.info("%s recovers from %s", effect.recipient_id, effect.learner_id)
         self._journal.write("recovery", learner_id=effect.recipient_id, donor=effect.learner_id)
         relay.ask(Donation(effect.learner_id, effect.incarnation, effect.known_global_steps))
         donate = pb.Donate(
-            recovery_id=effect.recovery_id, known_global_steps=effect.known_global_steps
+            recovery_id=effect.recovery_id,
+            known_global_steps=effect.known_global_steps,
+            accepts_pending=True,
         )
         self._send_to(effect.learner_id, effect.incarnation, pb.ReportResponse(donate=donate))
 

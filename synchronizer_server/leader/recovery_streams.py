@@ -39,9 +39,11 @@ async def serve_recipient(
                 known_global_steps=known,
             )
         )
-        async for message in relay.messages():
+        interval_s = engine.core.state.settings.recovery_notice_s
+        async for message in relay.messages(interval_s if hello.accepts_waiting else None):
             yield message
-            _progressed(engine, relay)
+            if not message.HasField("waiting"):
+                _progressed(engine, relay)
         outcome = None
     finally:
         engine.relays.close(relay, relay.error or outcome)
@@ -111,17 +113,17 @@ async def _relay(
     hello: pb.RecoverHello,
     requests: AsyncIterator[pb.RecoverRequest],
 ) -> None:
+    iterator = aiter(requests)
+    if hello.pending:
+        hello = await _final_hello(engine, relay, donation, iterator)
     _check(engine, donation, hello)
     header = pb.RecoverHeader(
         donor_id=donation.learner_id, clock=hello.clock, encoding=hello.encoding
     )
     await _offer(engine, relay, donation, pb.RecoverResponse(header=header))
     expected, num_bytes = hello.encoding.payload_bytes, 0
-    iterator = aiter(requests)
     while num_bytes < expected:
-        request = await first_of(anext(iterator, None), donation.over)
-        if donation.over.done():
-            raise donation.over.result()
+        request = await _next_request(iterator, donation)
         if request is None:
             raise DilocoError(
                 Reason.TRUNCATED, f"inner state ends at byte {num_bytes} of {expected}"
@@ -132,6 +134,36 @@ async def _relay(
     donation.end(DilocoError(Reason.RECOVERY_VOID, "everything was sent"))
     relay.mark_whole()
     _progressed(engine, relay)
+
+
+async def _next_request(
+    requests: AsyncIterator[pb.RecoverRequest], donation: Donation
+) -> pb.RecoverRequest | None:
+    """Returns the donor's next message, or None at the end. Raises if the donation is over."""
+    request = await first_of(anext(requests, None), donation.over)
+    if donation.over.done():
+        raise donation.over.result()
+    return request
+
+
+async def _final_hello(
+    engine: Engine, relay: Relay, donation: Donation, requests: AsyncIterator[pb.RecoverRequest]
+) -> pb.RecoverHello:
+    """Reports a donor's notices to the core until the hello that describes its copy arrives."""
+    while (request := await _next_request(requests, donation)) is not None:
+        if request.HasField("hello") and not request.hello.pending:
+            if engine.deps.tape is not None:
+                trace = request.hello.trace
+                engine.deps.tape.on_trace(donation.learner_id, donation.incarnation, trace)
+            return request.hello
+        if not request.HasField("copying"):
+            raise malformed("a pending hello is followed by neither a notice nor the final hello")
+        engine.handle(
+            ev.DonationProgressed(
+                recovery_id=relay.recovery_id, learner_id=donation.learner_id, is_copying=True
+            )
+        )
+    raise DilocoError(Reason.TRUNCATED, "the stream ended before the inner state was copied")
 
 
 def _check(engine: Engine, donation: Donation, hello: pb.RecoverHello) -> None:
@@ -158,7 +190,7 @@ def _check(engine: Engine, donation: Donation, hello: pb.RecoverHello) -> None:
 
 def _chunk(request: pb.RecoverRequest, offset: int, expected: int) -> types_pb2.Chunk:
     if request.WhichOneof("kind") != "chunk":
-        raise malformed("a recovery stream has more than one hello")
+        raise malformed("only chunks may follow the hello that describes the inner state")
     chunk = request.chunk
     size = len(chunk.data)  # every access copies
     if not 0 < size <= CHUNK_BYTES or chunk.offset_bytes != offset:

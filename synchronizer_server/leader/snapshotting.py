@@ -90,7 +90,7 @@ class SnapshotCoordinator:
         return await asyncio.shield(future)
 
     def on_clock(self, learner_id: str, incarnation: Incarnation, clock: types_pb2.Clock) -> None:
-        """Notifies the core if a learner's clock shows that it has recorded the snapshot."""
+        """Notifies the core if a learner's clock shows its checkpoint written or progressing."""
         core = self._deps.core
         pending = core.snapshots.pending
         if pending is None or clock.term != core.state.term:
@@ -99,6 +99,12 @@ class SnapshotCoordinator:
             self._handle(
                 ev.SnapshotRecorded(
                     learner_id=learner_id, incarnation=incarnation, global_step=clock.snapshot
+                )
+            )
+        elif pending.is_advance(learner_id, progress := clock.checkpoint_progress):
+            self._handle(
+                ev.SnapshotProgressed(
+                    learner_id=learner_id, incarnation=incarnation, progress=progress
                 )
             )
 

@@ -32,6 +32,7 @@ def term_record(state: CoreState) -> TapeRecord:
         versions=[version_to(x) for x in state.lineage.vector()],
         quorum=state.quorum,
         norm_bound_follows=state.norm_bound_follows,
+        recovery_by_progress=state.recovery_by_progress,
     )
     return TapeRecord(at=state.now, term=term)
 

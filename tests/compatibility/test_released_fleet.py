@@ -41,8 +41,8 @@ def sources(tmp_path_factory) -> dict[str, Source]:
         pytest.skip(f"needs commit {COMMIT} in the git history (git fetch --unshallow): {error}")
 
 
-def prepare(source: Source, folder: Path) -> Path:
-    (folder / "fleet.toml").write_text(SETTINGS)
+def prepare(source: Source, folder: Path, settings: str = SETTINGS) -> Path:
+    (folder / "fleet.toml").write_text(settings)
     arguments = ("prepare", "--run-dir", "run", "--config", "fleet.toml")
     source.run("diloco_fleet.cli", *arguments, folder=folder)
     return folder / "run"
@@ -67,6 +67,26 @@ def test_own_script_trains_one_model_under_both_versions(sources, synchronizer, 
         assert result["global_step"] == GLOBAL_STEPS
         assert result["loss_after"] < result["loss_before"]
     assert (run / "released.safetensors").read_bytes() == (run / "today.safetensors").read_bytes()
+
+
+@pytest.mark.parametrize("synchronizer", VERSIONS)
+def test_optimizer_state_passes_between_the_versions_both_ways(sources, synchronizer, tmp_path):
+    endless = SETTINGS.replace(f"total_global_steps = {GLOBAL_STEPS}", "total_global_steps = 0")
+    alone = endless.replace("quorum = 2", "startup_wait_s = 0.0\nquorum = 1")
+    alone = alone.replace("num_learners = 2", "num_learners = 3")
+    run = prepare(sources[synchronizer], tmp_path, alone.replace("interval = 4", "interval = 24"))
+    chain = {"first": "released", "second": "today", "third": "released"}
+    with contextlib.ExitStack() as stack:
+        address, _ = stack.enter_context(stored.serving(sources[synchronizer], run))
+        donor = None
+        for name, version in chain.items():
+            script = ("tests.compatibility.peer_loop", address, name)
+            learner = stack.enter_context(sources[version].start(*script, log=run / name))
+            learner.wait_until((run / f"{name}.trained").exists)
+            if donor is not None:
+                donor.popen.kill()
+            donor = learner
+    assert len({(run / f"{name}.safetensors").read_bytes() for name in chain}) == 1
 
 
 @pytest.mark.parametrize("synchronizer", VERSIONS)

@@ -158,7 +158,21 @@ def test_donors_that_never_step_are_not_waited_for_without_end(caplog):
         await train(fleet, 2, 0, 1, 2)
 
     play(story)
-    assert "starting with only the published parameters" in caplog.text
+    (line,) = [r for r in caplog.records if "learner-2: starting with only" in r.getMessage()]
+    assert line.levelname == "WARNING"
+
+
+def test_a_donor_that_was_replaced_does_not_copy_in_vain():
+    async def story(fleet: ScriptedFleet) -> None:
+        await begin(fleet, 0, 1)
+        copies = []
+        fleet.learners[0].inner_state.capture = lambda: copies.append(1) or {}
+        await fleet.apply(Join(learner=2))
+        await fleet.apply(Advance(seconds=100.0))
+        await train(fleet, 2, 0, 1, 2)
+        assert copies == []
+
+    play(story)
 
 
 def test_a_state_that_does_not_fit_is_tried_again_and_then_given_up(caplog):

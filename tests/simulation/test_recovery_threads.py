@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import threading
+import time
 from collections.abc import Mapping
 
 import pytest
@@ -11,7 +12,9 @@ import torch
 from torch import nn
 
 from decoupled_diloco.errors import UsageError
+from decoupled_diloco.settings import RunSettings
 from learner_client import Learner, OptimizerState
+from learner_client.core.progress import note_progress
 from learner_client.transport.calls import num_calls
 from tests.support.synchronizer.fake_learner import Fleet, make_settings, serving
 
@@ -49,8 +52,7 @@ class Trainee:
             address=fleet.address,
             learner_id=name,
             inner_state=self.inner,
-            join_timeout_s=20.0,
-            **changes,
+            **({"join_timeout_s": 20.0} | changes),
         )
         self.stop = threading.Event()
         self.calls_in_training = -1
@@ -95,6 +97,44 @@ async def test_the_donor_copies_between_two_steps_and_its_training_makes_no_call
     assert last == copied["optimizer.1.weight.step"] + 3
     assert donor.calls_in_training == new.calls_in_training == 0
     assert num_calls() > 0
+
+
+def impatient() -> RunSettings:
+    """Settings under which every fixed deadline of a recovery passes within 1.5 s."""
+    limits = {"push_floor_s": 0.3, "push_timeout_s": 0.6, "heartbeat_timeout_s": 0.7}
+    return make_settings(
+        num_learners=2, num_fragments=3, sync_interval=3, overlap=1, startup_wait_s=0.1,
+        heartbeat_interval_s=0.05, **limits,
+    )  # fmt: skip
+
+
+@pytest.mark.parametrize("progresses", [True, False])
+async def test_a_long_copy_is_awaited_only_while_it_progresses(progresses: bool) -> None:
+    async with serving(settings=impatient()) as fleet:
+        donor = Trainee(fleet, "donor")
+        new = Trainee(fleet, "new", recover="peer", join_timeout_s=1.0)
+        capture, is_released = donor.inner.capture, threading.Event()
+
+        def capture_slowly() -> dict[str, torch.Tensor]:
+            until = time.monotonic() + 2.0
+            while progresses and time.monotonic() < until and not is_released.wait(0.05):
+                note_progress()
+            if not progresses:
+                is_released.wait()
+            return capture()
+
+        donor.inner.capture = capture_slowly
+        training = asyncio.create_task(asyncio.to_thread(donor.run))
+        try:
+            await fleet.committed_is(3)
+            await asyncio.to_thread(new.run, 1)
+        finally:
+            is_released.set()
+            donor.stop.set()
+            await training
+    assert len(donor.inner.captured) == 1
+    assert len(new.inner.restored) == progresses
+    assert new.num_steps == 1
 
 
 async def test_a_learner_trains_without_a_donor() -> None:

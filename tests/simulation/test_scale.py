@@ -109,10 +109,10 @@ def test_scavenged_learners_recover_from_peers_and_contribute_at_night_only() ->
     assert outcome.availability.goodput == pytest.approx(1 - 4 * 10 / 2000, abs=0.002)
 
 
-def test_inner_state_that_takes_more_than_h_rounds_is_given_up() -> None:
+def test_inner_state_that_takes_more_than_h_rounds_still_arrives() -> None:
     [(seconds, from_peer)] = play(scavenged=1, day=50.0, night=1e3, link=1e9).recoveries
-    assert not from_peer
-    assert seconds == pytest.approx(48 + 3 * 25 * 2, abs=4)
+    assert from_peer
+    assert seconds == pytest.approx(96e9 / (1e9 - 16e9 / 48), abs=1)
 
 
 @pytest.mark.parametrize("seed", range(10))

@@ -22,8 +22,7 @@ def usual_recovery_s(model: FleetModel, run: RunSettings) -> float:
     """Returns the seconds that a `Recovery` takes if a donor is free and rounds keep their pace."""
     bit_s = model.params / _free_bits_per_s(model, run)
     inner_s = INNER_STATE_BITS * bit_s if run.num_learners + model.scavenged > 1 else 0.0
-    void_s = (run.sync_interval + 1) * model.step * max(run.sync_interval / run.num_fragments, 1)
-    return PARAMETER_BITS * bit_s + (inner_s if inner_s < void_s else RECOVERY_ATTEMPTS * void_s)
+    return PARAMETER_BITS * bit_s + inner_s
 
 
 def _free_bits_per_s(model: FleetModel, run: RunSettings) -> float:

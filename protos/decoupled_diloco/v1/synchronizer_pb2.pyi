@@ -767,8 +767,11 @@ class Donate(_message.Message):
 
     RECOVERY_ID_FIELD_NUMBER: _builtins.int
     KNOWN_GLOBAL_STEPS_FIELD_NUMBER: _builtins.int
+    ACCEPTS_PENDING_FIELD_NUMBER: _builtins.int
     recovery_id: _builtins.str
     """Names the recovery; the donor's Recover stream repeats it."""
+    accepts_pending: _builtins.bool
+    """True if the donor may open its stream with a pending hello, before it has a copy."""
     @_builtins.property
     def known_global_steps(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """Global steps, by fragment, that the donor must have applied before it copies its state. The
@@ -780,10 +783,11 @@ class Donate(_message.Message):
         *,
         recovery_id: _builtins.str = ...,
         known_global_steps: _abc.Iterable[_builtins.int] | None = ...,
+        accepts_pending: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["known_global_steps", b"known_global_steps", "recovery_id", b"recovery_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["accepts_pending", b"accepts_pending", "known_global_steps", b"known_global_steps", "recovery_id", b"recovery_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1277,6 +1281,7 @@ class RecoverRequest(_message.Message):
 
     HELLO_FIELD_NUMBER: _builtins.int
     CHUNK_FIELD_NUMBER: _builtins.int
+    COPYING_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def hello(self) -> Global___RecoverHello:
         """Opens the stream."""
@@ -1285,21 +1290,43 @@ class RecoverRequest(_message.Message):
     def chunk(self) -> _types_pb2.Chunk:
         """From a donor: a part of its inner state."""
 
+    @_builtins.property
+    def copying(self) -> Global___Copying:
+        """From a donor, between a pending hello and the final one."""
+
     def __init__(
         self,
         *,
         hello: Global___RecoverHello | None = ...,
         chunk: _types_pb2.Chunk | None = ...,
+        copying: Global___Copying | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["chunk", b"chunk", "hello", b"hello", "kind", b"kind"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["chunk", b"chunk", "copying", b"copying", "hello", b"hello", "kind", b"kind"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["chunk", b"chunk", "hello", b"hello", "kind", b"kind"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["chunk", b"chunk", "copying", b"copying", "hello", b"hello", "kind", b"kind"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_kind: _TypeAlias = _typing.Literal["hello", "chunk"]  # noqa: Y015
+    _WhichOneofReturnType_kind: _TypeAlias = _typing.Literal["hello", "chunk", "copying"]  # noqa: Y015
     _WhichOneofArgType_kind: _TypeAlias = _typing.Literal["kind", b"kind"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_kind) -> _WhichOneofReturnType_kind | None: ...
 
 Global___RecoverRequest: _TypeAlias = RecoverRequest  # noqa: Y015
+
+@_typing.final
+class Copying(_message.Message):
+    """Shows that a donor is copying its inner state. Repeated at least every heartbeat interval."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    def __init__(
+        self,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Copying: _TypeAlias = Copying  # noqa: Y015
 
 @_typing.final
 class RecoverHello(_message.Message):
@@ -1314,12 +1341,18 @@ class RecoverHello(_message.Message):
     ENCODING_FIELD_NUMBER: _builtins.int
     RECOVERY_ID_FIELD_NUMBER: _builtins.int
     TRACE_FIELD_NUMBER: _builtins.int
+    PENDING_FIELD_NUMBER: _builtins.int
+    ACCEPTS_WAITING_FIELD_NUMBER: _builtins.int
     learner_id: _builtins.str
     """Id of the learner."""
     donor: _builtins.bool
     """True for a donor."""
     recovery_id: _builtins.str
     """From a donor: the recovery that it was asked for."""
+    pending: _builtins.bool
+    """From a donor that has no copy yet. A second hello describes the copy, or declines."""
+    accepts_waiting: _builtins.bool
+    """From a recovering learner: true if it understands Waiting."""
     @_builtins.property
     def incarnation(self) -> _types_pb2.Incarnation:
         """Its incarnation."""
@@ -1346,10 +1379,12 @@ class RecoverHello(_message.Message):
         encoding: _types_pb2.Encoding | None = ...,
         recovery_id: _builtins.str = ...,
         trace: _trace_pb2.Trace | None = ...,
+        pending: _builtins.bool = ...,
+        accepts_waiting: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["clock", b"clock", "encoding", b"encoding", "incarnation", b"incarnation", "trace", b"trace"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["clock", b"clock", "donor", b"donor", "encoding", b"encoding", "incarnation", b"incarnation", "learner_id", b"learner_id", "recovery_id", b"recovery_id", "trace", b"trace"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["accepts_waiting", b"accepts_waiting", "clock", b"clock", "donor", b"donor", "encoding", b"encoding", "incarnation", b"incarnation", "learner_id", b"learner_id", "pending", b"pending", "recovery_id", b"recovery_id", "trace", b"trace"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1363,6 +1398,7 @@ class RecoverResponse(_message.Message):
 
     HEADER_FIELD_NUMBER: _builtins.int
     CHUNK_FIELD_NUMBER: _builtins.int
+    WAITING_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def header(self) -> Global___RecoverHeader:
         """Starts the inner state of a donor."""
@@ -1371,21 +1407,43 @@ class RecoverResponse(_message.Message):
     def chunk(self) -> _types_pb2.Chunk:
         """A part of it."""
 
+    @_builtins.property
+    def waiting(self) -> Global___Waiting:
+        """Nothing to relay yet."""
+
     def __init__(
         self,
         *,
         header: Global___RecoverHeader | None = ...,
         chunk: _types_pb2.Chunk | None = ...,
+        waiting: Global___Waiting | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["chunk", b"chunk", "header", b"header", "kind", b"kind"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["chunk", b"chunk", "header", b"header", "kind", b"kind", "waiting", b"waiting"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["chunk", b"chunk", "header", b"header", "kind", b"kind"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["chunk", b"chunk", "header", b"header", "kind", b"kind", "waiting", b"waiting"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_kind: _TypeAlias = _typing.Literal["header", "chunk"]  # noqa: Y015
+    _WhichOneofReturnType_kind: _TypeAlias = _typing.Literal["header", "chunk", "waiting"]  # noqa: Y015
     _WhichOneofArgType_kind: _TypeAlias = _typing.Literal["kind", b"kind"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_kind) -> _WhichOneofReturnType_kind | None: ...
 
 Global___RecoverResponse: _TypeAlias = RecoverResponse  # noqa: Y015
+
+@_typing.final
+class Waiting(_message.Message):
+    """Shows that a recovery is still in progress, as while its donor copies or serves another learner."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    def __init__(
+        self,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Waiting: _TypeAlias = Waiting  # noqa: Y015
 
 @_typing.final
 class RecoverHeader(_message.Message):

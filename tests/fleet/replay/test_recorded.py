@@ -178,6 +178,7 @@ def test_decisions_are_replayed_under_the_norm_rule_of_their_tape(tmp_path):
     asyncio.run(record())
     records = list(Tape(tmp_path))
     assert records[0].term.norm_bound_follows
+    assert records[0].term.recovery_by_progress
     with pytest.raises(DilocoError, match="NORM_BOUND"):
         replay_decisions(records)
     records[0].term.ClearField("norm_bound_follows")

@@ -12,6 +12,7 @@ from decoupled_diloco.errors import UsageError
 from decoupled_diloco.storage.snapshots import SnapshotName, part_name
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from learner_client import Learner
+from learner_client.checkpoint.files import write_slices
 from learner_client.checkpoint.saved_state import SavedState, saved_state_from
 from learner_client.checkpoint.snapshots import SnapshotDirectory
 from learner_client.checkpoint.training_state import TrainingState, load_training_state
@@ -244,3 +245,24 @@ async def test_directory_and_state_go_together() -> None:
     service = ScriptedSynchronizer(make_settings())
     with pytest.raises(UsageError, match="together"):
         make_learner(service, make_model(), snapshots=SnapshotDirectory(Path()))
+
+
+async def test_clocks_report_progress_until_the_checkpoint_is_written(tmp_path, monkeypatch):
+    service, model = ScriptedSynchronizer(make_settings()), make_model()
+    async with with_snapshots(service, model, tmp_path) as learner:
+        exchange, counts = learner._exchange.snapshots, []
+
+        def write_watched(path, slices):
+            write_slices(path, (counts.append(exchange.progress) or x for x in slices))
+
+        monkeypatch.setattr("learner_client.checkpoint.training_state.write_slices", write_watched)
+        await notice(service, learner, 1)
+        with monkeypatch.context() as patch:
+            patch.setattr(exchange, "write", lambda _learner_id: None)
+            assert await reported_snapshot(service, model, learner) == 0
+        assert service.steps[-1].clock.checkpoint_progress > len(model.state_dict())
+        exchange.write(NAME)
+        assert len(counts) > len(model.state_dict())
+        assert counts == sorted(set(counts))
+        assert await reported_snapshot(service, model, learner) == 1
+        assert service.steps[-1].clock.checkpoint_progress == 0

@@ -126,7 +126,7 @@ def test_a_file_that_cannot_be_written_leaves_the_one_before(tmp_path, monkeypat
     def full(*_args, **_kwargs):
         raise OSError(28, "No space left on device")
 
-    monkeypatch.setattr("learner_client.checkpoint.training_state.save_file", full)
+    monkeypatch.setattr("learner_client.checkpoint.training_state.write_slices", full)
     process.train(1)
     with pytest.raises(DilocoError) as refused:
         save_training_state(path, process.capture())

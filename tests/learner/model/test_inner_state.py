@@ -9,7 +9,12 @@ from torch import nn
 from torch.optim.lr_scheduler import LambdaLR
 
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
-from learner_client.model.inner_state import OptimizerState, decode_state, encode_state
+from learner_client.model.inner_state import (
+    DisposableState,
+    OptimizerState,
+    decode_state,
+    encode_state,
+)
 
 
 class Model(nn.Module):
@@ -86,6 +91,39 @@ def test_training_resumes_bit_for_bit_from_a_peer_state(kind, dtype, trained_bef
     for (name, theirs), ours in zip(donor.named_parameters(), model.parameters(), strict=True):
         assert torch.equal(theirs, ours), name
     assert same(state.capture(), donor_state.capture())
+
+
+@pytest.mark.parametrize("kind", OPTIMIZERS)
+@pytest.mark.parametrize("is_disposable", [True, False])
+def test_fresh_optimizer_keeps_the_given_tensors_only_if_they_are_disposable(kind, is_disposable):
+    donor, donor_optimizer, donor_state = build(kind)
+    train(donor, donor_optimizer, 0, 2)
+    model, optimizer, state = build(kind, 1)
+    model.load_state_dict(donor.state_dict())
+    given = donor_state.capture()
+    state.restore(DisposableState(given) if is_disposable else given)
+    addresses = {x.data_ptr() for x in given.values()}
+    kept = [x for slots in optimizer.state.values() for x in slots.values() if torch.is_tensor(x)]
+    # State in another memory format is copied, and so is the state that Adagrad starts with.
+    may_keep = is_disposable and kind != "adagrad"
+    assert [x.data_ptr() in addresses for x in kept] == [
+        may_keep and x.is_contiguous() for x in kept
+    ]
+    train(donor, donor_optimizer, 2, 4)
+    train(model, optimizer, 2, 4)
+    assert same(state.capture(), donor_state.capture())
+
+
+def test_restoring_steps_no_stand_in_of_the_size_of_a_parameter(monkeypatch):
+    donor, donor_optimizer, donor_state = build("adamw")
+    train(donor, donor_optimizer, 0, 1)
+    _, _, state = build("adamw")
+    sizes, zeros_like = [], torch.zeros_like
+    monkeypatch.setattr(
+        torch, "zeros_like", lambda x, **how: sizes.append(x.numel()) or zeros_like(x, **how)
+    )
+    state.restore(donor_state.capture())
+    assert max(sizes) == 4
 
 
 def test_a_capture_names_every_trained_parameter_once_and_shares_no_memory():

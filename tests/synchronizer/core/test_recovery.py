@@ -84,6 +84,14 @@ class Bench(Script):
             found += news(self.report(*names)) + news(self.advance(0.1))
         return found
 
+    def pass_time(self, seconds: float) -> list[str]:
+        """Lets time pass while every learner sends heartbeats."""
+        found: list[str] = []
+        for _ in range(10):
+            found += news(self.advance(seconds / 10))
+            self.heard(*self.lives)
+        return found
+
     def waiting(self) -> dict[str, str]:
         waits = self.core.waits(self.now)
         return {w.subject: w.reason for w, _ in waits if w.subject.startswith("recovery")}
@@ -178,8 +186,7 @@ def test_the_next_donor_is_asked_where_one_fails(how: str) -> None:
         case _:
             if how == "stalls in the middle":
                 bench.progress("for x", "a")
-            found = news(bench.advance(5.0))
-            bench.heard("x")
+            found = bench.pass_time(5.1)
     reason = {"declines": "NO_DONOR", "dies": "LEARNER_GONE", "joins anew": "LEARNER_GONE"}
     dropped = f"take no more from a: {reason.get(how, 'NO_PROGRESS')}"
     assert found[:2] == [dropped, "ask b to give to x"]
@@ -202,8 +209,30 @@ def test_recovery_fails_after_the_maximum_number_of_donors() -> None:
     assert bench.waiting() == {}
 
 
-def test_recovery_is_void_after_more_than_h_global_steps() -> None:
+def test_recovery_that_progresses_outlasts_h_global_steps() -> None:
     bench = Bench("a", "b")
+    bench.up("x")
+    bench.ask("x")
+    for _ in range(3 * bench.settings.sync_interval):
+        assert bench.pass_steps(1, "a", "b") == []
+        bench.progress("for x", "a")
+    assert bench.waiting() == {"recovery of x": "transfer"}
+
+
+def test_copying_donor_is_kept_until_its_notices_stop() -> None:
+    bench = Bench("a", "b")
+    bench.up("x")
+    bench.ask("x")
+    for _ in range(100):
+        assert bench.progress("for x", "a", is_copying=True) == []
+        assert bench.pass_time(bench.settings.heartbeat_interval_s) == []
+    assert bench.waiting() == {"recovery of x": "donor_copy"}
+    assert bench.pass_time(5.0) == ["take no more from a: NO_PROGRESS", "ask b to give to x"]
+
+
+def test_rule_of_old_tapes_voids_a_recovery_after_more_than_h_global_steps() -> None:
+    bench = Bench("a", "b")
+    bench.core.state.recovery_by_progress = False
     bench.up("x")
     bench.ask("x")
     step = bench.settings.sync_interval
@@ -219,7 +248,7 @@ def test_a_recipient_that_does_not_read_ends_it_and_no_donor_is_blamed() -> None
         bench.up("x")
         bench.ask("x")
         bench.progress("for x", "a", **how)
-        assert news(bench.advance(5.0)) == ["end recovery for x: NO_PROGRESS"]
+        assert bench.pass_time(5.1) == ["end recovery for x: NO_PROGRESS"]
 
 
 def test_a_recipient_that_joins_anew_or_asks_again_ends_the_recovery_before() -> None:

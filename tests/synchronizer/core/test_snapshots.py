@@ -312,3 +312,22 @@ def test_snapshot_without_eligible_learners_ends_at_once():
     s.feed(ev.SnapshotWanted())
     (end,) = only(commit(s, "a"), ef.EndSnapshot)
     assert end.failure == "no learner is in it (a: it has no checkpoint directory)"
+
+
+@pytest.mark.parametrize("finishes", [True, False])
+def test_checkpoint_is_awaited_beyond_the_timeout_only_while_it_progresses(finishes):
+    s = fleet(snapshot_timeout_s=2.0)
+    cut = begin(s)
+    recorded(s, "a", cut)
+
+    def wait(progress):
+        s.heard(*NAMES)
+        event = ev.SnapshotProgressed(learner_id="b", incarnation=s.lives["b"], progress=progress)
+        return s.feed(event) + s.advance(1.0)
+
+    for progress in range(1, 20):
+        assert only(wait(progress), ef.KeepSnapshot) == []
+    effects = recorded(s, "b", cut) if finishes else wait(19) + wait(19)
+    (keep,) = only(effects, ef.KeepSnapshot)
+    stalled = {} if finishes else {"b": "its checkpoint made no progress for 2.0 s"}
+    assert keep.left_out == {"c": "no checkpoint within 2.0 s", **stalled}

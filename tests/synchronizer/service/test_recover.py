@@ -112,6 +112,8 @@ WRONG = {
         chunks(bytes(CHUNK_BYTES + 1), CHUNK_BYTES + 1),
     ),
     "kind": (Reason.MALFORMED, {}, [pb.RecoverRequest()]),
+    "chunks while pending": (Reason.MALFORMED, {"pending": True}, None),
+    "ends while pending": (Reason.TRUNCATED, {"pending": True}, []),
 }
 
 
@@ -201,26 +203,51 @@ async def test_a_recipient_that_is_gone_ends_the_donation() -> None:
         await asyncio.gather(recipient.task, return_exceptions=True)
 
 
-async def test_recovery_is_void_after_h_global_steps() -> None:
+async def test_recovery_outlasts_h_global_steps() -> None:
     async with serving(**recovering(sync_interval=2)) as fleet:
         (a,) = await trained(fleet, "a")
         pull = await a.expect("pull")
         x = await fleet.learner("x")
         recipient = Recipient(x)
         asked = await a.expect("donate")
-        donor = Donor(a, offer(a, asked), *chunks(STATE)[:1], ends=False)
-        await until(lambda: recipient.data)
+        call = fleet.stub.Recover()
+        first, *rest = chunks(STATE)
+        await call.write(offer(a, asked))
+        await call.write(first)
         await a.push(pull)
-        while recipient.error is None:
+        while fleet.engine.core.state.committed < 5:
             await a.step()
             await a.push(await a.expect("pull"))
-        error = await recipient.end()
-        assert error is not None
-        assert error.reason is Reason.RECOVERY_VOID
-        told = await donor.end()
-        assert told is not None
-        assert told.reason is Reason.RECOVERY_VOID
-        donor.over.set()
+        for chunk in rest:
+            await call.write(chunk)
+        assert await recipient.end() is None
+        assert recipient.data == STATE
+
+
+@pytest.mark.parametrize("accepts_waiting", [True, False])
+async def test_only_a_recipient_that_accepts_them_gets_keep_alives(accepts_waiting: bool) -> None:
+    async with serving(**recovering()) as fleet:
+        (a,) = await trained(fleet, "a")
+        object.__setattr__(fleet.settings, "heartbeat_interval_s", 0.01)
+        x = await fleet.learner("x")
+        call = fleet.stub.Recover(iter([hello(x, accepts_waiting=accepts_waiting)]))
+        asked = await a.expect("donate")
+        assert asked.accepts_pending
+        donor = fleet.stub.Recover()
+        await donor.write(hello(a, donor=True, recovery_id=asked.recovery_id, pending=True))
+        await donor.write(pb.RecoverRequest(copying=pb.Copying()))
+        core = fleet.engine.core
+        await until(
+            lambda: any(
+                w.detail == "a is copying its inner state" and seconds > 0.1
+                for w, seconds in core.waits(asyncio.get_running_loop().time())
+            )
+        )
+        for message in (offer(a, asked), *chunks(STATE)):
+            await donor.write(message)
+        kinds = [message.WhichOneof("kind") async for message in call]
+        assert kinds[0] == ("waiting" if accepts_waiting else "header")
+        assert [x for x in kinds if x != "waiting"] == ["header"] + ["chunk"] * len(chunks(STATE))
 
 
 async def test_two_learners_recover_at_once_from_two_donors() -> None:

@@ -276,3 +276,14 @@ async def test_a_snapshot_is_chosen_by_name_by_step_or_as_the_latest() -> None:
         choose([], "latest")
     with pytest.raises(UsageError, match="is not a snapshot name"):
         choose(there, "newest")
+
+
+async def test_progress_in_a_clock_postpones_only_that_learners_deadline() -> None:
+    async with serving(settings=make_settings(quorum=2, grace=False)) as fleet:
+        a, b = await fleet.seeded("a", "b")
+        await begin(fleet, a, b)
+        pending = fleet.engine.core.snapshots.pending
+        clock = types_pb2.Clock(term=1, checkpoint_progress=3)
+        await a.send_report(heartbeat=pb.Heartbeat(clock=clock))
+        await until(lambda: pending.deadline_of("a") > pending.deadline)
+        assert pending.deadline_of("b") == pending.deadline

@@ -1,0 +1,70 @@
+"""Measures the progress of long work, so that a deadline applies only while it stands still."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Hashable, Iterator
+from contextlib import contextmanager
+from contextvars import ContextVar
+
+_TRACKING: ContextVar[ProgressMeter | None] = ContextVar("progress_meter", default=None)
+
+
+class ProgressMeter:
+    """Counts the advances of some work. Any thread may advance or read it.
+
+    Attributes:
+        count: changes with every advance. It has no unit.
+    """
+
+    def __init__(self) -> None:
+        self.count = 0
+        self._furthest: dict[Hashable, int] = {}
+
+    def advance(self) -> None:
+        """Records an advance."""
+        self.count += 1
+
+    def reach(self, item: Hashable, position: int) -> None:
+        """Records a position in an item. Repeating a failed transfer is no advance."""
+        if position > self._furthest.get(item, -1):
+            self._furthest[item] = position
+            self.advance()
+
+    @contextmanager
+    def tracking(self) -> Iterator[None]:
+        """Counts this thread's calls of `note_progress`, also those behind a user's callback."""
+        token = _TRACKING.set(self)
+        try:
+            yield
+        finally:
+            _TRACKING.reset(token)
+
+
+def note_progress() -> None:
+    """Advances the meter that is tracking this thread, if there is one."""
+    if (meter := _TRACKING.get()) is not None:
+        meter.advance()
+
+
+class Watchdog:
+    """Detects that a meter stands still. It notices an advance only when it is polled.
+
+    Args:
+        meter: the work's progress.
+        limit_s: seconds allowed without an advance.
+        clock: returns monotonic seconds.
+    """
+
+    def __init__(self, meter: ProgressMeter, limit_s: float, clock: Callable[[], float]) -> None:
+        self._meter = meter
+        self._limit_s = limit_s
+        self._clock = clock
+        self._count = meter.count
+        self._advanced_at = clock()
+
+    def has_expired(self) -> bool:
+        """Whether the meter has not advanced for ``limit_s``."""
+        now, count = self._clock(), self._meter.count
+        if count != self._count:
+            self._count, self._advanced_at = count, now
+        return now >= self._advanced_at + self._limit_s

@@ -1,0 +1,140 @@
+"""Inner state as a stream of safetensors bytes. Neither end holds a serialized copy."""
+
+from __future__ import annotations
+
+import hashlib
+from collections import deque
+from collections.abc import Iterator, Mapping
+from typing import Final
+
+import torch
+import xxhash
+
+from decoupled_diloco.codecs import CHUNK_BYTES
+from decoupled_diloco.errors import DilocoError, Reason
+from decoupled_diloco.rpc.wire import INNER_STATE_CODEC
+from decoupled_diloco.v1 import types_pb2
+from learner_client.core.progress import ProgressMeter
+from learner_client.model import safetensors_io
+from learner_client.model.inner_state import DisposableState, not_safetensors
+from learner_client.transport.runtime import Runtime
+
+_HASHED_AT_ONCE_BYTES: Final = 32 << 20
+
+
+class OutgoingState:
+    """A captured state that is sent from its own tensors. Each is released once it is sent.
+
+    Args:
+        state: CPU tensors that do not change any more.
+
+    Attributes:
+        num_bytes: size of the payload.
+    """
+
+    def __init__(self, state: Mapping[str, torch.Tensor]) -> None:
+        self._views = deque(safetensors_io.iter_slices(state, {}, CHUNK_BYTES))
+        self.num_bytes = sum(map(len, self._views))
+
+    async def describe(self, runtime: Runtime, meter: ProgressMeter) -> types_pb2.Encoding:
+        """Returns the payload's size and SHA-256, which recipients of every version can check."""
+        digest, views = hashlib.sha256(), iter(list(self._views))
+
+        def hash_some() -> bool:
+            num_bytes = 0
+            while num_bytes < _HASHED_AT_ONCE_BYTES and (view := next(views, None)) is not None:
+                digest.update(view)
+                num_bytes += len(view)
+            return num_bytes > 0
+
+        # Short jobs leave the threads to pushes and updates in between.
+        while await runtime.offload(hash_some):
+            meter.advance()
+        return types_pb2.Encoding(
+            codec=INNER_STATE_CODEC, payload_bytes=self.num_bytes, digest=digest.digest()
+        )
+
+    def take_chunks(self) -> Iterator[bytes]:
+        """Yields the payload once, in chunks of at most ``CHUNK_BYTES``."""
+        while self._views:
+            taken, room = [], CHUNK_BYTES
+            while self._views and len(self._views[0]) <= room:
+                taken.append(self._views.popleft())
+                room -= len(taken[-1])
+            yield b"".join(taken)
+
+    def discard(self) -> None:
+        """Releases what has not been sent."""
+        self._views.clear()
+
+
+class IncomingState:
+    """Receives a payload into the tensors that it describes.
+
+    Args:
+        encoding: what the donor's header claims.
+        max_bytes: the largest payload that is accepted.
+
+    Raises:
+        DilocoError: ``CODEC_MISMATCH`` or ``OVERSIZED``.
+    """
+
+    def __init__(self, encoding: types_pb2.Encoding, max_bytes: int) -> None:
+        if encoding.codec != INNER_STATE_CODEC:
+            raise DilocoError(
+                Reason.CODEC_MISMATCH,
+                f"inner state is encoded as {encoding.codec[:40]!r}, not {INNER_STATE_CODEC}",
+            )
+        if encoding.payload_bytes > max_bytes:
+            raise DilocoError(
+                Reason.OVERSIZED,
+                f"{encoding.payload_bytes} bytes of inner state, at most {max_bytes}",
+            )
+        self._expected_bytes, self._digest = encoding.payload_bytes, encoding.digest
+        xxh3 = xxhash.xxh3_128()
+        self._hash = xxh3 if len(self._digest) == xxh3.digest_size else hashlib.sha256()
+        self._reader = safetensors_io.Reader(encoding.payload_bytes)
+        self._num_bytes = 0
+
+    def add(self, offset: int, data: bytes) -> None:
+        """Takes the next chunk.
+
+        Raises:
+            DilocoError: ``OFFSET_MISMATCH``, ``OVERSIZED`` or ``CORRUPT``.
+        """
+        if offset != self._num_bytes:
+            raise DilocoError(
+                Reason.OFFSET_MISMATCH,
+                f"a chunk of inner state starts at byte {offset}, not {self._num_bytes}",
+            )
+        if offset + len(data) > self._expected_bytes:
+            raise DilocoError(
+                Reason.OVERSIZED,
+                f"the inner state exceeds the announced {self._expected_bytes} bytes",
+            )
+        self._hash.update(data)
+        self._num_bytes += len(data)
+        try:
+            self._reader.feed(data)
+        except ValueError as error:
+            raise not_safetensors(self._expected_bytes, error) from None
+
+    def finish(self) -> DisposableState:
+        """Returns the tensors if the payload is complete and matches its digest.
+
+        Raises:
+            DilocoError: ``TRUNCATED`` or ``CORRUPT``.
+        """
+        if self._num_bytes < self._expected_bytes:
+            raise DilocoError(
+                Reason.TRUNCATED,
+                f"inner state ends at byte {self._num_bytes} of {self._expected_bytes}",
+            )
+        if self._hash.digest() != self._digest:
+            raise DilocoError(
+                Reason.CORRUPT, f"inner state of {self._num_bytes} bytes does not match its digest"
+            )
+        try:
+            return DisposableState(self._reader.finish())
+        except ValueError as error:
+            raise not_safetensors(self._expected_bytes, error) from None

@@ -1,0 +1,45 @@
+"""The join's timeout runs only while nothing new arrives."""
+
+from __future__ import annotations
+
+import asyncio
+from concurrent.futures import Future
+from types import SimpleNamespace
+
+import pytest
+
+from decoupled_diloco.v1 import synchronizer_pb2 as pb
+from decoupled_diloco.v1 import types_pb2
+from learner_client.core.progress import ProgressMeter
+from learner_client.sync import join_wait
+from learner_client.sync.routes import Routes
+from tests.support.scripted.environment import run_in_virtual_time
+
+
+@pytest.mark.parametrize("is_new", [True, False], ids=["download", "repeated chunk"])
+def test_join_outlasts_its_timeout_only_while_new_parameters_arrive(is_new):
+    meter, synced = ProgressMeter(), Future()
+
+    async def watch(_request):
+        for index in range(100):
+            await asyncio.sleep(5.0)
+            yield pb.WatchResponse(chunk=types_pb2.Chunk(offset_bytes=index * is_new))
+
+    async def download():
+        routes = Routes("a", SimpleNamespace(watch=watch), None, meter)
+        async for _ in routes.watch(pb.WatchRequest()):
+            pass
+        synced.set_result("joined")
+
+    async def main():
+        task, clock = asyncio.create_task(download()), asyncio.get_running_loop().time
+        began = clock()
+        if is_new:
+            assert await join_wait.await_for(synced, meter, 10.0) == "joined"
+        else:
+            with pytest.raises(TimeoutError):
+                await join_wait.await_for(synced, meter, 10.0)
+            assert 15.0 <= clock() - began <= 17.0
+        task.cancel()
+
+    run_in_virtual_time(main())
