@@ -31,7 +31,7 @@ from learner_client.config.environment import read_environment
 from learner_client.core.connection import Change, State
 from learner_client.core.leadership import Move
 from learner_client.data.leased_data import LeasedData
-from learner_client.model.checks import check_single_process
+from learner_client.model.checks import check_not_capturing, check_single_process
 from learner_client.model.inner_state import InnerState
 from learner_client.model.module_buffers import buffers_of
 from learner_client.model.parameters import KnowsModel, ModuleParameters, Parameters, without_ddp
@@ -233,6 +233,7 @@ class Learner(Batching):
 
     def _step(self, num_tokens: int, loss: float | None, num_samples: int | None) -> None:
         worker = self._running()
+        check_not_capturing()
         if (pause_s := self._defaults.pause_after(time.perf_counter() - self._stepped_at)) > 0:
             time.sleep(pause_s)
         began = time.perf_counter()

@@ -61,20 +61,24 @@ class SavedState:
         applied = [(o.num_steps, o.num_tokens) for o in self.counters.applied_origins]
         versions = [self.published[p][0] for p in sorted(self.published)]
         state = {
-            "format": torch.tensor([_FORMAT]),
-            "fingerprint": torch.tensor(list(bytes.fromhex(self.fingerprint)), dtype=torch.uint8),
-            "local_step": torch.tensor([self.local_step]),
-            "counters": torch.tensor(rows),
-            "applied": torch.tensor(applied),
-            "versions": torch.tensor([(v.term, v.global_step) for v in versions]),
+            "format": torch.tensor([_FORMAT], device="cpu"),
+            "fingerprint": torch.tensor(
+                list(bytes.fromhex(self.fingerprint)), dtype=torch.uint8, device="cpu"
+            ),
+            "local_step": torch.tensor([self.local_step], device="cpu"),
+            "counters": torch.tensor(rows, device="cpu"),
+            "applied": torch.tensor(applied, device="cpu"),
+            "versions": torch.tensor([(v.term, v.global_step) for v in versions], device="cpu"),
         }
         if self.cut is not None:
             name = self.cut.name
-            state["cut"] = torch.tensor([name.term, name.global_step, self.cut.num_tokens])
+            state["cut"] = torch.tensor(
+                [name.term, name.global_step, self.cut.num_tokens], device="cpu"
+            )
         if self.leases is not None:
             state["leases"] = self.leases.to_tensor()
         if self.trace:
-            state["trace"] = torch.tensor(list(self.trace), dtype=torch.uint8)
+            state["trace"] = torch.tensor(list(self.trace), dtype=torch.uint8, device="cpu")
         for p in sorted(self.published):
             state[f"published.{p}"] = self.published[p][1].clone()
         return state

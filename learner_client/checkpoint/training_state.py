@@ -109,7 +109,10 @@ class TrainingState:
 
     def to_dict(self) -> Tensors:
         """Returns one flat dict of tensors, suitable for safetensors."""
-        data = {name: torch.tensor(value, dtype=torch.int64) for name, value in self.data.items()}
+        data = {
+            name: torch.tensor(value, dtype=torch.int64, device="cpu")
+            for name, value in self.data.items()
+        }
         parts = zip(_PARTS, (self.model, self.inner, self.learner, self.rng, data), strict=True)
         return {f"{part}.{name}": value for part, items in parts for name, value in items.items()}
 
@@ -206,10 +209,12 @@ def _capture_rng() -> Tensors:
     assert kind == "MT19937", kind
     state = {
         "torch": torch.get_rng_state(),
-        "python": torch.tensor(words),
-        "python_gauss": torch.tensor([] if gauss is None else [gauss], dtype=torch.float64),
-        "numpy": torch.tensor([*np.asarray(keys).tolist(), position, has_gauss]),
-        "numpy_gauss": torch.tensor([cached], dtype=torch.float64),
+        "python": torch.tensor(words, device="cpu"),
+        "python_gauss": torch.tensor(
+            [] if gauss is None else [gauss], dtype=torch.float64, device="cpu"
+        ),
+        "numpy": torch.tensor([*np.asarray(keys).tolist(), position, has_gauss], device="cpu"),
+        "numpy_gauss": torch.tensor([cached], dtype=torch.float64, device="cpu"),
     }
     if torch.cuda.is_available() and torch.cuda.is_initialized():  # type: ignore[no-untyped-call]
         state["cuda"] = torch.cuda.get_rng_state()

@@ -386,5 +386,5 @@ class LeasedData:
 def epoch_order(length: int, *, epoch: int, seed: int) -> list[int]:
     """Returns one epoch's permutation of ``range(length)``. It is the same in every process."""
     generator = torch.Generator().manual_seed((seed * 1_000_003 + epoch) % (1 << 63))
-    order: list[int] = torch.randperm(length, generator=generator).tolist()
+    order: list[int] = torch.randperm(length, generator=generator, device="cpu").tolist()
     return order

@@ -64,7 +64,7 @@ class SavedLeases:
         rows = [(self.incarnation.term, self.incarnation.number, 0, 0, 0)]
         rows += [(x.lease_id, x.epoch, x.start, x.stop, _USED) for x in self.used]
         rows += [(x.lease_id, x.epoch, x.start, x.stop, to) for x, to in self.held]
-        return torch.tensor(rows, dtype=torch.int64)
+        return torch.tensor(rows, dtype=torch.int64, device="cpu")
 
 
 def saved_leases_from(rows: torch.Tensor) -> SavedLeases:

@@ -118,7 +118,9 @@ def load_checkpoint(
         _outline(state, name, live)
     _check_model(folder, live, stored)
     tensors = {
-        key: live[key] if key in live else torch.empty(entry.size, dtype=entry.properties.dtype)
+        key: live[key]
+        if key in live
+        else torch.empty(entry.size, dtype=entry.properties.dtype, device="cpu")
         for key, entry in stored.items()
     }
     with _dcp_errors(folder, "reading"):

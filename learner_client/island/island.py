@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import os
 import time
 from collections.abc import Callable, Collection, Mapping, Sequence
@@ -15,7 +14,7 @@ from torch import nn
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 
-from decoupled_diloco.errors import DilocoError, Reason, UsageError
+from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.values.versions import Incarnation, Version
 from learner_client.config.environment import read_environment
@@ -25,6 +24,7 @@ from learner_client.island.inner_state import IslandInnerState
 from learner_client.island.parameters import IslandParameters
 from learner_client.island.ranks import Ranks
 from learner_client.learner import Learner
+from learner_client.model.checks import check_not_capturing
 from learner_client.model.inner_state import InnerState
 from learner_client.model.weight_copies import WeightCopiesAdapter
 from learner_client.monitoring.metrics import LearnerCollector
@@ -163,6 +163,7 @@ class Island(Batching):
         self._loss = loss.detach() if isinstance(loss, torch.Tensor) else loss
 
     def _step(self, num_tokens: int, loss: float | None, num_samples: int | None) -> None:
+        check_not_capturing()
         began = time.perf_counter()
         recorded, self._loss = self._loss if loss is None else loss, None
         own = (
@@ -297,15 +298,18 @@ class Island(Batching):
             self._leave(f"the training loop raised {kind.__name__}")
 
     def close(self, reason: str = "done", timeout_s: float = 5.0) -> None:
-        """Waits for shards in flight, then leaves like ``Learner.close``."""
-        with contextlib.suppress(DilocoError):
-            self._parameters.settle()
+        """Leaves like ``Learner.close``. Ranks that hold shards wait until rank 0 has left."""
+        self._parameters.settle()
+        self._parameters.copies.wait_for_root()
         self._leave(reason, timeout_s)
 
     def _leave(self, reason: str, timeout_s: float = 5.0) -> None:
         self._hooks.remove()
-        if self._learner is not None:
-            self._learner.close(reason, timeout_s)
+        try:
+            if self._learner is not None:
+                self._learner.close(reason, timeout_s)
+        finally:
+            self._parameters.copies.close()
 
     def _together(self, work: Callable[[], T], *, may_wait: bool = True) -> T:
         """Runs ``work`` on rank 0, then broadcasts its result and the learner's state."""

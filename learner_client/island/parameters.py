@@ -18,10 +18,12 @@ from decoupled_diloco.layout.parts import impossible
 from decoupled_diloco.rpc.frozen import FrozenTensor
 from learner_client.island.blocks import Block, Box, blocks_of, box_of, fragment_of_tensor
 from learner_client.island.buffers import IslandBuffers
-from learner_client.island.ranks import Ranks
-from learner_client.island.transfers import Gather, scatter
+from learner_client.island.ranks import ROOT_RANK, Ranks
+from learner_client.island.shard_copies import ShardCopies, ShardedCopy
+from learner_client.island.transfers import Gather, scatter_update, split_by_rank
 from learner_client.model.captures import Capture
 from learner_client.model.parameters import ModuleParameters, without_ddp
+from learner_client.model.side_stream import MAX_STAGED
 
 _ONE_TENSOR: Final = -1
 """Fragment index used to transfer a single tensor outside the layout."""
@@ -37,6 +39,7 @@ class IslandParameters:
         specs: as in ``ModuleParameters``.
         boxes: the box that each rank holds, by rank and parameter name.
         sharded: names of the parameters that are split across ranks.
+        copies: this rank's parts of the copies for pushes. Close it after the learner.
 
     Raises:
         UsageError: ``LAYOUT_MISMATCH`` if the ranks' models differ, ``LAYOUT_IMPOSSIBLE`` for
@@ -55,7 +58,7 @@ class IslandParameters:
         self.buffers = IslandBuffers(ranks, model)
         self._fsdp = [x for x in model.modules() if isinstance(x, FSDPModule)]
         self._blocks: dict[int, list[list[Block]]] = {}
-        self._in_flight: list[Gather] = []
+        self._staged: dict[int, tuple[Tensor, list[Tensor]]] = {}
         self.settle()
         self._whole = ranks.on_each(
             lambda: ModuleParameters(model, embedding_names=embedding_names, **options)
@@ -67,12 +70,16 @@ class IslandParameters:
             name for name, box in self.boxes[0].items() if any(x[name] != box for x in self.boxes)
         }
         self._is_plain = not any(isinstance(x, DTensor) for x in self._named.values())
-        ranks.orders |= {"plan": self._plan, "gather": self._gather, "scatter": self._scatter}
+        self.copies = ShardCopies(ranks, self._whole.weights, self._whole.side_stream)
+        ranks.orders |= {
+            "plan": self._plan,
+            "copy": self._copy,
+            "gather": self._gather,
+            "scatter": self._scatter,
+        }
 
     def settle(self) -> None:
-        """Finishes pending transfers and reshards. Every rank calls it before rank 0 works."""
-        while self._in_flight:
-            self._in_flight.pop().wait()
+        """Reshards the model. Every rank calls it before rank 0 works."""
         # After a forward pass without a backward pass, FSDP2 keeps its gathered copies and would
         # ignore anything written into the shards.
         for module in self._fsdp:
@@ -99,23 +106,38 @@ class IslandParameters:
 
     def read_fragment(self, fragment: Fragment, out: Tensor) -> None:
         """See ``Parameters``."""
-        with self._ranks.order("gather", self._planned(fragment), True):
-            self._gather(fragment.index, waits=True).assemble(out)
+        with self._ranks.order("gather", self._planned(fragment)):
+            self._gather(fragment.index).assemble(out)
 
     def capture(self, fragment: Fragment, capture: Capture) -> None:
-        """See ``CapturesAhead``. Shards are sent during the next step. DDP needs no transfer."""
+        """See ``CapturesAhead``. Shards are sent only for a push. DDP needs no transfer."""
         if self._is_plain:
             self._whole.capture(fragment, capture)
             return
-        with self._ranks.order("gather", self._planned(fragment), False):
-            gather = self._gather(fragment.index, waits=False)
+        in_use = self.copies.in_use
+        with self._ranks.order("copy", self._planned(fragment), in_use):
+            copy = self._copy(fragment.index, in_use)
         # The reader fills the buffer, so a buffer that is never pulled can be reused at once.
-        capture.wait = partial(gather.assemble, capture.vector)
+        capture.wait = partial(self.copies.gather, copy, capture.vector)
+
+    def stage(self, fragment: Fragment, vector: Tensor) -> None:
+        """See ``StagesAhead``. It splits the update by rank, and pins rank 0's part."""
+        self._staged.pop(fragment.index, None)
+        if fragment.index not in self._blocks or len(self._staged) >= MAX_STAGED:
+            return
+        flats = split_by_rank(self._blocks[fragment.index], torch.float32, vector)
+        if (side := self._whole.side_stream) is not None:
+            side.stage(fragment.index, flats[ROOT_RANK])
+        self._staged[fragment.index] = vector, flats
 
     def write_fragment(self, fragment: Fragment, vector: Tensor) -> None:
         """See ``Parameters``."""
-        with self._ranks.order("scatter", self._planned(fragment)):
-            self._scatter(fragment.index, vector)
+        index = self._planned(fragment)
+        staged, flats = self._staged.pop(index, (None, []))
+        if staged is not vector:
+            flats = split_by_rank(self._blocks[index], torch.float32, vector)
+        with self._ranks.order("scatter", index):
+            self._scatter(index, flats)
 
     def _gathered(self, name: str, parameter: Tensor) -> Tensor:
         """Returns the whole of a parameter; a DTensor is gathered on the host."""
@@ -143,19 +165,19 @@ class IslandParameters:
         fragment = Fragment(index=index, role=Role(role), pieces=pieces)
         self._blocks[index] = blocks_of(fragment, self.boxes)
 
-    def _gather(self, index: int, waits: bool) -> Gather:
+    def _copy(self, index: int, in_use: Collection[int]) -> ShardedCopy:
+        return self.copies.copy(self._blocks[index], in_use)
+
+    def _gather(self, index: int) -> Gather:
         gather = Gather(self._ranks, self._blocks[index], self._whole.weights, torch.float32)
-        if waits:
-            gather.wait()
-        else:
-            self._in_flight.append(gather)
+        gather.wait()
         return gather
 
-    def _scatter(self, index: int, vector: Tensor | None = None) -> None:
-        blocks = self._blocks[index]
+    def _scatter(self, index: int, flats: Sequence[Tensor] | None = None) -> None:
+        blocks, side = self._blocks[index], self._whole.side_stream
         regions = [(block.piece.tensor, block.in_local) for block in blocks[self._ranks.rank]]
         with self._whole.overwriting(index, regions):
-            scatter(self._ranks, blocks, self._whole.weights, torch.float32, vector)
+            scatter_update(self._ranks, index, blocks, self._whole.weights, flats=flats, side=side)
 
     def _own_boxes(self, model: nn.Module) -> dict[str, Box]:
         if any(isinstance(x, FullyShardedDataParallel) for x in model.modules()):

@@ -36,7 +36,9 @@ class Ranks:
     Attributes:
         rank: this process's rank.
         world_size: number of ranks.
-        bulk: the group for tensors, which may still be in flight when the next command is sent.
+        timeout_s: seconds to wait for another rank.
+        bulk: the group for the tensors of commands.
+        pulls: the group for the shards of pushes, which travel between background threads.
         orders: the handler that the other ranks run for each command, by name.
     """
 
@@ -48,10 +50,11 @@ class Ranks:
                 "torch.distributed.init_process_group() first; or use Learner in one process",
             )
         self.rank, self.world_size = dist.get_rank(), dist.get_world_size()
-        self._timeout_s = timeout_s
+        self.timeout_s = timeout_s
         timeout = timedelta(seconds=timeout_s)
         self._control = cast(dist.ProcessGroup, dist.new_group(backend="gloo", timeout=timeout))
         self.bulk = cast(dist.ProcessGroup, dist.new_group(backend="gloo", timeout=timeout))
+        self.pulls = cast(dist.ProcessGroup, dist.new_group(backend="gloo", timeout=timeout))
         self.orders: dict[str, Callable[..., object]] = {"wait": lambda: None}
         # During the join, the background thread also sends commands, for seeding and recovery.
         self._lock = threading.Lock()
@@ -159,7 +162,7 @@ class Ranks:
 
         def send_keep_alives() -> None:
             with contextlib.suppress(DilocoError):  # The next command raises it again.
-                while not done.wait(self._timeout_s / 8):
+                while not done.wait(self.timeout_s / 8):
                     with self.order("wait"):
                         pass
 

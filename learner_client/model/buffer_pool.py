@@ -5,6 +5,11 @@ from __future__ import annotations
 import torch
 
 
+def host_vector(num_elements: int, dtype: torch.dtype = torch.float32) -> torch.Tensor:
+    """Returns an uninitialized vector on the CPU, whatever the default device is."""
+    return torch.empty(num_elements, dtype=dtype, device="cpu")
+
+
 class BufferPool:
     """A pool of fp32 buffers that hands out the smallest one that fits. Not thread-safe.
 
@@ -27,7 +32,7 @@ class BufferPool:
         for index, buffer in enumerate(self._free):
             if buffer.numel() >= num_elements:
                 return self._free.pop(index)
-        return torch.empty(num_elements, dtype=torch.float32)
+        return host_vector(num_elements)
 
     def give(self, buffer: torch.Tensor) -> None:
         """Returns a buffer to the pool."""

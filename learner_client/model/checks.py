@@ -45,6 +45,22 @@ def check_all_merged(model: nn.Module, merged: Container[torch.Tensor]) -> None:
             )
 
 
+def check_not_capturing() -> None:
+    """Checks that the step boundary is not being recorded into a CUDA graph.
+
+    Raises:
+        UsageError: ``CONFIG_CONFLICT``.
+    """
+    is_used = torch.cuda.is_initialized()  # type: ignore[no-untyped-call]
+    if is_used and torch.cuda.is_current_stream_capturing():
+        raise UsageError(
+            Reason.CONFIG_CONFLICT,
+            "an inner step cannot end inside a CUDA graph, because a replay would neither count "
+            "the step nor apply updates; capture only the forward and backward passes, and call "
+            "optimizer.step() and learner.step() outside the graph",
+        )
+
+
 def _check_whole(model: nn.Module) -> None:
     for module in model.modules():
         if isinstance(module, DistributedDataParallel) and module.process_group.size() > 1:

@@ -354,9 +354,9 @@ def _as_tensor(value: object, name: str) -> torch.Tensor:
     if isinstance(value, torch.Tensor):
         return local_tensor(value)
     if isinstance(value, bool | int):
-        return torch.tensor(value)
+        return torch.tensor(value, device="cpu")
     if isinstance(value, float):
-        return torch.tensor(value, dtype=torch.float64)
+        return torch.tensor(value, dtype=torch.float64, device="cpu")
     raise _unfit(
         f"the optimizer keeps a {type(value).__name__} as {name}; only tensors and numbers can be "
         "moved"

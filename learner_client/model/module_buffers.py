@@ -75,7 +75,9 @@ class ModuleBuffers:
                 continue
             # An expanded buffer cannot be written in place, and is usually a constant.
             if 0 in buffer.stride() and buffer.numel() > 1:
-                buffer.data = values.to(buffer, copy=True)
+                # A captured CUDA graph would keep reading the memory that this replaces.
+                if not torch.equal(buffer, moved := values.to(buffer, copy=True)):
+                    buffer.data = moved
             else:
                 buffer.detach().copy_(values)
         if unfit:
@@ -104,7 +106,8 @@ def _is_plain(buffer: torch.Tensor) -> bool:
 def _is_known(dtype: torch.dtype) -> bool:
     """Whether the installed safetensors writes and reads a dtype."""
     try:
-        safetensors.torch.load(safetensors.torch.save({"sample": torch.empty(1, dtype=dtype)}))
+        sample = torch.empty(1, dtype=dtype, device="cpu")
+        safetensors.torch.load(safetensors.torch.save({"sample": sample}))
     except (safetensors.SafetensorError, KeyError, ValueError, RuntimeError):
         return False
     return True

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from functools import partial
 from typing import Final, Protocol, runtime_checkable
 
 import torch
@@ -13,6 +14,7 @@ from torch.optim import LBFGS, Optimizer
 from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.layout import Fragment, Layout, Piece, Role, TensorSpec
 from decoupled_diloco.rpc.frozen import FrozenTensor
+from learner_client.model.buffer_pool import host_vector
 from learner_client.model.captures import Capture
 from learner_client.model.checks import CHECK_EVERY, check_all_merged
 from learner_client.model.frozen import (
@@ -30,6 +32,9 @@ Region = tuple[str, tuple[slice, ...]]
 """The name of a parameter, and an index into this rank's local tensor."""
 
 _WRAPPERS: Final = frozenset({"_orig_mod", "_checkpoint_wrapped_module"})
+
+_ROUNDED_AT_ONCE: Final = 1 << 17
+"""Elements that `_round` converts at a time, so that they stay in the cache between its copies."""
 
 
 def plain_name(name: str) -> str:
@@ -78,6 +83,17 @@ class CapturesAhead(Protocol):
 
 
 @runtime_checkable
+class StagesAhead(Protocol):
+    """An optional method of ``Parameters``, for work on an update before the step boundary."""
+
+    def stage(self, fragment: Fragment, vector: torch.Tensor) -> None:
+        """Prepares ``write_fragment`` for this ``vector``, which may follow or be skipped.
+
+        It is called on the background thread during training, so it must not touch the model.
+        """
+
+
+@runtime_checkable
 class KnowsModel(Protocol):
     """Optional methods of ``Parameters`` that need the model itself."""
 
@@ -106,6 +122,7 @@ class ModuleParameters:
         specs: the spec of every parameter that a layout may hold, trainable or frozen, by name.
         named: the same parameters by name.
         module: the model.
+        side_stream: the transfers to and from the model's GPU; None unless it is on exactly one.
 
     Raises:
         UsageError: ``LAYOUT_IMPOSSIBLE`` if a parameter cannot be merged, ``CONFIG_INVALID``
@@ -156,7 +173,7 @@ class ModuleParameters:
         self._num_steps = 0
         devices = {parameter.device for parameter in merged}
         is_one_gpu = [device.type for device in devices] == ["cuda"]
-        self._side = SideStream(devices.pop()) if is_one_gpu else None
+        self.side_stream = SideStream(devices.pop()) if is_one_gpu else None
 
     @property
     def tensors(self) -> tuple[TensorSpec, ...]:
@@ -223,24 +240,25 @@ class ModuleParameters:
 
     def capture(self, fragment: Fragment, capture: Capture) -> None:
         """Reads a fragment into a capture. On a single GPU, it does not wait for the transfer."""
-        if self._side is None:
+        if (side := self.side_stream) is None:
             self.read_fragment(fragment, capture.vector)
             return
-        flat = torch.empty_like(capture.vector, device=self._side.device)
+        flat = torch.empty_like(capture.vector, device=side.device)
         self.read_fragment(fragment, flat)
-        if not capture.buffer.is_pinned():
-            # Pin only once, because the pool gets this buffer back. The pool may reuse it while an
-            # unread transfer is in flight, since the next transfer follows on the same stream.
-            with torch.cuda.device_of(flat):  # type: ignore[no-untyped-call]
-                capture.buffer = capture.buffer.pin_memory()
-            capture.vector = capture.buffer[: fragment.num_elements]
-        capture.wait = self._side.to_host(flat, capture.vector)
+        # The reader fills the buffer, so a copy that is never pulled costs the host nothing.
+        capture.wait = partial(side.to_host(flat).read_into, capture.vector)
+
+    def stage(self, fragment: Fragment, vector: torch.Tensor) -> None:
+        """See ``StagesAhead``. On a single GPU, it copies the update into pinned memory."""
+        if self.side_stream is not None:
+            self.side_stream.stage(fragment.index, vector)
 
     @torch.no_grad()
     def write_fragment(self, fragment: Fragment, vector: torch.Tensor) -> None:
         """See ``Parameters``."""
         assert vector.shape == (fragment.num_elements,), (vector.shape, fragment.num_elements)
-        flat = vector if self._side is None else self._side.to_device(vector)
+        side = self.side_stream
+        flat = vector if side is None else side.to_device(side.staged(fragment.index, vector))
         with self.overwriting(fragment.index, [(x.tensor, _index(x)) for x in fragment.pieces]):
             _copy_all((self._part_of(piece), part) for piece, part in _parts(fragment, flat))
 
@@ -256,10 +274,10 @@ class ModuleParameters:
         ]
         if all(dtype in (torch.float32, torch.float64) for dtype in dtypes):
             return vector
-        view = torch.empty_like(vector)
+        view = host_vector(vector.numel())
         parts = zip(_parts(fragment, vector), _parts(fragment, view), dtypes, strict=True)
         for (_, source), (_, target), dtype in parts:
-            target.copy_(source.to(dtype))
+            _round(source.view(-1), dtype, out=target.view(-1))
         return view
 
     def _part_of(self, piece: Piece) -> torch.Tensor:
@@ -275,6 +293,13 @@ class ModuleParameters:
 
 def _index(piece: Piece) -> tuple[slice, ...]:
     return (*[slice(None)] * piece.dim, slice(piece.start, piece.stop)) if piece.shape else ()
+
+
+def _round(vector: torch.Tensor, dtype: torch.dtype, *, out: torch.Tensor) -> None:
+    """Writes an fp32 vector, rounded to ``dtype``, into ``out`` in one pass over memory."""
+    for at in range(0, vector.numel(), _ROUNDED_AT_ONCE):
+        part = slice(at, at + _ROUNDED_AT_ONCE)
+        out[part].copy_(vector[part].to(dtype))
 
 
 def _shift(copy: torch.Tensor, before: torch.Tensor, after: torch.Tensor) -> None:

@@ -53,7 +53,7 @@ class PublishedModel:
 
     def parameter(self, spec: TensorSpec, dtype: torch.dtype) -> torch.Tensor:
         """Returns one tensor of the layout on the CPU, cast as a learner casts it."""
-        tensor = torch.empty(spec.shape, dtype=dtype)
+        tensor = torch.empty(spec.shape, dtype=dtype, device="cpu")
         for fragment, offset, piece in self._pieces[spec.name]:
             part = tensor
             if piece.shape:

@@ -180,7 +180,7 @@ class _PublishedCopy:
     start: int
 
     def read(self, offset: int, num_elements: int) -> torch.Tensor:
-        vector = torch.empty(num_elements, dtype=torch.float32)
+        vector = torch.empty(num_elements, dtype=torch.float32, device="cpu")
         with storage_errors(self.path, "reading"):
             self.file.seek(self.start + _FP32_BYTES * offset)
             if self.file.readinto(vector.numpy().data.cast("B")) != vector.nbytes:

@@ -134,12 +134,19 @@ class Watcher:
     async def _take(self, staged: StagedUpdate, num_fragments: int) -> None:
         exchange = self._link.exchange
         held = self._held.get(staged.fragment)
-        vector = await self._link.runtime.offload(lambda: apply_update(staged, held))
+        vector = await self._link.runtime.offload(lambda: self._prepare(staged, held))
         self._held[staged.fragment] = (staged.result, vector)
         exchange.counts.bytes_down += len(staged.payload)
         exchange.offer(Update(fragment=staged.fragment, version=staged.result, vector=vector))
         self._backoff.succeeded()
         self._check_complete(num_fragments)
+
+    def _prepare(
+        self, staged: StagedUpdate, held: tuple[Version, torch.Tensor] | None
+    ) -> torch.Tensor:
+        vector = apply_update(staged, held)
+        self._link.stage(staged.fragment, vector)
+        return vector
 
     def _check_complete(self, num_fragments: int) -> None:
         if self._is_current and len(self._held) == num_fragments:

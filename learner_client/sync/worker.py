@@ -272,7 +272,7 @@ class Worker:
             if vector is None:
                 vector = self._exchange.bases.get(fragment.index)
             if vector is None:
-                vector = torch.empty(fragment.num_elements, dtype=torch.float32)
+                vector = torch.empty(fragment.num_elements, dtype=torch.float32, device="cpu")
                 self._parameters.read_fragment(fragment, vector)
             if not await pusher.seed(fragment.index, vector, grant):
                 break

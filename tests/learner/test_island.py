@@ -38,9 +38,9 @@ def job(jobs, tmp_path):
 
 
 @contextlib.contextmanager
-def joined(job, kind, **settings):
+def joined(job, kind, enter=cases.enter, **settings):
     with served(**settings) as server:
-        job.run(cases.enter, kind, {"address": server.address})
+        job.run(enter, kind, {"address": server.address})
         server.wait(lambda: "island" in server.service._down, PATIENCE_S)
         yield server
         job.run(cases.leave)
@@ -58,9 +58,10 @@ def vector_of(model, fragment):
 
 
 @pytest.mark.parametrize("kind", ["ddp", "fsdp", "hsdp", "columns"])
-def test_an_island_seeds_pushes_and_is_updated_like_the_plain_model(job, kind):
+@pytest.mark.parametrize("enter", [cases.enter, cases.enter_with_side_stream], ids=["cpu", "gpu"])
+def test_an_island_seeds_pushes_and_is_updated_like_the_plain_model(job, kind, enter):
     model = cases.plain_model()
-    with joined(job, kind, strategy="sub-tensor", num_fragments=5, overlap=4) as server:
+    with joined(job, kind, enter, strategy="sub-tensor", num_fragments=5, overlap=4) as server:
         service, fragments = server.service, server.service.layout.fragments
         assert set(service.layout.tensors) == set(ModuleParameters(model).tensors)
         seeds = [vector_of(model, x) for x in fragments]
@@ -85,6 +86,24 @@ def test_an_island_seeds_pushes_and_is_updated_like_the_plain_model(job, kind):
         assert agreed(job.run(cases.parameters)) == [x.tolist() for x in model.parameters()]
         computed = torch.tensor(agreed(job.run(cases.evaluate)))
         torch.testing.assert_close(computed, model(cases.TOKENS))
+
+
+def test_shards_travel_only_for_a_pull_and_replaced_copies_are_dropped(job):
+    with joined(job, "fsdp", strategy="sub-tensor", num_fragments=5, overlap=2) as server:
+        job.run(cases.count_gathers)
+        for _ in range(6):
+            job.run(cases.step)
+        assert agreed(job.run(cases.shard_traffic)) == [0, 6]
+        server.do(lambda: server.service.pull("island", 1, 1))
+        server.wait(lambda: pushes_of(server.service), PATIENCE_S)
+        assert [sent for sent, _ in job.run(cases.shard_traffic)] == [0, 1, 1, 1]
+
+
+@pytest.mark.parametrize("rank", [0, 2])
+def test_no_thread_outlives_an_island_whose_loop_raises(job, rank):
+    job.run(cases.enter, "fsdp", {"mode": "local"})
+    job.run(cases.step)
+    assert job.run(cases.abandon, rank) == [False] * 4
 
 
 def pushes_of(service):

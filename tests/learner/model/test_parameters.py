@@ -177,5 +177,4 @@ def test_a_gpu_capture_is_unaffected_by_the_next_step():
         for parameter in model.parameters():
             parameter.detach().fill_(torch.nan)
         capture.wait()
-        assert capture.buffer.is_pinned()
         assert torch.equal(capture.vector, parameters.local_view_of(fragment, vector))

@@ -63,8 +63,8 @@ class Hidden(Drifting):
 
 
 @contextlib.asynccontextmanager
-async def joined(model, optimizer, **options):
-    service = ScriptedSynchronizer(make_settings(codec_up="fp32"))
+async def joined(model, optimizer, strategy="balanced", **options):
+    service = ScriptedSynchronizer(make_settings(codec_up="fp32", strategy=strategy))
     async with make_learner(
         service, model, optimizer=optimizer, tokens_per_step=1, **options
     ) as learner:
@@ -94,8 +94,9 @@ async def pushed(service, global_step):
 
 
 @pytest.mark.parametrize("kind", ["master_param", "unknown_key", "apex", "mapping", "function"])
-async def test_master_weights_take_updates_and_give_the_outer_gradient(kind):
-    model, options = make_model(dtype=torch.bfloat16), {}
+@pytest.mark.parametrize("strategy", ["balanced", "sub-tensor"])
+async def test_master_weights_take_updates_and_give_the_outer_gradient(kind, strategy):
+    model, options = make_model(dtype=torch.bfloat16), {"strategy": strategy}
     if kind in ("mapping", "function"):
         optimizer = Hidden(model.parameters())
         options["weight_copies"] = optimizer.hidden if kind == "mapping" else optimizer.copy_of

@@ -7,6 +7,7 @@ import torch
 
 from decoupled_diloco.codecs import Stager
 from decoupled_diloco.errors import Reason
+from learner_client.model.side_stream import HostCopy
 from tests.support.learner.learner_kit import (
     NAME,
     local_vector,
@@ -71,14 +72,13 @@ async def test_a_push_waits_for_a_copy_in_flight(monkeypatch):
     class Late:
         device = torch.device("cpu")
 
-        def to_host(self, flat, out):
-            out.fill_(torch.nan)
-            return lambda: out.copy_(flat)
+        def to_host(self, flat):
+            slab = torch.full_like(flat, torch.nan)
+            return HostCopy([slab], lambda: slab.copy_(flat))
 
     service, model = ScriptedSynchronizer(make_settings(codec_up="fp32")), make_model()
     async with make_learner(service, model) as learner:
-        monkeypatch.setattr(learner._parameters, "_side", Late())
-        monkeypatch.setattr(torch.Tensor, "pin_memory", torch.Tensor.clone)
+        monkeypatch.setattr(learner._parameters, "side_stream", Late())
         base = local_vector(learner, 1)
         await push(service, learner, model, 1)
         assert torch.equal(service.pushes[0].vector, base - local_vector(learner, 1))

@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import os
 import signal
 import sys
+import threading
 import time
 import warnings
 from types import SimpleNamespace
+from unittest import mock
 
 import pytest
 import torch
@@ -24,11 +27,14 @@ from learner_client import DilocoError, Island, OptimizerState, RunSettings, Usa
 from learner_client.island.inner_state import IslandInnerState
 from learner_client.island.parameters import IslandParameters
 from learner_client.island.ranks import Ranks
+from learner_client.island.shard_copies import ShardCopies
 from learner_client.model.tensors import local_tensor
+from tests.support.learner.fake_cuda import fake_cuda
 
 TOKENS = torch.arange(7)
 now = SimpleNamespace()
 """Model and island of the current test."""
+patches = contextlib.ExitStack()
 
 
 def plain_model(seed: int = 0) -> nn.Module:
@@ -83,6 +89,31 @@ def enter(kind: str, options: dict) -> list:
     return now.island.rank_shard
 
 
+def enter_with_side_stream(kind: str, options: dict) -> None:
+    """Enters as on a GPU, until `leave`."""
+    patches.enter_context(fake_cuda())
+    enter(kind, options)
+
+
+def count_gathers() -> None:
+    now.gathers = patches.enter_context(
+        mock.patch.object(ShardCopies, "_send", autospec=True, side_effect=ShardCopies._send)
+    )
+
+
+def shard_traffic() -> list:
+    """Parts that this rank has sent and that it holds."""
+    return [now.gathers.call_count, len(now.island._parameters.copies._parts)]
+
+
+def abandon(rank: int) -> bool:
+    """One rank's loop raises and the others close; returns whether a thread is left."""
+    if dist.get_rank() == rank:
+        now.island.__exit__(ValueError, ValueError(), None)
+    leave()
+    return any(x.name == "island-shards" for x in threading.enumerate())
+
+
 def step() -> None:
     train(now.model, now.optimizer)
     now.island.step(num_tokens=dist.get_rank() + 1, loss=dist.get_rank())
@@ -128,6 +159,7 @@ def leased() -> list:
 
 def leave() -> None:
     now.island.close()
+    patches.close()
 
 
 def lose(rank: int) -> None:
@@ -282,7 +314,7 @@ def overwrite_master_weights_and_nan(kind: str) -> None:
 def wait_long() -> int:
     """Rank 0 waits for two keep-alives. Returns how many this rank received."""
     ranks, received = Ranks(240), []
-    ranks._timeout_s = 0.08  # shortens keep-alives; the groups keep their long timeout
+    ranks.timeout_s = 0.08  # shortens keep-alives; the groups keep their long timeout
     broadcast = ranks._broadcast
 
     def listen(message: list) -> list:

@@ -43,7 +43,7 @@ def train(model: nn.Module, amount: float = 0.25) -> None:
 
 def local_vector(learner: Learner, fragment: int) -> torch.Tensor:
     layout = learner._exchange.layout
-    out = torch.empty(layout.fragments[fragment].num_elements)
+    out = torch.empty(layout.fragments[fragment].num_elements, device="cpu")
     learner._parameters.read_fragment(layout.fragments[fragment], out)
     return out
 
