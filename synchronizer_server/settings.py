@@ -79,7 +79,7 @@ class ServerSettings(SecuritySettings):
         "certificate",
     )
     drain_s: float = setting(10.0, "seconds that rounds in flight get to finish after SIGTERM")
-    max_staged_mb: int = setting(2048, "maximum MiB of pushes in flight; further pushes must retry")
+    max_staged_mb: int = setting(2048, "maximum MiB of pushes in flight; further pushes wait")
     max_peer_mb: int = setting(
         512,
         "maximum MiB of pushes in flight from one learner, and of updates in flight to it; a "

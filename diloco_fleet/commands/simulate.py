@@ -66,8 +66,7 @@ def command(
     if not outcome.merging.num_rounds:
         click.echo(
             "warning: no round was merged, so the goodput is meaningless; check --duration "
-            f"({with_unit(model.duration, TIME)}), --link ({model.link:g} bit/s) and "
-            f"--push-timeout-s ({run.push_timeout_s:g})",
+            f"({with_unit(model.duration, TIME)}) and --link ({model.link:g} bit/s)",
             err=True,
         )
     if tape is not None and recorded is not None:

@@ -5,7 +5,6 @@ from __future__ import annotations
 from typing import Final
 
 from decoupled_diloco.codecs import AUTO_CODECS, codec_in_force, get_codec
-from decoupled_diloco.errors import Reason
 from decoupled_diloco.layout import Layout
 from decoupled_diloco.settings import RunSettings
 from diloco_fleet.doctor.client import Pings
@@ -64,8 +63,8 @@ def check_bandwidth(
     found = Finding(way, detail, values | {"shortest_step_s": shortest_s})
     smaller = f"choose a smaller {setting}, or raise"
     if way is Check.UPLOAD and max(sizes) / bytes_per_s > run.push_timeout_s:
-        remedy = f"the largest push would time out: {smaller} num_fragments or push_timeout_s"
-        return found.fail(Reason.TOO_LATE, remedy)
+        risk = "the largest push is dropped if a quorum of learners is over twice as fast"
+        return found.warn(f"{risk}: {smaller} num_fragments or push_timeout_s")
     if step_s and shortest_s > step_s:
         return found.warn(f"steps take {step_s:.2g} s: {smaller} sync_interval and overlap")
     return found

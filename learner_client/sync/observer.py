@@ -56,7 +56,7 @@ class Observer:
         self._layout = layout
         self._settings = settings
         self._name = name
-        self._num_updates = 0
+        self._num_chunks = 0
         self._held: dict[int, tuple[Version, torch.Tensor]] = {}
         self._backoff = Backoff()
         self._away = False
@@ -128,12 +128,12 @@ class Observer:
                 if kind == "header":
                     stager.header(response.header)
                 elif kind == "chunk":
+                    self._num_chunks += 1
                     staged = stager.chunk(response.chunk)
                     if staged is not None:
                         held = self._held.get(staged.fragment)
                         vector = await asyncio.to_thread(apply_update, staged, held)
                         self._held[staged.fragment] = (staged.result, vector)
-                        self._num_updates += 1
                 elif kind == "caught_up" and len(self._held) == self._layout.num_fragments:
                     yield self._published(response.caught_up.clock.own_step)
 
@@ -149,7 +149,7 @@ class Observer:
         reading = loop.create_task(anext(responses, None))
         looking = loop.create_task(
             self._search.keep_watch(
-                self._settings.lease_timeout_s, lambda: (True, self._num_updates)
+                self._settings.lease_timeout_s, lambda: (True, self._num_chunks)
             )
         )
         try:

@@ -5,11 +5,12 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable
+from dataclasses import dataclass
 from typing import Final
 
 import torch
 
-from decoupled_diloco.codecs import Payload, codec_in_force
+from decoupled_diloco.codecs import CHUNK_BYTES, Payload, codec_in_force
 from decoupled_diloco.codecs.slabs import combine
 from decoupled_diloco.errors import DilocoError, Reason, reason_of
 from decoupled_diloco.v1 import synchronizer_pb2, types_pb2
@@ -45,43 +46,94 @@ _OUTCOME_NAMES: Final = {
 }
 
 
+@dataclass(slots=True, eq=False)
+class _Push:
+    """A push in flight.
+
+    It has no deadline while its round waits for it. Only the leader can tell a stalled push from
+    one that waits for staging room, and the leader answers every push.
+
+    Attributes:
+        pull: the pull that it answers.
+        grant: the join under which it started.
+        next_report: the timer of its next progress report.
+        expires_at: when to give up on the answer, in the loop's time; None while the round waits.
+        limit: the timeout of its delivery, while that runs.
+    """
+
+    pull: PullRequest
+    grant: Grant
+    next_report: asyncio.TimerHandle | None = None
+    expires_at: float | None = None
+    limit: asyncio.Timeout | None = None
+
+    def expire(self) -> None:
+        """Allows ``push_timeout_s`` more for the answer, because the round no longer waits."""
+        if self.expires_at is None:
+            self.expires_at = asyncio.get_running_loop().time() + self.grant.settings.push_timeout_s
+            if self.limit is not None:
+                self.limit.reschedule(self.expires_at)
+
+
 class Pusher:
     """Runs the pushes of one learner.
 
     Args:
         link: the learner's connection and shared state.
         on_unknown: called when a rejection requires a new join or ends the session.
+        notify: queues a message on the report stream.
     """
 
-    def __init__(self, link: Link, on_unknown: Callable[[DilocoError], None]) -> None:
+    def __init__(
+        self,
+        link: Link,
+        on_unknown: Callable[[DilocoError], None],
+        notify: Callable[[synchronizer_pb2.ReportRequest], None] = lambda _: None,
+    ) -> None:
+        self._notify = notify
         self._link = link
         self._on_unknown = on_unknown
         self._feedback = Feedback()
         self._was_accepted = True
         self._above_bound_at: dict[int, int] = {}
         """By fragment, the global step of the first of its consecutive NORM_BOUND rejections."""
-        self._tasks: dict[asyncio.Task[None], Grant] = {}
+        self._tasks: dict[asyncio.Task[None], _Push] = {}
 
-    def on_pull(self, pull: PullRequest, grant: Grant, owner: str) -> Reason | None:
+    def on_pull(
+        self, pull: PullRequest, grant: Grant, owner: str, report_after_s: float = 0.0
+    ) -> Reason | None:
         """Starts a push, to ``owner`` if one is given, or returns the reason for declining.
 
         The number of pushes in flight is capped, so that a synchronizer cannot make the learner
-        hold unlimited payloads.
+        hold unlimited payloads. A push that outlasts a positive ``report_after_s`` is reported.
         """
+        self._expire(lambda global_step: global_step == pull.global_step)
         if len(self._tasks) >= 2 * grant.settings.overlap + 2:
             return Reason.OUT_OF_MEMORY_BUDGET
         work = self._link.exchange.pull(pull)
         if isinstance(work, AnswerDecline):
             return work.reason
-        task = asyncio.get_running_loop().create_task(self._push(work, grant, owner))
-        self._tasks[task] = grant
+        push = _Push(pull, grant)
+        task = asyncio.get_running_loop().create_task(self._push(push, work, owner))
+        self._tasks[task] = push
+        if self._link.runtime.has_time and report_after_s > 0:
+            self._report_after(push, report_after_s)
         task.add_done_callback(self._finished)
         return None
 
+    def on_committed(self, committed: int) -> None:
+        """Starts the timeout of the pushes whose rounds, up to this global step, are over."""
+        self._expire(lambda global_step: global_step <= committed)
+
+    def _expire(self, is_over: Callable[[int], bool]) -> None:
+        for push in self._tasks.values():
+            if self._link.runtime.has_time and is_over(push.pull.global_step):
+                push.expire()
+
     def keep_only(self, grant: Grant) -> None:
         """Cancels the pushes of earlier incarnations and terms, which would be rejected."""
-        for task, started in self._tasks.items():
-            if started.incarnation != grant.incarnation or started.term != grant.term:
+        for task, push in self._tasks.items():
+            if push.grant.incarnation != grant.incarnation or push.grant.term != grant.term:
                 task.cancel()
 
     async def aclose(self) -> None:
@@ -123,12 +175,30 @@ class Pusher:
         raise DilocoError(reason, response.message, fragment=fragment)
 
     def _finished(self, task: asyncio.Task[None]) -> None:
-        self._tasks.pop(task, None)
+        push = self._tasks.pop(task)
+        if push.next_report is not None:
+            push.next_report.cancel()
         if not task.cancelled() and (error := task.exception()) is not None:
             _LOG.error("%s: a push failed", self._link.identity.learner_id, exc_info=error)
 
-    async def _push(self, work: PushWork, grant: Grant, owner: str) -> None:
-        link, stamp, pull = self._link, work.answer.stamp, work.answer.pull
+    def _report_after(self, push: _Push, delay_s: float) -> None:
+        """Reports repeatedly that a push is being worked on, until it ends.
+
+        Reports go on after encoding, because the learner cannot see when the header has arrived.
+        """
+        interval_s = push.grant.settings.push_timeout_s / 4
+
+        def report() -> None:
+            preparing = synchronizer_pb2.PushPreparing(
+                global_step=push.pull.global_step, fragment=push.pull.fragment
+            )
+            self._notify(synchronizer_pb2.ReportRequest(push_preparing=preparing))
+            self._report_after(push, interval_s)
+
+        push.next_report = asyncio.get_running_loop().call_later(min(delay_s, interval_s), report)
+
+    async def _push(self, push: _Push, work: PushWork, owner: str) -> None:
+        link, grant, stamp, pull = self._link, push.grant, work.answer.stamp, work.answer.pull
         owed = self._feedback.owed(pull.fragment, term=pull.term, base_step=stamp.base.global_step)
         try:
             encoding, payload, lost = await link.runtime.offload(
@@ -146,7 +216,7 @@ class Pusher:
         header.has_feedback = owed is not None
         header.MergeFrom(synchronizer_pb2.PushHeader(trace=link.exchange.trace.to_send()))
         try:
-            async with link.runtime.limit(grant.settings.push_timeout_s):
+            async with asyncio.timeout_at(push.expires_at) as push.limit:
                 response = await self.deliver(header, payload, owner)
         except TimeoutError:
             self._settled(stamp, accepted=False, outcome=str(Reason.TOO_LATE))
@@ -155,6 +225,8 @@ class Pusher:
             self._settled(stamp, accepted=False, outcome=str(error.reason))
             self._check_session(error)
             return
+        finally:
+            push.limit = None
         accepted = response.outcome == synchronizer_pb2.PUSH_OUTCOME_ACCEPTED
         outcome = "ACCEPTED" if accepted else str(reason_of(response.reason))
         self._settled(stamp, accepted=accepted, outcome=outcome)
@@ -196,12 +268,13 @@ class Pusher:
         """Sends a push until it is answered, resuming from the bytes that the synchronizer has.
 
         Raises:
-            DilocoError: the error is not retryable, or the attempts are exhausted.
+            DilocoError: the error is not retryable, or too many attempts made no progress.
         """
         runtime, backoff, offset = self._link.runtime, Backoff(first_s=0.05, most_s=1.0), 0
         failure = DilocoError(Reason.NO_PROGRESS, "the push was resumed too many times")
-        for _ in range(_MAX_ATTEMPTS):
-            sent_before = offset
+        num_attempts = counted_bytes = 0
+        while num_attempts < _MAX_ATTEMPTS:
+            num_attempts, sent_before = num_attempts + 1, offset
             try:
                 response = await self._link.routes.push(
                     owner, header, payload, offset, begins_small=not self._was_accepted
@@ -216,6 +289,8 @@ class Pusher:
                     self._link.exchange.counts.bytes_up += len(payload)
                     return response
                 offset = response.staged_bytes
+                if offset >= counted_bytes + CHUNK_BYTES:
+                    num_attempts, counted_bytes = 0, offset
                 if offset > sent_before:
                     continue
             await runtime.sleep(backoff.failed(runtime.rng.random()))

@@ -56,6 +56,9 @@ class Routes:
         leader: the transport to the leader.
         dial: opens a transport to an address from the leader, or raises if that is not allowed.
         arrivals: advances when a watch gets further into a fragment than any before it.
+
+    Attributes:
+        num_chunks: chunks of updates received so far, from any source.
     """
 
     def __init__(
@@ -67,6 +70,7 @@ class Routes:
     ) -> None:
         self._arrivals = arrivals or ProgressMeter()
         self._name, self._leader, self._dial = name, leader, dial
+        self.num_chunks = 0
         self._routes: dict[str, _Route] = {}
         self._pushing: dict[tuple[str, int], asyncio.Event] = {}
 
@@ -149,6 +153,7 @@ class Routes:
             async for response in responses:
                 if response.header.owner:
                     break
+                self._count(response)
                 yield response
             else:
                 return
@@ -189,6 +194,7 @@ class Routes:
                 if response.header.owner:
                     fetch = asyncio.create_task(self._fetch(request, response.header))
                     fetches.add(fetch)
+                self._count(response)
                 await ahead.put((response, fetch))
                 response = await anext(responses)
         except StopAsyncIteration:
@@ -203,10 +209,13 @@ class Routes:
         number = -(-header.encoding.payload_bytes // CHUNK_BYTES)
         if (calls := self._reach(header.owner)) is not None:
             try:
-                return await _chunks(calls, request, number, PATIENCE_S)
+                return await _chunks(calls, request, number, PATIENCE_S, self._count)
             except DilocoError:
                 self._doubt(header.owner)
-        return await _chunks(self._leader, request, number, None)
+        return await _chunks(self._leader, request, number, None, self._count)
+
+    def _count(self, response: pb.WatchResponse) -> None:
+        self.num_chunks += response.HasField("chunk")
 
     def _reach(self, owner: str) -> Transport | None:
         """Returns an owner's transport only if it is known to respond, so no round is delayed."""
@@ -226,7 +235,7 @@ class Routes:
         try:
             route.calls = route.calls or self._dial(owner)
             nothing = pb.WatchRequest(watcher_id=self._name, fetch=types_pb2.UpdateName())
-            await _chunks(route.calls, nothing, 0, PATIENCE_S)
+            await _chunks(route.calls, nothing, 0, PATIENCE_S, self._count)
         except DilocoError as error:
             if not route.was_missed:
                 text = "%s: owner %.300r is unreachable; sending through the leader instead: %s"
@@ -243,7 +252,11 @@ class Routes:
 
 
 async def _chunks(
-    calls: Transport, request: pb.WatchRequest, number: int, patience_s: float | None
+    calls: Transport,
+    request: pb.WatchRequest,
+    number: int,
+    patience_s: float | None,
+    on_response: Callable[[pb.WatchResponse], None],
 ) -> _Chunks:
     """Fetches a payload of ``number`` chunks. The caller validates them.
 
@@ -257,6 +270,7 @@ async def _chunks(
             asyncio.timeout(patience_s) as limit,
         ):
             async for response in responses:
+                on_response(response)
                 if patience_s is not None:
                     patience_s = CHUNK_PATIENCE_S
                     limit.reschedule(asyncio.get_running_loop().time() + patience_s)

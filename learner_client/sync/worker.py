@@ -44,7 +44,7 @@ from learner_client.transport.tasks import cancel, together
 _LOG = logging.getLogger("learner_client")
 
 _LEAVE_S: Final = 3.0
-_MAX_DECLINES: Final = 64
+_MAX_NOTICES: Final = 64
 _NUM_THREADS: Final = 2
 _ENDED: Final = frozenset({State.FENCED, State.REFUSED, State.FINISHED})
 
@@ -90,7 +90,7 @@ class Worker:
         self._stop = asyncio.Event()
         self._captured = asyncio.Event()
         self._stop_reason = ""
-        self._declines: deque[synchronizer_pb2.PullDeclined] = deque(maxlen=_MAX_DECLINES)
+        self._notices: deque[synchronizer_pb2.ReportRequest] = deque(maxlen=_MAX_NOTICES)
         self._seeded: Incarnation | None = None
         self._turn: object | None = None
         self._session_failure: asyncio.Future[None] | None = None
@@ -185,7 +185,7 @@ class Worker:
         """
         saved = {} if self._saved is None else self._saved.published
         watcher = Watcher(link, saved)
-        pusher = Pusher(link, self._fail_session)
+        pusher = Pusher(link, self._fail_session, self._notify)
         search, admission = self._search, Admission(link, self._search, self._saved)
         search.relay = admission.relay
         self._inner.begin(link, watcher)
@@ -225,7 +225,7 @@ class Worker:
         self, link: Link, grant: Grant, watcher: Watcher, pusher: Pusher, leaser: Leaser
     ) -> None:
         """Runs one connection, from a successful join until it is lost."""
-        self._declines.clear()
+        self._notices.clear()
         pusher.keep_only(grant)
         if grant.seed and self._seeded != grant.incarnation:
             await self._buffers.seed(link)
@@ -238,17 +238,19 @@ class Worker:
             self._until_lost(self._inner.recover(grant)),
             self._until_lost(_wait_for(self._session_failure)),
             self._until_lost(
-                self._search.keep_watch(grant.settings.lease_timeout_s, self._progress)
+                self._search.keep_watch(
+                    grant.settings.lease_timeout_s, lambda: self._progress(link)
+                )
             ),
             self._until_lost(leaser.run(grant)),
         )
         await together(*streams)
 
-    def _progress(self) -> tuple[bool, int]:
-        """Returns whether updates can arrive, and how many have arrived."""
+    def _progress(self, link: Link) -> tuple[bool, int]:
+        """Returns whether updates can arrive, and a count that rises with each of their chunks."""
         connection = self._exchange.connection
         may_come = connection.online and connection.state is not State.FINISHED
-        return may_come, self._exchange.counts.num_updates
+        return may_come, link.routes.num_chunks
 
     def _fail_session(self, error: DilocoError) -> None:
         failure = self._session_failure
@@ -309,6 +311,7 @@ class Worker:
         elif kind == "schedule":
             schedule = response.schedule
             self._exchange.scheduled(schedule.global_step, tuple(schedule.due_fragments))
+            pusher.on_committed(schedule.global_step)
         elif kind == "drain":
             self._exchange.on_event(Event.DRAIN, "drain", response.drain.reason)
         elif kind == "stop":
@@ -339,14 +342,16 @@ class Worker:
             fragment=message.fragment,
             codec=message.codec,
         )
-        reason = pusher.on_pull(pull, grant, message.owner)
+        reason = pusher.on_pull(pull, grant, message.owner, message.report_preparing_after_seconds)
         if reason is not None:
-            self._declines.append(
-                synchronizer_pb2.PullDeclined(
-                    global_step=pull.global_step, fragment=pull.fragment, reason=reason
-                )
+            declined = synchronizer_pb2.PullDeclined(
+                global_step=pull.global_step, fragment=pull.fragment, reason=reason
             )
-            self._wake.set()
+            self._notify(synchronizer_pb2.ReportRequest(pull_declined=declined))
+
+    def _notify(self, notice: synchronizer_pb2.ReportRequest) -> None:
+        self._notices.append(notice)
+        self._wake.set()
 
     async def _report_requests(
         self, link: Link, grant: Grant, turn: object
@@ -356,6 +361,7 @@ class Worker:
                 learner_id=self._identity.learner_id,
                 incarnation=incarnation_to(grant.incarnation),
                 clock=link.clock(),
+                reports_preparing=True,
             )
         )
         if grant.term != self._search.leadership.term:
@@ -363,9 +369,8 @@ class Worker:
             await self._runtime.sleep(grant.settings.heartbeat_interval_s)
         while self._turn is turn:
             self._wake.clear()
-            while self._declines:
-                declined = self._declines.popleft()
-                yield synchronizer_pb2.ReportRequest(pull_declined=declined)
+            while self._notices:
+                yield self._notices.popleft()
             for name, reason in self._exchange.snapshots.take_missing():
                 if name.term == grant.term:
                     missing = synchronizer_pb2.PartMissing(

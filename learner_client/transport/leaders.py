@@ -239,7 +239,8 @@ class LeaderSearch:
 
         Args:
             lease_timeout_s: the run's leader lease timeout.
-            seen: returns whether the connection appears to be up, and the versions received so far.
+            seen: returns whether the connection appears to be up, and a count that rises whenever
+                a part of an update arrives.
 
         Raises:
             DilocoError: NOT_LEADING if the caller should leave the current synchronizer.

@@ -127,8 +127,10 @@ class RunSettings:
     snapshot_timeout_s: float = setting(
         300.0, "maximum wait for progress of a learner's checkpoint during a snapshot"
     )
-    push_floor_s: float = setting(1.0, "lower bound of the adaptive push deadline")
-    push_timeout_s: float = setting(60.0, "upper bound of the adaptive push deadline")
+    push_floor_s: float = setting(1.0, "lower bound of a push's adaptive time limit")
+    push_timeout_s: float = setting(
+        60.0, "upper bound of a push's adaptive time limit, and the longest time without progress"
+    )
     trainer_json: str = setting(
         "", "settings of the shipped trainer (a JSON object), served to all learners"
     )

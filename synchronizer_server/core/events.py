@@ -7,12 +7,15 @@ Tapes of level ``full`` store the class and field names, so they must not change
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 from decoupled_diloco.errors import Reason
 from decoupled_diloco.values.frequent import frequent
 from decoupled_diloco.values.versions import Incarnation, Version
 from synchronizer_server.core.data.records import DataLease
+
+WAIT_FOR_ROOM: Final = "staging room"
+WAIT_FOR_VALIDATION: Final = "validation"
 
 
 class PushKey(NamedTuple):
@@ -51,10 +54,15 @@ class LearnerJoined:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class StreamOpened:
-    """A learner's report stream opened, so the learner can be pulled."""
+    """A learner's report stream opened, so the learner can be pulled.
+
+    Attributes:
+        reports_preparing: False for a learner of release 0.1.0, which sends no `PushPreparing`.
+    """
 
     learner_id: str
     incarnation: Incarnation
+    reports_preparing: bool = True
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -134,6 +142,17 @@ class PullDeclined:
     reason: Reason
 
 
+@dataclass(frozen=True, slots=True, kw_only=True)
+class PushPreparing:
+    """A pulled learner reports that it is working on its push.
+
+    The header may be outstanding because the learner still encodes, or because the header is queued
+    behind the bytes of an earlier push.
+    """
+
+    key: PushKey
+
+
 @frequent
 class PushOpened:
     """The header of a push arrived. No bytes are staged until the core allows it.
@@ -166,6 +185,19 @@ class PushProgressed:
 
 
 @frequent
+class PushHeld:
+    """The leader began or ceased to make a push wait. That time is not the learner's.
+
+    Attributes:
+        key: identifies the push.
+        cause: `WAIT_FOR_ROOM` or `WAIT_FOR_VALIDATION`; empty when the wait ends.
+    """
+
+    key: PushKey
+    cause: str
+
+
+@frequent
 class PushStaged:
     """A push is complete and has passed the digest, size and finiteness checks.
 
@@ -190,6 +222,16 @@ class PushFailed:
     reason: Reason
     message: str
     refused: bool
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class SeedProgressed:
+    """More bytes of a fragment's initial weights are staged."""
+
+    learner_id: str
+    incarnation: Incarnation
+    fragment: int
+    staged_bytes: int
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -388,7 +430,9 @@ class Tick:
 
 
 MembershipEvent = LearnerJoined | StreamOpened | StreamClosed | LearnerLeft
-PushEvent = PullDeclined | PushOpened | PushProgressed | PushStaged | PushFailed
+PushEvent = (
+    PullDeclined | PushPreparing | PushOpened | PushProgressed | PushHeld | PushStaged | PushFailed
+)
 RecoveryEvent = RecoveryAsked | DonationProgressed | DonationFailed | RecoveryEnded
 SnapshotEvent = (
     SnapshotWanted | SnapshotProgressed | SnapshotRecorded | SnapshotKept | SnapshotFailed
@@ -401,6 +445,7 @@ Event = (
     | DataRequested
     | PushEvent
     | SumLost
+    | SeedProgressed
     | SeedStaged
     | SeedPersisted
     | RoundMerged

@@ -111,7 +111,7 @@ class Pace:
         return max(planned_at, now - 0.5 * interval) + interval
 
     def push_limit_s(self, usual_transfer_s: float | None) -> float:
-        """The time within which a push must complete, seconds.
+        """The adaptive time limit of a push, seconds. `push_deadlines` says what extends it.
 
         Until a step time is measured, the heartbeat timeout stands in for it.
         """

@@ -24,12 +24,15 @@ from synchronizer_server.core.effects import (
 from synchronizer_server.core.events import (
     PullDeclined,
     PushFailed,
+    PushHeld,
     PushKey,
     PushOpened,
+    PushPreparing,
     PushProgressed,
     PushStaged,
 )
 from synchronizer_server.core.lineage import Place
+from synchronizer_server.core.push_deadlines import Deadline, PushDeadlines
 from synchronizer_server.core.records import ContributionRecord
 from synchronizer_server.core.roster import Learner, countable
 from synchronizer_server.core.rounds import Pending, Round
@@ -95,18 +98,38 @@ class PushHandler:
         if pending.header is not None and pending.header != event:
             # The staged bytes could belong to either push, so neither is merged.
             message = "another push of the same round is open; send one and wait for its answer"
-            self.drop(round_, key.learner_id, _refused(Reason.MALFORMED, message))
+            # A learner that was pulled twice sends two pushes through no fault of its own.
+            is_excused = pending.is_pulled_again and self.state.deadlines_by_progress
+            remove = self._take_out if is_excused else self.drop
+            remove(round_, key.learner_id, _refused(Reason.MALFORMED, message))
             return False
+        if pending.header is None:
+            pending.progressed_at = pending.staging_since = self.state.now
+        elif not self.state.deadlines_by_progress:
+            pending.staged_bytes = 0
         pending.header = event
-        pending.staged_bytes = 0
         self.state.effects.append(StagePush(key))
         return True
+
+    def on_preparing(self, event: PushPreparing) -> None:
+        """Records that the learner works on its push. After the header, only bytes are progress."""
+        _, pending = self._asked(event.key)
+        if pending is not None and pending.header is None:
+            pending.was_preparing, pending.progressed_at = True, self.state.now
+
+    def on_held(self, event: PushHeld) -> None:
+        """Stops or restarts the clock of a push."""
+        _, pending = self._asked(event.key)
+        if pending is not None and pending.header is not None:
+            pending.hold(event.cause, self.state.now)
 
     def on_progressed(self, event: PushProgressed) -> None:
         """Records that more bytes are staged."""
         _, pending = self._asked(event.key)
-        if pending is not None and pending.header is not None:
-            pending.staged_bytes = max(pending.staged_bytes, event.staged_bytes)
+        if pending is None or pending.header is None:
+            return
+        if event.staged_bytes > pending.staged_bytes:
+            pending.staged_bytes, pending.progressed_at = event.staged_bytes, self.state.now
 
     def on_staged(self, event: PushStaged, sender: Learner | None, now: float) -> bool:
         """Accepts or refuses a push that is complete and valid.
@@ -206,22 +229,45 @@ class PushHandler:
         if round_ is not None and pending is not None and pending.incarnation == event.incarnation:
             self.drop(round_, event.learner_id, dropped(event.reason, "the learner declined"))
 
+    @property
+    def is_any_overdue(self) -> bool:
+        """True while a round has extended deadlines, which any event may bring forward."""
+        return any(round_.is_overdue for round_ in self.state.rounds)
+
     def drop_late(self, now: float) -> None:
-        """Drops every pending push that has missed its deadline."""
+        """Drops every push that has missed its deadline, and updates the other deadlines."""
+        deadlines = PushDeadlines(self.state)
         for round_ in self.state.rounds:
-            if not round_.pending:
+            if not round_.is_overdue and all(now < x.late_at for x in round_.pending.values()):
                 continue
-            for learner_id, pending in list(round_.pending.items()):
-                if now < pending.late_at:
+            round_.is_overdue = self.state.deadlines_by_progress
+            has_turn_ended = False
+            for learner_id, deadline in deadlines.of_round(round_).items():
+                if now < deadline.at:
+                    round_.pending[learner_id].late_at = deadline.at
                     continue
-                reason = Reason.TOO_LATE if pending.staged_bytes else Reason.NO_PROGRESS
-                learner = self.state.roster.current(learner_id, pending.incarnation)
-                if learner is not None and pending.staged_bytes:
-                    # The transfer is slow but progressing, so allow more time in the next round.
-                    # Otherwise a slow link could never complete a push and be measured.
-                    learner.transfer_s = max(learner.transfer_s or 0.0, pending.limit_s)
-                message = f"not complete within {pending.limit_s:.2f} s of being asked"
-                self.drop(round_, learner_id, dropped(reason, message))
+                has_turn_ended |= deadline.ends_turn
+                # Until some push has completed, a long turn may only mean that the model is large.
+                is_excused = deadline.ends_turn and deadlines.usual_transfer_s() is None
+                self._drop_late(round_, learner_id, deadline, is_excused=is_excused)
+            round_.num_turns_ended += has_turn_ended
+
+    def _drop_late(
+        self, round_: Round, learner_id: str, deadline: Deadline, *, is_excused: bool
+    ) -> None:
+        pending = round_.pending[learner_id]
+        has_progressed = pending.staged_bytes > 0 or pending.was_preparing
+        learner = self.state.roster.current(learner_id, pending.incarnation)
+        if learner is not None:
+            may_be_preparing = pending.header is None and not learner.reports_preparing
+            if has_progressed or may_be_preparing:
+                # Allow more time in the next round. Otherwise a slow learner could never complete
+                # a push and be measured.
+                learner.transfer_s = max(learner.transfer_s or 0.0, pending.limit_s)
+            is_excused |= may_be_preparing and pending.limit_s < self.state.settings.push_timeout_s
+        reason = Reason.TOO_LATE if has_progressed else Reason.NO_PROGRESS
+        remove = self._take_out if is_excused else self.drop
+        remove(round_, learner_id, dropped(reason, deadline.message))
 
     def drop_learner(self, learner_id: str, reason: Reason, message: str) -> None:
         """Drops a learner from every round in which it is pending."""
@@ -246,6 +292,7 @@ class PushHandler:
             round_.dropped[learner_id] = SUM_LOST.reason
             self._remember(PushKey(learner_id, x.incarnation, step, fragment), SUM_LOST)
         round_.accepted.clear()
+        round_.transfers_s.clear()
 
     def drop(self, round_: Round, learner_id: str, verdict: Verdict) -> None:
         """Removes a learner from a round and answers its current or future push."""
@@ -349,6 +396,7 @@ class PushHandler:
             header.num_steps,
             weight,
         )
+        round_.transfers_s.append(now - pending.asked_at)
         learner.observe_transfer(now - pending.asked_at)
         learner.num_accepted += 1
         learner.num_tokens_merged = countable(learner.num_tokens_merged + header.num_tokens)

@@ -76,6 +76,7 @@ class Learner:
         num_tokens: tokens reported over all incarnations.
         tokens_per_second: moving average.
         transfer_s: usual time from a pull to the staged push, seconds; None before the first.
+        reports_preparing: False if it is silent from a pull until the push's header.
         num_accepted: pushes accepted.
         num_dropped: pushes dropped.
         num_refused: pushes refused.
@@ -108,6 +109,7 @@ class Learner:
     num_tokens: int = 0
     tokens_per_second: float = 0.0
     transfer_s: float | None = None
+    reports_preparing: bool = True
     num_accepted: int = 0
     num_dropped: int = 0
     num_refused: int = 0

@@ -88,10 +88,17 @@ class Pending:
     Attributes:
         incarnation: the incarnation that was pulled.
         asked_at: time of the pull, seconds.
-        limit_s: time allowed for the push, seconds.
-        late_at: deadline after which the push is dropped.
+        limit_s: the adaptive time limit, seconds; see `push_deadlines` for what extends it.
+        late_at: the push is not dropped before this time.
         header: the push's header, once it has arrived.
         staged_bytes: bytes received.
+        was_preparing: True if the learner reported that it was working on the push.
+        progressed_at: time of the last progress; None before any.
+        staging_since: when it got its staging room.
+        held_for: why the leader makes it wait; empty if it does not.
+        held_since: when that wait began.
+        held_s: duration of its earlier waits, seconds.
+        is_pulled_again: True if this round has dropped the learner before.
     """
 
     incarnation: Incarnation
@@ -100,6 +107,25 @@ class Pending:
     late_at: float
     header: PushOpened | None = None
     staged_bytes: int = 0
+    was_preparing: bool = False
+    progressed_at: float | None = None
+    staging_since: float = 0.0
+    held_for: str = ""
+    held_since: float = 0.0
+    held_s: float = 0.0
+    is_pulled_again: bool = False
+
+    @property
+    def is_receiving(self) -> bool:
+        """True while it occupies staging room and the leader waits for its bytes."""
+        return self.header is not None and not self.held_for
+
+    def hold(self, cause: str, now: float) -> None:
+        """Stops the push's clock for a cause, or restarts it if the cause is empty."""
+        if self.held_for:
+            self.held_s += now - self.held_since
+            self.progressed_at = self.staging_since = now
+        self.held_for, self.held_since = cause, now
 
 
 @dataclass(slots=True, kw_only=True)
@@ -120,6 +146,11 @@ class Round:
         grace_ended_at: when the learners were asked.
         pending: pulled learners whose pushes are undecided.
         accepted: contributions in order of accumulation.
+        transfers_s: the time that each of them took from its pull, seconds.
+        is_overdue: True once a push has outlasted its adaptive limit since the grace window.
+        asks_more_at: when an overdue round without a quorum next pulls further learners.
+        wants_copies: True if such learners must copy the fragment although the round is pulling.
+        num_turns_ended: how often pushes had to give up their staging room.
         dropped: pulled learners that did not contribute, with reasons.
         above_bound: learners refused for their norm since the learners were last asked.
         live: learners live when the grace window ended.
@@ -144,6 +175,11 @@ class Round:
     grace_ended_at: float = 0.0
     pending: dict[str, Pending] = field(default_factory=dict)
     accepted: dict[str, ContributionRecord] = field(default_factory=dict)
+    transfers_s: list[float] = field(default_factory=list)
+    is_overdue: bool = False
+    asks_more_at: float = 0.0
+    wants_copies: bool = False
+    num_turns_ended: int = 0
     dropped: dict[str, Reason] = field(default_factory=dict)
     above_bound: set[str] = field(default_factory=set)
     live: tuple[str, ...] = ()
@@ -163,6 +199,7 @@ class Round:
         key = (self.state, what)
         assert key in TRANSITIONS, f"round {self.global_step}: {what} in {self.state}"
         self.state = TRANSITIONS[key]
+        self.is_overdue = self.wants_copies = False
         self.collecting = self.state in OPEN_STATES
 
     @property

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import statistics
 from dataclasses import dataclass
 
@@ -36,6 +37,9 @@ class Scheduler:
         """Takes every transition that is possible at ``now``."""
         while self._advance_one(now):
             pass
+        for round_ in self.state.rounds:
+            if round_.is_overdue:
+                self._ask_more(round_, now)
         self._complete()
 
     def _advance_one(self, now: float) -> bool:
@@ -226,20 +230,41 @@ class Scheduler:
         return max(state.settings.num_learners - here, 0)
 
     def _ask(self, round_: Round, candidates: list[Learner], now: float) -> None:
-        state = self.state
         round_.move(RoundInput.GRACE_OVER)
         round_.grace_ended_at = now
         if not round_.live:  # not when a round pulls for a second time
             round_.measured_h = self._measure_h(round_)
-        round_.live = tuple([x.learner_id for x in state.roster.taking_part()])
+        self._pull(round_, candidates, now)
+
+    def _ask_more(self, round_: Round, now: float) -> None:
+        """Pulls further learners into an overdue round that lacks its quorum.
+
+        Pushes that the quorum needs are not dropped while they progress. Without this, one learner
+        that progresses for ever would hold the round although others could complete it.
+        """
+        if len(round_.accepted) >= self.state.quorum:
+            round_.wants_copies = False
+        elif now >= round_.asks_more_at:
+            round_.asks_more_at = now + self.state.pace.push_limit_s(None)
+            others = [x for x in self.candidates(round_) if x.learner_id not in round_.pending]
+            if others and not round_.wants_copies:
+                round_.wants_copies = True
+                self._send_schedule()
+            if others:
+                self._pull(round_, others, now)
+
+    def _pull(self, round_: Round, candidates: list[Learner], now: float) -> None:
+        state = self.state
+        live = [x.learner_id for x in state.roster.taking_part()]
+        round_.live = tuple(sorted({*live, *round_.live}) if round_.is_overdue else live)
         step, fragment = round_.global_step, round_.fragment
         limits_s = {s: state.pace.push_limit_s(s) for s in {x.transfer_s for x in candidates}}
         for learner in candidates:
             name, incarnation = learner.learner_id, learner.incarnation
             learner.asked_step = learner.local_step
-            round_.dropped.pop(name, None)
             limit_s = limits_s[learner.transfer_s]
-            round_.pending[name] = Pending(incarnation, now, limit_s, now + limit_s)
+            pending = round_.pending[name] = Pending(incarnation, now, limit_s, now + limit_s)
+            pending.is_pulled_again = round_.dropped.pop(name, None) is not None
             self.pushes.forget((name, incarnation, step, fragment))
             state.effects.append(SendPull(name, incarnation, step, fragment))
 
@@ -387,5 +412,8 @@ class Scheduler:
             elif round_.state is RoundState.MERGED and round_ is state.rounds[0]:
                 times.append(round_.retry_at)
             if round_.pending:
-                times.append(min([pending.late_at for pending in round_.pending.values()]))
+                late_at = min([pending.late_at for pending in round_.pending.values()])
+                times += [late_at] if late_at < math.inf else []
+            if round_.is_overdue and len(round_.accepted) < state.quorum:
+                times.append(round_.asks_more_at)
         return times

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
+from typing import Final
 
 from decoupled_diloco.errors import Reason
 from decoupled_diloco.values.versions import Incarnation
@@ -13,16 +14,21 @@ from synchronizer_server.core.effects import (
     PersistSeed,
     PublishSeed,
 )
-from synchronizer_server.core.events import SeedForbidden, SeedPersisted, SeedStaged
+from synchronizer_server.core.events import SeedForbidden, SeedPersisted, SeedProgressed, SeedStaged
 from synchronizer_server.core.roster import LearnerState
 from synchronizer_server.core.state import CoreState
+
+_LEAST_PROGRESS_BYTES: Final = 1 << 20
+"""Fewer new bytes are no progress, so that the model's size bounds the time of a trickle."""
 
 
 @dataclass(slots=True)
 class Seeding:
-    """Chooses the incarnation that seeds the run, and replaces it if it is lost."""
+    """Chooses the incarnation that seeds the run, and replaces it if it is lost or stalls."""
 
     state: CoreState
+    _staged_bytes: dict[int, int] = field(default_factory=dict)
+    _num_stalled: int = 0
 
     def on_joined(self, learner_id: str, incarnation: Incarnation, now: float) -> None:
         """Makes a joining learner the seeder, unless another learner is seeding."""
@@ -33,6 +39,7 @@ class Seeding:
             return
         state.seeder = (learner_id, incarnation)
         state.seeded_fragments.clear()
+        self._staged_bytes.clear()
         state.seed_progress_at = now
         state.effects.append(GrantSeed(learner_id=learner_id, incarnation=incarnation))
 
@@ -67,6 +74,7 @@ class Seeding:
             state.effects.append(PersistSeed())
         at = self.deadline()
         if state.seeder is not None and not state.seed_persisting and at is not None and now >= at:
+            self._num_stalled += state.deadlines_by_progress
             self.on_lost(*state.seeder)
         if state.seeder is not None or state.draining or state.seed_forbidden:
             return
@@ -95,7 +103,9 @@ class Seeding:
             return state.seed_retry_at
         if state.seeder is None or not self._others_live():
             return None
-        return state.seed_progress_at + state.settings.push_timeout_s
+        # A seeder is silent while it reads a fragment. If that takes every learner too long, only
+        # more patience lets one of them through.
+        return state.seed_progress_at + state.settings.push_timeout_s * 2.0**self._num_stalled
 
     def _others_live(self) -> bool:
         seeder = self.state.seeder
@@ -115,13 +125,22 @@ class Seeding:
             return Reason.UNKNOWN_FRAGMENT
         return None
 
+    def on_progressed(self, event: SeedProgressed, now: float) -> None:
+        """Extends the seeder's deadline. Bytes that it sends a second time do not."""
+        if self.refusal(event.learner_id, event.incarnation, event.fragment) is not None:
+            return
+        if event.staged_bytes >= self._staged_bytes.get(event.fragment, 0) + _LEAST_PROGRESS_BYTES:
+            self._staged_bytes[event.fragment] = event.staged_bytes
+            self.state.seed_progress_at = now
+
     def on_staged(self, event: SeedStaged, now: float) -> None:
         """Records a staged fragment, and persists the seed after the last one."""
         state = self.state
         if self.refusal(event.learner_id, event.incarnation, event.fragment) is not None:
             return
+        if event.fragment not in state.seeded_fragments or not state.deadlines_by_progress:
+            state.seed_progress_at = now
         state.seeded_fragments.add(event.fragment)
-        state.seed_progress_at = now
         if len(state.seeded_fragments) == state.num_fragments:
             state.seed_persisting = True
             state.effects.append(PersistSeed())

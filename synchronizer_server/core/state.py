@@ -88,6 +88,8 @@ class CoreState:
             did not follow the fleet.
         recovery_by_progress: False only in the replay of a tape from a version that ended a peer
             recovery after H global steps.
+        deadlines_by_progress: False only in the replay of a tape from a version in which progress
+            did not extend the deadlines of pushes and of the seed.
         now: time of the current event, seconds.
         rounds: rounds in flight, oldest first.
         last_opened: t of the newest round.
@@ -97,7 +99,7 @@ class CoreState:
         seeder: id and incarnation of the learner that uploads the seed.
         seeded_fragments: fragments of the seed that are staged.
         seed_persisting: True while the seed is being persisted.
-        seed_progress_at: when the seeder was chosen or last staged a fragment, seconds.
+        seed_progress_at: when the seeder was chosen or last made progress, seconds.
         seed_retry_at: when to persist the seed again after a failure, seconds; None: no failure.
         held: reason and detail of the commit barrier's hold on the persisted round.
         seed_forbidden: a learner that holds a merged version of this run; empty without one.
@@ -126,6 +128,7 @@ class CoreState:
     quarantine: Quarantine
     norm_bound_follows: bool = True
     recovery_by_progress: bool = True
+    deadlines_by_progress: bool = True
     now: float = 0.0
     rounds: list[Round] = field(default_factory=list)
     last_opened: int = 0
@@ -179,7 +182,7 @@ class CoreState:
 
     def due_fragments(self) -> tuple[int, ...]:
         """Fragments that learners are to copy at the next inner-step boundary, soonest first."""
-        steps = [r.global_step for r in self.rounds if r.collecting]
+        steps = [r.global_step for r in self.rounds if r.collecting or r.wants_copies]
         newest = max(self.last_opened, self.committed)
         steps += range(newest + 1, newest + 1 + self.settings.overlap)
         last = self.last_step

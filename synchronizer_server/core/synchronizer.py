@@ -60,6 +60,7 @@ class SynchronizerCore:
         self._wait_log = WaitLog(Waits(self.state, self._scheduler, self.snapshots))
         self.calm_until = now
         self._is_plain = False
+        self._is_overdue = False
 
     def fix_layout(self, num_fragments: int) -> None:
         """Sets the number of fragments, P, once the first learner has supplied the model."""
@@ -81,12 +82,20 @@ class SynchronizerCore:
             is_calm = self._is_plain and not self._scheduler.has_enough_reports()
         elif type(event) is ev.PushOpened:
             self._mark_seen(event.key, now)
-            is_calm = self._pushes.on_opened(event) and self._is_plain
+            is_calm = self._pushes.on_opened(event) and self._is_plain and not self._is_overdue
         elif type(event) is ev.PushStaged:
             is_calm = (
                 self._pushes.on_staged(event, self._mark_seen(event.key, now), now)
                 and self._is_plain
+                and not self._is_overdue
             )
+        elif type(event) is ev.PushHeld:
+            self._pushes.on_held(event)
+            is_calm = self._is_plain and not self._is_overdue
+        elif type(event) is ev.PushPreparing:
+            self._mark_seen(event.key, now)
+            self._pushes.on_preparing(event)
+            is_calm = self._is_plain
         elif type(event) is ev.PushProgressed:
             self._mark_seen(event.key, now)
             self._pushes.on_progressed(event)
@@ -111,9 +120,11 @@ class SynchronizerCore:
         if not self._is_plain:
             self._pushes.release(now)
             self._seeding.advance(now)
-        if is_due:
+        may_be_late = is_due or self._is_overdue
+        if may_be_late:
             self._pushes.drop_late(now)
         self._scheduler.advance(now)
+        self._is_overdue = may_be_late and self._pushes.is_any_overdue
         self._recoveries.advance(now)
         self.snapshots.advance(now)
         self.state.effects += self._wait_log.observe(now)
@@ -225,6 +236,9 @@ class SynchronizerCore:
                 self._scheduler.on_sum_lost(event.global_step)
             case ev.RoundHeld():
                 self.state.held = (event.reason, event.detail)
+            case ev.SeedProgressed():
+                self._mark_seen(event, now)
+                self._seeding.on_progressed(event, now)
             case ev.SeedStaged():
                 self._seeding.on_staged(event, now)
             case ev.SeedPersisted():
@@ -267,6 +281,7 @@ class SynchronizerCore:
                 may_open = learner is not None and not learner.lease_lost
                 if learner is not None and may_open and not learner.state.has_left:
                     self.state.roster.opened(learner, now)
+                    learner.reports_preparing = event.reports_preparing
                     self._changed(learner, "report stream open")
                     self._send_drain(learner)
             case ev.StreamClosed():
@@ -318,7 +333,9 @@ class SynchronizerCore:
                 )
             )
 
-    def _mark_seen(self, sender: ev.PushKey | ev.Heard, now: float) -> Learner | None:
+    def _mark_seen(
+        self, sender: ev.PushKey | ev.Heard | ev.SeedProgressed, now: float
+    ) -> Learner | None:
         learner = self.state.roster.current(sender.learner_id, sender.incarnation)
         if learner is not None:
             learner.last_seen_at = now

@@ -140,7 +140,11 @@ class Waits:
         if reason in {"grace", "startup"}:
             return self._grace_detail(round_)
         if reason == "pulling":
-            return "waiting for pushes from " + ", ".join(sorted(round_.pending))
+            names = [
+                f"{name} (waiting for {x.held_for})" if x.held_for else name
+                for name, x in sorted(round_.pending.items())
+            ]
+            return "waiting for pushes from " + ", ".join(names)
         if reason == self.state.held[0]:
             return self.state.held[1]
         if reason == "merging":

@@ -24,9 +24,10 @@ class PendingPush:
         encoding: the encoding that its header announces.
         stager: the received bytes in wire format; None until the core admits the push.
         vector: the validated payload; None until it is complete.
+        room: completes when its bytes are reserved; None until it asks for room.
         streams: counts the streams that carried it; only the newest may add bytes.
         number: its id between leader and owner; 0 if the leader sums it.
-        is_whole: with an owner, whether the payload is complete and further bytes are ignored.
+        is_whole: whether the payload is complete. An owner then ignores further bytes.
         answer: the response, once there is one.
     """
 
@@ -34,6 +35,7 @@ class PendingPush:
     encoding: types_pb2.Encoding
     stager: Stager | None = None
     vector: Staged | None = None
+    room: asyncio.Future[None] | None = None
     streams: int = 0
     number: int = 0
     is_whole: bool = False
@@ -51,6 +53,8 @@ class PendingPush:
 class PendingPushes:
     """The pushes in flight by key, with bounds on staged bytes in total and per learner.
 
+    Pushes that do not fit wait for room in the order of their arrival.
+
     Args:
         max_staged_bytes: bound over all pushes.
         max_peer_bytes: bound over the pushes of one learner.
@@ -60,6 +64,7 @@ class PendingPushes:
         self._max_staged_bytes = max_staged_bytes
         self._max_peer_bytes = max_peer_bytes
         self._pending_pushes: dict[PushKey, PendingPush] = {}
+        self._waiting: dict[PushKey, PendingPush] = {}
         self._own_bytes: Counter[str] = Counter()
         self._staged_bytes = 0
 
@@ -76,18 +81,46 @@ class PendingPushes:
             self._pending_pushes[key] = PendingPush(key, encoding)
         return self._pending_pushes[key]
 
-    def stage(self, transfer: PendingPush, stager: Stager) -> None:
-        """Gives a push its buffer, whose bytes count until the push is dropped."""
+    def reserve(self, transfer: PendingPush) -> asyncio.Future[None]:
+        """Queues a push for room, once. Returns `PendingPush.room`, which may be complete already.
+
+        The push keeps its place if its stream breaks. Its bytes count until it is dropped.
+        """
         assert self.find(transfer.key) is transfer, "the push is in flight"
+        if transfer.room is None:
+            transfer.room = asyncio.get_running_loop().create_future()
+            self._waiting[transfer.key] = transfer
+            self._admit()
+        return transfer.room
+
+    def stage(self, transfer: PendingPush, stager: Stager) -> None:
+        """Gives a push its buffer at once. The caller has checked `has_room`."""
+        self.reserve(transfer)
         transfer.stager = stager
-        self._count(transfer.key.learner_id, transfer.encoding.payload_bytes)
 
     def drop(self, key: PushKey) -> PendingPush | None:
-        """Removes a push. The caller settles it afterwards."""
+        """Removes a push and passes its room on. The caller settles it afterwards."""
         transfer = self._pending_pushes.pop(key, None)
-        if transfer is not None and transfer.stager is not None:
-            self._count(key.learner_id, -transfer.encoding.payload_bytes)
+        if transfer is not None and transfer.room is not None:
+            if self._waiting.pop(key, None) is None:
+                self._count(key.learner_id, -transfer.encoding.payload_bytes)
+            self._admit()
         return transfer
+
+    def _admit(self) -> None:
+        admitted = []
+        for key, transfer in self._waiting.items():
+            num_bytes = transfer.encoding.payload_bytes
+            if not _fits(self._own_bytes[key.learner_id], num_bytes, self._max_peer_bytes):
+                continue  # it waits for its learner's other pushes, which need delay no one else
+            if not _fits(self._staged_bytes, num_bytes, self._max_staged_bytes):
+                break  # smaller pushes must not overtake it for ever
+            self._count(key.learner_id, num_bytes)
+            admitted.append(key)
+        for key in admitted:
+            room = self._waiting.pop(key).room
+            assert room is not None, "it asked for room"
+            room.set_result(None)
 
     @contextmanager
     def set_aside(self, learner_id: str, num_bytes: int) -> Iterator[None]:
@@ -97,6 +130,7 @@ class PendingPushes:
             yield
         finally:
             self._count(learner_id, -num_bytes)
+            self._admit()
 
     def _count(self, learner_id: str, num_bytes: int) -> None:
         self._staged_bytes += num_bytes
@@ -111,10 +145,9 @@ class PendingPushes:
 
     def has_room(self, learner_id: str, num_bytes: int) -> bool:
         """Whether a push of this size fits now. One that exceeds a bound is admitted alone."""
-        return all(
-            not staged or staged + num_bytes <= most
-            for staged, most in (
-                (self.staged_bytes, self._max_staged_bytes),
-                (self._own_bytes[learner_id], self._max_peer_bytes),
-            )
-        )
+        fits_own = _fits(self._own_bytes[learner_id], num_bytes, self._max_peer_bytes)
+        return fits_own and _fits(self._staged_bytes, num_bytes, self._max_staged_bytes)
+
+
+def _fits(staged_bytes: int, num_bytes: int, most_bytes: int) -> bool:
+    return not staged_bytes or staged_bytes + num_bytes <= most_bytes

@@ -69,6 +69,27 @@ def new_stager(
     Raises:
         DilocoError: the encoding is invalid, or there is no room. Nothing was allocated.
     """
+    check_encoding(layout, key, encoding, codec_name)
+    if not pending_pushes.has_room(key.learner_id, encoding.payload_bytes):
+        raise DilocoError(
+            Reason.OUT_OF_MEMORY_BUDGET, "too many bytes are in flight; push again later"
+        )
+    return stager_for(encoding)
+
+
+def stager_for(encoding: types_pb2.Encoding) -> Stager:
+    """Allocates the buffer for an encoding that has passed `check_encoding`."""
+    return Stager(encoding.payload_bytes, encoding.digest, encoding.payload_bytes)
+
+
+def check_encoding(
+    layout: Layout, key: PushKey, encoding: types_pb2.Encoding, codec_name: str
+) -> None:
+    """Validates an announced encoding.
+
+    Raises:
+        DilocoError: CODEC_MISMATCH, MALFORMED, TRUNCATED or OVERSIZED.
+    """
     num_elements = layout.fragments[key.fragment].num_elements
     if encoding.codec != codec_in_force(codec_name, encoding.codec):
         raise DilocoError(
@@ -85,12 +106,11 @@ def new_stager(
             Reason.TRUNCATED,
             f"{encoding.payload_bytes} bytes claimed; {encoding.codec} takes at least {low}",
         )
-    num_bytes = encoding.payload_bytes
-    if num_bytes <= high and not pending_pushes.has_room(key.learner_id, num_bytes):
+    if encoding.payload_bytes > high:
         raise DilocoError(
-            Reason.OUT_OF_MEMORY_BUDGET, "too many bytes are in flight; push again later"
+            Reason.OVERSIZED,
+            f"{encoding.payload_bytes} bytes claimed; {encoding.codec} takes at most {high}",
         )
-    return Stager(encoding.payload_bytes, encoding.digest, high)
 
 
 async def receive(

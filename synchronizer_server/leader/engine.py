@@ -260,7 +260,9 @@ class Engine:
             # Deferred, so that the core does not get an event in the middle of its effects.
             asyncio.get_running_loop().call_soon(self.stream_ended, stream)
 
-    def open_stream(self, learner_id: str, incarnation: Incarnation) -> ReportStream:
+    def open_stream(
+        self, learner_id: str, incarnation: Incarnation, *, reports_preparing: bool = True
+    ) -> ReportStream:
         """Opens or replaces a learner's report stream, and queues the state of the run on it."""
         before = self.streams.pop(learner_id, None)
         if before is not None:
@@ -268,7 +270,11 @@ class Engine:
         stream = ReportStream(learner_id, incarnation)
         self.streams[learner_id] = stream
         state = self.core.state
-        self.handle(ev.StreamOpened(learner_id=learner_id, incarnation=incarnation))
+        self.handle(
+            ev.StreamOpened(
+                learner_id=learner_id, incarnation=incarnation, reports_preparing=reports_preparing
+            )
+        )
         if state.seeded:
             schedule = pb.Schedule(global_step=state.committed, due_fragments=state.due_fragments())
             stream.send(pb.ReportResponse(schedule=schedule))
@@ -306,6 +312,7 @@ class Engine:
         pull = pb.Pull(
             term=self.core.state.term, global_step=effect.global_step, fragment=effect.fragment
         )
+        pull.report_preparing_after_seconds = self.deps.settings.push_floor_s / 4
         pull.owner = self.owners.place(effect.global_step, effect.fragment)
         pull.codec = self.rounds.codecs.up(effect.learner_id, effect.fragment)
         self.send_to(effect.learner_id, effect.incarnation, pb.ReportResponse(pull=pull))

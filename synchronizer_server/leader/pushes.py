@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Iterator
+from contextlib import contextmanager
+from typing import Any
 
 import torch
 
@@ -17,11 +19,13 @@ from synchronizer_server.core.events import PushKey
 from synchronizer_server.core.pushes import SUM_LOST
 from synchronizer_server.fragments.pending_pushes import PendingPush
 from synchronizer_server.fragments.staging import (
+    check_encoding,
     chunk_of,
     new_stager,
     read_within,
     receive,
     resumption,
+    stager_for,
 )
 from synchronizer_server.fragments.tensors import Staged
 from synchronizer_server.fragments.updates import FULL_CODEC
@@ -73,8 +77,6 @@ async def _push_outer_gradient(
         if not await _stage(engine, transfer, header, requests):
             return resumption(transfer, engine.clock_message())
     except DilocoError as error:
-        if error.reason is Reason.OUT_OF_MEMORY_BUDGET:
-            raise
         if error.reason is Reason.OFFSET_MISMATCH:
             return resumption(transfer, engine.clock_message())
         if not transfer.answer.done():
@@ -129,9 +131,10 @@ async def _stage(
             progressed(1)  # a stalled owner must not get its learners quarantined
             return True
     if transfer.stager is None:
-        stager = _stager(engine, transfer.key, header.encoding, engine.deps.settings.codec_up)
-        engine.pending_pushes.stage(transfer, stager)
-    assert transfer.stager is not None, "the stager exists until the push is answered"
+        await _wait_for_room(engine, transfer)
+        if transfer.answer.done():
+            return True
+        transfer.stager = transfer.stager or stager_for(transfer.encoding)
     if header.offset_bytes != transfer.stager.num_bytes:
         return False
     stager, began = transfer.stager, engine.deps.clock()
@@ -152,9 +155,10 @@ async def _stage(
     if remote is not None:
         remote.owner.relay(transfer, payload)
         return True
-    decoded: tuple[Staged, float] = await engine.deps.tensors_runner.submit(
-        lambda: engine.tensors.decode(codec, payload, fragment)
-    )
+    with _validating(engine, transfer):
+        decoded: tuple[Staged, float] = await engine.deps.tensors_runner.submit(
+            lambda: engine.tensors.decode(codec, payload, fragment)
+        )
     # If the push was answered during decoding, its key may already belong to a later push.
     if not transfer.answer.done():
         transfer.vector, norm = decoded
@@ -162,10 +166,53 @@ async def _stage(
     return True
 
 
-def _stager(engine: Engine, key: PushKey, encoding: types_pb2.Encoding, codec_name: str) -> Stager:
+async def _wait_for_room(engine: Engine, transfer: PendingPush) -> None:
+    """Waits until a push has staging room or an answer. Flow control holds its chunks back.
+
+    Raises:
+        DilocoError: the announced encoding is invalid.
+    """
+    room = transfer.room
+    if room is None:
+        assert engine.layout is not None, "the core checked the fragment"
+        codec_name = engine.deps.settings.codec_up
+        check_encoding(engine.layout, transfer.key, transfer.encoding, codec_name)
+        room = engine.pending_pushes.reserve(transfer)
+        if not room.done():
+            # A callback, because the push's clock must restart even if this stream has broken.
+            room.add_done_callback(lambda _: _hold(engine, transfer, ""))
+            _hold(engine, transfer, ev.WAIT_FOR_ROOM)
+    if not room.done():
+        waiting: list[asyncio.Future[Any]] = [room, transfer.answer]
+        await asyncio.wait(waiting, return_when=asyncio.FIRST_COMPLETED)
+
+
+@contextmanager
+def _validating(engine: Engine, transfer: PendingPush) -> Iterator[None]:
+    """Stops a push's clock while its validation runs or waits behind other tensor work.
+
+    It does so only once, or a learner could stop its clock for ever by reopening its stream.
+    """
+    if not transfer.is_whole:
+        transfer.is_whole = True
+        _hold(engine, transfer, ev.WAIT_FOR_VALIDATION)
+    try:
+        yield
+    except BaseException:
+        _hold(engine, transfer, "")
+        raise
+
+
+def _hold(engine: Engine, transfer: PendingPush, cause: str) -> None:
+    # Once the push is dropped, its key may belong to a later push.
+    if not engine.closed and engine.pending_pushes.find(transfer.key) is transfer:
+        engine.handle(ev.PushHeld(transfer.key, cause))
+
+
+def _seed_stager(engine: Engine, key: PushKey, encoding: types_pb2.Encoding) -> Stager:
     assert engine.layout is not None, "the core checked the fragment"
     try:
-        return new_stager(engine.pending_pushes, engine.layout, key, encoding, codec_name)
+        return new_stager(engine.pending_pushes, engine.layout, key, encoding, FULL_CODEC)
     except DilocoError as error:
         if error.reason is Reason.OUT_OF_MEMORY_BUDGET:
             engine.deps.refusals.refused("Push", error, key.learner_id)
@@ -179,7 +226,7 @@ async def _push_seed(
     if refusal is not None:
         return _seed_answer(engine, refusal, "this learner was not asked for the initial weights")
     try:
-        stager = _stager(engine, key, header.encoding, FULL_CODEC)
+        stager = _seed_stager(engine, key, header.encoding)
         with engine.pending_pushes.set_aside(key.learner_id, header.encoding.payload_bytes):
             vector = await _seed_vector(engine, key, stager, requests)
     except DilocoError as error:
@@ -208,7 +255,14 @@ async def _seed_vector(
     while (request := await read_within(iterator, limit_s)) is not None:
         chunk = chunk_of(request)
         stager.add(chunk.offset_bytes, chunk.data)
-        engine.handle(ev.Heard(learner_id=key.learner_id, incarnation=key.incarnation))
+        engine.handle(
+            ev.SeedProgressed(
+                learner_id=key.learner_id,
+                incarnation=key.incarnation,
+                fragment=key.fragment,
+                staged_bytes=stager.num_bytes,
+            )
+        )
     payload = stager.finish()
     vector: torch.Tensor = await engine.deps.tensors_runner.submit(
         lambda: engine.tensors.decode_seed(FULL_CODEC, payload, key.fragment)

@@ -17,8 +17,8 @@ async def push(engine: Engine, requests: AsyncIterator[pb.PushRequest]) -> pb.Pu
     """Serves one push stream. Every push gets a response.
 
     Raises:
-        DilocoError: MALFORMED for an invalid header; OUT_OF_MEMORY_BUDGET if there is no room, in
-            which case the learner may retry while the round is open.
+        DilocoError: MALFORMED for an invalid header; OUT_OF_MEMORY_BUDGET if there is no room for a
+            fragment of the seed, which the learner may send again. Other pushes wait for room.
     """
     key, header = await read_header(engine.limits, requests)
     with engine.limits.hold("push", key.learner_id, most_pushes(engine.deps.settings.overlap)):

@@ -28,7 +28,9 @@ async def report(
     incarnation = incarnation_from(hello.incarnation)
     require_current(engine, hello.learner_id, incarnation)
     with engine.limits.hold("report", hello.learner_id):
-        stream = engine.open_stream(hello.learner_id, incarnation)
+        stream = engine.open_stream(
+            hello.learner_id, incarnation, reports_preparing=hello.reports_preparing
+        )
         engine.snapshots.on_clock(hello.learner_id, incarnation, hello.clock)
         reader = asyncio.ensure_future(_read(engine, stream, requests))
         try:
@@ -78,6 +80,11 @@ def _event(stream: ReportStream, request: pb.ReportRequest) -> ev.Event:
                 incarnation=incarnation,
                 global_step=request.pull_declined.global_step,
                 reason=reason_of(request.pull_declined.reason),
+            )
+        case "push_preparing":
+            push = request.push_preparing
+            return ev.PushPreparing(
+                key=ev.PushKey(learner_id, incarnation, push.global_step, push.fragment)
             )
         case "part_missing":
             notice = request.part_missing

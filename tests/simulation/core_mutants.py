@@ -22,10 +22,15 @@ CORE_TESTS = ROOT / "tests" / "synchronizer" / "core"
 TESTS = (
     "pace", "pushes", "rounds", "commit", "membership", "waits", "traces", "scale", "quarantine",
     "counters", "roll_back", "store_lost", "random_fleets", "forced_promotion", "election",
+    "deadlines",
 )  # fmt: skip
 FIRST_TESTS = {
     "election": (
         "anonymous_claim_of_our_term_deposes", "leading_peer_is_ignored",
+    ),
+    "deadlines": (
+        "needed_push_is_dropped", "straggler_is_waited_for", "leaders_wait_counts",
+        "overdue_round_pulls_no_others", "staging_room_is_kept_for_ever", "turns_never_grow",
     ),
     "commit": ("commit_in_any_order", "publish_before_persist", "a_failed_persist_is_not_retried"),
     "rounds": ("two_rounds_collect", "rounds_are_not_paced"),
@@ -99,6 +104,13 @@ MUTANTS = (
            "        if not everybody and now < round_.grace_until:",
            "        if now < round_.grace_until:"),
     Mutant("late_pushes_are_never_dropped", "synchronizer", "self._pushes.drop_late(now)", "pass"),
+    Mutant("needed_push_is_dropped", "push_deadlines",
+           "            return stalled\n", "            return _after(pending, timeout_s)\n"),
+    Mutant("straggler_is_waited_for", "push_deadlines", "if quorum_s is None:", "if True:"),
+    Mutant("leaders_wait_counts", "push_deadlines", " + pending.held_s", ""),
+    Mutant("overdue_round_pulls_no_others", "scheduler", "self._pull(round_, others, now)", "pass"),
+    Mutant("staging_room_is_kept_for_ever", "push_deadlines", "if not waiting:", "if True:"),
+    Mutant("turns_never_grow", "push_deadlines", " * 2.0**round_.num_turns_ended", ""),
     Mutant("two_rounds_collect", "scheduler",
            "                round_.move(RoundInput.EARLIER_COLLECTS)\n", "                pass\n"),
     Mutant("falling_back_forgets_what_was_accepted", "scheduler",

@@ -45,6 +45,12 @@ def test_late_heartbeats_and_refused_counters_take_the_exact_mode(model, run) ->
     assert simulate(model, run).effort.mode == "exact"
 
 
+def test_pushes_that_outlast_the_timeout_on_a_slow_link_are_merged() -> None:
+    model = replace(CALM, link=1e6, duration=600.0)
+    assert model.pull_s(RUN) > RUN.push_timeout_s
+    assert simulate(model, RUN).merging.num_rounds > 0
+
+
 def test_steps_that_never_end_are_no_goodput() -> None:
     outcome = simulate(FleetModel(duration=1e3, chips=4e6, stragglers=4, slowdown=1e3), RUN)
     assert outcome.num_steps == 0
@@ -66,7 +72,6 @@ def test_the_hub_sends_no_more_than_the_links_carry() -> None:
 @pytest.mark.parametrize(
     ("model", "run", "words"),
     [
-        ({"link": 1e6}, {}, "raise push_timeout_s"),
         ({"batch_size": 10**400}, {}, "batch_size is"),
         ({}, {"num_fragments": 10**20}, "num_fragments is"),
         ({}, {"total_global_steps": 10**20}, "total_global_steps is"),

@@ -260,9 +260,16 @@ class SimulatedLearner:
         kernel.schedule(begins, self._deliver, (step, stamp, header))
         if ends + self._down.latency_s >= now + self._hub.run.push_floor_s:
             # Progress counts only for a push that may be late.
-            progress = ev.PushProgressed(key=key, staged_bytes=1)
-            kernel.schedule(begins, self._deliver, (step, stamp, progress))
+            kernel.schedule(begins, self._progress, (step, stamp, key, 1))
         kernel.schedule(ends, self._deliver, (step, stamp, ev.PushStaged(key)))
+
+    def _progress(self, message: tuple[int, Stamp, ev.PushKey, int]) -> None:
+        """Shows a push's progress, often enough that it never counts as stalled."""
+        global_step, stamp, key, staged_bytes = message
+        if self._pushes.get(global_step) is stamp:
+            again_at = self._kernel.now + self._hub.run.push_timeout_s / 2
+            self._kernel.schedule(again_at, self._progress, (*message[:3], staged_bytes + 1))
+            self._to_leader(ev.PushProgressed(key=key, staged_bytes=staged_bytes))
 
     def _deliver(self, message: tuple[int, Stamp, ev.Event]) -> None:
         global_step, stamp, event = message

@@ -29,17 +29,6 @@ def check_run(run: RunSettings) -> None:
             raise UsageError(Reason.CONFIG_INVALID, f"{name} is {value}; at most {most:g} here")
 
 
-def check_pushes(model: FleetModel, run: RunSettings) -> None:
-    """Raises `UsageError` if every push would time out."""
-    if (seconds := model.pull_s(run)) >= run.push_timeout_s:
-        raise UsageError(
-            Reason.CONFIG_CONFLICT,
-            f"a push takes {seconds:.3g} s but push_timeout_s is {run.push_timeout_s:g}: no round "
-            "could ever be merged; raise push_timeout_s, num_fragments or "
-            f"--link ({model.link:g} bit/s)",
-        )
-
-
 def check_size(model: FleetModel, num_learners: int, *, is_taped: bool = False) -> None:
     """Raises `UsageError` if ``num_learners`` is impossible or the simulation is too large."""
     if not model.stragglers <= num_learners <= model.chips:

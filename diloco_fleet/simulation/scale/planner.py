@@ -181,8 +181,6 @@ def _size(model: FleetModel, run: RunSettings, available: Availability) -> Optio
     )
     if not _fits(model, codec, interval):
         return replace(option, objection="link too slow")
-    if model.pull_s(run) >= run.push_timeout_s:
-        return replace(option, objection="push_timeout_s too low")
     if _CYCLES * interval * (run.num_learners + model.scavenged) > MOST_STEPS_OF_ONE:
         return replace(option, objection="H too high to simulate")
     return option

@@ -21,7 +21,7 @@ from diloco_fleet.simulation.scale.decisions import (
 )
 from diloco_fleet.simulation.scale.hub import Hub
 from diloco_fleet.simulation.scale.learner import SimulatedLearner
-from diloco_fleet.simulation.scale.limits import check_pushes, check_run, check_size
+from diloco_fleet.simulation.scale.limits import check_run, check_size
 from diloco_fleet.simulation.scale.model import PARAMETER_BITS, FleetModel
 from diloco_fleet.simulation.scale.skipping import DisturbedError, skip_rounds
 from diloco_fleet.simulation.scale.timeline import Timeline, make_timeline
@@ -96,7 +96,6 @@ def simulate(
     """
     began = time.process_time()
     check_run(run)
-    check_pushes(model, run)
     check_size(model, run.num_learners, is_taped=tape is not None)
     timelines = make_timelines(model, run.num_learners)
     why_exact = "" if tape is None else "a tape is recorded"

@@ -402,6 +402,7 @@ class ReportRequest(_message.Message):
     HEARTBEAT_FIELD_NUMBER: _builtins.int
     PULL_DECLINED_FIELD_NUMBER: _builtins.int
     PART_MISSING_FIELD_NUMBER: _builtins.int
+    PUSH_PREPARING_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def hello(self) -> Global___ReportHello:
         """Opens the stream; always first."""
@@ -422,6 +423,10 @@ class ReportRequest(_message.Message):
     def part_missing(self) -> Global___PartMissing:
         """This learner will not record a checkpoint for a snapshot."""
 
+    @_builtins.property
+    def push_preparing(self) -> Global___PushPreparing:
+        """The learner is working on a push; sent only if its pull asks for that."""
+
     def __init__(
         self,
         *,
@@ -430,12 +435,13 @@ class ReportRequest(_message.Message):
         heartbeat: Global___Heartbeat | None = ...,
         pull_declined: Global___PullDeclined | None = ...,
         part_missing: Global___PartMissing | None = ...,
+        push_preparing: Global___PushPreparing | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["heartbeat", b"heartbeat", "hello", b"hello", "inner_step", b"inner_step", "kind", b"kind", "part_missing", b"part_missing", "pull_declined", b"pull_declined"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["heartbeat", b"heartbeat", "hello", b"hello", "inner_step", b"inner_step", "kind", b"kind", "part_missing", b"part_missing", "pull_declined", b"pull_declined", "push_preparing", b"push_preparing"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["heartbeat", b"heartbeat", "hello", b"hello", "inner_step", b"inner_step", "kind", b"kind", "part_missing", b"part_missing", "pull_declined", b"pull_declined"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["heartbeat", b"heartbeat", "hello", b"hello", "inner_step", b"inner_step", "kind", b"kind", "part_missing", b"part_missing", "pull_declined", b"pull_declined", "push_preparing", b"push_preparing"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_kind: _TypeAlias = _typing.Literal["hello", "inner_step", "heartbeat", "pull_declined", "part_missing"]  # noqa: Y015
+    _WhichOneofReturnType_kind: _TypeAlias = _typing.Literal["hello", "inner_step", "heartbeat", "pull_declined", "part_missing", "push_preparing"]  # noqa: Y015
     _WhichOneofArgType_kind: _TypeAlias = _typing.Literal["kind", b"kind"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_kind) -> _WhichOneofReturnType_kind | None: ...
 
@@ -450,8 +456,11 @@ class ReportHello(_message.Message):
     LEARNER_ID_FIELD_NUMBER: _builtins.int
     INCARNATION_FIELD_NUMBER: _builtins.int
     CLOCK_FIELD_NUMBER: _builtins.int
+    REPORTS_PREPARING_FIELD_NUMBER: _builtins.int
     learner_id: _builtins.str
     """Id of the learner."""
+    reports_preparing: _builtins.bool
+    """True if the learner sends PushPreparing. Others get more time after a silent pull."""
     @_builtins.property
     def incarnation(self) -> _types_pb2.Incarnation:
         """Its incarnation."""
@@ -466,10 +475,11 @@ class ReportHello(_message.Message):
         learner_id: _builtins.str = ...,
         incarnation: _types_pb2.Incarnation | None = ...,
         clock: _types_pb2.Clock | None = ...,
+        reports_preparing: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["clock", b"clock", "incarnation", b"incarnation"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["clock", b"clock", "incarnation", b"incarnation", "learner_id", b"learner_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["clock", b"clock", "incarnation", b"incarnation", "learner_id", b"learner_id", "reports_preparing", b"reports_preparing"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -590,6 +600,34 @@ class PullDeclined(_message.Message):
 Global___PullDeclined: _TypeAlias = PullDeclined  # noqa: Y015
 
 @_typing.final
+class PushPreparing(_message.Message):
+    """Shows progress on a push whose header may not have arrived: the learner is still encoding, or
+    the header is queued behind an earlier push.
+    """
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    GLOBAL_STEP_FIELD_NUMBER: _builtins.int
+    FRAGMENT_FIELD_NUMBER: _builtins.int
+    global_step: _builtins.int
+    """Global step of the round."""
+    fragment: _builtins.int
+    """The fragment asked for."""
+    def __init__(
+        self,
+        *,
+        global_step: _builtins.int = ...,
+        fragment: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["fragment", b"fragment", "global_step", b"global_step"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___PushPreparing: _TypeAlias = PushPreparing  # noqa: Y015
+
+@_typing.final
 class PartMissing(_message.Message):
     """Reports that a learner has no checkpoint for a snapshot, so that the leader stops waiting."""
 
@@ -701,6 +739,7 @@ class Pull(_message.Message):
     FRAGMENT_FIELD_NUMBER: _builtins.int
     CODEC_FIELD_NUMBER: _builtins.int
     OWNER_FIELD_NUMBER: _builtins.int
+    REPORT_PREPARING_AFTER_SECONDS_FIELD_NUMBER: _builtins.int
     term: _builtins.int
     """Term of the round."""
     group: _builtins.int
@@ -713,6 +752,10 @@ class Pull(_message.Message):
     """Codec for the push, where the run's is auto."""
     owner: _builtins.str
     """host:port of the owner that sums this round; empty if the leader does."""
+    report_preparing_after_seconds: _builtins.float
+    """If the push takes longer than this, the learner sends PushPreparing, and repeats it well within
+    push_timeout_seconds. 0 from a leader that does not know that message.
+    """
     def __init__(
         self,
         *,
@@ -722,10 +765,11 @@ class Pull(_message.Message):
         fragment: _builtins.int = ...,
         codec: _builtins.str = ...,
         owner: _builtins.str = ...,
+        report_preparing_after_seconds: _builtins.float = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["codec", b"codec", "fragment", b"fragment", "global_step", b"global_step", "group", b"group", "owner", b"owner", "term", b"term"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["codec", b"codec", "fragment", b"fragment", "global_step", b"global_step", "group", b"group", "owner", b"owner", "report_preparing_after_seconds", b"report_preparing_after_seconds", "term", b"term"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -120,6 +120,7 @@ class TapeTerm(_message.Message):
     UNIX_TIME_FIELD_NUMBER: _builtins.int
     NORM_BOUND_FOLLOWS_FIELD_NUMBER: _builtins.int
     RECOVERY_BY_PROGRESS_FIELD_NUMBER: _builtins.int
+    DEADLINES_BY_PROGRESS_FIELD_NUMBER: _builtins.int
     term: _builtins.int
     """The term."""
     group: _builtins.int
@@ -136,6 +137,8 @@ class TapeTerm(_message.Message):
     """True if the bound on norms follows the fleet; earlier versions decided without that rule."""
     recovery_by_progress: _builtins.bool
     """True if a peer recovery is late only when it stops making progress."""
+    deadlines_by_progress: _builtins.bool
+    """True if progress extends the deadlines of pushes and of the seed, unlike in earlier versions."""
     @_builtins.property
     def versions(self) -> _containers.RepeatedCompositeFieldContainer[_types_pb2.Version]:
         """Version of every fragment that it takes over; empty before the seed."""
@@ -157,10 +160,11 @@ class TapeTerm(_message.Message):
         unix_time: _builtins.float = ...,
         norm_bound_follows: _builtins.bool = ...,
         recovery_by_progress: _builtins.bool = ...,
+        deadlines_by_progress: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["platform", b"platform"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["group", b"group", "norm_bound_follows", b"norm_bound_follows", "platform", b"platform", "quorum", b"quorum", "recovery_by_progress", b"recovery_by_progress", "settings_json", b"settings_json", "synthetic", b"synthetic", "term", b"term", "unix_time", b"unix_time", "versions", b"versions"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["deadlines_by_progress", b"deadlines_by_progress", "group", b"group", "norm_bound_follows", b"norm_bound_follows", "platform", b"platform", "quorum", b"quorum", "recovery_by_progress", b"recovery_by_progress", "settings_json", b"settings_json", "synthetic", b"synthetic", "term", b"term", "unix_time", b"unix_time", "versions", b"versions"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

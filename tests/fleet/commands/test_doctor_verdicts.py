@@ -28,7 +28,7 @@ from tests.support.tls_files import Authority
         (Check.UPLOAD, {"sync_interval": 480}, 1.0, "ok"),
         (Check.UPLOAD, {"codec_up": "auto"}, 0.52, "ok"),
         (Check.DOWNLOAD, {"codec_up": "auto"}, 2.0, "warn"),
-        (Check.UPLOAD, {"push_timeout_s": 1.9}, 2.0, "fail"),
+        (Check.UPLOAD, {"push_timeout_s": 1.9}, 2.0, "warn"),
     ],
 )
 def test_bandwidth_is_compared_with_the_runs_traffic(way, changes, shortest_s, status):

@@ -7,7 +7,9 @@ import torch
 
 from decoupled_diloco.codecs import Stager
 from decoupled_diloco.errors import Reason
+from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from learner_client.model.side_stream import HostCopy
+from learner_client.transport.runtime import Runtime
 from tests.support.learner.learner_kit import (
     NAME,
     local_vector,
@@ -82,3 +84,27 @@ async def test_a_push_waits_for_a_copy_in_flight(monkeypatch):
         base = local_vector(learner, 1)
         await push(service, learner, model, 1)
         assert torch.equal(service.pushes[0].vector, base - local_vector(learner, 1))
+
+
+@pytest.mark.parametrize("report_after_s", [0.0, 0.01], ids=["old leader", "new leader"])
+async def test_a_push_outlasts_the_timeout_until_its_round_is_over(report_after_s):
+    settings = make_settings(push_floor_s=0.04, push_timeout_s=0.04, heartbeat_interval_s=0.02)
+    service, model = ScriptedSynchronizer(settings), make_model()
+    async with make_learner(service, model, runtime=Runtime(has_threads=False)) as learner:
+        service.hold_pushes = True
+        learner._exchange.scheduled(0, (1,))
+        train(model)
+        learner.step(num_tokens=4)
+        await until(lambda: service.steps)
+        pull = pb.Pull(
+            term=1, global_step=1, fragment=1, report_preparing_after_seconds=report_after_s
+        )
+        service.send_to(NAME, pull=pull)
+        heartbeats = service.heartbeats
+        await until(lambda: len(service.preparing) + service.heartbeats > heartbeats + 12)
+        assert not learner.status.pushes
+        reported = {(x.global_step, x.fragment) for x in service.preparing}
+        assert reported == ({(1, 1)} if report_after_s else set())
+        service.send_to(NAME, schedule=pb.Schedule(global_step=1))
+        await until(lambda: learner.status.pushes)
+        assert dict(learner.status.pushes) == {"TOO_LATE": 1}

@@ -74,6 +74,10 @@ class Checks:
             for pending in round_.pending.values():
                 assert pending.limit_s <= self.settings.push_timeout_s
                 assert now < pending.late_at, "waits beyond the limit"
+                if len(round_.accepted) >= state.quorum and not pending.held_for:
+                    allowed_s = max(pending.limit_s, 2 * max(round_.transfers_s))
+                    own_s = now - pending.asked_at - pending.held_s
+                    assert own_s <= allowed_s + 1e-9, "a straggler delays a round with a quorum"
             if round_.state is RoundState.GRACE:
                 assert now < round_.grace_until, "the grace window lasts too long"
                 assert round_.grace_s <= self.settings.startup_wait_s

@@ -64,6 +64,7 @@ class ScriptedSynchronizer(
     steps: list[synchronizer_pb2.InnerStep] = field(default_factory=list)
     heartbeats: int = 0
     declined: list[synchronizer_pb2.PullDeclined] = field(default_factory=list)
+    preparing: list[synchronizer_pb2.PushPreparing] = field(default_factory=list)
     parts_missing: list[synchronizer_pb2.PartMissing] = field(default_factory=list)
     pushes: list[Pushed] = field(default_factory=list)
     push_offsets: list[int] = field(default_factory=list)
@@ -198,6 +199,9 @@ class ScriptedSynchronizer(
     async def _read_reports(self, requests) -> None:
         async for request in requests:
             kind = request.WhichOneof("kind")
+            if kind == "push_preparing":
+                self.preparing.append(request.push_preparing)
+                continue
             if kind == "inner_step":
                 self.steps.append(request.inner_step)
             elif kind == "heartbeat":

@@ -187,6 +187,7 @@ def test_without_a_byte_a_contributor_is_dropped_for_no_progress(asked):
 
 
 def test_a_push_that_is_not_complete_in_time_is_too_late_and_gets_more_time_next_time(asked):
+    asked.push("b")
     asked.push_open("a")
     asked.progress("a")
     effects = asked.advance(1.0)

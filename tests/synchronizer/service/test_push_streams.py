@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import threading
 from collections.abc import AsyncIterator, Awaitable, Callable
 
 import pytest
@@ -12,6 +13,7 @@ from decoupled_diloco.codecs import get_codec, payload_digest
 from decoupled_diloco.errors import Reason
 from decoupled_diloco.rpc.wire import version_to
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
+from synchronizer_server.core import events as ev
 from tests.support.synchronizer.fake_learner import (
     ACCEPTED,
     DROPPED,
@@ -21,7 +23,6 @@ from tests.support.synchronizer.fake_learner import (
     Fleet,
     chunk_at,
     make_settings,
-    refusal,
     serving,
     until,
 )
@@ -156,23 +157,69 @@ async def test_a_repeated_push_gets_the_first_answer_and_is_merged_once() -> Non
     assert results[0] == results[1]
 
 
-async def test_bytes_in_flight_are_bounded_and_a_push_that_found_no_room_comes_later() -> None:
-    settings = make_settings(quorum=2, num_learners=2, codec_up="fp32")
+async def test_pushes_wait_for_staging_room_in_order_and_beyond_their_time_limit() -> None:
+    settings = make_settings(quorum=3, num_learners=3, codec_up="fp32")
     async with serving(settings=settings, max_staged_bytes=100) as fleet:
-        a, b = await fleet.seeded("a", "b")
-        for learner in (a, b):
+        a, b, c = await fleet.seeded("a", "b", "c")
+        for learner in (a, b, c):
             await learner.step()
-        pulls = {x.learner_id: await x.expect("pull") for x in (a, b)}
+        pulls = {x.learner_id: await x.expect("pull") for x in (a, b, c)}
+        round_ = fleet.engine.core.state.rounds[0]
         payload = a.encode(vector_for(1, a.num_elements(1), 1))
         begun = [pb.PushRequest(header=a.header_for(pulls["a"], payload)), chunk_at(payload, 0, 8)]
         assert (await a.send_all(begun)).outcome == RESUME
+        waiting = []
+        for name, learner in (("c", c), ("b", b)):
+            waiting.append(asyncio.ensure_future(learner.push(pulls[name])))
+            await until(lambda name=name: round_.pending[name].held_for)
+            round_.pending[name].limit_s = round_.pending[name].late_at = 0.0
+        fleet.engine.core.calm_until = 0.0
+        fleet.engine.handle(ev.Tick())
         assert fleet.engine.pending_pushes.staged_bytes == len(payload)
-        error = await refusal(b.push(pulls["b"]))
-        assert error.reason is Reason.OUT_OF_MEMORY_BUDGET
         header = a.header_for(pulls["a"], payload, offset_bytes=8)
         assert (await a.send(header, payload)).outcome == ACCEPTED
-        assert (await b.push(pulls["b"])).outcome == ACCEPTED
-        await fleet.committed_is(1)
+        assert [x.outcome for x in await asyncio.gather(*waiting)] == [ACCEPTED, ACCEPTED]
+        assert list(round_.accepted) == ["a", "c", "b"]
+        assert fleet.engine.pending_pushes.staged_bytes == 0
+
+
+async def test_a_push_that_is_dropped_while_it_waits_gives_up_its_place() -> None:
+    settings = make_settings(quorum=1, num_learners=3, codec_up="fp32")
+    async with serving(settings=settings, max_staged_bytes=100) as fleet:
+        a, b, c = await fleet.seeded("a", "b", "c")
+        for learner in (a, b, c):
+            await learner.step()
+        pulls = {x.learner_id: await x.expect("pull") for x in (a, b, c)}
+        round_ = fleet.engine.core.state.rounds[0]
+        payload = a.encode(vector_for(1, a.num_elements(1), 1))
+        await a.send_all([pb.PushRequest(header=a.header_for(pulls["a"], payload))])
+        waiting = []
+        for name, learner in (("b", b), ("c", c)):
+            waiting.append(asyncio.ensure_future(learner.push(pulls[name])))
+            await until(lambda name=name: round_.pending[name].held_for)
+        b.hang_up()
+        assert (await waiting[0]).reason == Reason.LEARNER_GONE
+        assert fleet.engine.pending_pushes.staged_bytes == len(payload)
+        a.hang_up()
+        assert (await waiting[1]).outcome == ACCEPTED
+        assert fleet.engine.pending_pushes.staged_bytes == 0
+
+
+async def test_time_behind_other_tensor_work_is_not_the_learners() -> None:
+    async with serving(settings=make_settings(num_learners=1)) as fleet:
+        (a,) = await fleet.seeded("a")
+        await a.step()
+        pull = await a.expect("pull")
+        is_free = threading.Event()
+        busy = fleet.engine.deps.tensors_runner.submit(is_free.wait)
+        try:
+            push = asyncio.ensure_future(a.push(pull))
+            pending = fleet.engine.core.state.rounds[0].pending["a"]
+            await until(lambda: pending.held_for == ev.WAIT_FOR_VALIDATION)
+        finally:
+            is_free.set()
+        await busy
+        assert (await push).outcome == ACCEPTED
 
 
 async def test_an_older_base_is_carried_over_exactly() -> None:
