@@ -17,6 +17,10 @@ from __future__ import annotations
 
 from collections.abc import Collection
 from dataclasses import dataclass, field
+from typing import Final
+
+LEAST_BYTES_PER_S: Final = 1e6
+"""A standby earns time for a record at this rate, so a slower one cannot hold rounds for long."""
 
 
 @dataclass(slots=True, kw_only=True)
@@ -26,14 +30,18 @@ class Standby:
     Attributes:
         standby_id: id of its store.
         connected: True while its stream is open.
-        acked: since when an acknowledgement is outstanding, seconds; None if none is.
+        acked: the last global step that it has persisted; -1 before the first.
         owes_since: since when it owes an acknowledgement, seconds; None where it owes none.
+        progressed_at: when it last reported progress on the record that it owes, seconds.
+        received_bytes: the bytes of that record that it has received.
     """
 
     standby_id: str
     connected: bool = True
     acked: int = -1
     owes_since: float | None = None
+    progressed_at: float = 0.0
+    received_bytes: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -96,7 +104,8 @@ class ReplicationCore:
         mode: ``off``, ``one`` or ``one-or-degrade``.
         store_id: id of our own store, which is always in sync.
         expects_standby: True if a standby is configured or has ever connected.
-        ack_timeout_s: time after which a standby that has not acknowledged leaves the in-sync set.
+        ack_timeout_s: time without an acknowledgement or progress after which a standby leaves the
+            in-sync set.
         position: last global step that is persisted here.
         published: last global step that was released.
         standbys: by id.
@@ -164,6 +173,16 @@ class ReplicationCore:
             standby.acked = max(standby.acked, global_step)
         return self.advance(lease_held=lease_held, now=now)
 
+    def on_progressed(self, standby_id: str, received_bytes: int, *, now: float) -> None:
+        """Records that a standby is still receiving or persisting a record.
+
+        This only postpones deadlines, so it has no effects. A standby that is overdue stays so.
+        """
+        standby = self.standbys.get(standby_id)
+        if standby is not None and standby.owes_since is not None and now < self._due_at(standby):
+            standby.progressed_at = now
+            standby.received_bytes = max(standby.received_bytes, received_bytes)
+
     def on_lost(self, standby_id: str, *, lease_held: bool, now: float) -> list[Effect]:
         """Records that a standby's stream closed."""
         standby = self.standbys.get(standby_id)
@@ -222,11 +241,7 @@ class ReplicationCore:
 
     def wake_at(self, now: float) -> float | None:
         """The next deadline, seconds; None if there is none."""
-        times = [
-            s.owes_since + self.ack_timeout_s
-            for s in self.standbys.values()
-            if s.owes_since is not None
-        ]
+        times = [self._due_at(s) for s in self.standbys.values() if s.owes_since is not None]
         if self._writing is None:
             times.append(self._retry_at)
         if self._waiting is not None:
@@ -271,7 +286,14 @@ class ReplicationCore:
             if not owes:
                 standby.owes_since = None
             elif standby.owes_since is None:
-                standby.owes_since = now
+                standby.owes_since = standby.progressed_at = now
+                standby.received_bytes = 0
+
+    def _due_at(self, standby: Standby) -> float:
+        """When a standby that owes an acknowledgement has been silent or slow for too long."""
+        assert standby.owes_since is not None, "it owes an acknowledgement"
+        earned_until = standby.owes_since + standby.received_bytes / LEAST_BYTES_PER_S
+        return min(standby.progressed_at, earned_until) + self.ack_timeout_s
 
     def _wanted(self, now: float) -> frozenset[str]:
         """The stores that keep up and therefore belong in the in-sync set."""
@@ -288,7 +310,7 @@ class ReplicationCore:
             return True
         # A member gets time to acknowledge. Any other standby must catch up completely first.
         is_in = standby.standby_id in self.may_be_in_sync
-        return is_in and now < standby.owes_since + self.ack_timeout_s
+        return is_in and now < self._due_at(standby)
 
     def _should_write(self, wanted: frozenset[str], now: float) -> bool:
         if self.is_forced or self._writing is not None or now < self._retry_at:
@@ -325,8 +347,7 @@ class ReplicationCore:
         acked = {s.standby_id for s in self.standbys.values() if s.acked >= self._waiting}
         missing = sorted(self.may_be_in_sync - acked)
         hold = self._why_held(missing, acked=bool(acked), lease_held=lease_held)
-        gives_up = self.mode == "one-or-degrade" and now >= self._waiting_since + self.ack_timeout_s
-        if hold is not None and not gives_up:
+        if hold is not None and not self._gives_up(now):
             changed = hold.reason != self._hold
             self._hold = hold.reason
             return [hold] if changed else []
@@ -337,6 +358,14 @@ class ReplicationCore:
         effects: list[Effect] = [Hold("", "")] if self._hold else []
         self._hold = ""
         return [*effects, release]
+
+    def _gives_up(self, now: float) -> bool:
+        """Whether to publish the waiting round although that is not safe."""
+        if self.mode != "one-or-degrade" or now < self._waiting_since + self.ack_timeout_s:
+            return False
+        return not any(
+            s.owes_since is not None and self._fits(s, now) for s in self.standbys.values()
+        )
 
     def _why_held(self, missing: list[str], *, acked: bool, lease_held: bool) -> Hold | None:
         """Returns why the round cannot be published safely, or None if it can."""

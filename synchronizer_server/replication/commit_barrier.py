@@ -139,6 +139,10 @@ class CommitBarrier:
                 self.core.on_acked(standby_id, global_step, lease_held=held, now=self._clock())
             )
 
+    def progressed(self, standby_id: str, received_bytes: int) -> None:
+        """Records that a standby is still receiving or persisting a record."""
+        self.core.on_progressed(standby_id, received_bytes, now=self._clock())
+
     def lost(self, standby_id: str) -> None:
         """Records that a standby's stream ended."""
         level = logging.INFO if self.is_ending() else logging.WARNING

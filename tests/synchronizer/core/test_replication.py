@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import pytest
+
 from synchronizer_server.core.replication import (
+    LEAST_BYTES_PER_S,
     Effect,
     Hold,
     NotifyStandby,
@@ -233,3 +236,41 @@ def test_off_begins_at_once_and_one_or_degrade_after_the_time_of_an_acknowledgem
     assert core.wake_at(1.0 + 0.9 * ACK_S) == 1.0 + ACK_S
     core.advance(lease_held=False, now=1.0 + ACK_S)
     assert core.begun
+
+
+def seconds_in_sync(core: ReplicationCore, received_bytes) -> int | None:
+    """Persists a round, and returns the second in which the standby is removed, if within 100."""
+    core.on_persisted(11, lease_held=True, now=0.0)
+    for second in range(1, 100):
+        if (num_bytes := received_bytes(second)) is not None:
+            core.on_progressed(S, int(num_bytes), now=second)
+        effects = core.advance(lease_held=True, now=second)
+        if writes(effects) == [{ME}]:
+            return second
+        assert released(effects) == []
+        assert second < core.wake_at(second) <= second + ACK_S
+    return None
+
+
+@pytest.mark.parametrize("mode", ["one", "one-or-degrade"])
+def test_a_standby_stays_in_sync_while_it_receives_a_large_record(mode):
+    core = backed(mode)
+    assert seconds_in_sync(core, lambda second: 2 * LEAST_BYTES_PER_S * second) is None
+    assert released(core.on_acked(S, 11, lease_held=True, now=100.0)) == [Release(11, True, True)]
+    core.on_persisted(12, lease_held=True, now=100.0)
+    core.on_progressed(S, 0, now=101.0)
+    assert core.wake_at(101.0) == 100.0 + ACK_S, "the next record earns its own time"
+
+
+@pytest.mark.parametrize("mode", ["one", "one-or-degrade"])
+@pytest.mark.parametrize(
+    ("received_bytes", "expected_s"),
+    [
+        (lambda second: 1e12 if second <= 10 else None, 10 + ACK_S),
+        (lambda second: second, 1 + ACK_S),
+        (lambda _: 20 * LEAST_BYTES_PER_S, 20 + ACK_S),
+    ],
+    ids=["freezes", "trickles", "persists for ever"],
+)
+def test_progress_keeps_a_standby_in_sync_only_for_a_bounded_time(mode, received_bytes, expected_s):
+    assert seconds_in_sync(backed(mode), received_bytes) == expected_s
