@@ -316,6 +316,24 @@ async def test_news_keep_a_learner_from_asking():
         assert cluster.at[B].asked == asked
 
 
+@virtual
+async def test_an_update_that_is_still_arriving_keeps_a_learner_from_asking():
+    cluster = Cluster()
+    async with cluster.learner() as learner:
+        service, asked = cluster.at[A], cluster.at[B].asked
+        (stream,), service._watchers = service._watchers, [withheld := asyncio.Queue()]
+        service.publish(1, 1, torch.ones(service.published[1][1].numel()))
+        stream.put_nowait(withheld.get_nowait())
+        payload = withheld.get_nowait().chunk.data
+        for offset in range(30):
+            chunk = types_pb2.Chunk(offset_bytes=offset, data=payload[offset : offset + 1])
+            stream.put_nowait(synchronizer_pb2.WatchResponse(chunk=chunk))
+            await asyncio.sleep(1)
+        assert (learner.status.num_updates, cluster.at[B].asked) == (4, asked)
+        await asyncio.sleep(30)
+        assert cluster.at[B].asked > asked
+
+
 # -- claims --------------------------------------------------------------------------------
 
 

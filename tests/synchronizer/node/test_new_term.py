@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import threading
+import time
 from collections.abc import AsyncIterator
 from pathlib import Path
 
@@ -10,6 +12,7 @@ import pytest_asyncio
 
 from decoupled_diloco.errors import DilocoError, Reason
 from synchronizer_server.membership import MemoryLease
+from synchronizer_server.runner import ThreadRunner
 from synchronizer_server.store.memory import MemoryStore
 from tests.support.synchronizer.fake_learner import until
 from tests.support.synchronizer.node_kit import LeaseStoreFixture, running_nodes
@@ -125,3 +128,33 @@ async def test_a_leader_waiting_for_redis_stops_at_once(
     assert lease.deaf  # type: ignore[attr-defined]
     assert not waiting.leads
     assert lease_store.server.lease is None, "another one need not wait until it has run out"
+
+
+async def test_a_leader_keeps_its_lease_while_it_loads_a_large_store(
+    lease_store: LeaseStoreFixture,
+) -> None:
+    is_loading, is_loaded = threading.Event(), threading.Event()
+
+    class LargeStore(MemoryStore):
+        def load(self):
+            if lease_store.server.lease is not None:
+                is_loading.set()
+                is_loaded.wait(30)
+            return super().load()
+
+    loading, _ = lease_store.process("loading", store=LargeStore())
+    other, _ = lease_store.process("other")
+    runner = ThreadRunner("store")
+    object.__setattr__(loading.node._resources, "store_runner", runner)
+    lease_store.names(loading, other)
+    lease_store.start(loading)
+    try:
+        await until(is_loading.is_set)
+        term, three_leases_later = lease_store.server.term, time.monotonic() + 1.2
+        lease_store.start(other)
+        await until(lambda: loading.leadership.core.held_until > three_leases_later)
+    finally:
+        is_loaded.set()
+    await until(lambda: loading.leads)
+    assert lease_store.server.term == term
+    assert not other.leads
