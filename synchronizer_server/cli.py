@@ -1,6 +1,6 @@
 """``diloco-synchronizer``: the entry point of a synchronizer process.
 
-The commands import the server only when they run, so that ``--help`` does not wait for torch.
+The commands import the server only when they run, so that ``--help`` answers at once.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ SECTIONS: dict[str, type[Any]] = {"run": RunSettings, "synchronizer": ServerSett
 _NOT_OF_OWNERS: Final = (
     "store", "snapshots", "durability", "redis", "redis_password_file", "redis_ca", "redis_cert",
     "redis_key", "journal", "tape", "tape_dir", "tape_max_mb", "http_address", "http_insecure",
-    "drain_s",
+    "drain_s", "checkpoint_every",
 )  # fmt: skip
 
 _SERVE_GROUPS: Final = {
@@ -49,7 +49,8 @@ _SERVE_GROUPS: Final = {
     "Compression": ("codec_up", "codec_down", "error_feedback", "retained_updates"),
     "Trainer and data": ("trainer_json_file", "data_mode", "data_length", "data_lease_length"),
     "Durability and snapshots": (
-        "durability", "snapshots", "snapshot_every", "keep_snapshots", "snapshot_timeout_s",
+        "durability", "checkpoint_every", "snapshots", "snapshot_every", "keep_snapshots",
+        "snapshot_timeout_s",
     ),
     "Standbys and Redis": (
         "peers", "advertise", "key_file", "replication", "lease_timeout_s", "redis",

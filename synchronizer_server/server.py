@@ -14,9 +14,8 @@ import time
 from pathlib import Path
 from typing import Final
 
-import torch
-
 from decoupled_diloco.errors import EXIT_DRAINED, EXIT_OK, Reason, UsageError
+from decoupled_diloco.kernels import this_platform, use_threads
 from decoupled_diloco.rpc.channel import (
     Address,
     check_target,
@@ -25,7 +24,6 @@ from decoupled_diloco.rpc.channel import (
     tune_allocator,
 )
 from decoupled_diloco.settings import RunSettings
-from decoupled_diloco.telemetry.platforms import this_platform
 from decoupled_diloco.v1 import (
     admin_pb2_grpc,
     owner_pb2_grpc,
@@ -81,6 +79,7 @@ class Server:
         self._settings = settings
         self._stopping = asyncio.Event()
         self._replication_runner = ThreadRunner("replication")
+        self._snapshot_runner = ThreadRunner("snapshots")
         self._history = History()
         self._redis: RedisClient | None = None
         self._security = settings.security()
@@ -103,19 +102,22 @@ class Server:
                 settings.http_address, insecure=self._is_page_open, instead=INSECURE_HTTP_HINT
             )
         tune_allocator(one_heap=True)
-        torch.set_num_threads(settings.threads)
+        use_threads(settings.threads)
         membership, lease_store = self._open_membership()
         store = DiskStore(
             settings.store,
             self._run.run_id,
             durability=settings.durability,  # type: ignore[arg-type]
             snapshots=settings.snapshots,
+            num_retained=self._run.retained_updates,
+            checkpoint_every=settings.checkpoint_every,
         )
         resources = Resources(
             store=store,
             membership=membership,
             tensors_runner=ThreadRunner("tensors"),
             store_runner=ThreadRunner("store"),
+            snapshot_runner=self._snapshot_runner,
             clock=time.monotonic,
             journal_path=settings.journal,
             security=security,
@@ -132,6 +134,7 @@ class Server:
             resources.tensors_runner.close()
             resources.store_runner.close()
             self._replication_runner.close()
+            self._snapshot_runner.close()
             store.close()
             await membership.aclose()
 
@@ -265,7 +268,7 @@ async def serve_owner(settings: ServerSettings) -> int:
             "an owner needs --peers, the addresses of leader and standby, and their --key-file",
         )
     tune_allocator(one_heap=True)
-    torch.set_num_threads(settings.threads)
+    use_threads(settings.threads)
     with contextlib.closing(ThreadRunner("tensors")) as runner:
         owner = OwnerProcess(settings, read_key(settings.key_file), runner)
         work = asyncio.ensure_future(owner.run())

@@ -33,6 +33,11 @@ class ServerSettings(SecuritySettings):
         "when a round is published. disk: after fsync; standby: after a standby acknowledges it, "
         "or else after fsync; async: without fsync, so a power cut may lose rounds",
     )
+    checkpoint_every: int = setting(
+        16,
+        "merges of a fragment between two of its checkpoints; a lower value writes more, but needs "
+        "less disk space and restarts faster",
+    )
     redis: str | None = setting(
         None,
         "Redis for membership and the leader lease: redis://[user:password@]host:port, or "
@@ -103,7 +108,7 @@ class ServerSettings(SecuritySettings):
         "file of peers to refuse even with valid credentials, one role/name per line; reloaded "
         "when it changes",
     )
-    threads: int = setting(1, "torch threads for merging")
+    threads: int = setting(1, "threads for merging; no result depends on their number")
     log_format: str = setting("text", "text or json")
 
     @property
@@ -140,7 +145,7 @@ class ServerSettings(SecuritySettings):
         for name, low in (
             ("drain_s", 0.0), ("max_staged_mb", 1), ("max_peer_mb", 1), ("max_peer_streams", 1),
             ("peer_message_rate", 10.0), ("stream_timeout_s", 1.0), ("threads", 1),
-            ("tape_max_mb", 1),
+            ("tape_max_mb", 1), ("checkpoint_every", 1),
         ):  # fmt: skip
             if not getattr(self, name) >= low:
                 raise UsageError(

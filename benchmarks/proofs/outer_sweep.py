@@ -48,7 +48,7 @@ from decoupled_diloco.layout import Fragment, Role
 from synchronizer_server.core.weights import contribution_weight
 from synchronizer_server.merge.accumulate import Accumulator, MergeMethod
 from synchronizer_server.merge.fragment_state import FragmentState, advance
-from synchronizer_server.merge.outer import OuterSettings
+from decoupled_diloco.outer import OuterSettings
 from synchronizer_server.merge.units import Granularity
 from synchronizer_server.merge.validate import check_outer_gradient
 

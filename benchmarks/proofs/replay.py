@@ -102,7 +102,7 @@ def live(folder: Path, num_rounds: int, pace: float) -> str:
     with closing(DiskStore(fleet.files.store, RUN_ID)) as store:
         loaded = store.load()
     assert loaded is not None, "rounds were merged"
-    return hash_of(state.digest() for _, state in sorted(loaded[1].items()))
+    return hash_of(version.digest for version in loaded[0].versions)
 
 
 def diloco(folder: Path, *arguments: str) -> str:

@@ -29,8 +29,8 @@ from learner_client.train.model import ModelConfig
 from learner_client.train.settings import TrainSettings
 from learner_client.train.setup import Setup
 from learner_client.train.tokenizer import build_tokenizer
-from synchronizer_server.fragments.tensors import FragmentStates, Staged
-from synchronizer_server.merge.fragment_state import FragmentState
+from synchronizer_server.fragments.merger import Merger, Staged
+from decoupled_diloco.outer import FragmentState
 
 RUN: Final = RunSettings(num_learners=2, codec_down="fp32")
 WARM_UP: Final = 6
@@ -57,7 +57,7 @@ class Coded:
     error_with_feedback: float
 
 
-def _merge(book: FragmentStates, fragment: int, vectors: Sequence[Staged | Tensor]) -> int:
+def _merge(book: Merger, fragment: int, vectors: Sequence[Staged | Tensor]) -> int:
     """Plays a round; returns the bytes of its update."""
     for vector in vectors:
         book.accumulate(1, fragment, vector, 1.0, None)
@@ -80,7 +80,7 @@ def train(folder: Path) -> tuple[Layout, list[Sync]]:
         learner.follow(TraceEntry(shard=ShardPlace(shard=shard)))
     seed = learners[0].parameters
     layout = layout_in(RUN, seed.tensors)
-    book, fragments, syncs = FragmentStates(layout, RUN, 1), range(layout.num_fragments), []
+    book, fragments, syncs = Merger(layout, RUN, 1), range(layout.num_fragments), []
     book.start([FragmentState.seeded(vector_of(seed, layout, p)) for p in fragments])
     for step in range(1, (WARM_UP + SYNCS) * RUN.sync_interval + 1):
         for learner in learners:
@@ -102,7 +102,7 @@ def train(folder: Path) -> tuple[Layout, list[Sync]]:
 
 def code(name: str, layout: Layout, syncs: list[Sync]) -> Coded:
     """Sends the outer gradients up, merges what arrives, and sends the updates down."""
-    codec, book = get_codec(name), FragmentStates(layout, replace(RUN, codec_down=name), 1)
+    codec, book = get_codec(name), Merger(layout, replace(RUN, codec_down=name), 1)
     book.start([FragmentState.seeded(torch.zeros(x.num_elements)) for x in layout.fragments])
     sizes, total, lost, residual = [], torch.zeros(()), torch.zeros(()), torch.zeros(())
     for sync in syncs:

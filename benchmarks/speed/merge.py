@@ -15,7 +15,7 @@ from decoupled_diloco.layout import Strategy, build_layout
 from decoupled_diloco.rpc.channel import tune_allocator
 from decoupled_diloco.settings import RunSettings
 from learner_client.model.parameters import ModuleParameters
-from synchronizer_server.fragments.tensors import FragmentStates
+from synchronizer_server.fragments.merger import Merger
 from synchronizer_server.merge.outer import OuterSettings, outer_step
 
 WIDTH: Final = 1000
@@ -34,7 +34,7 @@ class Round:
         layout = build_layout(
             ModuleParameters(model).tensors, strategy=Strategy.BALANCED, num_fragments=2, overlap=1
         )
-        self._book = FragmentStates(layout, RunSettings(run_id="merge"), 1)
+        self._book = Merger(layout, RunSettings(run_id="merge"), 1)
         self.parameters, self._momentum, *vectors = (
             torch.randn(NUM_TENSORS * WIDTH**2) for _ in range(count + 2)
         )

@@ -7,6 +7,8 @@ import platform
 
 import click
 
+from decoupled_diloco.kernels import IMPLEMENTATION
+
 _PACKAGES = ("decoupled-diloco", "torch", "grpcio", "protobuf", "safetensors", "redis")
 
 
@@ -19,4 +21,5 @@ def command() -> None:
         except importlib.metadata.PackageNotFoundError:
             version = "not installed"
         click.echo(f"{package} {version}")
+    click.echo(f"kernels {IMPLEMENTATION}")
     click.echo(f"python {platform.python_version()}")

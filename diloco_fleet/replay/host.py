@@ -8,7 +8,6 @@ from typing import Final, Protocol
 
 import torch
 
-from decoupled_diloco.codecs.slabs import dense
 from decoupled_diloco.layout import Layout
 from decoupled_diloco.v1.trace_pb2 import TraceEntry
 from diloco_fleet.replay.script import Copy, Kind, Train
@@ -143,7 +142,7 @@ class LocalHost:
             p = copy.number
             base = parameters.local_view_of(layout.fragments[p], process.bases[p])
             vector = outer_gradient(base, vector_of(parameters, layout, p))
-            self._copies[copy] = {VECTOR: dense(vector)}
+            self._copies[copy] = {VECTOR: torch.from_numpy(vector.dense())}
             return
         state = {_INNER + k: v for k, v in process.trainee.inner_state.capture().items()}
         if copy.kind is Kind.WHOLE:

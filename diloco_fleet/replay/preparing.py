@@ -7,10 +7,10 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
-from decoupled_diloco.telemetry.platforms import this_platform
 from diloco_fleet.replay.script import Follow, Merge, Script
 from diloco_fleet.replay.stats import platform_text
 from diloco_fleet.run_files import RunFiles
+from learner_client.model.platforms import this_platform
 from learner_client.train.corpus import INFO_FILE
 from learner_client.train.image_corpus import write_corpus_for
 from learner_client.train.settings import TrainSettings
@@ -87,7 +87,8 @@ def differences(script: Script, device: str) -> list[str]:
     """Lists recorded platforms and devices whose results may differ bitwise from ours."""
     entries = [x.entry for x in script.actions if isinstance(x, Follow)]
     platforms = [x.begin.platform for x in entries if x.HasField("begin")]
-    platforms += [x.term.platform for x in script.actions if isinstance(x, Merge)]
+    terms = (x.term for x in script.actions if isinstance(x, Merge))
+    platforms += [term.platform for term in terms if not term.logs_gradients]
     here = this_platform()
     found = {
         platform_text(x)

@@ -5,15 +5,20 @@ from __future__ import annotations
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
+from typing import NamedTuple
 
+import numpy as np
 import torch
 
 from decoupled_diloco.codecs import codec_in_force, get_codec
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
+from decoupled_diloco.kernels import Coded, Sum, Vector
 from decoupled_diloco.layout import Layout, layout_in
+from decoupled_diloco.outer import FragmentState
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.v1.tape_pb2 import TapeContribution, TapeRound
-from decoupled_diloco.values.versions import Version, digest_of
+from decoupled_diloco.values.versions import DigestKind, Version, digest_of
+from diloco_fleet.replay import released_merge
 from diloco_fleet.replay.host import (
     VECTOR,
     Host,
@@ -36,9 +41,10 @@ from diloco_fleet.replay.script import (
 )
 from diloco_fleet.replay.traces import ProcessId
 from learner_client.checkpoint.training_state import Tensors
-from learner_client.sync.feedback import Feedback, lost_by
-from synchronizer_server.fragments.tensors import FragmentStates
-from synchronizer_server.merge.fragment_state import FragmentState
+from learner_client.model.tensors import floats_of
+from learner_client.sync.feedback import Feedback
+from synchronizer_server.fragments.merger import Merger, Staged, difference
+from synchronizer_server.fragments.updates import Update
 from synchronizer_server.tape.reader import Tape, settings_in
 
 
@@ -109,6 +115,13 @@ def replay(
     return stage.result()
 
 
+class _Kept(NamedTuple):
+    """A version's state, and the update that produced it in a term that logs gradients."""
+
+    state: FragmentState
+    update: Update | None = None
+
+
 class _Stage:
     """Holds every version, copy and process for as long as an action still needs it."""
 
@@ -135,12 +148,12 @@ class _Stage:
         self._host = host or LocalHost(trainer, layout)
         self._uses = Counter(x for action in script.actions for x in needs_of(action))
         self._uses.update(script.final)
-        self._states: dict[Name, FragmentState] = {}
+        self._states: dict[Name, _Kept] = {}
         self._taken: dict[Copy, Tensors] = {}
         self._feedback: dict[str, Feedback] = defaultdict(Feedback)
         for p in range(layout.num_fragments):
-            state = FragmentState.seeded(vector_of(seed, layout, p))
-            self._keep(Name(p, 0, 0), state, state.digest(), "the seed")
+            state = FragmentState.seeded(floats_of(vector_of(seed, layout, p)))
+            self._keep(Name(p, 0, 0), _Kept(state), "the seed")
 
     def do(self, action: Action) -> None:
         match action:
@@ -167,7 +180,7 @@ class _Stage:
         if of is None:
             return {}
         if isinstance(of, Name):
-            return {VECTOR: self._states[of].published}
+            return {VECTOR: torch.from_numpy(self._states[of].state.published)}
         if of not in self._taken:
             self._taken[of] = self._host.take(of)
         return self._taken[of]
@@ -178,40 +191,78 @@ class _Stage:
             self._settings[term] = self._instead(step)
         elif term not in self._settings:
             self._settings[term] = settings_in(merge.term)
-        settings, before = self._settings[term], self._states[merge.before]
-        use_threads(merge.term.platform.threads)
-        states = FragmentStates(self._layout, settings, term)
-        states.start([before] * self._layout.num_fragments)  # a round reads only its own fragment
-        for item, (copy, base) in zip(merge.round.contributions, merge.pushes, strict=True):
-            vector = self._received(merge, item, copy)
-            states.accumulate(step, p, vector, item.weight, self._tensors(base).get(VECTOR))
         if merge.round.HasField("rolled_back_to"):
-            merged = states.roll_back(step, p, before.published)
+            kept = _Kept(FragmentState.seeded(self._states[merge.before].state.published))
+        elif merge.term.logs_gradients:
+            kept = self._merged(merge)
         else:
-            version = Version(*merge.before[1:], self._script.digests[merge.before])
-            merged = states.merge(step, p, version, merge.round.codec)
+            kept = _Kept(self._merged_as_released(merge))
         names = ", ".join(
             f"{x.process_id.learner_id} at step {x.local_step}" for x, _ in merge.pushes
         )
         what = f"term {term}, from {names or 'a roll-back'}"
-        self._keep(name_of(p, term, step), merged.state, merged.update.result.digest, what)
+        self._keep(name_of(p, term, step), kept, what)
 
-    def _received(self, merge: Merge, item: TapeContribution, copy: Copy) -> torch.Tensor:
-        """An outer gradient as the synchronizer decodes it."""
-        term, p, sent = merge.term.term, merge.round.fragment, self._tensors(copy)[VECTOR]
+    def _merged(self, merge: Merge) -> _Kept:
+        term, step, p = merge.term.term, merge.round.global_step, merge.round.fragment
+        merger, before = (
+            Merger(self._layout, self._settings[term], term),
+            self._states[merge.before],
+        )
+        for item, (copy, base) in zip(merge.round.contributions, merge.pushes, strict=True):
+            staged = Staged(self._received(merge, item, copy))
+            shift = None if base is None else _shift(before, self._states[base].state)
+            merger.add(step, p, staged, item.weight, shift=shift, momentum=before.state.momentum)
+        version = Version(*merge.before[1:], before.state.digest())
+        merged = merger.merge(
+            step, p, version, before.state, chosen=merge.round.codec, compress=False
+        )
+        return _Kept(merged.state, merged.update)
+
+    def _merged_as_released(self, merge: Merge) -> FragmentState:
+        settings = self._settings[merge.term.term]
+        use_threads(merge.term.platform.threads)
+        contributions = [
+            released_merge.Contribution(
+                Sum(self._received(merge, item, copy)).dense(),
+                item.weight,
+                None if base is None else self._states[base].state.published,
+            )
+            for item, (copy, base) in zip(merge.round.contributions, merge.pushes, strict=True)
+        ]
+        return released_merge.merge(
+            self._layout.fragments[merge.round.fragment],
+            settings,
+            self._states[merge.before].state,
+            contributions,
+            get_codec(codec_in_force(settings.codec_down, merge.round.codec)),
+        )
+
+    def _received(self, merge: Merge, item: TapeContribution, copy: Copy) -> Coded:
+        """Returns an outer gradient as the synchronizer received it."""
+        term, p, sent = (
+            merge.term.term,
+            merge.round.fragment,
+            floats_of(self._tensors(copy)[VECTOR]),
+        )
         settings, feedback = self._settings[term], self._feedback[item.learner_id]
         owed = feedback.owed(p, term=term, base_step=item.base_step)
         # A real learner has no residual if it never learned that its push was accepted.
-        if owed is not None and (item.has_feedback or self._script.synthetic):
-            sent = sent + owed
-        payload = (up := get_codec(codec_in_force(settings.codec_up, item.codec))).encode(sent)
-        if settings.error_feedback:
-            lost = lost_by(up.name, sent, payload)
+        is_owed = item.has_feedback or self._script.synthetic
+        up = get_codec(codec_in_force(settings.codec_up, item.codec))
+        lost = np.empty_like(sent) if settings.error_feedback else None
+        vector = Sum(sent, owed) if is_owed and owed is not None else Sum(sent)
+        payload = up.encode(vector, residual=lost, compress=False)
+        if lost is not None:
             feedback.accepted(p, term=term, global_step=merge.round.global_step, residual=lost)
-        return up.decode(payload, len(sent))
+        return up.view(payload, len(sent))
 
-    def _keep(self, name: Name, state: FragmentState, digest: bytes, what: str) -> None:
-        recorded = self._script.digests[name]
+    def _digest(self, name: Name, state: FragmentState) -> bytes:
+        """Returns the digest of a state, of the kind that the tape has for this version."""
+        return state.digest(DigestKind.of(self._script.digests[name]))
+
+    def _keep(self, name: Name, kept: _Kept, what: str) -> None:
+        digest, recorded = self._digest(name, kept.state), self._script.digests[name]
         if digest != recorded and not self._script.synthetic:
             raise DilocoError(
                 Reason.REPLAY_DIVERGED,
@@ -223,19 +274,27 @@ class _Stage:
                 global_step=name.global_step,
             )
         if self._uses[name]:
-            self._states[name] = state
+            self._states[name] = kept
 
     def result(self) -> Replayed:
         script = self._script
-        states = [self._states[name] for name in script.final]
+        states = {name: self._states[name].state for name in script.final}
         recorded = hash_of(script.digests[name] for name in script.final)
         return Replayed(
             layout=self._layout,
-            published=[state.published for state in states],
-            hash=hash_of(state.digest() for state in states),
+            published=[torch.from_numpy(state.published) for state in states.values()],
+            hash=hash_of(self._digest(*item) for item in states.items()),
             recorded_hash=None if script.synthetic else recorded,
             global_step=script.global_step,
             num_rounds=sum(isinstance(x, Merge) for x in script.actions),
             num_steps=script.num_steps,
             num_tokens=self._host.num_tokens(),
         )
+
+
+def _shift(newest: _Kept, base: FragmentState) -> Vector:
+    """Returns the shift of a push on an older base, as `Committer.shift_from` computes it."""
+    update = newest.update
+    if update is not None and update.base is not None and base.is_version(update.base):
+        return update.vector()
+    return difference(newest.state.published, base.published)

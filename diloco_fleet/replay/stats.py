@@ -53,6 +53,8 @@ class TapeStats:
 
 def platform_text(platform: Platform) -> str:
     """Formats a platform for display."""
+    if platform.kernels:
+        return f"{platform.kernels} kernels"
     if not platform.torch_version:
         return "simulated"
     return f"torch {platform.torch_version} {platform.cpu_capability} threads={platform.threads}"

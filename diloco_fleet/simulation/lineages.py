@@ -6,9 +6,9 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from typing import NamedTuple
 
+from decoupled_diloco.outer import FragmentState
 from decoupled_diloco.values.versions import Version
 from synchronizer_server.core.records import RoundRecord
-from synchronizer_server.merge.fragment_state import FragmentState
 
 Key = tuple[int, int]
 """The term and global step of a record."""

@@ -12,6 +12,7 @@ from decoupled_diloco.codecs import get_codec
 from decoupled_diloco.codecs.slabs import dense
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.layout import Layout, Role
+from decoupled_diloco.outer import OuterSettings
 from decoupled_diloco.rpc.claims import Claim
 from decoupled_diloco.rpc.wire import incarnation_from, version_from
 from decoupled_diloco.settings import RunSettings
@@ -27,7 +28,6 @@ from synchronizer_server.leader.engine import Engine
 from synchronizer_server.merge.accumulate import Accumulator, MergeMethod
 from synchronizer_server.merge.fragment_state import FragmentState, advance
 from synchronizer_server.merge.heloco import corrected
-from synchronizer_server.merge.outer import OuterSettings
 from synchronizer_server.merge.units import Granularity
 
 

@@ -9,6 +9,7 @@ from collections.abc import Callable, Mapping
 from typing import Any, Final, TypeVar, cast
 
 from decoupled_diloco.errors import DilocoError, Reason
+from decoupled_diloco.outer import FragmentState
 from decoupled_diloco.v1 import admin_pb2_grpc, replication_pb2_grpc, synchronizer_pb2_grpc
 from decoupled_diloco.values.versions import Incarnation
 from diloco_fleet.simulation.environment import Environment, observe
@@ -22,7 +23,6 @@ from synchronizer_server.core.records import RoundRecord
 from synchronizer_server.election.leadership import Candidate, Leadership
 from synchronizer_server.leader.engine import Engine
 from synchronizer_server.membership import LeaseStore, Membership
-from synchronizer_server.merge.fragment_state import FragmentState
 from synchronizer_server.node.assembly import Resources
 from synchronizer_server.node.election_setup import new_election
 from synchronizer_server.node.node import Node

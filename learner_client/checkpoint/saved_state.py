@@ -8,12 +8,12 @@ from typing import Final
 
 import torch
 
-from decoupled_diloco.codecs.base import bytes_of
 from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.storage.snapshots import SnapshotName
-from decoupled_diloco.values.versions import DIGEST_BYTES, Version, digest_of
+from decoupled_diloco.values.versions import DIGEST_BYTES, DigestKind, Version, copy_digest
 from learner_client.core.counters import Counters, Totals
 from learner_client.data.leases import SavedLeases, saved_leases_from
+from learner_client.model.tensors import bytes_of
 
 _FORMAT: Final = 1
 
@@ -60,6 +60,7 @@ class SavedState:
         rows += [(origin.num_steps, origin.num_tokens) for origin in self.counters.origins]
         applied = [(o.num_steps, o.num_tokens) for o in self.counters.applied_origins]
         versions = [self.published[p][0] for p in sorted(self.published)]
+        is_xxh3 = [DigestKind.of(v.digest) is DigestKind.XXH3 for v in versions]
         state = {
             "format": torch.tensor([_FORMAT], device="cpu"),
             "fingerprint": torch.tensor(
@@ -69,6 +70,7 @@ class SavedState:
             "counters": torch.tensor(rows, device="cpu"),
             "applied": torch.tensor(applied, device="cpu"),
             "versions": torch.tensor([(v.term, v.global_step) for v in versions], device="cpu"),
+            "xxh3": torch.tensor(is_xxh3, device="cpu"),
         }
         if self.cut is not None:
             name = self.cut.name
@@ -114,7 +116,8 @@ def _read(state: Mapping[str, torch.Tensor]) -> SavedState:
         if vector.dtype != torch.float32 or vector.dim() != 1:
             raise ValueError(f"published.{p} is not an fp32 vector")
         vector = vector.detach().to("cpu").contiguous().clone()
-        version = Version(int(term), int(global_step), digest_of(bytes_of(vector)))
+        kind = DigestKind.XXH3 if "xxh3" in state and state["xxh3"][p] else DigestKind.SHA256
+        version = Version(int(term), int(global_step), copy_digest(bytes_of(vector), kind))
         published[p] = (version, vector)
     if not len(published) == len(origins) == len(applied):
         raise ValueError("counters and published copies cover different fragments")

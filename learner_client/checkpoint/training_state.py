@@ -18,7 +18,6 @@ import torch
 from safetensors import SafetensorError, safe_open
 from torch import nn
 
-from decoupled_diloco.codecs.base import bytes_of
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
 from learner_client.checkpoint.files import storage_errors, write_atomically, write_slices
 from learner_client.checkpoint.saved_state import saved_state_from
@@ -26,6 +25,7 @@ from learner_client.core.progress import note_progress
 from learner_client.model import safetensors_io
 from learner_client.model.inner_state import InnerState
 from learner_client.model.parameters import plain_name
+from learner_client.model.tensors import bytes_of
 
 _DIGEST: Final = "sha256"
 _PARTS: Final = ("model", "inner", "learner", "rng", "data")

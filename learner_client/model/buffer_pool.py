@@ -2,12 +2,17 @@
 
 from __future__ import annotations
 
+import numpy as np
 import torch
+
+from decoupled_diloco import memory
 
 
 def host_vector(num_elements: int, dtype: torch.dtype = torch.float32) -> torch.Tensor:
     """Returns an uninitialized vector on the CPU, whatever the default device is."""
-    return torch.empty(num_elements, dtype=dtype, device="cpu")
+    if not num_elements:
+        return torch.empty(0, dtype=dtype, device="cpu")
+    return torch.from_numpy(memory.empty(num_elements * dtype.itemsize, np.uint8)).view(dtype)
 
 
 class BufferPool:

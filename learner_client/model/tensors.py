@@ -4,7 +4,10 @@ from __future__ import annotations
 
 from typing import Final
 
+import numpy as np
 import torch
+
+from decoupled_diloco.kernels import Floats
 
 _SAMPLES_PER_DIMENSION: Final = 16
 
@@ -16,6 +19,17 @@ def local_tensor(tensor: torch.Tensor) -> torch.Tensor:
     with torch.no_grad():
         local: torch.Tensor = tensor.to_local()
     return local.detach()
+
+
+def bytes_of(tensor: torch.Tensor) -> memoryview:
+    """Returns the memory of a contiguous CPU vector as bytes, without a copy."""
+    # Vectors of no or one element may carry any stride, which view() would refuse.
+    return tensor.detach().as_strided(tensor.shape, (1,)).view(torch.uint8).numpy().data
+
+
+def floats_of(vector: torch.Tensor) -> Floats:
+    """Returns a contiguous fp32 [n] on the CPU as an array with the same memory."""
+    return np.frombuffer(bytes_of(vector), dtype=np.float32)
 
 
 def sample_of(tensor: torch.Tensor) -> torch.Tensor:

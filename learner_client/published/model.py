@@ -9,6 +9,7 @@ import torch
 
 from decoupled_diloco.layout import Layout, Piece, TensorSpec
 from decoupled_diloco.storage.buffer_sets import BufferSet
+from learner_client.model.buffer_payloads import decode_buffers
 
 ReadRange = Callable[[int, int, int], torch.Tensor]
 """(fragment, offset, n) -> that range of the fragment's published copy, fp32 [n]."""
@@ -44,7 +45,9 @@ class PublishedModel:
         self.global_step = global_step
         self.layout = layout
         self.unshared = unshared
-        self.buffers, self.omitted_buffers = ({}, ()) if buffers is None else buffers.decode()
+        self.buffers, self.omitted_buffers = (
+            ({}, ()) if buffers is None else decode_buffers(buffers)
+        )
         self._read = read
         self._pieces: defaultdict[str, list[tuple[int, int, Piece]]] = defaultdict(list)
         for fragment in layout.fragments:

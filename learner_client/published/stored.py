@@ -1,28 +1,32 @@
 """Reads the published model from a run directory, a store or a snapshot.
 
-It takes no lock and writes nothing. A running synchronizer removes old rounds at any time, so all
+It takes no lock and changes nothing. A running synchronizer removes old rounds at any time, so all
 files of a cut are opened before any is read: an open file outlives its name.
 """
 
 from __future__ import annotations
 
-import hashlib
-import json
 import logging
+import resource
+import tempfile
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
-from dataclasses import dataclass
 from io import BufferedReader
 from pathlib import Path
 from typing import Any, Final
 
+import numpy as np
 import torch
 
+from decoupled_diloco import memory
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
+from decoupled_diloco.kernels import Floats, bytes_of
 from decoupled_diloco.layout import Layout, Strategy, build_layout
 from decoupled_diloco.storage import store_format as names
 from decoupled_diloco.storage.buffer_sets import BufferSet
+from decoupled_diloco.storage.fragment_log import FragmentLog, UnusableFileError
 from decoupled_diloco.storage.snapshots import MANIFEST
+from decoupled_diloco.values.versions import Version
 from learner_client.checkpoint.files import storage_errors
 from learner_client.published.model import PublishedModel
 
@@ -31,8 +35,6 @@ _LOG = logging.getLogger(__name__)
 _STORES_OF_A_RUN: Final = ("store", "store-1")
 _DAMAGE: Final = frozenset({Reason.STORE_CORRUPT, Reason.STORE_LOST})
 _MAX_ATTEMPTS: Final = 100
-_FP32_BYTES: Final = 4
-_BLOCK_BYTES: Final = 1 << 20
 
 
 @contextmanager
@@ -171,21 +173,27 @@ def _listing(directory: Path) -> list[Path]:
 # -- reading it -----------------------------------------------------------------------------------
 
 
-@dataclass(frozen=True, slots=True)
-class _PublishedCopy:
-    """The published copy within the open file of a fragment, from byte ``start`` on."""
+class _Copies:
+    """The published copies of a cut, one after another in a temporary file.
 
-    path: Path
-    file: BufferedReader
-    start: int
+    They are rebuilt from checkpoints and logs one at a time, so the model need not fit into memory.
+    """
 
-    def read(self, offset: int, num_elements: int) -> torch.Tensor:
-        vector = torch.empty(num_elements, dtype=torch.float32, device="cpu")
-        with storage_errors(self.path, "reading"):
-            self.file.seek(self.start + _FP32_BYTES * offset)
-            if self.file.readinto(vector.numpy().data.cast("B")) != vector.nbytes:
-                raise _damaged(self.path, "it was cut short")
-        return vector
+    def __init__(self, files: ExitStack) -> None:
+        self._file = files.enter_context(tempfile.TemporaryFile())  # noqa: SIM115
+        self._starts = [0]
+
+    def append(self, published: Floats) -> None:
+        with storage_errors(Path(tempfile.gettempdir()), "writing"):
+            self._file.write(bytes_of(published))
+            self._file.flush()
+        self._starts.append(self._starts[-1] + published.nbytes)
+
+    def read(self, fragment: int, offset: int, num_elements: int) -> torch.Tensor:
+        vector = memory.empty(num_elements, np.float32)
+        self._file.seek(self._starts[fragment] + vector.itemsize * offset)
+        self._file.readinto(bytes_of(vector))
+        return torch.from_numpy(vector)
 
 
 def _open_cut(
@@ -197,40 +205,52 @@ def _open_cut(
     is_snapshot: bool,
 ) -> PublishedModel:
     home = record_path.parent if is_snapshot else record_path.parent.parent
-    with ExitStack() as opened:
-        try:
-            record, layout = envelope["record"], _layout_of(run["description"]["layout"])
-            if (record["run_id"], record["layout_fingerprint"]) != (
-                run["run_id"],
-                layout.fingerprint,
-            ):
-                raise _damaged(record_path, f"it is not of the run that {names.RUN_FILE} describes")
-            paths = [
-                (home if is_snapshot else home / names.term_name(ref["term"]))
-                / names.fragment_name(index, ref["global_step"])
-                for index, ref in enumerate(envelope["files"])
-            ]
-            handles = [opened.enter_context(_open(path)) for path in paths]
-            digests = [version["digest"] for version in record["versions"]]
-            unshared = names.unshared_parameters(run["description"])
-        except (KeyError, TypeError, ValueError) as error:
-            raise _damaged(record_path, f"this version cannot read it ({error!r})") from error
-        buffers = _read_buffers(home / names.BUFFERS_FILE)
-        copies = [
-            _verified(path, file, fragment.num_elements, digest)
-            for path, file, fragment, digest in zip(
-                paths, handles, layout.fragments, digests, strict=True
+    try:
+        record, layout = envelope["record"], _layout_of(run["description"]["layout"])
+        if (record["run_id"], record["layout_fingerprint"]) != (run["run_id"], layout.fingerprint):
+            raise _damaged(record_path, f"it is not of the run that {names.RUN_FILE} describes")
+        logs = [
+            (
+                FragmentLog.from_json(fragment.index, item),
+                Version(version["term"], version["global_step"], bytes.fromhex(version["digest"])),
+            )
+            for fragment, item, version in zip(
+                layout.fragments, envelope["files"], record["versions"], strict=True
             )
         ]
-        files.enter_context(opened.pop_all())
+        unshared = names.unshared_parameters(run["description"])
+    except (KeyError, TypeError, ValueError) as error:
+        raise _damaged(record_path, f"this version cannot read it ({error!r})") from error
+    paths = {
+        file: (home if is_snapshot else home / names.term_name(file.term)) / file.name
+        for log, _ in logs
+        for file in log.files
+    }
+    _allow_open_files(len(paths))
+    with ExitStack() as opened:
+        handles = {file: opened.enter_context(_open(path)) for file, path in paths.items()}
+        buffers, copies = _read_buffers(home / names.BUFFERS_FILE), _Copies(files)
+        try:
+            for log, version in logs:
+                copies.append(log.replay(handles.__getitem__, version).published)
+        except UnusableFileError as error:
+            raise _unusable(error.reason, paths[error.file], error.problem) from error
     return PublishedModel(
         run_id=run["run_id"],
         global_step=record["global_step"],
         layout=layout,
-        read=lambda fragment, offset, num_elements: copies[fragment].read(offset, num_elements),
+        read=copies.read,
         buffers=buffers,
         unshared=unshared,
     )
+
+
+def _allow_open_files(count: int) -> None:
+    """Raises the soft limit on open files, which is often 1024, as far as it may be raised."""
+    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    if 0 <= soft < 2 * count:
+        wanted = soft + count if hard < 0 else min(soft + count, hard)
+        resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
 
 
 def _layout_of(described: dict[str, Any]) -> Layout:
@@ -240,27 +260,6 @@ def _layout_of(described: dict[str, Any]) -> Layout:
         num_fragments=described["num_fragments"],
         overlap=0,
     )
-
-
-def _verified(path: Path, file: BufferedReader, num_elements: int, digest: str) -> _PublishedCopy:
-    """Finds the published copy in a safetensors file and checks it against its version's digest.
-
-    The safetensors library opens files by name, which may be gone by now.
-    """
-    header_bytes = int.from_bytes(file.read(8), "little")
-    try:
-        header = json.loads(file.read(min(header_bytes, _BLOCK_BYTES)))
-        start = 8 + header_bytes + header["published"]["data_offsets"][0]
-        file.seek(start)
-    except (ValueError, KeyError, TypeError, IndexError, OverflowError) as error:
-        raise _damaged(path, "it is not the safetensors file of a fragment") from error
-    found, left = hashlib.sha256(), _FP32_BYTES * num_elements
-    while left and (block := file.read(min(left, _BLOCK_BYTES))):
-        found.update(block)
-        left -= len(block)
-    if found.hexdigest() != digest:
-        raise _damaged(path, "its contents are not what was written (SHA-256 differs)")
-    return _PublishedCopy(path, file, start)
 
 
 def _read_buffers(path: Path) -> BufferSet | None:
@@ -274,7 +273,7 @@ def _read_sealed(path: Path) -> dict[str, Any]:
     with _open(path) as file:
         data = file.read()
     try:
-        return names.unseal(data)
+        return names.unseal(data, names.RECORD_FORMATS)
     except DilocoError as error:
         if error.reason is Reason.STORE_TOO_NEW:
             raise DilocoError(error.reason, f"{path}: {error.message}", path=path) from error
@@ -285,16 +284,13 @@ def _open(path: Path) -> BufferedReader:
     try:
         return path.open("rb")
     except FileNotFoundError as error:
-        raise DilocoError(
-            Reason.STORE_LOST,
-            f"{path} is missing; restore it from a backup, or read a snapshot",
-            path=path,
-        ) from error
+        raise _unusable(Reason.STORE_LOST, path, "is missing") from error
 
 
 def _damaged(path: Path, how: str) -> DilocoError:
-    return DilocoError(
-        Reason.STORE_CORRUPT,
-        f"{path} is damaged: {how}; restore it from a backup, or read a snapshot",
-        path=path,
-    )
+    return _unusable(Reason.STORE_CORRUPT, path, f"is damaged: {how}")
+
+
+def _unusable(reason: Reason, path: Path, problem: str) -> DilocoError:
+    remedy = "restore it from a backup, or read a snapshot"
+    return DilocoError(reason, f"{path} {problem}; {remedy}", path=path)

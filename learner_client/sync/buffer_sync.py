@@ -21,11 +21,12 @@ import torch
 
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.rpc.wire import incarnation_to
-from decoupled_diloco.storage.buffer_sets import MAX_PAYLOAD_BYTES, BufferSet, newly_non_finite
+from decoupled_diloco.storage.buffer_sets import MAX_PAYLOAD_BYTES, newly_non_finite
 from decoupled_diloco.v1 import buffers_pb2
 from learner_client.core.connection import State
 from learner_client.core.retry import REJOIN, Backoff, is_fatal
 from learner_client.errors import some_of
+from learner_client.model.buffer_payloads import decode_buffers, encode_buffers, float_arrays
 from learner_client.model.module_buffers import ModuleBuffers
 from learner_client.state.exchange import Exchange
 from learner_client.sync.link import Link
@@ -113,7 +114,7 @@ class BufferSync:
     def repair(self) -> None:
         """Resets buffers that have become NaN or infinite to their last sound values."""
         if self._buffers is not None:
-            names = newly_non_finite(self._read(self._buffers), self._sound)
+            names = self._spoiled(self._read(self._buffers))
             self._buffers.write({name: self._sound[name] for name in names if name in self._sound})
 
     def adopt_final(self, timeout_s: float) -> None:
@@ -161,10 +162,13 @@ class BufferSync:
                 self._pending = _Offer(tensors=tensors, global_step=global_step, is_last=is_last)
             self._notify()
 
+    def _spoiled(self, tensors: Tensors) -> list[str]:
+        return newly_non_finite(float_arrays(tensors), float_arrays(self._sound))
+
     def _copy_if_sound(self) -> Tensors | None:
         assert self._buffers is not None, "only a model with buffers makes offers"
         tensors = self._read(self._buffers)
-        if names := newly_non_finite(tensors, self._sound):
+        if names := self._spoiled(tensors):
             self._warn_once(
                 "non-finite",
                 f"the buffers {some_of(names)} hold NaN or infinity; restoring earlier values",
@@ -271,7 +275,7 @@ class BufferSync:
         header, payload = buffers_pb2.BufferHeader(global_step=offer.global_step), b""
         if (tensors := offer.tensors) is not None:
             encoded = await link.runtime.offload(
-                lambda: BufferSet.of(tensors, offer.global_step, self._omitted)
+                lambda: encode_buffers(tensors, offer.global_step, self._omitted)
             )
             header, payload = encoded.header(), encoded.payload
         assert self._exchange.grant is not None, "joined"
@@ -289,7 +293,9 @@ class BufferSync:
         run_id, found = self._exchange.grant.settings.run_id, None
         with self._tolerating_earlier_release():
             found = await download_buffers(link.transport, run_id, self._learner_id)
-        return {} if found is None else (await link.runtime.offload(found.decode))[0]
+        return (
+            {} if found is None else (await link.runtime.offload(lambda: decode_buffers(found)))[0]
+        )
 
     @contextlib.contextmanager
     def _tolerating_earlier_release(self) -> Iterator[None]:

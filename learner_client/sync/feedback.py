@@ -2,16 +2,7 @@
 
 from __future__ import annotations
 
-import torch
-from torch import Tensor
-
-from decoupled_diloco.codecs import Payload, get_codec
-from decoupled_diloco.codecs.slabs import Vector, combine, dense
-
-
-def lost_by(codec: str, vector: Vector, payload: Payload) -> Tensor:
-    """The residual of a push: ``vector - decode(payload)``, a new fp32 [n]."""
-    return dense(combine(torch.sub, vector, get_codec(codec).view(payload, vector.numel())))
+from decoupled_diloco.kernels import Floats
 
 
 class Feedback:
@@ -24,13 +15,13 @@ class Feedback:
     """
 
     def __init__(self) -> None:
-        self._kept: dict[int, tuple[int, int, Tensor]] = {}
+        self._kept: dict[int, tuple[int, int, Floats]] = {}
 
-    def accepted(self, fragment: int, *, term: int, global_step: int, residual: Tensor) -> None:
+    def accepted(self, fragment: int, *, term: int, global_step: int, residual: Floats) -> None:
         """Keeps the residual, fp32 [n], of a push that this round has accepted."""
         self._kept[fragment] = term, global_step, residual
 
-    def owed(self, fragment: int, *, term: int, base_step: int) -> Tensor | None:
+    def owed(self, fragment: int, *, term: int, base_step: int) -> Floats | None:
         """Returns the residual to add to an outer gradient against the version of ``base_step``."""
         kept = self._kept.get(fragment)
         return kept[2] if kept is not None and kept[:2] == (term, base_step) else None

@@ -4,17 +4,16 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-import torch
-
-from decoupled_diloco.codecs.base import bytes_of
 from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.layout import layout_in
 from decoupled_diloco.rpc.frozen import FrozenTensor
 from decoupled_diloco.settings import RunSettings
-from decoupled_diloco.values.versions import Incarnation, Version, digest_of
+from decoupled_diloco.values.versions import Incarnation, Version, copy_digest
 from learner_client.checkpoint.saved_state import SavedState
 from learner_client.core.connection import Event
+from learner_client.model.buffer_pool import host_vector
 from learner_client.model.parameters import Parameters
+from learner_client.model.tensors import bytes_of
 from learner_client.state.exchange import Exchange
 from learner_client.state.grants import Grant, Update
 from learner_client.sync.admission import begin_exchange
@@ -111,7 +110,7 @@ class LocalRun:
 
     def _publish(self, index: int, global_step: int) -> None:
         fragment = self._layout.fragments[index]
-        vector = torch.empty(fragment.num_elements, dtype=torch.float32, device="cpu")
+        vector = host_vector(fragment.num_elements)
         self._parameters.read_fragment(fragment, vector)
-        version = Version(self._term, global_step, digest_of(bytes_of(vector)))
+        version = Version(self._term, global_step, copy_digest(bytes_of(vector)))
         self._exchange.offer(Update(fragment=index, version=version, vector=vector))

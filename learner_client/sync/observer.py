@@ -121,6 +121,7 @@ class Observer:
             watcher_id=self._name,
             held=held_to({p: version for p, (version, _) in self._held.items()}),
             layout_fingerprint=self._layout.fingerprint,
+            checks_xxh3=True,
         )
         async with contextlib.aclosing(self._search.transport.watch(request)) as responses:
             while (response := await self._next(responses)) is not None:

@@ -8,13 +8,14 @@ from typing import Final
 import torch
 
 from decoupled_diloco.codecs import Payload, chunk_message, get_codec, iter_chunks, payload_digest
-from decoupled_diloco.codecs.slabs import Vector, combine
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.fault_points import FaultPoint, crosses_half, reach
+from decoupled_diloco.kernels import Floats, Sum, Term, Vector
 from decoupled_diloco.rpc.wire import incarnation_to, version_to
 from decoupled_diloco.v1 import synchronizer_pb2, types_pb2
 from decoupled_diloco.values.versions import Incarnation
 from learner_client.model.captures import PushWork
+from learner_client.model.tensors import floats_of
 from learner_client.transport.base import Transport
 
 SMALL_CHUNK_BYTES: Final = 1024
@@ -24,17 +25,24 @@ The synchronizer sees only whole chunks, and extends a push's deadline only afte
 """
 
 
-def outer_gradient(base: torch.Tensor, local: torch.Tensor) -> Vector:
-    """Returns ``base - local`` as a lazily computed fp32 [n] vector."""
-    return combine(torch.sub, base, local)
+def outer_gradient(base: torch.Tensor, local: torch.Tensor, owed: Floats | None = None) -> Sum:
+    """Returns ``base - local + owed``, all fp32 [n] on the CPU. It is computed as it is encoded."""
+    return Sum(floats_of(base), Term(floats_of(local), -1.0), *([] if owed is None else [owed]))
 
 
-def encode(vector: Vector, codec: str, protocol: int) -> tuple[types_pb2.Encoding, Payload]:
-    """Encodes a vector for a ``protocol`` version. Returns its description and the payload."""
-    payload = get_codec(codec).encode(vector)
+def encode(
+    vector: Vector | Sum,
+    codec: str,
+    protocol: int,
+    *,
+    residual: Floats | None = None,
+    compress: bool = True,
+) -> tuple[types_pb2.Encoding, Payload]:
+    """Like `Codec.encode`, but also returns the payload's description for a ``protocol``."""
+    payload = get_codec(codec).encode(vector, residual=residual, compress=compress)
     encoding = types_pb2.Encoding(
         codec=codec,
-        num_elements=vector.numel(),
+        num_elements=len(vector),
         payload_bytes=len(payload),
         digest=payload_digest(payload, protocol),
     )

@@ -8,17 +8,20 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final
 
+import numpy as np
 import torch
 
-from decoupled_diloco.codecs import CHUNK_BYTES, Payload, codec_in_force
-from decoupled_diloco.codecs.slabs import combine
+from decoupled_diloco import memory
+from decoupled_diloco.codecs import CHUNK_BYTES, Payload, codec_in_force, get_codec, zstd
 from decoupled_diloco.errors import DilocoError, Reason, reason_of
+from decoupled_diloco.kernels import Floats
 from decoupled_diloco.v1 import synchronizer_pb2, types_pb2
 from learner_client.core.learner_core import AnswerDecline, PullRequest, Stamp
 from learner_client.core.retry import LEAVES, REJOIN, Backoff
 from learner_client.model.captures import PushWork
+from learner_client.model.tensors import floats_of
 from learner_client.state.grants import Grant
-from learner_client.sync.feedback import Feedback, lost_by
+from learner_client.sync.feedback import Feedback
 from learner_client.sync.link import Link
 from learner_client.sync.push_messages import encode, outer_gradient, push_header, seed_header
 
@@ -95,6 +98,8 @@ class Pusher:
         self._on_unknown = on_unknown
         self._feedback = Feedback()
         self._was_accepted = True
+        self._byte_s: float | None = None
+        """Moving average of the seconds per byte of accepted pushes."""
         self._above_bound_at: dict[int, int] = {}
         """By fragment, the global step of the first of its consecutive NORM_BOUND rejections."""
         self._tasks: dict[asyncio.Task[None], _Push] = {}
@@ -154,7 +159,7 @@ class Pusher:
         """
         link = self._link
         encoding, payload = await link.runtime.offload(
-            lambda: encode(vector, "fp32", grant.protocol)
+            lambda: encode(floats_of(vector), "fp32", grant.protocol)
         )
         header = seed_header(
             fragment,
@@ -215,6 +220,7 @@ class Pusher:
         )
         header.has_feedback = owed is not None
         header.MergeFrom(synchronizer_pb2.PushHeader(trace=link.exchange.trace.to_send()))
+        began = link.runtime.clock()
         try:
             async with asyncio.timeout_at(push.expires_at) as push.limit:
                 response = await self.deliver(header, payload, owner)
@@ -232,7 +238,10 @@ class Pusher:
         self._settled(stamp, accepted=accepted, outcome=outcome)
         if not accepted:
             self._explain(header, response)
-        elif lost is not None and response.reason != Reason.DUPLICATE:
+            return
+        byte_s = (link.runtime.clock() - began) / len(payload)
+        self._byte_s = 0.75 * (self._byte_s or byte_s) + 0.25 * byte_s
+        if lost is not None and response.reason != Reason.DUPLICATE:
             # A round may pull twice. A duplicate means that a different copy may have won.
             self._feedback.accepted(
                 pull.fragment, term=pull.term, global_step=pull.global_step, residual=lost
@@ -245,8 +254,8 @@ class Pusher:
         self._link.exchange.settled(stamp, accepted=accepted, outcome=outcome)
 
     def _encode(
-        self, work: PushWork, grant: Grant, owed: torch.Tensor | None
-    ) -> tuple[types_pb2.Encoding, Payload, torch.Tensor | None]:
+        self, work: PushWork, grant: Grant, owed: Floats | None
+    ) -> tuple[types_pb2.Encoding, Payload, Floats | None]:
         """Returns the encoding, the payload and, with error feedback, the residual."""
         layout = self._link.exchange.layout
         assert layout is not None, "joined"
@@ -254,12 +263,11 @@ class Pusher:
         base = self._link.parameters.local_view_of(fragment, work.base)
         if work.capture.wait is not None:
             work.capture.wait()
-        vector = outer_gradient(base, work.capture.vector)
+        vector = outer_gradient(base, work.capture.vector, owed)
         codec = codec_in_force(grant.settings.codec_up, work.answer.pull.codec)
-        if owed is not None:
-            vector = combine(torch.add, vector, owed)
-        encoding, payload = encode(vector, codec, grant.protocol)
-        lost = lost_by(codec, vector, payload) if grant.settings.error_feedback else None
+        lost = memory.empty(len(vector), np.float32) if grant.settings.error_feedback else None
+        compress = zstd.saves_time(get_codec(codec).format, self._byte_s)
+        encoding, payload = encode(vector, codec, grant.protocol, residual=lost, compress=compress)
         return encoding, payload, lost
 
     async def deliver(

@@ -12,14 +12,14 @@ from typing import Final
 import torch
 
 from decoupled_diloco.codecs import CHUNK_BYTES, Stager, get_codec
-from decoupled_diloco.codecs.base import bytes_of
-from decoupled_diloco.codecs.slabs import combine, dense
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.fault_points import FaultPoint, crosses_half, reach
+from decoupled_diloco.kernels import Sum, bytes_of
 from decoupled_diloco.layout import Layout
 from decoupled_diloco.rpc.wire import version_from
 from decoupled_diloco.v1 import synchronizer_pb2, types_pb2
-from decoupled_diloco.values.versions import Version, digest_of
+from decoupled_diloco.values.versions import DigestKind, Version, copy_digest
+from learner_client.model.tensors import floats_of
 
 LOSSLESS: Final = ("fp32", "fp32+zstd")
 """Codecs allowed for a whole published copy."""
@@ -129,7 +129,7 @@ def apply_update(update: StagedUpdate, held: tuple[Version, torch.Tensor] | None
     """
     delta = get_codec(update.codec).view(update.payload, update.num_elements)
     if update.base is None:
-        vector = dense(delta)
+        result = Sum(delta)
     else:
         if held is None or held[0].digest != update.base.digest:
             here = "nothing" if held is None else str(held[0])
@@ -139,8 +139,10 @@ def apply_update(update: StagedUpdate, held: tuple[Version, torch.Tensor] | None
                 f"{here} is held; requesting the whole fragment",
                 fragment=update.fragment,
             )
-        vector = dense(combine(torch.add, held[1], delta))
-    digest = digest_of(bytes_of(vector))
+        result = Sum(floats_of(held[1]), delta)
+    vector, digest = result.dense_with_digest()
+    if (kind := DigestKind.of(update.result.digest)) is not DigestKind.XXH3:
+        digest = copy_digest(bytes_of(vector), kind)
     if digest != update.result.digest:
         raise DilocoError(
             Reason.DIGEST_MISMATCH,
@@ -148,7 +150,7 @@ def apply_update(update: StagedUpdate, held: tuple[Version, torch.Tensor] | None
             f"version {update.result}; rejecting it and requesting the whole fragment",
             fragment=update.fragment,
         )
-    return vector
+    return torch.from_numpy(vector)
 
 
 def _check_encoding(header: synchronizer_pb2.UpdateHeader, num_elements: int) -> None:

@@ -109,6 +109,7 @@ class Watcher:
             incarnation=incarnation_to(grant.incarnation),
             held=held_to(self.versions),
             layout_fingerprint=layout.fingerprint,
+            checks_xxh3=True,
             clock=link.clock(),
         )
         self._report_missing(layout.num_fragments)

@@ -15,8 +15,6 @@ from collections.abc import AsyncGenerator, Callable, Coroutine
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any, Final
 
-import torch
-
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.rpc.wire import incarnation_to
 from decoupled_diloco.v1 import synchronizer_pb2
@@ -26,6 +24,7 @@ from learner_client.checkpoint.snapshots import write_checkpoints
 from learner_client.core.connection import Event, State, left_out
 from learner_client.core.learner_core import PullRequest
 from learner_client.core.retry import REJOIN, Backoff, is_fatal
+from learner_client.model.buffer_pool import host_vector
 from learner_client.model.parameters import Parameters
 from learner_client.state.exchange import Exchange
 from learner_client.state.grants import Grant
@@ -274,7 +273,7 @@ class Worker:
             if vector is None:
                 vector = self._exchange.bases.get(fragment.index)
             if vector is None:
-                vector = torch.empty(fragment.num_elements, dtype=torch.float32, device="cpu")
+                vector = host_vector(fragment.num_elements)
                 self._parameters.read_fragment(fragment, vector)
             if not await pusher.seed(fragment.index, vector, grant):
                 break

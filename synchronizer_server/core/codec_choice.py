@@ -51,13 +51,17 @@ class CodecChoice:
         recent.append((num_bytes, seconds))
         self._byte_s[learner_id] = sum(s for _, s in recent) / max(sum(n for n, _ in recent), 1)
 
+    def byte_s(self, learner_ids: Iterable[str]) -> float | None:
+        """Returns the seconds per byte of the slowest measured link among these learners."""
+        return max((self._byte_s[x] for x in learner_ids if x in self._byte_s), default=None)
+
     def choose(self, learner_ids: Iterable[str], num_elements: int, interval_s: float) -> str:
         """Returns the codec for the slowest measured link among these learners.
 
         This is the most exact codec that takes at most half of ``interval_s``, the time between two
         rounds. If none does, it is the fastest. Without a measurement it is the smallest.
         """
-        byte_s = max((self._byte_s[x] for x in learner_ids if x in self._byte_s), default=None)
+        byte_s = self.byte_s(learner_ids)
         if byte_s is None:
             return self._costs[-1].codec
         in_time_s = _SHARE_OF_INTERVAL * interval_s

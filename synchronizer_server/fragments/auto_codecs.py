@@ -1,4 +1,4 @@
-"""Chooses the codec of each push and update when the setting is ``auto``."""
+"""Adapts to the learners' links: chooses the codecs for ``auto``, and skips needless zstd."""
 
 from __future__ import annotations
 
@@ -8,9 +8,9 @@ from collections.abc import Iterable
 from functools import cache
 from typing import Final
 
-import torch
+import numpy as np
 
-from decoupled_diloco.codecs import AUTO, AUTO_CODECS, get_codec
+from decoupled_diloco.codecs import AUTO, AUTO_CODECS, codec_in_force, get_codec, zstd
 from synchronizer_server.core.codec_choice import CodecChoice, CodecCost
 from synchronizer_server.core.state import CoreState
 from synchronizer_server.fragments.updates import UpdateHistory
@@ -22,7 +22,7 @@ _PROBE_ELEMENTS: Final = 1 << 17
 def measure_cost(name: str) -> CodecCost:
     """Measures a codec's size and CPU time per element. Takes a few milliseconds, once."""
     codec = get_codec(name)
-    probe = torch.randn(_PROBE_ELEMENTS, generator=torch.Generator().manual_seed(0))
+    probe = np.random.default_rng(0).standard_normal(_PROBE_ELEMENTS, dtype=np.float32)
     timer = timeit.Timer(
         lambda: codec.decode(codec.encode(probe), len(probe)), timer=time.thread_time
     )
@@ -44,12 +44,11 @@ class AutoCodecs:
     def __init__(self, state: CoreState, updates: UpdateHistory) -> None:
         self._state, self._updates = state, updates
         is_used = AUTO in (state.settings.codec_up, state.settings.codec_down)
-        self._choice = CodecChoice([measure_cost(x) for x in AUTO_CODECS]) if is_used else None
+        self._choice = CodecChoice([measure_cost(x) for x in AUTO_CODECS] if is_used else [])
 
     def observe(self, learner_id: str, num_bytes: int, seconds: float) -> None:
         """See `CodecChoice.observe`."""
-        if self._choice is not None:
-            self._choice.observe(learner_id, num_bytes, seconds)
+        self._choice.observe(learner_id, num_bytes, seconds)
 
     def up(self, learner_id: str, fragment: int) -> str:
         """Returns the codec for a push, chosen for that learner's link."""
@@ -60,8 +59,14 @@ class AutoCodecs:
         learner_ids = (x.learner_id for x in self._state.roster.taking_part())
         return self._choose(self._state.settings.codec_down, learner_ids, fragment)
 
+    def compresses(self, chosen: str) -> bool:
+        """Whether zstd would shorten the transfer of an update to the slowest learner."""
+        codec = get_codec(codec_in_force(self._state.settings.codec_down, chosen))
+        learner_ids = (x.learner_id for x in self._state.roster.taking_part())
+        return codec.is_packed and zstd.saves_time(codec.format, self._choice.byte_s(learner_ids))
+
     def _choose(self, setting: str, learner_ids: Iterable[str], fragment: int) -> str:
-        if self._choice is None or setting != AUTO:
+        if setting != AUTO:
             return ""
         num_elements = len(self._updates.published(fragment))
         return self._choice.choose(learner_ids, num_elements, self._state.pace.opening_interval_s())

@@ -7,23 +7,26 @@ import logging
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 
-import torch
-
 from decoupled_diloco.errors import DilocoError, Reason
+from decoupled_diloco.kernels import Floats, Vector
 from decoupled_diloco.layout import Layout
+from decoupled_diloco.outer import FragmentState
 from decoupled_diloco.values.versions import Version
 from synchronizer_server.core.effects import RoundSummary
 from synchronizer_server.core.records import RoundRecord
-from synchronizer_server.fragments.tensors import FragmentStates, Merged
+from synchronizer_server.fragments.merger import Merged, Merger, difference
 from synchronizer_server.fragments.updates import Update, UpdateHistory
-from synchronizer_server.merge.fragment_state import FragmentState
 from synchronizer_server.runner import Runner
-from synchronizer_server.store.base import RoundStore
+from synchronizer_server.store.base import NO_ENTRIES, Entries, RoundStore
+from synchronizer_server.store.logs import Cut
 
 logger = logging.getLogger(__name__)
 
 RecordMaker = Callable[[int, tuple[Version, ...], RoundSummary | None], RoundRecord]
 """(global step, version vector after it, round) -> its record."""
+
+MakeShift = Callable[[], Vector | None]
+"""Returns the shift for `Merger.add`, whatever is published later. Call it off the event loop."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -31,12 +34,19 @@ class Persisted:
     """A record and its tensors, after they were made durable.
 
     Attributes:
-        record: the round record.
+        cut: the record and its files.
         fragments: state of the fragments that the record changes.
+        entries: the steps that led to those states, where they were logged.
     """
 
-    record: RoundRecord
+    cut: Cut
     fragments: Mapping[int, FragmentState]
+    entries: Entries = field(default_factory=dict)
+
+    @property
+    def record(self) -> RoundRecord:
+        """The round record."""
+        return self.cut.record
 
 
 @dataclass(slots=True)
@@ -47,64 +57,94 @@ class Committer:
         store: durable records and fragments.
         tensors_runner: runs tensor work, in order.
         store_runner: runs the store, in order.
+        snapshot_runner: runs the store's work on snapshots, which may take long.
         updates: the published versions and their retained updates.
         term: term of leadership.
         make_record: builds a round record.
         published: the event that watchers wait on; set and replaced at every publication.
+        cut: the newest record that was persisted in this term.
     """
 
     store: RoundStore
     tensors_runner: Runner
     store_runner: Runner
+    snapshot_runner: Runner
     updates: UpdateHistory
     term: int
     make_record: RecordMaker
     published: asyncio.Event = field(default_factory=asyncio.Event)
-    _tensors: FragmentStates | None = None
+    cut: Cut | None = None
+    _merger: Merger | None = None
     _merged: dict[int, Merged] = field(default_factory=dict)
-    _oldest: dict[int, torch.Tensor] = field(default_factory=dict)
-    _seed: dict[int, torch.Tensor] = field(default_factory=dict)
+    _seed: dict[int, FragmentState] = field(default_factory=dict)
 
     @property
-    def tensors(self) -> FragmentStates:
-        """The tensors of the run.
+    def merger(self) -> Merger:
+        """The merger of the run's layout.
 
         Raises:
             DilocoError: STARTING until the first learner has fixed the layout.
         """
-        if self._tensors is None:
+        if self._merger is None:
             raise DilocoError(Reason.STARTING, "no learner has joined with a model yet; try again")
-        return self._tensors
+        return self._merger
 
-    def begin(self, tensors: FragmentStates) -> None:
-        """Sets the tensors, once the layout is known."""
-        self._tensors = tensors
+    def begin(self, merger: Merger) -> None:
+        """Sets the merger, once the layout is known."""
+        self._merger = merger
 
-    def start(self, versions: tuple[Version, ...], states: list[FragmentState]) -> None:
-        """Initializes from seeded or restored states."""
-        self.tensors.start(states)
-        self.updates.start(versions, [s.published for s in states])
+    def shift_from(self, fragment: int, base: Version) -> MakeShift:
+        """Returns a builder of the shift for a push whose base is an older, retained version."""
+        newest, published = self.updates.newest_update(fragment), self.updates.published(fragment)
+        assert newest is not None, "the fragment has an older version"
+        if newest.base is not None and newest.base.digest == base.digest:
+            return newest.vector
+
+        def rebuild() -> Vector | None:
+            try:
+                return difference(published, self.store.state_at(fragment, base).published)
+            except DilocoError as error:
+                # The push is accepted, and this process may hold the only intact copy of the run.
+                logger.error("a push is merged without being rebased: %s", error)
+                return None
+
+        return rebuild
+
+    async def older_copy(self, fragment: int, version: Version) -> Floats:
+        """Rebuilds the published copy of a retained version. Raises as `RoundStore.state_at`."""
+        state = await self.tensors_runner.submit(lambda: self.store.state_at(fragment, version))
+        return state.published
 
     async def merge(
-        self, global_step: int, fragment: int, chosen: str, gradient: torch.Tensor | None
+        self,
+        global_step: int,
+        fragment: int,
+        chosen: str,
+        *,
+        compress: bool,
+        gradient: Floats | None,
     ) -> Update:
-        """Computes a round's outer step (`FragmentStates.merge`) and returns its update."""
-        base = self.updates.version(fragment)
-        oldest = self.updates.next_oldest(fragment)
-        merged, self._oldest[global_step] = await self.tensors_runner.submit(
-            lambda: (self.tensors.merge(global_step, fragment, base, chosen, gradient), oldest())
+        """Computes a round's outer step (`Merger.merge`) and returns its update."""
+        base, state = self.updates.version(fragment), self.updates.state(fragment)
+        merged = self._merged[global_step] = await self.tensors_runner.submit(
+            lambda: self.merger.merge(
+                global_step,
+                fragment,
+                base,
+                state,
+                chosen=chosen,
+                compress=compress,
+                gradient=gradient,
+            )
         )
-        self._merged[global_step] = merged
         return merged.update
 
     async def roll_back(self, global_step: int, fragment: int, target: Version) -> Version:
         """Makes the content of a retained version the result of a round; returns its version."""
-        copy = self.updates.copy_at(fragment, target)
-        job = self.tensors_runner.submit(
-            lambda: self.tensors.roll_back(global_step, fragment, copy())
+        copy = await self.older_copy(fragment, target)
+        merged = self._merged[global_step] = await self.tensors_runner.submit(
+            lambda: self.merger.roll_back(global_step, fragment, copy)
         )
-        merged = await job
-        self._merged[global_step] = merged
         return merged.update.result
 
     async def persist(
@@ -119,15 +159,24 @@ class Committer:
         versions = list(self.updates.versions())
         versions[summary.fragment] = merged.update.result
         record = self.make_record(summary.global_step, tuple(versions), summary)
-        tensors = {summary.fragment: merged.state}
+        entries = NO_ENTRIES if merged.entry is None else {summary.fragment: merged.entry}
+        return await self._commit(record, {summary.fragment: merged.state}, entries, first)
 
-        def commit() -> None:
+    async def _commit(
+        self,
+        record: RoundRecord,
+        states: Mapping[int, FragmentState],
+        entries: Entries = NO_ENTRIES,
+        first: Callable[[], object] | None = None,
+    ) -> Persisted:
+        def commit() -> Cut:
             if first is not None:
                 first()
-            self.store.commit(record, tensors)
+            self.store.commit(record, states, entries)
+            return self.store.cut()
 
-        await self.store_runner.submit(commit)
-        return Persisted(record=record, fragments=tensors)
+        self.cut = await self.store_runner.submit(commit)
+        return Persisted(cut=self.cut, fragments=states, entries=entries)
 
     async def flush(self) -> None:
         """Syncs the newest record to disk, for when no standby has acknowledged it.
@@ -142,14 +191,12 @@ class Committer:
     def publish(self, summary: RoundSummary) -> None:
         """Publishes a persisted round to the watchers."""
         merged = self._merged.pop(summary.global_step)
-        self.tensors.publish(merged)
-        oldest = self._oldest.pop(summary.global_step, None)
-        self.updates.publish(merged.update, merged.state.published, oldest)
+        self.updates.publish(merged.update, merged.state)
         self.wake_watchers()
 
-    def stage_seed(self, fragment: int, vector: torch.Tensor) -> None:
+    def stage_seed(self, fragment: int, vector: Floats) -> None:
         """Holds a fragment's initial weights until all fragments have arrived."""
-        self._seed[fragment] = vector
+        self._seed[fragment] = FragmentState.seeded(vector)
 
     async def persist_seed(self) -> Persisted:
         """Makes the seed durable.
@@ -157,18 +204,13 @@ class Committer:
         Raises:
             DilocoError: DISK_FULL or STORAGE_FAILED; it may be tried again.
         """
-        vectors = dict(sorted(self._seed.items()))
-        states, versions = await self.tensors_runner.submit(lambda: self._seed_states(vectors))
-        record = self.make_record(0, versions, None)
-        await self.store_runner.submit(lambda: self.store.commit(record, states))
-        self.start(versions, list(states.values()))
-        return Persisted(record=record, fragments=states)
-
-    def _seed_states(
-        self, vectors: dict[int, torch.Tensor]
-    ) -> tuple[dict[int, FragmentState], tuple[Version, ...]]:
-        states = {i: FragmentState.seeded(v) for i, v in vectors.items()}
-        return states, tuple(Version(self.term, 0, s.digest()) for s in states.values())
+        states = dict(sorted(self._seed.items()))
+        versions = await self.tensors_runner.submit(
+            lambda: tuple(Version(self.term, 0, state.digest()) for state in states.values())
+        )
+        persisted = await self._commit(self.make_record(0, versions, None), states)
+        self.updates.start(versions, list(states.values()))
+        return persisted
 
     def publish_seed(self) -> None:
         """Publishes the seed to the watchers."""

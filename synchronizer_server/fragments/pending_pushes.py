@@ -12,7 +12,7 @@ from decoupled_diloco.codecs import Stager
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from decoupled_diloco.v1 import types_pb2
 from synchronizer_server.core.events import PushKey
-from synchronizer_server.fragments.tensors import Staged
+from synchronizer_server.fragments.merger import Staged
 
 
 @dataclass(slots=True, eq=False)

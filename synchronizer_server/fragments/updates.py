@@ -1,27 +1,20 @@
-"""Updates for watchers, encoded once and retained for watchers that lag behind."""
+"""The published versions, and the updates that are retained for watchers that lag behind."""
 
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Sequence
-from dataclasses import dataclass
-from functools import partial
+from collections.abc import Sequence
+from dataclasses import dataclass, field, replace
 
-import torch
-
-from decoupled_diloco.codecs import Payload, chunk_message, get_codec, iter_chunks, payload_digest
-from decoupled_diloco.codecs.base import bytes_of
-from decoupled_diloco.rpc.wire import version_to
-from decoupled_diloco.v1 import synchronizer_pb2 as pb
+from decoupled_diloco.codecs import Payload, get_codec, payload_digest
+from decoupled_diloco.kernels import Coded, Floats, bytes_of
+from decoupled_diloco.outer import FragmentState
+from decoupled_diloco.protocol import PROTOCOL_VERSION
 from decoupled_diloco.v1 import types_pb2
-from decoupled_diloco.values.versions import Version
-from synchronizer_server.merge.fragment_state import apply_update
+from decoupled_diloco.values.versions import DigestKind, Version
 
 FULL_CODEC = "fp32"
 """Full fragments are lossless."""
-
-MakeCopy = Callable[[], torch.Tensor]
-"""Returns a published copy, fp32 [n], unaffected by later rounds. Call it off the event loop."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True, eq=False)
@@ -32,89 +25,82 @@ class Update:
         fragment: the fragment.
         base: version on which it builds; None for a full fragment.
         result: version that results.
-        codec: how the payload is encoded.
-        payload_bytes: size of the payload.
-        messages: header (without clock) and chunks, built once and sent to all.
+        codec: name of the payload's codec.
+        num_elements: elements of the fragment.
+        payload: the encoded change, or the published copy itself.
+        digests: the digests of the payload that have been computed so far, by protocol version.
     """
 
     fragment: int
     base: Version | None
     result: Version
     codec: str
-    payload_bytes: int
-    messages: tuple[pb.WatchResponse, ...]
+    num_elements: int
+    payload: Payload
+    digests: dict[int, bytes] = field(default_factory=dict)
 
-    @property
-    def digest(self) -> bytes:
-        """The digest of the payload."""
-        return self.messages[0].header.encoding.digest
+    @classmethod
+    def full(cls, fragment: int, version: Version, published: Floats) -> Update:
+        """Returns the update that replaces a fragment; it shares the memory of ``published``."""
+        return cls(
+            fragment=fragment,
+            base=None,
+            result=version,
+            codec=FULL_CODEC,
+            num_elements=len(published),
+            payload=bytes_of(published),
+        )
 
-    def payload(self) -> bytes:
-        """Returns a copy of the payload."""
-        return b"".join(message.chunk.data for message in self.messages[1:])
+    def digest(self, protocol: int = PROTOCOL_VERSION) -> bytes:
+        """Returns the `payload_digest`. The first call for a protocol reads the whole payload."""
+        if protocol not in self.digests:
+            self.digests[protocol] = payload_digest(self.payload, protocol)
+        return self.digests[protocol]
 
-
-def make_update(
-    fragment: int, *, base: Version | None, result: Version, codec: str, payload: Payload,
-    num_elements: int,
-) -> Update:  # fmt: skip
-    """Builds the messages of an update."""
-    kind = pb.UPDATE_KIND_FULL if base is None else pb.UPDATE_KIND_DELTA
-    header = pb.UpdateHeader(
-        kind=kind,
-        fragment=fragment,
-        base=version_to(base) if base is not None else None,
-        result=version_to(result),
-        encoding=types_pb2.Encoding(
-            codec=codec,
-            num_elements=num_elements,
-            payload_bytes=len(payload),
-            digest=payload_digest(payload),
-        ),
-    )
-    chunks, offset = [], 0
-    for data in iter_chunks(payload):
-        chunks.append(chunk_message(pb.WatchResponse, offset, data))
-        offset += len(data)
-    return Update(
-        fragment=fragment,
-        base=base,
-        result=result,
-        codec=codec,
-        payload_bytes=len(payload),
-        messages=(pb.WatchResponse(header=header), *chunks),
-    )
+    def vector(self) -> Coded:
+        """Returns the contents of the payload."""
+        return get_codec(self.codec).view(self.payload, self.num_elements)
 
 
 @dataclass(slots=True)
 class _FragmentHistory:
     version: Version
-    published: torch.Tensor
+    state: FragmentState
+    full: Update
     chain: deque[Update]
-    oldest: torch.Tensor  # the copy on which the chain builds
-    full: Update | None = None
+    # The recent versions, each with the `FragmentState.digests` of its state.
+    digests: deque[tuple[Version, dict[DigestKind, bytes]]]
 
 
 class UpdateHistory:
-    """Published copies and retained updates of every fragment.
+    """The published state and the retained updates of every fragment.
 
-    Of the retained versions only the oldest is kept as a copy. The others are rarely needed,
-    and are rebuilt from it bit for bit by applying the updates.
+    A fragment retains its newest update, and earlier ones while all of them together are smaller
+    than the fragment itself. A watcher that lags further gets the whole fragment.
 
     Args:
-        num_retained: updates kept per fragment.
+        num_retained: the most updates that are kept per fragment.
     """
 
     def __init__(self, num_retained: int) -> None:
         self._num_retained = num_retained
         self._histories: list[_FragmentHistory] = []
 
-    def start(self, versions: Sequence[Version], published: Sequence[torch.Tensor]) -> None:
-        """Initializes from the published copies (fp32, one vector per fragment)."""
+    def start(self, versions: Sequence[Version], states: Sequence[FragmentState]) -> None:
+        """Initializes from one version and state per fragment."""
         self._histories = [
-            _FragmentHistory(v, copy, deque(maxlen=self._num_retained), copy)
-            for v, copy in zip(versions, published, strict=True)
+            self._history(fragment, version, state)
+            for fragment, (version, state) in enumerate(zip(versions, states, strict=True))
         ]
+
+    def _history(self, fragment: int, version: Version, state: FragmentState) -> _FragmentHistory:
+        return _FragmentHistory(
+            version,
+            state,
+            Update.full(fragment, version, state.published),
+            chain=deque(maxlen=self._num_retained),
+            digests=deque([(version, state.digests)], maxlen=self._num_retained + 1),
+        )
 
     @property
     def num_fragments(self) -> int:
@@ -122,53 +108,40 @@ class UpdateHistory:
         return len(self._histories)
 
     def version(self, fragment: int) -> Version:
-        """The published version."""
+        """Returns the published version."""
         return self._histories[fragment].version
 
     def versions(self) -> tuple[Version, ...]:
-        """The published version of every fragment."""
-        return tuple(s.version for s in self._histories)
+        """Returns the published version of every fragment."""
+        return tuple(history.version for history in self._histories)
 
-    def published(self, fragment: int) -> torch.Tensor:
-        """The published copy, fp32 [n]; never changed in place."""
-        return self._histories[fragment].published
+    def state(self, fragment: int) -> FragmentState:
+        """Returns the state of the published version."""
+        return self._histories[fragment].state
 
-    def copy_at(self, fragment: int, version: Version) -> MakeCopy:
-        """Returns a builder of the copy at a retained version, for pushes on an older base."""
-        history = self._histories[fragment]
-        if version.digest == history.version.digest:
-            return partial(_rebuild, history.published, ())
-        bases = [update.base and update.base.digest for update in history.chain]
-        assert version.digest in bases, "retained by core and shell alike"
-        return partial(_rebuild, history.oldest, list(history.chain)[: bases.index(version.digest)])
+    def published(self, fragment: int) -> Floats:
+        """Returns the published copy, fp32 [n], which never changes."""
+        return self.state(fragment).published
 
-    def next_oldest(self, fragment: int) -> MakeCopy:
-        """Returns a builder of the oldest copy that is retained after the next update."""
-        history = self._histories[fragment]
-        if len(history.chain) < self._num_retained:
-            return partial(_rebuild, history.oldest, ())
-        return self.copy_at(fragment, history.chain[0].result)
+    def newest_update(self, fragment: int) -> Update | None:
+        """Returns the change that produced the published version, if this term has made one."""
+        chain = self._histories[fragment].chain
+        return chain[-1] if chain else None
 
-    def publish(
-        self, update: Update, published: torch.Tensor, oldest: torch.Tensor | None = None
-    ) -> None:
-        """Publishes a new version. A full update clears the chain of earlier updates.
-
-        Args:
-            update: the update that produces the version.
-            published: its copy, fp32 [n].
-            oldest: the result of `next_oldest`, if it was computed in advance.
-        """
-        history = self._histories[update.fragment]
+    def publish(self, update: Update, state: FragmentState) -> None:
+        """Publishes a new version. A full update ends the history of its fragment."""
+        fragment = update.fragment
         if update.base is None:
-            history.chain.clear()
-            history.oldest, history.full = published, update
-        else:
-            assert update.base == history.version, "updates follow one another"
-            history.oldest = self.next_oldest(update.fragment)() if oldest is None else oldest
-            history.chain.append(update)
-            history.full = None
-        history.version, history.published = update.result, published
+            self._histories[fragment] = self._history(fragment, update.result, state)
+            return
+        history = self._histories[fragment]
+        assert update.base == history.version, "updates follow one another"
+        history.version, history.state = update.result, state
+        history.full = Update.full(fragment, update.result, state.published)
+        history.digests.append((update.result, state.digests))
+        history.chain.append(update)
+        while len(history.chain) > 1 and not saves_bytes(history.chain):
+            history.chain.popleft()
 
     def plan(self, fragment: int, held: Version | None) -> list[Update]:
         """Returns the updates that bring a watcher from ``held`` to the published version.
@@ -183,40 +156,39 @@ class UpdateHistory:
             # the base that the next outer gradient names.
             return []
         chain = _chain_from(history, held) if held is not None else []
-        if chain and saves_bytes(chain):
-            return chain
-        return [self._full(fragment)]
+        return chain if chain and saves_bytes(chain) else [history.full]
 
-    def chunks_of(self, name: types_pb2.UpdateName) -> Sequence[pb.WatchResponse]:
-        """Returns the chunks of a retained update, or nothing if it is not retained."""
+    def full(self, fragment: int) -> Update:
+        """Returns the published version as a full fragment."""
+        return self._histories[fragment].full
+
+    def payload_of(self, name: types_pb2.UpdateName) -> Payload:
+        """Returns the payload of a retained update, or nothing if it is not retained."""
         chain = self._histories[name.fragment].chain if name.fragment < self.num_fragments else ()
-        return next((x.messages[1:] for x in chain if x.digest == name.digest), ())
+        return next((x.payload for x in chain if x.digest() == name.digest), b"")
 
-    def _full(self, fragment: int) -> Update:
-        history = self._histories[fragment]
-        if history.full is None:
-            payload = bytes_of(history.published)  # a view; the messages copy it
-            history.full = make_update(
-                fragment,
-                base=None,
-                result=history.version,
-                codec=FULL_CODEC,
-                payload=payload,
-                num_elements=history.published.numel(),
-            )
-        return history.full
+    # -- peers that know another kind of digest ----------------------------------------------------
+
+    def translate(self, fragment: int, version: Version, kind: DigestKind) -> Version | None:
+        """Returns a retained version with a digest of the given kind, if that has been computed."""
+        for known, digests in self._histories[fragment].digests:
+            if known == version and kind in digests:
+                return replace(version, digest=digests[kind])
+        return version if DigestKind.of(version.digest) is kind else None
+
+    def resolve(self, fragment: int, version: Version) -> Version:
+        """Undoes `translate`. Any other version is returned as it is."""
+        if fragment < self.num_fragments:
+            kind = DigestKind.of(version.digest)
+            for known, digests in self._histories[fragment].digests:
+                if known.may_equal(version) and digests.get(kind) == version.digest:
+                    return known
+        return version
 
 
 def saves_bytes(chain: Sequence[Update]) -> bool:
     """Whether one or more updates are smaller than their full fragment, which is sent otherwise."""
-    num_elements = chain[0].messages[0].header.encoding.num_elements
-    return sum(x.payload_bytes for x in chain) < 4 * num_elements
-
-
-def _rebuild(copy: torch.Tensor, updates: Sequence[Update]) -> torch.Tensor:
-    for update in updates:
-        copy = apply_update(copy, update.payload(), get_codec(update.codec))
-    return copy
+    return sum(len(update.payload) for update in chain) < 4 * chain[0].num_elements
 
 
 def _chain_from(history: _FragmentHistory, held: Version) -> list[Update]:

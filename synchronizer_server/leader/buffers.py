@@ -115,11 +115,11 @@ class PublishedBuffers:
             self._publish(kept)
 
     def _check(self, offered: BufferSet) -> None:
-        tensors, _ = offered.decode()
+        arrays = offered.float_arrays()
         if not self._deps.core.state.seeded:
             return  # the initial values are the model's own, whatever they are
-        before = {} if self.current is None else self.current.decode()[0]
-        if names := newly_non_finite(tensors, before):
+        before = {} if self.current is None else self.current.float_arrays()
+        if names := newly_non_finite(arrays, before):
             raise DilocoError(
                 Reason.NON_FINITE,
                 f"buffer {names[0][:200]!r} holds NaN or infinity; the run keeps its earlier set",

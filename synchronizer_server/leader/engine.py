@@ -21,8 +21,8 @@ from decoupled_diloco.values.versions import Incarnation
 from synchronizer_server.core import effects as fx
 from synchronizer_server.core import events as ev
 from synchronizer_server.core.pushes import SUM_LOST
+from synchronizer_server.fragments.merger import Merger
 from synchronizer_server.fragments.pending_pushes import PendingPushes
-from synchronizer_server.fragments.tensors import FragmentStates
 from synchronizer_server.fragments.updates import UpdateHistory
 from synchronizer_server.leader.buffers import PublishedBuffers
 from synchronizer_server.leader.dependencies import Dependencies
@@ -88,9 +88,9 @@ class Engine:
     # -- queries ---------------------------------------------------------------------------------
 
     @property
-    def tensors(self) -> FragmentStates:
-        """The tensors of the run, available once the layout is known."""
-        return self.deps.committer.tensors
+    def merger(self) -> Merger:
+        """Sums and merges rounds; available once the layout is known."""
+        return self.deps.committer.merger
 
     @property
     def updates(self) -> UpdateHistory:
@@ -369,12 +369,12 @@ class Engine:
         key = effect.key
         transfer = self.pending_pushes.drop(key)
         assert transfer is not None, "only staged pushes are accepted"
-        older = None
+        shift = None
         if effect.rebase:
             header = self.core.state.round(key.global_step)
             assert header is not None, "accepted into a round in flight"
             base = header.accepted[key.learner_id].base
-            older = self.updates.copy_at(key.fragment, base)
+            shift = self.deps.committer.shift_from(key.fragment, base)
         encoding = transfer.encoding
         count = partial(
             self.totals.record_push, key.learner_id, encoding.payload_bytes, encoding.codec
@@ -383,7 +383,7 @@ class Engine:
             self.deps.tape.encoded(key.global_step, key.learner_id, encoding.codec)
         answer = pb.PushResponse(outcome=pb.PUSH_OUTCOME_ACCEPTED, clock=self.clock_message())
         if (remote := self.owners.sum_of(key.global_step)) is not None:
-            remote.owner.add(transfer, effect.weight, self.updates.published(key.fragment), older)
+            remote.owner.add(transfer, effect.weight, shift)
             lost = partial(self.totals.record_rejection, SUM_LOST.outcome, str(SUM_LOST.reason))
             remote.result.add_done_callback(lambda x: lost() if x.result() is None else count())
             transfer.settle(answer)
@@ -391,9 +391,14 @@ class Engine:
         count()
         vector = transfer.vector
         assert vector is not None, "staged means decoded"
+        add = partial(self.merger.add, momentum=self.updates.state(key.fragment).momentum)
         done = self.deps.tensors_runner.submit(
-            lambda: self.tensors.accumulate(
-                key.global_step, key.fragment, vector, effect.weight, older() if older else None
+            lambda: add(
+                key.global_step,
+                key.fragment,
+                vector,
+                effect.weight,
+                shift=shift() if shift else None,
             )
         )
 

@@ -19,7 +19,7 @@ from decoupled_diloco.values.versions import Incarnation
 from synchronizer_server.core import events as ev
 from synchronizer_server.core.data.records import DataLease
 from synchronizer_server.fragments.commits import layout_description
-from synchronizer_server.fragments.tensors import FragmentStates
+from synchronizer_server.fragments.merger import Merger
 from synchronizer_server.leader.engine import Engine
 from synchronizer_server.leader.frozen import FrozenWeights, describe_frozen, shared_specs
 from synchronizer_server.leader.incarnations import require_current
@@ -253,8 +253,7 @@ class JoinHandler:
         engine.layout = layout
         settings = engine.deps.settings.resolved(layout.strategy)
         engine.deps.settings = engine.core.state.settings = settings
-        tensors = FragmentStates(layout, settings, engine.core.state.term)
-        engine.deps.committer.begin(tensors)
+        engine.deps.committer.begin(Merger(layout, settings, engine.core.state.term))
         engine.core.fix_layout(layout.num_fragments)
         logger.info(
             "layout: %d parameters in %d fragments, strategy %s",

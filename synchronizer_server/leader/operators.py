@@ -130,6 +130,11 @@ class OperatorHandler:
                 Reason.CONFIG_INVALID,
                 "give a reason for the rollback; it is kept in the round record",
             )
+        if engine.core.roll_back_refusal(fragment) is None:
+            # Damaged files must fail this request, and not the round that carries it out.
+            target = engine.core.state.lineage.before(fragment)
+            assert target is not None, "there is something to roll back"
+            await engine.deps.committer.older_copy(fragment, target)
         refusal = engine.core.roll_back_refusal(fragment)
         if refusal is not None:
             raise DilocoError(*refusal)

@@ -15,11 +15,9 @@ from decoupled_diloco.layout import Layout
 from decoupled_diloco.rpc.channel import parse_address
 from decoupled_diloco.rpc.settings_proto import settings_to_proto
 from decoupled_diloco.rpc.wire import malformed, tensors_to
-from decoupled_diloco.telemetry.platforms import this_platform
 from decoupled_diloco.v1 import owner_pb2 as pb
 from synchronizer_server.core import events as ev
 from synchronizer_server.election.authentication import new_nonce
-from synchronizer_server.fragments.updates import FULL_CODEC
 from synchronizer_server.leader.engine import Engine
 from synchronizer_server.leader.owners import Owner
 from synchronizer_server.owners.pipe import handshake_of, read_whole
@@ -53,12 +51,8 @@ async def serve_owner(
     if (layout := engine.layout) is None:
         raise DilocoError(Reason.STARTING, "no learner has joined with a model yet")
     owner = engine.owners.admit(str(parse_address(check_id(hello.address, "address"))))
-    if hello.platform != this_platform():
-        logger.warning(
-            "owner %s differs from the leader in PyTorch version, CPU or --threads: a replay may "
-            "diverge",
-            owner.address,
-        )
+    if not hello.platform.kernels:
+        logger.warning("owner %s runs an earlier release: a replay may diverge", owner.address)
     owner.outbox.send(
         pb.OwnResponse(run=_run_message(engine, layout, handshake.leader_signature(key)))
     )
@@ -133,7 +127,5 @@ async def _on_sum(engine: Engine, owner: Owner, global_step: int, payload: Paylo
     remote = engine.owners.sum_of(global_step)
     if remote is None or remote.owner is not owner or not remote.is_full:
         raise malformed(f"the leader did not request the sum of round {global_step}")
-    gradient = await asyncio.to_thread(
-        engine.tensors.decode_seed, FULL_CODEC, payload, remote.fragment
-    )
+    gradient = await asyncio.to_thread(engine.merger.decode_seed, payload, remote.fragment)
     engine.owners.arrived(global_step, remote, gradient)

@@ -13,16 +13,16 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Final, TypeVar
 
-import torch
-
 from decoupled_diloco.codecs import Payload, get_codec
 from decoupled_diloco.errors import DilocoError, Reason
+from decoupled_diloco.kernels import Floats
 from decoupled_diloco.rpc.wire import incarnation_to
 from decoupled_diloco.v1 import admin_pb2, types_pb2
 from decoupled_diloco.v1 import owner_pb2 as pb
 from synchronizer_server.core import events as ev
+from synchronizer_server.fragments.commits import MakeShift
 from synchronizer_server.fragments.pending_pushes import PendingPush
-from synchronizer_server.fragments.updates import FULL_CODEC, MakeCopy, Update, saves_bytes
+from synchronizer_server.fragments.updates import FULL_CODEC, Update, saves_bytes
 from synchronizer_server.leader.dependencies import Dependencies
 from synchronizer_server.owners.pipe import Outbox
 
@@ -78,15 +78,16 @@ class Owner:
             self.num_relayed += 1
             self.outbox.send(pb.OwnResponse(relay=transfer.number), lambda: payload)
 
-    def add(
-        self, transfer: PendingPush, weight: float, now: torch.Tensor, older: MakeCopy | None
-    ) -> None:
-        """Orders an accepted push to be summed, rebased from ``older`` to ``now`` if given."""
+    def add(self, transfer: PendingPush, weight: float, shift: MakeShift | None) -> None:
+        """Orders an accepted push to be summed, after it is rebased by ``shift`` if given."""
         del self.pushes[transfer.number]
-        shift = None if older is None else lambda: get_codec(FULL_CODEC).encode(now - older())
-        self.outbox.send(
-            pb.OwnResponse(add=pb.AddPush(number=transfer.number, weight=weight)), shift
-        )
+
+        def attach() -> Payload:
+            vector = shift() if shift else None
+            return b"" if vector is None else get_codec(FULL_CODEC).encode(vector)
+
+        order = pb.OwnResponse(add=pb.AddPush(number=transfer.number, weight=weight))
+        self.outbox.send(order, attach if shift else None)
 
     def forget(self, transfer: PendingPush) -> bool:
         """Frees a push that will not be summed, and returns whether it was expected."""
@@ -111,7 +112,7 @@ class RemoteSum:
     fragment: int
     is_full: bool = False
     has_missed: bool = False
-    result: asyncio.Future[torch.Tensor | None] = field(default_factory=asyncio.Future)
+    result: asyncio.Future[Floats | None] = field(default_factory=asyncio.Future)
 
 
 class OwnerPool:
@@ -255,7 +256,7 @@ class OwnerPool:
         remote.owner.outbox.send(pb.OwnResponse(finish=global_step))
         return remote
 
-    def arrived(self, global_step: int, remote: RemoteSum, gradient: torch.Tensor) -> None:
+    def arrived(self, global_step: int, remote: RemoteSum, gradient: Floats) -> None:
         """Takes a sum from its owner, unless the leader has already given it up."""
         if not remote.result.done():
             del self._rounds[global_step]
@@ -267,9 +268,9 @@ class OwnerPool:
         if owner not in self._owners or not saves_bytes([update]):
             return
         kept = owner.keeping[update.fragment] = asyncio.Future()
-        owner.kept[update.fragment] = update.digest
-        name = types_pb2.UpdateName(fragment=update.fragment, digest=update.digest)
-        owner.outbox.send(pb.OwnResponse(keep=name), update.payload)
+        owner.kept[update.fragment] = update.digest()
+        name = types_pb2.UpdateName(fragment=update.fragment, digest=update.digest())
+        owner.outbox.send(pb.OwnResponse(keep=name), lambda: update.payload)
         await self.answer_of(owner, kept)
 
     async def answer_of(self, owner: Owner, answer: asyncio.Future[T]) -> T:
@@ -282,5 +283,7 @@ class OwnerPool:
 
     def source_of(self, update: Update) -> str:
         """Returns the address of the owner that serves an update; empty if none does."""
-        holders = (x for x in self._owners if x.kept.get(update.fragment) == update.digest)
+        if update.base is None:
+            return ""
+        holders = (x for x in self._owners if x.kept.get(update.fragment) == update.digest())
         return next((x.address for x in holders), "")

@@ -7,16 +7,16 @@ from collections.abc import AsyncIterator, Iterator
 from contextlib import contextmanager
 from typing import Any
 
-import torch
-
 from decoupled_diloco.codecs import Stager
 from decoupled_diloco.errors import DilocoError, Reason
+from decoupled_diloco.kernels import Floats
 from decoupled_diloco.rpc.wire import check_count, malformed, version_from
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from decoupled_diloco.v1 import types_pb2
 from synchronizer_server.core import events as ev
 from synchronizer_server.core.events import PushKey
 from synchronizer_server.core.pushes import SUM_LOST
+from synchronizer_server.fragments.merger import Staged
 from synchronizer_server.fragments.pending_pushes import PendingPush
 from synchronizer_server.fragments.staging import (
     check_encoding,
@@ -27,7 +27,6 @@ from synchronizer_server.fragments.staging import (
     resumption,
     stager_for,
 )
-from synchronizer_server.fragments.tensors import Staged
 from synchronizer_server.fragments.updates import FULL_CODEC
 from synchronizer_server.leader.engine import Engine
 from synchronizer_server.leader.owners import RemoteSum
@@ -61,7 +60,7 @@ async def _push_outer_gradient(
     engine: Engine, key: PushKey, header: pb.PushHeader, requests: AsyncIterator[pb.PushRequest]
 ) -> pb.PushResponse:
     try:
-        opened = _opened(key, header)
+        opened = _opened(engine, key, header)
     except DilocoError as error:
         if engine.core.state.roster.current(key.learner_id, key.incarnation) is not None:
             engine.handle(_failed(key, error))  # so that the round stops waiting for this push
@@ -89,11 +88,11 @@ async def _answer_of(transfer: PendingPush) -> pb.PushResponse:
     return await asyncio.shield(transfer.answer)
 
 
-def _opened(key: PushKey, header: pb.PushHeader) -> ev.PushOpened:
+def _opened(engine: Engine, key: PushKey, header: pb.PushHeader) -> ev.PushOpened:
     return ev.PushOpened(
         key=key,
         term=header.term,
-        base=version_from(header.base),
+        base=engine.updates.resolve(key.fragment, version_from(header.base)),
         local_step=check_count(header.local_step, "a local step"),
         num_tokens=header.num_tokens,
         num_steps=header.num_steps,
@@ -157,7 +156,7 @@ async def _stage(
         return True
     with _validating(engine, transfer):
         decoded: tuple[Staged, float] = await engine.deps.tensors_runner.submit(
-            lambda: engine.tensors.decode(codec, payload, fragment)
+            lambda: engine.merger.decode(codec, payload, fragment)
         )
     # If the push was answered during decoding, its key may already belong to a later push.
     if not transfer.answer.done():
@@ -245,7 +244,7 @@ async def _push_seed(
 
 async def _seed_vector(
     engine: Engine, key: PushKey, stager: Stager, requests: AsyncIterator[pb.PushRequest]
-) -> torch.Tensor:
+) -> Floats:
     """Receives and decodes a fragment of the seed.
 
     Raises:
@@ -264,8 +263,8 @@ async def _seed_vector(
             )
         )
     payload = stager.finish()
-    vector: torch.Tensor = await engine.deps.tensors_runner.submit(
-        lambda: engine.tensors.decode_seed(FULL_CODEC, payload, key.fragment)
+    vector: Floats = await engine.deps.tensors_runner.submit(
+        lambda: engine.merger.decode_seed(payload, key.fragment)
     )
     return vector
 

@@ -69,7 +69,13 @@ class RoundWork:
             chosen = self.codecs.down(effect.fragment)
             if chosen and self._deps.tape is not None:
                 self._deps.tape.encoded(step, None, chosen)
-            update = await committer.merge(step, effect.fragment, chosen, gradient)
+            update = await committer.merge(
+                step,
+                effect.fragment,
+                chosen,
+                compress=self.codecs.compresses(chosen),
+                gradient=gradient,
+            )
             version = update.result
             if remote is not None:
                 await self._owners.hand_over(remote.owner, update)
@@ -108,7 +114,7 @@ class RoundWork:
         """Waits until a persisted record may be published."""
         if self._deps.replicas is None:
             return
-        acked = await self._deps.replicas.publishable(persisted.record, persisted.fragments)
+        acked = await self._deps.replicas.publishable(persisted)
         if not acked:
             await self._deps.committer.flush()
 

@@ -146,8 +146,10 @@ class SnapshotCoordinator:
         name = self._name(effect.global_step)
         committer = self._deps.committer
         self._versions = tuple(str(version) for version in committer.updates.versions())
-        # Queued at once: it must be ahead of the commit of the next round.
-        self._pinned = committer.store_runner.submit(lambda: committer.store.pin(name))
+        cut = committer.cut
+        assert cut is not None, "a round has just been published"
+        assert cut.record.global_step == effect.global_step, "the next is not persisted yet"
+        self._pinned = committer.snapshot_runner.submit(lambda: committer.store.pin(cut))
         self._spawn(self._watch_pin(effect.global_step, self._pinned))
         self._notify(effect.global_step, over=False)
         for future in self._requests.values():
@@ -175,7 +177,7 @@ class SnapshotCoordinator:
         assert self._pinned is not None, "begun before it is kept"
         try:
             await asyncio.shield(self._pinned)
-            await committer.store_runner.submit(
+            await committer.snapshot_runner.submit(
                 lambda: committer.store.keep_snapshot(manifest, settings.keep_snapshots)
             )
         except DilocoError as error:
@@ -212,7 +214,7 @@ class SnapshotCoordinator:
     async def _drop(self, name: SnapshotName) -> None:
         committer = self._deps.committer
         try:
-            await committer.store_runner.submit(lambda: committer.store.drop_snapshot(name))
+            await committer.snapshot_runner.submit(lambda: committer.store.drop_snapshot(name))
         except DilocoError as error:
             logger.warning("snapshot %s could not be removed yet: %s", name, error.message)
 

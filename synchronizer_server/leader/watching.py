@@ -3,14 +3,19 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import AsyncGenerator, AsyncIterator
+import math
+from collections.abc import AsyncGenerator, AsyncIterator, Iterator, Sequence
+from functools import partial
+from itertools import chain
 
-from decoupled_diloco.codecs import CHUNK_BYTES
+from decoupled_diloco.codecs import CHUNK_BYTES, chunk_messages
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.fault_points import FaultPoint, reach
-from decoupled_diloco.rpc.wire import held_from, incarnation_from
+from decoupled_diloco.protocol import PROTOCOL_VERSION, UNNEGOTIATED
+from decoupled_diloco.rpc.wire import held_from, incarnation_from, version_to
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
-from decoupled_diloco.values.versions import Version
+from decoupled_diloco.v1 import types_pb2
+from decoupled_diloco.values.versions import DigestKind, Version
 from synchronizer_server.fragments.updates import Update
 from synchronizer_server.leader.engine import Engine
 from synchronizer_server.leader.incarnations import require_current
@@ -36,9 +41,9 @@ async def watch(engine: Engine, request: pb.WatchRequest) -> AsyncIterator[pb.Wa
             # Counted separately, because the learner's watch may be blocked until this fetch ends.
             budget_key = f"fetches of {learner_id or ''}"
             await engine.outflow.room(budget_key, _most_bytes(engine, learner_id))
-            chunks = engine.updates.chunks_of(request.fetch)
-            with engine.outflow.sending(budget_key, len(chunks) * CHUNK_BYTES):
-                for message in chunks:
+            payload = engine.updates.payload_of(request.fetch)
+            with engine.outflow.sending(budget_key, len(payload)):
+                for message in chunk_messages(pb.WatchResponse, payload):
                     yield message
             return
         async for message in _serve(engine, request, learner_id):
@@ -48,19 +53,18 @@ async def watch(engine: Engine, request: pb.WatchRequest) -> AsyncIterator[pb.Wa
 async def _serve(
     engine: Engine, request: pb.WatchRequest, learner_id: str | None
 ) -> AsyncIterator[pb.WatchResponse]:
-    held: dict[int, Version] | None = None
+    watcher: _Watcher | None = None
     while True:
         published = engine.deps.committer.published
-        if held is None and engine.core.state.seeded:
-            held = held_from(request.held, engine.updates.num_fragments)
+        if watcher is None and engine.core.state.seeded:
+            watcher = _Watcher(engine, request, learner_id)
         sent = False
-        if held is not None:
-            for fragment in _stale_first(engine, held):
-                news = _update(engine, fragment, held, learner_id, fetches=request.fetches)
-                async with contextlib.aclosing(news):
-                    async for message in news:
+        if watcher is not None:
+            for fragment in watcher.stale_fragments():
+                async with contextlib.aclosing(watcher.update(fragment)) as messages:
+                    async for message in messages:
                         yield message
-                        sent = True
+                sent = True
             if not sent:
                 yield pb.WatchResponse(caught_up=pb.CaughtUp(clock=engine.clock_message()))
         if not sent:
@@ -71,46 +75,98 @@ async def _serve(
             _learner(engine, request)
 
 
-async def _update(
-    engine: Engine,
-    fragment: int,
-    held: dict[int, Version],
-    learner_id: str | None,
-    *,
-    fetches: bool,
-) -> AsyncGenerator[pb.WatchResponse, None]:
-    """Yields a fragment's new updates, once the watcher is below its limit of bytes in flight."""
-    watcher = learner_id or ""
-    await engine.outflow.room(watcher, _most_bytes(engine, learner_id))
-    updates = engine.updates.plan(fragment, held.get(fragment))
-    with engine.outflow.sending(watcher, sum(x.payload_bytes for x in updates)):
-        for update in updates:
-            messages = _messages(engine, update, engine.owners.source_of(update) if fetches else "")
-            for number, message in enumerate(messages):
-                if number == len(messages) // 2:
-                    reach(FaultPoint.MID_WATCH)
-                yield message
-            held[fragment] = update.result
-            engine.totals.record_update(learner_id, update.payload_bytes, update.codec)
+class _Watcher:
+    """The versions that one watcher holds, under the digests that it knows them by.
+
+    A watcher of release 0.1.0 checks only SHA-256, and a checkpoint of that release holds such
+    digests. They are computed here, and only for the watchers that need them.
+    """
+
+    def __init__(self, engine: Engine, request: pb.WatchRequest, learner_id: str | None) -> None:
+        self._engine = engine
+        self._learner_id = learner_id
+        self._is_current = request.checks_xxh3
+        self._fetches = request.fetches and request.checks_xxh3
+        self._protocol = PROTOCOL_VERSION if request.checks_xxh3 else UNNEGOTIATED
+        self._held = held_from(request.held, engine.updates.num_fragments)
+
+    def stale_fragments(self) -> list[int]:
+        """Returns the fragments that differ at the watcher, least recently updated first."""
+        versions = self._engine.updates.versions()
+        stale = [
+            i for i, x in enumerate(versions) if x != self._held.get(i) and x != self._resolved(i)
+        ]
+        return sorted(stale, key=lambda i: versions[i].global_step)
+
+    async def update(self, fragment: int) -> AsyncGenerator[pb.WatchResponse, None]:
+        """Yields a fragment's new updates, once the watcher is below its limit of bytes."""
+        engine, name = self._engine, self._learner_id or ""
+        await engine.outflow.room(name, _most_bytes(engine, self._learner_id))
+        planned = await self._plan(fragment)
+        with engine.outflow.sending(name, sum(len(update.payload) for update, _ in planned)):
+            for update, result in planned:
+                if self._protocol not in update.digests:
+                    await engine.deps.tensors_runner.submit(partial(update.digest, self._protocol))
+                for message in self._messages(update, result):
+                    yield message
+                self._held[fragment] = result
+                engine.totals.record_update(self._learner_id, len(update.payload), update.codec)
+
+    def _resolved(self, fragment: int) -> Version | None:
+        held = self._held.get(fragment)
+        return None if held is None else self._engine.updates.resolve(fragment, held)
+
+    async def _plan(self, fragment: int) -> Sequence[tuple[Update, Version]]:
+        """Returns the updates to send, each with its result as the watcher is to know it."""
+        updates, held = self._engine.updates, self._held.get(fragment)
+        if held is not None and updates.version(fragment).may_equal(held):
+            await self._compute_digest(fragment, DigestKind.of(held.digest))
+        if self._is_current:
+            return [(x, x.result) for x in updates.plan(fragment, self._resolved(fragment))]
+        plan, full = updates.plan(fragment, self._resolved(fragment)), updates.full(fragment)
+        if not plan:
+            return []
+        digest = await self._compute_digest(fragment, DigestKind.SHA256)
+        newest = Version(full.result.term, full.result.global_step, digest)
+        results = [updates.translate(fragment, x.result, DigestKind.SHA256) for x in plan[:-1]]
+        known = [x for x in (*results, newest) if x is not None]
+        return list(zip(plan, known, strict=True)) if len(known) == len(plan) else [(full, newest)]
+
+    async def _compute_digest(self, fragment: int, kind: DigestKind) -> bytes:
+        """Returns a digest of the version that is published now."""
+        state = self._engine.updates.state(fragment)
+        if kind not in state.digests:
+            await self._engine.deps.tensors_runner.submit(partial(state.digest, kind))
+        return state.digests[kind]
+
+    def _messages(self, update: Update, result: Version) -> Iterator[pb.WatchResponse]:
+        header = pb.UpdateHeader(
+            kind=pb.UPDATE_KIND_FULL if update.base is None else pb.UPDATE_KIND_DELTA,
+            fragment=update.fragment,
+            base=None if update.base is None else version_to(self._held[update.fragment]),
+            result=version_to(result),
+            encoding=types_pb2.Encoding(
+                codec=update.codec,
+                num_elements=update.num_elements,
+                payload_bytes=len(update.payload),
+                digest=update.digest(self._protocol),
+            ),
+            clock=self._engine.clock_message(),
+            owner=self._engine.owners.source_of(update) if self._fetches else "",
+        )
+        payload = b"" if header.owner else update.payload
+        messages = chain(
+            [pb.WatchResponse(header=header)], chunk_messages(pb.WatchResponse, payload)
+        )
+        middle = (1 + math.ceil(len(payload) / CHUNK_BYTES)) // 2
+        for number, message in enumerate(messages):
+            if number == middle:
+                reach(FaultPoint.MID_WATCH)
+            yield message
 
 
 def _most_bytes(engine: Engine, learner_id: str | None) -> int:
     return engine.deps.max_peer_bytes if learner_id else engine.deps.max_staged_bytes
-
-
-def _stale_first(engine: Engine, held: dict[int, Version]) -> list[int]:
-    """Returns the fragments that differ at the watcher, least recently updated first."""
-    versions = engine.updates.versions()
-    stale = [i for i, v in enumerate(versions) if held.get(i) != v]
-    return sorted(stale, key=lambda i: versions[i].global_step)
-
-
-def _messages(engine: Engine, update: Update, owner: str) -> list[pb.WatchResponse]:
-    header = pb.WatchResponse()
-    header.CopyFrom(update.messages[0])
-    header.header.clock.CopyFrom(engine.clock_message())
-    header.header.owner = owner
-    return [header] if owner else [header, *update.messages[1:]]
 
 
 def _learner(engine: Engine, request: pb.WatchRequest) -> str | None:

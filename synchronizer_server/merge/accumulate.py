@@ -1,30 +1,20 @@
-"""Merging contributions into one outer gradient: weighted average and RDA (paper section 2).
+"""Merges contributions into one outer gradient by weighted average or RDA (paper section 2).
 
 RDA (radial-directional averaging) keeps the length of one learner's outer gradient where a plain
-average of nearly orthogonal vectors would shrink it: per unit (a tensor, a fragment or a row),
+average of nearly orthogonal vectors would shrink it. For each unit (a tensor, a fragment or a row),
 
     merged = (sum w*|v| / sum w) * unit(sum w*unit(v)).
-
-Both methods run incrementally: every contribution goes once into running sums and is then free, so
-memory does not depend on the number of contributors.
 """
 
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
 from enum import StrEnum
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
-import torch
-from torch import Tensor
+import numpy as np
 
-from decoupled_diloco.codecs.slabs import Vector, part_of, slabs_of
-from synchronizer_server.merge.norms import row_norms
-from synchronizer_server.merge.units import Block, Granularity, blocks_of, unit_norms
-
-if TYPE_CHECKING:
-    from decoupled_diloco.layout import Piece
+from decoupled_diloco.kernels import Doubles, Sum, Term, Units, Vector
 
 MIN_DIRECTION: Final = 1e-6
 """Mean direction below which contributors cancel and are averaged instead."""
@@ -33,6 +23,7 @@ MIN_NORM: Final = 1e-30
 """Norm below which fp32 cannot resolve a direction: such a vector counts as zero for RDA."""
 
 _MAX_RELATIVE_WEIGHT: Final = 2.0**20
+_MAX_HELD_BYTES_PER_ELEMENT: Final = 8
 
 
 class MergeMethod(StrEnum):
@@ -42,124 +33,101 @@ class MergeMethod(StrEnum):
     AVERAGE = "average"
 
 
-def blocks_for(
-    pieces: Sequence[Piece], method: MergeMethod, granularity: Granularity
-) -> list[Block]:
-    """The units of a merge; an average has only one."""
-    return blocks_of(pieces, granularity if method is MergeMethod.RDA else Granularity.FRAGMENT)
-
-
 class Accumulator:
-    """Merges the contributions to one fragment in one round, in order of arrival.
+    """Merges the contributions to one fragment in one round. Sums follow the order of arrival.
 
-    That order is the order of the fp32 sums. ``add`` works in place, one slab at a time.
-    Memory: one fp32 [n] for AVERAGE, two for RDA. The second is the price of the fall-back: the
-    average of vectors that cancel cannot be had from their directions, and only the last arrival
-    shows that they cancel; it costs one more in-place pass per arrival, and keeps the fall-back
-    exact. The sums use weights relative to the first one (so the first arrival is kept as it came:
-    a single contributor is merged into exactly itself, and fp32 sums cannot overflow).
+    Contributions stay in their wire format, so that the result is computed in one pass over few
+    bytes. Once they take more memory than two fp32 vectors, they are folded into fp32 partial sums.
+    That bounds memory and the work after the last arrival, and changes no bit of the result.
+
+    Weights are relative to the first one, so the fp32 sums cannot overflow.
 
     Args:
-        pieces: the fragment's pieces in order; their elements add up to n.
+        units: the units of RDA.
         method: how to merge.
-        granularity: the unit of RDA; without effect for AVERAGE.
 
     Attributes:
         num_contributions: contributions added, those of weight 0 included.
         total_weight: sum of their weights.
     """
 
-    def __init__(
-        self, pieces: Sequence[Piece], method: MergeMethod, granularity: Granularity
-    ) -> None:
-        num_elements = sum(piece.num_elements for piece in pieces)
+    def __init__(self, units: Units, method: MergeMethod) -> None:
         self.num_contributions = 0
         self.total_weight = 0.0
-        self._num_weighted = 0
+        self._units = units
+        self._is_rda = method is MergeMethod.RDA
+        self._num_weighted = self._held_bytes = 0
         self._unit_weight = 0.0
-        # Not zeroed: the first arrival writes them, while each slab is in the cache anyway.
-        self._vectors = torch.empty(num_elements)
-        self._directions = torch.empty(num_elements) if method is MergeMethod.RDA else None
-        self._blocks = blocks_for(pieces, method, granularity)
-        self._norms = torch.zeros(sum(block.rows for block in self._blocks), dtype=torch.float64)
+        self._vectors: list[Term] = []
+        self._directions: list[Term] = []
+        self._norms = np.zeros(len(units))
+        self._has_moved = np.zeros(len(units), dtype=np.bool_)
 
-    def add(self, vector: Vector, weight: float, lengths: Tensor | None = None) -> None:
-        """Adds one contribution that has been validated whole; ``vector`` is not kept.
+    def add(self, vector: Vector, weight: float, norms: Doubles | None = None) -> None:
+        """Adds one validated contribution, which must not change afterwards.
 
         Args:
-            vector: outer gradient v, fp32 [n], finite.
+            vector: outer gradient v of n finite elements.
             weight: its weight, finite and not negative; 0 merges nothing.
-            lengths: its `unit_norms`, where they are known; that saves a pass.
+            norms: the norms of its units, where they are known; that saves a pass.
         """
-        assert vector.numel() == self._vectors.numel(), "validated before"
+        assert len(vector) == self._units.ends[-1], "validated before"
         assert 0 <= weight < math.inf, "weights come from contribution_weight"
         self.num_contributions += 1
         if weight == 0:
             return
         self.total_weight += weight
         relative = self._relative(weight)
-        if self._directions is None:
-            for start, part in slabs_of(vector):
-                self._add_part(part_of(self._vectors, start, part.numel()), part, relative)
-        else:
-            lengths = unit_norms(self._blocks, vector) if lengths is None else lengths
-            self._add_units(self._directions, vector, relative, lengths)
+        self._vectors.append(Term(vector, relative))
+        if self._is_rda:
+            norms = Sum(vector, units=self._units).norms() if norms is None else norms
+            is_resolved = norms >= MIN_NORM
+            self._norms += relative * norms * is_resolved
+            self._has_moved |= norms > 0
+            self._directions.append(Term(vector, _ratio(relative, norms, is_resolved)))
         self._num_weighted += 1
+        self._held_bytes += vector.nbytes
+        if self._held_bytes > _MAX_HELD_BYTES_PER_ELEMENT * len(vector):
+            self._fold(1.0)
 
-    def result(self) -> Tensor:
-        """The merged outer gradient so far, as a new fp32 [n]; zeros where the weight is 0."""
+    def result(self) -> Sum:
+        """Returns the merged outer gradient so far: zeros without any weight."""
+        units = self._units
         if self._num_weighted == 0:
-            return torch.zeros_like(self._vectors)
-        if self._num_weighted == 1:
-            return self._vectors.clone()
+            return Sum(np.zeros(units.ends[-1], dtype=np.float32))
         total = self.total_weight / self._unit_weight
-        if self._directions is None:
-            return self._vectors / total
-        merged = torch.empty_like(self._vectors)
-        for block in self._blocks:
-            directions, norms = block.of(self._directions), block.own(self._norms)
-            lengths = row_norms(directions)
-            cancelled = lengths < MIN_DIRECTION * total
-            scales = (norms / total / lengths).masked_fill_(cancelled, 0).float()
-            target = block.of(merged)
-            torch.mul(directions, scales[:, None], out=target)
-            if bool(cancelled.any()):
-                target[cancelled] = block.of(self._vectors)[cancelled] / total
-        return merged
+        if self._num_weighted == 1 or not self._is_rda:
+            return Sum(*self._vectors, scale=1 / total)
+        lengths = Sum(*self._directions, units=units).norms()
+        has_direction = lengths >= MIN_DIRECTION * total
+        scale = _ratio(self._norms / total, lengths, has_direction)
+        merged = Sum(*self._directions, units=units, scale=scale)
+        is_cancelled = self._has_moved & ~has_direction
+        if not is_cancelled.any():
+            return merged
+        average = Term(Sum(*self._vectors).dense(), is_cancelled / total)
+        return Sum(merged.dense(), average, units=units)
 
     def _relative(self, weight: float) -> float:
-        """Weight over the weight that counts as 1, which grows where the ratio becomes absurd."""
+        """Returns the weight over the one that counts as 1, which grows if the ratio is extreme."""
         if self._unit_weight == 0:
             self._unit_weight = weight
         relative = weight / self._unit_weight
         if relative <= _MAX_RELATIVE_WEIGHT:
             return relative
-        sums = [self._vectors, self._norms]
-        if self._directions is not None:
-            sums.append(self._directions)
-        for tensor in sums:
-            tensor.mul_(1 / relative)
+        self._fold(1 / relative)
+        self._norms /= relative
         self._unit_weight = weight
         return 1.0
 
-    def _add_part(self, total: Tensor, part: Tensor, weight: float) -> None:
-        if self._num_weighted == 0:
-            total.copy_(part)
-        else:
-            total.add_(part, alpha=weight)
+    def _fold(self, scale: float) -> None:
+        for terms in (self._vectors, self._directions):
+            if terms:
+                terms[:] = [Term(Sum(*terms, units=self._units, scale=scale).dense())]
+        self._held_bytes = 0
 
-    def _add_units(
-        self, directions: Tensor, vector: Vector, weight: float, lengths: Tensor
-    ) -> None:
-        """Adds w*v, w*|v| and w*unit(v) of every unit, reading v once."""
-        is_zero = lengths < MIN_NORM
-        self._norms.add_(lengths.masked_fill(is_zero, 0), alpha=weight)
-        factors = (weight / lengths).masked_fill_(is_zero, 0).float()[:, None]
-        for block in self._blocks:
-            own = block.own(factors)
-            for tile in block.tiles():
-                part, target = tile.of(vector), tile.of(directions)
-                self._add_part(tile.of(self._vectors), part, weight)
-                if self._num_weighted == 0:
-                    target.zero_()
-                target.addcmul_(part, own)
+
+def _ratio(above: float | Doubles, below: Doubles, where: np.typing.NDArray[np.bool_]) -> Doubles:
+    """Returns ``above / below`` where a condition holds, and 0 elsewhere."""
+    ratios: Doubles = np.divide(above, below, out=np.zeros_like(below), where=where)
+    return ratios

@@ -7,16 +7,11 @@ Staleness is judged by that direction, not by age. See docs/outer-optimizers.md.
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
-import torch
-from torch import Tensor
+import numpy as np
 
-from synchronizer_server.merge.norms import vector_norm
-
-if TYPE_CHECKING:
-    from decoupled_diloco.layout import Piece
+from decoupled_diloco.kernels import Floats, Sum, Term, Units, Vector
 
 # The source's constants. With them its caps on beta (0.5) and lambda (1) are never reached.
 _ALIGNED: Final = 0.2
@@ -25,41 +20,42 @@ _KAPPA: Final = 3.0
 _EPSILON: Final = 1e-8
 
 
-def corrected(gradient: Tensor, buffer: Tensor, pieces: Sequence[Piece], mu: float) -> Tensor:
-    """Corrects one contribution, piece by piece; none gets longer, and no argument is changed.
+def corrected(gradient: Vector, buffer: Floats, pieces: Units, mu: float) -> Floats:
+    """Corrects one contribution, piece by piece; none gets longer.
 
     With ``c = cos(D, m)`` and ``conf = |D| / (|D| + 3|m| + eps)``: from ``c = 0.2`` up D passes;
     below 0 it loses the share ``beta = -c*conf/2`` of its component along m; in between it is
     turned towards m by ``lambda = (1 - c)*conf`` and keeps its length.
 
     Args:
-        gradient: D, an outer gradient against the newest published copy, fp32 [n], finite.
-        buffer: b of `outer_step`, fp32 [n]; HeLoCo's momentum is ``m = (1 - mu)*b``.
-        pieces: the fragment's pieces in order; their elements add up to n.
+        gradient: D, an outer gradient against the newest published copy, of n finite elements.
+        buffer: b of `OuterStep.apply`, fp32 [n]; HeLoCo's momentum is ``m = (1 - mu)*b``.
+        pieces: the fragment's pieces.
         mu: outer momentum, in [0, 1).
 
     Returns:
         A new fp32 [n].
     """
-    result = gradient.clone()
-    sizes = [piece.num_elements for piece in pieces]
-    for part, history in zip(torch.split(result, sizes), torch.split(buffer, sizes), strict=True):
-        _correct_in_place(part, history, mu)
-    return result
+    norms, buffer_norms = (Sum(x, units=pieces).norms() for x in (gradient, buffer))
+    momentum_norms = (1 - mu) * buffer_norms
+    is_used = np.minimum(norms, momentum_norms) >= _EPSILON
+    # These factors give the buffer the length of the gradient.
+    stretch = np.divide(norms, buffer_norms, out=np.zeros_like(norms), where=is_used)
+    joint_norms = Sum(gradient, Term(buffer, stretch), units=pieces).norms()
+    own, along = np.ones_like(norms), np.zeros_like(norms)
+    for i in np.flatnonzero(is_used):
+        ratio = joint_norms[i] / norms[i]  # |u + v|^2 = 2 + 2c for unit vectors
+        confidence = norms[i] / (norms[i] + _KAPPA * momentum_norms[i] + _EPSILON)
+        own[i], along[i] = _mixture(ratio * ratio / 2 - 1, confidence)
+    return Sum(Term(gradient, own), Term(buffer, along * stretch), units=pieces).dense()
 
 
-def _correct_in_place(gradient: Tensor, buffer: Tensor, mu: float) -> None:
-    norm, buffer_norm = vector_norm(gradient), vector_norm(buffer)
-    momentum_norm = (1 - mu) * buffer_norm
-    if min(norm, momentum_norm) < _EPSILON:
-        return
-    along = buffer.div(buffer_norm).mul_(norm)
-    # |u + v|^2 = 2 + 2c for unit vectors. A long fp32 dot product is less exact than our norms,
-    # and BLAS may round it by the alignment of memory, which a replay does not repeat.
-    cosine = (vector_norm(gradient + along) / norm) ** 2 / 2 - 1
-    confidence = norm / (norm + _KAPPA * momentum_norm + _EPSILON)
+def _mixture(cosine: float, confidence: float) -> tuple[float, float]:
+    """Returns the factors of the gradient, and of the momentum at the gradient's length."""
+    if cosine >= _ALIGNED:
+        return 1.0, 0.0
     if cosine < 0:
-        gradient.add_(along, alpha=_SHRINK * confidence * cosine**2)
-    elif cosine < _ALIGNED:
-        turn = (1 - cosine) * confidence
-        gradient.lerp_(along, turn).div_(math.sqrt(1 - 2 * turn * (1 - turn) * (1 - cosine)))
+        return 1.0, _SHRINK * confidence * cosine * cosine
+    turn = (1 - cosine) * confidence
+    length = math.sqrt(1 - 2 * turn * (1 - turn) * (1 - cosine))
+    return (1 - turn) / length, turn / length

@@ -1,52 +1,25 @@
-"""Validates a decoded outer gradient before it is accumulated."""
+"""Decides by its norm whether an outer gradient may be merged."""
 
 from __future__ import annotations
 
 import math
 from typing import Final
 
-import torch
-from torch import Tensor
-
 from decoupled_diloco.errors import DilocoError, Reason
-from synchronizer_server.merge.norms import vector_norm
 
 MAX_NORM: Final = 1e24
 """Norm above which nothing is accepted, bound or not: fp32 sums of such vectors may overflow."""
 
 
-def check_outer_gradient(
-    vector: Tensor, *, num_elements: int, norm_bound: float | None = None
-) -> float:
-    """Checks one whole outer gradient; never changes it.
-
-    Args:
-        vector: decoded outer gradient, fp32 [num_elements].
-        num_elements: elements of the fragment.
-        norm_bound: largest L2 norm that is accepted; None leaves only ``MAX_NORM``.
-
-    Returns:
-        The L2 norm.
-
-    Raises:
-        DilocoError: ``MALFORMED`` for a wrong shape or dtype, ``NON_FINITE`` for NaN or infinity,
-            ``NORM_BOUND`` for a norm above the bound.
-    """
-    if vector.dtype != torch.float32 or tuple(vector.shape) != (num_elements,):
-        raise DilocoError(
-            Reason.MALFORMED,
-            f"outer gradient is {vector.dtype} {list(vector.shape)}, expected torch.float32 "
-            f"[{num_elements}]; learner and synchronizer disagree about the fragment's layout",
-            num_elements=num_elements,
-        )
-    return check_norm(vector_norm(vector), norm_bound)
-
-
 def check_norm(norm: float, norm_bound: float | None) -> float:
     """Returns the L2 norm of an outer gradient, if that may be merged.
 
+    Args:
+        norm: the norm, which is finite if all elements are.
+        norm_bound: largest norm that is accepted; None leaves only `MAX_NORM`.
+
     Raises:
-        DilocoError: ``NON_FINITE`` or ``NORM_BOUND``, as `check_outer_gradient`.
+        DilocoError: ``NON_FINITE`` for NaN or infinity, ``NORM_BOUND`` for a norm above the bound.
     """
     if not math.isfinite(norm):
         raise DilocoError(

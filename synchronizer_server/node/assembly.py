@@ -13,6 +13,7 @@ from pathlib import Path
 from decoupled_diloco.codecs import check_codecs
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
 from decoupled_diloco.layout import Layout
+from decoupled_diloco.outer import FragmentState
 from decoupled_diloco.rpc.channel import ChannelOpener, open_channel
 from decoupled_diloco.rpc.claims import Claim
 from decoupled_diloco.security.credentials import PLAINTEXT, Security
@@ -23,14 +24,13 @@ from synchronizer_server.core.effects import RoundSummary
 from synchronizer_server.core.records import RoundRecord
 from synchronizer_server.core.state import Restored
 from synchronizer_server.core.synchronizer import SynchronizerCore
-from synchronizer_server.fragments.commits import Committer
-from synchronizer_server.fragments.tensors import FragmentStates
+from synchronizer_server.fragments.commits import Committer, Persisted
+from synchronizer_server.fragments.merger import Merger
 from synchronizer_server.fragments.updates import UpdateHistory
 from synchronizer_server.leader.dependencies import Dependencies
 from synchronizer_server.leader.engine import Engine
 from synchronizer_server.leader.joining import JoinHandler
 from synchronizer_server.membership.base import Membership, MembershipState
-from synchronizer_server.merge.fragment_state import FragmentState
 from synchronizer_server.replication.replicas import Replicas
 from synchronizer_server.rpc.refusals import Refusals
 from synchronizer_server.runner import Runner
@@ -40,6 +40,9 @@ from synchronizer_server.store.run_layout import layout_from
 from synchronizer_server.tape.recording import TapeOptions, TapeSession
 
 logger = logging.getLogger(__name__)
+
+Loaded = tuple[RoundRecord, dict[int, FragmentState]]
+"""The newest record of a store, with the state of every fragment."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -51,6 +54,7 @@ class Resources:
         membership: tracks which learners are alive.
         tensors_runner: runs tensor work.
         store_runner: runs store operations.
+        snapshot_runner: copies snapshots; by default the store's runner.
         clock: monotonic seconds.
         journal_path: file to write events to; None for no file.
         on_event: called with every journal event.
@@ -67,6 +71,7 @@ class Resources:
     membership: Membership
     tensors_runner: Runner
     store_runner: Runner
+    snapshot_runner: Runner | None = None
     clock: Callable[[], float]
     journal_path: Path | None = None
     on_event: Observer | None = None
@@ -95,6 +100,7 @@ async def assemble(
     claim: Claim | None = None,
     replicas: Replicas | None = None,
     before_serving: Callable[[], Awaitable[None]] | None = None,
+    load: Callable[[], Loaded | None] | None = None,
 ) -> Assembled:
     """Builds the engine for a new term, resuming from the store's newest record.
 
@@ -106,13 +112,14 @@ async def assemble(
         claim: the leadership claim whose term begins; None for a synchronizer without peers.
         replicas: replication to standbys; None for a synchronizer without peers.
         before_serving: awaited after the store has begun the term and before the term is served.
+        load: replaces the store's ``load``, for a standby that has the state in memory.
 
     Raises:
         DilocoError: STORE_CORRUPT, STORE_LOST, RUN_MISMATCH, CONFIG_CONFLICT.
     """
     check_codecs(settings)
     store, membership, runner = resources.store, resources.membership, resources.store_runner
-    loaded = await _load(resources, settings.run_id)
+    loaded = await _load(resources, settings.run_id, load or store.load)
     layout = layout_from(store.read_run(), settings) if loaded is not None else None
     if layout is not None:
         settings = settings.resolved(layout.strategy)
@@ -148,10 +155,10 @@ async def assemble(
 
 
 async def _load(
-    resources: Resources, run_id: str
-) -> tuple[RoundRecord, dict[int, FragmentState]] | None:
+    resources: Resources, run_id: str, load: Callable[[], Loaded | None]
+) -> Loaded | None:
     # Off the loop: a new leader must renew its lease while a large store is read.
-    loaded = await resources.store_runner.submit(resources.store.load)
+    loaded = await resources.store_runner.submit(load)
     if loaded is None:
         await _check_not_lost(resources.membership, run_id)
     await resources.store_runner.submit(resources.record_settings)
@@ -172,6 +179,7 @@ def _new_committer(settings: RunSettings, resources: Resources, term: int) -> Co
         store=resources.store,
         tensors_runner=resources.tensors_runner,
         store_runner=resources.store_runner,
+        snapshot_runner=resources.snapshot_runner or resources.store_runner,
         updates=UpdateHistory(settings.retained_updates),
         term=term,
         make_record=lambda *_: _never(),
@@ -203,7 +211,7 @@ def _record_maker(
 def _begin_term(
     engine: Engine,
     store: RoundStore,
-    loaded: tuple[RoundRecord, dict[int, FragmentState]] | None,
+    loaded: Loaded | None,
     restored: Restored | None,
 ) -> None:
     term = engine.core.state.term
@@ -227,19 +235,19 @@ def _begin_term(
 def _start(
     engine: Engine,
     store: RoundStore,
-    loaded: tuple[RoundRecord, dict[int, FragmentState]] | None,
+    loaded: Loaded | None,
 ) -> None:
     """Initializes the fragments, the update history and replication from the loaded state."""
     deps = engine.deps
     if loaded is None or engine.layout is None:
         return
-    record, tensors = loaded
-    states = [tensors[i] for i in sorted(tensors)]
-    deps.committer.begin(FragmentStates(engine.layout, deps.settings, deps.claim.term))
-    deps.committer.start(record.versions, states)
+    record, states = loaded
+    deps.committer.begin(Merger(engine.layout, deps.settings, deps.claim.term))
+    deps.committer.updates.start(record.versions, [states[i] for i in sorted(states)])
     if deps.replicas is not None:
-        first = _first_record(record, deps.claim.term)
-        deps.replicas.start(store.read_run(), first, states)
+        description = store.read_run()
+        assert description is not None, "a record belongs to a run"
+        deps.replicas.start(description, Persisted(cut=store.cut(), fragments=states))
 
 
 def _first_record(record: RoundRecord, term: int) -> RoundRecord:

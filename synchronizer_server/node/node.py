@@ -208,6 +208,7 @@ class Node:
             claim=claim,
             replicas=replicas,
             before_serving=before_serving,
+            load=None if self._copy is None else self._copy.hand_over,
         )
         engine = assembled.engine
         deps = engine.deps

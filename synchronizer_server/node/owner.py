@@ -14,6 +14,7 @@ from typing import Final, NoReturn
 import grpc.aio
 
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
+from decoupled_diloco.kernels import this_platform
 from decoupled_diloco.layout import Layout, layout_in
 from decoupled_diloco.rpc.channel import (
     MAX_LISTING_MESSAGE_BYTES,
@@ -29,7 +30,6 @@ from decoupled_diloco.rpc.wire import tensors_from
 from decoupled_diloco.security.handshake import Examiner
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.telemetry.logs import StartUp
-from decoupled_diloco.telemetry.platforms import this_platform
 from decoupled_diloco.v1 import owner_pb2 as pb
 from decoupled_diloco.v1 import owner_pb2_grpc, synchronizer_pb2_grpc
 from synchronizer_server.election.authentication import new_nonce

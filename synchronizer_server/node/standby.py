@@ -15,7 +15,7 @@ from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.telemetry.logs import ChangeLogger
 from decoupled_diloco.v1 import admin_pb2 as pb
 from synchronizer_server.core.election import Role
-from synchronizer_server.node.assembly import Resources
+from synchronizer_server.node.assembly import Loaded, Resources
 from synchronizer_server.node.election_setup import Election
 from synchronizer_server.replication.follower import Follower
 from synchronizer_server.settings import ServerSettings
@@ -97,6 +97,10 @@ class StandbyCopy:
         # Wait for a record that is being written: the next term may start from it.
         await self._resources.store_runner.submit(lambda: None)
         self._changed()
+
+    def hand_over(self) -> Loaded | None:
+        """See `Follower.hand_over`."""
+        return self._follower.hand_over()
 
     # -- state of the replica --------------------------------------------------------------------
 

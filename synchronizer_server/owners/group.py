@@ -16,15 +16,16 @@ from decoupled_diloco.codecs import (
 )
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.fault_points import FaultPoint, reach
+from decoupled_diloco.kernels import bytes_of
 from decoupled_diloco.layout import Layout
 from decoupled_diloco.rpc.wire import incarnation_from, malformed
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.v1 import owner_pb2, types_pb2
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from synchronizer_server.core.events import PushKey
+from synchronizer_server.fragments.merger import Merger
 from synchronizer_server.fragments.pending_pushes import PendingPush, PendingPushes
 from synchronizer_server.fragments.staging import new_stager, receive, resumption
-from synchronizer_server.fragments.tensors import FragmentStates
 from synchronizer_server.fragments.updates import FULL_CODEC
 from synchronizer_server.owners.pipe import Outbox
 from synchronizer_server.rpc.limits import HELLO_S
@@ -56,7 +57,7 @@ class Group:
         self.layout, self.settings = layout, settings
         self.outbox = Outbox(owner_pb2.OwnRequest)
         self._pending_pushes, self._runner, self._spawn = pending_pushes, runner, spawn
-        self._tensors = FragmentStates(layout, settings, term=0)
+        self._merger = Merger(layout, settings, term=0)
         self._pushes: dict[int, PendingPush] = {}
         self._expected = asyncio.Event()
         self._updates: dict[int, tuple[bytes, list[pb.WatchResponse]]] = {}
@@ -110,7 +111,7 @@ class Group:
         def work() -> None:
             size = self.layout.fragments[key.fragment].num_elements
             shift = get_codec(FULL_CODEC).decode(difference, size) if difference else None
-            self._tensors.add(key.global_step, key.fragment, staged, add.weight, shift)
+            self._merger.add(key.global_step, key.fragment, staged, add.weight, shift=shift)
 
         self._spawn(asyncio.wait_for(self._runner.submit(work), None))
         self._settle(add.number, pb.PUSH_OUTCOME_ACCEPTED)
@@ -121,10 +122,10 @@ class Group:
         transfer.settle(pb.PushResponse(outcome=outcome))
 
     async def _finish(self, global_step: int) -> None:
-        gradient = await self._runner.submit(lambda: self._tensors.take_sum(global_step))
+        gradient = await self._runner.submit(lambda: self._merger.take_sum(global_step).dense())
         reach(FaultPoint.BEFORE_PERSIST)
         message = owner_pb2.OwnRequest(sum_of=global_step)
-        self.outbox.send(message, lambda: gradient.numpy().data.cast("B"))
+        self.outbox.send(message, lambda: bytes_of(gradient))
 
     async def _keep(self, name: types_pb2.UpdateName, payload: Payload) -> None:
         chunks = enumerate(iter_chunks(payload))
@@ -208,9 +209,7 @@ class Group:
     async def _check(self, transfer: PendingPush, payload: Payload) -> None:
         try:
             transfer.vector, norm = await self._runner.submit(
-                lambda: self._tensors.decode(
-                    transfer.encoding.codec, payload, transfer.key.fragment
-                )
+                lambda: self._merger.decode(transfer.encoding.codec, payload, transfer.key.fragment)
             )
         except DilocoError as error:
             self._refuse(transfer, error)

@@ -15,6 +15,7 @@ import grpc.aio
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.fault_points import FaultPoint, reach
 from decoupled_diloco.layout import Layout
+from decoupled_diloco.outer import FragmentState
 from decoupled_diloco.protocol import UNNEGOTIATED, Spoken, agree, answered, ours, spoken_from
 from decoupled_diloco.rpc.channel import (
     ADMIN_DEADLINE_S,
@@ -37,12 +38,13 @@ from synchronizer_server.core.records import RoundRecord
 from synchronizer_server.core.strict_json import canonical_json
 from synchronizer_server.election.authentication import Handshake, new_nonce
 from synchronizer_server.replication.messages import (
-    RecordStager,
-    Transfer,
     check_settings,
     description_from,
 )
 from synchronizer_server.replication.outbox import MAX_RECORDS
+from synchronizer_server.replication.progress import Progress
+from synchronizer_server.replication.staging import RecordStager, Transfer
+from synchronizer_server.replication.warm_states import WarmStates
 from synchronizer_server.runner import Runner
 from synchronizer_server.store.base import RoundStore, RunDescription
 from synchronizer_server.store.run_layout import layout_from
@@ -99,11 +101,12 @@ class Follower:
         self._key = key
         self._security = security
         self._on_change = on_change
-        self._loaded = False
+        self._states: WarmStates | None = None  # None until the store is loaded
         self._highest_term = 0
         self._layout: Layout | None = None
         self._stager: RecordStager | None = None
         self._buffers: BufferReceiver | None = None
+        self._progress, self._writing = Progress(), asyncio.Lock()
         self.streaming = False
         self.in_sync = False
         self.claim: Claim | None = None
@@ -129,15 +132,24 @@ class Follower:
         await self._runner.submit(self._load)
         self._on_change()
 
-    def _load(self) -> None:
+    def _load(self) -> WarmStates:
         """In the runner: a record that was still being written when a stream ended is there now."""
-        if self._loaded:
-            return
-        loaded = self._store.load()
-        self.record = loaded[0] if loaded is not None else None
-        self.description = self._store.read_run()
-        self._highest_term = self._store.highest_term()
-        self._loaded = True
+        if self._states is None:
+            states = WarmStates(self._store.state_at)
+            self.record, loaded = self._store.load() or (None, {})
+            for fragment, version in enumerate(self.record.versions if self.record else ()):
+                states.put(fragment, version, loaded[fragment])
+            self.description = self._store.read_run()
+            self._highest_term = self._store.highest_term()
+            self._states = states
+        return self._states
+
+    def hand_over(self) -> tuple[RoundRecord, dict[int, FragmentState]] | None:
+        """Returns what `RoundStore.load` would, but from memory. Call it in the runner."""
+        states, self._states = self._load(), None
+        if self.record is None:
+            return None
+        return self.record, {p: states.get(p, x) for p, x in enumerate(self.record.versions)}
 
     async def follow(self, address: str, highest: Claim | None = None) -> None:
         """Follows the leader at an address; returns never.
@@ -173,7 +185,7 @@ class Follower:
         try:
             async with asyncio.timeout(FIRST_MESSAGE_TIMEOUT_S):
                 handshake, leader = self._challenged(await self._read(call))
-                await _write(call, pb.ReplicateRequest(hello=self._hello(handshake, highest)))
+                await self._write(call, pb.ReplicateRequest(hello=self._hello(handshake, highest)))
                 first = await self._read(call)
         except TimeoutError:
             raise DilocoError(Reason.UNAVAILABLE, "the leader does not answer") from None
@@ -181,10 +193,16 @@ class Follower:
             raise malformed("the leader did not answer the hello with the run")
         await self._begin(first.run, handshake, highest, leader)
         due: asyncio.Queue[Transfer | BufferSet] = asyncio.Queue(MAX_RECORDS)
-        # A slow disk must not make the leader's word of where we stand come late.
-        work = [
-            asyncio.ensure_future(job) for job in (self._receive(call, due), self._keep(call, due))
-        ]
+        self._progress.acknowledged()
+
+        async def report(num_bytes: int) -> None:
+            await self._write(call, pb.ReplicateRequest(received_bytes=num_bytes))
+
+        # Receiving runs beside persisting, so that a slow disk does not delay the replica state.
+        jobs = [self._receive(call, due), self._keep(call, due)]
+        if first.run.takes_progress:
+            jobs.append(self._progress.run(report, self._settings.lease_timeout_s))
+        work = [asyncio.ensure_future(job) for job in jobs]
         try:
             done, _ = await asyncio.wait(work, return_when=asyncio.FIRST_COMPLETED)
             for task in done:
@@ -198,6 +216,7 @@ class Follower:
         while True:
             if (transfer := await self._take(await self._read(call))) is not None:
                 await due.put(transfer)
+                del transfer  # it may hold the whole model
 
     async def _keep(self, call: Call, due: asyncio.Queue[Transfer | BufferSet]) -> None:
         while True:
@@ -206,12 +225,19 @@ class Follower:
                 await self._runner.submit(functools.partial(self._store.keep_buffers, item))
             else:
                 await self._persist(call, item)
+            del item
 
     async def _read(self, call: Call) -> pb.ReplicateResponse:
         response = await call.read()
         if not isinstance(response, pb.ReplicateResponse):  # the end of the stream
             raise DilocoError(Reason.UNAVAILABLE, "the leader ended the stream")
         return response
+
+    async def _write(self, call: Call, request: pb.ReplicateRequest) -> None:
+        """Writes; a call that has ended meanwhile says why at the next read."""
+        async with self._writing:
+            with contextlib.suppress(asyncio.InvalidStateError):
+                await call.write(request)
 
     def _challenged(self, first: pb.ReplicateResponse) -> tuple[Handshake, Spoken]:
         """Takes the leader's claim, and what it speaks.
@@ -261,6 +287,7 @@ class Follower:
             protocol_version=spoken.oldest,
             newest_protocol_version=spoken.newest_on_wire,
             keeps_buffers=True,
+            applies_log=True,
         )
 
     async def _begin(
@@ -296,7 +323,8 @@ class Follower:
         description = description_from(run.description_json)
         if description is not None:
             self._layout = await self._runner.submit(lambda: self._open_run(description))
-            self._stager = RecordStager(self._layout, self.claim)
+            assert self._states is not None, "the store is loaded"
+            self._stager = RecordStager(self._layout, self.claim, self._states)
         self._on_change()
 
     def _open_run(self, description: RunDescription) -> Layout:
@@ -338,7 +366,10 @@ class Follower:
             case "tensor":
                 stager.tensor(response.tensor)
             case "chunk":
-                if stager.chunk(response.chunk):
+                before = stager.num_bytes
+                is_complete = stager.chunk(response.chunk)
+                self._progress.received(stager.num_bytes - before)
+                if is_complete:
                     return await asyncio.to_thread(stager.decode)  # never behind the store
         return None
 
@@ -357,13 +388,14 @@ class Follower:
         await self._runner.submit(lambda: self._install(transfer))
         reach(FaultPoint.BEFORE_ACKNOWLEDGE)
         record = transfer.record
+        self._progress.acknowledged()
         ack = pb.ReplicateAck(term=record.term, global_step=record.global_step)
-        await _write(call, pb.ReplicateRequest(ack=ack))
+        await self._write(call, pb.ReplicateRequest(ack=ack))
         self._on_change()
 
     def _install(self, transfer: Transfer) -> None:
         """In the runner, with what is exposed: a stream that is cut off here changes nothing."""
-        self._store.install(transfer.record, transfer.fragments)
+        self._store.install(transfer.record, transfer.fragments, transfer.entries)
         held = self.persisted
         if held is None or held < (transfer.record.term, transfer.record.global_step):
             self.record = transfer.record
@@ -378,9 +410,3 @@ def _check_same_leader(claim: Claim, highest: Claim) -> None:
             "follows neither until one of them leads in a higher term",
             term=claim.term,
         )
-
-
-async def _write(call: Call, request: pb.ReplicateRequest) -> None:
-    """Writes; a call that has ended meanwhile says why at the next read."""
-    with contextlib.suppress(asyncio.InvalidStateError):
-        await call.write(request)

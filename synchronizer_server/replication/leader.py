@@ -6,11 +6,10 @@ import asyncio
 import contextlib
 import functools
 import logging
-from collections.abc import AsyncGenerator, AsyncIterator, Callable, Mapping
+from collections.abc import AsyncGenerator, AsyncIterator, Callable
 from typing import Final, Protocol
 
 from decoupled_diloco.errors import DilocoError, Reason
-from decoupled_diloco.fault_points import FaultPoint, reach
 from decoupled_diloco.protocol import UNNEGOTIATED, agree, spoken_from
 from decoupled_diloco.rpc.claims import Claim, claim_from
 from decoupled_diloco.rpc.wire import held_from, malformed
@@ -18,18 +17,15 @@ from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.storage.buffer_sets import BufferSet
 from decoupled_diloco.telemetry.logs import ChangeLogger
 from decoupled_diloco.v1 import replication_pb2 as pb
-from synchronizer_server.core.records import RoundRecord
 from synchronizer_server.election.authentication import Handshake, new_nonce
-from synchronizer_server.merge.fragment_state import FragmentState
+from synchronizer_server.fragments.commits import Persisted
 from synchronizer_server.replication.messages import (
-    Transfer,
     challenge_message,
-    encode_tensor,
-    record_message,
     run_message,
     state_message,
 )
 from synchronizer_server.replication.outbox import Outbox
+from synchronizer_server.replication.shipping import Messages, Shipper
 from synchronizer_server.rpc.convert import check_id
 from synchronizer_server.rpc.limits import StreamLimits
 from synchronizer_server.rpc.refusals import Refusals
@@ -50,6 +46,9 @@ class StandbyEvents(Protocol):
     def acked(self, standby_id: str, term: int, global_step: int) -> None:
         """A standby has persisted a record, and with it everything before."""
 
+    def progressed(self, standby_id: str, received_bytes: int) -> None:
+        """A standby is still receiving or persisting a record."""
+
     def lost(self, standby_id: str) -> None:
         """A standby's stream is over."""
 
@@ -65,7 +64,6 @@ class ReplicationLeader:
         key: both sides of a stream prove that they hold it.
         runner: encodes tensors; not the store's, which would be held up.
         refusals: hears of what is refused.
-        codec: lossless codec of tensors.
 
     Attributes:
         num_unproven: hellos of strangers: not signed with the key for the stream they came on.
@@ -82,7 +80,6 @@ class ReplicationLeader:
         key: bytes,
         runner: Runner,
         refusals: Refusals,
-        codec: str = "fp32",
     ) -> None:
         self._claim = claim
         self._settings = settings
@@ -90,9 +87,8 @@ class ReplicationLeader:
         self._heard = heard
         self._key = key
         self._runner = runner
-        self._codec = codec
         self._description: RunDescription | None = None
-        self._newest: Transfer | None = None
+        self._newest: Persisted | None = None
         self._buffers: BufferSet | None = None
         self._outboxes: dict[str, Outbox] = {}
         self._error: DilocoError | None = None
@@ -111,21 +107,15 @@ class ReplicationLeader:
         for outbox in self._outboxes.values():
             outbox.wake()
 
-    def send(self, record: RoundRecord, fragments: Mapping[int, FragmentState]) -> None:
-        """Puts a record on its way to every standby; never waits.
-
-        Args:
-            record: seed, take-over or round, persisted here.
-            fragments: all for the first record, else those that it changed. States are shared, not
-                copied: nobody changes their tensors.
-        """
+    def send(self, persisted: Persisted) -> None:
+        """Queues a record for every standby; never waits. The first record has all fragments."""
         assert self._description is not None, "describe comes before the first record"
         known = self._newest.fragments if self._newest is not None else {}
-        newest = Transfer(record=record, fragments={**known, **fragments})
-        assert len(newest.fragments) == len(record.versions), "the first record has all fragments"
+        newest = Persisted(cut=persisted.cut, fragments={**known, **persisted.fragments})
+        assert len(newest.fragments) == len(newest.record.versions), "all fragments are known"
         self._newest = newest
         for outbox in self._outboxes.values():
-            outbox.offer(Transfer(record=record, fragments=fragments))
+            outbox.offer(persisted)
 
     def send_buffers(self, buffers: BufferSet) -> None:
         """Puts the newest buffers on their way to every standby that keeps them; never waits."""
@@ -233,7 +223,9 @@ class ReplicationLeader:
             )
         num_fragments = len(self._newest.record.versions) if self._newest is not None else 0
         held = held_from(hello.held, num_fragments)
-        outbox = Outbox(standby_id, held, behind=self._newest is not None)
+        outbox = Outbox(
+            standby_id, held, behind=self._newest is not None, applies_log=hello.applies_log
+        )
         self._outboxes[standby_id], self.protocols[standby_id] = outbox, protocol
         self.has_old_standby |= not hello.keeps_buffers
         self._events.connected(standby_id)
@@ -263,10 +255,13 @@ class ReplicationLeader:
     async def _read(self, outbox: Outbox, requests: AsyncIterator[pb.ReplicateRequest]) -> None:
         try:
             async for request in requests:
-                if request.WhichOneof("kind") != "ack":
+                if request.WhichOneof("kind") not in ("ack", "received_bytes"):
                     raise malformed("expected an acknowledgement")
                 if outbox.closed:
                     return
+                if not request.HasField("ack"):
+                    self._events.progressed(outbox.standby_id, request.received_bytes)
+                    continue
                 outbox.acked(request.ack)
                 self._events.acked(outbox.standby_id, request.ack.term, request.ack.global_step)
         except Exception as error:
@@ -286,6 +281,13 @@ class ReplicationLeader:
             protocol=protocol,
         )
         yield say(description=described)
+        shipper = Shipper(
+            self._claim,
+            self._runner,
+            self._known,
+            protocol=protocol,
+            applies_log=outbox.applies_log,
+        )
         sent_buffers = None
         while not outbox.closed:
             if described is not self._description:
@@ -300,29 +302,27 @@ class ReplicationLeader:
                     yield pb.ReplicateResponse(buffers=part)
                     if (in_sync := outbox.take_state()) is not None:
                         yield state_message(in_sync=in_sync)
-            transfer = outbox.take(self._newest)
-            if transfer is None:
+            shipment = outbox.take(None if self._newest is None else self._newest.cut)
+            if shipment is None:
                 await outbox.changed()
                 continue
-            async with contextlib.aclosing(self._transfer(outbox, transfer, protocol)) as messages:
-                async for message in messages:
+            async with contextlib.aclosing(
+                _with_notices(outbox, shipper.messages(shipment))
+            ) as sent:
+                async for message in sent:
                     yield message
 
-    async def _transfer(
-        self, outbox: Outbox, transfer: Transfer, protocol: int
-    ) -> AsyncGenerator[pb.ReplicateResponse, None]:
-        """A record with its tensors; one of them is encoded at a time."""
-        yield record_message(self._claim, transfer)
-        reach(FaultPoint.MID_REPLICATE)
-        for fragment, state in sorted(transfer.fragments.items()):
-            for name, tensor in state.named().items():
-                job = functools.partial(
-                    encode_tensor, fragment, name, tensor, self._codec, protocol
-                )
-                encoded = await self._runner.submit(job)
-                for message in encoded.messages():
-                    if outbox.closed:
-                        return
-                    yield message
-                    if (in_sync := outbox.take_state()) is not None:
-                        yield state_message(in_sync=in_sync)
+    def _known(self) -> Persisted:
+        assert self._newest is not None, "a record was sent"
+        return self._newest
+
+
+async def _with_notices(outbox: Outbox, messages: Messages) -> Messages:
+    """Yields a record's messages while the stream is open, and the standby's state in between."""
+    async with contextlib.aclosing(messages):
+        async for message in messages:
+            if outbox.closed:
+                return
+            yield message
+            if (in_sync := outbox.take_state()) is not None:
+                yield state_message(in_sync=in_sync)

@@ -1,56 +1,38 @@
-"""Converts round records and their tensors to messages and back, validating all input.
+"""The messages of replication.
 
-A record comes first; then its fragments, ascending, each as three tensors in the order of
-`TENSOR_NAMES`; each tensor is a header and chunks of at most 1 MiB. Every codec in use is lossless.
+A record comes first, and then its fragments in ascending order. A fragment is one or more log
+entries, or three tensors in the order of `TENSOR_NAMES`, or only the first of them if it is fresh.
+Each of these is a header and chunks of at most 1 MiB.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from dataclasses import asdict, dataclass
 from typing import Final
 
-import numpy as np
-import torch
-
 from decoupled_diloco.codecs import (
-    CHUNK_BYTES,
     Payload,
-    Stager,
     chunk_messages,
-    get_codec,
 )
-from decoupled_diloco.codecs.base import bytes_of
 from decoupled_diloco.codecs.chunks import payload_digest
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
-from decoupled_diloco.layout import AUTO, Layout
+from decoupled_diloco.kernels import Floats, bytes_of
+from decoupled_diloco.layout import AUTO
 from decoupled_diloco.protocol import PROTOCOL_VERSION, UNNEGOTIATED, Spoken, ours
-from decoupled_diloco.rpc.claims import Claim, claim_from
+from decoupled_diloco.rpc.claims import Claim
 from decoupled_diloco.rpc.wire import malformed
 from decoupled_diloco.settings import RunSettings
+from decoupled_diloco.storage.fragment_files import LogEntry
 from decoupled_diloco.v1 import replication_pb2 as pb
 from decoupled_diloco.v1 import types_pb2
 from synchronizer_server.core.records import RoundRecord
 from synchronizer_server.core.strict_json import canonical_json, strict_json
-from synchronizer_server.merge.fragment_state import FragmentState
 from synchronizer_server.store.base import RunDescription
 from synchronizer_server.store.run_layout import settings_for
 
 TENSOR_NAMES: Final = ("published", "residual", "momentum")
-LOSSLESS: Final = ("fp32", "fp32+zstd")
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Transfer:
-    """A record, and the fragments that go with it.
-
-    Attributes:
-        record: the record.
-        fragments: states of some or all of its fragments, at the record's versions.
-    """
-
-    record: RoundRecord
-    fragments: Mapping[int, FragmentState]
+GRADIENT: Final = "gradient"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True, eq=False)
@@ -109,6 +91,7 @@ def run_message(
         settings_json=canonical_json(_settings_text(settings_for(description, settings), protocol)),
         proof=proof,
         protocol_version=protocol,
+        takes_progress=True,
     )
     return pb.ReplicateResponse(run=run)
 
@@ -118,34 +101,53 @@ def state_message(*, in_sync: bool) -> pb.ReplicateResponse:
     return pb.ReplicateResponse(state=pb.ReplicaState(in_sync=in_sync))
 
 
-def record_message(claim: Claim, transfer: Transfer) -> pb.ReplicateResponse:
-    """Announces a record; its tensors follow."""
-    record = pb.ReplicateRecord(
+def record_message(
+    claim: Claim, record: RoundRecord, num_tensors: int, *, is_compact: bool = False
+) -> pb.ReplicateResponse:
+    """Announces a record, and the number of tensors and log entries that follow it."""
+    message = pb.ReplicateRecord(
         claim=claim.to_proto(),
-        group=transfer.record.group,
-        global_step=transfer.record.global_step,
-        record_json=transfer.record.to_json(),
-        num_tensors=len(transfer.fragments) * len(TENSOR_NAMES),
+        group=record.group,
+        global_step=record.global_step,
+        record_json=record.to_json(),
+        num_tensors=num_tensors,
+        is_compact=is_compact,
     )
-    return pb.ReplicateResponse(record=record)
+    return pb.ReplicateResponse(record=message)
 
 
 def encode_tensor(
-    fragment: int, name: str, tensor: torch.Tensor, codec: str, protocol: int = UNNEGOTIATED
+    fragment: int,
+    name: str,
+    vector: Floats,
+    protocol: int = UNNEGOTIATED,
+    *,
+    is_fresh: bool = False,
 ) -> EncodedTensor:
-    """Encodes one tensor, fp32 [n], without loss. Takes a while: not for the event loop."""
-    assert codec in LOSSLESS, codec
-    vector = tensor.contiguous()
-    # The tensors of a state never change, so their own memory can be sent.
-    payload = bytes_of(vector).toreadonly() if codec == "fp32" else get_codec(codec).encode(vector)
+    """Encodes a vector of a state, fp32 [n], without a copy. It hashes: not for the event loop."""
+    payload = bytes_of(vector).toreadonly()
     encoding = types_pb2.Encoding(
-        codec=codec,
-        num_elements=tensor.numel(),
+        codec="fp32",
+        num_elements=len(vector),
         payload_bytes=len(payload),
         digest=payload_digest(payload, protocol),
     )
-    header = pb.ReplicateTensor(fragment=fragment, name=name, encoding=encoding)
+    header = pb.ReplicateTensor(fragment=fragment, name=name, encoding=encoding, is_fresh=is_fresh)
     return EncodedTensor(header=pb.ReplicateResponse(tensor=header), payload=payload)
+
+
+def encode_entry(fragment: int, entry: LogEntry) -> EncodedTensor:
+    """Encodes a log entry."""
+    step = entry.step
+    encoding = types_pb2.Encoding(
+        codec=step.gradient_codec.name,
+        payload_bytes=len(step.gradient),
+        digest=bytes.fromhex(entry.checksum),
+    )
+    header = pb.ReplicateTensor(
+        fragment=fragment, name=GRADIENT, encoding=encoding, entry_header=entry.header()
+    )
+    return EncodedTensor(header=pb.ReplicateResponse(tensor=header), payload=step.gradient)
 
 
 def _settings_text(settings: RunSettings, protocol: int) -> dict[str, object]:
@@ -215,185 +217,3 @@ def _json_object(text: str, what: str) -> dict[str, object]:
     if not isinstance(value, dict):
         raise malformed(f"the {what} is not a JSON object")
     return value
-
-
-class RecordStager:
-    """Puts records together from a stream of messages; holds one at a time.
-
-    Memory is bounded by the layout: no header can claim more than the fragment has, no record more
-    than three tensors per fragment. The first message that is wrong ends the stream.
-
-    Args:
-        layout: the run's fragments and their sizes.
-        claim: the leader's claim, checked: every record must come under it.
-    """
-
-    def __init__(self, layout: Layout, claim: Claim) -> None:
-        self._layout = layout
-        self._claim = claim
-        self._record: RoundRecord | None = None
-        self._num_due = 0
-        self._tensors: dict[int, dict[str, torch.Tensor]] = {}
-        self._header: pb.ReplicateTensor | None = None
-        self._stager: Stager | None = None
-
-    @property
-    def idle(self) -> bool:
-        """True between two records."""
-        return self._record is None
-
-    def record(self, message: pb.ReplicateRecord) -> Transfer | None:
-        """Starts a record; returns it at once where nothing comes with it.
-
-        Raises:
-            DilocoError: why it cannot be right.
-        """
-        if self._record is not None:
-            raise DilocoError(
-                Reason.TRUNCATED, "a record started before the one before it was complete"
-            )
-        if claim_from(message.claim) != self._claim:
-            raise DilocoError(Reason.BAD_CLAIM, "a record came under another claim of leadership")
-        try:
-            record = RoundRecord.from_json(message.record_json)
-        except DilocoError as error:
-            if error.reason is Reason.STORE_TOO_NEW:
-                raise DilocoError(
-                    Reason.PROTOCOL_MISMATCH,
-                    f"the leader's record cannot be stored here: {error.message}; upgrade the "
-                    "standby first, the leader last",
-                ) from error
-            raise malformed(f"a record that cannot be read: {error.message}") from error
-        self._check_record(message, record)
-        if message.num_tensors % len(TENSOR_NAMES) != 0 or (
-            message.num_tensors > len(TENSOR_NAMES) * self._layout.num_fragments
-        ):
-            raise malformed(f"a record with {message.num_tensors} tensors")
-        self._record, self._num_due, self._tensors = record, message.num_tensors, {}
-        return self._complete()
-
-    def _check_record(self, message: pb.ReplicateRecord, record: RoundRecord) -> None:
-        expected: dict[str, tuple[object, object]] = {
-            "run_id": (record.run_id, self._claim.run_id),
-            "group": ((record.group, message.group), (0, 0)),
-            "term": (record.term, self._claim.term),
-            "global_step": (record.global_step, message.global_step),
-            "number of fragments": (len(record.versions), self._layout.num_fragments),
-            "layout_fingerprint": (record.layout_fingerprint, self._layout.fingerprint),
-        }
-        for name, (found, due) in expected.items():
-            if found != due:
-                raise malformed(f"a record whose {name} is {found!r}, not {due!r}")
-
-    def tensor(self, message: pb.ReplicateTensor) -> None:
-        """Starts a tensor.
-
-        Raises:
-            DilocoError: why it cannot be right.
-        """
-        if self._record is None or self._num_due == 0:
-            raise malformed("a tensor that belongs to no record")
-        if self._stager is not None:
-            raise DilocoError(
-                Reason.TRUNCATED, "a tensor started before the one before it was complete"
-            )
-        fragment, encoding = message.fragment, message.encoding
-        if fragment >= self._layout.num_fragments:
-            raise DilocoError(
-                Reason.UNKNOWN_FRAGMENT,
-                f"a tensor of fragment {fragment}; there are {self._layout.num_fragments}",
-            )
-        due = self._due_name(fragment)
-        if message.name != due:
-            raise malformed(
-                f"tensor {message.name[:40]!r} of fragment {fragment}; expected {due!r}"
-            )
-        num_elements = self._layout.fragments[fragment].num_elements
-        if encoding.num_elements != num_elements:
-            raise malformed(
-                f"a tensor of fragment {fragment} with {encoding.num_elements} elements; it has "
-                f"{num_elements}"
-            )
-        if encoding.codec not in LOSSLESS:
-            raise DilocoError(
-                Reason.CODEC_MISMATCH,
-                f"a tensor in codec {encoding.codec[:40]!r}; only {' and '.join(LOSSLESS)} are "
-                "lossless",
-            )
-        least, most = get_codec(encoding.codec).payload_bounds(num_elements)
-        if encoding.payload_bytes < least:
-            raise malformed(
-                f"a tensor of {encoding.payload_bytes} bytes; expected at least {least}"
-            )
-        self._stager = Stager(encoding.payload_bytes, encoding.digest, most)
-        self._header = message
-
-    def _due_name(self, fragment: int) -> str | None:
-        """The tensor that may come next of a fragment; None where it is not its turn."""
-        newest = next(reversed(self._tensors), None)
-        if newest is None:
-            return TENSOR_NAMES[0]
-        num_here = len(self._tensors[newest])
-        if num_here < len(TENSOR_NAMES):
-            return TENSOR_NAMES[num_here] if fragment == newest else None
-        return TENSOR_NAMES[0] if fragment > newest else None
-
-    def chunk(self, chunk: types_pb2.Chunk) -> bool:
-        """Adds a chunk; returns True once the tensor is complete in wire format: then `decode`.
-
-        Raises:
-            DilocoError: where the chunk is not the next one.
-        """
-        if self._stager is None or self._header is None:
-            raise malformed("a chunk that belongs to no tensor")
-        data = chunk.data  # every access copies
-        if not 0 < len(data) <= CHUNK_BYTES:
-            raise malformed(f"a chunk of {len(data)} bytes; expected 1 to {CHUNK_BYTES}")
-        self._stager.add(chunk.offset_bytes, data)
-        return self._stager.num_bytes == self._header.encoding.payload_bytes
-
-    def decode(self) -> Transfer | None:
-        """Decodes and checks a complete tensor; returns the record where that was its last one.
-
-        Takes a while: not for the event loop.
-
-        Raises:
-            DilocoError: CORRUPT, NON_FINITE, or DIGEST_MISMATCH where a published copy is not the
-                one of the record.
-        """
-        assert self._stager is not None, "complete"
-        assert self._header is not None, "complete"
-        assert self._record is not None, "complete"
-        header, payload = self._header, self._stager.finish()
-        self._header = self._stager = None
-        fragment = header.fragment
-        vector = get_codec(header.encoding.codec).decode(payload, header.encoding.num_elements)
-        if not np.isfinite(vector.numpy()).all():  # one pass, where torch makes several
-            raise DilocoError(
-                Reason.NON_FINITE, f"{header.name} of fragment {fragment} holds NaN or infinity"
-            )
-        tensors = self._tensors.setdefault(fragment, {})
-        tensors[header.name] = vector
-        self._num_due -= 1
-        if len(tensors) == len(TENSOR_NAMES):
-            self._check_digest(fragment)
-        return self._complete()
-
-    def _check_digest(self, fragment: int) -> None:
-        assert self._record is not None, "under way"
-        version = self._record.versions[fragment]
-        if FragmentState(**self._tensors[fragment]).digest() != version.digest:
-            raise DilocoError(
-                Reason.DIGEST_MISMATCH,
-                f"the published copy of fragment {fragment} is not version {version} of the "
-                "record; it is sent again",
-                fragment=fragment,
-            )
-
-    def _complete(self) -> Transfer | None:
-        record = self._record
-        if record is None or self._num_due > 0:
-            return None
-        fragments = {p: FragmentState(**tensors) for p, tensors in self._tensors.items()}
-        self._record, self._tensors = None, {}
-        return Transfer(record=record, fragments=fragments)

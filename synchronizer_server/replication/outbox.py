@@ -5,15 +5,38 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import Mapping
+from dataclasses import dataclass, field
 from typing import Final
 
+from decoupled_diloco.outer import FragmentState
 from decoupled_diloco.rpc.wire import malformed
 from decoupled_diloco.v1 import replication_pb2 as pb
 from decoupled_diloco.values.versions import Version
-from synchronizer_server.replication.messages import Transfer
+from synchronizer_server.fragments.commits import Persisted
+from synchronizer_server.store.base import Entries
+from synchronizer_server.store.logs import Cut
 
 MAX_RECORDS: Final = 4
 """Records that wait for a standby, and records sent that it has not acknowledged."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Shipment:
+    """A record on its way to a standby.
+
+    Attributes:
+        cut: the record and its files.
+        fragments: the fragments that the standby lacks, ascending.
+        entries: the log entries of those that are sent as one.
+        states: the states of those that are sent whole, unless the standby is catching up.
+        held: the standby's versions if it is catching up; None if it has the record before.
+    """
+
+    cut: Cut
+    fragments: tuple[int, ...]
+    entries: Entries = field(default_factory=dict)
+    states: Mapping[int, FragmentState] = field(default_factory=dict)
+    held: Mapping[int, Version] | None = None
 
 
 class Outbox:
@@ -26,13 +49,17 @@ class Outbox:
         standby_id: whose it is.
         held: version that the standby holds of each fragment.
         behind: True where it begins with the newest cut.
+        applies_log: whether the standby takes log entries instead of states.
     """
 
-    def __init__(self, standby_id: str, held: Mapping[int, Version], *, behind: bool) -> None:
+    def __init__(
+        self, standby_id: str, held: Mapping[int, Version], *, behind: bool, applies_log: bool
+    ) -> None:
+        self.applies_log = applies_log
         self.standby_id = standby_id
         self._held = dict(held)
         self._behind = behind
-        self._waiting: deque[Transfer] = deque()
+        self._waiting: deque[Shipment] = deque()
         self._unacked: deque[tuple[int, int]] = deque()
         self._in_sync: bool | None = None
         self._closed = False
@@ -66,38 +93,37 @@ class Outbox:
         await self._changed.wait()
         self._changed.clear()
 
-    def offer(self, transfer: Transfer) -> None:
+    def offer(self, persisted: Persisted) -> None:
         """Queues a record; never waits."""
         if self._behind or self._closed:
             return
         if len(self._waiting) < MAX_RECORDS:
-            self._waiting.append(transfer)
+            entries = persisted.entries if self.applies_log else {}
+            states = {p: x for p, x in persisted.fragments.items() if p not in entries}
+            fragments = tuple(sorted(persisted.fragments))
+            self._waiting.append(
+                Shipment(cut=persisted.cut, fragments=fragments, entries=entries, states=states)
+            )
         else:
             self._waiting.clear()
             self._behind = True
         self.wake()
 
-    def take(self, newest: Transfer | None) -> Transfer | None:
-        """The next record to send; None where there is none, or too many are not acknowledged.
-
-        Args:
-            newest: the newest record with all fragments.
-        """
-        if len(self._unacked) >= MAX_RECORDS:
+    def take(self, newest: Cut | None) -> Shipment | None:
+        """Returns the next record; None if there is none, or too many are not acknowledged."""
+        if len(self._unacked) >= MAX_RECORDS or not (self._behind or self._waiting):
             return None
-        transfer: Transfer | None = None
         if self._behind:
-            assert newest is not None, "who is behind lacks a cut"
+            assert newest is not None, "a standby can only be behind a record"
             versions = enumerate(newest.record.versions)
-            lacks = [p for p, version in versions if self._held.get(p) != version]
-            fragments = {p: newest.fragments[p] for p in lacks}
-            transfer, self._behind = Transfer(record=newest.record, fragments=fragments), False
-        elif self._waiting:
-            transfer = self._waiting.popleft()
-        if transfer is not None:
-            self._held = dict(enumerate(transfer.record.versions))
-            self._unacked.append((transfer.record.term, transfer.record.global_step))
-        return transfer
+            lacks = tuple(p for p, x in versions if not x.may_equal(self._held.get(p)))
+            shipment, self._behind = Shipment(cut=newest, fragments=lacks, held=self._held), False
+        else:
+            shipment = self._waiting.popleft()
+        record = shipment.cut.record
+        self._held = dict(enumerate(record.versions))
+        self._unacked.append((record.term, record.global_step))
+        return shipment
 
     def acked(self, ack: pb.ReplicateAck) -> None:
         """Takes an acknowledgement; they come in the order of the records.

@@ -3,15 +3,14 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable
 
 from decoupled_diloco.errors import DilocoError
 from decoupled_diloco.settings import RunSettings
-from synchronizer_server.core.records import RoundRecord
 from synchronizer_server.core.replication import ReplicationCore
 from synchronizer_server.election.leadership import Leadership
+from synchronizer_server.fragments.commits import Persisted
 from synchronizer_server.membership.lease_base import LeaseStore
-from synchronizer_server.merge.fragment_state import FragmentState
 from synchronizer_server.replication.commit_barrier import CommitBarrier
 from synchronizer_server.replication.leader import ReplicationLeader
 from synchronizer_server.rpc.refusals import Refusals
@@ -74,29 +73,20 @@ class Replicas:
             refusals=refusals,
         )
 
-    def start(
-        self,
-        description: RunDescription | None,
-        record: RoundRecord | None,
-        states: Sequence[FragmentState],
-    ) -> None:
-        """Initializes from the store's contents. ``record`` is None if the store is empty."""
-        if description is not None:
-            self.leader.describe(description)
-        if record is not None:
-            self.core.position = self.core.published = record.global_step
-            self.leader.send(record, dict(enumerate(states)))
+    def start(self, description: RunDescription, first: Persisted) -> None:
+        """Initializes from the first record of the term, with all its fragments."""
+        self.leader.describe(description)
+        self.core.position = self.core.published = first.record.global_step
+        self.leader.send(first)
 
-    async def publishable(
-        self, record: RoundRecord, fragments: Mapping[int, FragmentState]
-    ) -> bool:
+    async def publishable(self, persisted: Persisted) -> bool:
         """Sends a record that is persisted here, and waits until it may be published.
 
         Returns:
             Whether another process has persisted it.
         """
-        self.leader.send(record, fragments)
-        release = await self.barrier.released(record.global_step)
+        self.leader.send(persisted)
+        release = await self.barrier.released(persisted.record.global_step)
         return release.acked
 
     async def run(self) -> None:

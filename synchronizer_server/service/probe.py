@@ -11,8 +11,8 @@ from typing import Final
 from decoupled_diloco.codecs import CHUNK_BYTES
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.fault_points import wall
+from decoupled_diloco.kernels import this_platform
 from decoupled_diloco.telemetry.metrics import version
-from decoupled_diloco.telemetry.platforms import this_platform
 from decoupled_diloco.v1 import probe_pb2 as pb
 from decoupled_diloco.v1 import probe_pb2_grpc as rpc
 from synchronizer_server.rpc.answers import Context, refuse

@@ -3,27 +3,36 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
-from typing import Protocol
+from dataclasses import replace
+from types import MappingProxyType
+from typing import Final, Protocol
 
 from decoupled_diloco.errors import DilocoError, Reason
+from decoupled_diloco.outer import FragmentState
 from decoupled_diloco.storage.buffer_sets import BufferSet
+from decoupled_diloco.storage.fragment_files import LogEntry
 from decoupled_diloco.storage.snapshots import SnapshotName
 from decoupled_diloco.values.versions import Version
 from synchronizer_server.core.records import RoundRecord
-from synchronizer_server.merge.fragment_state import FragmentState
+from synchronizer_server.store.logs import Cut
 from synchronizer_server.store.manifest import Manifest
 
 RunDescription = dict[str, object]
 """What a run is: tensor specifications and settings, as JSON values. The store never looks in."""
 
+Entries = Mapping[int, LogEntry]
+"""By fragment, the step that leads from the stored version to the new one."""
+
+NO_ENTRIES: Final[Entries] = MappingProxyType({})
+
 
 class RoundStore(Protocol):
-    """Keeps round records and fragments. Synchronous: call it in an executor, one call at a time.
+    """Keeps round records and fragments. Calls block, and run one at a time unless noted.
 
-    Order of a life: ``load``, ``open_run`` once the run's description is known, ``begin_term``,
-    then ``commit`` for the seed and for every round, in order of t. A round may be published when
-    its ``commit`` has returned, never before. The store of a standby has ``install`` in place of
-    the last two, until a take-over: then ``begin_term`` follows with the newest record.
+    A leader calls ``load``, ``open_run`` once the run's description is known, ``begin_term``, and
+    then ``commit`` for the seed and for every round in order. A round may be published once its
+    ``commit`` has returned. A standby calls ``install`` instead of the last two, until a failover
+    begins a term on its newest record.
     """
 
     def read_run(self) -> RunDescription | None:
@@ -69,13 +78,19 @@ class RoundStore(Protocol):
         """
 
     def commit(
-        self, record: RoundRecord, fragments: Mapping[int, FragmentState], *, force: bool = False
+        self,
+        record: RoundRecord,
+        fragments: Mapping[int, FragmentState],
+        entries: Entries = NO_ENTRIES,
+        *,
+        force: bool = False,
     ) -> None:
         """Makes one record and the fragments that it changed durable.
 
         Args:
             record: seed, or round of the current term.
-            fragments: all for the seed, the merged one for a round. They are copied.
+            fragments: all for the seed, the merged one for a round.
+            entries: a fragment with an entry is logged; any other is written whole.
             force: force the round out to the disk, whatever the durability.
 
         Raises:
@@ -85,7 +100,12 @@ class RoundStore(Protocol):
                 follow.
         """
 
-    def install(self, record: RoundRecord, fragments: Mapping[int, FragmentState]) -> None:
+    def install(
+        self,
+        record: RoundRecord,
+        fragments: Mapping[int, FragmentState],
+        entries: Entries = NO_ENTRIES,
+    ) -> None:
         """Keeps a record of another process's lineage: what a standby writes.
 
         Whatever the store held before, ``load`` gives this cut back afterwards. A term that was
@@ -95,13 +115,25 @@ class RoundStore(Protocol):
         Args:
             record: seed, round or take-over of a term not below ``highest_term``.
             fragments: at least those whose version (the whole of it) differs from that of the
-                newest record here; of the others nothing is taken. They are copied.
+                newest record here; of the others nothing is taken.
+            entries: as for ``commit``.
 
         Raises:
             DilocoError: ``STALE_TERM`` for a lower term; ``STORE_CORRUPT`` when record and
                 fragments do not make a complete cut on top of what is held; ``DISK_FULL``;
                 ``STORAGE_FAILED``; ``STORE_REMOVED`` as for ``commit``. The record before then
                 stays the newest.
+        """
+
+    def cut(self) -> Cut:
+        """Returns the newest record, whose files stay readable while the result lives."""
+
+    def state_at(self, fragment: int, version: Version) -> FragmentState:
+        """Rebuilds a recent version of a fragment from its files. May be called at any time.
+
+        Raises:
+            DilocoError: ``STALE_BASE`` if the version is not retained; ``STORE_LOST``,
+                ``STORE_CORRUPT`` or ``STORAGE_FAILED``.
         """
 
     def flush(self) -> None:
@@ -125,14 +157,11 @@ class RoundStore(Protocol):
             DilocoError: ``DISK_FULL``, ``STORAGE_FAILED``, ``STORE_REMOVED``; the old set stays.
         """
 
-    def pin(self, name: SnapshotName) -> None:
-        """Keeps the newest record, with what it names, as the store's part of a snapshot.
+    def pin(self, cut: Cut) -> None:
+        """Keeps a cut as the store's part of the snapshot that is named after it.
 
-        Call it before the next ``commit``; what it keeps outlives that record's removal. The
-        snapshot is incomplete, and of no use, until ``keep_snapshot``.
-
-        Args:
-            name: term and t of the newest record.
+        The snapshot is incomplete until ``keep_snapshot``. This may copy the whole model, so it may
+        run beside commits, as may ``keep_snapshot`` and ``drop_snapshot``.
 
         Raises:
             DilocoError: ``DISK_FULL`` or ``STORAGE_FAILED``; nothing of it counts then.
@@ -245,7 +274,7 @@ def check_commit(
         version = record.versions[fragment]
         assert tensors.problem() is None, f"fragment {fragment}: {tensors.problem()}"
         assert (version.term, version.global_step) == (record.term, record.global_step)
-        assert version.digest == tensors.digest(), f"fragment {fragment}: digest is not its own"
+        assert tensors.is_version(version), f"fragment {fragment}: digest is not its own"
 
 
 def check_install(
@@ -274,13 +303,13 @@ def check_install(
     if tip is not None:
         _check_same_run(record, tip)
         if record.term == tip.term and record.global_step <= tip.global_step:
-            if record.global_step == tip.global_step and record.to_json() != tip.to_json():
+            if record.global_step == tip.global_step and not _is_same(record, tip):
                 raise _unfit(record, "the store holds another record of the same term and t")
             return None
         held = dict(enumerate(tip.versions))
     changed = {}
     for fragment, version in enumerate(record.versions):
-        if version == held.get(fragment):
+        if version.may_equal(held.get(fragment)):
             continue
         if fragment not in fragments:
             raise _unfit(
@@ -291,10 +320,16 @@ def check_install(
         tensors = fragments[fragment]
         if (problem := tensors.problem()) is not None:
             raise _unfit(record, f"fragment {fragment}: {problem}")
-        if tensors.digest() != version.digest:
+        if not tensors.is_version(version):
             raise _unfit(record, f"the published copy of fragment {fragment} is not {version}")
         changed[fragment] = tensors
     return changed
+
+
+def _is_same(record: RoundRecord, tip: RoundRecord) -> bool:
+    """Compares two records. A standby of release 0.1.0 was sent other kinds of digests."""
+    is_alike = all(map(Version.may_equal, record.versions, tip.versions))
+    return is_alike and replace(record, versions=tip.versions).to_json() == tip.to_json()
 
 
 def _check_same_run(record: RoundRecord, tip: RoundRecord) -> None:

@@ -5,12 +5,12 @@
     PATH/group-000/buffers.bin                                 the model's buffers, if it has any
     PATH/group-000/first-install/                              there until a standby has a record
     PATH/group-000/term-00000001/round-0000000123.json         round record
-    PATH/group-000/term-00000001/fragment-0003-0000000123.safetensors
+    PATH/group-000/term-00000001/fragment-0003-0000000099.safetensors     checkpoint
+    PATH/group-000/term-00000001/gradient-0003-0000000123.bin             log entry
 
-A record names for each fragment the file that holds its tensors, with size and SHA-256; so a
-record with all its files is a complete cut of the group. A record file appears only after its
-fragments' files are safe; a crash in between leaves files that no record names, which the next
-commits remove.
+A record names a checkpoint and the log entries after it for each fragment, so a record with all its
+files is a complete cut of the group. A record file appears only after those files are safe. A crash
+in between leaves files that no record names, which the next commit removes.
 
 A standby's store gets its records by ``install``. Their files are in the directory of the term
 whose leader sent them, so what an older term left behind is never replaced, even where it is not on
@@ -35,24 +35,30 @@ from __future__ import annotations
 
 import contextlib
 import logging
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from io import BufferedIOBase
 from pathlib import Path
 from typing import get_args
 
+from decoupled_diloco.codecs import Payload
 from decoupled_diloco.errors import DilocoError, Reason
+from decoupled_diloco.fault_points import FaultPoint, reach
+from decoupled_diloco.outer import FragmentState
 from decoupled_diloco.storage.buffer_sets import BufferSet
+from decoupled_diloco.storage.fragment_log import FileId
 from decoupled_diloco.storage.snapshots import SnapshotName
+from decoupled_diloco.values.versions import Version
 from synchronizer_server.core.records import RoundRecord
-from synchronizer_server.merge.fragment_state import FragmentState
-from synchronizer_server.store.base import RunDescription, check_begin, check_commit, check_install
-from synchronizer_server.store.envelope import (
-    Durability,
-    Envelope,
-    FileRef,
-    encode_fragment,
-    encode_record,
-    encode_run,
+from synchronizer_server.store.base import (
+    NO_ENTRIES,
+    Entries,
+    RunDescription,
+    check_begin,
+    check_commit,
+    check_install,
 )
+from synchronizer_server.store.envelope import Durability, Envelope, encode_record, encode_run
 from synchronizer_server.store.files import (
     WriterLock,
     make_directory,
@@ -63,12 +69,29 @@ from synchronizer_server.store.files import (
     write_atomic,
 )
 from synchronizer_server.store.lineage import load_lineage, newest_of
+from synchronizer_server.store.logs import CHECKPOINT_EVERY, Background, Cut, Logs
 from synchronizer_server.store.manifest import Manifest
 from synchronizer_server.store.paths import StorePaths, listing
 from synchronizer_server.store.run_file import read_run
 from synchronizer_server.store.snapshots import DiskSnapshots
 
 logger = logging.getLogger(__name__)
+
+
+class _DiskFiles:
+    """The `Files` of a store's directory."""
+
+    def __init__(self, paths: StorePaths) -> None:
+        self._paths = paths
+
+    def open(self, file: FileId) -> BufferedIOBase:
+        return self._paths.file(file).open("rb")
+
+    def write(self, file: FileId, parts: Sequence[Payload], *, sync: bool) -> None:
+        path = self._paths.file(file)
+        write_atomic(path, *parts, sync=sync)
+        if sync:
+            sync_path(path.parent)
 
 
 class DiskStore:
@@ -80,8 +103,11 @@ class DiskStore:
         group: group of fragments.
         durability: ``disk``, ``standby`` or ``async``, see the module.
         keep_rounds: round records to keep in each term, at least 1.
-        keep_terms: newest terms whose records are kept, at least 1. Fragments' files that a kept
-            record names always stay.
+        keep_terms: newest terms whose records are kept, at least 1. Those of earlier terms are
+            removed after ``num_retained`` full syncs, before they pin a second copy of the model.
+        num_retained: older versions of each fragment that `state_at` can rebuild.
+        checkpoint_every: merges of a fragment between two of its checkpoints.
+        background: writes checkpoints; by default a thread of this store.
         snapshots: directory of the snapshots, which synchronizers of a run may share; within the
             store by default.
 
@@ -99,6 +125,9 @@ class DiskStore:
         durability: Durability = "disk",
         keep_rounds: int = 4,
         keep_terms: int = 3,
+        num_retained: int = 4,
+        checkpoint_every: int = CHECKPOINT_EVERY,
+        background: Background | None = None,
         snapshots: Path | None = None,
     ) -> None:
         assert durability in get_args(Durability), f"durability {durability!r} is not known"
@@ -112,11 +141,21 @@ class DiskStore:
         self._keep_terms = keep_terms
         self._paths = StorePaths(self._root, group, snapshots)
         self._snapshots = DiskSnapshots(self._paths)
+        self._num_retained = num_retained
+        self._thread = ThreadPoolExecutor(1, thread_name_prefix="checkpoints")
+        self._logs = Logs(
+            _DiskFiles(self._paths),
+            background or self._thread.submit,
+            checkpoint_every,
+            num_retained,
+        )
         self._loaded = False
         self._term: int | None = None
         self._kept: list[Envelope] = []  # on disk, oldest first; the last one is complete
         self._unsynced: set[Path] = set()
         self._written: tuple[Path, ...] = ()  # the tip's files, where this process wrote them
+        self._stored: set[FileId] | None = None  # None until the directories have been swept
+        self._term_began_at = 0  # a global step, as far as this process knows
         self._gone_back = False  # from restore_snapshot until begin_term
         self._restored_buffers: BufferSet | None = None
         make_directory(self._paths.directory)
@@ -157,17 +196,28 @@ class DiskStore:
         """See ``RoundStore.load``."""
         self._lock.check(self._paths.lock)
         self._term, self._kept, self._loaded, self._written = None, [], False, ()
-        self._gone_back, self._restored_buffers = False, None
+        self._gone_back, self._restored_buffers, self._stored = False, None, None
+        self._logs.start(None)
         self.read_run()  # another run's store, or one without its description, is told first
         self._kept, fragments = load_lineage(self._paths, self._run_id, self._group)
         self._loaded = True
         self._unsynced = set()
         if (tip := self._tip) is None:
             return None
+        self._logs.start(tip.record, tip.logs)
+        self._term_began_at = tip.record.global_step
         self._end_first_install()
         if not tip.forced:  # an earlier process may have left it to the kernel
             self._unsynced = {self._record_path(tip.record), *self._fragment_paths(tip)}
         return tip.record, fragments
+
+    def cut(self) -> Cut:
+        """See ``RoundStore.cut``."""
+        return self._logs.cut()
+
+    def state_at(self, fragment: int, version: Version) -> FragmentState:
+        """See ``RoundStore.state_at``."""
+        return self._logs.state_at(fragment, version)
 
     @property
     def _tip(self) -> Envelope | None:
@@ -195,7 +245,12 @@ class DiskStore:
             self._restore_buffers()
 
     def commit(
-        self, record: RoundRecord, fragments: Mapping[int, FragmentState], *, force: bool = False
+        self,
+        record: RoundRecord,
+        fragments: Mapping[int, FragmentState],
+        entries: Entries = NO_ENTRIES,
+        *,
+        force: bool = False,
     ) -> None:
         """See ``RoundStore.commit``."""
         assert self._loaded, "load comes before commit"
@@ -204,9 +259,14 @@ class DiskStore:
         check_commit(record, fragments, term=self._term, tip=tip.record if tip else None)
         if tip is None:
             assert self.read_run() is not None, "open_run comes before the first record"
-        self._write(record, fragments, force=force or record.fragment is None)
+        self._write(record, fragments, entries, force=force or record.fragment is None)
 
-    def install(self, record: RoundRecord, fragments: Mapping[int, FragmentState]) -> None:
+    def install(
+        self,
+        record: RoundRecord,
+        fragments: Mapping[int, FragmentState],
+        entries: Entries = NO_ENTRIES,
+    ) -> None:
         """See ``RoundStore.install``."""
         assert self._loaded, "load comes before install"
         self._check_there()
@@ -228,48 +288,55 @@ class DiskStore:
             make_directory(self._paths.unfinished)
         make_directory(self._paths.term(record.term))
         first = tip is None or tip.term < record.term
-        self._write(record, changed, force=first or record.fragment is None)
+        self._write(record, changed, entries, force=first or record.fragment is None)
 
     def _check_there(self) -> None:
-        """Nothing is built on top of what somebody took away under this process."""
+        """Refuses to build on files that were removed while this process runs."""
         self._lock.check(self._paths.lock, *self._written)
 
     def _write(
-        self, record: RoundRecord, fragments: Mapping[int, FragmentState], *, force: bool
+        self,
+        record: RoundRecord,
+        fragments: Mapping[int, FragmentState],
+        entries: Entries,
+        *,
+        force: bool,
     ) -> None:
         """Writes fragments, then the record on top of the tip; takes all back when that fails."""
-        files = dict(enumerate(self._tip.files)) if self._tip is not None else {}
-        sync = force or self._durability == "disk"
-        written: list[Path] = []
+        sync, path = force or self._durability == "disk", self._record_path(record)
+        before = set(self._logs.created)
         try:
-            self._discard([self._record_path(record)])
-            for fragment, tensors in fragments.items():
-                files[fragment] = self._write_fragment(record, fragment, tensors, written, sync)
-            if sync and written:
-                sync_path(self._paths.term(record.term))
-            envelope = Envelope(
-                record=record,
-                files=tuple(files[p] for p in range(len(record.versions))),
-                durability=self._durability,
-                forced=sync,
-            )
-            if sync:  # what it names from before counts as forced out with it
+            self._discard([path])
+            logs = self._logs.write(record, fragments, entries, sync=sync)
+            if entries:
+                reach(FaultPoint.AFTER_LOG)
+            envelope = Envelope(record=record, logs=logs, durability=self._durability, forced=sync)
+            if sync and self._unsynced:  # what it names from before counts as forced out with it
                 self._force(self._fragment_paths(envelope))
-            written.append(self._record_path(record))
-            write_atomic(written[-1], encode_record(envelope), sync=sync)
+            write_atomic(path, encode_record(envelope), sync=sync)
             if sync:
-                sync_path(self._paths.term(record.term))
+                sync_path(path.parent)
         except DilocoError:
-            self._undo(written)
+            self._undo([*map(self._paths.file, self._logs.created - before), path])
+            self._logs.created = before
             raise
         if not sync:
-            self._unsynced.update(written)
+            self._unsynced.update([path, *map(self._paths.file, self._logs.created - before)])
+        if self._tip is None or self._tip.record.term < record.term:
+            self._term_began_at = record.global_step
         self._kept.append(envelope)
-        self._written = (self._record_path(record), *self._fragment_paths(envelope))
+        self._logs.committed(record, logs, fragments)
+        # Each commit looks for all checkpoints, and for the log of the fragment that is next.
+        watched = (
+            *(log.checkpoint for log in logs),
+            *logs[(record.global_step + 1) % len(logs)].entries,
+        )
+        self._written = (path, *map(self._paths.file, watched))
         try:
             self._end_first_install()
             self._prune()
         except DilocoError as error:  # the commit stands
+            self._stored = None
             logger.warning("old rounds could not be removed yet: %s", error.message)
 
     # -- buffers ----------------------------------------------------------------------------------
@@ -297,11 +364,11 @@ class DiskStore:
 
     # -- snapshots --------------------------------------------------------------------------------
 
-    def pin(self, name: SnapshotName) -> None:
+    def pin(self, cut: Cut) -> None:
         """See ``RoundStore.pin``."""
-        tip = self._kept[-1]
-        assert (tip.record.term, tip.record.global_step) == (name.term, name.global_step), name
-        self._snapshots.pin(name, tip)
+        record = cut.record
+        envelope = Envelope(record=record, logs=cut.logs, durability=self._durability, forced=True)
+        self._snapshots.pin(SnapshotName(record.term, record.global_step), envelope)
 
     def keep_snapshot(self, manifest: Manifest, keep: int) -> None:
         """See ``RoundStore.keep_snapshot``."""
@@ -329,34 +396,12 @@ class DiskStore:
         self._snapshots.put_back(name, envelope)
         self._kept = [kept for kept in self._kept if kept.record != envelope.record]
         self._kept.append(envelope)
+        self._logs.start(envelope.record, envelope.logs)
         self._loaded = self._gone_back = True
         self._restored_buffers = buffers
         return envelope.record, fragments
 
     # -- writing, in parts ------------------------------------------------------------------------
-
-    def _write_fragment(
-        self,
-        record: RoundRecord,
-        fragment: int,
-        tensors: FragmentState,
-        written: list[Path],
-        sync: bool,
-    ) -> FileRef:
-        parts = encode_fragment(tensors, record, fragment)
-        ref = FileRef.of(parts, term=record.term, global_step=record.versions[fragment].global_step)
-        path = self._paths.fragment(fragment, ref.term, ref.global_step)
-        kept = [envelope.files[fragment] for envelope in self._kept]
-        if (ref.term, ref.global_step) in [(other.term, other.global_step) for other in kept]:
-            raise DilocoError(
-                Reason.STORE_CORRUPT,
-                f"{path} already exists and belongs to a retained round: term {ref.term} has two "
-                "histories; start this standby with an empty store",
-                path=path,
-            )
-        written.append(path)
-        write_atomic(path, *parts, sync=sync)
-        return ref
 
     def flush(self) -> None:
         """See ``RoundStore.flush``."""
@@ -378,6 +423,7 @@ class DiskStore:
 
     def _undo(self, written: list[Path]) -> None:
         """Takes a failed commit back as far as the disk allows; the next commit does the rest."""
+        self._stored = None
         try:
             self._discard(written)
         except DilocoError as error:
@@ -388,27 +434,41 @@ class DiskStore:
     def close(self) -> None:
         """See ``RoundStore.close``."""
         self._term, self._loaded = None, False
+        self._thread.shutdown()  # a checkpoint must not be written without the lock
         self._lock.release()
 
     # -- retention --------------------------------------------------------------------------------
 
     def _prune(self) -> None:
-        """Removes what no kept record names."""
-        newest = self._kept[-1].record.term
-        counted = sum(envelope.record.term == newest for envelope in self._kept)
+        """Removes old records, then the files that nothing needs any more."""
+        tip = self._kept[-1].record
+        counted = sum(envelope.record.term == tip.term for envelope in self._kept)
         if self._durability != "disk" and counted < 2 * self._keep_rounds:
             return
-        self._kept = newest_of(self._kept, self._keep_terms, self._keep_rounds)
-        referenced = {self._record_path(envelope.record) for envelope in self._kept}
-        for envelope in self._kept:
-            referenced |= self._fragment_paths(envelope)
-        self._force(referenced)
-        self._unsynced.clear()
+        is_settled = tip.global_step - self._term_began_at > self._num_retained * len(tip.versions)
+        before = self._kept
+        self._kept = newest_of(before, 1 if is_settled else self._keep_terms, self._keep_rounds)
+        records = {self._record_path(envelope.record) for envelope in self._kept}
+        needed = self._logs.needed([envelope.logs for envelope in self._kept])
+        if self._unsynced:
+            self._force(records | set(map(self._paths.file, needed)))
+            self._unsynced.clear()
+        # Listing the directories is slow, and needed only after a load, a failure or a failover.
+        if self._stored is None or any(x.term != tip.term for x in self._stored - needed):
+            self._sweep(records | set(map(self._paths.file, needed)))
+        else:
+            unneeded = map(self._paths.file, (self._stored | self._logs.created) - needed)
+            dropped = {self._record_path(envelope.record) for envelope in before} - records
+            self._discard([*sorted(unneeded), *sorted(dropped)])
+        self._stored, self._logs.created = needed, set()
+
+    def _sweep(self, needed: set[Path]) -> None:
+        """Removes all other records and fragments, and the directories that this empties."""
         for term, directory in self._paths.terms():
             for path in self._paths.content(directory):
-                if path not in referenced:
+                if path not in needed:
                     self._discard([path])
-            if term != newest and not listing(directory):
+            if term != self._kept[-1].record.term and not listing(directory):
                 with storage_errors(directory):
                     directory.rmdir()
 
@@ -421,8 +481,7 @@ class DiskStore:
         return self._paths.record(record.term, record.global_step)
 
     def _fragment_paths(self, envelope: Envelope) -> set[Path]:
-        refs = enumerate(envelope.files)
-        return {self._paths.fragment(p, ref.term, ref.global_step) for p, ref in refs}
+        return {self._paths.file(file) for log in envelope.logs for file in log.files}
 
 
 def _read_buffers(path: Path) -> BufferSet | None:

@@ -1,68 +1,29 @@
-"""The byte formats of the store's files: round records, the run's description and fragments.
+"""The JSON files of a store: round records, the run's description and snapshot manifests.
 
-Every JSON file is an object with a ``checksum``: SHA-256 of the canonical JSON of the rest.
+Each is an object with a ``checksum``: SHA-256 of the canonical JSON of the rest.
 """
 
 from __future__ import annotations
 
-import hashlib
-import re
 from dataclasses import dataclass
-from typing import Any, Final, Literal, cast, get_args
+from typing import Any, Literal, cast, get_args
 
-import safetensors
-import safetensors.torch
-
-from decoupled_diloco.codecs import Payload
-from decoupled_diloco.codecs.base import bytes_of
 from decoupled_diloco.errors import DilocoError, Reason
+from decoupled_diloco.storage.fragment_log import FragmentLog
 from decoupled_diloco.storage.snapshots import SnapshotName
-from decoupled_diloco.storage.store_format import STORE_FORMAT, seal, unseal
+from decoupled_diloco.storage.store_format import (
+    LOG_FORMAT,
+    RECORD_FORMATS,
+    STORE_FORMAT,
+    seal,
+    unseal,
+)
 from decoupled_diloco.values.versions import Incarnation
 from synchronizer_server.core.records import RoundRecord
-from synchronizer_server.core.strict_json import canonical_json
-from synchronizer_server.merge.fragment_state import FragmentState
 from synchronizer_server.store.base import RunDescription
 from synchronizer_server.store.manifest import Manifest
 
 Durability = Literal["disk", "standby", "async"]
-
-_SHA256: Final = re.compile(r"[0-9a-f]{64}")
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class FileRef:
-    """The file that holds one fragment's tensors.
-
-    Attributes:
-        term: term in whose directory it lies: in which it was written here. That is the term of
-            its version, or a later one where a standby got it from the leader of that term.
-        global_step: t in its name.
-        num_bytes: its size.
-        sha256: its digest, hex.
-    """
-
-    term: int
-    global_step: int
-    num_bytes: int
-    sha256: str
-
-    @classmethod
-    def of(cls, parts: list[Payload], *, term: int, global_step: int) -> FileRef:
-        """Of the file that consists of these parts."""
-        digest = hashlib.sha256()
-        for part in parts:
-            digest.update(part)
-        size = sum(map(len, parts))
-        return cls(term=term, global_step=global_step, num_bytes=size, sha256=digest.hexdigest())
-
-    def damage(self, data: bytes) -> str | None:
-        """Says how ``data`` differs from what was written, or None."""
-        if len(data) != self.num_bytes:
-            return f"it has {len(data)} bytes, {self.num_bytes} were written"
-        if hashlib.sha256(data).hexdigest() != self.sha256:
-            return "its contents are not what was written (SHA-256 differs)"
-        return None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -71,13 +32,13 @@ class Envelope:
 
     Attributes:
         record: the record.
-        files: one per fragment, in order.
+        logs: the files of each fragment, in order.
         durability: with which setting it was written.
         forced: True where it was forced out, with all that it names, before it counted.
     """
 
     record: RoundRecord
-    files: tuple[FileRef, ...]
+    logs: tuple[FragmentLog, ...]
     durability: Durability
     forced: bool
 
@@ -86,13 +47,15 @@ def _corrupt(what: str) -> DilocoError:
     return DilocoError(Reason.STORE_CORRUPT, what)
 
 
-def _unseal(data: bytes, keys: set[str]) -> dict[str, Any]:
+def _unseal(
+    data: bytes, keys: set[str], formats: tuple[int, ...] = (STORE_FORMAT,)
+) -> dict[str, Any]:
     """Returns the content of a sealed object with exactly these keys.
 
     Raises:
         DilocoError: ``STORE_CORRUPT``.
     """
-    content = unseal(data)
+    content = unseal(data, formats)
     if set(content) != keys | {"format"}:
         raise _corrupt(f"its keys are {sorted(content)}")
     return content
@@ -118,20 +81,11 @@ def decode_run(data: bytes) -> tuple[str, RunDescription]:
 
 def encode_record(envelope: Envelope) -> bytes:
     """Returns the bytes of a record file."""
-    files = [
-        {
-            "term": ref.term,
-            "global_step": ref.global_step,
-            "num_bytes": ref.num_bytes,
-            "sha256": ref.sha256,
-        }
-        for ref in envelope.files
-    ]
     return seal(
         {
-            "format": STORE_FORMAT,
+            "format": LOG_FORMAT,
             "record": envelope.record.to_dict(),
-            "files": files,
+            "files": [log.to_json() for log in envelope.logs],
             "durability": envelope.durability,
             "forced": envelope.forced,
         }
@@ -144,7 +98,7 @@ def decode_record(data: bytes) -> Envelope:
     Raises:
         DilocoError: ``STORE_CORRUPT``.
     """
-    content = _unseal(data, {"record", "files", "durability", "forced"})
+    content = _unseal(data, {"record", "files", "durability", "forced"}, RECORD_FORMATS)
     if content["durability"] not in get_args(Durability):
         raise _corrupt(f"durability {content['durability']!r} is not known")
     if not isinstance(content["forced"], bool):
@@ -152,29 +106,21 @@ def decode_record(data: bytes) -> Envelope:
     if not isinstance(content["files"], list):
         raise _corrupt("files is not a list")
     record = RoundRecord.from_dict(content["record"])
-    files = tuple(_ref_from(item) for item in content["files"])
-    if len(files) != len(record.versions) or not all(
-        ref.global_step == version.global_step and version.term <= ref.term <= record.term
-        for ref, version in zip(files, record.versions, strict=True)
+    try:
+        logs = tuple(FragmentLog.from_json(*item) for item in enumerate(content["files"]))
+    except ValueError as error:
+        raise _corrupt(str(error)) from error
+    if len(logs) != len(record.versions) or not all(
+        file.global_step == version.global_step and version.term <= file.term <= record.term
+        for file, version in zip((log.files[-1] for log in logs), record.versions, strict=True)
     ):
         raise _corrupt("its files are not those of its versions")
     return Envelope(
         record=record,
-        files=files,
+        logs=logs,
         durability=cast("Durability", content["durability"]),
         forced=content["forced"],
     )
-
-
-def _ref_from(item: object) -> FileRef:
-    if not isinstance(item, dict) or set(item) != {"term", "global_step", "num_bytes", "sha256"}:
-        raise _corrupt("an entry of files has other keys")
-    numbers = [item["term"], item["global_step"], item["num_bytes"]]
-    if any(type(number) is not int or number < 0 for number in numbers):
-        raise _corrupt("an entry of files has an invalid number")
-    if not isinstance(item["sha256"], str) or not _SHA256.fullmatch(item["sha256"]):
-        raise _corrupt("an entry of files has no SHA-256")
-    return FileRef(**item)
 
 
 def encode_manifest(manifest: Manifest) -> bytes:
@@ -215,46 +161,3 @@ def decode_manifest(data: bytes) -> Manifest:
         )
     except (TypeError, ValueError, AttributeError) as error:
         raise _corrupt(f"it is not a snapshot manifest ({error})") from error
-
-
-def encode_fragment(tensors: FragmentState, record: RoundRecord, fragment: int) -> list[Payload]:
-    """The parts of a safetensors file: its header, then the memory of the three tensors.
-
-    The library would copy them twice to make one ``bytes``.
-    """
-    version = record.versions[fragment]
-    metadata = {
-        "run": record.run_id,
-        "term": str(version.term),
-        "global_step": str(version.global_step),
-        "fragment": str(fragment),
-    }
-    header: dict[str, object] = {"__metadata__": metadata}
-    parts, start = [], 0
-    for name, tensor in sorted(tensors.named().items()):
-        end = start + tensor.nbytes
-        header[name] = {"dtype": "F32", "shape": list(tensor.shape), "data_offsets": [start, end]}
-        parts.append(bytes_of(tensor.contiguous()))
-        start = end
-    text = canonical_json(header).encode()
-    text += b" " * (-len(text) % 8)  # the tensors are aligned
-    return [len(text).to_bytes(8, "little") + text, *parts]
-
-
-def decode_fragment(data: bytes) -> FragmentState:
-    """Reads a fragment's file.
-
-    Raises:
-        DilocoError: ``STORE_CORRUPT`` unless it holds exactly the three fp32 tensors, of one
-            length.
-    """
-    try:
-        found = safetensors.torch.load(data)
-    except (safetensors.SafetensorError, ValueError, KeyError, RuntimeError) as error:
-        raise _corrupt(f"it is not a safetensors file ({error})") from error
-    if set(found) != {"published", "residual", "momentum"}:
-        raise _corrupt(f"it holds the tensors {sorted(found)}")
-    tensors = FragmentState(**found)
-    if (problem := tensors.problem()) is not None:
-        raise _corrupt(problem)
-    return tensors

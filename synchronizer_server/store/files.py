@@ -6,7 +6,7 @@ import contextlib
 import errno
 import fcntl
 import os
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import Final
 
@@ -57,8 +57,15 @@ def write_atomic(path: Path, *parts: bytes | memoryview, sync: bool) -> None:
     Raises:
         DilocoError: as ``storage_errors``.
     """
+    write_blocks(path, parts, sync=sync, num_bytes=sum(map(len, parts)))
+
+
+def write_blocks(
+    path: Path, parts: Iterable[bytes | memoryview], *, sync: bool, num_bytes: int = 0
+) -> None:
+    """Like `write_atomic`, for parts that come one at a time. ``num_bytes`` is for errors."""
     temporary = path.with_name(path.name + TEMPORARY_SUFFIX)
-    with storage_errors(path, num_bytes=sum(map(len, parts))):
+    with storage_errors(path, num_bytes=num_bytes):
         try:
             with temporary.open("wb") as file:
                 file.writelines(parts)

@@ -8,9 +8,10 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from decoupled_diloco.errors import DilocoError, Reason
-from synchronizer_server.merge.fragment_state import FragmentState
-from synchronizer_server.store.envelope import Envelope, FileRef, decode_fragment, decode_record
-from synchronizer_server.store.files import read_if_exists
+from decoupled_diloco.outer import FragmentState
+from decoupled_diloco.storage.fragment_log import FileId, UnusableFileError
+from synchronizer_server.store.envelope import Envelope, decode_record
+from synchronizer_server.store.files import read_if_exists, storage_errors
 from synchronizer_server.store.paths import StorePaths
 
 logger = logging.getLogger(__name__)
@@ -80,7 +81,7 @@ def _newest_complete(
         try:
             if isinstance(item.content, DilocoError):
                 raise item.content
-            return item.content, read_fragments(item.content, item.path, paths.file_of)
+            return item.content, read_fragments(item.content, item.path, paths.file)
         except DilocoError as error:
             newest_error = newest_error or error
             damaged = error.reason in (Reason.STORE_CORRUPT, Reason.STORE_LOST)
@@ -122,57 +123,52 @@ def _examine(run_id: str, group: int, term: int, global_step: int, path: Path) -
         content = decode_record(read_if_exists(path) or b"")
         record = content.record
         if (record.run_id, record.group) != (run_id, group):
-            content = _unusable(path, path, "it belongs to another run or group")
+            content = _damaged_record(path, "it belongs to another run or group")
         elif (record.term, record.global_step) != (term, global_step):
-            content = _unusable(path, path, "its round does not match its file name")
+            content = _damaged_record(path, "its round does not match its file name")
     except DilocoError as error:
         if error.reason is Reason.STORE_TOO_NEW:
             # No damage that may be passed over: rounds were published on top of it.
             raise DilocoError(error.reason, f"{path}: {error.message}", path=path) from error
         if error.reason is not Reason.STORE_CORRUPT:
             raise
-        content = _unusable(path, path, error.message)
+        content = _damaged_record(path, error.message)
     return _Found(term=term, global_step=global_step, path=path, content=content)
 
 
 def read_fragments(
-    envelope: Envelope, record_path: Path, file_of: Callable[[int, FileRef], Path]
+    envelope: Envelope, record_path: Path, path_of: Callable[[FileId], Path]
 ) -> dict[int, FragmentState]:
-    """Reads and checks every fragment of a cut.
+    """Rebuilds and checks every fragment of a cut.
 
     Args:
         envelope: the cut.
         record_path: where its record lies, for messages.
-        file_of: tells where the file of a fragment is.
+        path_of: tells where a file is.
 
     Raises:
         DilocoError: ``STORE_CORRUPT`` or ``STORE_LOST``.
     """
-    result = {}
-    for fragment, ref in enumerate(envelope.files):
-        path = file_of(fragment, ref)
-        data = read_if_exists(path)
-        if data is None:
-            raise _unusable(path, record_path, None)
-        if (damage := ref.damage(data)) is not None:
-            raise _unusable(path, record_path, damage)
-        try:
-            tensors = decode_fragment(data)
-        except DilocoError as error:
-            raise _unusable(path, record_path, error.message) from error
-        if tensors.digest() != envelope.record.versions[fragment].digest:
-            raise _unusable(path, record_path, "the published copy has another digest")
-        result[fragment] = tensors
-    return result
+    pairs = enumerate(zip(envelope.logs, envelope.record.versions, strict=True))
+    try:
+        with storage_errors(record_path.parent):
+            return {
+                fragment: log.replay(lambda file: path_of(file).open("rb"), version)
+                for fragment, (log, version) in pairs
+            }
+    except UnusableFileError as error:
+        raise _unusable(error.reason, path_of(error.file), error.problem, record_path) from error
 
 
-def _unusable(path: Path, record_path: Path, damage: str | None) -> DilocoError:
-    """The error for a file that is damaged, or missing when ``damage`` is None."""
-    what = "is missing" if damage is None else f"is damaged: {damage}"
+def _damaged_record(path: Path, damage: str) -> DilocoError:
+    return _unusable(Reason.STORE_CORRUPT, path, f"is damaged: {damage}", path)
+
+
+def _unusable(reason: Reason, path: Path, problem: str, record_path: Path) -> DilocoError:
     return DilocoError(
-        Reason.STORE_LOST if damage is None else Reason.STORE_CORRUPT,
-        f"{path} {what}; restore it from a backup, or discard this round: move {record_path} out "
-        "of the store, and the run resumes from the previous record",
+        reason,
+        f"{path} {problem}; restore it from a backup, or discard this round: move {record_path} "
+        "out of the store, and the run resumes from the previous record",
         path=path,
     )
 

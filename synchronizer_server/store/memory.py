@@ -3,36 +3,80 @@
 from __future__ import annotations
 
 import copy
-from collections.abc import Mapping
+import io
+from collections.abc import Mapping, Sequence
 
+from decoupled_diloco.codecs import Payload
+from decoupled_diloco.outer import FragmentState
 from decoupled_diloco.storage.buffer_sets import BufferSet
+from decoupled_diloco.storage.fragment_log import FileId
 from decoupled_diloco.storage.snapshots import SnapshotName
+from decoupled_diloco.values.versions import Version
 from synchronizer_server.core.records import RoundRecord
-from synchronizer_server.merge.fragment_state import FragmentState
 from synchronizer_server.store.base import (
+    NO_ENTRIES,
+    Entries,
     RunDescription,
     check_begin,
     check_commit,
     check_install,
     snapshot_missing,
 )
+from synchronizer_server.store.logs import CHECKPOINT_EVERY, Background, Cut, Logs, at_once
 from synchronizer_server.store.manifest import Manifest
 
 
-class MemoryStore:
-    """A ``RoundStore`` that lives as long as the object: keep it across a simulated restart."""
+class MemoryFiles:
+    """`Files` in a dictionary.
+
+    Attributes:
+        contents: the bytes of every file.
+    """
 
     def __init__(self) -> None:
+        self.contents: dict[FileId, bytes] = {}
+
+    def open(self, file: FileId) -> io.BytesIO:
+        """See `Files.open`."""
+        if file not in self.contents:
+            raise FileNotFoundError(file.name)
+        return io.BytesIO(self.contents[file])
+
+    def write(self, file: FileId, parts: Sequence[Payload], *, sync: bool) -> None:
+        """See `Files.write`."""
+        self.contents[file] = b"".join(parts)
+
+
+class MemoryStore:
+    """A ``RoundStore`` that lives as long as the object: keep it across a simulated restart.
+
+    Args:
+        files: holds the checkpoints and log entries.
+        background, checkpoint_every, num_retained: as for `Logs`.
+    """
+
+    def __init__(
+        self,
+        files: MemoryFiles | None = None,
+        *,
+        background: Background = at_once,
+        checkpoint_every: int = CHECKPOINT_EVERY,
+        num_retained: int = 4,
+    ) -> None:
+        self._files = files or MemoryFiles()
+        self._logs = Logs(self._files, background, checkpoint_every, num_retained)
         self._run: RunDescription | None = None
         self._highest_term = 0
         self._term: int | None = None
-        self._tip: RoundRecord | None = None
-        self._fragments: dict[int, FragmentState] = {}
-        self._pinned: dict[SnapshotName, tuple[RoundRecord, dict[int, FragmentState]]] = {}
+        self._newest: Cut | None = None
+        self._pinned: dict[SnapshotName, tuple[Cut, BufferSet | None]] = {}
         self._manifests: dict[SnapshotName, Manifest] = {}
-        self._gone_back: tuple[RoundRecord, dict[int, FragmentState]] | None = None
+        self._restored: SnapshotName | None = None
         self._buffers: BufferSet | None = None
-        self._pinned_buffers: dict[SnapshotName, BufferSet | None] = {}
+
+    @property
+    def _tip(self) -> RoundRecord | None:
+        return None if self._newest is None else self._newest.record
 
     def read_run(self) -> RunDescription | None:
         """See ``RoundStore.read_run``."""
@@ -52,22 +96,28 @@ class MemoryStore:
 
     def load(self) -> tuple[RoundRecord, dict[int, FragmentState]] | None:
         """See ``RoundStore.load``. Ends the term that was current, as a restart does."""
-        self._term = self._gone_back = None
-        if self._tip is None:
+        self._term = self._restored = None
+        if self._newest is None:
             return None
-        return self._tip, {p: tensors.clone() for p, tensors in self._fragments.items()}
+        self._logs.start(self._newest.record, self._newest.logs)
+        return _loaded(self._newest)
+
+    def cut(self) -> Cut:
+        """See ``RoundStore.cut``."""
+        return self._logs.cut()
+
+    def state_at(self, fragment: int, version: Version) -> FragmentState:
+        """See ``RoundStore.state_at``."""
+        return self._logs.state_at(fragment, version)
 
     def begin_term(self, term: int, record: RoundRecord | None = None) -> None:
         """See ``RoundStore.begin_term``."""
-        tip = self._tip if self._gone_back is None else self._gone_back[0]
+        tip = self._tip if self._restored is None else self._pinned[self._restored][0].record
         check_begin(term, record, tip=tip, highest_term=self._highest_term)
-        if self._gone_back is not None:
-            self._tip, fragments = self._gone_back
-            self._fragments = {p: tensors.clone() for p, tensors in fragments.items()}
-            self._buffers = self._pinned_buffers[
-                SnapshotName(self._tip.term, self._tip.global_step)
-            ]
-            self._gone_back = None
+        if self._restored is not None:
+            self._newest, self._buffers = self._pinned[self._restored]
+            self._logs.start(self._newest.record, self._newest.logs)
+            self._restored = None
         for name in [name for name in self._pinned if name not in self._manifests]:
             self.drop_snapshot(name)
         self._term = term
@@ -76,16 +126,25 @@ class MemoryStore:
             self.commit(record, {})
 
     def commit(
-        self, record: RoundRecord, fragments: Mapping[int, FragmentState], *, force: bool = False
+        self,
+        record: RoundRecord,
+        fragments: Mapping[int, FragmentState],
+        entries: Entries = NO_ENTRIES,
+        *,
+        force: bool = False,
     ) -> None:
         """See ``RoundStore.commit``; there is nothing to force."""
         del force
         assert self._run is not None, "open_run comes before the first record"
         check_commit(record, fragments, term=self._term, tip=self._tip)
-        self._fragments.update({p: tensors.clone() for p, tensors in fragments.items()})
-        self._tip = record
+        self._write(record, fragments, entries)
 
-    def install(self, record: RoundRecord, fragments: Mapping[int, FragmentState]) -> None:
+    def install(
+        self,
+        record: RoundRecord,
+        fragments: Mapping[int, FragmentState],
+        entries: Entries = NO_ENTRIES,
+    ) -> None:
         """See ``RoundStore.install``."""
         assert self._run is not None, "open_run comes before the first record"
         changed = check_install(record, fragments, tip=self._tip, highest_term=self._highest_term)
@@ -93,8 +152,17 @@ class MemoryStore:
         if changed is None:
             return
         self._highest_term = record.term
-        self._fragments.update({p: tensors.clone() for p, tensors in changed.items()})
-        self._tip = record
+        self._write(record, changed, entries)
+
+    def _write(
+        self, record: RoundRecord, fragments: Mapping[int, FragmentState], entries: Entries
+    ) -> None:
+        logs = self._logs.write(record, fragments, entries, sync=True)
+        self._logs.committed(record, logs, fragments)
+        self._newest = self._logs.cut()
+        self._logs.created.clear()
+        for file in self._files.contents.keys() - self._logs.needed():
+            del self._files.contents[file]
 
     def flush(self) -> None:
         """See ``RoundStore.flush``."""
@@ -107,13 +175,9 @@ class MemoryStore:
         """See ``RoundStore.keep_buffers``."""
         self._buffers = buffers
 
-    def pin(self, name: SnapshotName) -> None:
+    def pin(self, cut: Cut) -> None:
         """See ``RoundStore.pin``."""
-        assert self._tip is not None, "a cut is a committed round"
-        assert (self._tip.term, self._tip.global_step) == (name.term, name.global_step), name
-        fragments = {p: tensors.clone() for p, tensors in self._fragments.items()}
-        self._pinned[name] = (self._tip, fragments)
-        self._pinned_buffers[name] = self._buffers
+        self._pinned[SnapshotName(cut.record.term, cut.record.global_step)] = (cut, self._buffers)
 
     def keep_snapshot(self, manifest: Manifest, keep: int) -> None:
         """See ``RoundStore.keep_snapshot``."""
@@ -126,7 +190,6 @@ class MemoryStore:
     def drop_snapshot(self, name: SnapshotName) -> None:
         """See ``RoundStore.drop_snapshot``."""
         self._pinned.pop(name, None)
-        self._pinned_buffers.pop(name, None)
         self._manifests.pop(name, None)
 
     def snapshots(self) -> list[Manifest]:
@@ -137,11 +200,13 @@ class MemoryStore:
         """See ``RoundStore.restore_snapshot``."""
         if name not in self._manifests:
             raise snapshot_missing(name, self.snapshots())
-        self._term = None
-        record, fragments = self._pinned[name]
-        self._gone_back = (record, fragments)
-        return record, {p: tensors.clone() for p, tensors in fragments.items()}
+        self._term, self._restored = None, name
+        return _loaded(self._pinned[name][0])
 
     def close(self) -> None:
         """See ``RoundStore.close``."""
         self._term = None
+
+
+def _loaded(cut: Cut) -> tuple[RoundRecord, dict[int, FragmentState]]:
+    return cut.record, {fragment: cut.state(fragment) for fragment in range(len(cut.logs))}

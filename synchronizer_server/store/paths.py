@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
 
 from decoupled_diloco.storage import store_format as names
-from synchronizer_server.store.envelope import FileRef
+from decoupled_diloco.storage.fragment_log import FileId
 from synchronizer_server.store.files import TEMPORARY_SUFFIX, storage_errors
 
 SNAPSHOTS: Final = "snapshots"
@@ -49,13 +50,9 @@ class StorePaths:
         """File of a round record."""
         return self.term(term) / names.record_name(global_step)
 
-    def fragment(self, fragment: int, term: int, global_step: int) -> Path:
-        """File of one version of a fragment."""
-        return self.term(term) / names.fragment_name(fragment, global_step)
-
-    def file_of(self, fragment: int, ref: FileRef) -> Path:
-        """File that a record names for a fragment."""
-        return self.fragment(fragment, ref.term, ref.global_step)
+    def file(self, file: FileId) -> Path:
+        """Path of a checkpoint or a log entry."""
+        return self.term(file.term) / file.name
 
     def terms(self) -> list[tuple[int, Path]]:
         """Terms that have a directory, ascending."""
@@ -75,12 +72,12 @@ class StorePaths:
         )
 
     def fragments(self) -> list[tuple[int, Path]]:
-        """Global step and path of every fragment's file."""
+        """Global step and path of every checkpoint and log entry."""
         return [
             (int(match[2]), path)
             for _, directory in self.terms()
             for path in listing(directory)
-            if (match := names.FRAGMENT_NAME.fullmatch(path.name)) is not None
+            if (match := _match_fragment_file(path.name)) is not None
         ]
 
     def temporary(self) -> Iterator[Path]:
@@ -110,8 +107,9 @@ def listing(directory: Path) -> list[Path]:
         return sorted(directory.iterdir())
 
 
+def _match_fragment_file(name: str) -> re.Match[str] | None:
+    return names.FRAGMENT_NAME.fullmatch(name) or names.ENTRY_NAME.fullmatch(name)
+
+
 def _is_content(name: str) -> bool:
-    return (
-        names.RECORD_NAME.fullmatch(name) is not None
-        or names.FRAGMENT_NAME.fullmatch(name) is not None
-    )
+    return bool(names.RECORD_NAME.fullmatch(name) or _match_fragment_file(name))

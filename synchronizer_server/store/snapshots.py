@@ -1,7 +1,8 @@
 """Snapshots on disk: hard links to a record's files, and a manifest that is written last.
 
     PATH/snapshots/TERM.STEP/round-0000000123.json            the record of the cut
-    PATH/snapshots/TERM.STEP/fragment-0003-0000000123.safetensors
+    PATH/snapshots/TERM.STEP/fragment-0003-0000000099.safetensors
+    PATH/snapshots/TERM.STEP/gradient-0003-0000000123.bin
     PATH/snapshots/TERM.STEP/run.json                         the run's description
     PATH/snapshots/TERM.STEP/buffers.bin                      the model's buffers, if it has any
     PATH/snapshots/TERM.STEP/LEARNER.safetensors              checkpoints of learners on this disk
@@ -23,15 +24,17 @@ from typing import Final
 
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
 from decoupled_diloco.fault_points import FaultPoint, reach
+from decoupled_diloco.outer import FragmentState
+from decoupled_diloco.storage.fragment_log import FileId
 from decoupled_diloco.storage.snapshots import MANIFEST, SnapshotName
-from decoupled_diloco.storage.store_format import BUFFERS_FILE, RUN_FILE
-from synchronizer_server.merge.fragment_state import FragmentState
+from decoupled_diloco.storage.store_format import BUFFERS_FILE, RUN_FILE, record_name
 from synchronizer_server.store.base import snapshot_missing
 from synchronizer_server.store.envelope import (
     Envelope,
     decode_manifest,
     decode_record,
     encode_manifest,
+    encode_record,
 )
 from synchronizer_server.store.files import (
     make_directory,
@@ -39,6 +42,7 @@ from synchronizer_server.store.files import (
     storage_errors,
     sync_path,
     write_atomic,
+    write_blocks,
 )
 from synchronizer_server.store.lineage import read_fragments
 from synchronizer_server.store.manifest import Manifest
@@ -46,6 +50,7 @@ from synchronizer_server.store.paths import StorePaths, listing
 
 logger = logging.getLogger(__name__)
 
+_COPY_BYTES: Final = 1 << 22
 _NO_LINKS: Final = frozenset(
     {errno.EXDEV, errno.EPERM, errno.EMLINK, errno.ENOSYS, errno.EOPNOTSUPP}
 )
@@ -70,13 +75,15 @@ class DiskSnapshots:
         """
         directory = self._directory(name)
         make_directory(directory)
-        for source, target in self._files(directory, envelope):
-            _link(source, target)
+        # First, because the buffers may be replaced while the fragments are copied.
+        if self._paths.buffers.exists():
+            _link(self._paths.buffers, directory / BUFFERS_FILE)
+        for file in _files_of(envelope):
+            _link(self._paths.file(file), directory / file.name)
             reach(FaultPoint.MID_SNAPSHOT)
         # With the run's description, a snapshot can be exported without its store.
         _link(self._paths.run, directory / RUN_FILE)
-        if self._paths.buffers.exists():
-            _link(self._paths.buffers, directory / BUFFERS_FILE)
+        write_atomic(directory / record_name(name.global_step), encode_record(envelope), sync=True)
         sync_path(directory)
 
     def keep(self, manifest: Manifest, keep: int) -> None:
@@ -146,7 +153,7 @@ class DiskSnapshots:
         if name not in {manifest.name for manifest in complete}:
             raise snapshot_missing(name, complete)
         directory = self._directory(name)
-        path = directory / self._paths.record(name.term, name.global_step).name
+        path = directory / record_name(name.global_step)
         try:
             envelope = decode_record(read_if_exists(path) or b"")
             record = envelope.record
@@ -156,9 +163,7 @@ class DiskSnapshots:
                 raise DilocoError(
                     Reason.STORE_CORRUPT, f"{path} holds a record that does not match its name"
                 )
-            return envelope, read_fragments(
-                envelope, path, lambda p, ref: directory / self._paths.file_of(p, ref).name
-            )
+            return envelope, read_fragments(envelope, path, lambda file: directory / file.name)
         except DilocoError as error:
             raise DilocoError(
                 error.reason,
@@ -177,10 +182,11 @@ class DiskSnapshots:
             DilocoError: ``DISK_FULL`` or ``STORAGE_FAILED``.
         """
         directory = self._directory(name)
-        touched = set()
-        for p, ref in enumerate(envelope.files):
-            target = self._paths.file_of(p, ref)
-            make_directory(target.parent)
+        touched: set[Path] = set()
+        for file in _files_of(envelope):
+            target = self._paths.file(file)
+            if target.parent not in touched:
+                make_directory(target.parent)
             _link(directory / target.name, target)
             touched.add(target.parent)
         for parent in sorted(touched):
@@ -188,14 +194,6 @@ class DiskSnapshots:
 
     def _directory(self, name: SnapshotName) -> Path:
         return self._paths.snapshots / str(name)
-
-    def _files(self, directory: Path, envelope: Envelope) -> Iterator[tuple[Path, Path]]:
-        """Where the files of a record are, and where they are to be."""
-        record = envelope.record
-        sources = [self._paths.file_of(p, ref) for p, ref in enumerate(envelope.files)]
-        sources.append(self._paths.record(record.term, record.global_step))
-        for source in sources:
-            yield source, directory / source.name
 
     def _names(self) -> list[SnapshotName]:
         """Names of all that is there, complete or not, oldest first."""
@@ -215,6 +213,10 @@ class DiskSnapshots:
                 logger.warning("snapshot %s could not be removed yet: %s", name, error.message)
 
 
+def _files_of(envelope: Envelope) -> Iterator[FileId]:
+    return (file for log in envelope.logs for file in log.files)
+
+
 def _link(source: Path, target: Path) -> None:
     """Gives a file a second name, durably; what has that name already is replaced."""
     with storage_errors(target):
@@ -227,4 +229,5 @@ def _link(source: Path, target: Path) -> None:
         except OSError as error:
             if error.errno not in _NO_LINKS:
                 raise
-            write_atomic(target, source.read_bytes(), sync=True)
+            with source.open("rb") as file:
+                write_blocks(target, iter(lambda: file.read(_COPY_BYTES), b""), sync=True)

@@ -34,6 +34,7 @@ def term_record(state: CoreState) -> TapeRecord:
         norm_bound_follows=state.norm_bound_follows,
         recovery_by_progress=state.recovery_by_progress,
         deadlines_by_progress=state.deadlines_by_progress,
+        logs_gradients=True,
     )
     return TapeRecord(at=state.now, term=term)
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from decoupled_diloco.codecs import bf16, blockwise, fp32  # noqa: F401  (each registers its codecs)
 from decoupled_diloco.codecs.base import (
     AUTO,
     AUTO_CODECS,
@@ -12,7 +11,6 @@ from decoupled_diloco.codecs.base import (
     codec_in_force,
     codec_names,
     get_codec,
-    register,
 )
 from decoupled_diloco.codecs.chunks import (
     CHUNK_BYTES,
@@ -38,5 +36,4 @@ __all__ = [
     "get_codec",
     "iter_chunks",
     "payload_digest",
-    "register",
 ]

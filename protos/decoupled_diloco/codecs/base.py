@@ -1,16 +1,15 @@
-"""The codec interface and the registry of codecs."""
+"""The codecs and their names."""
 
 from __future__ import annotations
 
 import difflib
 import re
-import sys
-from typing import Final, Protocol
+from dataclasses import dataclass
+from typing import Final
 
-import torch
-
-from decoupled_diloco.codecs.slabs import LazyVector, Vector
+from decoupled_diloco.codecs import zstd
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
+from decoupled_diloco.kernels import Coded, Floats, Format, Kind, Sum, Vector
 from decoupled_diloco.settings import RunSettings
 
 Payload = bytes | memoryview
@@ -25,47 +24,91 @@ DEFAULT_BLOCK_SIZE: Final = 128
 """Elements per scale of a blockwise codec, unless its name gives a size, as in ``int4/32``."""
 
 
-class Codec(Protocol):
-    """Turns a fragment's fp32 vector into a payload and back. Stateless, safe in any thread."""
+@dataclass(frozen=True, slots=True)
+class Codec:
+    """Turns a fragment's fp32 vector into a payload and back. Safe in any thread.
+
+    Values are rounded to nearest. A blockwise codec is symmetric, with the largest magnitude of
+    each block as its scale, and decodes a block with NaN or infinity to nothing finite.
+
+    Attributes:
+        format: how the elements are represented.
+        is_packed: whether the payload may be compressed further, without loss.
+    """
+
+    format: Format
+    is_packed: bool = False
 
     @property
     def name(self) -> str:
-        """Name in settings and messages."""
+        """Its name in settings and messages, such as ``bf16`` or ``int4/32+zstd``."""
+        kind, block = self.format
+        size = "" if block in (0, DEFAULT_BLOCK_SIZE) else f"/{block}"
+        return kind.name.lower() + size + "+zstd" * self.is_packed
 
-    def encode(self, vector: Vector) -> Payload:
-        """Encodes ``vector`` (fp32, one dimension, contiguous, CPU).
+    def encode(
+        self, vector: Vector | Sum, *, residual: Floats | None = None, compress: bool = True
+    ) -> Payload:
+        """Returns the payload of a vector of n elements, which shares no memory with it.
 
-        The payload shares no memory with ``vector``.
+        Args:
+            vector: what to encode.
+            residual: fp32 [n] that receives ``vector - decode(payload)``.
+            compress: see `pack`.
         """
+        values = vector if isinstance(vector, Sum) else Sum(vector)
+        return self.pack(values.encode(self.format, residual), len(values), compress=compress)
 
-    def decode(self, payload: Payload, num_elements: int) -> torch.Tensor:
-        """Decodes a payload from anywhere into a fresh, writable fp32 vector of ``num_elements``.
+    def pack(self, plain: memoryview, num_elements: int, *, compress: bool = True) -> Payload:
+        """Returns the payload for scales and codes that are already in `format`.
 
-        The result is not scaled or added to anything; the caller applies it in a separate add.
+        Without ``compress``, a packed codec skips zstd. The payload decodes to the same values.
+        """
+        if not self.is_packed:
+            return plain
+        return zstd.pack(Coded.of(self.format, num_elements, plain), compress=compress)
+
+    def view(self, payload: Payload, num_elements: int) -> Coded:
+        """Validates an untrusted payload and returns its vector, which keeps the payload alive.
 
         Raises:
             DilocoError: ``CODEC_MISMATCH`` where the size does not fit the codec, ``CORRUPT`` where
                 the contents do not. Nothing else, whatever the bytes.
         """
+        low, high = self.payload_bounds(num_elements)
+        if not low <= len(payload) <= high:
+            expected = f"{low}" if low == high else f"{low} to {high}"
+            raise DilocoError(
+                Reason.CODEC_MISMATCH,
+                f"payload of {len(payload)} bytes does not fit codec {self.name}: {num_elements} "
+                f"elements take {expected} bytes; check that both ends use one codec",
+                codec=self.name,
+                num_bytes=len(payload),
+                num_elements=num_elements,
+            )
+        if self.is_packed:
+            return zstd.unpack(self.format, num_elements, memoryview(payload), self.name)
+        return Coded.of(self.format, num_elements, memoryview(payload))
 
-    def view(self, payload: Payload, num_elements: int) -> LazyVector:
-        """Returns the same bits as `decode`, but decodes lazily on read. Keeps the payload alive.
-
-        Raises:
-            DilocoError: as `decode`, and at once: reading never fails.
-        """
+    def decode(self, payload: Payload, num_elements: int) -> Floats:
+        """Returns the vector of a payload as a new fp32 [n]. Raises as `view`."""
+        return Sum(self.view(payload, num_elements)).dense()
 
     def payload_bounds(self, num_elements: int) -> tuple[int, int]:
-        """Least and greatest payload size in bytes for a vector of ``num_elements``."""
+        """Returns the least and the greatest size of a payload, in bytes."""
+        if self.is_packed:
+            return zstd.payload_bounds(self.format, num_elements)
+        return (self.format.num_bytes(num_elements),) * 2
 
 
-_CODECS: Final[dict[str, Codec]] = {}
-
-
-def register(codec: Codec) -> None:
-    """Registers a codec under its name, which must be new."""
-    assert codec.name not in _CODECS, f"codec {codec.name} is registered twice"
-    _CODECS[codec.name] = codec
+_FORMATS: Final = (
+    Format(Kind.FP32),
+    Format(Kind.BF16),
+    *(Format(kind, size) for kind in (Kind.INT8, Kind.INT4, Kind.E3M0) for size in BLOCK_SIZES),
+)
+_CODECS: Final = {
+    codec.name: codec for x in _FORMATS for codec in (Codec(x), Codec(x, is_packed=True))
+}
 
 
 def codec_names() -> tuple[str, ...]:
@@ -109,52 +152,3 @@ def codec_in_force(setting: str, chosen: str = "") -> str:
     if setting != AUTO:
         return setting
     return chosen if chosen in AUTO_CODECS else AUTO_CODECS[0]
-
-
-def check_vector(vector: Vector) -> None:
-    """Asserts the preconditions of ``encode``."""
-    if isinstance(vector, LazyVector):
-        return
-    assert vector.dtype == torch.float32, vector.dtype
-    assert vector.dim() == 1, vector.shape
-    assert vector.is_contiguous(), "a vector to encode is contiguous"
-    assert vector.device.type == "cpu", vector.device
-
-
-def check_size(codec: Codec, payload: Payload, num_elements: int) -> None:
-    """Refuses a payload whose size the codec cannot have made.
-
-    Raises:
-        DilocoError: ``CODEC_MISMATCH``.
-    """
-    low, high = codec.payload_bounds(num_elements)
-    if not low <= len(payload) <= high:
-        expected = f"{low}" if low == high else f"{low} to {high}"
-        raise DilocoError(
-            Reason.CODEC_MISMATCH,
-            f"payload of {len(payload)} bytes does not fit codec {codec.name}: "
-            f"{num_elements} elements take {expected} bytes; check that both ends use one codec",
-            codec=codec.name,
-            num_bytes=len(payload),
-            num_elements=num_elements,
-        )
-
-
-def bytes_of(tensor: torch.Tensor) -> memoryview:
-    """The memory of a contiguous vector as bytes, without a copy."""
-    # Vectors of no or one element may carry any stride, which view() would refuse.
-    return tensor.detach().as_strided(tensor.shape, (1,)).view(torch.uint8).numpy().data
-
-
-def tensor_from(payload: Payload, num_elements: int, dtype: torch.dtype) -> torch.Tensor:
-    """Copies a payload of exactly the right size into a tensor: torch has no read-only ones."""
-    if not num_elements:
-        return torch.empty(0, dtype=dtype)
-    return torch.frombuffer(bytearray(payload), dtype=dtype, count=num_elements)
-
-
-if sys.byteorder != "little":
-    raise DilocoError(
-        Reason.UNIMPLEMENTED,
-        "payloads and digests are little-endian and this machine is not; use another machine",
-    )

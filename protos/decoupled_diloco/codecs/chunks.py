@@ -9,6 +9,7 @@ from typing import Final, Protocol, TypeVar
 import numpy as np
 import xxhash
 
+from decoupled_diloco import memory
 from decoupled_diloco.codecs.base import Payload
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.protocol import UNNEGOTIATED
@@ -93,7 +94,7 @@ class Stager:
         if expected_bytes > max_bytes:
             raise _oversized(expected_bytes, max_bytes)
         # The buffer is not zeroed, because it is read only after every byte has been written.
-        self._buffer = np.empty(expected_bytes, dtype=np.uint8).data
+        self._buffer = memory.empty(expected_bytes, np.uint8).data
         self._digest = digest
         self._hash = xxhash.xxh3_128() if len(digest) == _XXH3_BYTES else hashlib.sha256()
         self._num_bytes = 0

@@ -1,12 +1,12 @@
-"""Lossless packing of a floating-point codec: byte planes, the one with the exponents by zstd.
+"""The lossless packing of the ``+zstd`` codecs.
 
-The payload is one kind byte (0: stored, 1: zstd frame), the low byte planes as they are (the
-mantissas are noise and do not shrink), and the high plane (sign and exponent) up to the end:
+Only one part of a payload shrinks: the codes of a blockwise format, or the byte plane with signs
+and exponents of a floating-point one. That part is stored as it is, or as one zstd frame:
 
-    kind | plane 0 (n bytes) | ... | plane width-2 (n bytes) | plane width-1, stored or one frame
+    blockwise:       scales | kind byte | codes
+    floating-point:  kind byte | low byte planes | high byte plane
 
-The high plane is stored where a frame would not be shorter. The frame states its contents' size,
-which must be n: so no payload makes more than ``width / (width - 1)`` times its own size.
+A frame must state the size that the part has, so no payload expands beyond its vector.
 """
 
 from __future__ import annotations
@@ -14,12 +14,12 @@ from __future__ import annotations
 from typing import Final
 
 import numpy as np
-import torch
 import zstandard
 
-from decoupled_diloco.codecs.base import Codec, Payload, check_size, check_vector
-from decoupled_diloco.codecs.slabs import LazyVector, Vector, dense, slabs_of
+from decoupled_diloco import memory
 from decoupled_diloco.errors import DilocoError, Reason
+from decoupled_diloco.kernels import Coded, Format
+from decoupled_diloco.kernels.formats import Buffers
 
 _STORED: Final = 0
 _FRAME: Final = 1
@@ -30,79 +30,86 @@ _PARAMETERS: Final = zstandard.ZstdCompressionParameters(
     strategy=zstandard.STRATEGY_FAST, min_match=7, hash_log=6, target_length=0
 )
 
-
-class PlanesZstd:
-    """Packs the payloads of ``inner``, whose elements take ``width`` bytes, high byte last."""
-
-    def __init__(self, inner: Codec, *, width: int) -> None:
-        self._inner = inner
-        self._width = width
-        self.name = f"{inner.name}+zstd"
-
-    def encode(self, vector: Vector) -> Payload:
-        """See ``Codec``."""
-        check_vector(vector)
-        planes = np.empty((self._width, vector.numel()), dtype=np.uint8)
-        for start, part in slabs_of(vector):
-            words = np.frombuffer(self._inner.encode(part), dtype=np.uint8)
-            planes[:, start : start + part.numel()] = words.reshape(-1, self._width).T
-        kind, high = pack(planes[-1].data)
-        return b"".join((kind, planes[:-1].ravel().data, high))
-
-    def decode(self, payload: Payload, num_elements: int) -> torch.Tensor:
-        """See ``Codec``."""
-        return dense(self.view(payload, num_elements))
-
-    def view(self, payload: Payload, num_elements: int) -> LazyVector:
-        """See ``Codec``."""
-        check_size(self, payload, num_elements)
-        view = memoryview(payload)
-        low_end = 1 + (self._width - 1) * num_elements
-        high = unpack(view[0], view[low_end:], num_elements, self.name)
-        low = np.frombuffer(view[1:low_end], dtype=np.uint8).reshape(self._width - 1, num_elements)
-        planes = [*low, np.frombuffer(high, dtype=np.uint8)]
-
-        def fill(start: int, out: torch.Tensor) -> None:
-            count = out.numel()
-            words = np.stack([plane[start : start + count] for plane in planes], axis=1)
-            self._inner.view(words.ravel().data, count).fill(0, out)
-
-        return LazyVector(num_elements, fill)
-
-    def payload_bounds(self, num_elements: int) -> tuple[int, int]:
-        """See ``Codec``."""
-        least_high = min(num_elements, 1)
-        return 1 + (self._width - 1) * num_elements + least_high, 1 + self._width * num_elements
+_BREAK_EVEN_BYTES_PER_S: Final = {True: 60e6, False: 250e6}
+"""By whether a format is blockwise, the speed of a link at which zstd saves what it costs."""
 
 
-def pack(plane: memoryview) -> tuple[bytes, Payload]:
-    """The kind byte and one zstd frame, or the plane itself where a frame would not be shorter."""
-    # A compressor belongs to one thread at a time; making one costs microseconds.
-    frame = zstandard.ZstdCompressor(compression_params=_PARAMETERS).compress(plane)
-    return (bytes([_FRAME]), frame) if len(frame) < len(plane) else (bytes([_STORED]), plane)
+def saves_time(layout: Format, byte_s: float | None) -> bool:
+    """Whether compression pays on a link that takes ``byte_s`` seconds per byte (None: unknown)."""
+    return byte_s is None or byte_s * _BREAK_EVEN_BYTES_PER_S[layout.block > 0] > 1
 
 
-def unpack(kind: int, packed: memoryview, num_bytes: int, codec: str) -> Payload:
-    """Undoes `pack`: a plane of exactly ``num_bytes``.
+def payload_bounds(layout: Format, num_elements: int) -> tuple[int, int]:
+    """Returns the least and the greatest size of a payload, in bytes."""
+    most = 1 + layout.num_bytes(num_elements)
+    if layout.block:
+        return 1 + layout.scale_bytes(num_elements), most
+    return most - max(num_elements - 1, 0), most
+
+
+def pack(vector: Coded, *, compress: bool) -> memoryview:
+    """Returns the payload of a vector. It is stored if a frame would not be shorter."""
+    kind, block, scales, codes = vector.buffers
+    if block:
+        return _join(scales, *_pack_part(codes, compress=compress))
+    planes = np.frombuffer(codes, dtype=np.uint8).reshape(-1, kind.bits // 8).T.copy()
+    mark, high = _pack_part(planes[-1].data, compress=compress)
+    return _join(mark, planes[:-1].ravel().data, high)
+
+
+def unpack(layout: Format, num_elements: int, payload: memoryview, codec: str) -> Coded:
+    """Undoes `pack` for a payload whose size is within `payload_bounds`.
 
     Raises:
-        DilocoError: ``CORRUPT``, naming ``codec``, for anything else.
+        DilocoError: ``CORRUPT``, naming ``codec``.
     """
-    if kind == _STORED and len(packed) == num_bytes:
+    if layout.block:
+        at, num_bytes = layout.scale_bytes(num_elements), layout.code_bytes(num_elements)
+        codes = _unpack_part(payload[at], payload[at + 1 :], num_bytes, codec)
+        return Coded(num_elements, Buffers(*layout, payload[:at], codes))
+    width = layout.kind.bits // 8
+    at = 1 + (width - 1) * num_elements
+    high = _unpack_part(payload[0], payload[at:], num_elements, codec)
+    words = memory.empty(width * num_elements, np.uint8)
+    low = np.frombuffer(payload[1:at], dtype=np.uint8).reshape(width - 1, num_elements)
+    for number, plane in enumerate((*low, np.frombuffer(high, dtype=np.uint8))):
+        words[number::width] = plane
+    return Coded.of(layout, num_elements, words.data)
+
+
+def _join(*parts: bytes | memoryview) -> memoryview:
+    """Concatenates into recycled memory, without holding the GIL."""
+    whole = memory.empty(sum(map(len, parts)), np.uint8)
+    np.concatenate([np.frombuffer(part, dtype=np.uint8) for part in parts], out=whole)
+    return whole.data.toreadonly()
+
+
+def _pack_part(part: memoryview, *, compress: bool) -> tuple[bytes, bytes | memoryview]:
+    if compress:
+        # A compressor belongs to one thread at a time; making one costs microseconds.
+        frame = zstandard.ZstdCompressor(compression_params=_PARAMETERS).compress(part)
+        if len(frame) < len(part):
+            return bytes([_FRAME]), frame
+    return bytes([_STORED]), part
+
+
+def _unpack_part(mark: int, packed: memoryview, num_bytes: int, codec: str) -> memoryview:
+    if mark == _STORED and len(packed) == num_bytes:
         return packed
-    if kind != _FRAME or len(packed) >= num_bytes:
-        raise _corrupt(codec, f"kind byte {kind} with a plane of {len(packed)} bytes")
+    if mark != _FRAME or len(packed) >= num_bytes:
+        raise _corrupt(codec, f"kind byte {mark} with a plane of {len(packed)} bytes")
     try:
         # Before anything is allocated: decompress() trusts the size that the frame states.
         stated = zstandard.get_frame_parameters(packed).content_size
         if stated != num_bytes:
             raise _corrupt(codec, f"a frame of {stated} bytes instead of {num_bytes}")
         # It refuses a frame that holds more or less than it states.
-        return zstandard.ZstdDecompressor().decompress(
+        part = zstandard.ZstdDecompressor().decompress(
             packed, max_output_size=num_bytes, allow_extra_data=False
         )
     except zstandard.ZstdError as error:
         raise _corrupt(codec, f"zstd failed: {error}") from error
+    return memoryview(part)
 
 
 def _corrupt(codec: str, what: str) -> DilocoError:

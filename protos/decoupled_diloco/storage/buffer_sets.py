@@ -6,13 +6,13 @@ Buffers are not merged and are not part of the layout. The run keeps one learner
 from __future__ import annotations
 
 import json
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
-from typing import Final, Self
+from typing import Any, Final, Self
 
+import numpy as np
 import safetensors
-import safetensors.torch
-import torch
+from numpy.typing import NDArray
 
 from decoupled_diloco.codecs import Stager, chunk_messages
 from decoupled_diloco.errors import DilocoError, Reason
@@ -23,6 +23,21 @@ from decoupled_diloco.values.versions import DIGEST_BYTES, digest_of
 
 MAX_PAYLOAD_BYTES: Final = 256 << 20
 """Largest set, names included."""
+
+FloatArrays = Mapping[str, NDArray[Any]]
+"""By name, the buffers that can hold NaN or infinity."""
+
+_DTYPES: Final = {
+    "BOOL": "u1", "U8": "u1", "I8": "i1", "U16": "<u2", "I16": "<i2", "U32": "<u4", "I32": "<i4",
+    "U64": "<u8", "I64": "<i8", "F16": "<f2", "F32": "<f4", "F64": "<f8", "C64": "<c8",
+}  # fmt: skip
+_NAN_BYTES: Final = {
+    "F8_E4M3": (0x7F, 0xFF),
+    "F8_E4M3FNUZ": (0x80,),
+    "F8_E5M2FNUZ": (0x80,),
+    "F8_E8M0": (0xFF,),
+}
+"""The codes for NaN of the 8-bit floats that have no infinity."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -39,15 +54,6 @@ class BufferSet:
     payload: bytes = field(repr=False)
     digest: bytes
 
-    @classmethod
-    def of(
-        cls, tensors: Mapping[str, torch.Tensor], global_step: int, omitted: Sequence[str] = ()
-    ) -> Self:
-        """Encodes contiguous CPU tensors; ``omitted`` names the buffers that were left out."""
-        metadata = {"omitted": json.dumps(list(omitted))} if omitted else None
-        payload = safetensors.torch.save(dict(tensors), metadata)
-        return cls(global_step=global_step, payload=payload, digest=digest_of(payload))
-
     def header(self) -> buffers_pb2.BufferHeader:
         """The message that announces it."""
         return buffers_pb2.BufferHeader(
@@ -59,27 +65,35 @@ class BufferSet:
         yield buffers_pb2.FetchBuffersResponse(header=self.header())
         yield from chunk_messages(buffers_pb2.FetchBuffersResponse, self.payload)
 
-    def decode(self) -> tuple[dict[str, torch.Tensor], tuple[str, ...]]:
-        """Returns the tensors by name, and the names of the buffers that were left out.
+    def omitted(self) -> tuple[str, ...]:
+        """Returns the names of the buffers that were left out.
 
         Raises:
             DilocoError: MALFORMED.
         """
         try:
-            tensors = safetensors.torch.load(self.payload)
             header = json.loads(self.payload[8 : 8 + int.from_bytes(self.payload[:8], "little")])
-            omitted = json.loads((header.get("__metadata__") or {}).get("omitted", "[]"))
-            return tensors, tuple(map(str, omitted))
-        except (
-            safetensors.SafetensorError,
-            ValueError,
-            KeyError,
-            TypeError,
-            RuntimeError,
-        ) as error:
-            raise DilocoError(
-                Reason.MALFORMED, f"the buffers are not valid safetensors ({str(error)[:200]})"
-            ) from error
+            names = json.loads((header.get("__metadata__") or {}).get("omitted", "[]"))
+            return tuple(map(str, names))
+        except (ValueError, TypeError, AttributeError, RecursionError) as error:
+            raise not_safetensors(error) from error
+
+    def float_arrays(self) -> FloatArrays:
+        """Validates the payload without PyTorch, and returns its input for `newly_non_finite`.
+
+        Raises:
+            DilocoError: MALFORMED.
+        """
+        self.omitted()
+        try:
+            tensors = safetensors.deserialize(self.payload)  # type: ignore[no-untyped-call]
+            arrays = {
+                name: _array_of(tensor["dtype"], tensor["data"]).reshape(tensor["shape"])
+                for name, tensor in tensors
+            }
+        except (safetensors.SafetensorError, ValueError, KeyError, OverflowError) as error:
+            raise not_safetensors(error) from error
+        return {name: array for name, array in arrays.items() if array.dtype.kind in "fc"}
 
     def file_parts(self) -> tuple[bytes, bytes]:
         """The contents of its file in a store: a sealed line of JSON, then the payload."""
@@ -139,32 +153,38 @@ class BufferReceiver:
         return BufferSet(global_step=header.global_step, payload=payload, digest=header.digest)
 
 
-def newly_non_finite(
-    tensors: Mapping[str, torch.Tensor], before: Mapping[str, torch.Tensor]
-) -> list[str]:
-    """Names of the tensors with NaN or infinity in a place where ``before`` has a finite value.
+def not_safetensors(error: Exception) -> DilocoError:
+    """Returns the error for a payload that cannot be decoded."""
+    return DilocoError(
+        Reason.MALFORMED, f"the buffers are not valid safetensors ({str(error)[:200]})"
+    )
 
-    A mask that has always held ``-inf`` is not among them. For a tensor without a predecessor of
+
+def _array_of(dtype: str, data: bytes) -> NDArray[Any]:
+    """Returns an array that has NaN and infinity where the tensor has them."""
+    if dtype in _NAN_BYTES:
+        is_nan = np.isin(np.frombuffer(data, dtype="u1"), _NAN_BYTES[dtype])
+        return np.where(is_nan, np.float16("nan"), np.float16(0))
+    if dtype == "F8_E5M2":  # the upper half of an fp16
+        return (np.frombuffer(data, dtype="u1").astype("<u2") << 8).view("<f2")
+    if dtype == "BF16":  # the upper half of an fp32
+        return (np.frombuffer(data, dtype="<u2").astype("<u4") << 16).view("<f4")
+    return np.frombuffer(data, dtype=_DTYPES[dtype])
+
+
+def newly_non_finite(arrays: FloatArrays, before: FloatArrays) -> list[str]:
+    """Names of the buffers with NaN or infinity in a place where ``before`` has a finite value.
+
+    A mask that has always held ``-inf`` is not among them. For a buffer without a predecessor of
     the same shape, only NaN counts.
     """
     found = []
-    for name, tensor in tensors.items():
-        if not (tensor.is_floating_point() or tensor.is_complex()):
-            continue
-        values = _comparable(tensor)
-        is_finite = values.isfinite()
+    for name, values in arrays.items():
+        is_finite = np.isfinite(values)
         if is_finite.all():
             continue
         old = before.get(name)
-        if old is None or old.shape != tensor.shape:
-            is_new = values.isnan()
-        else:
-            is_new = ~is_finite & _comparable(old).isfinite()
-        if is_new.any():
+        is_alike = old is not None and old.shape == values.shape
+        if (~is_finite & np.isfinite(before[name]) if is_alike else np.isnan(values)).any():
             found.append(name)
     return found
-
-
-def _comparable(tensor: torch.Tensor) -> torch.Tensor:
-    """``isfinite`` is not implemented for the 8-bit floats."""
-    return tensor.float() if tensor.element_size() == 1 else tensor

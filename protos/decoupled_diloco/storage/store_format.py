@@ -12,7 +12,12 @@ from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.layout import Role, TensorSpec
 
 STORE_FORMAT: Final = 1
-"""Version of the layout on disk; another number is refused."""
+"""Format of the run's description, the buffers and manifests, and of record files without logs."""
+
+LOG_FORMAT: Final = 2
+"""Format of log entries, and of the record files that can name them."""
+
+RECORD_FORMATS: Final = (STORE_FORMAT, LOG_FORMAT)
 
 RUN_FILE: Final = "run.json"
 BUFFERS_FILE: Final = "buffers.bin"
@@ -20,6 +25,7 @@ BUFFERS_FILE: Final = "buffers.bin"
 TERM_NAME: Final = re.compile(r"term-(\d{8,18})")
 RECORD_NAME: Final = re.compile(r"round-(\d{10,18})\.json")
 FRAGMENT_NAME: Final = re.compile(r"fragment-(\d{4,18})-(\d{10,18})\.safetensors")
+ENTRY_NAME: Final = re.compile(r"gradient-(\d{4,18})-(\d{10,18})\.bin")
 
 
 def group_name(group: int) -> str:
@@ -38,8 +44,13 @@ def record_name(global_step: int) -> str:
 
 
 def fragment_name(fragment: int, global_step: int) -> str:
-    """Name of the file of one version of a fragment."""
+    """Name of a fragment's checkpoint."""
     return f"fragment-{fragment:04d}-{global_step:010d}.safetensors"
+
+
+def entry_name(fragment: int, global_step: int) -> str:
+    """Name of a fragment's log entry."""
+    return f"gradient-{fragment:04d}-{global_step:010d}.bin"
 
 
 def seal(content: Mapping[str, object]) -> bytes:
@@ -52,8 +63,8 @@ def _canonical(content: Mapping[str, object]) -> bytes:
     return json.dumps(content, sort_keys=True, separators=(",", ":"), allow_nan=False).encode()
 
 
-def unseal(data: bytes) -> dict[str, Any]:
-    """Returns the content of what `seal` wrote. Any changed byte counts as damage.
+def unseal(data: bytes, formats: tuple[int, ...] = (STORE_FORMAT,)) -> dict[str, Any]:
+    """Returns the content of what `seal` wrote in one of the formats. Any change is damage.
 
     Raises:
         DilocoError: STORE_CORRUPT; STORE_TOO_NEW for the format of a later release.
@@ -67,16 +78,16 @@ def unseal(data: bytes) -> dict[str, Any]:
     if not is_intact:
         raise DilocoError(Reason.STORE_CORRUPT, "its checksum does not match its contents")
     found = content.get("format")
-    if type(found) is int and found > STORE_FORMAT:
+    if type(found) is int and found > formats[-1]:
         raise DilocoError(
             Reason.STORE_TOO_NEW,
-            f"format is {found}, and this version reads {STORE_FORMAT}: a newer version wrote it; "
+            f"format is {found}, and this version reads {formats[-1]}: a newer version wrote it; "
             "start that version again, or restore a snapshot that this one wrote",
             field="format",
         )
-    if found != STORE_FORMAT:
+    if found not in formats:
         raise DilocoError(
-            Reason.STORE_CORRUPT, f"format: {found!r} is not the known format {STORE_FORMAT}"
+            Reason.STORE_CORRUPT, f"format: {found!r} is not the known format {formats[-1]}"
         )
     return content
 

@@ -28,6 +28,9 @@ class ReplicateRequest(_message.Message):
 
     HELLO_FIELD_NUMBER: _builtins.int
     ACK_FIELD_NUMBER: _builtins.int
+    RECEIVED_BYTES_FIELD_NUMBER: _builtins.int
+    received_bytes: _builtins.int
+    """Bytes received since the last acknowledgement, while a large record is making progress."""
     @_builtins.property
     def hello(self) -> Global___ReplicateHello:
         """Answers the challenge."""
@@ -41,12 +44,13 @@ class ReplicateRequest(_message.Message):
         *,
         hello: Global___ReplicateHello | None = ...,
         ack: Global___ReplicateAck | None = ...,
+        received_bytes: _builtins.int = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["ack", b"ack", "hello", b"hello", "kind", b"kind"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["ack", b"ack", "hello", b"hello", "kind", b"kind", "received_bytes", b"received_bytes"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["ack", b"ack", "hello", b"hello", "kind", b"kind"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["ack", b"ack", "hello", b"hello", "kind", b"kind", "received_bytes", b"received_bytes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_kind: _TypeAlias = _typing.Literal["hello", "ack"]  # noqa: Y015
+    _WhichOneofReturnType_kind: _TypeAlias = _typing.Literal["hello", "ack", "received_bytes"]  # noqa: Y015
     _WhichOneofArgType_kind: _TypeAlias = _typing.Literal["kind", b"kind"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_kind) -> _WhichOneofReturnType_kind | None: ...
 
@@ -67,6 +71,7 @@ class ReplicateHello(_message.Message):
     PROTOCOL_VERSION_FIELD_NUMBER: _builtins.int
     NEWEST_PROTOCOL_VERSION_FIELD_NUMBER: _builtins.int
     KEEPS_BUFFERS_FIELD_NUMBER: _builtins.int
+    APPLIES_LOG_FIELD_NUMBER: _builtins.int
     run_id: _builtins.str
     """Run to follow."""
     standby_id: _builtins.str
@@ -83,6 +88,8 @@ class ReplicateHello(_message.Message):
     """Newest version that it supports; 0 if it supports only the oldest."""
     keeps_buffers: _builtins.bool
     """True if the standby keeps the model's buffers; others are not sent any."""
+    applies_log: _builtins.bool
+    """True if the standby takes compact records and XXH3 digests of versions."""
     @_builtins.property
     def held(self) -> _containers.RepeatedCompositeFieldContainer[_types_pb2.FragmentVersion]:
         """The fragment versions that it holds."""
@@ -103,10 +110,11 @@ class ReplicateHello(_message.Message):
         protocol_version: _builtins.int = ...,
         newest_protocol_version: _builtins.int = ...,
         keeps_buffers: _builtins.bool = ...,
+        applies_log: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["claim", b"claim"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["claim", b"claim", "held", b"held", "keeps_buffers", b"keeps_buffers", "newest_protocol_version", b"newest_protocol_version", "nonce", b"nonce", "proof", b"proof", "protocol_version", b"protocol_version", "run_id", b"run_id", "standby_id", b"standby_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["applies_log", b"applies_log", "claim", b"claim", "held", b"held", "keeps_buffers", b"keeps_buffers", "newest_protocol_version", b"newest_protocol_version", "nonce", b"nonce", "proof", b"proof", "protocol_version", b"protocol_version", "run_id", b"run_id", "standby_id", b"standby_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -247,6 +255,7 @@ class ReplicateRun(_message.Message):
     SETTINGS_JSON_FIELD_NUMBER: _builtins.int
     PROOF_FIELD_NUMBER: _builtins.int
     PROTOCOL_VERSION_FIELD_NUMBER: _builtins.int
+    TAKES_PROGRESS_FIELD_NUMBER: _builtins.int
     description_json: _builtins.str
     """Description of the run as the store keeps it, a JSON object; empty before the first Join."""
     settings_json: _builtins.str
@@ -259,6 +268,8 @@ class ReplicateRun(_message.Message):
     """Protocol version used on this stream; 0 from a leader that supports version 1
     alone.
     """
+    takes_progress: _builtins.bool
+    """True if the leader takes reports of progress."""
     @_builtins.property
     def claim(self) -> _types_pb2.LeadershipClaim:
         """The sender's leadership claim."""
@@ -271,10 +282,11 @@ class ReplicateRun(_message.Message):
         settings_json: _builtins.str = ...,
         proof: _builtins.bytes = ...,
         protocol_version: _builtins.int = ...,
+        takes_progress: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["claim", b"claim"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["claim", b"claim", "description_json", b"description_json", "proof", b"proof", "protocol_version", b"protocol_version", "settings_json", b"settings_json"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["claim", b"claim", "description_json", b"description_json", "proof", b"proof", "protocol_version", b"protocol_version", "settings_json", b"settings_json", "takes_progress", b"takes_progress"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -315,6 +327,7 @@ class ReplicateRecord(_message.Message):
     GLOBAL_STEP_FIELD_NUMBER: _builtins.int
     RECORD_JSON_FIELD_NUMBER: _builtins.int
     NUM_TENSORS_FIELD_NUMBER: _builtins.int
+    IS_COMPACT_FIELD_NUMBER: _builtins.int
     group: _builtins.int
     """Group that owns the fragment."""
     global_step: _builtins.int
@@ -323,6 +336,8 @@ class ReplicateRecord(_message.Message):
     """The record as the store writes it: a JSON object."""
     num_tensors: _builtins.int
     """Tensors that follow."""
+    is_compact: _builtins.bool
+    """True if a fragment may come as log entries or as a fresh copy, instead of as three tensors."""
     @_builtins.property
     def claim(self) -> _types_pb2.LeadershipClaim:
         """Claim under which it was committed."""
@@ -335,10 +350,11 @@ class ReplicateRecord(_message.Message):
         global_step: _builtins.int = ...,
         record_json: _builtins.str = ...,
         num_tensors: _builtins.int = ...,
+        is_compact: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["claim", b"claim"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["claim", b"claim", "global_step", b"global_step", "group", b"group", "num_tensors", b"num_tensors", "record_json", b"record_json"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["claim", b"claim", "global_step", b"global_step", "group", b"group", "is_compact", b"is_compact", "num_tensors", b"num_tensors", "record_json", b"record_json"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -353,13 +369,19 @@ class ReplicateTensor(_message.Message):
     FRAGMENT_FIELD_NUMBER: _builtins.int
     NAME_FIELD_NUMBER: _builtins.int
     ENCODING_FIELD_NUMBER: _builtins.int
+    ENTRY_HEADER_FIELD_NUMBER: _builtins.int
+    IS_FRESH_FIELD_NUMBER: _builtins.int
     fragment: _builtins.int
     """Its fragment."""
     name: _builtins.str
-    """published, residual or momentum."""
+    """published, residual or momentum; or gradient for a log entry."""
+    entry_header: _builtins.bytes
+    """With a gradient: the first line of the log entry, as the store writes it."""
+    is_fresh: _builtins.bool
+    """With a published copy: residual and momentum are zero, and do not follow."""
     @_builtins.property
     def encoding(self) -> _types_pb2.Encoding:
-        """How it was encoded; always lossless."""
+        """How it was encoded; lossless, except for a gradient."""
 
     def __init__(
         self,
@@ -367,10 +389,12 @@ class ReplicateTensor(_message.Message):
         fragment: _builtins.int = ...,
         name: _builtins.str = ...,
         encoding: _types_pb2.Encoding | None = ...,
+        entry_header: _builtins.bytes = ...,
+        is_fresh: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["encoding", b"encoding"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["encoding", b"encoding", "fragment", b"fragment", "name", b"name"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["encoding", b"encoding", "entry_header", b"entry_header", "fragment", b"fragment", "is_fresh", b"is_fresh", "name", b"name"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

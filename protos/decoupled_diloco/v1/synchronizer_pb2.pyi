@@ -1151,6 +1151,7 @@ class WatchRequest(_message.Message):
     CLOCK_FIELD_NUMBER: _builtins.int
     FETCHES_FIELD_NUMBER: _builtins.int
     FETCH_FIELD_NUMBER: _builtins.int
+    CHECKS_XXH3_FIELD_NUMBER: _builtins.int
     run_id: _builtins.str
     """Run to watch; empty takes whichever run is served."""
     watcher_id: _builtins.str
@@ -1159,6 +1160,8 @@ class WatchRequest(_message.Message):
     """Fingerprint of the watcher's layout; empty if it does not know one."""
     fetches: _builtins.bool
     """True if the watcher fetches payloads from the owners that headers name."""
+    checks_xxh3: _builtins.bool
+    """True if the watcher can check XXH3 digests of versions; any other watcher is sent SHA-256."""
     @_builtins.property
     def incarnation(self) -> _types_pb2.Incarnation:
         """Incarnation of a learner; unset for an observer, which never contributes."""
@@ -1188,10 +1191,11 @@ class WatchRequest(_message.Message):
         clock: _types_pb2.Clock | None = ...,
         fetches: _builtins.bool = ...,
         fetch: _types_pb2.UpdateName | None = ...,
+        checks_xxh3: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["clock", b"clock", "fetch", b"fetch", "incarnation", b"incarnation"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["clock", b"clock", "fetch", b"fetch", "fetches", b"fetches", "held", b"held", "incarnation", b"incarnation", "layout_fingerprint", b"layout_fingerprint", "run_id", b"run_id", "watcher_id", b"watcher_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["checks_xxh3", b"checks_xxh3", "clock", b"clock", "fetch", b"fetch", "fetches", b"fetches", "held", b"held", "incarnation", b"incarnation", "layout_fingerprint", b"layout_fingerprint", "run_id", b"run_id", "watcher_id", b"watcher_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -121,6 +121,7 @@ class TapeTerm(_message.Message):
     NORM_BOUND_FOLLOWS_FIELD_NUMBER: _builtins.int
     RECOVERY_BY_PROGRESS_FIELD_NUMBER: _builtins.int
     DEADLINES_BY_PROGRESS_FIELD_NUMBER: _builtins.int
+    LOGS_GRADIENTS_FIELD_NUMBER: _builtins.int
     term: _builtins.int
     """The term."""
     group: _builtins.int
@@ -139,6 +140,10 @@ class TapeTerm(_message.Message):
     """True if a peer recovery is late only when it stops making progress."""
     deadlines_by_progress: _builtins.bool
     """True if progress extends the deadlines of pushes and of the seed, unlike in earlier versions."""
+    logs_gradients: _builtins.bool
+    """True if rounds are computed by the kernels, from a rounded merged gradient; release 0.1.0
+    merged with PyTorch.
+    """
     @_builtins.property
     def versions(self) -> _containers.RepeatedCompositeFieldContainer[_types_pb2.Version]:
         """Version of every fragment that it takes over; empty before the seed."""
@@ -161,10 +166,11 @@ class TapeTerm(_message.Message):
         norm_bound_follows: _builtins.bool = ...,
         recovery_by_progress: _builtins.bool = ...,
         deadlines_by_progress: _builtins.bool = ...,
+        logs_gradients: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["platform", b"platform"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["deadlines_by_progress", b"deadlines_by_progress", "group", b"group", "norm_bound_follows", b"norm_bound_follows", "platform", b"platform", "quorum", b"quorum", "recovery_by_progress", b"recovery_by_progress", "settings_json", b"settings_json", "synthetic", b"synthetic", "term", b"term", "unix_time", b"unix_time", "versions", b"versions"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["deadlines_by_progress", b"deadlines_by_progress", "group", b"group", "logs_gradients", b"logs_gradients", "norm_bound_follows", b"norm_bound_follows", "platform", b"platform", "quorum", b"quorum", "recovery_by_progress", b"recovery_by_progress", "settings_json", b"settings_json", "synthetic", b"synthetic", "term", b"term", "unix_time", b"unix_time", "versions", b"versions"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -130,22 +130,26 @@ class Platform(_message.Message):
     TORCH_VERSION_FIELD_NUMBER: _builtins.int
     CPU_CAPABILITY_FIELD_NUMBER: _builtins.int
     THREADS_FIELD_NUMBER: _builtins.int
+    KERNELS_FIELD_NUMBER: _builtins.int
     torch_version: _builtins.str
     """Version of PyTorch."""
     cpu_capability: _builtins.str
     """Vector instructions that it uses, such as AVX2."""
     threads: _builtins.int
     """Its threads."""
+    kernels: _builtins.str
+    """Of a synchronizer, which does not use PyTorch: its kernels, C or NumPy. No result depends on it."""
     def __init__(
         self,
         *,
         torch_version: _builtins.str = ...,
         cpu_capability: _builtins.str = ...,
         threads: _builtins.int = ...,
+        kernels: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cpu_capability", b"cpu_capability", "threads", b"threads", "torch_version", b"torch_version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cpu_capability", b"cpu_capability", "kernels", b"kernels", "threads", b"threads", "torch_version", b"torch_version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

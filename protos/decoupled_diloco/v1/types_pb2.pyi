@@ -57,7 +57,9 @@ class Version(_message.Message):
     global_step: _builtins.int
     """Global step that made it; 0 is the seed."""
     digest: _builtins.bytes
-    """SHA-256 of the published copy as little-endian fp32."""
+    """Of the published copy as little-endian fp32, 32 bytes. Either its SHA-256, or the XXH3-128 of
+    the XXH3-128s of its slabs of 1 MiB, followed by the 16 characters "xxh3-128/slabs/1".
+    """
     def __init__(
         self,
         *,

@@ -1,17 +1,58 @@
-"""Fragment versions and learner incarnations."""
+"""Fragment versions with their digests, and learner incarnations."""
 
 from __future__ import annotations
 
 import hashlib
+from collections.abc import Iterable
 from dataclasses import dataclass
+from enum import Enum, auto
 from typing import Final, NamedTuple
+
+import xxhash
 
 DIGEST_BYTES: Final = 32
 
+SLAB: Final = 1 << 18
+"""Elements that are computed and hashed at a time. Stored digests and norms depend on it."""
+
+_XXH3_MARK: Final = b"xxh3-128/slabs/1"
+
 
 def digest_of(data: bytes | bytearray | memoryview) -> bytes:
-    """SHA-256 of ``data`` (contiguous): digest of payloads, and of published copies as fp32."""
+    """Returns the SHA-256 of contiguous bytes."""
     return hashlib.sha256(data).digest()
+
+
+class DigestKind(Enum):
+    """The algorithm behind the digest of a published copy. Every digest shows its own kind."""
+
+    XXH3 = auto()
+    """XXH3-128 of the XXH3-128s of all slabs, followed by a fixed mark of 16 bytes."""
+    SHA256 = auto()
+    """Ten times slower, and the only kind that release 0.1.0 knows."""
+
+    @staticmethod
+    def of(digest: bytes) -> DigestKind:
+        """Returns the kind of a digest."""
+        return DigestKind.XXH3 if digest.endswith(_XXH3_MARK) else DigestKind.SHA256
+
+
+def slab_digest(data: memoryview) -> bytes:
+    """Returns the digest of one slab, for `digest_of_slabs`."""
+    return xxhash.xxh3_128_digest(data)
+
+
+def digest_of_slabs(digests: Iterable[bytes]) -> bytes:
+    """Returns the XXH3 digest of a published copy from the digests of its slabs, in order."""
+    return xxhash.xxh3_128_digest(b"".join(digests)) + _XXH3_MARK
+
+
+def copy_digest(data: memoryview, kind: DigestKind = DigestKind.XXH3) -> bytes:
+    """Returns the digest of a published copy, given as the bytes of little-endian fp32."""
+    if kind is DigestKind.SHA256:
+        return digest_of(data)
+    size = 4 * SLAB
+    return digest_of_slabs(slab_digest(data[at : at + size]) for at in range(0, len(data), size))
 
 
 class Incarnation(NamedTuple):
@@ -36,13 +77,20 @@ class Version:
     Attributes:
         term: term of leadership in which it was published.
         global_step: global step t that made it; 0 is the seed.
-        digest: SHA-256 of the published copy (little-endian fp32). Two copies with the same digest
-            are the same version, whatever their numbers; a number alone proves nothing.
+        digest: `copy_digest` of the published copy. Two copies with the same digest are the same
+            version, whatever their numbers; a number alone proves nothing.
     """
 
     term: int
     global_step: int
     digest: bytes
+
+    def may_equal(self, other: Version | None) -> bool:
+        """Whether the versions are equal, or have equal numbers and digests of different kinds."""
+        if other is None or (self.term, self.global_step) != (other.term, other.global_step):
+            return False
+        is_comparable = DigestKind.of(self.digest) is DigestKind.of(other.digest)
+        return self.digest == other.digest or not is_comparable
 
     def __str__(self) -> str:
         return f"{self.term}/{self.global_step}#{self.digest[:4].hex()}"

@@ -14,7 +14,7 @@ from torch import nn
 from decoupled_diloco.codecs import AUTO_CODECS
 from decoupled_diloco.errors import DilocoError
 from decoupled_diloco.settings import RunSettings
-from decoupled_diloco.telemetry.platforms import this_platform
+from decoupled_diloco.kernels import this_platform
 from decoupled_diloco.v1.admin_pb2 import SetQuorumRequest
 from decoupled_diloco.v1.synchronizer_pb2 import InnerStep
 from decoupled_diloco.v1.tape_pb2 import TapeFrame

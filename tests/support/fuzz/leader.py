@@ -23,7 +23,7 @@ import grpc.aio
 from decoupled_diloco.rpc.channel import add_port, server_options
 from decoupled_diloco.security.credentials import Security
 from decoupled_diloco.settings import RunSettings
-from decoupled_diloco.telemetry.platforms import this_platform
+from decoupled_diloco.kernels import this_platform
 from decoupled_diloco.v1 import (
     admin_pb2_grpc,
     owner_pb2_grpc,

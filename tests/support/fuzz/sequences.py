@@ -15,7 +15,7 @@ from decoupled_diloco.protocol import PROTOCOL_VERSION
 from decoupled_diloco.rpc.claims import claim_from
 from decoupled_diloco.rpc.wire import INNER_STATE_CODEC, version_to
 from decoupled_diloco.storage.buffer_sets import BufferSet
-from decoupled_diloco.telemetry.platforms import this_platform
+from decoupled_diloco.kernels import this_platform
 from decoupled_diloco.v1 import (
     admin_pb2,
     buffers_pb2,

@@ -17,7 +17,7 @@ from decoupled_diloco.storage.snapshots import SnapshotName
 from decoupled_diloco.values.versions import Version
 from learner_client import ModuleParameters
 from synchronizer_server.fragments.commits import layout_description
-from synchronizer_server.merge.fragment_state import FragmentState
+from decoupled_diloco.outer import FragmentState
 from synchronizer_server.store import DiskStore, Manifest
 from tests.support.synchronizer import store_scenario
 from tests.support.synchronizer.fake_learner import Fleet, make_settings

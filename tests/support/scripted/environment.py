@@ -23,7 +23,7 @@ from synchronizer_server.core import events as ev
 from synchronizer_server.core.records import RoundRecord
 from synchronizer_server.leader.engine import Engine
 from synchronizer_server.membership.memory import MemoryMembership
-from synchronizer_server.merge.fragment_state import FragmentState
+from decoupled_diloco.outer import FragmentState
 from synchronizer_server.node.assembly import Resources, assemble
 from synchronizer_server.runner import InlineRunner
 from synchronizer_server.service.admin import AdminService

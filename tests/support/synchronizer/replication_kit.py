@@ -24,7 +24,7 @@ from decoupled_diloco.values.versions import Version
 from synchronizer_server.core.records import RoundRecord
 from synchronizer_server.election.authentication import Handshake, new_nonce
 from synchronizer_server.fragments.commits import layout_description
-from synchronizer_server.merge.fragment_state import FragmentState
+from decoupled_diloco.outer import FragmentState
 from synchronizer_server.replication.follower import Follower
 from synchronizer_server.replication.leader import ReplicationLeader
 from synchronizer_server.replication.messages import (

@@ -10,7 +10,7 @@ import torch
 
 from decoupled_diloco.values.versions import Incarnation, Version
 from synchronizer_server.core.records import ContributionRecord, DropRecord, RoundRecord
-from synchronizer_server.merge.fragment_state import FragmentState
+from decoupled_diloco.outer import FragmentState
 from synchronizer_server.store import RoundStore
 
 RUN = "run-1"

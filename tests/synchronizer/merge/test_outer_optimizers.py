@@ -17,8 +17,8 @@ from decoupled_diloco.layout import Strategy, TensorSpec, build_layout
 from decoupled_diloco.settings import OUTER_OPTIMIZERS, RunSettings
 from decoupled_diloco.values.versions import Version
 from diloco_fleet.local.settings import resolve
-from synchronizer_server.fragments.tensors import FragmentStates
-from synchronizer_server.merge.fragment_state import FragmentState
+from synchronizer_server.fragments.merger import Merger
+from decoupled_diloco.outer import FragmentState
 from synchronizer_server.merge.heloco import corrected
 from synchronizer_server.replication.messages import run_message
 from tests.support.synchronizer.fake_learner import PATIENCE_S
@@ -79,7 +79,7 @@ def test_rounds_of_fresh_and_stale_pushes_follow_the_formulas(optimizer, rate, m
     run = RunSettings(
         outer_optimizer=optimizer, outer_learning_rate=rate, outer_momentum=mu, codec_down="fp32"
     )
-    book, first = FragmentStates(layout, run, 1), torch.randn(size + 9, generator=rng)
+    book, first = Merger(layout, run, 1), torch.randn(size + 9, generator=rng)
     book.start([FragmentState.seeded(first)])
     x, m, weights = first.double(), torch.zeros(size + 9).double(), (1.0, 3.0)
     for step in range(1, 5):

@@ -10,7 +10,7 @@ import pytest
 
 from decoupled_diloco.errors import DilocoError, Reason
 from synchronizer_server.core.records import RoundRecord
-from synchronizer_server.merge.fragment_state import FragmentState
+from decoupled_diloco.outer import FragmentState
 from synchronizer_server.replication.outbox import MAX_RECORDS
 from synchronizer_server.store import DiskStore, MemoryStore, RoundStore
 from tests.support.synchronizer.fake_learner import until

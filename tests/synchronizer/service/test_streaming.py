@@ -16,8 +16,8 @@ from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.values.versions import Version
 from learner_client.sync.feedback import lost_by
 from learner_client.sync.push_messages import outer_gradient
-from synchronizer_server.fragments.tensors import FragmentStates
-from synchronizer_server.merge.fragment_state import FragmentState
+from synchronizer_server.fragments.merger import Merger
+from decoupled_diloco.outer import FragmentState
 
 SHAPES = [(37,), (1, SLAB + 5), (71, 2051)]
 LAYOUT = build_layout(
@@ -33,8 +33,8 @@ N = LAYOUT.fragments[0].num_elements
 BASE, NOW, LOCAL = torch.randn(3, N, generator=torch.Generator().manual_seed(0))
 
 
-def new_states(**settings) -> FragmentStates:
-    return FragmentStates(LAYOUT, RunSettings(run_id="slabs", **settings), 1)
+def new_states(**settings) -> Merger:
+    return Merger(LAYOUT, RunSettings(run_id="slabs", **settings), 1)
 
 
 def stage(states, vector, name="fp32"):

@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 
 from decoupled_diloco.errors import DilocoError, Reason
 from synchronizer_server.core.records import RoundRecord
-from synchronizer_server.merge.fragment_state import FragmentState
+from decoupled_diloco.outer import FragmentState
 from synchronizer_server.store import DiskStore, MemoryStore, RoundStore
 from tests.support.synchronizer.store_faults import open_disk
 from tests.support.synchronizer.store_lineage import differing, follow, history, reason_of

@@ -13,7 +13,7 @@ import pytest
 import torch
 
 from decoupled_diloco.errors import DilocoError, Reason
-from synchronizer_server.merge.fragment_state import FragmentState
+from decoupled_diloco.outer import FragmentState
 from synchronizer_server.store import DiskStore
 from tests.support.synchronizer.store_reopen import Reopen, reopening
 from tests.support.synchronizer.store_scenario import (

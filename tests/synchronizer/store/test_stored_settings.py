@@ -11,7 +11,7 @@ import pytest
 
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
 from decoupled_diloco.settings import RunSettings
-from decoupled_diloco.telemetry.platforms import this_platform
+from decoupled_diloco.kernels import this_platform
 from synchronizer_server import cli
 from synchronizer_server.core.data.records import DataRecord
 from synchronizer_server.core.synchronizer import SynchronizerCore

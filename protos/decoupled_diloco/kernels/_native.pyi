@@ -1,0 +1,2 @@
+from decoupled_diloco.kernels.reference import combine as combine
+from decoupled_diloco.kernels.reference import outer_step as outer_step

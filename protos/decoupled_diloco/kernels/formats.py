@@ -1,0 +1,71 @@
+"""The formats in which the kernels read and write vectors.
+
+A blockwise format has one bf16 scale per block, and its last block is padded with zeros. Byte i of
+a block of 4-bit codes holds element i in its low half and element i + block / 2 in its high half.
+A level has at most 7 significant bits and a scale 8, so their product is exact in fp32.
+"""
+
+from __future__ import annotations
+
+from enum import IntEnum
+from typing import NamedTuple
+
+import numpy as np
+from numpy.typing import NDArray
+
+Floats = NDArray[np.float32]
+"""A contiguous fp32 vector."""
+
+
+class Kind(IntEnum):
+    """The representation of one element."""
+
+    FP32 = 0
+    BF16 = 1
+    INT8 = 2
+    """Levels -127 to 127, in two's complement."""
+    INT4 = 3
+    """Levels -7 to 7; the code is the level plus 8."""
+    E3M0 = 4
+    """Streaming DiLoCo's 4-bit float: level k of INT4 stands for sign(k) * 2^(|k| - 1)."""
+
+    @property
+    def bits(self) -> int:
+        """Bits per element, without the scales."""
+        return (32, 16, 8, 4, 4)[self]
+
+
+class Buffers(NamedTuple):
+    """An encoded vector, as the kernels take it.
+
+    Attributes:
+        kind: the representation of its elements.
+        block: elements per scale; 0 for FP32 and BF16, which have no scales.
+        scales: the bytes of the scales.
+        codes: the bytes of the elements.
+    """
+
+    kind: Kind
+    block: int
+    scales: memoryview
+    codes: memoryview
+
+
+class Format(NamedTuple):
+    """A kind and its block size, which is 0 for FP32 and BF16."""
+
+    kind: Kind
+    block: int = 0
+
+    def scale_bytes(self, num_elements: int) -> int:
+        """Returns the size of a vector's scales."""
+        return 2 * -(-num_elements // self.block) if self.block else 0
+
+    def code_bytes(self, num_elements: int) -> int:
+        """Returns the size of a vector's codes."""
+        padded = num_elements + (-num_elements % self.block if self.block else 0)
+        return padded * self.kind.bits // 8
+
+    def num_bytes(self, num_elements: int) -> int:
+        """Returns the size of a vector: its scales, then its codes."""
+        return self.scale_bytes(num_elements) + self.code_bytes(num_elements)

@@ -1,0 +1,67 @@
+/* The arithmetic of the data path. reference.py specifies it; both give the same bits. */
+
+#ifndef DILOCO_KERNELS_H
+#define DILOCO_KERNELS_H
+
+#include <stdbool.h>
+#include <stdint.h>
+
+/* The most elements that are processed at a time, in the L1 cache. Every block size divides it. */
+#define TILE 1024
+
+/* The values of `Kind` in formats.py. */
+typedef enum { FP32, BF16, INT8, INT4, E3M0, NUM_KINDS } Kind;
+
+/* A vector in any format. Its memory need not be aligned. */
+typedef struct {
+    Kind kind;
+    int block; /* elements per scale; only for INT8, INT4 and E3M0 */
+    uint8_t *scales;
+    uint8_t *codes;
+} Vector;
+
+/* One factor for each segment, or a single one for all segments. */
+typedef struct {
+    const float *values;
+    bool is_uniform;
+} Factors;
+
+typedef struct {
+    Vector vector;
+    Factors factors;
+} Term;
+
+/* scale * (factor * vector + factor * vector + ...), evaluated from left to right. */
+typedef struct {
+    const Term *terms;
+    int64_t num_terms;
+    Factors scale;
+    const int64_t *ends; /* the index after each segment, ascending */
+} Sum;
+
+typedef struct {
+    float *published;
+    float *residual;
+    float *momentum;
+} State;
+
+typedef struct {
+    float learning_rate;
+    float momentum;
+    float look_ahead;
+    bool is_nesterov;
+} Optimizer;
+
+/* Both functions work on the elements from `start` to `stop`. `start` is a multiple of TILE, and
+ * so is `stop` unless it is the vector's length. No output may overlap an input. */
+
+/* Evaluates a sum into each output that is not NULL: its encoding, what that encoding loses, and
+ * the sum of squares of each segment that ends within the range. */
+void combine(const Sum *sum, int64_t start, int64_t stop, const Vector *target, float *residual,
+             double *squares);
+
+/* Takes the outer step and encodes its update. Returns whether the new state is finite. */
+bool outer_step(const State *old, const Vector *gradient, const Optimizer *optimizer,
+                int64_t start, int64_t stop, const State *next, const Vector *update);
+
+#endif

@@ -1,0 +1,180 @@
+"""Encoded vectors and their linear combinations.
+
+A `Sum` is evaluated in one pass over its terms, so no term is ever decoded as a whole.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Sequence
+from dataclasses import dataclass
+from functools import lru_cache
+from typing import Final, NamedTuple, Self
+
+import numpy as np
+from numpy.typing import NDArray
+
+from decoupled_diloco import memory
+from decoupled_diloco.errors import DilocoError, Reason
+from decoupled_diloco.kernels import backend
+from decoupled_diloco.kernels.formats import Buffers, Floats, Format, Kind
+from decoupled_diloco.values.versions import SLAB, digest_of_slabs, slab_digest
+
+if sys.byteorder != "little":
+    raise DilocoError(
+        Reason.UNIMPLEMENTED,
+        "payloads and digests are little-endian and this machine is not; use another machine",
+    )
+
+Doubles = NDArray[np.float64]
+
+_NO_BYTES: Final = memoryview(bytearray())
+
+
+def bytes_of(array: NDArray[np.generic]) -> memoryview:
+    """Returns the memory of a contiguous vector as bytes, without a copy."""
+    return array.view(np.uint8).data
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class Coded:
+    """A vector of ``num_elements`` in the memory of an encoding."""
+
+    num_elements: int
+    buffers: Buffers
+
+    @classmethod
+    def of(cls, layout: Format, num_elements: int, data: memoryview) -> Self:
+        """Wraps bytes that hold the scales and then the codes."""
+        split = layout.scale_bytes(num_elements)
+        return cls(num_elements, Buffers(*layout, data[:split], data[split:]))
+
+    def __len__(self) -> int:
+        return self.num_elements
+
+    @property
+    def nbytes(self) -> int:
+        """Its size in memory, like that of an array."""
+        return len(self.buffers.scales) + len(self.buffers.codes)
+
+
+Vector = Floats | Coded
+
+
+def _buffers_of(vector: Vector) -> Buffers:
+    if isinstance(vector, Coded):
+        return vector.buffers
+    assert vector.dtype == np.float32, vector.dtype
+    assert vector.ndim == 1, vector.shape
+    return Buffers(Kind.FP32, 0, _NO_BYTES, bytes_of(vector))
+
+
+class Units:
+    """Consecutive parts of a vector, each with a norm and a factor of its own.
+
+    Args:
+        sizes: the number of elements of each unit; none is 0.
+
+    Attributes:
+        ends: the index after each segment. A segment is the part of a unit within one slab.
+    """
+
+    def __init__(self, sizes: Sequence[int] | NDArray[np.int64]) -> None:
+        unit_ends = np.cumsum(sizes, dtype=np.int64)
+        self.ends = np.union1d(unit_ends, np.arange(SLAB, unit_ends[-1], SLAB, dtype=np.int64))
+        self._unit_of = np.searchsorted(unit_ends, self.ends)
+        self._count = len(unit_ends)
+
+    def __len__(self) -> int:
+        return self._count
+
+    def spread(self, factors: float | Doubles) -> Floats:
+        """Converts one factor, or one per unit, to what the kernels take."""
+        if isinstance(factors, np.ndarray):
+            return factors.astype(np.float32)[self._unit_of]
+        return np.array([factors], dtype=np.float32)
+
+    def gather(self, by_segment: Doubles) -> Doubles:
+        """Adds up the values of each unit's segments, in order."""
+        return np.bincount(self._unit_of, weights=by_segment).astype(np.float64)
+
+
+@lru_cache(maxsize=1024)
+def _one_unit(num_elements: int) -> Units:
+    return Units([max(num_elements, 1)])
+
+
+class Term(NamedTuple):
+    """A vector times a factor, or times one factor per unit."""
+
+    vector: Vector
+    factor: float | Doubles = 1.0
+
+
+class Sum:
+    """``scale * (factor * vector + factor * vector + ...)`` in fp32, from left to right.
+
+    It is computed when a method asks for it. Its vectors must not change until then.
+
+    Args:
+        terms: at least one, all of the same length n. A plain vector has the factor 1.
+        units: the units that factors and norms refer to; by default the whole vector is one.
+        scale: one factor, or one per unit.
+    """
+
+    def __init__(
+        self, *terms: Term | Vector, units: Units | None = None, scale: float | Doubles = 1.0
+    ) -> None:
+        weighted = [term if isinstance(term, Term) else Term(term) for term in terms]
+        self._num_elements = len(weighted[0].vector)
+        self._units = units = units or _one_unit(self._num_elements)
+        self._terms = tuple((_buffers_of(x.vector), units.spread(x.factor)) for x in weighted)
+        self._scale = units.spread(scale)
+
+    def __len__(self) -> int:
+        return self._num_elements
+
+    def dense(self) -> Floats:
+        """Returns it as a new fp32 [n]."""
+        result = memory.empty(len(self), np.float32)
+        self._evaluate(_buffers_of(result))
+        return result
+
+    def dense_with_digest(self) -> tuple[Floats, bytes]:
+        """Returns `dense` and its `copy_digest`, which is computed while each slab is in cache."""
+        result = memory.empty(len(self), np.float32)
+        target = _buffers_of(result)
+
+        def work(start: int, stop: int) -> bytes:
+            self._run(start, stop, target, None, None)
+            return slab_digest(bytes_of(result[start:stop]))
+
+        return result, digest_of_slabs(backend.map_slabs(len(self), work))
+
+    def encode(self, layout: Format, residual: Floats | None = None) -> memoryview:
+        """Returns its scales and codes. ``residual``, fp32 [n], receives the rounding error."""
+        data = memory.empty(layout.num_bytes(len(self)), np.uint8).data
+        self._evaluate(Coded.of(layout, len(self), data).buffers, residual)
+        return data.toreadonly()
+
+    def norms(self) -> Doubles:
+        """Returns the L2 norm of each unit, fp64 [units]. It is finite if the elements are."""
+        squares = np.zeros(len(self._units.ends))
+        self._evaluate(None, None, squares)
+        return np.sqrt(self._units.gather(squares))
+
+    def _evaluate(
+        self, target: Buffers | None, residual: Floats | None = None, squares: Doubles | None = None
+    ) -> None:
+        backend.map_slabs(len(self), lambda a, b: self._run(a, b, target, residual, squares))
+
+    def _run(
+        self,
+        start: int,
+        stop: int,
+        target: Buffers | None,
+        residual: Floats | None,
+        squares: Doubles | None,
+    ) -> None:
+        ends = self._units.ends
+        backend.combine(self._terms, self._scale, ends, start, stop, target, residual, squares)

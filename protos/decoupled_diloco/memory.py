@@ -1,0 +1,100 @@
+"""Allocates large arrays from recycled memory.
+
+The first write to a new page costs several times as much as the arithmetic on it, and ``malloc``
+returns large blocks to the system when they are freed. An array from `empty` instead passes its
+pages on to a later array, once nothing refers to it any more.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import mmap
+import threading
+import weakref
+from collections import deque
+from typing import Final, TypeVar
+
+import numpy as np
+from numpy.typing import NDArray
+
+T = TypeVar("T", bound=np.generic)
+
+_MIN_BYTES: Final = 1 << 20
+"""Smaller arrays come from ``malloc``, which recycles them itself."""
+
+_MIN_IDLE_BYTES: Final = 64 << 20
+_IDLE_SHARE: Final = 1 / 6
+"""Idle memory is bounded by this share of the memory in use, or by `_MIN_IDLE_BYTES`."""
+
+
+class Pool:
+    """Recycles anonymous memory mappings. Thread-safe."""
+
+    def __init__(self) -> None:
+        self._lock = threading.Lock()
+        # Finalizers run in any thread at any time, even under the lock, so they only append here.
+        self._freed: deque[mmap.mmap] = deque()
+        self._idle: list[mmap.mmap] = []
+        self._used_bytes = 0
+
+    def take(self, num_bytes: int) -> NDArray[np.uint8]:
+        """Returns an uninitialized array of bytes."""
+        with self._lock:
+            self._collect()
+            mapping = self._reuse(num_bytes) or _new_mapping(num_bytes)
+            self._used_bytes += len(mapping)
+            self._trim()
+        array = np.frombuffer(mapping, dtype=np.uint8, count=num_bytes)
+        weakref.finalize(array, self._free, mapping).atexit = False
+        return array
+
+    def _free(self, mapping: mmap.mmap) -> None:
+        self._freed.append(mapping)
+        if self._lock.acquire(blocking=False):
+            try:
+                self._collect()
+                self._trim()
+            finally:
+                self._lock.release()
+
+    def _collect(self) -> None:
+        while self._freed:
+            self._idle.append(self._freed.popleft())
+            self._used_bytes -= len(self._idle[-1])
+
+    def _trim(self) -> None:
+        most = max(_MIN_IDLE_BYTES, _IDLE_SHARE * self._used_bytes)
+        while sum(map(len, self._idle)) > most:
+            del self._idle[0]
+
+    def _reuse(self, num_bytes: int) -> mmap.mmap | None:
+        """Takes the idle mapping that is nearest in size, within a factor of two."""
+        near = [x for x in reversed(self._idle) if num_bytes / 2 <= len(x) <= 2 * num_bytes]
+        if not near:
+            return None
+        mapping = min(near, key=lambda x: abs(len(x) - num_bytes))
+        self._idle.remove(mapping)
+        if not num_bytes <= len(mapping) <= num_bytes * 17 // 16:
+            try:
+                mapping.resize(num_bytes)
+            except (BufferError, OSError, SystemError):  # still exported, or there is no mremap
+                return None
+        return mapping
+
+
+def _new_mapping(num_bytes: int) -> mmap.mmap:
+    mapping = mmap.mmap(-1, num_bytes, flags=mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS)
+    with contextlib.suppress(AttributeError, OSError):  # only Linux has transparent huge pages
+        mapping.madvise(mmap.MADV_HUGEPAGE)
+    return mapping
+
+
+_POOL: Final = Pool()
+
+
+def empty(num_elements: int, dtype: type[T]) -> NDArray[T]:
+    """Returns an uninitialized, writable vector, like ``numpy.empty``."""
+    num_bytes = num_elements * np.dtype(dtype).itemsize
+    if num_bytes < _MIN_BYTES:
+        return np.empty(num_elements, dtype=dtype)
+    return _POOL.take(num_bytes).view(dtype)

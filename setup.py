@@ -1,0 +1,20 @@
+"""Builds the C kernels; everything else is configured in pyproject.toml."""
+
+from setuptools import Extension, setup
+
+_FOLDER = "protos/decoupled_diloco/kernels"
+
+setup(
+    ext_modules=[
+        Extension(
+            "decoupled_diloco.kernels._native",
+            sources=[f"{_FOLDER}/kernels.c", f"{_FOLDER}/module.c"],
+            depends=[f"{_FOLDER}/kernels.h"],
+            # A fused multiply-add rounds once instead of twice, and would change the results.
+            extra_compile_args=["-O3", "-ffp-contract=off", "-fno-trapping-math", "-fno-wrapv"],
+            py_limited_api=True,
+            optional=True,  # Without a compiler, the package uses its NumPy kernels.
+        )
+    ],
+    options={"bdist_wheel": {"py_limited_api": "cp311"}},
+)

@@ -1,0 +1,215 @@
+"""Turns the pushes of a round into a log entry, the fragment's next state and its update.
+
+Everything here runs on the tensor runner, one job at a time in the order of the core's effects.
+That order is the order of the fp32 sums.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+from dataclasses import dataclass
+from typing import NamedTuple
+
+import numpy as np
+
+from decoupled_diloco.codecs import Codec, Payload, codec_in_force, get_codec
+from decoupled_diloco.kernels import Doubles, Floats, Format, Kind, Sum, Term, Units, Vector
+from decoupled_diloco.layout import Layout, Role
+from decoupled_diloco.outer import FragmentState, OuterSettings, OuterStep
+from decoupled_diloco.settings import RunSettings
+from decoupled_diloco.storage.fragment_files import LogEntry, checksum_of
+from decoupled_diloco.values.versions import Version
+from synchronizer_server.fragments.updates import FULL_CODEC, Update
+from synchronizer_server.merge.accumulate import Accumulator, MergeMethod
+from synchronizer_server.merge.heloco import corrected
+from synchronizer_server.merge.units import Granularity, units_of
+from synchronizer_server.merge.validate import check_norm
+
+logger = logging.getLogger(__name__)
+
+
+class Staged(NamedTuple):
+    """A validated outer gradient.
+
+    Attributes:
+        vector: its n elements, still in wire format.
+        norms: the norms of its units, fp64 [units]; None if they are not known.
+    """
+
+    vector: Vector
+    norms: Doubles | None = None
+
+
+@dataclass(frozen=True, slots=True, kw_only=True, eq=False)
+class Merged:
+    """Result of a round that is not published yet.
+
+    Attributes:
+        state: the fragment's new state.
+        update: the update for watchers.
+        entry: the step from the previous state; None for a rollback.
+    """
+
+    state: FragmentState
+    update: Update
+    entry: LogEntry | None = None
+
+
+def log_codec(codec_up: str) -> Codec:
+    """Returns the codec of merged gradients, which is at least as exact as that of the pushes."""
+    kind, block = get_codec(codec_in_force(codec_up)).format
+    if kind.bits <= 4:
+        return Codec(Format(Kind.INT8, block))
+    return Codec(Format(Kind.FP32 if kind is Kind.FP32 else Kind.BF16))
+
+
+def difference(published: Floats, older: Floats) -> Floats:
+    """Returns the shift for `Merger.add` from two published copies, fp32 [n]."""
+    return Sum(published, Term(older, -1.0)).dense()
+
+
+class Merger:
+    """Sums and merges the rounds of one layout. It holds no fragment states.
+
+    Args:
+        layout: the run's layout.
+        settings: settings of the run.
+        term: term of leadership, part of every new version.
+    """
+
+    def __init__(self, layout: Layout, settings: RunSettings, term: int) -> None:
+        self._layout = layout
+        self._settings = settings
+        self._term = term
+        self._outer = OuterSettings.of(settings)
+        self._units: dict[tuple[int, Granularity], Units] = {}
+        self._sums: dict[int, Accumulator] = {}
+
+    def decode(self, codec: str, payload: Payload, fragment: int) -> tuple[Staged, float]:
+        """Validates an outer gradient. Changes no state.
+
+        Returns:
+            The input for `add`, which references ``payload``, and the L2 norm.
+
+        Raises:
+            DilocoError: the outer gradient cannot be merged.
+        """
+        vector = get_codec(codec).view(payload, self._layout.fragments[fragment].num_elements)
+        norms = Sum(vector, units=self._merging(fragment)[0]).norms()
+        norm = check_norm(math.hypot(*norms.tolist()), self._settings.max_outer_gradient_norm)
+        return Staged(vector, norms), norm
+
+    def decode_seed(self, payload: Payload, fragment: int) -> Floats:
+        """Validates a payload in `FULL_CODEC`, and returns it as fp32 [n] without a copy.
+
+        Raises:
+            DilocoError: the payload is invalid.
+        """
+        vector = get_codec(FULL_CODEC).view(payload, self._layout.fragments[fragment].num_elements)
+        check_norm(float(Sum(vector).norms()[0]), None)
+        return np.require(np.frombuffer(payload, dtype=np.float32), requirements="A")
+
+    def add(
+        self,
+        global_step: int,
+        fragment: int,
+        staged: Staged,
+        weight: float,
+        *,
+        shift: Vector | None = None,
+        momentum: Floats | None = None,
+    ) -> None:
+        """Adds an accepted contribution to the sum of its round.
+
+        Args:
+            global_step: its round.
+            fragment: the round's fragment.
+            staged: the outer gradient, ``base - local``.
+            weight: its weight.
+            shift: ``published - base``, if its base is not the newest published copy. That is the
+                newest update where the base is one version old, and otherwise their `difference`.
+            momentum: the fragment's momentum, fp32 [n]; only HeLoCo needs it.
+        """
+        if shift is not None:
+            staged = Staged(Sum(staged.vector, shift).dense())
+        if self._outer.heloco:
+            assert momentum is not None, "see RunSettings.check_owners"
+            pieces = self._units_of(fragment, Granularity.TENSOR)
+            staged = Staged(corrected(staged.vector, momentum, pieces, self._outer.momentum))
+        if global_step not in self._sums:
+            self._sums[global_step] = Accumulator(*self._merging(fragment))
+        self._sums[global_step].add(staged.vector, weight, staged.norms)
+
+    def take_sum(self, global_step: int) -> Sum:
+        """Removes the sum of a round, and returns its merged outer gradient."""
+        return self._sums.pop(global_step).result()
+
+    def merge(
+        self,
+        global_step: int,
+        fragment: int,
+        base: Version,
+        state: FragmentState,
+        *,
+        chosen: str = "",
+        compress: bool = True,
+        gradient: Floats | None = None,
+    ) -> Merged:
+        """Rounds the merged gradient to its log format, and takes the outer step from those bytes.
+
+        Args:
+            global_step: the round.
+            fragment: its fragment.
+            base: the published version.
+            state: the state of that version.
+            chosen: the codec of the update if the setting is ``auto``.
+            compress: see `Codec.pack`.
+            gradient: fp32 [n] that replaces `take_sum` if an owner summed the round.
+        """
+        logged = log_codec(self._settings.codec_up)
+        down = get_codec(codec_in_force(self._settings.codec_down, chosen))
+        step = OuterStep(
+            gradient=logged.encode(self.take_sum(global_step) if gradient is None else gradient),
+            gradient_codec=logged,
+            optimizer=self._outer,
+            update_codec=down,
+        )
+        checksum = checksum_of([step.gradient])
+        after, change, is_taken = step.apply(state)
+        if not is_taken:
+            logger.error(
+                "round %d changes nothing: the outer step would publish NaN or infinity; the run "
+                "has diverged: lower the outer learning rate and resume from the last good round",
+                global_step,
+            )
+        result, size = Version(self._term, global_step, after.digest()), len(after.published)
+        update = Update(
+            fragment=fragment,
+            base=base,
+            result=result,
+            codec=down.name,
+            num_elements=size,
+            payload=down.pack(change, size, compress=compress),
+        )
+        update.digest()  # computed here, off the event loop
+        entry = LogEntry(base=base, result=result, step=step, checksum=checksum)
+        return Merged(state=after, update=update, entry=entry)
+
+    def roll_back(self, global_step: int, fragment: int, copy: Floats) -> Merged:
+        """Computes a rollback to ``copy``, fp32 [n], with zero residual and momentum."""
+        state = FragmentState.seeded(copy)
+        version = Version(self._term, global_step, state.digest())
+        return Merged(state=state, update=Update.full(fragment, version, copy))
+
+    def _merging(self, fragment: int) -> tuple[Units, MergeMethod]:
+        is_embedding = self._layout.fragments[fragment].role is Role.EMBEDDING
+        if is_embedding or self._settings.merge == MergeMethod.AVERAGE:
+            return self._units_of(fragment, Granularity.FRAGMENT), MergeMethod.AVERAGE
+        return self._units_of(fragment, Granularity(self._settings.granularity)), MergeMethod.RDA
+
+    def _units_of(self, fragment: int, granularity: Granularity) -> Units:
+        if (fragment, granularity) not in self._units:
+            pieces = self._layout.fragments[fragment].pieces
+            self._units[fragment, granularity] = units_of(pieces, granularity)
+        return self._units[fragment, granularity]

@@ -1,0 +1,42 @@
+"""Tells the leader that a standby is still busy with a large record."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from typing import Final
+
+from decoupled_diloco.codecs import CHUNK_BYTES
+
+_REPORTS_PER_TIMEOUT: Final = 4
+_SLOWEST_DISK_BYTES_PER_S: Final = 10e6
+"""Applying and persisting cannot be observed, so they count as progress for a bounded time."""
+
+
+class Progress:
+    """Counts the bytes that a standby has received and not acknowledged."""
+
+    def __init__(self) -> None:
+        self._num_bytes = self._reported_bytes = 0
+        self._credit_s = 0.0
+
+    def received(self, num_bytes: int) -> None:
+        """Counts a chunk."""
+        self._num_bytes += num_bytes
+        self._credit_s += num_bytes / _SLOWEST_DISK_BYTES_PER_S
+
+    def acknowledged(self) -> None:
+        """Starts again for the next record."""
+        self._num_bytes = self._reported_bytes = 0
+        self._credit_s = 0.0
+
+    async def run(self, report: Callable[[int], Awaitable[None]], timeout_s: float) -> None:
+        """Reports the count several times per timeout while there is progress, until cancelled."""
+        interval_s = timeout_s / _REPORTS_PER_TIMEOUT
+        while True:
+            await asyncio.sleep(interval_s)
+            if self._num_bytes == self._reported_bytes:
+                self._credit_s -= min(interval_s, self._credit_s)
+            if self._num_bytes >= CHUNK_BYTES and self._credit_s > 0:
+                self._reported_bytes = self._num_bytes
+                await report(self._num_bytes)

@@ -1,0 +1,135 @@
+"""Chooses what a standby needs for a record, and turns it into messages."""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import AsyncGenerator, Callable
+from functools import partial
+from typing import Final, NamedTuple
+
+from decoupled_diloco.fault_points import FaultPoint, reach
+from decoupled_diloco.outer import FragmentState
+from decoupled_diloco.rpc.claims import Claim
+from decoupled_diloco.storage.fragment_files import LogEntry
+from decoupled_diloco.storage.fragment_log import FileId
+from decoupled_diloco.v1 import replication_pb2 as pb
+from decoupled_diloco.values.versions import DigestKind, Version
+from synchronizer_server.fragments.commits import Persisted
+from synchronizer_server.replication.messages import (
+    TENSOR_NAMES,
+    EncodedTensor,
+    encode_entry,
+    encode_tensor,
+    record_message,
+)
+from synchronizer_server.replication.outbox import Shipment
+from synchronizer_server.runner import Runner
+
+_STATE_BYTES_PER_ELEMENT: Final = 12
+
+Messages = AsyncGenerator[pb.ReplicateResponse, None]
+
+
+class _Plan(NamedTuple):
+    """How a fragment is sent: as log entries, or as the named vectors of its state."""
+
+    entries: tuple[LogEntry | FileId, ...] = ()
+    names: tuple[str, ...] = ()
+
+
+class Shipper:
+    """Sends records to one standby. Reading and hashing run off the event loop.
+
+    Args:
+        claim: the leader's claim.
+        runner: encodes tensors.
+        newest: returns the newest record with the states of all fragments.
+        protocol: version of the protocol that is spoken with the standby.
+        applies_log: whether it takes log entries. A standby of release 0.1.0 needs whole states
+            instead, and records with SHA-256 digests.
+    """
+
+    def __init__(
+        self,
+        claim: Claim,
+        runner: Runner,
+        newest: Callable[[], Persisted],
+        *,
+        protocol: int,
+        applies_log: bool,
+    ) -> None:
+        self._claim = claim
+        self._runner = runner
+        self._newest = newest
+        self._protocol = protocol
+        self._applies_log = applies_log
+        self._translated: dict[int, Version] = {}
+
+    def messages(self, shipment: Shipment) -> Messages:
+        """Yields a record and its tensors. Call it in the turn in which the shipment was taken."""
+        if self._applies_log:
+            return self._with_log(shipment)
+        states = shipment.states if shipment.held is None else self._newest().fragments
+        return self._with_states(shipment, dict(states))
+
+    async def _with_log(self, shipment: Shipment) -> Messages:
+        """Sends the shortest form of each fragment, and holds only one of them at a time."""
+        plans = [await self._plan(shipment, fragment) for fragment in shipment.fragments]
+        count = sum(len(plan.entries) + len(plan.names) for plan in plans)
+        yield record_message(self._claim, shipment.cut.record, count, is_compact=True)
+        reach(FaultPoint.MID_REPLICATE)
+        for fragment, plan in zip(shipment.fragments, plans, strict=True):
+            for job in await self._jobs(shipment, fragment, plan):
+                for message in (await self._runner.submit(job)).messages():
+                    yield message
+
+    async def _plan(self, shipment: Shipment, fragment: int) -> _Plan:
+        if fragment in shipment.entries:
+            return _Plan(entries=(shipment.entries[fragment],))
+        if (held := (shipment.held or {}).get(fragment)) is not None:
+            most = _STATE_BYTES_PER_ELEMENT * len(self._newest().fragments[fragment].published)
+            find = partial(shipment.cut.entries_since, fragment, held, most)
+            if entries := await self._runner.submit(find):
+                return _Plan(entries=entries)
+        state = self._in_memory(shipment, fragment)
+        return _Plan(names=TENSOR_NAMES if state is None else tuple(state.essential()))
+
+    def _in_memory(self, shipment: Shipment, fragment: int) -> FragmentState | None:
+        newest = self._newest()
+        if newest.record.versions[fragment] == shipment.cut.record.versions[fragment]:
+            return newest.fragments[fragment]
+        return shipment.states.get(fragment)
+
+    async def _jobs(
+        self, shipment: Shipment, fragment: int, plan: _Plan
+    ) -> list[Callable[[], EncodedTensor]]:
+        def encode(entry: LogEntry | FileId) -> EncodedTensor:
+            read = shipment.cut.entry(entry) if isinstance(entry, FileId) else entry
+            return encode_entry(fragment, read)
+
+        if plan.entries:
+            return [partial(encode, entry) for entry in plan.entries]
+        state = self._in_memory(shipment, fragment)
+        if state is None:  # it has been merged again since the shipment began
+            state = await self._runner.submit(partial(shipment.cut.state, fragment))
+        vectors, is_fresh = state.named(), plan.names != TENSOR_NAMES
+        return [
+            partial(encode_tensor, fragment, name, vectors[name], self._protocol, is_fresh=is_fresh)
+            for name in plan.names
+        ]
+
+    async def _with_states(self, shipment: Shipment, states: dict[int, FragmentState]) -> Messages:
+        record = shipment.cut.record
+        for fragment, state in states.items():
+            digest = await self._runner.submit(partial(state.digest, DigestKind.SHA256))
+            version = record.versions[fragment]
+            self._translated[fragment] = dataclasses.replace(version, digest=digest)
+        versions = tuple(self._translated[fragment] for fragment in range(len(record.versions)))
+        record = dataclasses.replace(record, versions=versions)
+        yield record_message(self._claim, record, 3 * len(shipment.fragments))
+        reach(FaultPoint.MID_REPLICATE)
+        for fragment in shipment.fragments:
+            for name, vector in states.pop(fragment).named().items():
+                job = partial(encode_tensor, fragment, name, vector, self._protocol)
+                for message in (await self._runner.submit(job)).messages():
+                    yield message

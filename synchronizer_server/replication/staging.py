@@ -1,0 +1,284 @@
+"""Puts a leader's records together on the standby, and validates all input."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from typing import Final
+
+import numpy as np
+
+from decoupled_diloco.codecs import CHUNK_BYTES, Codec, Stager, get_codec
+from decoupled_diloco.errors import DilocoError, Reason
+from decoupled_diloco.kernels import Floats, Sum
+from decoupled_diloco.layout import Layout
+from decoupled_diloco.outer import FragmentState
+from decoupled_diloco.rpc.claims import Claim, claim_from
+from decoupled_diloco.rpc.wire import malformed
+from decoupled_diloco.storage.fragment_files import LogEntry
+from decoupled_diloco.v1 import replication_pb2 as pb
+from decoupled_diloco.v1 import types_pb2
+from synchronizer_server.core.records import RoundRecord
+from synchronizer_server.replication.messages import GRADIENT, TENSOR_NAMES
+from synchronizer_server.replication.warm_states import WarmStates
+from synchronizer_server.store.base import Entries
+
+LOSSLESS: Final = ("fp32", "fp32+zstd")
+
+_MAX_ENTRIES: Final = 12
+"""More log entries of a fragment would be larger than its state."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Transfer:
+    """A record, and the fragments that came with it.
+
+    Attributes:
+        record: the record.
+        fragments: states of some or all of its fragments, at the record's versions.
+        entries: the log entry of each fragment that came as exactly one.
+    """
+
+    record: RoundRecord
+    fragments: Mapping[int, FragmentState]
+    entries: Entries = field(default_factory=dict)
+
+
+class RecordStager:
+    """Puts records together from a stream of messages; holds one at a time.
+
+    Memory is bounded by the layout: no header can claim more than the fragment has, and log entries
+    are applied as they arrive. The first message that is wrong ends the stream.
+
+    Args:
+        layout: the run's fragments and their sizes.
+        claim: the leader's claim, checked: every record must come under it.
+        states: the states that log entries start from; receives each new state.
+    """
+
+    def __init__(self, layout: Layout, claim: Claim, states: WarmStates) -> None:
+        self._layout = layout
+        self._states = states
+        self._claim = claim
+        self._record: RoundRecord | None = None
+        self._num_due = 0
+        self._is_compact = False
+        self._fragments: dict[int, FragmentState] = {}
+        self._entries: dict[int, LogEntry] = {}
+        self._current: int | None = None  # the fragment that is incomplete
+        self._vectors: dict[str, Floats] = {}
+        self._header: pb.ReplicateTensor | None = None
+        self._stager: Stager | None = None
+
+    @property
+    def idle(self) -> bool:
+        """True between two records."""
+        return self._record is None
+
+    @property
+    def num_bytes(self) -> int:
+        """Bytes received of the current tensor."""
+        return 0 if self._stager is None else self._stager.num_bytes
+
+    def record(self, message: pb.ReplicateRecord) -> Transfer | None:
+        """Starts a record; returns it at once where nothing comes with it.
+
+        Raises:
+            DilocoError: why it cannot be right.
+        """
+        if self._record is not None:
+            raise DilocoError(
+                Reason.TRUNCATED, "a record started before the one before it was complete"
+            )
+        if claim_from(message.claim) != self._claim:
+            raise DilocoError(Reason.BAD_CLAIM, "a record came under another claim of leadership")
+        try:
+            record = RoundRecord.from_json(message.record_json)
+        except DilocoError as error:
+            if error.reason is Reason.STORE_TOO_NEW:
+                raise DilocoError(
+                    Reason.PROTOCOL_MISMATCH,
+                    f"the leader's record cannot be stored here: {error.message}; upgrade the "
+                    "standby first, the leader last",
+                ) from error
+            raise malformed(f"a record that cannot be read: {error.message}") from error
+        self._check_record(message, record)
+        count, most = message.num_tensors, _MAX_ENTRIES if message.is_compact else len(TENSOR_NAMES)
+        if count > most * self._layout.num_fragments or (count % most and not message.is_compact):
+            raise malformed(f"a record with {count} tensors")
+        self._record, self._num_due, self._is_compact = record, count, message.is_compact
+        return self._complete()
+
+    def _check_record(self, message: pb.ReplicateRecord, record: RoundRecord) -> None:
+        expected: dict[str, tuple[object, object]] = {
+            "run_id": (record.run_id, self._claim.run_id),
+            "group": ((record.group, message.group), (0, 0)),
+            "term": (record.term, self._claim.term),
+            "global_step": (record.global_step, message.global_step),
+            "number of fragments": (len(record.versions), self._layout.num_fragments),
+            "layout_fingerprint": (record.layout_fingerprint, self._layout.fingerprint),
+        }
+        for name, (found, due) in expected.items():
+            if found != due:
+                raise malformed(f"a record whose {name} is {found!r}, not {due!r}")
+
+    def tensor(self, message: pb.ReplicateTensor) -> None:
+        """Starts a tensor.
+
+        Raises:
+            DilocoError: why it cannot be right.
+        """
+        if self._record is None or self._num_due == 0:
+            raise malformed("a tensor that belongs to no record")
+        if self._stager is not None:
+            raise DilocoError(
+                Reason.TRUNCATED, "a tensor started before the one before it was complete"
+            )
+        fragment, encoding = message.fragment, message.encoding
+        if fragment >= self._layout.num_fragments:
+            raise DilocoError(
+                Reason.UNKNOWN_FRAGMENT,
+                f"a tensor of fragment {fragment}; there are {self._layout.num_fragments}",
+            )
+        if message.name not in (due := self._due_names(fragment)):
+            raise malformed(
+                f"tensor {message.name[:40]!r} of fragment {fragment}; expected "
+                f"{' or '.join(map(repr, due)) or None}"
+            )
+        if message.is_fresh and not (self._is_compact and message.name == TENSOR_NAMES[0]):
+            raise malformed(f"{message.name} of fragment {fragment} cannot be fresh")
+        num_elements = self._layout.fragments[fragment].num_elements
+        least, most = _codec_of(message, num_elements).payload_bounds(num_elements)
+        if encoding.payload_bytes < least:
+            raise malformed(
+                f"a tensor of {encoding.payload_bytes} bytes; expected at least {least}"
+            )
+        self._stager = Stager(encoding.payload_bytes, encoding.digest, most)
+        self._header = message
+
+    def _due_names(self, fragment: int) -> tuple[str, ...]:
+        """Returns the tensors of a fragment that may come next."""
+        if self._current is not None:
+            name = TENSOR_NAMES[len(self._vectors)] if self._vectors else GRADIENT
+            return (name,) if fragment == self._current else ()
+        if fragment <= max(self._fragments, default=-1):
+            return ()
+        return (TENSOR_NAMES[0], GRADIENT) if self._is_compact else TENSOR_NAMES[:1]
+
+    def chunk(self, chunk: types_pb2.Chunk) -> bool:
+        """Adds a chunk; returns True once the tensor is complete in wire format: then `decode`.
+
+        Raises:
+            DilocoError: where the chunk is not the next one.
+        """
+        if self._stager is None or self._header is None:
+            raise malformed("a chunk that belongs to no tensor")
+        data = chunk.data  # every access copies
+        if not 0 < len(data) <= CHUNK_BYTES:
+            raise malformed(f"a chunk of {len(data)} bytes; expected 1 to {CHUNK_BYTES}")
+        self._stager.add(chunk.offset_bytes, data)
+        return self._stager.num_bytes == self._header.encoding.payload_bytes
+
+    def decode(self) -> Transfer | None:
+        """Decodes and checks a complete tensor; returns the record where that was its last one.
+
+        Takes a while: not for the event loop.
+
+        Raises:
+            DilocoError: CORRUPT, NON_FINITE, or DIGEST_MISMATCH where a published copy is not the
+                one of the record; as `WarmStates.get`.
+        """
+        assert self._stager is not None, "complete"
+        assert self._header is not None, "complete"
+        header, payload = self._header, self._stager.finish()
+        self._header = self._stager = None
+        self._num_due -= 1
+        if header.name == GRADIENT:
+            self._apply(header, payload)
+        else:
+            self._collect(header, payload)
+        return self._complete()
+
+    def _apply(self, header: pb.ReplicateTensor, payload: memoryview) -> None:
+        assert self._record is not None, "under way"
+        fragment, entry = header.fragment, _entry_of(header, payload)
+        try:
+            state = entry.apply(self._states.get(fragment, entry.base))
+        except ValueError as error:
+            raise _mismatch(fragment, str(error)) from error
+        is_first, self._current = self._current is None, fragment
+        self._states.put(fragment, entry.result, state)
+        if entry.result == self._record.versions[fragment]:
+            self._fragments[fragment], self._current = state, None
+            if is_first:
+                self._entries[fragment] = entry
+
+    def _collect(self, header: pb.ReplicateTensor, payload: memoryview) -> None:
+        assert self._record is not None, "under way"
+        fragment, encoding = header.fragment, header.encoding
+        vector = get_codec(encoding.codec).decode(payload, encoding.num_elements)
+        if not np.isfinite(Sum(vector).norms()).all():
+            raise DilocoError(
+                Reason.NON_FINITE, f"{header.name} of fragment {fragment} holds NaN or infinity"
+            )
+        self._current, self._vectors[header.name] = fragment, vector
+        if header.is_fresh:
+            state = FragmentState.seeded(vector)
+        elif len(self._vectors) == len(TENSOR_NAMES):
+            published, residual, momentum = self._vectors.values()
+            state = FragmentState(published=published, residual=residual, momentum=momentum)
+        else:
+            return
+        version = self._record.versions[fragment]
+        if not state.is_version(version):
+            raise _mismatch(fragment, f"its published copy is not version {version}")
+        self._states.put(fragment, version, state)
+        self._fragments[fragment], self._current, self._vectors = state, None, {}
+
+    def _complete(self) -> Transfer | None:
+        if self._record is None or self._num_due > 0:
+            return None
+        if self._current is not None:
+            raise DilocoError(
+                Reason.TRUNCATED, f"a record ended before fragment {self._current} was complete"
+            )
+        transfer = Transfer(record=self._record, fragments=self._fragments, entries=self._entries)
+        self._record, self._fragments, self._entries = None, {}, {}
+        return transfer
+
+
+def _codec_of(message: pb.ReplicateTensor, num_elements: int) -> Codec:
+    """Returns the codec of a tensor, after checking its header."""
+    encoding = message.encoding
+    if message.name == GRADIENT:
+        return _entry_of(message, b"").step.gradient_codec
+    if encoding.num_elements != num_elements:
+        raise malformed(
+            f"a tensor of fragment {message.fragment} with {encoding.num_elements} elements; it "
+            f"has {num_elements}"
+        )
+    if encoding.codec not in LOSSLESS:
+        raise DilocoError(
+            Reason.CODEC_MISMATCH,
+            f"a tensor in codec {encoding.codec[:40]!r}; only {' and '.join(LOSSLESS)} are "
+            "lossless",
+        )
+    return get_codec(encoding.codec)
+
+
+def _entry_of(message: pb.ReplicateTensor, payload: bytes | memoryview) -> LogEntry:
+    try:
+        entry = LogEntry.parse(message.entry_header, payload)
+    except ValueError as error:
+        raise malformed(f"a log entry that cannot be read: {error}") from error
+    if entry.checksum != message.encoding.digest.hex() or len(message.encoding.digest) != 16:
+        raise malformed("a log entry whose checksum is not that of its gradient")
+    return entry
+
+
+def _mismatch(fragment: int, why: str) -> DilocoError:
+    return DilocoError(
+        Reason.DIGEST_MISMATCH,
+        f"fragment {fragment} does not match the leader's record: {why}; it is sent again",
+        fragment=fragment,
+    )

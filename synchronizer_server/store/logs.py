@@ -1,0 +1,279 @@
+"""Keeps every fragment as a checkpoint and a log, and checkpoints them in the background.
+
+A round appends its merged gradient to the log of its fragment. After every so many merges, the
+fragment's state is written as a new checkpoint. The next record then names that checkpoint instead
+of the entries before it, so no crash can leave a record without its files.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import logging
+import weakref
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
+from io import BufferedIOBase
+from pathlib import Path
+from typing import Final, Protocol
+
+from decoupled_diloco.codecs import Payload
+from decoupled_diloco.errors import DilocoError, Reason
+from decoupled_diloco.fault_points import FaultPoint, reach
+from decoupled_diloco.outer import FragmentState
+from decoupled_diloco.storage.fragment_files import (
+    LogEntry,
+    checksum_of,
+    encode_checkpoint,
+    read_entry,
+    read_entry_base,
+)
+from decoupled_diloco.storage.fragment_log import FileId, FragmentLog, reading
+from decoupled_diloco.values.versions import Version
+from synchronizer_server.core.records import RoundRecord
+from synchronizer_server.store.files import storage_errors
+
+logger = logging.getLogger(__name__)
+
+CHECKPOINT_EVERY: Final = 16
+"""Default merges of a fragment between two of its checkpoints."""
+
+Background = Callable[[Callable[[], None]], object]
+"""Runs a job, at once or later in another thread."""
+
+
+def at_once(job: Callable[[], None]) -> None:
+    """A `Background` without a thread."""
+    job()
+
+
+class Files(Protocol):
+    """Holds checkpoints and log entries. Different files may be used from different threads."""
+
+    def open(self, file: FileId) -> BufferedIOBase:
+        """Opens a file for reading, or raises ``OSError``."""
+
+    def write(self, file: FileId, parts: Sequence[Payload], *, sync: bool) -> None:
+        """Writes a whole file or nothing; with ``sync`` it then survives a power cut.
+
+        Raises:
+            DilocoError: ``DISK_FULL`` or ``STORAGE_FAILED``.
+        """
+
+
+@dataclass(frozen=True, eq=False)
+class Cut:
+    """A committed record, whose files stay in the store while this object lives. Thread-safe.
+
+    Its methods read files. They raise ``STORE_LOST``, ``STORE_CORRUPT`` or ``STORAGE_FAILED``.
+    """
+
+    record: RoundRecord
+    logs: tuple[FragmentLog, ...]
+    files: Files
+
+    def state(self, fragment: int) -> FragmentState:
+        """Rebuilds the state of a fragment."""
+        return _replay(self.files, self.logs[fragment], self.record.versions[fragment])
+
+    def entries_since(self, fragment: int, held: Version, max_bytes: int) -> tuple[FileId, ...]:
+        """Returns the entries from ``held`` to this cut; none if they are gone or too large."""
+        entries = tuple(x for x in self.logs[fragment].entries if x.global_step > held.global_step)
+        if not entries:
+            return ()
+        with storage_errors(Path(entries[0].name)), reading(self.files.open, entries[0]) as file:
+            base, num_bytes = read_entry_base(file)
+        return entries if base.may_equal(held) and num_bytes * len(entries) <= max_bytes else ()
+
+    def entry(self, entry: FileId) -> LogEntry:
+        """Reads a log entry."""
+        with storage_errors(Path(entry.name)), reading(self.files.open, entry) as file:
+            return read_entry(file)
+
+
+class Logs:
+    """The logs of a store's newest record. Only `state_at` may be called from several threads.
+
+    Args:
+        files: where checkpoints and entries are kept.
+        background: writes checkpoints.
+        checkpoint_every: merges of a fragment between two of its checkpoints.
+        num_retained: older versions of each fragment that `state_at` can still rebuild.
+
+    Attributes:
+        created: files that may have been written, for the store to remove those it does not need.
+    """
+
+    def __init__(
+        self, files: Files, background: Background, checkpoint_every: int, num_retained: int
+    ) -> None:
+        self._files = files
+        self._background = background
+        self._every = checkpoint_every
+        self._num_retained = num_retained
+        self._tip: Cut | None = None
+        self._recent: list[tuple[tuple[Version, FragmentLog], ...]] = []
+        self._cuts: weakref.WeakSet[Cut] = weakref.WeakSet()
+        self._writing: FileId | None = None
+        self._written: FragmentLog | None = None
+        self.created: set[FileId] = set()
+
+    def start(self, record: RoundRecord | None, logs: Sequence[FragmentLog] = ()) -> None:
+        """Starts from a loaded record, or from nothing."""
+        self._tip = None if record is None else self._new_cut(record, logs)
+        versions = () if record is None else record.versions
+        self._recent = [(pair,) for pair in zip(versions, logs, strict=True)]
+
+    def cut(self) -> Cut:
+        """Returns the newest record with its files."""
+        assert self._tip is not None, "the store has a record"
+        return self._tip
+
+    def state_at(self, fragment: int, version: Version) -> FragmentState:
+        """Rebuilds the newest version of a fragment, or a retained one, by its digest.
+
+        Raises:
+            DilocoError: ``STALE_BASE`` if it is not retained; as the methods of `Cut`.
+        """
+        for known, log in reversed(self._recent[fragment] if self._recent else ()):
+            if known.digest == version.digest or known.may_equal(version):
+                return _replay(self._files, log, version)
+        raise DilocoError(
+            Reason.STALE_BASE, f"the store does not hold version {version} of fragment {fragment}"
+        )
+
+    def needed(self, also: Sequence[Sequence[FragmentLog]] = ()) -> set[FileId]:
+        """Returns the files that must stay: those in use here, and those of the given logs."""
+        logs = {id(log): log for recent in self._recent for _, log in recent}
+        for group in (*also, *(cut.logs for cut in self._cuts)):
+            logs.update((id(log), log) for log in group)
+        files = {file for log in logs.values() for file in log.files}
+        return files if self._writing is None else files | {self._writing}
+
+    # -- a commit, in this order ------------------------------------------------------------------
+
+    def write(
+        self,
+        record: RoundRecord,
+        fragments: Mapping[int, FragmentState],
+        entries: Mapping[int, LogEntry],
+        *,
+        sync: bool,
+    ) -> tuple[FragmentLog, ...]:
+        """Writes the changed fragments, and returns the logs that the record is to name.
+
+        A fragment is logged if it has an entry that starts from the stored version. Otherwise its
+        state is written as a checkpoint.
+
+        Raises:
+            DilocoError: as `Files.write`; ``STORE_CORRUPT`` if a file in use would be replaced.
+        """
+        logs = {} if self._tip is None else dict(enumerate(self._tip.logs))
+        if (written := self._written) is not None and self._tip is not None:
+            fragment = written.checkpoint.fragment
+            logs[fragment] = _shortened(logs[fragment], written)
+        for fragment, state in fragments.items():
+            version, entry = record.versions[fragment], entries.get(fragment)
+            held = None if self._tip is None else self._tip.record.versions[fragment]
+            is_logged = entry is not None and entry.base.may_equal(held)
+            file = FileId(record.term, fragment, version.global_step, is_logged)
+            self._claim(file)
+            if entry is not None and is_logged:
+                assert entry.result == version, "the entry produces the record's version"
+                self._files.write(file, [entry.header(), entry.step.gradient], sync=sync)
+                appended = (*logs[fragment].entries, file)
+                logs[fragment] = dataclasses.replace(logs[fragment], entries=appended)
+            else:
+                logs[fragment] = self._checkpoint(file, state, record, sync=sync)
+        return tuple(logs[fragment] for fragment in range(len(record.versions)))
+
+    def committed(
+        self,
+        record: RoundRecord,
+        logs: Sequence[FragmentLog],
+        fragments: Mapping[int, FragmentState],
+    ) -> None:
+        """Notes that a record with these logs is durable, and starts a checkpoint if one is due."""
+        if self._tip is None:
+            self.start(record, logs)
+            return
+        self._tip = self._new_cut(record, logs)
+        for fragment in fragments:
+            newest = (record.versions[fragment], logs[fragment])
+            older = self._recent[fragment][-self._num_retained :] if logs[fragment].entries else ()
+            self._recent[fragment] = (*older, newest)
+        # A checkpoint that was finished during this commit waits for the next one.
+        if (written := self._written) is not None:
+            log = logs[written.checkpoint.fragment]
+            if _shortened(log, written) is log:
+                self._writing = self._written = None
+        for fragment, state in fragments.items():
+            if self._writing is None and self._is_due(logs[fragment], len(logs)):
+                self._begin_checkpoint(logs[fragment].entries[-1], state, record)
+
+    def _new_cut(self, record: RoundRecord, logs: Sequence[FragmentLog]) -> Cut:
+        cut = Cut(record, tuple(logs), self._files)
+        self._cuts.add(cut)
+        return cut
+
+    def _claim(self, file: FileId) -> None:
+        logs = (cut.logs[file.fragment] for cut in self._cuts if file.fragment < len(cut.logs))
+        if any(file in log.files for log in logs):
+            raise DilocoError(
+                Reason.STORE_CORRUPT,
+                f"{file.name} already exists and belongs to a retained round: term {file.term} has "
+                "two histories; start this standby with an empty store",
+                path=file.name,
+            )
+        self.created.add(file)
+
+    # -- checkpoints ------------------------------------------------------------------------------
+
+    def _is_due(self, log: FragmentLog, num_fragments: int) -> bool:
+        """Fragments take turns, so that every full sync writes the same share of the model."""
+        if not log.entries:
+            return False
+        newest = log.entries[-1]
+        is_turn = (newest.global_step // num_fragments + newest.fragment) % self._every == 0
+        return is_turn or len(log.entries) > self._every
+
+    def _begin_checkpoint(self, entry: FileId, state: FragmentState, record: RoundRecord) -> None:
+        self._writing = file = entry._replace(is_entry=False)
+        self.created.add(file)
+
+        def write() -> None:
+            try:
+                written = self._checkpoint(file, state, record, sync=True)
+            except DilocoError as error:
+                logger.warning(
+                    "fragment %d was not checkpointed, so its log grows: %s",
+                    file.fragment,
+                    error.message,
+                )
+                self._writing = None
+            else:
+                reach(FaultPoint.AFTER_CHECKPOINT)
+                self._written = written
+
+        self._background(write)
+
+    def _checkpoint(
+        self, file: FileId, state: FragmentState, record: RoundRecord, *, sync: bool
+    ) -> FragmentLog:
+        version = record.versions[file.fragment]
+        parts = encode_checkpoint(state, record.run_id, file.fragment, version)
+        self._files.write(file, parts, sync=sync)
+        num_bytes = sum(map(len, parts))
+        return FragmentLog(checkpoint=file, num_bytes=num_bytes, checksum=checksum_of(parts))
+
+
+def _shortened(log: FragmentLog, checkpoint: FragmentLog) -> FragmentLog:
+    """Returns a log that starts from a newer checkpoint, or ``log`` if that is not of its line."""
+    entry = checkpoint.checkpoint._replace(is_entry=True)
+    if entry not in log.entries:
+        return log
+    return dataclasses.replace(checkpoint, entries=log.entries[log.entries.index(entry) + 1 :])
+
+
+def _replay(files: Files, log: FragmentLog, version: Version) -> FragmentState:
+    with storage_errors(Path(log.checkpoint.name)):
+        return log.replay(files.open, version)
