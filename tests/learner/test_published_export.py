@@ -148,27 +148,27 @@ def test_snapshot_exports_its_cut_also_without_a_description_of_its_own(run, tmp
 def test_rounds_removed_after_opening_do_not_matter(run, tmp_path):
     expected = bits(run.model.state_dict())
     with stored.open_stored(tmp_path / "run") as model:
-        run.advance(30)
+        run.advance(200)
         export.write_export(model, tmp_path / "out")
     assert bits(load_file(tmp_path / "out/model.safetensors")) == expected
 
 
-@pytest.mark.parametrize("suffix", ["0005.json", ".safetensors"])
+@pytest.mark.parametrize("suffix", ["0005.json", ".safetensors", "0005.bin"])
 def test_rounds_removed_before_opening_give_the_newer_cut(run, tmp_path, monkeypatch, suffix):
     plain_open = stored._open
 
     def late_open(path):
         if path.name.endswith(suffix) and run.record.global_step == 5:
-            run.advance(30)
+            run.advance(200)  # replaces every checkpoint
         return plain_open(path)
 
     monkeypatch.setattr(stored, "_open", late_open)
     model = tied_model(1)
-    assert load_published(model, tmp_path / "run") == 35
+    assert load_published(model, tmp_path / "run") == 205
     assert bits(model.state_dict()) == bits(run.model.state_dict())
 
 
-@pytest.mark.parametrize("pattern", ["fragment-*0005.safetensors", "round-*0005.json"])
+@pytest.mark.parametrize("pattern", ["gradient-*0005.bin", "round-*0005.json"])
 @pytest.mark.parametrize("durability", ["disk", "async"])
 def test_damaged_round_is_passed_over_only_where_it_was_not_forced(tmp_path, durability, pattern):
     run = StoredRun(tmp_path, tied_model(), durability=durability).advance(4)

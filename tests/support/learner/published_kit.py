@@ -13,12 +13,13 @@ import torch
 from torch import nn
 
 from decoupled_diloco.layout import Strategy, build_layout
+from decoupled_diloco.outer import FragmentState
 from decoupled_diloco.storage.snapshots import SnapshotName
 from decoupled_diloco.values.versions import Version
 from learner_client import ModuleParameters
 from synchronizer_server.fragments.commits import layout_description
-from decoupled_diloco.outer import FragmentState
 from synchronizer_server.store import DiskStore, Manifest
+from synchronizer_server.store.logs import at_once
 from tests.support.synchronizer import store_scenario
 from tests.support.synchronizer.fake_learner import Fleet, make_settings
 
@@ -52,11 +53,11 @@ class StoredRun:
         self.layout = build_layout(
             self._parameters.tensors, strategy=Strategy(strategy), num_fragments=9, overlap=1
         )
-        self.store = DiskStore(path, store_scenario.RUN, **options)
+        self.store = DiskStore(path, store_scenario.RUN, background=at_once, **options)
         self.store.load()
         self.store.open_run({"layout": layout_description(self.layout), **(described or {})})
         self.store.begin_term(1)
-        states = {fragment.index: self._draw(fragment, 0) for fragment in self.layout.fragments}
+        self._states = states = {x.index: self._draw(x) for x in self.layout.fragments}
         self.record = dataclasses.replace(
             store_scenario.seed()[0],
             versions=tuple(Version(1, 0, state.digest()) for state in states.values()),
@@ -68,29 +69,31 @@ class StoredRun:
         for _ in range(num_rounds):
             step = self.record.global_step + 1
             index = step % self.layout.num_fragments
-            state = self._draw(self.layout.fragments[index], step)
             versions = list(self.record.versions)
-            versions[index] = Version(1, step, state.digest())
+            state, entry = store_scenario.logged_step(self._states[index], versions[index], 1, step)
+            self._states[index], versions[index] = state, entry.result
+            vector = torch.from_numpy(state.published)
+            self._parameters.write_fragment(self.layout.fragments[index], vector)
             self.record = dataclasses.replace(
                 self.record, global_step=step, fragment=index, versions=tuple(versions)
             )
-            self.store.commit(self.record, {index: state})
+            self.store.commit(self.record, {index: state}, {index: entry})
         return self
 
     def snapshot(self) -> SnapshotName:
         name = SnapshotName(1, self.record.global_step)
-        self.store.pin(name)
+        self.store.pin(self.store.cut())
         manifest = Manifest(
             name=name, run_id=self.record.run_id, group=0, versions=(), participants={}, left_out={}
         )
         self.store.keep_snapshot(manifest, 2)
         return name
 
-    def _draw(self, fragment, step: int) -> FragmentState:
-        generator = torch.Generator().manual_seed(100 * step + fragment.index)
+    def _draw(self, fragment) -> FragmentState:
+        generator = torch.Generator().manual_seed(fragment.index)
         vector = torch.randn(fragment.num_elements, generator=generator)
         self._parameters.write_fragment(fragment, vector)
-        return FragmentState.seeded(vector)
+        return FragmentState.seeded(vector.numpy())
 
 
 @contextlib.contextmanager

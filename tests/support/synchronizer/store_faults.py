@@ -12,6 +12,7 @@ import pytest
 from decoupled_diloco.errors import DilocoError, Reason
 from synchronizer_server.store import DiskStore
 from synchronizer_server.store.envelope import Durability
+from synchronizer_server.store.logs import at_once
 from tests.support.synchronizer.store_scenario import RUN
 
 
@@ -64,8 +65,12 @@ def logged(monkeypatch: pytest.MonkeyPatch) -> Iterator[list[str]]:
         yield log
 
 
-def open_disk(path: Path, durability: Durability = "disk", keep_rounds: int = 2) -> DiskStore:
-    return DiskStore(path, RUN, durability=durability, keep_rounds=keep_rounds)
+def open_disk(
+    path: Path, durability: Durability = "disk", keep_rounds: int = 2, **options
+) -> DiskStore:
+    """A store that writes checkpoints within a commit, so that faults hit in a fixed order."""
+    options = {"background": at_once, **options}
+    return DiskStore(path, RUN, durability=durability, keep_rounds=keep_rounds, **options)
 
 
 def refused(store: DiskStore, reason: Reason, file: Path) -> None:

@@ -12,6 +12,7 @@ from synchronizer_server.store import RoundStore
 from tests.support.synchronizer.store_scenario import (
     DESCRIPTION,
     Fragments,
+    entries_of,
     following,
     seed,
     state_of,
@@ -42,7 +43,7 @@ def follow(store: RoundStore, record: RoundRecord) -> None:
     """Installs a record on top of what the store holds."""
     loaded = store.load()
     store.open_run(DESCRIPTION)
-    store.install(record, differing(record, loaded[0] if loaded else None))
+    store.install(record, differing(record, loaded[0] if loaded else None), entries_of(record))
 
 
 def reason_of(call: Callable[[], object]) -> Reason:

@@ -14,10 +14,10 @@ Reopen = Callable[[], RoundStore]
 
 
 @contextlib.contextmanager
-def reopening(kind: str, path: Path) -> Iterator[Reopen]:
+def reopening(kind: str, path: Path, **options) -> Iterator[Reopen]:
     """Gives the store as a restarted synchronizer finds it; the one before is closed.
 
-    ``kind`` is ``memory`` or a durability.
+    ``kind`` is ``memory`` or a durability. ``options`` are arguments of both stores.
     """
     opened: list[RoundStore] = []
 
@@ -25,9 +25,9 @@ def reopening(kind: str, path: Path) -> Iterator[Reopen]:
         if opened:
             opened[-1].close()
         if kind == "memory":
-            opened.append(opened[-1] if opened else MemoryStore())
+            opened.append(opened[-1] if opened else MemoryStore(**options))
         else:
-            opened.append(DiskStore(path / "store", RUN, durability=kind))
+            opened.append(DiskStore(path / "store", RUN, durability=kind, **options))
         return opened[-1]
 
     yield restart

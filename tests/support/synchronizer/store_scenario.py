@@ -2,15 +2,16 @@
 
 from __future__ import annotations
 
-import hashlib
 from collections.abc import Mapping
 from dataclasses import replace
 
-import torch
+import numpy as np
 
+from decoupled_diloco.codecs import get_codec
+from decoupled_diloco.outer import FragmentState, OuterSettings, OuterStep
+from decoupled_diloco.storage.fragment_files import LogEntry, checksum_of
 from decoupled_diloco.values.versions import Incarnation, Version
 from synchronizer_server.core.records import ContributionRecord, DropRecord, RoundRecord
-from decoupled_diloco.outer import FragmentState
 from synchronizer_server.store import RoundStore
 
 RUN = "run-1"
@@ -20,18 +21,47 @@ DENORMAL = 2.0**-149
 
 Fragments = dict[int, FragmentState]
 
+_CODECS = ("bf16", "int8", "fp32", "int4")
+_OPTIMIZERS = (
+    OuterSettings(learning_rate=0.7, momentum=0.9, nesterov=True),
+    OuterSettings(learning_rate=1.0, momentum=0.0, nesterov=True),
+    OuterSettings(learning_rate=0.3, momentum=0.5, nesterov=False),
+    OuterSettings(learning_rate=0.8, momentum=0.9, nesterov=True, heloco=True),
+    OuterSettings(learning_rate=0.1, momentum=0.99, nesterov=True),
+)
+_LOGGED: dict[Version, tuple[FragmentState, LogEntry]] = {}
+"""Every logged round that `following` has made. Its state depends on the rounds before it."""
+
 
 def tensors_of(fragment: int, term: int, global_step: int) -> FragmentState:
-    """Random tensors with denormals, negative zero and extremes, fixed by the arguments."""
-    generator = torch.Generator().manual_seed(fragment + 10 * term + 1000 * global_step)
-    drawn = torch.randn(3, SIZES[fragment], generator=generator)
-    drawn[:, 0] = torch.tensor([DENORMAL, -0.0, 3.4028234e38])
+    """Random vectors with denormals and negative zero, and extremes after the seed."""
+    generator = np.random.default_rng([fragment, term, global_step])
+    drawn = generator.standard_normal((3, SIZES[fragment]), dtype=np.float32)
+    drawn[:, 0] = [DENORMAL, -0.0, 3.4028234e38 if global_step else -DENORMAL]
     return FragmentState(published=drawn[0], residual=drawn[1], momentum=drawn[2])
 
 
 def version_of(tensors: FragmentState, term: int, global_step: int) -> Version:
-    digest = hashlib.sha256(tensors.published.numpy().tobytes()).digest()
-    return Version(term, global_step, digest)
+    return Version(term, global_step, tensors.digest())
+
+
+def logged_step(
+    state: FragmentState, base: Version, term: int, global_step: int
+) -> tuple[FragmentState, LogEntry]:
+    """An outer step with a random gradient. Codecs and optimizer change from round to round."""
+    generator = np.random.default_rng([term, global_step])
+    codec = get_codec(_CODECS[global_step % len(_CODECS)])
+    step = OuterStep(
+        gradient=codec.encode(generator.standard_normal(len(state.published), dtype=np.float32)),
+        gradient_codec=codec,
+        optimizer=_OPTIMIZERS[global_step % len(_OPTIMIZERS)],
+        update_codec=get_codec(_CODECS[global_step // 2 % len(_CODECS)]),
+    )
+    after = step.apply(state).state
+    result = version_of(after, term, global_step)
+    return after, LogEntry(
+        base=base, result=result, step=step, checksum=checksum_of([step.gradient])
+    )
 
 
 def seed(term: int = 1) -> tuple[RoundRecord, Fragments]:
@@ -61,11 +91,15 @@ def takeover(record: RoundRecord, term: int) -> RoundRecord:
     return replace(record, term=term, fragment=None, contributions=(), dropped=())
 
 
-def following(record: RoundRecord) -> tuple[RoundRecord, Fragments]:
-    """The round after ``record``."""
+def following(record: RoundRecord, *, logged: bool = True) -> tuple[RoundRecord, Fragments]:
+    """The round after ``record``: an outer step, or without ``logged`` an unrelated state."""
     term, t = record.term, record.global_step + 1
     fragment = t % len(SIZES)
-    tensors = tensors_of(fragment, term, t)
+    if logged:
+        tensors, entry = logged_step(state_of(record)[fragment], record.versions[fragment], term, t)
+        _LOGGED[entry.result] = tensors, entry
+    else:
+        tensors = tensors_of(fragment, term, t)
     versions = list(record.versions)
     contribution = ContributionRecord(
         learner_id="a",
@@ -105,24 +139,39 @@ def begin(store: RoundStore) -> RoundRecord:
     return record
 
 
-def rounds(store: RoundStore, record: RoundRecord, count: int) -> RoundRecord:
+def entries_of(record: RoundRecord) -> dict[int, LogEntry]:
+    """The log entry of a round, by fragment; empty for any other record."""
+    if record.fragment is None or (version := record.versions[record.fragment]) not in _LOGGED:
+        return {}
+    return {record.fragment: _LOGGED[version][1]}
+
+
+def commit(store: RoundStore, record: RoundRecord, *, force: bool = False) -> None:
+    """Commits a round that `following` has made, with its log entry."""
+    fragments = {record.fragment: state_of(record)[record.fragment]}
+    store.commit(record, fragments, entries_of(record), force=force)
+
+
+def rounds(
+    store: RoundStore, record: RoundRecord, count: int, *, logged: bool = True
+) -> RoundRecord:
     for _ in range(count):
-        record, fragments = following(record)
-        store.commit(record, fragments)
+        record, _ = following(record, logged=logged)
+        commit(store, record)
     return record
 
 
 def state_of(record: RoundRecord) -> Fragments:
     """What a store must give back for ``record``: the tensors of its version vector."""
     return {
-        p: tensors_of(p, version.term, version.global_step)
-        for p, version in enumerate(record.versions)
+        p: _LOGGED[v][0] if v in _LOGGED else tensors_of(p, v.term, v.global_step)
+        for p, v in enumerate(record.versions)
     }
 
 
 def bits(fragments: Mapping[int, FragmentState]) -> dict[int, dict[str, bytes]]:
     return {
-        p: {name: tensor.numpy().tobytes() for name, tensor in tensors.named().items()}
+        p: {name: tensor.tobytes() for name, tensor in tensors.named().items()}
         for p, tensors in fragments.items()
     }
 
