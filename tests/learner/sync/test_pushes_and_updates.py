@@ -18,7 +18,7 @@ from tests.support.learner.learner_kit import (
     make_settings,
     train,
 )
-from tests.support.learner.scripted_synchronizer import ScriptedSynchronizer, sha, until
+from tests.support.learner.scripted_synchronizer import ScriptedSynchronizer, digest, until
 
 
 @pytest.mark.asyncio
@@ -254,7 +254,7 @@ async def test_two_scripted_fleets_with_one_seed_send_the_same_bits():
                 await until(lambda t=t: len(service.pushes) == t)
                 service.publish(t % 4, t, -service.pushes[-1].vector)
                 await until(lambda t=t: learner.status.num_updates == 4 + t)
-            sent = [sha(pushed.vector) for pushed in service.pushes]
+            sent = [digest(pushed.vector) for pushed in service.pushes]
         return sent + [version.digest for version, _ in service.published.values()]
 
     assert await fleet() == await fleet()

@@ -23,14 +23,14 @@ from decoupled_diloco.v1 import (
     synchronizer_pb2_grpc,
     types_pb2,
 )
-from decoupled_diloco.values.versions import Version, digest_of
+from decoupled_diloco.values.versions import Version, copy_digest
 
 RESUME = synchronizer_pb2.PUSH_OUTCOME_RESUME
 ACCEPTED = synchronizer_pb2.PUSH_OUTCOME_ACCEPTED
 
 
-def sha(vector: torch.Tensor) -> bytes:
-    return digest_of(vector.numpy().tobytes())
+def digest(vector: torch.Tensor) -> bytes:
+    return copy_digest(memoryview(vector.numpy().tobytes()))
 
 
 @dataclass
@@ -95,9 +95,9 @@ class ScriptedSynchronizer(
         """Publishes ``decode(encode(delta))`` on top of what was published."""
         base, held = self.published[fragment]
         codec = get_codec(self.settings.codec_down)
-        payload = codec.encode(delta)
-        vector = held + codec.decode(payload, held.numel())
-        result = Version(self.term, global_step, sha(vector))
+        payload = codec.encode(delta.numpy())
+        vector = held + torch.from_numpy(codec.decode(payload, held.numel()))
+        result = Version(self.term, global_step, digest(vector))
         self.published[fragment] = (result, vector)
         messages = self._update(fragment, base, result, self.settings.codec_down, payload)
         if spoil == "base":
@@ -248,7 +248,8 @@ class ScriptedSynchronizer(
                 message="as the test says",
             )
         encoding = header.encoding
-        vector = get_codec(encoding.codec).decode(stager.finish(), encoding.num_elements)
+        decoded = get_codec(encoding.codec).decode(stager.finish(), encoding.num_elements)
+        vector = torch.from_numpy(decoded)
         if header.kind == synchronizer_pb2.PUSH_KIND_SEED:
             self._seeds[header.fragment] = vector
             if len(self._seeds) == self.layout.num_fragments:
@@ -259,7 +260,7 @@ class ScriptedSynchronizer(
         return synchronizer_pb2.PushResponse(outcome=ACCEPTED, clock=self.clock())
 
     def seed(self, fragment: int, vector: torch.Tensor) -> None:
-        self.published[fragment] = (Version(self.term, 0, sha(vector)), vector)
+        self.published[fragment] = (Version(self.term, 0, digest(vector)), vector)
 
     async def Watch(self, request, context):
         is_learner = request.HasField("incarnation")
@@ -273,7 +274,7 @@ class ScriptedSynchronizer(
             held = {item.fragment: item.version.digest for item in request.held}
             for p, (version, vector) in list(self.published.items()):
                 if held.get(p) != version.digest:
-                    payload = get_codec("fp32").encode(vector)
+                    payload = get_codec("fp32").encode(vector.numpy())
                     for message in self._update(p, None, version, "fp32", payload):
                         queue.put_nowait(message)
             queue.put_nowait(synchronizer_pb2.WatchResponse(caught_up=synchronizer_pb2.CaughtUp()))

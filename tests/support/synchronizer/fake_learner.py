@@ -9,6 +9,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from dataclasses import dataclass, field
 
 import grpc.aio
+import numpy as np
 import torch
 
 from decoupled_diloco.codecs import get_codec, payload_digest
@@ -170,9 +171,7 @@ class Fleet:
 
     def published(self) -> dict[int, tuple[Version, bytes]]:
         updates = self.engine.updates
-        return {
-            i: (v, updates.published(i).numpy().tobytes()) for i, v in enumerate(updates.versions())
-        }
+        return {i: (v, updates.published(i).tobytes()) for i, v in enumerate(updates.versions())}
 
     async def status(self) -> admin_pb2.GetStatusResponse:
         return await self.admin.GetStatus(admin_pb2.GetStatusRequest(), timeout=PATIENCE_S)
@@ -347,7 +346,7 @@ class FakeLearner:
         return self.header(payload, **(values | changes), encoding=encoding)
 
     def encode(self, vector: torch.Tensor) -> bytes:
-        return bytes(get_codec(self.fleet.settings.codec_up).encode(vector))
+        return bytes(get_codec(self.fleet.settings.codec_up).encode(np.ascontiguousarray(vector)))
 
     async def push(
         self, pull: pb.Pull, vector: torch.Tensor | None = None, **changes: object
@@ -385,8 +384,8 @@ class FakeLearner:
     ) -> pb.PushResponse:
         if vector is None:
             vector = vector_for(fragment, self.num_elements(fragment), 0)
-        payload = bytes(get_codec("fp32").encode(vector))
-        encoding = {"codec": "fp32", "num_elements": vector.numel()} | changes.pop("encoding", {})
+        payload = bytes(get_codec("fp32").encode(np.ascontiguousarray(vector)))
+        encoding = {"codec": "fp32", "num_elements": len(vector)} | changes.pop("encoding", {})
         values = {"kind": pb.PUSH_KIND_SEED, "fragment": fragment} | changes
         return await self.send(self.header(payload, **values, encoding=encoding), payload)
 

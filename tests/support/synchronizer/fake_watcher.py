@@ -11,16 +11,20 @@ import torch
 
 from decoupled_diloco.codecs import get_codec, payload_digest
 from decoupled_diloco.errors import DilocoError
+from decoupled_diloco.protocol import PROTOCOL_VERSION, UNNEGOTIATED
 from decoupled_diloco.rpc.channel import error_from_rpc
 from decoupled_diloco.rpc.wire import version_to
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from decoupled_diloco.v1 import types_pb2
-from decoupled_diloco.values.versions import Version, digest_of
+from decoupled_diloco.values.versions import DigestKind, Version, copy_digest, digest_of
 from tests.support.synchronizer.fake_learner import Fleet
 
 
 class FakeWatcher:
-    """Applies updates as a learner does, and checks every digest on the way."""
+    """Applies updates as a learner does, and checks every digest on the way.
+
+    With ``checks_xxh3=False`` it is a watcher of release 0.1.0, which knows only SHA-256.
+    """
 
     def __init__(self, fleet: Fleet, **request: object) -> None:
         self.held: dict[int, tuple[Version, torch.Tensor]] = {}
@@ -28,7 +32,7 @@ class FakeWatcher:
         self.caught_up: list[types_pb2.Clock] = []
         self.error: DilocoError | None = None
         self._fleet = fleet
-        self._request = request
+        self._request = {"watcher_id": "watcher", "checks_xxh3": True} | request
         self._task: asyncio.Task[None] | None = None
 
     def start(self, held: dict[int, tuple[Version, torch.Tensor]] | None = None) -> FakeWatcher:
@@ -42,7 +46,7 @@ class FakeWatcher:
             types_pb2.FragmentVersion(fragment=i, version=version_to(v))
             for i, (v, _) in self.held.items()
         ]
-        return pb.WatchRequest(**({"watcher_id": "watcher"} | self._request), held=messages)
+        return pb.WatchRequest(**self._request, held=messages)
 
     async def _run(self) -> None:
         try:
@@ -63,14 +67,17 @@ class FakeWatcher:
             self.error = error_from_rpc(error)
 
     def _apply(self, header: pb.UpdateHeader, payload: bytes) -> None:
-        assert payload_digest(payload) == header.encoding.digest
-        vector = get_codec(header.encoding.codec).decode(payload, header.encoding.num_elements)
+        encoding, is_current = header.encoding, self._request["checks_xxh3"]
+        protocol = PROTOCOL_VERSION if is_current else UNNEGOTIATED
+        assert encoding.digest == payload_digest(payload, protocol)
+        vector = torch.from_numpy(get_codec(encoding.codec).decode(payload, encoding.num_elements))
         if header.kind == pb.UPDATE_KIND_DELTA:
             version, copy = self.held[header.fragment]
             assert header.base.digest == version.digest
             vector = copy + vector
         result = header.result
-        assert digest_of(vector.contiguous().numpy().tobytes()) == result.digest
+        kind = DigestKind.of(result.digest) if is_current else DigestKind.SHA256
+        assert copy_digest(memoryview(vector.numpy().tobytes()), kind) == result.digest
         version = Version(result.term, result.global_step, result.digest)
         self.held[header.fragment] = version, vector
         self.kinds.append((header.fragment, header.kind))
@@ -78,7 +85,10 @@ class FakeWatcher:
     def follows(self) -> bool:
         """Whether it holds what is published, bit for bit."""
         ours = {i: (v.digest, t.numpy().tobytes()) for i, (v, t) in self.held.items()}
-        published = {i: (v.digest, data) for i, (v, data) in self._fleet.published().items()}
+        published = {
+            i: (v.digest if self._request["checks_xxh3"] else digest_of(data), data)
+            for i, (v, data) in self._fleet.published().items()
+        }
         return bool(published) and ours == published
 
     async def stop(self) -> None:
