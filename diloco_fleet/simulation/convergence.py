@@ -77,7 +77,9 @@ def _check_end_state(fleet: Fleet) -> set[tuple[int, Version]]:
     assert oracle.lineages.count_merged_steps(tip) > 0, "nothing was merged"
     for learner in fleet.learners:
         for fragment, update in learner.held.items():
-            is_equal = update.vector.equal(engine.updates.published(fragment))
+            is_equal = (
+                update.vector.numpy().tobytes() == engine.updates.published(fragment).tobytes()
+            )
             assert is_equal, f"{learner.name} holds a different {update.version}"
     for synchronizer in fleet.synchronizers:
         has_reason = synchronizer is leader or synchronizer.leadership.core.why_waiting

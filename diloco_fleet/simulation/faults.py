@@ -1,6 +1,7 @@
 """Injects faults into a fleet, one after another as the seed decides, until it is stopped.
 
-Synchronizers are killed or frozen at named fault points; all other faults happen at a drawn time.
+At named fault points, synchronizers are killed or frozen, or their disks fill. All other faults
+happen at a drawn time.
 """
 
 from __future__ import annotations
@@ -33,6 +34,9 @@ async def poll(is_done: Callable[[], bool]) -> None:
         await asyncio.sleep(0.1)
 
 
+WRITES: Final = ("write_entry", "write_record", "write_checkpoint")
+"""The writes of a store, each of which may find the disk full."""
+
 POINTS: Final = (
     # Effects of the election and of the engine.
     *("AcquireLease", "Lead", "StepDown"),
@@ -42,6 +46,7 @@ POINTS: Final = (
     "lease_store_answer",
     # Disk accesses.
     *around("load", "begin_term", "write_identity", "commit", "install"),
+    *around(*WRITES) * 2,
     # Messages.
     *around("ReplicateRequest.ack", "ReportResponse.pull", "JoinResponse", "PushResponse"),
     *("ReplicateRequest.ack:received", "PushRequest.chunk:received"),
@@ -196,7 +201,10 @@ class Faults(Process):
         return self.fleet.synchronizers[0].on_point is not None
 
     def arm(self, point: str, nth: int) -> None:
-        """Kills or freezes the synchronizer that passes a point for the nth time from now."""
+        """Injects a fault into the synchronizer that passes a point for the nth time from now."""
+        actions = ["kill", "kill", "freeze"]
+        if point.partition(":")[0] in WRITES:
+            actions += ["fill_disk"] * 2
 
         def on_point(synchronizer: SimulatedSynchronizer, name: str) -> None:
             nonlocal nth
@@ -204,12 +212,14 @@ class Faults(Process):
             if nth > 0:
                 return
             self.disarm()
-            action = self.rng.choice(("kill", "kill", "freeze"))
+            action = self.rng.choice(actions)
             self.fleet.counts[f"{action}_at_{point}"] += 1
             if action == "kill":
                 self.kill_for_a_while(synchronizer)
-            else:
+            elif action == "freeze":
                 synchronizer.freeze(self._duration_s())
+            else:
+                synchronizer.disk_full_until = self.scheduler.now + self._duration_s()
 
         for synchronizer in self.fleet.synchronizers:
             synchronizer.on_point = functools.partial(on_point, synchronizer)

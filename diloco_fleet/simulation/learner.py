@@ -11,6 +11,7 @@ import torch
 
 from decoupled_diloco.codecs import payload_digest
 from decoupled_diloco.errors import DilocoError
+from decoupled_diloco.kernels import Floats
 from decoupled_diloco.layout import Fragment, Layout, TensorSpec
 from decoupled_diloco.protocol import PROTOCOL_VERSION
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
@@ -65,7 +66,7 @@ class SimulatedLearner(Process):
         self.held: dict[int, Update] = {}
         self.sent: list[Push] = []
         self.exchange: Exchange | None = None
-        self._pulled: dict[tuple[int, int, int], tuple[Span, torch.Tensor]] = {}
+        self._pulled: dict[tuple[int, int, int], tuple[Span, Floats]] = {}
         self._accepted_at: dict[int, int] = {}
 
     async def main(self) -> None:
@@ -137,7 +138,7 @@ class SimulatedLearner(Process):
         assert counted <= uncredited, f"{self.name} counts {counted} of {uncredited} new steps"
         span = Span(model.number, pull.fragment, first, last)
         key = (pull.term, pull.global_step, stamp.local_step)
-        self._pulled[key] = (span, work.capture.vector.clone())
+        self._pulled[key] = (span, work.capture.vector.numpy().copy())
 
     def _on_push_answered(self, _: None, stamp: Stamp, *, accepted: bool, **__: object) -> None:
         if accepted:

@@ -24,8 +24,8 @@ class Span(NamedTuple):
 
 
 def bits_of(state: FragmentState) -> bytes:
-    """Returns the bytes of all tensors of a fragment."""
-    return b"".join(tensor.numpy().tobytes() for tensor in state.named().values())
+    """Returns the bytes of all vectors of a fragment."""
+    return b"".join(vector.tobytes() for vector in state.named().values())
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -87,10 +87,11 @@ class Lineages:
     def check_states(
         self, versions: tuple[Version, ...], states: Mapping[int, FragmentState]
     ) -> None:
-        """Checks that loaded tensors equal those of their versions, bit for bit."""
-        for fragment, version in enumerate(versions):
+        """Checks that the states of some fragments equal those of their versions, bit for bit."""
+        for fragment, state in states.items():
+            version = versions[fragment]
             expected = bits_of(self.states[fragment, version])
-            assert bits_of(states[fragment]) == expected, f"fragment {fragment} is not {version}"
+            assert bits_of(state) == expected, f"fragment {fragment} is not {version}"
 
     def count_merged_steps(self, tip: Key | None) -> int:
         """Counts the inner steps merged up to ``tip``, and checks that none was merged twice."""

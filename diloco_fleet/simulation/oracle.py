@@ -3,19 +3,18 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Mapping
+from collections.abc import Container, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 
-import torch
-
 from decoupled_diloco.codecs import get_codec
-from decoupled_diloco.codecs.slabs import dense
 from decoupled_diloco.errors import DilocoError, Reason
+from decoupled_diloco.kernels import Floats, Sum
 from decoupled_diloco.layout import Layout, Role
-from decoupled_diloco.outer import OuterSettings
+from decoupled_diloco.outer import FragmentState, OuterSettings, OuterStep
 from decoupled_diloco.rpc.claims import Claim
 from decoupled_diloco.rpc.wire import incarnation_from, version_from
 from decoupled_diloco.settings import RunSettings
+from decoupled_diloco.storage.fragment_log import FileId, FragmentLog
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from decoupled_diloco.values.versions import Incarnation, Version
 from diloco_fleet.simulation.lease_store import LeaseStore
@@ -24,11 +23,13 @@ from synchronizer_server.core import effects as fx
 from synchronizer_server.core import events as ev
 from synchronizer_server.core.records import RoundRecord
 from synchronizer_server.core.rounds import RoundState
+from synchronizer_server.fragments.merger import log_codec
+from synchronizer_server.fragments.updates import UpdateHistory
 from synchronizer_server.leader.engine import Engine
 from synchronizer_server.merge.accumulate import Accumulator, MergeMethod
-from synchronizer_server.merge.fragment_state import FragmentState, advance
 from synchronizer_server.merge.heloco import corrected
-from synchronizer_server.merge.units import Granularity
+from synchronizer_server.merge.units import Granularity, units_of
+from synchronizer_server.store.logs import Cut
 
 
 class BeyondGuaranteesError(Exception):
@@ -45,7 +46,7 @@ class _Accepted:
 
     learner_id: str
     weight: float
-    vector: torch.Tensor
+    vector: Floats
     span: Span | None
 
 
@@ -56,7 +57,7 @@ class Oracle:
         settings: settings of the run.
         layout: layout of the model.
         lease_store: the simulated Redis.
-        counts: receives counts of terms and restores.
+        counts: receives counts of terms, restores and checkpoints.
 
     Attributes:
         lineages: all persisted records.
@@ -82,8 +83,9 @@ class Oracle:
         self._leaders: dict[int, str] = {}
         self._traceless_terms: set[int] = set()
         self._destroyed_stores: set[str] = set()
-        self._copies: dict[tuple[int, bytes], torch.Tensor] = {}
-        self._sent: dict[tuple[object, ...], tuple[Span, torch.Tensor]] = {}
+        self._copies: dict[tuple[int, bytes], Floats] = {}
+        self._updates: dict[tuple[int, Version], tuple[Version, Floats]] = {}
+        self._sent: dict[tuple[object, ...], tuple[Span, Floats]] = {}
         self._accepted: dict[Key, list[_Accepted]] = {}
         self._granted: dict[tuple[int, str], Incarnation] = {}
         self._highest_granted: dict[str, Incarnation] = {}
@@ -137,6 +139,13 @@ class Oracle:
         if (tip := self.lineages.tips.get(store_id)) is not None:
             self._check_publication(store_id, tip)
 
+    def on_states_taken_over(self, store_id: str, updates: UpdateHistory) -> None:
+        """Checks that a new leader holds the states of its store's newest record, bit for bit."""
+        tip = self.lineages.tips.get(store_id)
+        versions = () if tip is None else self.lineages.entries[tip].record.versions
+        assert updates.versions() == versions, f"the leader does not start from {tip}"
+        self.lineages.check_states(versions, {p: updates.state(p) for p in range(len(versions))})
+
     def _check_only_leader(self, term: int, leader_id: str) -> None:
         known = self._leaders.setdefault(term, leader_id)
         if known != leader_id:
@@ -153,14 +162,38 @@ class Oracle:
         """Checks that a store returns its newest record, with the right tensors."""
         key = (record.term, record.global_step)
         assert key == self.lineages.tips.get(store_id), f"{key} is not the newest in {store_id}"
+        assert len(states) == len(record.versions), f"{key} is loaded in part"
         self.lineages.check_states(record.versions, states)
         self._counts["restores"] += 1
 
-    def on_committed(
+    def on_installed(
         self, store_id: str, record: RoundRecord, states: Mapping[int, FragmentState]
     ) -> None:
+        """Checks that a standby has persisted a leader's record, and computed the same states."""
+        self.lineages.install(store_id, record)
+        self.lineages.check_states(record.versions, states)
+
+    def on_pruned(self, files: Container[FileId], cuts: Iterable[Cut]) -> None:
+        """Checks that a store has every file of its newest record and of the cuts in use."""
+        missing = {x for cut in cuts for log in cut.logs for x in log.files if x not in files}
+        assert not missing, f"a record names the missing {sorted(missing)}"
+
+    def on_logs_changed(self, before: Sequence[FragmentLog], cut: Cut) -> None:
+        """Checks that a log which starts from a new checkpoint replays to the right bits."""
+        for fragment, (old, new) in enumerate(zip(before, cut.logs, strict=False)):
+            if new.checkpoint == old.checkpoint:
+                continue
+            try:
+                state = cut.state(fragment)
+            except DilocoError as error:  # the store's caller would take it for a failed write
+                raise AssertionError(f"a log does not replay: {error}") from error
+            self.lineages.check_states(cut.record.versions, {fragment: state})
+            self._counts["checkpoints"] += 1
+
+    def on_committed(self, store_id: str, cut: Cut, states: Mapping[int, FragmentState]) -> None:
         """Checks that a leader's record holds the merge of exactly the accepted pushes."""
-        key, lineages = (record.term, record.global_step), self.lineages
+        record, lineages = cut.record, self.lineages
+        key = (record.term, record.global_step)
         accepted = self._accepted.pop(key, [])
         recorded = [(x.learner_id, x.weight) for x in record.contributions]
         expected = [(x.learner_id, x.weight) for x in accepted]
@@ -168,27 +201,49 @@ class Oracle:
         parent = lineages.tips.get(store_id)
         lineages.add(store_id, record, tuple(x.span for x in accepted if x.span is not None))
         for fragment, state in states.items():
-            if parent is not None:
-                base = lineages.entries[parent].record.versions[fragment]
-                merged = self._merge(fragment, lineages.states[fragment, base], accepted)
-                assert bits_of(state) == bits_of(merged), f"{key} merged something else"
             version = record.versions[fragment]
-            lineages.states[fragment, version] = copy = state.clone()
+            if parent is None:
+                copy = FragmentState.seeded(state.published.copy())
+            else:
+                base = lineages.entries[parent].record.versions[fragment]
+                copy = self._check_entry(cut, fragment, base, accepted)
+            assert bits_of(state) == bits_of(copy), f"{key} is not the step from its log entry"
+            lineages.states[fragment, version] = copy
             self._copies[fragment, version.digest] = copy.published
 
-    def _merge(
-        self, fragment: int, before: FragmentState, accepted: list[_Accepted]
+    def _check_entry(
+        self, cut: Cut, fragment: int, base: Version, accepted: list[_Accepted]
     ) -> FragmentState:
+        """Checks the gradient that a round has logged, and returns the state after its step."""
+        settings, before = self._settings, self.lineages.states[fragment, base]
+        version, entries = cut.record.versions[fragment], cut.logs[fragment].entries
+        assert entries, f"{version} is not logged"
+        entry, codec = cut.entry(entries[-1]), log_codec(settings.codec_up)
+        assert (entry.base, entry.result) == (base, version), f"{version} is not logged last"
+        step = OuterStep(
+            gradient=codec.encode(self._merge(fragment, before, accepted)),
+            gradient_codec=codec,
+            optimizer=OuterSettings.of(settings),
+            update_codec=get_codec(settings.codec_down),
+        )
+        assert bytes(entry.step.gradient) == bytes(step.gradient), f"{version} logs another merge"
+        after, update, _ = step.apply(before)
+        change = step.update_codec.decode(update, len(after.published))
+        self._updates[fragment, version] = (base, change)
+        return after
+
+    def _merge(self, fragment: int, before: FragmentState, accepted: list[_Accepted]) -> Sum:
         settings, spec = self._settings, self._layout.fragments[fragment]
         method = MergeMethod.AVERAGE if spec.role is Role.EMBEDDING else MergeMethod(settings.merge)
         outer = OuterSettings.of(settings)
-        total = Accumulator(spec.pieces, method, Granularity(settings.granularity))
+        total = Accumulator(units_of(spec.pieces, Granularity(settings.granularity)), method)
         for push in accepted:
             vector = push.vector
             if outer.heloco:
-                vector = corrected(vector, before.momentum, spec.pieces, outer.momentum)
+                pieces = units_of(spec.pieces, Granularity.TENSOR)
+                vector = corrected(vector, before.momentum, pieces, outer.momentum)
             total.add(vector, push.weight)
-        return advance(before, total.result(), outer, get_codec(settings.codec_down))[0]
+        return total.result()
 
     # -- the leader's engine ---------------------------------------------------------------------
 
@@ -259,20 +314,27 @@ class Oracle:
 
     def _expected_vector(
         self, engine: Engine, key: ev.PushKey, base: Version
-    ) -> tuple[torch.Tensor, Span | None]:
+    ) -> tuple[Floats, Span | None]:
         """Returns the newest published copy minus the learner's copy, and the steps behind it."""
         staged = engine.pending_pushes.find(key)
         assert staged is not None, f"{key} is accepted and was never opened"
         assert staged.vector is not None, f"{key} is accepted and was never decoded"
-        newest = engine.updates.published(key.fragment)
         base_copy = self._copies[key.fragment, base.digest]
         sent = self._sent.get(
             (key.learner_id, key.incarnation, key.global_step, base, staged.encoding.digest)
         )
-        # Without a match the push was falsified, and only its bytes say what it holds.
-        vector = dense(staged.vector.read()) if sent is None else base_copy - sent[1]
-        if base.digest != engine.updates.version(key.fragment).digest:
-            vector = vector + (newest - base_copy)
+        if sent is not None and staged.encoding.codec == "fp32":
+            vector = base_copy - sent[1]
+        else:  # only the bytes of a falsified or rounded push say what it holds
+            vector = Sum(staged.vector.vector).dense()
+        newest = engine.updates.version(key.fragment)
+        if base.digest != newest.digest:
+            # The newest update and the difference of the two copies may differ in the last bit.
+            previous, shift = self._updates[key.fragment, newest]
+            if previous.digest != base.digest:
+                shift = self._copies[key.fragment, newest.digest] - base_copy
+                self._counts["rebases_from_the_store"] += 1
+            vector = vector + shift
         return vector, None if sent is None else sent[0]
 
     def _on_published(self, store_id: str, engine: Engine, global_step: int) -> None:
@@ -327,7 +389,7 @@ class Oracle:
         assert error.reason is Reason.FENCED, f"{learner_id} stops: {error}"
         assert is_replaced, f"{learner_id} is fenced and was not replaced: {error}"
 
-    def on_push_sent(self, header: pb.PushHeader, span: Span, local: torch.Tensor) -> None:
+    def on_push_sent(self, header: pb.PushHeader, span: Span, local: Floats) -> None:
         """Notes the inner steps and the local copy from which a learner computed a push."""
         sender = (header.learner_id, incarnation_from(header.incarnation))
         content = (version_from(header.base), header.encoding.digest)

@@ -112,7 +112,7 @@ def draw_settings(rng: random.Random, profile: Profile) -> RunSettings:
         startup_wait_s=2.0,
         granularity=rng.choice(("tensor", "fragment")),
         merge=rng.choice(("rda", "rda", "average")),
-        codec_up="fp32",
+        codec_up=rng.choice(("fp32", "fp32", "bf16", "int4")),
         codec_down=rng.choice(("bf16", "bf16", "fp32")),
         retained_updates=rng.choice((1, 4)),
         heartbeat_interval_s=0.5,

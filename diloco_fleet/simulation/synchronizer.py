@@ -3,13 +3,17 @@
 from __future__ import annotations
 
 import asyncio
+import io
 import random
+import weakref
 from collections import deque
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final, TypeVar, cast
 
+from decoupled_diloco.codecs import Payload
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.outer import FragmentState
+from decoupled_diloco.storage.fragment_log import FileId, FragmentLog
 from decoupled_diloco.v1 import admin_pb2_grpc, replication_pb2_grpc, synchronizer_pb2_grpc
 from decoupled_diloco.values.versions import Incarnation
 from diloco_fleet.simulation.environment import Environment, observe
@@ -30,14 +34,17 @@ from synchronizer_server.rpc.refusals import Refusals
 from synchronizer_server.service.replicate import ReplicationService
 from synchronizer_server.service.switchboard import Switchboard, SwitchedAdmin, SwitchedSynchronizer
 from synchronizer_server.settings import ServerSettings
-from synchronizer_server.store.base import RunDescription
+from synchronizer_server.store.base import NO_ENTRIES, Entries, RunDescription
 from synchronizer_server.store.identity import StoreIdentity
-from synchronizer_server.store.memory import MemoryStore
+from synchronizer_server.store.logs import Cut, Logs
+from synchronizer_server.store.memory import MemoryFiles, MemoryStore
 
 T = TypeVar("T")
 
 _KEY: Final = b"the key of the simulated synchronizers"
 _SERVER_SETTINGS: Final = ServerSettings()
+_CHECKPOINT_EVERY: Final = (1, 2, 2, 3, 5)
+"""Small, because a simulation merges each fragment only a few times."""
 
 
 class SimulatedSynchronizer(Process):
@@ -50,7 +57,7 @@ class SimulatedSynchronizer(Process):
     Attributes:
         store: its round store.
         identity: the identity file of that store.
-        disk_full_until: virtual time until which commits fail.
+        disk_full_until: virtual time until which records, log entries and checkpoints fail.
         leadership: the election state of its latest run.
     """
 
@@ -90,6 +97,7 @@ class SimulatedSynchronizer(Process):
         """Starts a new run on the same store, unless the process is alive."""
         if not self.is_alive:
             self._node = None
+            self.store.reopen()
         super().start()
 
     async def main(self) -> None:
@@ -161,6 +169,7 @@ class SimulatedSynchronizer(Process):
     def _on_term_served(self, _: None, engine: Engine) -> None:
         loop, oracle, store_id = self.loop, self.environment.oracle, self.identity.store_id
         oracle.on_term_served(store_id, engine.deps.claim)
+        oracle.on_states_taken_over(store_id, engine.updates)
 
         def on_event(effects: list[fx.Effect], event: ev.Event, now: float) -> None:
             if isinstance(event, ev.RoundHeld) and event.reason:
@@ -239,13 +248,59 @@ def _access_disk(process: SimulatedSynchronizer, name: str, access: Callable[[],
     return result
 
 
-class _Store(MemoryStore):
-    """The shipped in-memory store, with fault points, a disk that fills, and the oracle."""
+def _check_room(process: SimulatedSynchronizer) -> None:
+    if process.scheduler.now < process.disk_full_until:
+        raise DilocoError(Reason.DISK_FULL, "the simulated disk is full")
+
+
+def _write_file(process: SimulatedSynchronizer, name: str, write: Callable[[], None]) -> None:
+    """Like `_access_disk`, for a write that needs room."""
+
+    def access() -> None:
+        _check_room(process)
+        write()
+
+    _access_disk(process, name, access)
+
+
+class _Files(MemoryFiles):
+    """The checkpoints and log entries of a store. Only files that exist may be opened."""
 
     def __init__(self, process: SimulatedSynchronizer) -> None:
         super().__init__()
         self._process = process
+
+    def open(self, file: FileId) -> io.BytesIO:
+        # The shipped code survives a missing file, which would hide the wrong pruning.
+        if file not in self.contents and self._process.is_alive:
+            self._process.scheduler.fail(AssertionError(f"{file} is read after it was removed"))
+        return super().open(file)
+
+    def write(self, file: FileId, parts: Sequence[Payload], *, sync: bool) -> None:
+        name = "write_entry" if file.is_entry else "write_checkpoint"
+        _write_file(self._process, name, lambda: MemoryFiles.write(self, file, parts, sync=sync))
+
+
+class _Store(MemoryStore):
+    """The shipped in-memory store, with fault points, a disk that fills, and the oracle.
+
+    A checkpoint is written after a drawn time, or in the middle of a commit, as a thread might.
+    """
+
+    def __init__(self, process: SimulatedSynchronizer) -> None:
+        super().__init__(_Files(process))
+        self._process = process
         self._oracle = process.environment.oracle
+        self._rng = random.Random(process.environment.rng.random())
+        self.reopen()
+
+    def reopen(self) -> None:
+        """Drops all that a process holds in memory, including an unfinished checkpoint."""
+        num_retained = self._process.environment.settings.retained_updates
+        checkpoint_every = self._rng.choice(_CHECKPOINT_EVERY)
+        self._logs = Logs(self._files, self._begin_checkpoint, checkpoint_every, num_retained)
+        self._checkpoints: list[Callable[[], None]] = []
+        self._cuts_in_use: weakref.WeakSet[Cut] = weakref.WeakSet()
 
     def load(self) -> tuple[RoundRecord, dict[int, FragmentState]] | None:
         def load() -> tuple[RoundRecord, dict[int, FragmentState]] | None:
@@ -256,6 +311,11 @@ class _Store(MemoryStore):
 
         return _access_disk(self._process, "load", load)
 
+    def cut(self) -> Cut:
+        cut = super().cut()
+        self._cuts_in_use.add(cut)
+        return cut
+
     def open_run(self, description: RunDescription) -> RunDescription:
         return _access_disk(
             self._process, "open_run", lambda: MemoryStore.open_run(self, description)
@@ -264,37 +324,77 @@ class _Store(MemoryStore):
     def begin_term(self, term: int, record: RoundRecord | None = None) -> None:
         def begin() -> None:
             if record is not None:
-                self._check_room()
+                _check_room(self._process)
             MemoryStore.begin_term(self, term, record)
-            process = self._process
-            leader_id = process.leadership.core.leader_id
-            self._oracle.on_term_begun(process.identity.store_id, leader_id, term, record)
+            if record is None:
+                self._on_term_begun(term, None)
 
         _access_disk(self._process, "begin_term", begin)
 
     def commit(
-        self, record: RoundRecord, fragments: Mapping[int, FragmentState], *, force: bool = False
+        self,
+        record: RoundRecord,
+        fragments: Mapping[int, FragmentState],
+        entries: Entries = NO_ENTRIES,
+        *,
+        force: bool = False,
     ) -> None:
         def commit() -> None:
-            self._check_room()
-            MemoryStore.commit(self, record, fragments, force=force)
-            self._oracle.on_committed(self._process.identity.store_id, record, fragments)
+            MemoryStore.commit(self, record, fragments, entries, force=force)
 
         if not fragments:  # the first record of a term, written by `begin_term`
-            super().commit(record, fragments, force=force)
+            commit()
         else:
             _access_disk(self._process, "commit" if record.global_step else "commit_seed", commit)
 
-    def install(self, record: RoundRecord, fragments: Mapping[int, FragmentState]) -> None:
-        def install() -> None:
-            MemoryStore.install(self, record, fragments)
-            self._oracle.lineages.install(self._process.identity.store_id, record)
+    def install(
+        self,
+        record: RoundRecord,
+        fragments: Mapping[int, FragmentState],
+        entries: Entries = NO_ENTRIES,
+    ) -> None:
+        _access_disk(
+            self._process, "install", lambda: MemoryStore.install(self, record, fragments, entries)
+        )
 
-        _access_disk(self._process, "install", install)
+    def _add_record(
+        self,
+        record: RoundRecord,
+        logs: Sequence[FragmentLog],
+        fragments: Mapping[int, FragmentState],
+    ) -> None:
+        def add() -> None:
+            oracle, store_id = self._oracle, self._process.identity.store_id
+            logs_before = () if self._newest is None else self._newest.logs
+            MemoryStore._add_record(self, record, logs, fragments)
+            cut = self._logs.cut()
+            oracle.on_pruned(self._files.contents, (cut, *self._cuts_in_use))
+            if self._term is None:
+                oracle.on_installed(store_id, record, fragments)
+            elif fragments:
+                oracle.on_committed(store_id, cut, fragments)
+            else:
+                self._on_term_begun(record.term, record)
+            oracle.on_logs_changed(logs_before, cut)
 
-    def _check_room(self) -> None:
-        if self._process.scheduler.now < self._process.disk_full_until:
-            raise DilocoError(Reason.DISK_FULL, "the simulated disk is full")
+        if self._checkpoints and self._rng.random() < 0.3:
+            self._finish_checkpoint(self._checkpoints[0])
+        _write_file(self._process, "write_record", add)
+
+    def _on_term_begun(self, term: int, record: RoundRecord | None) -> None:
+        process = self._process
+        leader_id = process.leadership.core.leader_id
+        self._oracle.on_term_begun(process.identity.store_id, leader_id, term, record)
+
+    def _begin_checkpoint(self, job: Callable[[], None]) -> None:
+        self._checkpoints.append(job)
+        delay_s = self._rng.uniform(0.0, self._rng.choice((0.05, 0.5, 3.0)))
+        self._process.loop.call_later(delay_s, self._finish_checkpoint, job)
+
+    def _finish_checkpoint(self, job: Callable[[], None]) -> None:
+        if job in self._checkpoints:
+            self._checkpoints.remove(job)
+            job()
 
 
 class _Identity(StoreIdentity):

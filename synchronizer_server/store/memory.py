@@ -9,7 +9,7 @@ from collections.abc import Mapping, Sequence
 from decoupled_diloco.codecs import Payload
 from decoupled_diloco.outer import FragmentState
 from decoupled_diloco.storage.buffer_sets import BufferSet
-from decoupled_diloco.storage.fragment_log import FileId
+from decoupled_diloco.storage.fragment_log import FileId, FragmentLog
 from decoupled_diloco.storage.snapshots import SnapshotName
 from decoupled_diloco.values.versions import Version
 from synchronizer_server.core.records import RoundRecord
@@ -157,7 +157,14 @@ class MemoryStore:
     def _write(
         self, record: RoundRecord, fragments: Mapping[int, FragmentState], entries: Entries
     ) -> None:
-        logs = self._logs.write(record, fragments, entries, sync=True)
+        self._add_record(record, self._logs.write(record, fragments, entries, sync=True), fragments)
+
+    def _add_record(
+        self,
+        record: RoundRecord,
+        logs: Sequence[FragmentLog],
+        fragments: Mapping[int, FragmentState],
+    ) -> None:
         self._logs.committed(record, logs, fragments)
         self._newest = self._logs.cut()
         self._logs.created.clear()
