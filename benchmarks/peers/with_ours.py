@@ -5,7 +5,7 @@ from __future__ import annotations
 import time
 from typing import Final
 
-from benchmarks.peers.job import PORT, Job
+from benchmarks.peers.job import LIMIT_S, PORT, Job
 from benchmarks.peers.worker import seconds_of
 from benchmarks.speed.stand_in import StandIn
 from decoupled_diloco.security.credentials import Security
@@ -51,6 +51,5 @@ def merge_every_fragment(learner: Learner) -> float:
             stepped_at = answers
             still_s += seconds_of(lambda: learner.step(num_tokens=1))
         time.sleep(_LOOK_S)
-    while learner.global_step < accepted:
-        still_s += seconds_of(learner.adopt_published)
+    still_s += seconds_of(lambda: learner.wait_synced(LIMIT_S, global_step=accepted))
     return still_s

@@ -28,6 +28,8 @@ class DueFragments:
         self._global_step = 0
         self._scheduled: tuple[int, ...] = ()
         self._scheduled_at = -1
+        self._is_lockstep = False
+        self._pulled: int | None = None  # the fragment of a pull that took the last step
 
     @property
     def global_step(self) -> int:
@@ -42,13 +44,33 @@ class DueFragments:
     def rewound(self, global_step: int) -> None:
         """Records the global step at which a new term starts, which may be lower than before."""
         self._global_step = global_step
-        self._scheduled_at = -1
+        self._scheduled_at, self._pulled = -1, None
 
-    def scheduled(self, global_step: int, fragments: Sequence[int]) -> None:
+    def scheduled(
+        self, global_step: int, fragments: Sequence[int], *, is_lockstep: bool = False
+    ) -> None:
         """Records a schedule, ignoring unknown and repeated fragments."""
         self.observe(global_step)
         self._scheduled = _existing(tuple(fragments), self._num_fragments)
-        self._scheduled_at = global_step
+        self._scheduled_at, self._is_lockstep = global_step, is_lockstep
+        if self._scheduled[:1] == (self._pulled,):  # its round collects again
+            self._pulled = None
+
+    def pulled(self, fragment: int) -> None:
+        """Records a pull, which uses up the steps that were reported before it."""
+        self._pulled = fragment
+
+    def take_needed(self) -> tuple[int, ...]:
+        """Returns the fragments that the step now ending can be pulled for.
+
+        These are all that are due, unless the quorum needs every learner. Then no round passes this
+        learner by, so a step that follows a pull serves exactly the round after that pull's.
+        """
+        due, pulled, self._pulled = self.now(), self._pulled, None
+        if not self._is_lockstep or pulled is None:
+            return due
+        following = (pulled + 1) % self._num_fragments
+        return (following,) if following in due else due
 
     def now(self) -> tuple[int, ...]:
         """Returns the fragments to copy, most urgent first. A stale schedule is ignored."""

@@ -175,6 +175,7 @@ class LearnerCore:
             return AnswerDecline(pull=pull, reason=Reason.STALE_TERM)
         if pull.group != 0 or not 0 <= pull.fragment < self._num_fragments:
             return AnswerDecline(pull=pull, reason=Reason.UNKNOWN_FRAGMENT)
+        self.due.pulled(pull.fragment)
         stamp = self._stamps.get(pull.fragment)
         if stamp is None:
             return AnswerDecline(pull=pull, reason=Reason.NOT_READY)
@@ -215,7 +216,7 @@ class LearnerCore:
     def to_copy(self) -> tuple[int, ...]:
         """Returns the fragments that are due next and were trained since their counters started."""
         is_trained = self.counters.is_trained
-        return tuple(p for p in self.due.now() if p in self._versions and is_trained(p))
+        return tuple(p for p in self.due.take_needed() if p in self._versions and is_trained(p))
 
     def stamp(self, fragment: int) -> Stamp:
         """Returns the stamp for a copy made now."""

@@ -258,10 +258,12 @@ class Exchange:
         with self._lock:
             self.core.give_back(report)
 
-    def scheduled(self, global_step: int, fragments: tuple[int, ...]) -> None:
+    def scheduled(
+        self, global_step: int, fragments: tuple[int, ...], *, is_lockstep: bool = False
+    ) -> None:
         """Records the synchronizer's schedule of upcoming fragments."""
         with self._lock:
-            self.core.due.scheduled(global_step, fragments)
+            self.core.due.scheduled(global_step, fragments, is_lockstep=is_lockstep)
 
     # -- training thread, in this order ----------------------------------------------------
 

@@ -7,10 +7,11 @@ from typing import Final
 
 import torch
 
-from decoupled_diloco.codecs import Payload, chunk_message, get_codec, iter_chunks, payload_digest
+from decoupled_diloco.codecs import Payload, get_codec, iter_chunks, payload_digest
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.fault_points import FaultPoint, crosses_half, reach
 from decoupled_diloco.kernels import Floats, Sum, Term, Vector
+from decoupled_diloco.rpc.raw_chunks import raw_message
 from decoupled_diloco.rpc.wire import incarnation_to, version_to
 from decoupled_diloco.v1 import synchronizer_pb2, types_pb2
 from decoupled_diloco.values.versions import Incarnation
@@ -136,5 +137,5 @@ async def _requests(
     for chunk in (*iter_chunks(head, offset), *iter_chunks(payload, len(head))):
         if crosses_half(offset, len(chunk), len(payload)):
             reach(FaultPoint.MID_PUSH)
-        yield chunk_message(synchronizer_pb2.PushRequest, offset, chunk)
+        yield raw_message(synchronizer_pb2.PushRequest, offset, chunk)
         offset += len(chunk)

@@ -309,7 +309,11 @@ class Worker:
             self._on_pull(response.pull, grant, pusher)
         elif kind == "schedule":
             schedule = response.schedule
-            self._exchange.scheduled(schedule.global_step, tuple(schedule.due_fragments))
+            self._exchange.scheduled(
+                schedule.global_step,
+                tuple(schedule.due_fragments),
+                is_lockstep=schedule.is_lockstep,
+            )
             pusher.on_committed(schedule.global_step)
         elif kind == "drain":
             self._exchange.on_event(Event.DRAIN, "drain", response.drain.reason)

@@ -12,6 +12,7 @@ import grpc.aio
 
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.rpc.channel import ChannelOpener, error_from_rpc, open_channel, parse_address
+from decoupled_diloco.rpc.raw_chunks import with_raw_chunks
 from decoupled_diloco.security.credentials import Security
 from decoupled_diloco.security.handshake import Examiner
 from decoupled_diloco.v1 import admin_pb2_grpc, synchronizer_pb2_grpc
@@ -127,7 +128,7 @@ class RotatingConnection:
         return Link(
             credentials=credentials,
             channel=channel,
-            synchronizer=synchronizer_pb2_grpc.SynchronizerServiceStub(channel),
+            synchronizer=synchronizer_pb2_grpc.SynchronizerServiceStub(with_raw_chunks(channel)),
             admin=admin_pb2_grpc.AdminServiceStub(channel),
         )
 

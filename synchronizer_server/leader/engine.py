@@ -199,10 +199,7 @@ class Engine:
             case fx.SendPull():
                 self._send_pull(effect)
             case fx.SendSchedule():
-                schedule = pb.Schedule(
-                    global_step=effect.global_step, due_fragments=effect.due_fragments
-                )
-                self._send_all(pb.ReportResponse(schedule=schedule))
+                self._send_all(self._schedule(effect.global_step, effect.due_fragments))
             case fx.SendDrain():
                 drain = pb.ReportResponse(drain=pb.Drain(reason=effect.reason))
                 self.send_to(effect.learner_id, effect.incarnation, drain)
@@ -250,6 +247,12 @@ class Engine:
 
     # -- streams ---------------------------------------------------------------------------------
 
+    def _schedule(self, global_step: int, due: tuple[int, ...]) -> pb.ReportResponse:
+        state = self.core.state
+        is_lockstep = state.quorum >= len(state.roster.taking_part())
+        schedule = pb.Schedule(global_step=global_step, due_fragments=due, is_lockstep=is_lockstep)
+        return pb.ReportResponse(schedule=schedule)
+
     def _send_all(self, message: pb.ReportResponse) -> None:
         for stream in list(self.streams.values()):
             self.send(stream, message)
@@ -276,8 +279,7 @@ class Engine:
             )
         )
         if state.seeded:
-            schedule = pb.Schedule(global_step=state.committed, due_fragments=state.due_fragments())
-            stream.send(pb.ReportResponse(schedule=schedule))
+            stream.send(self._schedule(state.committed, state.due_fragments()))
         until = state.quarantine.until(learner_id)
         if until is not None:
             learner = state.roster.find(learner_id)

@@ -8,10 +8,11 @@ from collections.abc import AsyncGenerator, AsyncIterator, Iterator, Sequence
 from functools import partial
 from itertools import chain
 
-from decoupled_diloco.codecs import CHUNK_BYTES, chunk_messages
+from decoupled_diloco.codecs import CHUNK_BYTES
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.fault_points import FaultPoint, reach
 from decoupled_diloco.protocol import PROTOCOL_VERSION, UNNEGOTIATED
+from decoupled_diloco.rpc.raw_chunks import raw_messages
 from decoupled_diloco.rpc.wire import held_from, incarnation_from, version_to
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from decoupled_diloco.v1 import types_pb2
@@ -43,7 +44,7 @@ async def watch(engine: Engine, request: pb.WatchRequest) -> AsyncIterator[pb.Wa
             await engine.outflow.room(budget_key, _most_bytes(engine, learner_id))
             payload = engine.updates.payload_of(request.fetch)
             with engine.outflow.sending(budget_key, len(payload)):
-                for message in chunk_messages(pb.WatchResponse, payload):
+                for message in raw_messages(pb.WatchResponse, payload):
                     yield message
             return
         async for message in _serve(engine, request, learner_id):
@@ -155,9 +156,7 @@ class _Watcher:
             owner=self._engine.owners.source_of(update) if self._fetches else "",
         )
         payload = b"" if header.owner else update.payload
-        messages = chain(
-            [pb.WatchResponse(header=header)], chunk_messages(pb.WatchResponse, payload)
-        )
+        messages = chain([pb.WatchResponse(header=header)], raw_messages(pb.WatchResponse, payload))
         middle = (1 + math.ceil(len(payload) / CHUNK_BYTES)) // 2
         for number, message in enumerate(messages):
             if number == middle:

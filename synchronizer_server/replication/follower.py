@@ -7,7 +7,7 @@ import contextlib
 import functools
 import logging
 from collections.abc import Callable
-from typing import Any, Final
+from typing import Any, Final, cast
 
 import grpc
 import grpc.aio
@@ -26,6 +26,7 @@ from decoupled_diloco.rpc.channel import (
     parse_address,
 )
 from decoupled_diloco.rpc.claims import Claim, claim_from
+from decoupled_diloco.rpc.raw_chunks import RawChunk, with_raw_chunks
 from decoupled_diloco.rpc.wire import held_to, malformed
 from decoupled_diloco.security.credentials import PLAINTEXT, Security
 from decoupled_diloco.security.handshake import Examiner
@@ -171,7 +172,8 @@ class Follower:
             receive_bytes=MAX_LISTING_MESSAGE_BYTES,
         )
         try:
-            await self._stream(rpc.ReplicationServiceStub(channel).Replicate(), highest)
+            stub = rpc.ReplicationServiceStub(with_raw_chunks(channel))
+            await self._stream(stub.Replicate(), highest)
         except grpc.aio.AioRpcError as error:
             # Without it: a channel connects, closed or not, while an error leads to its call.
             failed = error_from_rpc(error)
@@ -229,9 +231,9 @@ class Follower:
 
     async def _read(self, call: Call) -> pb.ReplicateResponse:
         response = await call.read()
-        if not isinstance(response, pb.ReplicateResponse):  # the end of the stream
+        if not isinstance(response, pb.ReplicateResponse | RawChunk):  # the end of the stream
             raise DilocoError(Reason.UNAVAILABLE, "the leader ended the stream")
-        return response
+        return cast("pb.ReplicateResponse", response)
 
     async def _write(self, call: Call, request: pb.ReplicateRequest) -> None:
         """Writes; a call that has ended meanwhile says why at the next read."""

@@ -13,7 +13,6 @@ from typing import Final
 
 from decoupled_diloco.codecs import (
     Payload,
-    chunk_messages,
 )
 from decoupled_diloco.codecs.chunks import payload_digest
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
@@ -21,6 +20,7 @@ from decoupled_diloco.kernels import Floats, bytes_of
 from decoupled_diloco.layout import AUTO
 from decoupled_diloco.protocol import PROTOCOL_VERSION, UNNEGOTIATED, Spoken, ours
 from decoupled_diloco.rpc.claims import Claim
+from decoupled_diloco.rpc.raw_chunks import raw_messages
 from decoupled_diloco.rpc.wire import malformed
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.storage.fragment_files import LogEntry
@@ -50,7 +50,7 @@ class EncodedTensor:
     def messages(self) -> Iterator[pb.ReplicateResponse]:
         """Header, then chunks."""
         yield self.header
-        yield from chunk_messages(pb.ReplicateResponse, self.payload)
+        yield from raw_messages(pb.ReplicateResponse, self.payload)
 
 
 # -- the leader's side ----------------------------------------------------------------------------

@@ -18,6 +18,7 @@ from google.protobuf.message import DecodeError
 
 from decoupled_diloco.codecs import CHUNK_BYTES
 from decoupled_diloco.errors import DilocoError, Reason
+from decoupled_diloco.rpc.raw_chunks import RawChunk, deserializer, serialize
 from decoupled_diloco.rpc.wire import malformed
 from decoupled_diloco.security.identity import Identity, TokenRegistry, identify, require_learner
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
@@ -152,14 +153,13 @@ class Guard(grpc.aio.ServerInterceptor):
         if handler is None or method.startswith(PUBLIC):
             return handler
         rule, name = RULES.get(method, DENY_ALL), method.rpartition("/")[2]
-        encode = handler.response_serializer
         # Every method is served as a stream of bytes, so that nothing is read from a refused caller
         # and no oversized message is decoded.
         if handler.response_streaming:
             serve = self._streaming(name, rule, handler)
-            return grpc.stream_stream_rpc_method_handler(serve, None, encode)
+            return grpc.stream_stream_rpc_method_handler(serve, None, serialize)
         serve = self._answering(name, rule, handler)
-        return grpc.stream_unary_rpc_method_handler(serve, None, encode)
+        return grpc.stream_unary_rpc_method_handler(serve, None, serialize)
 
     def _answering(self, method: str, rule: Rule, handler: _Handler) -> _Handler:
         serve = handler.stream_unary or handler.unary_unary
@@ -185,7 +185,7 @@ class Guard(grpc.aio.ServerInterceptor):
         self, call: _Call, handler: _Handler, requests: AsyncIterator[bytes], context: Context
     ) -> object:
         """Returns the servicer's argument: a stream of messages, or a single message."""
-        messages = self._requests(call, requests, handler.request_deserializer)
+        messages = self._requests(call, requests, deserializer(handler.request_deserializer))
         if handler.request_streaming:
             return messages
         # Without a timeout, a call could be opened now and used after its certificate expires.
@@ -386,5 +386,12 @@ async def _next_bytes(stream: AsyncIterator[bytes]) -> bytes | None:
 
 
 def _is_chunk(message: object) -> bool:
-    kinds = (pb.PushRequest, pb.RecoverRequest, OfferBuffersRequest, OwnRequest, ProbeRequest)
+    kinds = (
+        RawChunk,
+        pb.PushRequest,
+        pb.RecoverRequest,
+        OfferBuffersRequest,
+        OwnRequest,
+        ProbeRequest,
+    )
     return isinstance(message, kinds) and message.WhichOneof("kind") == "chunk"

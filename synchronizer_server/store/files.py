@@ -10,9 +10,15 @@ from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import Final
 
+import numpy as np
+
+from decoupled_diloco import memory
 from decoupled_diloco.errors import DilocoError, Reason
 
 TEMPORARY_SUFFIX: Final = ".tmp"
+_MIN_DIRECT_BYTES: Final = 1 << 20
+_DIRECT_BUFFER_BYTES: Final = 1 << 22
+_DIRECT_BLOCK_BYTES: Final = 1 << 12
 _NO_ROOM: Final = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EFBIG})
 
 
@@ -63,13 +69,16 @@ def write_atomic(path: Path, *parts: bytes | memoryview, sync: bool) -> None:
 def write_blocks(
     path: Path, parts: Iterable[bytes | memoryview], *, sync: bool, num_bytes: int = 0
 ) -> None:
-    """Like `write_atomic`, for parts that come one at a time. ``num_bytes`` is for errors."""
+    """Like `write_atomic`, for parts that come one at a time. ``num_bytes`` is their sum."""
     temporary = path.with_name(path.name + TEMPORARY_SUFFIX)
     with storage_errors(path, num_bytes=num_bytes):
         try:
             with temporary.open("wb") as file:
-                file.writelines(parts)
-                file.flush()
+                if sync and num_bytes >= _MIN_DIRECT_BYTES and _bypass_cache(file.fileno()):
+                    _write_direct(file.fileno(), parts)
+                else:
+                    file.writelines(parts)
+                    file.flush()
                 if sync:
                     os.fsync(file.fileno())
             os.replace(temporary, path)
@@ -77,6 +86,51 @@ def write_blocks(
             with contextlib.suppress(OSError):
                 temporary.unlink(missing_ok=True)
             raise
+
+
+def _bypass_cache(descriptor: int) -> bool:
+    """Switches a file to direct I/O, and returns whether its file system supports that.
+
+    A file that is synced at once and seldom read gains nothing from the page cache, and filling
+    fresh cache pages costs as much CPU time as merging does.
+    """
+    try:
+        fcntl.fcntl(descriptor, fcntl.F_SETFL, os.O_DIRECT)
+    except (AttributeError, OSError):
+        return False
+    return True
+
+
+def _write_direct(descriptor: int, parts: Iterable[bytes | memoryview]) -> None:
+    """Writes through a page-aligned buffer in whole blocks, as direct I/O requires."""
+    buffer = memory.empty(_DIRECT_BUFFER_BYTES, np.uint8)
+    filled = total = 0
+    for part in parts:
+        rest = np.frombuffer(part, dtype=np.uint8)
+        total += len(rest)
+        while len(rest):
+            count = min(len(rest), len(buffer) - filled)
+            buffer[filled : filled + count], rest = rest[:count], rest[count:]
+            filled = (filled + count) % len(buffer)
+            if not filled:
+                _write_all(descriptor, buffer.data)
+    padded = filled + -filled % _DIRECT_BLOCK_BYTES
+    buffer[filled:padded] = 0
+    _write_all(descriptor, buffer.data[:padded])
+    os.ftruncate(descriptor, total)
+
+
+def _write_all(descriptor: int, data: memoryview) -> None:
+    while data:
+        try:
+            data = data[os.write(descriptor, data) :]
+        except OSError as error:
+            if (
+                error.errno != errno.EINVAL
+                or not fcntl.fcntl(descriptor, fcntl.F_GETFL) & os.O_DIRECT
+            ):
+                raise
+            fcntl.fcntl(descriptor, fcntl.F_SETFL, 0)  # this device needs another alignment
 
 
 def sync_path(path: Path) -> None:

@@ -1,0 +1,147 @@
+"""Sends and receives large chunks without protobuf's copies, in the same wire format.
+
+Protobuf copies a ``bytes`` field four times on its way out and twice on its way in. A message that
+holds only a large chunk is therefore represented by a `RawChunk`, which refers to the payload or to
+the received buffer, and reads like the message that it stands for.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from functools import cache
+from typing import Any, Final, NamedTuple, TypeVar, cast
+
+import grpc.aio
+from google.protobuf.message import Message
+
+from decoupled_diloco.codecs import CHUNK_BYTES, Payload, chunk_message, iter_chunks
+from decoupled_diloco.v1.replication_pb2 import ReplicateResponse
+from decoupled_diloco.v1.synchronizer_pb2 import PushRequest, WatchResponse
+
+Bulk = TypeVar("Bulk", PushRequest, WatchResponse, ReplicateResponse)
+
+_KINDS: Final = (PushRequest, WatchResponse, ReplicateResponse)
+_MIN_BYTES: Final = 1 << 16
+_OFFSET_TAG: Final = b"\x08"
+_DATA_TAG: Final = b"\x12"
+_MAX_PREFIX_BYTES: Final = 32
+
+
+class _Chunk(NamedTuple):
+    offset_bytes: int
+    data: Payload
+
+
+class RawChunk:
+    """Stands for a message of type ``kind`` in which only ``chunk`` is set."""
+
+    __slots__ = ("chunk", "kind")
+
+    def __init__(self, kind: type[Message], offset: int, data: Payload) -> None:
+        self.kind, self.chunk = kind, _Chunk(offset, data)
+
+    def WhichOneof(self, _: str) -> str:  # noqa: N802
+        """As in protobuf."""
+        return "chunk"
+
+    def HasField(self, name: str) -> bool:  # noqa: N802
+        """As in protobuf."""
+        return name == "chunk"
+
+    def SerializeToString(self) -> bytes:  # noqa: N802
+        """As in protobuf."""
+        offset, data = self.chunk
+        return b"".join((_prefix(self.kind, offset, len(data)), data))
+
+    def __getattr__(self, name: str) -> Any:  # noqa: ANN401
+        """Returns the default of every other field."""
+        if name not in self.kind.DESCRIPTOR.fields_by_name:
+            raise AttributeError(name)
+        return getattr(self.kind(), name)
+
+
+def raw_message(kind: type[Bulk], offset: int, data: Payload) -> Bulk:
+    """Like `chunk_message`, for a stream that uses `serialize`. ``data`` must not change."""
+    if len(data) < _MIN_BYTES:
+        return chunk_message(kind, offset, data)
+    return cast("Bulk", RawChunk(kind, offset, data))
+
+
+def raw_messages(kind: type[Bulk], payload: Payload) -> Iterator[Bulk]:
+    """Returns the `raw_message` of each chunk of a payload, in order."""
+    for number, data in enumerate(iter_chunks(payload)):
+        yield raw_message(kind, number * CHUNK_BYTES, data)
+
+
+def serialize(message: Message | RawChunk) -> bytes:
+    """A serializer for gRPC that also takes raw chunks."""
+    return message.SerializeToString()
+
+
+def deserializer(decode: Callable[[bytes], object]) -> Callable[[bytes], object]:
+    """Wraps the ``FromString`` of a message type, so that it returns large chunks raw."""
+    kind = getattr(decode, "__self__", None)
+    if kind not in _KINDS:
+        return decode
+    return lambda data: _parse(cast("type[Message]", kind), data) or decode(data)
+
+
+def with_raw_chunks(channel: grpc.aio.Channel) -> grpc.aio.Channel:
+    """Returns a channel on which a stub sends and receives raw chunks."""
+    return cast("grpc.aio.Channel", _RawChannel(channel))
+
+
+class _RawChannel:
+    def __init__(self, channel: grpc.aio.Channel) -> None:
+        self._channel = channel
+
+    def __getattr__(self, shape: str) -> Callable[..., object]:
+        def method(name: str, *, response_deserializer: Any, **options: object) -> object:  # noqa: ANN401
+            options["request_serializer"] = serialize
+            options["response_deserializer"] = deserializer(response_deserializer)
+            return getattr(self._channel, shape)(name, **options)
+
+        return method
+
+
+def _parse(kind: type[Message], data: bytes) -> RawChunk | None:
+    """Recognizes exactly what `RawChunk` serializes to. Protobuf parses or refuses all else."""
+    if len(data) < _MIN_BYTES or not data.startswith(_chunk_tag(kind)):
+        return None
+    head, offset = data[:_MAX_PREFIX_BYTES], 0
+    _, at = _read_varint(head, 1)
+    if head.startswith(_OFFSET_TAG, at):
+        offset, at = _read_varint(head, at + 1)
+    _, at = _read_varint(head, at + 1)
+    if offset >> 64 or data[:at] != _prefix(kind, offset, len(data) - at):
+        return None
+    return RawChunk(kind, offset, memoryview(data)[at:])
+
+
+@cache
+def _chunk_tag(kind: type[Message]) -> bytes:
+    return _varint(kind.DESCRIPTOR.fields_by_name["chunk"].number << 3 | 2)
+
+
+def _prefix(kind: type[Message], offset: int, num_bytes: int) -> bytes:
+    """Returns the bytes of a message up to those of its chunk's data."""
+    fields = (_OFFSET_TAG + _varint(offset) if offset else b"") + _DATA_TAG + _varint(num_bytes)
+    return _chunk_tag(kind) + _varint(len(fields) + num_bytes) + fields
+
+
+def _varint(number: int) -> bytes:
+    groups = bytearray()
+    while number >> 7:
+        groups.append(number & 0x7F | 0x80)
+        number >>= 7
+    return bytes((*groups, number))
+
+
+def _read_varint(data: bytes, start: int) -> tuple[int, int]:
+    """Returns the number at an index, and the index after it."""
+    number = 0
+    for at in range(start, len(data)):
+        number |= (data[at] & 0x7F) << 7 * (at - start)
+        if data[at] < 0x80:
+            return number, at + 1
+    return number, len(data)
