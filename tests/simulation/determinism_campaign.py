@@ -53,7 +53,7 @@ class Outcome:
     """What is shown of one run of a fleet, in one process."""
 
     sha256: str
-    published_sha256: tuple[str, ...]
+    published_digests: tuple[str, ...]
     models_sha256: tuple[str, ...]
     num_rounds: int
     num_terms: int
@@ -75,7 +75,7 @@ def outcome_of(result: FleetResult) -> Outcome:
     there = [x for x in result.learners if x.is_present]
     return Outcome(
         sha256=result.sha256,
-        published_sha256=result.published_sha256,
+        published_digests=result.published_digests,
         models_sha256=tuple(x.model_sha256 for x in there),
         num_rounds=len(result.rounds),
         num_terms=len({x.term for x in result.rounds}),
@@ -83,7 +83,7 @@ def outcome_of(result: FleetResult) -> Outcome:
         measured_h=result.measured_h,
         first_loss=max(x.losses[0] for x in result.learners if x.losses),
         last_loss=mean(mean(x.losses[-8:]) for x in there),
-        copies_equal=all(x.published_sha256 == result.published_sha256 for x in there),
+        copies_equal=all(x.published_digests == result.published_digests for x in there),
         virtual_s=result.virtual_s,
     )
 
@@ -107,7 +107,7 @@ def in_another_process(seed: int, schedule: str, hash_seed: int) -> Outcome:
         check=True,
     )
     fields: dict[str, Any] = json.loads(done.stdout)
-    for name in ("published_sha256", "models_sha256"):
+    for name in ("published_digests", "models_sha256"):
         fields[name] = tuple(fields[name])
     return Outcome(**fields)
 

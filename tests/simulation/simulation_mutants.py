@@ -12,6 +12,7 @@ import importlib.abc
 import importlib.machinery
 import importlib.util
 import os
+import signal
 import sys
 import tempfile
 import traceback
@@ -22,6 +23,8 @@ from types import ModuleType
 ROOT = Path(__file__).parents[2]
 PACKAGES = ("synchronizer_server", "learner_client", "diloco_fleet")
 MOST_SEEDS = 600
+MOST_CPU_S = 15.0
+"""Per simulation. Virtual time cannot end a mutant that loops without awaiting."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -66,12 +69,15 @@ them the first `MOST_SEEDS` seeds; this script prints the seed to enter here.
 
 SERVER = "synchronizer_server"
 CORE, MEMBERSHIP = f"{SERVER}.core", f"{SERVER}.membership"
+LOGS, MERGER = f"{SERVER}.store.logs", f"{SERVER}.fragments.merger"
 MUTANTS = (
     Mutant("a_report_is_consumed_twice", f"{CORE}.scheduler",
            "            learner.asked_step = learner.local_step\n", ""),
     Mutant("watch_by_number", "synchronizer_server.fragments.updates",
            "        if held == history.version:\n",
-           "        if held is not None and held.global_step >= history.version.global_step:\n"),
+           "        if held is not None and held.global_step >= history.version.global_step:\n",
+           also=((f"{SERVER}.leader.watching", "x != self._held.get(i) and x != self._resolved(i)",
+                  "i not in self._held or x.global_step > self._held[i].global_step"),)),
     Mutant("lineage_by_number", f"{CORE}.lineage",
            "        if version.digest == chain[-1].digest:\n",
            "        if version.global_step >= chain[-1].global_step:\n"),
@@ -105,25 +111,40 @@ MUTANTS = (
                   "(standby_id,)"))),
     Mutant("the_term_comes_from_an_erased_lease_store", f"{CORE}.election",
            "return max(stored, self.highest.term, self._led_term)", "return 0 * stored"),
-    Mutant("the_residual_is_forgotten_at_a_restart", "synchronizer_server.store.memory",
-           "        return self._tip, {p: tensors.clone() for p, tensors in "
-           "self._fragments.items()}\n",
-           "        return self._tip, {p: FragmentState(published=t.published, "
-           "residual=0 * t.residual, momentum=t.momentum) for p, t in self._fragments.items()}\n"),
-    Mutant("the_momentum_of_a_standby_is_forgotten", "synchronizer_server.store.memory",
-           "        self._highest_term = record.term\n"
-           "        self._fragments.update({p: tensors.clone() for p, tensors in "
-           "changed.items()})\n",
-           "        self._highest_term = record.term\n"
-           "        self._fragments.update({p: FragmentState.seeded(t.published) for p, t in "
-           "changed.items()})\n"),
-    Mutant("the_base_is_corrected_twice", "synchronizer_server.fragments.tensors",
-           "            vector = combine(torch.add, vector, shift)\n",
-           "            vector = combine(torch.add, vector, shift)\n"
-           "            vector = combine(torch.add, vector, shift)\n"),
-    Mutant("the_base_is_not_corrected", "synchronizer_server.fragments.tensors",
-           "            vector = combine(torch.add, vector, shift)\n",
-           "            pass\n"),
+    Mutant("the_residual_is_forgotten_at_a_restart", f"{SERVER}.replication.follower",
+           "states.put(fragment, version, loaded[fragment])",
+           "states.put(fragment, version, FragmentState(**{**loaded[fragment].named(), "
+           "'residual': 0 * loaded[fragment].residual}))"),
+    Mutant("the_momentum_of_a_standby_is_forgotten", f"{SERVER}.replication.staging",
+           "residual=residual, momentum=momentum)", "residual=residual, momentum=0 * momentum)"),
+    Mutant("the_base_is_corrected_twice", MERGER,
+           "Sum(staged.vector, shift)", "Sum(staged.vector, shift, shift)"),
+    Mutant("the_base_is_not_corrected", MERGER, "Sum(staged.vector, shift)", "Sum(staged.vector)"),
+    Mutant("an_old_base_is_corrected_by_one_update", f"{SERVER}.fragments.commits",
+           "newest.base is not None and newest.base.digest == base.digest", "True"),
+    Mutant("the_step_is_taken_from_the_unrounded_gradient", MERGER,
+           "logged.encode(self.take_sum(global_step) if gradient is None else gradient)",
+           "logged.encode(total := self.take_sum(global_step))",
+           also=((MERGER, "step.apply(state)",
+                  "OuterStep(gradient=get_codec('fp32').encode(total), "
+                  "gradient_codec=get_codec('fp32'), optimizer=self._outer, "
+                  "update_codec=down).apply(state)"),)),
+    Mutant("a_checkpoint_drops_one_entry_too_many", LOGS,
+           "log.entries.index(entry) + 1 :", "log.entries.index(entry) + 2 :"),
+    Mutant("a_checkpoint_drops_one_entry_too_few", LOGS,
+           "log.entries.index(entry) + 1 :", "log.entries.index(entry) :"),
+    Mutant("a_failed_checkpoint_blocks_all_later_ones", LOGS,
+           "                self._writing = None\n", ""),
+    Mutant("pruning_ignores_a_cut_in_use", LOGS,
+           "*(cut.logs for cut in self._cuts))", "self.cut().logs)"),
+    Mutant("pruning_ignores_a_checkpoint_being_written", LOGS,
+           "return files if self._writing is None else files | {self._writing}", "return files"),
+    Mutant("pruning_ignores_retained_versions", LOGS,
+           "{id(log): log for recent in self._recent for _, log in recent}", "{}"),
+    Mutant("entries_are_sent_to_a_standby_of_another_lineage", LOGS,
+           "if base.may_equal(held) and num_bytes", "if num_bytes"),
+    Mutant("warm_states_are_not_checked_against_the_record", f"{SERVER}.replication.warm_states",
+           "if held is None or not version.may_equal(held[0]):", "if held is None:"),
     Mutant("acceptance_is_undone_by_fencing", f"{CORE}.pushes",
            "        for round_ in self.state.rounds:\n"
            "            if learner_id in round_.pending:\n",
@@ -133,8 +154,8 @@ MUTANTS = (
     Mutant("acknowledged_before_persisted", f"{SERVER}.replication.follower",
            "        await self._runner.submit(lambda: self._install(transfer))\n", "",
            also=((f"{SERVER}.replication.follower",
-                  "        await _write(call, pb.ReplicateRequest(ack=ack))\n",
-                  "        await _write(call, pb.ReplicateRequest(ack=ack))\n"
+                  "        await self._write(call, pb.ReplicateRequest(ack=ack))\n",
+                  "        await self._write(call, pb.ReplicateRequest(ack=ack))\n"
                   "        await self._runner.submit(lambda: self._install(transfer))\n"),)),
     Mutant("a_delayed_write_undoes_a_later_one", f"{MEMBERSHIP}.memory_lease",
            "            if server.in_sync_revision > revision:\n", "            if False:\n"),
@@ -211,6 +232,7 @@ def run(mutant: Mutant) -> str:
             os._exit(code)
         _, status = os.waitpid(child, 0)
         text = Path(output.name).read_text()
+        assert status != signal.SIGPROF, f"{mutant.name} makes the code spin; rewrite the mutant"
         assert status == 0, f"{mutant.name}: {text}"
         return text
 
@@ -228,6 +250,7 @@ def _first_failure(mutant: Mutant) -> str:
     attempts += [(scenario, 0) for scenario in SCENARIOS]
     attempts += [(run_seed, seed) for seed in range(MOST_SEEDS)]
     for simulate, seed in attempts:
+        signal.setitimer(signal.ITIMER_PROF, MOST_CPU_S)  # the signal ends the process
         try:
             simulate(seed)
         except BeyondGuaranteesError:

@@ -226,7 +226,59 @@ def a_forced_promotion_fails_on_a_full_disk_and_is_repeated(seed):
         fleet.converge()
 
 
+def a_standby_takes_over_after_it_failed_to_write_a_round(seed):
+    """It has applied that round in memory, and must lead from the record before it."""
+    with directed_fleet(seed) as fleet:
+        leader, standby = fleet.until_healthy()
+
+        def fill_disk(name):
+            if name == "write_record:before" and leader.is_alive:
+                standby.disk_full_until = fleet.scheduler.now + 0.01
+                leader.kill()
+
+        standby.on_point = fill_disk
+        fleet.until(lambda: standby.engine is not None)
+        assert not fleet.converge()
+
+
+def a_checkpoint_fails_on_a_full_disk(seed):
+    """Later checkpoints must shorten the logs again."""
+    with directed_fleet(seed) as fleet:
+        leader, _ = fleet.until_healthy()
+
+        def fill_disk(name):
+            if name == "write_checkpoint:before":
+                leader.disk_full_until, leader.on_point = fleet.scheduler.now + 0.01, None
+
+        leader.on_point = fill_disk
+        fleet.until(lambda: leader.on_point is None)
+        _, failed_at = fleet.tip_of(leader)
+        fleet.until(
+            lambda: any(x.checkpoint.global_step > failed_at for x in leader.store.cut().logs)
+        )
+        assert not fleet.converge()
+
+
+def a_learner_pushes_against_a_base_that_is_several_versions_old(seed):
+    """The leader rebuilds that base from its log, although newer checkpoints have replaced it."""
+    patient = {"heartbeat_timeout_s": 60.0, "quarantine_after": 0}
+    with directed_fleet(seed, num_learners=2, retained_updates=4, **patient) as fleet:
+        fleet.until_healthy()
+        learner = fleet.learners[0]
+        pending = learner.exchange._pending
+        pending.take = list  # it applies no updates
+        learner.loop.is_paused = True  # frozen for a number of rounds, not of seconds
+        fleet.publish_rounds(2 * fleet.settings.num_fragments + 1)
+        learner.loop.resume()
+        fleet.until(lambda: fleet.counts["rebases_from_the_store"] > 0)
+        del pending.take
+        assert not fleet.converge()
+
+
 SCENARIOS = (
+    a_standby_takes_over_after_it_failed_to_write_a_round,
+    a_checkpoint_fails_on_a_full_disk,
+    a_learner_pushes_against_a_base_that_is_several_versions_old,
     a_forced_promotion_fails_on_a_full_disk_and_is_repeated,
     all_synchronizers_restart_on_an_erased_lease_store,
     a_learner_is_replaced_during_its_push,

@@ -79,7 +79,7 @@ def check_lineage(result: FleetResult) -> None:
         newest = [x for x in result.rounds if x.fragment == number]
         if newest:
             assert version == f"{newest[-1].term}.{newest[-1].global_step}"
-            assert result.published_sha256[number] == newest[-1].result_sha256
+            assert result.published_digests[number] == newest[-1].result_digest
 
 
 def test_an_undisturbed_fleet_has_full_participation_and_h_as_set():
@@ -94,7 +94,7 @@ def test_an_undisturbed_fleet_has_full_participation_and_h_as_set():
         assert x.weights == tuple(n * n / s for n, s in zip(x.num_tokens, x.num_steps, strict=True))
     check_lineage(result)
     for learner in result.learners:
-        assert learner.published_sha256 == result.published_sha256
+        assert learner.published_digests == result.published_digests
         assert learner.pushes == {"ACCEPTED": 24}
     assert len({x.model_sha256 for x in result.learners}) == 4, "learners train on their own data"
 
@@ -121,7 +121,7 @@ def test_a_rough_schedule_keeps_the_invariants(rough):
     assert back.incarnation > dead.incarnation
     assert back.local_step == 5 + 3 + 8 + 1, "its data goes on where it was"
     for learner in alive:
-        assert learner.published_sha256 == result.published_sha256
+        assert learner.published_digests == result.published_digests
     assert alive[0].changes[-1].endswith("training online")
     assert sum("offline DRAINING" in x for x in alive[0].changes) == 1
     assert sum("offline UNAVAILABLE" in x for x in alive[0].changes) == 1
@@ -205,7 +205,7 @@ def test_a_fleet_of_one_publishes_what_its_learner_has():
                 fragment = layout.fragments[newest.fragment]
                 local = torch.empty(fragment.num_elements)
                 parameters.read_fragment(fragment, local)
-                published = engine.updates.published(newest.fragment)
+                published = torch.tensor(engine.updates.published(newest.fragment))
                 torch.testing.assert_close(published, local, rtol=1e-5, atol=1e-7)
                 num_seen += 1
                 await fleet.apply(Advance(seconds=1.0))
@@ -218,7 +218,7 @@ def test_a_finite_run_ends_for_every_learner():
     result = run_fleet(fleet_of(3, total_global_steps=8), steady_schedule(3, 12))
     assert len(result.rounds) == 8
     for learner in result.learners:
-        assert learner.published_sha256 == result.published_sha256
+        assert learner.published_digests == result.published_digests
 
 
 def test_a_goodbye_is_noticed_at_once_and_the_last_learner_may_be_any():

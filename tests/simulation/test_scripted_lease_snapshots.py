@@ -129,7 +129,7 @@ def merged_in(record: RoundRecord) -> set[Sample]:
 def end_of(played: Played) -> tuple[object, ...]:
     present = [x for x in played.result.learners if x.is_present]
     return (
-        played.result.published_sha256,
+        played.result.published_digests,
         [(x.learner_id, x.local_step, x.model_sha256) for x in present],
     )
 

@@ -14,7 +14,6 @@ from decoupled_diloco.storage.snapshots import SnapshotName, part_name
 from learner_client.checkpoint.saved_state import SavedState, saved_state_from
 from learner_client.checkpoint.training_state import load_training_state
 from synchronizer_server.core.records import RoundRecord
-from decoupled_diloco.outer import FragmentState
 from tests.support.scripted.environment import KeepingStore, run_in_virtual_time
 from tests.support.scripted.fleet import ScriptedFleet, run_fleet, scripted_fleet
 from tests.support.scripted.learner import FleetSpec
@@ -69,15 +68,15 @@ def end_of(result: FleetResult) -> tuple[object, ...]:
     """The state that must match bit for bit. Terms and earlier incarnations may differ."""
     present = [x for x in result.learners if x.is_present]
     return (
-        result.published_sha256,
-        [(x.learner_id, x.local_step, x.model_sha256, x.published_sha256) for x in present],
+        result.published_digests,
+        [(x.learner_id, x.local_step, x.model_sha256, x.published_digests) for x in present],
     )
 
 
 def rounds_after(result: FleetResult, cut: int) -> list[tuple[object, ...]]:
     newest = {x.global_step: x for x in result.rounds}
     return [
-        (x.global_step, x.contributors, x.weights, x.num_tokens, x.num_steps, x.result_sha256)
+        (x.global_step, x.contributors, x.weights, x.num_tokens, x.num_steps, x.result_digest)
         for x in newest.values()
         if x.global_step > cut
     ]
@@ -248,13 +247,11 @@ def test_pushes_accepted_above_the_cut_count_as_not_accepted(
     failures = [0]
     real = KeepingStore.commit
 
-    def commit(
-        self: KeepingStore, record: RoundRecord, fragments: Mapping[int, FragmentState]
-    ) -> None:
+    def commit(self: KeepingStore, record: RoundRecord, *changes: object) -> None:
         if record.global_step == 12 and failures[0] < 2:
             failures[0] += 1
             raise DilocoError(Reason.DISK_FULL, "no room")
-        real(self, record, fragments)
+        real(self, record, *changes)
 
     monkeypatch.setattr(KeepingStore, "commit", commit)
     accepted: list[int] = []
@@ -311,7 +308,7 @@ def test_a_complete_snapshot_holds_nothing_above_its_cut_and_resumes_under_any_f
         result = await w._fleet.finish()
         for learner in result.learners:
             if learner.is_present:
-                assert learner.published_sha256 == result.published_sha256
+                assert learner.published_digests == result.published_digests
 
     with_fleet(fleet, body)
     assert found

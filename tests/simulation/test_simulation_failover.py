@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from decoupled_diloco.rpc.claims import Claim
+from diloco_fleet.simulation.faults import WRITES, around
 from tests.simulation.simulation_scenarios import FOREVER_S, SCENARIOS, directed_fleet
 
 every_seed = pytest.mark.parametrize("seed", range(3))
@@ -90,6 +91,7 @@ def test_a_winner_with_a_full_disk_releases_the_lease_to_another_standby(seed):
         assert waited_s < fleet.settings.lease_timeout_s, "the lease expired and was not released"
         assert fleet.counts["cannot_lead_DISK_FULL"] == 1, "the winner tried again too early"
         check_takes_over(fleet, standbys[0])
+        winner.disk_full_until = 0.0
         fleet.until(lambda: winner.identity.store_id in fleet.lease_store.data.in_sync)
 
 
@@ -124,6 +126,25 @@ def test_a_term_is_not_served_before_the_lease_store_confirms_the_in_sync_set(se
         assert fleet.counts["terms_served"] == num_served
         assert standby.engine is None
         check_takes_over(fleet, standby)
+
+
+@pytest.mark.parametrize("role", ["leader", "standby"])
+@pytest.mark.parametrize("fault", ["kill", "full disk"])
+@pytest.mark.parametrize("point", around(*WRITES))
+def test_a_fault_at_any_write_loses_no_published_round(point, fault, role):
+    with directed_fleet(1) as fleet:
+        leader, standby = fleet.until_healthy()
+        target = leader if role == "leader" else standby
+
+        def inject(name):
+            if name == point:
+                target.on_point = None
+                target.kill() if fault == "kill" else fill_disk(target)
+
+        target.on_point = inject
+        fleet.until(lambda: target.on_point is None)
+        fleet.wait(2 * fleet.settings.lease_timeout_s)
+        assert not fleet.converge()
 
 
 def test_the_oracle_lets_a_term_begin_again_only_if_it_left_no_trace():

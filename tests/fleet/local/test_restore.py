@@ -52,7 +52,7 @@ def taken(files: RunFiles) -> RoundRecord:
     """A snapshot of round 5 that lacks learner b's checkpoint; then six more rounds."""
     store = open_store(files, 0)
     cut = rounds(store, begin(store), 5)
-    store.pin(name_of(cut))
+    store.pin(store.cut())
     (files.snapshots / str(name_of(cut)) / part_name("a")).write_bytes(b"the part of a")
     participants = {"a": Incarnation(1, 1), "b": Incarnation(1, 1)}
     store.keep_snapshot(

@@ -13,8 +13,8 @@ from torch import nn
 
 from decoupled_diloco.codecs import AUTO_CODECS
 from decoupled_diloco.errors import DilocoError
-from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.kernels import this_platform
+from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.v1.admin_pb2 import SetQuorumRequest
 from decoupled_diloco.v1.synchronizer_pb2 import InnerStep
 from decoupled_diloco.v1.tape_pb2 import TapeFrame
@@ -214,6 +214,30 @@ def test_other_outer_optimizers_are_replayed_across_stale_pushes_and_a_rollback(
     assert replay(tape, Toy).hash == published
     with pytest.raises(DilocoError, match="REPLAY_DIVERGED"):
         replay(tape, Toy, settings=dataclasses.replace(tape.settings, outer_optimizer="nesterov"))
+
+
+@pytest.mark.parametrize("codec_down", ["bf16", "int4"])
+@pytest.mark.asyncio
+async def test_rebases_over_one_and_several_versions_are_replayed(tmp_path, codec_down):
+    """The shift is the newest update for the first kind, and a difference for the second."""
+    async with bench_in(tmp_path, codec_down=codec_down, quarantine_after=0) as bench:
+        await bench.run(8)
+        for num_missed in (4, 12):
+            with pytest.MonkeyPatch.context() as patch:
+                patch.setattr(bench.learners["c"]._exchange._pending, "take", list)
+                await bench.run(num_missed, "ab")
+                await bench.run(4)
+            await bench.run(8)
+        await bench.run(3, "")
+    tape = Tape(tmp_path)
+    ages = {
+        (x.round.global_step - item.base_step) // 4 - 1
+        for x in tape
+        for item in x.round.contributions
+        if item.rebased
+    }
+    assert min(ages) == 1 < max(ages)
+    assert replay(tape, Toy).hash == hash_of(x.digest for x in bench.engine.updates.versions())
 
 
 def test_codecs_that_change_from_push_to_push_are_replayed(tmp_path, monkeypatch):

@@ -20,10 +20,10 @@ from typing import Final, cast
 
 import grpc.aio
 
+from decoupled_diloco.kernels import this_platform
 from decoupled_diloco.rpc.channel import add_port, server_options
 from decoupled_diloco.security.credentials import Security
 from decoupled_diloco.settings import RunSettings
-from decoupled_diloco.kernels import this_platform
 from decoupled_diloco.v1 import (
     admin_pb2_grpc,
     owner_pb2_grpc,
@@ -241,7 +241,7 @@ class Leader:
             is_committing=bool(state.rounds) and state.rounds[0].state in _COMMITTING,
             pulling={x.global_step: set(x.pending) for x in pulling},
             pushes=[x.key.global_step for x in engine.pending_pushes],
-            updates=[(x.fragment, x.digest) for x in newest],
+            updates=[(x.fragment, x.digest()) for x in newest],
             held={
                 "owners": len(engine.owners.status()),
                 "silent streams": engine.limits.num_silent,

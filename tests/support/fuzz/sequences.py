@@ -11,11 +11,11 @@ from google.protobuf.descriptor import MethodDescriptor
 from google.protobuf.message import Message
 
 from decoupled_diloco.codecs import chunk_messages, payload_digest
+from decoupled_diloco.kernels import this_platform
 from decoupled_diloco.protocol import PROTOCOL_VERSION
 from decoupled_diloco.rpc.claims import claim_from
 from decoupled_diloco.rpc.wire import INNER_STATE_CODEC, version_to
 from decoupled_diloco.storage.buffer_sets import BufferSet
-from decoupled_diloco.kernels import this_platform
 from decoupled_diloco.v1 import (
     admin_pb2,
     buffers_pb2,
@@ -182,6 +182,7 @@ class Sequences:
         if self._rng.random() < 0.7:
             request.incarnation.CopyFrom(learner.incarnation)
         request.fetches = self._rng.random() < 0.5
+        request.checks_xxh3 = self._rng.random() < 0.5
         if self._look.updates and self._rng.random() < 0.2:
             request.fetch.fragment, request.fetch.digest = self._rng.choice(self._look.updates)
         return [request]
@@ -297,6 +298,7 @@ class Sequences:
         hello = replication_pb2.ReplicateHello(
             run_id=self._world.settings.run_id, standby_id=f"standby-{self._rng.randrange(2)}",
             held=self._held(), claim=self._look.claim, nonce=new_nonce(),
+            applies_log=self._rng.random() < 0.5,
         )  # fmt: skip
         state = self._look.protected
         acks = [
@@ -305,7 +307,8 @@ class Sequences:
             )
             for _ in range(self._rng.randrange(3))
         ]
-        return [replication_pb2.ReplicateRequest(hello=hello), *acks]
+        progress = [replication_pb2.ReplicateRequest(received_bytes=64)] * self._rng.randrange(2)
+        return [replication_pb2.ReplicateRequest(hello=hello), *progress, *acks]
 
     def own(self) -> list[Message]:
         """An owner is taken on, and answers orders that it was not given."""

@@ -15,6 +15,7 @@ from dataclasses import dataclass
 from typing import Any, Final, TypeVar
 
 from decoupled_diloco.errors import DilocoError, Reason
+from decoupled_diloco.outer import FragmentState
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.v1 import admin_pb2, buffers_pb2
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
@@ -23,11 +24,11 @@ from synchronizer_server.core import events as ev
 from synchronizer_server.core.records import RoundRecord
 from synchronizer_server.leader.engine import Engine
 from synchronizer_server.membership.memory import MemoryMembership
-from decoupled_diloco.outer import FragmentState
 from synchronizer_server.node.assembly import Resources, assemble
 from synchronizer_server.runner import InlineRunner
 from synchronizer_server.service.admin import AdminService
 from synchronizer_server.service.synchronizer import SynchronizerService
+from synchronizer_server.store.base import NO_ENTRIES, Entries
 from synchronizer_server.store.memory import MemoryStore
 
 T = TypeVar("T")
@@ -126,10 +127,15 @@ class KeepingStore(MemoryStore):
         self.records: list[RoundRecord] = []
 
     def commit(
-        self, record: RoundRecord, fragments: Mapping[int, FragmentState], *, force: bool = False
+        self,
+        record: RoundRecord,
+        fragments: Mapping[int, FragmentState],
+        entries: Entries = NO_ENTRIES,
+        *,
+        force: bool = False,
     ) -> None:
         """See ``RoundStore.commit``."""
-        super().commit(record, fragments, force=force)
+        super().commit(record, fragments, entries, force=force)
         self.records.append(record)
 
 

@@ -15,11 +15,12 @@ import torch
 from torch import nn
 
 from decoupled_diloco.errors import Reason, UsageError
+from decoupled_diloco.kernels import bytes_of
+from decoupled_diloco.values.versions import copy_digest
 from learner_client import Learner
 from learner_client.checkpoint.saved_state import saved_state_from
 from synchronizer_server.core.records import RoundRecord
 from synchronizer_server.leader.engine import Engine
-from synchronizer_server.merge.fragment_state import vector_digest
 from synchronizer_server.stats.totals import Totals
 
 
@@ -241,7 +242,7 @@ class LearnerResult:
         is_present: True where the schedule ended with it there.
         local_step: inner steps over all incarnations of this id.
         model_sha256: over its parameters, in order.
-        published_sha256: per fragment, over the published copy that it applied last.
+        published_digests: per fragment, over the published copy that it applied last.
         pushes: answers to its pushes, by reason.
         losses: training loss of every inner step of this process, nats per token.
         changes: every change of its state: virtual time, state, mode, reason.
@@ -252,7 +253,7 @@ class LearnerResult:
     is_present: bool
     local_step: int
     model_sha256: str
-    published_sha256: tuple[str, ...]
+    published_digests: tuple[str, ...]
     pushes: dict[str, int]
     losses: tuple[float, ...]
     changes: tuple[str, ...]
@@ -276,8 +277,9 @@ class LearnerResult:
             is_present=is_present,
             local_step=learner.local_step,
             model_sha256=_sha256(parameter.detach() for parameter in model.parameters()),
-            published_sha256=tuple(
-                vector_digest(copy).hex() for _, (_, copy) in sorted(published.items())
+            published_digests=tuple(
+                copy_digest(bytes_of(copy.numpy())).hex()
+                for _, (_, copy) in sorted(published.items())
             ),
             pushes=dict(sorted(learner.status.pushes.items())),
             losses=losses,
@@ -298,7 +300,7 @@ class RoundResult:
         num_tokens: their tokens.
         num_steps: their inner steps.
         dropped: reason by learner id.
-        result_sha256: digest of the published copy that resulted.
+        result_digest: digest of the published copy that resulted.
     """
 
     term: int
@@ -309,7 +311,7 @@ class RoundResult:
     num_tokens: tuple[int, ...]
     num_steps: tuple[int, ...]
     dropped: dict[str, str]
-    result_sha256: str
+    result_digest: str
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -318,7 +320,7 @@ class FleetResult:
 
     Attributes:
         versions: per fragment, ``term.global_step`` of the published copy.
-        published_sha256: per fragment, over the published copy.
+        published_digests: per fragment, over the published copy.
         learners: every learner process, starting with those that ended first.
         rounds: the lineage.
         participation: contributors over live learners.
@@ -327,7 +329,7 @@ class FleetResult:
     """
 
     versions: tuple[str, ...]
-    published_sha256: tuple[str, ...]
+    published_digests: tuple[str, ...]
     learners: tuple[LearnerResult, ...]
     rounds: tuple[RoundResult, ...]
     participation: float
@@ -363,8 +365,8 @@ def collect(
     versions = engine.updates.versions()
     return FleetResult(
         versions=tuple(f"{v.term}.{v.global_step}" for v in versions),
-        published_sha256=tuple(
-            vector_digest(engine.updates.published(p)).hex() for p in range(len(versions))
+        published_digests=tuple(
+            copy_digest(bytes_of(engine.updates.published(p))).hex() for p in range(len(versions))
         ),
         learners=tuple(learners),
         rounds=tuple(_round(x, x.fragment) for x in records if x.fragment is not None),
@@ -385,7 +387,7 @@ def _round(record: RoundRecord, fragment: int) -> RoundResult:
         num_tokens=tuple(x.num_tokens for x in given),
         num_steps=tuple(x.num_steps for x in given),
         dropped={x.learner_id: x.reason for x in record.dropped},
-        result_sha256=record.versions[fragment].digest.hex(),
+        result_digest=record.versions[fragment].digest.hex(),
     )
 
 
