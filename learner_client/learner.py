@@ -28,6 +28,7 @@ from learner_client.checkpoint.saved_state import SavedState, saved_state_from
 from learner_client.checkpoint.snapshots import SnapshotDirectory, SnapshotExchange
 from learner_client.checkpoint.training_state import SavedLearner, TrainingState
 from learner_client.config.environment import read_environment
+from learner_client.config.settings import check_connections
 from learner_client.core.connection import Change, State
 from learner_client.core.leadership import Move
 from learner_client.data.leased_data import LeasedData
@@ -78,7 +79,7 @@ class Learner(Batching):
     ``async with`` to run many learners in one event loop; it installs no signal handler.
 
     ``address``, ``learner_id``, ``run_id``, ``recover``, ``frozen_weights``, ``security``,
-    ``metrics_address`` and ``journal`` default to the ``DILOCO_*`` variables.
+    ``connections``, ``metrics_address`` and ``journal`` default to the ``DILOCO_*`` variables.
 
     Args:
         model: an ``nn.Module`` that is already on its device, or a ``Parameters`` implementation.
@@ -109,6 +110,8 @@ class Learner(Batching):
         join_timeout_s: seconds that joining may go without progress. It does not expire while
             the parameters or a peer's state are being transferred. None waits forever.
         security: TLS and authentication settings.
+        connections: TCP connections that carry a push or update of 4 MiB or more, at most 8. The
+            default, 0, uses several only if the round trip takes 20 ms or longer.
         metrics_address: ``host:port`` on which to serve Prometheus metrics while entered.
         journal: a file to which one JSON line is appended per inner step, for reports.
         environ: variables to read the defaults from, instead of ``os.environ``.
@@ -159,6 +162,7 @@ class Learner(Batching):
         labels: Mapping[str, str] | None = None,
         join_timeout_s: float | None = 300.0,
         security: Security | None = None,
+        connections: int | None = None,
         metrics_address: str | None = None,
         journal: str | Path | LearnerJournal | None = None,
         environ: Mapping[str, str] | None = None,
@@ -178,6 +182,8 @@ class Learner(Batching):
             address = address or defaults.required("address")
         self._identity = self._identify(learner_id, run_id, labels)
         security = security or defaults.security()
+        self._connections = defaults.connections if connections is None else connections
+        check_connections(self._connections)
         self._is_metrics_public = security.insecure or defaults.is_page_open
         self._monitor = Monitor(
             journal or defaults.journal,
@@ -647,4 +653,5 @@ class Learner(Batching):
             connect=connect,
             runtime=self._runtime,
             on_move=self._monitor.on_move,
+            connections=self._connections,
         )

@@ -9,6 +9,7 @@ from typing import Final
 from decoupled_diloco.config.fields import setting
 from decoupled_diloco.errors import EXIT_TOLD_TO_LEAVE, Reason, UsageError
 from decoupled_diloco.rpc.channel import parse_address
+from decoupled_diloco.rpc.stripes import MAX_CONNECTIONS
 from decoupled_diloco.security.settings import SecuritySettings
 from learner_client.config.addresses import read_addresses
 
@@ -45,6 +46,11 @@ class ClientSettings(SecuritySettings):
         "source of the optimizer state at start: params (none), peer (another learner) or "
         "checkpoint (this learner's own periodic checkpoint)",
     )
+    connections: int = setting(
+        0,
+        f"TCP connections that carry a large push or update, at most {MAX_CONNECTIONS}; 0 uses "
+        "several only if the round trip is long",
+    )
 
     @property
     def is_page_open(self) -> bool:
@@ -65,6 +71,7 @@ class ClientSettings(SecuritySettings):
             )
         _check_range("pace", self.pace, 0.0, 3600.0)
         _check_range("slow", self.slow, 1e-6, 1.0)
+        check_connections(self.connections)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -153,6 +160,20 @@ def check_process(address: str, log_format: str) -> None:
     read_addresses(address)
     if log_format not in ("text", "json"):
         raise UsageError(Reason.CONFIG_INVALID, f"log_format is {log_format!r}; one of text, json")
+
+
+def check_connections(connections: int) -> None:
+    """Validates the number of connections per payload.
+
+    Raises:
+        UsageError: CONFIG_INVALID.
+    """
+    if not isinstance(connections, int) or not 0 <= connections <= MAX_CONNECTIONS:
+        raise UsageError(
+            Reason.CONFIG_INVALID,
+            f"connections is {connections!r}; a whole number from 1 to {MAX_CONNECTIONS}, or 0 to "
+            "choose automatically",
+        )
 
 
 def _check_range(name: str, value: float, low: float, high: float) -> None:

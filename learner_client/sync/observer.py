@@ -18,6 +18,7 @@ from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.v1 import synchronizer_pb2
 from decoupled_diloco.values.versions import Version
 from learner_client.core.retry import Backoff, is_fatal
+from learner_client.sync import striped_watch
 from learner_client.sync.updates import FRAGMENT_BROKEN, UpdateStager, apply_update
 from learner_client.transport.leaders import LeaderSearch
 
@@ -86,16 +87,22 @@ class Observer:
             await asyncio.sleep(self._search.pause_s(pause_s))
 
     async def catch_up(self) -> Published:
-        """Catches up with all commits and returns the published copy. It does not retry.
+        """Catches up with all commits and returns the published copy.
+
+        It retries only after the loss of an extra connection.
 
         Raises:
             DilocoError: the stream failed.
         """
-        async with contextlib.aclosing(self._watch()) as copies:
-            published = await anext(copies, None)
-        if published is None:
-            raise DilocoError(Reason.UNAVAILABLE, "the synchronizer ended the stream")
-        return published
+        while True:
+            try:
+                async with contextlib.aclosing(self._watch()) as copies:
+                    async for published in copies:
+                        return published
+                raise DilocoError(Reason.UNAVAILABLE, "the synchronizer ended the stream")
+            except DilocoError as error:
+                if not striped_watch.is_stripe_lost(error):
+                    raise
 
     def _came_back(self) -> None:
         self._backoff.succeeded()
@@ -123,7 +130,8 @@ class Observer:
             layout_fingerprint=self._layout.fingerprint,
             checks_xxh3=True,
         )
-        async with contextlib.aclosing(self._search.transport.watch(request)) as responses:
+        call = striped_watch.watch(self._search.transport, request, stager.largest_bytes)
+        async with contextlib.aclosing(call) as responses:
             while (response := await self._next(responses)) is not None:
                 kind = response.WhichOneof("kind")
                 if kind == "header":

@@ -17,6 +17,7 @@ from decoupled_diloco.v1 import synchronizer_pb2, types_pb2
 from decoupled_diloco.values.versions import Incarnation
 from learner_client.model.captures import PushWork
 from learner_client.model.tensors import floats_of
+from learner_client.sync.striped_push import push_striped
 from learner_client.transport.base import Transport
 
 SMALL_CHUNK_BYTES: Final = 1024
@@ -105,8 +106,11 @@ async def send(
     offset: int,
     *,
     begins_small: bool = False,
+    may_stripe: bool = False,
 ) -> synchronizer_pb2.PushResponse:
     """Sends a push from byte ``offset`` on; with ``begins_small``, `SMALL_CHUNK_BYTES` first.
+
+    With ``may_stripe``, a large payload crosses a long link on several connections.
 
     Raises:
         DilocoError: the call failed, or the response is invalid (``MALFORMED``).
@@ -114,9 +118,10 @@ async def send(
     sent = synchronizer_pb2.PushHeader()
     sent.CopyFrom(header)
     sent.offset_bytes = offset
-    response = await transport.push(
-        _requests(sent, payload, offset, SMALL_CHUNK_BYTES * begins_small)
-    )
+    first_bytes = SMALL_CHUNK_BYTES * begins_small
+    response = await push_striped(transport, sent, payload, first_bytes) if may_stripe else None
+    if response is None:
+        response = await transport.push(_requests(sent, payload, offset, first_bytes))
     if response.outcome == synchronizer_pb2.PUSH_OUTCOME_UNSPECIFIED:
         raise DilocoError(Reason.MALFORMED, "a push was answered without an outcome")
     if response.outcome == synchronizer_pb2.PUSH_OUTCOME_RESUME and not (

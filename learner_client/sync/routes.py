@@ -21,6 +21,7 @@ from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from decoupled_diloco.v1 import types_pb2
 from learner_client.core.progress import ProgressMeter
+from learner_client.sync import striped_watch
 from learner_client.sync.push_messages import send
 from learner_client.transport.base import Transport
 from learner_client.transport.tasks import cancel
@@ -90,7 +91,9 @@ class Routes:
         while key in self._pushing:
             await self._pushing[key].wait()
         if not owner:
-            return await send(self._leader, header, payload, offset, begins_small=begins_small)
+            return await send(
+                self._leader, header, payload, offset, begins_small=begins_small, may_stripe=True
+            )
         self._pushing[key] = asyncio.Event()
         try:
             return await self._push(owner, header, payload, offset, begins_small=begins_small)
@@ -131,15 +134,17 @@ class Routes:
             self._doubt(owner)
         return answer
 
-    async def watch(self, request: pb.WatchRequest) -> AsyncGenerator[pb.WatchResponse, None]:
-        """Like `Transport.watch`. Each header is followed by its chunks, whatever their source.
+    async def watch(
+        self, request: pb.WatchRequest, largest_bytes: int = 0
+    ) -> AsyncGenerator[pb.WatchResponse, None]:
+        """Like `striped_watch.watch`. Each header is followed by its chunks, whatever their source.
 
         Raises:
             DilocoError: also TRUNCATED if an update is no longer stored. The caller should watch
                 again.
         """
         fragment = 0
-        async with aclosing(self._watch(request)) as responses:
+        async with aclosing(self._watch(request, largest_bytes)) as responses:
             async for response in responses:
                 if response.HasField("header"):
                     fragment = response.header.fragment
@@ -147,9 +152,11 @@ class Routes:
                     self._arrivals.reach(fragment, response.chunk.offset_bytes)
                 yield response
 
-    async def _watch(self, request: pb.WatchRequest) -> AsyncGenerator[pb.WatchResponse, None]:
+    async def _watch(
+        self, request: pb.WatchRequest, largest_bytes: int
+    ) -> AsyncGenerator[pb.WatchResponse, None]:
         request.fetches = True
-        async with aclosing(self._leader.watch(request)) as responses:
+        async with aclosing(striped_watch.watch(self._leader, request, largest_bytes)) as responses:
             async for response in responses:
                 if response.header.owner:
                     break

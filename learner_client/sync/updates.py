@@ -54,10 +54,14 @@ class UpdateStager:
 
     Args:
         layout: the fragments and their sizes, which bound the memory that a header can claim.
+
+    Attributes:
+        largest_bytes: size of the largest update to expect, which is a whole fragment in fp32.
     """
 
     def __init__(self, layout: Layout) -> None:
         self._layout = layout
+        self.largest_bytes = 4 * max(fragment.num_elements for fragment in layout.fragments)
         self._header: synchronizer_pb2.UpdateHeader | None = None
         self._stager: Stager | None = None
 

@@ -113,7 +113,9 @@ class Watcher:
             clock=link.clock(),
         )
         self._report_missing(layout.num_fragments)
-        async with contextlib.aclosing(link.routes.watch(request)) as responses:
+        async with contextlib.aclosing(
+            link.routes.watch(request, stager.largest_bytes)
+        ) as responses:
             async for response in responses:
                 link.exchange.connected()
                 kind = response.WhichOneof("kind")

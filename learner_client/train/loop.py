@@ -119,6 +119,7 @@ class Trainer:
             recover=self._settings.recover,
             join_timeout_s=self._settings.join_timeout_s,
             security=self._settings.security(),
+            connections=self._settings.connections,
             journal=self._journal,
             environ={},  # The settings include the variables already.
             snapshots=SnapshotDirectory(folder) if folder is not None else None,

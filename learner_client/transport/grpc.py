@@ -17,6 +17,7 @@ from decoupled_diloco.rpc.channel import (
 from decoupled_diloco.security.credentials import PLAINTEXT, Security
 from decoupled_diloco.v1 import admin_pb2, buffers_pb2, synchronizer_pb2
 from learner_client.transport.rotating import Link, RotatingConnection
+from learner_client.transport.stripes import ExtraConnections
 
 T = TypeVar("T")
 
@@ -30,6 +31,10 @@ class GrpcTransport:
         address: ``host:port`` of the synchronizer.
         security: TLS and authentication settings.
         opener: opens the gRPC channels.
+        connections: connections that carry a large payload; 0 chooses by the round trip.
+
+    Attributes:
+        extras: further bulk connections, which are opened only for large payloads.
 
     Raises:
         UsageError: ``CONFIG_INVALID`` for a malformed address, ``CONFIG_CONFLICT`` for plaintext
@@ -37,11 +42,21 @@ class GrpcTransport:
     """
 
     def __init__(
-        self, address: str, security: Security = PLAINTEXT, *, opener: ChannelOpener = open_channel
+        self,
+        address: str,
+        security: Security = PLAINTEXT,
+        *,
+        opener: ChannelOpener = open_channel,
+        connections: int = 0,
     ) -> None:
         self._address = address
         self._control = RotatingConnection(address, "control", security, opener)
         self._bulk = RotatingConnection(address, "bulk", security, opener)
+        self.extras = ExtraConnections(
+            self._control,
+            lambda: RotatingConnection(address, "bulk", security, opener),
+            connections,
+        )
 
     async def get_run(self, request: admin_pb2.GetRunRequest) -> admin_pb2.GetRunResponse:
         """See ``Transport``."""
@@ -107,6 +122,7 @@ class GrpcTransport:
         """See ``Transport``."""
         await self._control.aclose()
         await self._bulk.aclose()
+        await self.extras.aclose()
 
     async def _greet(self, call: Callable[[Link], Awaitable[T]]) -> T:
         """Makes a call that synchronizers of every version and role implement."""

@@ -394,6 +394,7 @@ def search_for(
     connect: Callable[[str], Transport] | None = None,
     runtime: Runtime | None = None,
     on_move: Callable[[Move], None] | None = None,
+    connections: int = 0,
 ) -> LeaderSearch:
     """Validates the arguments and returns a ``LeaderSearch``.
 
@@ -406,6 +407,7 @@ def search_for(
         connect: factory that opens a custom transport to a given address, instead of gRPC.
         runtime: clock and random generator.
         on_move: called on every switch to another synchronizer.
+        connections: see `GrpcTransport`.
 
     Raises:
         UsageError: ``CONFIG_INVALID`` for a malformed address. ``CONFIG_CONFLICT`` for plaintext
@@ -422,7 +424,7 @@ def search_for(
             return transport()
         if connect is not None:
             return connect(address)
-        return GrpcTransport(address, security)
+        return GrpcTransport(address, security, connections=connections)
 
     return LeaderSearch(
         name=name,

@@ -7,6 +7,7 @@ from collections.abc import AsyncGenerator, AsyncIterator, Callable
 from decoupled_diloco.v1 import admin_pb2, buffers_pb2, synchronizer_pb2
 from learner_client.transport.base import Transport
 from learner_client.transport.buffers import buffer_calls
+from learner_client.transport.stripes import ExtraConnections, extra_connections
 
 
 class SwitchingTransport:
@@ -26,6 +27,11 @@ class SwitchingTransport:
     def address(self) -> str:
         """The current address."""
         return self._address
+
+    @property
+    def extras(self) -> ExtraConnections | None:
+        """The extra connections to the current address, if its transport has any."""
+        return extra_connections(self._opened())
 
     def open(self, address: str) -> Transport:
         """Opens a separate transport to an address. The caller must close it."""

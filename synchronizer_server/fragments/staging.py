@@ -25,7 +25,7 @@ def most_pushes(overlap: int) -> int:
 
 
 async def read_header(
-    limits: StreamLimits, requests: AsyncIterator[pb.PushRequest]
+    limits: StreamLimits, requests: AsyncIterator[pb.PushRequest], *, takes_stripes: bool = False
 ) -> tuple[PushKey, pb.PushHeader]:
     """Reads and validates the first message of a push.
 
@@ -42,7 +42,8 @@ async def read_header(
     )
     if header.group != 0:
         raise malformed(f"a push to unknown group {header.group}")
-    if header.kind not in {pb.PUSH_KIND_SEED, pb.PUSH_KIND_OUTER_GRADIENT}:
+    is_stripe = takes_stripes and header.kind == pb.PUSH_KIND_STRIPE and header.transfer_id
+    if not is_stripe and header.kind not in {pb.PUSH_KIND_SEED, pb.PUSH_KIND_OUTER_GRADIENT}:
         raise malformed(f"a push of unknown kind {header.kind}")
     return key, header
 
@@ -117,6 +118,8 @@ async def receive(
     transfer: PendingPush,
     requests: AsyncIterator[pb.PushRequest],
     progressed: Callable[[int], object],
+    *,
+    in_any_order: bool = False,
 ) -> bool:
     """Stages chunks until the stream ends or the push is answered.
 
@@ -136,10 +139,10 @@ async def receive(
         chunk = chunk_of(request)
         data = chunk.data  # every access copies
         total = transfer.encoding.payload_bytes
-        if crosses_half(transfer.stager.num_bytes, len(data), total):
+        if crosses_half(transfer.stager.num_received, len(data), total):
             reach(FaultPoint.MID_PUSH)
-        transfer.stager.add(chunk.offset_bytes, data)
-        progressed(transfer.stager.num_bytes)
+        (transfer.stager.place if in_any_order else transfer.stager.add)(chunk.offset_bytes, data)
+        progressed(transfer.stager.num_received)
     return transfer.streams == stream
 
 

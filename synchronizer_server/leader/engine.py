@@ -34,6 +34,7 @@ from synchronizer_server.leader.snapshotting import SnapshotCoordinator
 from synchronizer_server.leader.streams import ReportStream
 from synchronizer_server.rpc.convert import OUTCOMES
 from synchronizer_server.rpc.limits import Outflow, StreamLimits
+from synchronizer_server.rpc.stripes import MergedPush, Rendezvous, WatchStripes
 from synchronizer_server.stats.timings import Baseline, Timings
 from synchronizer_server.stats.totals import Totals
 
@@ -60,6 +61,8 @@ class Engine:
         self.limits = StreamLimits(deps.refusals)
         self.limits.num_learners = deps.core.state.roster.num_around
         self.outflow = Outflow()
+        self.striped_pushes: Rendezvous[MergedPush] = Rendezvous()
+        self.striped_watches: Rendezvous[WatchStripes] = Rendezvous()
         self.roll_backs = RollBacks()
         self.totals = Totals()
         self.timings = Timings(Baseline.of(deps.core.state))

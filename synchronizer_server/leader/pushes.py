@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Iterator
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from typing import Any
 
 from decoupled_diloco.codecs import Stager
@@ -29,7 +29,9 @@ from synchronizer_server.fragments.staging import (
 )
 from synchronizer_server.fragments.updates import FULL_CODEC
 from synchronizer_server.leader.engine import Engine
+from synchronizer_server.leader.incarnations import require_current
 from synchronizer_server.leader.owners import RemoteSum
+from synchronizer_server.rpc.stripes import MergedPush
 
 
 async def handle_push(
@@ -41,6 +43,46 @@ async def handle_push(
     remote = engine.owners.sum_of(key.global_step)
     response = await _push_outer_gradient(engine, key, header, requests)
     return response if remote is None else await _await_remote_sum(response, remote)
+
+
+async def handle_stripe(
+    engine: Engine, key: PushKey, header: pb.PushHeader, requests: AsyncIterator[pb.PushRequest]
+) -> pb.PushResponse:
+    """Passes a stripe's chunks to its push. They are not read before that has staging room.
+
+    Raises:
+        DilocoError: FENCED or UNKNOWN_LEARNER.
+    """
+    require_current(engine, key.learner_id, key.incarnation)
+    limit_s = engine.deps.settings.push_timeout_s
+    merged = await engine.striped_pushes.find((key, header.transfer_id), limit_s)
+    if merged is not None and await merged.add(requests):
+        return pb.PushResponse(outcome=pb.PUSH_OUTCOME_ACCEPTED)
+    return pb.PushResponse(
+        outcome=pb.PUSH_OUTCOME_DROPPED,
+        reason=str(Reason.NOT_ASKED),
+        message="the push of this stripe is not being received; send the chunks on its main stream",
+    )
+
+
+@contextmanager
+def _with_stripes(
+    engine: Engine,
+    key: PushKey,
+    header: pb.PushHeader,
+    stager: Stager,
+    requests: AsyncIterator[pb.PushRequest],
+) -> Iterator[tuple[AsyncIterator[pb.PushRequest], bool]]:
+    """Provides the messages of all streams of a push, and whether they may come in any order."""
+    # A single stream that resumes a striped push fills the gaps, and may then end early too.
+    if not header.transfer_id and stager.num_received == stager.num_bytes:
+        yield requests, False
+        return
+    with (
+        closing(MergedPush(requests, lambda: stager.is_whole)) as merged,
+        engine.striped_pushes.offer((key, header.transfer_id or merged), merged),
+    ):
+        yield merged, True
 
 
 async def _await_remote_sum(response: pb.PushResponse, remote: RemoteSum) -> pb.PushResponse:
@@ -137,10 +179,12 @@ async def _stage(
     if header.offset_bytes != transfer.stager.num_bytes:
         return False
     stager, began = transfer.stager, engine.deps.clock()
+    num_before = stager.num_received
     try:
-        is_newest = await receive(transfer, requests, progressed)
+        with _with_stripes(engine, transfer.key, header, stager, requests) as (chunks, is_striped):
+            is_newest = await receive(transfer, chunks, progressed, in_any_order=is_striped)
     finally:  # abandoned pushes are measured too, since they reveal a link that became slow
-        num_bytes, seconds = stager.num_bytes - header.offset_bytes, engine.deps.clock() - began
+        num_bytes, seconds = stager.num_received - num_before, engine.deps.clock() - began
         engine.rounds.codecs.observe(transfer.key.learner_id, num_bytes, seconds)
     if transfer.answer.done():
         return True
@@ -227,7 +271,7 @@ async def _push_seed(
     try:
         stager = _seed_stager(engine, key, header.encoding)
         with engine.pending_pushes.set_aside(key.learner_id, header.encoding.payload_bytes):
-            vector = await _seed_vector(engine, key, stager, requests)
+            vector = await _seed_vector(engine, key, header, stager, requests)
     except DilocoError as error:
         if error.reason is Reason.OUT_OF_MEMORY_BUDGET:
             raise
@@ -243,25 +287,30 @@ async def _push_seed(
 
 
 async def _seed_vector(
-    engine: Engine, key: PushKey, stager: Stager, requests: AsyncIterator[pb.PushRequest]
+    engine: Engine,
+    key: PushKey,
+    header: pb.PushHeader,
+    stager: Stager,
+    requests: AsyncIterator[pb.PushRequest],
 ) -> Floats:
     """Receives and decodes a fragment of the seed.
 
     Raises:
         DilocoError: the payload is invalid or stalls.
     """
-    iterator, limit_s = aiter(requests), engine.deps.settings.push_timeout_s
-    while (request := await read_within(iterator, limit_s)) is not None:
-        chunk = chunk_of(request)
-        stager.add(chunk.offset_bytes, chunk.data)
-        engine.handle(
-            ev.SeedProgressed(
-                learner_id=key.learner_id,
-                incarnation=key.incarnation,
-                fragment=key.fragment,
-                staged_bytes=stager.num_bytes,
+    with _with_stripes(engine, key, header, stager, requests) as (chunks, is_striped):
+        iterator, limit_s = aiter(chunks), engine.deps.settings.push_timeout_s
+        while (request := await read_within(iterator, limit_s)) is not None:
+            chunk = chunk_of(request)
+            (stager.place if is_striped else stager.add)(chunk.offset_bytes, chunk.data)
+            engine.handle(
+                ev.SeedProgressed(
+                    learner_id=key.learner_id,
+                    incarnation=key.incarnation,
+                    fragment=key.fragment,
+                    staged_bytes=stager.num_received,
+                )
             )
-        )
     payload = stager.finish()
     vector: Floats = await engine.deps.tensors_runner.submit(
         lambda: engine.merger.decode_seed(payload, key.fragment)

@@ -13,6 +13,7 @@ from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.fault_points import FaultPoint, reach
 from decoupled_diloco.protocol import PROTOCOL_VERSION, UNNEGOTIATED
 from decoupled_diloco.rpc.raw_chunks import raw_messages
+from decoupled_diloco.rpc.stripes import MAX_CONNECTIONS
 from decoupled_diloco.rpc.wire import held_from, incarnation_from, version_to
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from decoupled_diloco.v1 import types_pb2
@@ -21,7 +22,8 @@ from synchronizer_server.fragments.updates import Update
 from synchronizer_server.leader.engine import Engine
 from synchronizer_server.leader.incarnations import require_current
 from synchronizer_server.rpc.convert import check_id
-from synchronizer_server.rpc.limits import MAX_OBSERVERS, MAX_PER_PEER
+from synchronizer_server.rpc.limits import HELLO_S, MAX_OBSERVERS, MAX_PER_PEER, MAX_STRIPES
+from synchronizer_server.rpc.stripes import WatchStripes
 
 
 async def watch(engine: Engine, request: pb.WatchRequest) -> AsyncIterator[pb.WatchResponse]:
@@ -34,6 +36,14 @@ async def watch(engine: Engine, request: pb.WatchRequest) -> AsyncIterator[pb.Wa
     check_id(request.watcher_id, "watcher_id")
     learner_id = _learner(engine, request)
     _check(engine, request)
+    if request.asks_for_stripes:
+        yield pb.WatchResponse(stripe_offer=pb.StripeOffer(max_connections=MAX_CONNECTIONS))
+        return
+    if request.stripe:
+        async with contextlib.aclosing(_serve_stripe(engine, request, learner_id)) as messages:
+            async for message in messages:
+                yield message
+        return
     peer = engine.limits.hold(
         "watch", learner_id or "", MAX_PER_PEER if learner_id else MAX_OBSERVERS
     )
@@ -47,18 +57,37 @@ async def watch(engine: Engine, request: pb.WatchRequest) -> AsyncIterator[pb.Wa
                 for message in raw_messages(pb.WatchResponse, payload):
                     yield message
             return
-        async for message in _serve(engine, request, learner_id):
-            yield message
+        stripes = WatchStripes(request.num_stripes if request.transfer_id else 0)
+        key = learner_id, request.transfer_id or stripes
+        with contextlib.closing(stripes), engine.striped_watches.offer(key, stripes):
+            async for message in _serve(engine, request, learner_id, stripes):
+                yield message
+
+
+async def _serve_stripe(
+    engine: Engine, request: pb.WatchRequest, learner_id: str | None
+) -> AsyncGenerator[pb.WatchResponse, None]:
+    most = MAX_STRIPES if learner_id else MAX_OBSERVERS * (MAX_CONNECTIONS - 1)
+    with engine.limits.hold("stripe", learner_id or "", most):
+        stripes = await engine.striped_watches.find((learner_id, request.transfer_id), HELLO_S)
+        if stripes is None:
+            raise DilocoError(
+                Reason.NO_PROGRESS,
+                f"the watch of this stripe was not opened within {HELLO_S:g} s; open both at once",
+            )
+        async with contextlib.aclosing(stripes.serve(request.stripe)) as messages:
+            async for message in messages:
+                yield message
 
 
 async def _serve(
-    engine: Engine, request: pb.WatchRequest, learner_id: str | None
+    engine: Engine, request: pb.WatchRequest, learner_id: str | None, stripes: WatchStripes
 ) -> AsyncIterator[pb.WatchResponse]:
     watcher: _Watcher | None = None
     while True:
         published = engine.deps.committer.published
         if watcher is None and engine.core.state.seeded:
-            watcher = _Watcher(engine, request, learner_id)
+            watcher = _Watcher(engine, request, learner_id, stripes)
         sent = False
         if watcher is not None:
             for fragment in watcher.stale_fragments():
@@ -83,8 +112,15 @@ class _Watcher:
     digests. They are computed here, and only for the watchers that need them.
     """
 
-    def __init__(self, engine: Engine, request: pb.WatchRequest, learner_id: str | None) -> None:
+    def __init__(
+        self,
+        engine: Engine,
+        request: pb.WatchRequest,
+        learner_id: str | None,
+        stripes: WatchStripes,
+    ) -> None:
         self._engine = engine
+        self._stripes = stripes
         self._learner_id = learner_id
         self._is_current = request.checks_xxh3
         self._fetches = request.fetches and request.checks_xxh3
@@ -108,8 +144,17 @@ class _Watcher:
             for update, result in planned:
                 if self._protocol not in update.digests:
                     await engine.deps.tensors_runner.submit(partial(update.digest, self._protocol))
-                for message in self._messages(update, result):
-                    yield message
+                numbers = await self._stripes.choose(len(update.payload))
+                header = self._header(update, result)
+                if numbers and not header.owner:
+                    header.stripes.extend(numbers)
+                    yield pb.WatchResponse(header=header)
+                    reach(FaultPoint.MID_WATCH)
+                    async for message in self._stripes.deal(update.payload, numbers):
+                        yield message
+                else:
+                    for message in _messages(header, update):
+                        yield message
                 self._held[fragment] = result
                 engine.totals.record_update(self._learner_id, len(update.payload), update.codec)
 
@@ -140,8 +185,8 @@ class _Watcher:
             await self._engine.deps.tensors_runner.submit(partial(state.digest, kind))
         return state.digests[kind]
 
-    def _messages(self, update: Update, result: Version) -> Iterator[pb.WatchResponse]:
-        header = pb.UpdateHeader(
+    def _header(self, update: Update, result: Version) -> pb.UpdateHeader:
+        return pb.UpdateHeader(
             kind=pb.UPDATE_KIND_FULL if update.base is None else pb.UPDATE_KIND_DELTA,
             fragment=update.fragment,
             base=None if update.base is None else version_to(self._held[update.fragment]),
@@ -155,13 +200,16 @@ class _Watcher:
             clock=self._engine.clock_message(),
             owner=self._engine.owners.source_of(update) if self._fetches else "",
         )
-        payload = b"" if header.owner else update.payload
-        messages = chain([pb.WatchResponse(header=header)], raw_messages(pb.WatchResponse, payload))
-        middle = (1 + math.ceil(len(payload) / CHUNK_BYTES)) // 2
-        for number, message in enumerate(messages):
-            if number == middle:
-                reach(FaultPoint.MID_WATCH)
-            yield message
+
+
+def _messages(header: pb.UpdateHeader, update: Update) -> Iterator[pb.WatchResponse]:
+    payload = b"" if header.owner else update.payload
+    messages = chain([pb.WatchResponse(header=header)], raw_messages(pb.WatchResponse, payload))
+    middle = (1 + math.ceil(len(payload) / CHUNK_BYTES)) // 2
+    for number, message in enumerate(messages):
+        if number == middle:
+            reach(FaultPoint.MID_WATCH)
+        yield message
 
 
 def _most_bytes(engine: Engine, learner_id: str | None) -> int:

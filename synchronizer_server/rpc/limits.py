@@ -12,6 +12,7 @@ from typing import Any, Final, TypeVar
 
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.rpc.channel import Options
+from decoupled_diloco.rpc.stripes import MAX_CONNECTIONS
 from synchronizer_server.rpc.refusals import Refusals
 
 T = TypeVar("T")
@@ -20,8 +21,8 @@ K = TypeVar("K")
 MAX_SILENT: Final = 64
 """Base limit on streams that have not sent their first message."""
 
-SILENT_PER_LEARNER: Final = 4
-"""Added to `MAX_SILENT` per learner, because all learners open their pushes at once."""
+SILENT_PER_LEARNER: Final = 3 + MAX_CONNECTIONS
+"""Added to `MAX_SILENT` per learner, because all learners open pushes and stripes at once."""
 
 HELLO_S: Final = 10.0
 """Time allowed for a stream's first message, seconds."""
@@ -34,6 +35,9 @@ Except for pushes, a peer needs more than one only until a broken connection is 
 
 MAX_OBSERVERS: Final = 64
 """Limit on the watches of all observers together."""
+
+MAX_STRIPES: Final = 64
+"""Limit on one learner's stripes, of pushes and watches together."""
 
 BURST_S: Final = 10.0
 """An idle peer may send this many seconds' worth of messages in one burst."""

@@ -10,7 +10,8 @@ from synchronizer_server.fragments.staging import (
     read_header,
 )
 from synchronizer_server.leader.engine import Engine
-from synchronizer_server.leader.pushes import handle_push
+from synchronizer_server.leader.pushes import handle_push, handle_stripe
+from synchronizer_server.rpc.limits import MAX_STRIPES
 
 
 async def push(engine: Engine, requests: AsyncIterator[pb.PushRequest]) -> pb.PushResponse:
@@ -20,6 +21,9 @@ async def push(engine: Engine, requests: AsyncIterator[pb.PushRequest]) -> pb.Pu
         DilocoError: MALFORMED for an invalid header; OUT_OF_MEMORY_BUDGET if there is no room for a
             fragment of the seed, which the learner may send again. Other pushes wait for room.
     """
-    key, header = await read_header(engine.limits, requests)
+    key, header = await read_header(engine.limits, requests, takes_stripes=True)
+    if header.kind == pb.PUSH_KIND_STRIPE:
+        with engine.limits.hold("stripe", key.learner_id, MAX_STRIPES):
+            return await handle_stripe(engine, key, header, requests)
     with engine.limits.hold("push", key.learner_id, most_pushes(engine.deps.settings.overlap)):
         return await handle_push(engine, key, header, requests)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import bisect
 import hashlib
 from collections.abc import Iterator
 from typing import Final, Protocol, TypeVar
@@ -20,6 +21,8 @@ CHUNK_BYTES: Final = 1024 * 1024
 """Bytes per chunk; 256 KiB to 4 MiB measure alike, less and more are slower."""
 
 _XXH3_BYTES: Final = 16
+_BYTES_PER_GAP: Final = 64 * 1024
+"""A payload may have one gap per this many bytes, which bounds the memory that tracks them."""
 
 
 def payload_digest(payload: Payload, protocol: int = UNNEGOTIATED) -> bytes:
@@ -98,11 +101,23 @@ class Stager:
         self._digest = digest
         self._hash = xxhash.xxh3_128() if len(digest) == _XXH3_BYTES else hashlib.sha256()
         self._num_bytes = 0
+        self._ahead: list[tuple[int, int]] = []
+        """The sorted, disjoint ranges (start, end) that were received beyond a gap."""
 
     @property
     def num_bytes(self) -> int:
-        """Bytes received so far: the offset of the next chunk."""
+        """Bytes received before the first gap: the offset at which a sender resumes."""
         return self._num_bytes
+
+    @property
+    def num_received(self) -> int:
+        """Distinct bytes received so far, including those beyond a gap."""
+        return self._num_bytes + sum(end - start for start, end in self._ahead)
+
+    @property
+    def is_whole(self) -> bool:
+        """Whether every byte has been received."""
+        return self._num_bytes == len(self._buffer)
 
     def add(self, offset: int, data: Payload) -> None:
         """Takes the next chunk.
@@ -121,12 +136,35 @@ class Stager:
                 offset=offset,
                 expected=self._num_bytes,
             )
-        end = offset + len(data)
+        self.place(offset, data)
+
+    def place(self, offset: int, data: Payload) -> None:
+        """Takes a chunk in any order. It may repeat bytes, but cannot change hashed ones.
+
+        Raises:
+            DilocoError: ``OVERSIZED`` as `add`; ``MALFORMED`` if it leaves too many gaps.
+        """
+        start, end, ahead = max(offset, self._num_bytes), offset + len(data), self._ahead
         if end > len(self._buffer):
             raise _oversized(end, len(self._buffer))
-        self._buffer[offset:end] = data
-        self._hash.update(data)
-        self._num_bytes = end
+        if start >= end:
+            return
+        first = bisect.bisect_left(ahead, start, key=lambda x: x[1])
+        last = bisect.bisect_right(ahead, end, key=lambda x: x[0])
+        opens_gap = first == last and start > self._num_bytes
+        if opens_gap and len(ahead) > len(self._buffer) // _BYTES_PER_GAP:
+            raise DilocoError(
+                Reason.MALFORMED, "the chunks of a payload leave too many gaps; send larger ones"
+            )
+        self._buffer[start:end] = memoryview(data)[start - offset :]
+        if first < last:
+            start, end = min(start, ahead[first][0]), max(end, ahead[last - 1][1])
+        if start > self._num_bytes:
+            ahead[first:last] = [(start, end)]
+        else:
+            del ahead[:last]
+            self._hash.update(self._buffer[start:end])
+            self._num_bytes = end
 
     def finish(self) -> memoryview:
         """Returns the whole payload, read-only, once it is complete and matches its digest.

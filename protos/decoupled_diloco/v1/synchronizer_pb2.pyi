@@ -33,6 +33,10 @@ class _PushKindEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_PushKind.Val
     """An outer gradient: published copy last applied minus local parameters."""
     PUSH_KIND_SEED: _PushKind.ValueType  # 2
     """The first parameters of a fragment, lossless fp32."""
+    PUSH_KIND_STRIPE: _PushKind.ValueType  # 3
+    """Chunks of the push that has the same learner_id, incarnation, global_step, fragment and
+    transfer_id. ACCEPTED means only that these chunks need not be sent again.
+    """
 
 class PushKind(_PushKind, metaclass=_PushKindEnumTypeWrapper):
     """The content of a push."""
@@ -43,6 +47,10 @@ PUSH_KIND_OUTER_GRADIENT: PushKind.ValueType  # 1
 """An outer gradient: published copy last applied minus local parameters."""
 PUSH_KIND_SEED: PushKind.ValueType  # 2
 """The first parameters of a fragment, lossless fp32."""
+PUSH_KIND_STRIPE: PushKind.ValueType  # 3
+"""Chunks of the push that has the same learner_id, incarnation, global_step, fragment and
+transfer_id. ACCEPTED means only that these chunks need not be sent again.
+"""
 Global___PushKind: _TypeAlias = PushKind  # noqa: Y015
 
 class _PushOutcome:
@@ -1028,6 +1036,7 @@ class PushHeader(_message.Message):
     TRACE_FIELD_NUMBER: _builtins.int
     HAS_FEEDBACK_FIELD_NUMBER: _builtins.int
     PAYLOAD_AT_OWNER_FIELD_NUMBER: _builtins.int
+    TRANSFER_ID_FIELD_NUMBER: _builtins.int
     kind: Global___PushKind.ValueType
     """What it carries."""
     learner_id: _builtins.str
@@ -1052,6 +1061,10 @@ class PushHeader(_message.Message):
     """True if it includes what the codec lost of this learner's contribution to its base."""
     payload_at_owner: _builtins.bool
     """To the leader: no chunks follow, the same push with its chunks goes to the round's owner."""
+    transfer_id: _builtins.int
+    """Random and not 0 if stripes carry some of the chunks, which may then arrive in any order. Set
+    only after a StripeOffer.
+    """
     @_builtins.property
     def incarnation(self) -> _types_pb2.Incarnation:
         """Its incarnation."""
@@ -1092,10 +1105,11 @@ class PushHeader(_message.Message):
         trace: _trace_pb2.Trace | None = ...,
         has_feedback: _builtins.bool = ...,
         payload_at_owner: _builtins.bool = ...,
+        transfer_id: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["base", b"base", "clock", b"clock", "encoding", b"encoding", "incarnation", b"incarnation", "trace", b"trace"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["base", b"base", "clock", b"clock", "encoding", b"encoding", "fragment", b"fragment", "global_step", b"global_step", "group", b"group", "has_feedback", b"has_feedback", "incarnation", b"incarnation", "kind", b"kind", "learner_id", b"learner_id", "local_step", b"local_step", "num_steps", b"num_steps", "num_tokens", b"num_tokens", "offset_bytes", b"offset_bytes", "payload_at_owner", b"payload_at_owner", "term", b"term", "trace", b"trace"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["base", b"base", "clock", b"clock", "encoding", b"encoding", "fragment", b"fragment", "global_step", b"global_step", "group", b"group", "has_feedback", b"has_feedback", "incarnation", b"incarnation", "kind", b"kind", "learner_id", b"learner_id", "local_step", b"local_step", "num_steps", b"num_steps", "num_tokens", b"num_tokens", "offset_bytes", b"offset_bytes", "payload_at_owner", b"payload_at_owner", "term", b"term", "trace", b"trace", "transfer_id", b"transfer_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1156,6 +1170,10 @@ class WatchRequest(_message.Message):
     FETCHES_FIELD_NUMBER: _builtins.int
     FETCH_FIELD_NUMBER: _builtins.int
     CHECKS_XXH3_FIELD_NUMBER: _builtins.int
+    ASKS_FOR_STRIPES_FIELD_NUMBER: _builtins.int
+    TRANSFER_ID_FIELD_NUMBER: _builtins.int
+    NUM_STRIPES_FIELD_NUMBER: _builtins.int
+    STRIPE_FIELD_NUMBER: _builtins.int
     run_id: _builtins.str
     """Run to watch; empty takes whichever run is served."""
     watcher_id: _builtins.str
@@ -1166,6 +1184,14 @@ class WatchRequest(_message.Message):
     """True if the watcher fetches payloads from the owners that headers name."""
     checks_xxh3: _builtins.bool
     """True if the watcher can check XXH3 digests of versions; any other watcher is sent SHA-256."""
+    asks_for_stripes: _builtins.bool
+    """Asks only for a StripeOffer. Set it with an empty fetch, to which release 0.1.0 sends nothing."""
+    transfer_id: _builtins.int
+    """Random and not 0 if the watcher opens stripes: extra calls that carry chunks of this watch."""
+    num_stripes: _builtins.int
+    """Stripes that the watcher is opening now; the first large update waits briefly for them."""
+    stripe: _builtins.int
+    """Above 0, makes this call the stripe with this number of the watch that has the same transfer_id."""
     @_builtins.property
     def incarnation(self) -> _types_pb2.Incarnation:
         """Incarnation of a learner; unset for an observer, which never contributes."""
@@ -1196,10 +1222,14 @@ class WatchRequest(_message.Message):
         fetches: _builtins.bool = ...,
         fetch: _types_pb2.UpdateName | None = ...,
         checks_xxh3: _builtins.bool = ...,
+        asks_for_stripes: _builtins.bool = ...,
+        transfer_id: _builtins.int = ...,
+        num_stripes: _builtins.int = ...,
+        stripe: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["clock", b"clock", "fetch", b"fetch", "incarnation", b"incarnation"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["checks_xxh3", b"checks_xxh3", "clock", b"clock", "fetch", b"fetch", "fetches", b"fetches", "held", b"held", "incarnation", b"incarnation", "layout_fingerprint", b"layout_fingerprint", "run_id", b"run_id", "watcher_id", b"watcher_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["asks_for_stripes", b"asks_for_stripes", "checks_xxh3", b"checks_xxh3", "clock", b"clock", "fetch", b"fetch", "fetches", b"fetches", "held", b"held", "incarnation", b"incarnation", "layout_fingerprint", b"layout_fingerprint", "num_stripes", b"num_stripes", "run_id", b"run_id", "stripe", b"stripe", "transfer_id", b"transfer_id", "watcher_id", b"watcher_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1214,6 +1244,7 @@ class WatchResponse(_message.Message):
     HEADER_FIELD_NUMBER: _builtins.int
     CHUNK_FIELD_NUMBER: _builtins.int
     CAUGHT_UP_FIELD_NUMBER: _builtins.int
+    STRIPE_OFFER_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def header(self) -> Global___UpdateHeader:
         """Starts an update."""
@@ -1226,22 +1257,49 @@ class WatchResponse(_message.Message):
     def caught_up(self) -> Global___CaughtUp:
         """Everything committed so far has been sent."""
 
+    @_builtins.property
+    def stripe_offer(self) -> Global___StripeOffer:
+        """The only response to asks_for_stripes."""
+
     def __init__(
         self,
         *,
         header: Global___UpdateHeader | None = ...,
         chunk: _types_pb2.Chunk | None = ...,
         caught_up: Global___CaughtUp | None = ...,
+        stripe_offer: Global___StripeOffer | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["caught_up", b"caught_up", "chunk", b"chunk", "header", b"header", "kind", b"kind"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["caught_up", b"caught_up", "chunk", b"chunk", "header", b"header", "kind", b"kind", "stripe_offer", b"stripe_offer"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["caught_up", b"caught_up", "chunk", b"chunk", "header", b"header", "kind", b"kind"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["caught_up", b"caught_up", "chunk", b"chunk", "header", b"header", "kind", b"kind", "stripe_offer", b"stripe_offer"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_kind: _TypeAlias = _typing.Literal["header", "chunk", "caught_up"]  # noqa: Y015
+    _WhichOneofReturnType_kind: _TypeAlias = _typing.Literal["header", "chunk", "caught_up", "stripe_offer"]  # noqa: Y015
     _WhichOneofArgType_kind: _TypeAlias = _typing.Literal["kind", b"kind"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_kind) -> _WhichOneofReturnType_kind | None: ...
 
 Global___WatchResponse: _TypeAlias = WatchResponse  # noqa: Y015
+
+@_typing.final
+class StripeOffer(_message.Message):
+    """The synchronizer accepts stripes of pushes and watches."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    MAX_CONNECTIONS_FIELD_NUMBER: _builtins.int
+    max_connections: _builtins.int
+    """The most connections that may carry one payload, including the main stream's."""
+    def __init__(
+        self,
+        *,
+        max_connections: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["max_connections", b"max_connections"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___StripeOffer: _TypeAlias = StripeOffer  # noqa: Y015
 
 @_typing.final
 class UpdateHeader(_message.Message):
@@ -1257,6 +1315,7 @@ class UpdateHeader(_message.Message):
     ENCODING_FIELD_NUMBER: _builtins.int
     CLOCK_FIELD_NUMBER: _builtins.int
     OWNER_FIELD_NUMBER: _builtins.int
+    STRIPES_FIELD_NUMBER: _builtins.int
     kind: Global___UpdateKind.ValueType
     """How it is to be applied."""
     group: _builtins.int
@@ -1281,6 +1340,12 @@ class UpdateHeader(_message.Message):
     def clock(self) -> _types_pb2.Clock:
         """The synchronizer's clock."""
 
+    @_builtins.property
+    def stripes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """Stripes that share the chunks: the first follows on this stream, the next ones on each of these
+        in turn, and so on.
+        """
+
     def __init__(
         self,
         *,
@@ -1292,10 +1357,11 @@ class UpdateHeader(_message.Message):
         encoding: _types_pb2.Encoding | None = ...,
         clock: _types_pb2.Clock | None = ...,
         owner: _builtins.str = ...,
+        stripes: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["base", b"base", "clock", b"clock", "encoding", b"encoding", "result", b"result"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["base", b"base", "clock", b"clock", "encoding", b"encoding", "fragment", b"fragment", "group", b"group", "kind", b"kind", "owner", b"owner", "result", b"result"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["base", b"base", "clock", b"clock", "encoding", b"encoding", "fragment", b"fragment", "group", b"group", "kind", b"kind", "owner", b"owner", "result", b"result", "stripes", b"stripes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

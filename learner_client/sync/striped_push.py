@@ -1,0 +1,141 @@
+"""Sends one push over several connections.
+
+Every stream takes the next chunk when it is ready for one, so a faster connection carries more. The
+main stream stays open until the stripes are confirmed, and repeats the chunks of any that is not.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import secrets
+from collections.abc import AsyncGenerator, Iterator
+from dataclasses import dataclass, field
+from typing import Final
+
+from decoupled_diloco.codecs import Payload
+from decoupled_diloco.errors import DilocoError
+from decoupled_diloco.fault_points import FaultPoint, crosses_half, reach
+from decoupled_diloco.rpc.raw_chunks import raw_message
+from decoupled_diloco.rpc.stripes import STRIPE_CHUNK_BYTES
+from decoupled_diloco.v1 import synchronizer_pb2 as pb
+from learner_client.transport.base import Transport
+from learner_client.transport.stripes import ExtraConnection, extra_connections
+from learner_client.transport.tasks import cancel
+
+PATIENCE_S: Final = 0.5
+"""Seconds to wait for confirmations after the last chunk, in addition to `_ROUND_TRIPS`."""
+
+_ROUND_TRIPS: Final = 6
+_MAX_PUSHES: Final = 3
+"""Pushes that are striped at once. Their streams fit the lowest ``max_peer_streams``."""
+
+
+async def push_striped(
+    transport: Transport, header: pb.PushHeader, payload: Payload, first_bytes: int
+) -> pb.PushResponse | None:
+    """Sends a push from its header's offset on, or returns None if one connection is to carry it.
+
+    Args:
+        transport: carries the main stream.
+        header: the push's header.
+        payload: the whole payload.
+        first_bytes: size of a small first chunk; 0 for none.
+
+    Raises:
+        DilocoError: the main stream failed.
+    """
+    if (pool := extra_connections(transport)) is None:
+        return None
+    extras = await pool.choose(len(payload) - header.offset_bytes)
+    usable = [x for x in extras if not x.rest_left_s and x.num_pushes < _MAX_PUSHES]
+    if not usable:
+        return None
+    patience_s = PATIENCE_S + _ROUND_TRIPS * pool.round_trip_s
+    return await _StripedPush(header, payload, first_bytes, patience_s).run(transport, usable)
+
+
+@dataclass(slots=True, eq=False)
+class _Stripe:
+    extra: ExtraConnection
+    unconfirmed: set[int] = field(default_factory=set)
+    """Offsets of the chunks that it took."""
+
+
+class _StripedPush:
+    def __init__(
+        self, header: pb.PushHeader, payload: Payload, first_bytes: int, patience_s: float
+    ) -> None:
+        self._header = pb.PushHeader()
+        self._header.CopyFrom(header)
+        self._header.transfer_id = secrets.randbits(64) | 1
+        self._payload = memoryview(payload)
+        self._first_bytes = first_bytes
+        self._patience_s = patience_s
+        start = header.offset_bytes + first_bytes
+        self._unsent: Iterator[int] = iter(range(start, len(payload), STRIPE_CHUNK_BYTES))
+        self._stripes: dict[asyncio.Task[None], _Stripe] = {}
+        self._is_repeating = self._is_over = False
+
+    async def run(self, transport: Transport, extras: list[ExtraConnection]) -> pb.PushResponse:
+        for extra in extras:
+            stripe = _Stripe(extra)
+            self._stripes[asyncio.create_task(self._send(stripe))] = stripe
+            extra.num_pushes += 1
+        try:
+            response = await transport.push(self._main_requests())
+            for task, stripe in self._stripes.items():
+                if self._is_repeating and not task.done():
+                    stripe.extra.record_failure("a stripe of a push was not confirmed in time")
+            return response
+        finally:
+            self._is_over = True
+            for extra in extras:
+                extra.num_pushes -= 1
+            await cancel(*self._stripes)
+
+    async def _main_requests(self) -> AsyncGenerator[pb.PushRequest, None]:
+        yield pb.PushRequest(header=self._header)
+        if self._first_bytes:
+            yield self._chunk(self._header.offset_bytes, self._first_bytes)
+        for offset in self._unsent:
+            yield self._chunk(offset)
+        await asyncio.wait(self._stripes, timeout=self._patience_s)
+        self._is_repeating = True
+        stripes = self._stripes.values()
+        # A stream loses its last chunks, and the synchronizer answers as soon as it has them all.
+        for offset in sorted((x for stripe in stripes for x in stripe.unconfirmed), reverse=True):
+            if not self._is_over and any(offset in stripe.unconfirmed for stripe in stripes):
+                yield self._chunk(offset)
+
+    async def _send(self, stripe: _Stripe) -> None:
+        requests = self._stripe_requests(stripe)
+        try:
+            response = await stripe.extra.calls.ask(lambda link: link.synchronizer.Push(requests))
+        except DilocoError as error:
+            stripe.extra.record_failure(error)
+            return
+        if response.outcome == pb.PUSH_OUTCOME_ACCEPTED:
+            stripe.unconfirmed.clear()
+            stripe.extra.record_success()
+
+    async def _stripe_requests(self, stripe: _Stripe) -> AsyncGenerator[pb.PushRequest, None]:
+        main = self._header
+        yield pb.PushRequest(
+            header=pb.PushHeader(
+                kind=pb.PUSH_KIND_STRIPE,
+                learner_id=main.learner_id,
+                incarnation=main.incarnation,
+                global_step=main.global_step,
+                fragment=main.fragment,
+                transfer_id=main.transfer_id,
+            )
+        )
+        for offset in self._unsent:
+            stripe.unconfirmed.add(offset)
+            yield self._chunk(offset)
+
+    def _chunk(self, offset: int, num_bytes: int = STRIPE_CHUNK_BYTES) -> pb.PushRequest:
+        data = self._payload[offset : offset + num_bytes]
+        if crosses_half(offset, len(data), len(self._payload)):
+            reach(FaultPoint.MID_PUSH)
+        return raw_message(pb.PushRequest, offset, data)
