@@ -161,6 +161,9 @@ static PyObject *py_outer_step(PyObject *module, PyObject *arguments) {
                           &optimizer.look_ahead, &is_nesterov, &start, &stop, &py_next[0],
                           &py_next[1], &py_next[2], &py_update))
         return NULL;
+    /* Another sequence may have made its items on demand, and freed them again by now. */
+    if (!is_tuple(PyTuple_GetItem(arguments, 0)) || !is_tuple(PyTuple_GetItem(arguments, 5)))
+        return NULL;
     optimizer.is_nesterov = is_nesterov;
     Borrowed borrowed = {0};
     State old, next;

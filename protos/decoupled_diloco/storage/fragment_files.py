@@ -75,10 +75,11 @@ def read_checkpoint(file: BufferedIOBase, num_bytes: int, checksum: str) -> Frag
             if name == "__metadata__":
                 continue
             first, end = entry["data_offsets"]
-            vectors[name] = np.frombuffer(data[start + first : start + end], dtype=np.float32)
+            vector = np.frombuffer(data[start + first : start + end], dtype=np.float32)
+            vectors[name] = np.require(vector, requirements="A")  # the kernels need alignment
             if (entry["dtype"], entry["shape"]) != ("F32", [len(vectors[name])]):
                 raise ValueError(f"{name} is not a float32 vector")
-    except (ValueError, KeyError, TypeError, AttributeError) as error:
+    except (ValueError, KeyError, TypeError, AttributeError, RecursionError) as error:
         raise ValueError(f"it is not the safetensors file of a fragment ({error})") from error
     if set(vectors) == {"published"}:
         return FragmentState.seeded(vectors["published"])
@@ -170,8 +171,10 @@ def read_entry(file: BufferedIOBase) -> LogEntry:
     """Reads a log entry."""
     header = file.readline(_MAX_LINE_BYTES)
     facts = _unseal(header)
-    gradient = _read_rest(file, facts.get("gradient_bytes", 0), facts.get("gradient_checksum", ""))
-    return LogEntry.parse(header, gradient)
+    num_bytes, checksum = facts.get("gradient_bytes"), facts.get("gradient_checksum")
+    if type(num_bytes) is not int or not isinstance(checksum, str):
+        raise ValueError("it is not a log entry (its gradient has no size or no checksum)")
+    return LogEntry.parse(header, _read_rest(file, num_bytes, checksum))
 
 
 def read_entry_base(file: BufferedIOBase) -> tuple[Version, int]:

@@ -1,0 +1,239 @@
+"""The C kernels give the bits of the NumPy reference, and refuse invalid arguments."""
+
+from __future__ import annotations
+
+import sys
+
+import numpy as np
+import pytest
+
+from decoupled_diloco.codecs import Codec
+from decoupled_diloco.kernels import IMPLEMENTATION, Format, Kind, backend, bytes_of, reference
+from decoupled_diloco.kernels.formats import Buffers
+from tests.support.kernels import FLAVORS, FORMATS, awkward, blank, canonical, contents, native
+
+TILE = 1024
+LENGTHS = (1, 2, 15, 17, 31, 33, 127, 129, 255, 256, 257, 1023, 1024, 1025, 2048, 3 * TILE + 513)
+FACTORS = np.array([1, 1, -1, 0, -0.0, 0.3, -2.5, 1e-40, 1e30], dtype=np.float32)
+ONE = np.ones(1, dtype=np.float32)
+OPTIMIZERS = {
+    "sgd": (0.7, 0.0, 0.0, False),
+    "momentum": (0.7, 0.9, 0.9, False),
+    "nesterov": (0.7, 0.9, 0.9, True),
+    "heloco": (1.1, 0.9, 0.9 * 0.1, True),
+}
+each_format = pytest.mark.parametrize("layout", FORMATS, ids=lambda x: Codec(x).name)
+
+
+@pytest.fixture
+def c():
+    return native()
+
+
+def pick(rng, options):
+    return options[rng.integers(len(options))]
+
+
+def plain(values) -> Buffers:
+    return Buffers(Kind.FP32, 0, memoryview(bytearray()), bytes_of(values))
+
+
+def coded(rng, layout: Format, length: int, flavor: str) -> Buffers:
+    """Returns an unaligned vector. With the flavor ``bits``, no encoder would have written it."""
+    vector = blank(layout, length, rng.integers(4))
+    if flavor == "bits":
+        vector.scales[:], vector.codes[:] = (rng.bytes(len(x)) for x in vector[2:])
+    else:
+        terms = ((plain(awkward(rng, length, flavor)), ONE),)
+        reference.combine(terms, ONE, np.array([length]), 0, length, vector, None, None)
+    return vector
+
+
+def random_range(rng, length: int) -> tuple[int, int]:
+    if rng.random() < 0.5:
+        return 0, length
+    edges = [*range(0, length, TILE), length]
+    start, stop = sorted(rng.choice(edges, 2, replace=False).tolist())
+    return start, stop
+
+
+def combined(kernels, arguments, layout: Format, offset: int) -> dict[str, bytes]:
+    ends = arguments[2]
+    target = blank(layout, ends[-1], offset)
+    residual, squares = np.full(ends[-1], 7, np.float32), np.full(len(ends), 7.0)
+    kernels.combine(*arguments, target, residual, squares)
+    found = {"target": contents(target), "residual": canonical(residual)}
+    target, alone = blank(layout, ends[-1], offset), np.full(len(ends), 7.0)
+    kernels.combine(*arguments, target, None, None)
+    kernels.combine(*arguments, None, None, alone)
+    assert (contents(target), canonical(alone)) == (found["target"], canonical(squares))
+    return found | {"squares": canonical(squares)}
+
+
+def test_the_package_uses_the_extension(c):
+    assert (IMPLEMENTATION, backend.combine, backend.outer_step) == ("C", c.combine, c.outer_step)
+
+
+@each_format
+def test_encoding_and_decoding_equal_the_reference(c, layout):
+    rng = np.random.default_rng(layout)
+    for flavor in FLAVORS:
+        for length in (pick(rng, LENGTHS), LENGTHS[-1]):
+            rest = ONE, np.array([length]), 0, length
+            for source, target in ((FORMATS[0], layout), (layout, FORMATS[0])):
+                arguments = ((coded(rng, source, length, flavor), ONE),), *rest
+                ours, theirs = (combined(x, arguments, target, length % 4) for x in (c, reference))
+                assert ours == theirs, (flavor, length, source)
+
+
+@each_format
+def test_sums_over_segments_equal_the_reference(c, layout):
+    rng = np.random.default_rng([1, *layout])
+    for length in LENGTHS:
+        flavor, (start, stop) = pick(rng, ("normal", *FLAVORS)), random_range(rng, length)
+        cuts = np.flatnonzero(rng.random(length) < pick(rng, (0, 0.003, 0.003, 0.05)))
+        if length in (33, 257, 1025):
+            cuts = np.arange(length)
+        ends = np.union1d(cuts, [0, start, stop, length])[1:]
+        count = rng.integers(1, 6)
+        scale, *factors = (rng.choice(FACTORS, pick(rng, (1, len(ends)))) for _ in range(count + 1))
+        formats = (*FORMATS[:2] * 5, *FORMATS)
+        terms = tuple((coded(rng, pick(rng, formats), length, flavor), x) for x in factors)
+        arguments = terms, scale, ends, start, stop
+        ours, theirs = (combined(x, arguments, layout, length % 4) for x in (c, reference))
+        assert ours == theirs, (flavor, length)
+
+
+@each_format
+@pytest.mark.parametrize("form", OPTIMIZERS)
+def test_the_outer_step_equals_the_reference(c, layout, form):
+    rng = np.random.default_rng([len(form), ord(form[0]), *layout])
+    outcomes = set()
+    for flavor in FLAVORS:
+        length = LENGTHS[-1] if flavor in ("normal", "bits") else pick(rng, LENGTHS)
+        old = tuple(awkward(rng, length, flavor) for _ in range(3))
+        gradient = coded(rng, pick(rng, FORMATS), length, flavor)
+        span, results = random_range(rng, length), []
+        for kernels in (c, reference):
+            new = tuple(np.full(length, 7, np.float32) for _ in old)
+            update = blank(layout, length, length % 4)
+            is_finite = kernels.outer_step(old, gradient, OPTIMIZERS[form], *span, new, update)
+            results.append((is_finite, contents(update), *map(canonical, new)))
+            assert is_finite == all(np.isfinite(x).all() for x in new)
+        assert results[0] == results[1], (flavor, length)
+        outcomes.add(results[0][0])
+    assert outcomes == {True, False}
+
+
+# -- invalid arguments ----------------------------------------------------------------------------
+
+N = 1500
+INT4 = Format(Kind.INT4, 128)
+
+
+def floats(length: int = N):
+    return np.zeros(length, dtype=np.float32)
+
+
+def unaligned():
+    return np.zeros(4 * N + 1, dtype=np.uint8)[1:].view(np.float32)
+
+
+def wrong_vectors() -> list[object]:
+    good = blank(INT4, N)
+    return [
+        *(good._replace(kind=x) for x in (-1, 5, 2**40, Kind.INT8, Kind.BF16)),
+        *(good._replace(block=x) for x in (-128, 0, 1, 100, 2048, 64)),
+        *(good._replace(scales=x) for x in (good.scales[1:], None)),
+        *(
+            good._replace(codes=x)
+            for x in (good.codes[1:], np.zeros(2 * len(good.codes), "u1")[::2])
+        ),
+        plain(floats(N - 1)),
+        plain(floats(N + 1)),
+        plain(floats())._replace(block=128),
+        list(good),
+        good[:3],
+    ]
+
+
+def wrong_outputs() -> list[object]:
+    good = blank(INT4, N)
+    frozen = (good._replace(**{x: getattr(good, x).toreadonly()}) for x in ("scales", "codes"))
+    return [*wrong_vectors(), *frozen]
+
+
+def wrong_floats() -> list[object]:
+    return [floats(N - 1), floats(N + 1), unaligned(), floats(2 * N)[::2], [0.0] * N]
+
+
+RANGES = {"start": [-TILE, 1, 2 * TILE, 2**63, 0.0], "stop": [-1, 1000, N + 1, 2 * TILE, None]}
+
+
+def assert_each_is_refused(function, valid: dict[str, object], wrong: dict[str, list]) -> None:
+    function(*valid.values())
+    for name, values in wrong.items():
+        for value in values:
+            with pytest.raises((ValueError, TypeError, BufferError, OverflowError)):
+                function(*(valid | {name: value}).values())
+
+
+def test_combine_refuses_invalid_arguments_and_releases_its_buffers(c):
+    ends = np.array([700, N])
+    valid = {
+        "terms": ((blank(INT4, N), floats(2)),),
+        "scale": ONE,
+        "ends": ends,
+        "start": 0,
+        "stop": N,
+        "target": blank(INT4, N),
+        "residual": floats(),
+        "squares": np.zeros(2),
+    }
+    factors = [floats(0), floats(3), bytes(5), unaligned()[:2], 1.0]
+    all_ends = ([], [0, N], [N, N], [N + 1, N], [-1, N], [700, N - 1], [700, 2**62])
+    wrong = RANGES | {
+        "terms": [
+            *((), None, (None,), ((blank(INT4, N),),), list(valid["terms"])),
+            *((*valid["terms"], (x, ONE)) for x in wrong_vectors()),
+            *(((blank(INT4, N), x),) for x in factors),
+        ],
+        "scale": factors,
+        "ends": [*(np.array(x, dtype=np.int64) for x in all_ends), ends.astype(np.int32), None],
+        "target": wrong_outputs(),
+        "residual": [*wrong_floats(), bytes(4 * N)],
+        "squares": [np.zeros(1), np.zeros(3), bytes(16)],
+    }
+    references = sys.getrefcount(ends)
+    assert_each_is_refused(c.combine, valid, wrong)
+    assert sys.getrefcount(ends) == references
+
+
+def test_the_outer_step_refuses_invalid_arguments(c):
+    valid = {
+        "old": (floats(), floats(), floats()),
+        "gradient": blank(INT4, N),
+        "optimizer": OPTIMIZERS["nesterov"],
+        "start": 0,
+        "stop": N,
+        "new": (floats(), floats(), floats()),
+        "update": blank(INT4, N),
+    }
+    states = [
+        *(
+            tuple(x if i == at else floats() for i in range(3))
+            for at in range(3)
+            for x in wrong_floats()
+        ),
+        (floats(), floats()),
+        np.zeros((3, N), dtype=np.float32),  # its rows exist only while they are referenced
+        None,
+    ]
+    wrong = RANGES | {
+        "old": states,
+        "gradient": wrong_vectors(),
+        "optimizer": [(0.7, 0.9, 0.9), ("fast", 0.9, 0.9, True), None],
+        "new": [*states, (floats(), floats(), bytes(4 * N))],
+        "update": wrong_outputs(),
+    }
+    assert_each_is_refused(c.outer_step, valid, wrong)
