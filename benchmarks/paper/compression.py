@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import torch
+import numpy as np
 
 from benchmarks.paper.comparison import Row, compare, failing
 from benchmarks.paper.training import Trial
@@ -13,12 +13,12 @@ PAPER = {"bf16": "55.4 / 36.6", "int4": "55.3 / 34.4"}
 
 def lossy_codecs() -> list[str]:
     """The registered codecs that change a vector; of those that change it alike, the first."""
-    probe = torch.randn(1024, generator=torch.Generator().manual_seed(0))
+    probe = np.random.default_rng(0).standard_normal(1024, dtype=np.float32)
     by_result: dict[bytes, str] = {}
     for codec in map(get_codec, codec_names()):
         result = codec.decode(codec.encode(probe), len(probe))
-        if not torch.equal(result, probe):
-            by_result.setdefault(result.numpy().tobytes(), codec.name)
+        if not np.array_equal(result, probe):
+            by_result.setdefault(result.tobytes(), codec.name)
     return list(by_result.values())
 
 

@@ -44,13 +44,14 @@ from benchmarks.harness.toy_model import (
     make_layout,
 )
 from decoupled_diloco.codecs import get_codec
+from decoupled_diloco.kernels import Sum
 from decoupled_diloco.layout import Fragment, Role
+from decoupled_diloco.outer import FragmentState, OuterSettings, OuterStep
 from synchronizer_server.core.weights import contribution_weight
+from synchronizer_server.fragments.merger import log_codec
 from synchronizer_server.merge.accumulate import Accumulator, MergeMethod
-from synchronizer_server.merge.fragment_state import FragmentState, advance
-from decoupled_diloco.outer import OuterSettings
-from synchronizer_server.merge.units import Granularity
-from synchronizer_server.merge.validate import check_outer_gradient
+from synchronizer_server.merge.units import Granularity, units_of
+from synchronizer_server.merge.validate import check_norm
 
 HERE = Path(__file__).parent
 LONG = 1200
@@ -67,7 +68,7 @@ class Synchronizer:
         )
         self.body = MergeMethod(run.body)
         self.states = [
-            FragmentState.seeded(torch.cat([initial[p.tensor].flatten() for p in f.pieces]))
+            FragmentState.seeded(torch.cat([initial[p.tensor].flatten() for p in f.pieces]).numpy())
             for f in self.layout.fragments
         ]
         self.in_flight: deque[tuple[int, int]] = deque()
@@ -77,14 +78,21 @@ class Synchronizer:
         index = (step - 1) % self.layout.num_fragments
         fragment, state = self.layout.fragments[index], self.states[index]
         method = MergeMethod.AVERAGE if fragment.role is Role.EMBEDDING else self.body
-        accumulator = Accumulator(fragment.pieces, method, Granularity.TENSOR)
+        accumulator = Accumulator(units_of(fragment.pieces, Granularity.TENSOR), method)
         local = torch.cat([learners[p.tensor].flatten(1) for p in fragment.pieces], dim=1)
-        for row in local:
+        for row in local.numpy():
             payload = self.codec.encode(state.published - row)
-            vector = self.codec.decode(payload, fragment.num_elements)
-            check_outer_gradient(vector, num_elements=fragment.num_elements)
+            vector = self.codec.view(payload, fragment.num_elements)
+            check_norm(float(Sum(vector).norms()[0]), None)
             accumulator.add(vector, contribution_weight(tokens_per_step, 1))
-        self.states[index], _ = advance(state, accumulator.result(), self.outer, self.codec)
+        logged = log_codec(self.codec.name)
+        self.states[index], _, is_taken = OuterStep(
+            gradient=logged.encode(accumulator.result()),
+            gradient_codec=logged,
+            optimizer=self.outer,
+            update_codec=self.codec,
+        ).apply(state)
+        assert is_taken, "the outer step diverged"
         self.in_flight.append((step, index))
 
     def apply_due(self, step: int, overlap: int, learners: dict[str, Tensor]) -> None:
@@ -99,7 +107,7 @@ class Synchronizer:
         return {n: v for f in self.layout.fragments for n, v in self._tensors(f)}
 
     def _tensors(self, fragment: Fragment) -> Iterator[tuple[str, Tensor]]:
-        published = self.states[fragment.index].published
+        published = torch.from_numpy(self.states[fragment.index].published)
         for piece, offset in zip(fragment.pieces, fragment.offsets, strict=True):
             yield piece.tensor, published[offset : offset + piece.num_elements].view(piece.shape)
 

@@ -9,13 +9,15 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
+import numpy as np
 import torch
-from torch import Tensor
 
 from benchmarks.harness.output import publish
 from benchmarks.speed.measuring import Goal, bars, goals_table, interleaved, ratios, summary
 from decoupled_diloco.codecs import codec_names, get_codec
+from decoupled_diloco.kernels import Floats
 from decoupled_diloco.layout import Layout, layout_in
+from decoupled_diloco.outer import FragmentState
 from decoupled_diloco.rpc.channel import tune_allocator
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.v1.trace_pb2 import ShardPlace, TraceEntry
@@ -23,22 +25,20 @@ from decoupled_diloco.values.versions import Version
 from diloco_fleet.replay.host import vector_of
 from diloco_fleet.replay.trainer import ShippedTrainer
 from diloco_fleet.report.text import markdown_table
-from learner_client.sync.feedback import lost_by
 from learner_client.train.corpus import open_corpus, write_corpus
 from learner_client.train.model import ModelConfig
 from learner_client.train.settings import TrainSettings
 from learner_client.train.setup import Setup
 from learner_client.train.tokenizer import build_tokenizer
 from synchronizer_server.fragments.merger import Merger, Staged
-from decoupled_diloco.outer import FragmentState
 
-RUN: Final = RunSettings(num_learners=2, codec_down="fp32")
+RUN: Final = RunSettings(num_learners=2, codec_up="fp32", codec_down="fp32")
 WARM_UP: Final = 6
 SYNCS: Final = 12
 TIMED_ELEMENTS: Final = 1 << 22
 MOST_BYTES: Final = {"int4+zstd": 0.9, "int8": 2.1, "bf16+zstd": 3.0}
 
-Sync = list[list[Tensor]]
+Sync = list[list[Floats]]
 """The outer gradients, fp32 [n], of one synchronisation: by fragment, then by learner."""
 
 
@@ -57,12 +57,15 @@ class Coded:
     error_with_feedback: float
 
 
-def _merge(book: Merger, fragment: int, vectors: Sequence[Staged | Tensor]) -> int:
-    """Plays a round; returns the bytes of its update."""
-    for vector in vectors:
-        book.accumulate(1, fragment, vector, 1.0, None)
-    book.publish(merged := book.merge(1, fragment, Version(1, 0, b"")))
-    return merged.update.payload_bytes
+def _merge(
+    merger: Merger, states: list[FragmentState], fragment: int, pushes: Sequence[Staged]
+) -> int:
+    """Plays a round and replaces the fragment's state; returns the bytes of its update."""
+    for push in pushes:
+        merger.add(1, fragment, push, 1.0)
+    merged = merger.merge(1, fragment, Version(1, 0, b""), states[fragment])
+    states[fragment] = merged.state
+    return len(merged.update.payload)
 
 
 def train(folder: Path) -> tuple[Layout, list[Sync]]:
@@ -80,8 +83,8 @@ def train(folder: Path) -> tuple[Layout, list[Sync]]:
         learner.follow(TraceEntry(shard=ShardPlace(shard=shard)))
     seed = learners[0].parameters
     layout = layout_in(RUN, seed.tensors)
-    book, fragments, syncs = Merger(layout, RUN, 1), range(layout.num_fragments), []
-    book.start([FragmentState.seeded(vector_of(seed, layout, p)) for p in fragments])
+    merger, fragments, syncs = Merger(layout, RUN, 1), range(layout.num_fragments), []
+    states = [FragmentState.seeded(vector_of(seed, layout, p).numpy()) for p in fragments]
     for step in range(1, (WARM_UP + SYNCS) * RUN.sync_interval + 1):
         for learner in learners:
             learner.step(step)
@@ -89,42 +92,47 @@ def train(folder: Path) -> tuple[Layout, list[Sync]]:
             continue
         syncs.append(
             [
-                [book.state(p).published - vector_of(x.parameters, layout, p) for x in learners]
+                [states[p].published - vector_of(x.parameters, layout, p).numpy() for x in learners]
                 for p in fragments
             ]
         )
         for p, vectors in enumerate(syncs[-1]):
-            _merge(book, p, vectors)
+            _merge(merger, states, p, [Staged(x) for x in vectors])
             for learner in learners:
-                learner.parameters.write_fragment(layout.fragments[p], book.state(p).published)
+                learner.parameters.write_fragment(
+                    layout.fragments[p], torch.from_numpy(states[p].published)
+                )
     return layout, syncs[WARM_UP:]
 
 
 def code(name: str, layout: Layout, syncs: list[Sync]) -> Coded:
     """Sends the outer gradients up, merges what arrives, and sends the updates down."""
-    codec, book = get_codec(name), Merger(layout, replace(RUN, codec_down=name), 1)
-    book.start([FragmentState.seeded(torch.zeros(x.num_elements)) for x in layout.fragments])
-    sizes, total, lost, residual = [], torch.zeros(()), torch.zeros(()), torch.zeros(())
+    codec, merger = get_codec(name), Merger(layout, replace(RUN, codec_up=name, codec_down=name), 1)
+    states = [FragmentState.seeded(np.zeros(x.num_elements, np.float32)) for x in layout.fragments]
+    sizes = []
+    total, lost, residual = np.zeros((3, layout.num_parameters), np.float32)
     for sync in syncs:
         num_bytes = 0
         for p, vectors in enumerate(sync):
             payloads = [codec.encode(x) for x in vectors]
             num_bytes += len(payloads[0]) + _merge(
-                book, p, [book.decode(name, x, p)[0] for x in payloads]
+                merger, states, p, [merger.decode(name, x, p)[0] for x in payloads]
             )
-        whole = torch.cat([vectors[0] for vectors in sync])
+        whole = np.concatenate([vectors[0] for vectors in sync])
         sizes.append(num_bytes / len(whole))
-        total, lost = total + whole, lost + lost_by(name, whole, codec.encode(whole))
-        residual = lost_by(name, whole + residual, codec.encode(whole + residual))
-    return Coded(sizes, float(lost.norm() / total.norm()), float(residual.norm() / total.norm()))
+        total, lost = total + whole, lost + (whole - codec.decode(codec.encode(whole), len(whole)))
+        codec.encode(whole + residual, residual=residual)
+    return Coded(
+        sizes, *(float(np.linalg.norm(x) / np.linalg.norm(total)) for x in (lost, residual))
+    )
 
 
-def speeds(name: str, vector: Tensor) -> dict[str, list[float]]:
+def speeds(name: str, vector: Floats) -> dict[str, list[float]]:
     """Rates of encoding and decoding, as shares of the rate at which the vector is copied."""
     codec = get_codec(name)
     seconds = interleaved(
         {
-            "memcpy": partial(torch.empty_like(vector).copy_, vector),
+            "memcpy": partial(np.copyto, np.empty_like(vector), vector),
             "encode": partial(codec.encode, vector),
             "decode": partial(codec.decode, codec.encode(vector), len(vector)),
         }
@@ -136,7 +144,9 @@ def main() -> None:
     tune_allocator()
     with tempfile.TemporaryDirectory() as folder:
         layout, syncs = train(Path(folder) / "corpus")
-    vector = torch.cat([x for sync in syncs for vectors in sync for x in vectors])[:TIMED_ELEMENTS]
+    vector = np.concatenate([x for sync in syncs for vectors in sync for x in vectors])[
+        :TIMED_ELEMENTS
+    ]
     coded = {name: code(name, layout, syncs) for name in sorted([*codec_names(), "int4/32"])}
     rates = {name: speeds(name, vector) for name in coded}
     table = markdown_table(

@@ -14,7 +14,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
 from contextlib import aclosing, asynccontextmanager
 from typing import Final, TypeVar
 
-import torch
+import numpy as np
 
 from benchmarks.load.stubs import TOKENS_PER_STEP
 from decoupled_diloco.errors import DilocoError, Reason
@@ -79,7 +79,7 @@ class Crowd:
             types_pb2.TensorSpec(name=f"w{i}", shape=[size], dtype="float32", role=role)
             for i in range(fragments)
         ]
-        vector = 1e-3 * torch.randn(size, generator=torch.Generator().manual_seed(0))
+        vector = 1e-3 * np.random.default_rng(0).standard_normal(size, dtype=np.float32)
         self.seed, self.good = (encode(vector, x, PROTOCOL_VERSION) for x in ("fp32", "bf16"))
         self.stubs: list[Stub] = []
         self.answers: Counter[str] = Counter()
@@ -192,7 +192,9 @@ class Stub:
 
     async def _watch(self) -> None:
         held = [types_pb2.FragmentVersion(fragment=i, version=x) for i, x in self._held.items()]
-        request = pb.WatchRequest(watcher_id=self._id, incarnation=self._life, held=held)
+        request = pb.WatchRequest(
+            watcher_id=self._id, incarnation=self._life, held=held, checks_xxh3=True
+        )
         async with aclosing(self.routes.watch(request)) as messages:
             async for message in messages:
                 if message.HasField("header"):

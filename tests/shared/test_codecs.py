@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 import random
 import struct
 import tracemalloc
@@ -13,8 +14,10 @@ import zstandard
 from hypothesis import given
 from hypothesis import strategies as st
 
-from decoupled_diloco.codecs import codec_names, get_codec
+from decoupled_diloco.codecs import Codec, codec_names, get_codec, zstd
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
+from decoupled_diloco.kernels import Floats
+from tests.support.kernels import FORMATS, portable
 
 NAMES = ("bf16", "bf16+zstd", "fp32", "fp32+zstd")
 ALL = tuple(x + y for x in ("bf16", "e3m0", "fp32", "int4", "int8") for y in ("", "+zstd"))
@@ -37,26 +40,29 @@ SPECIAL = (
 words = st.lists(st.sampled_from(SPECIAL) | st.integers(0, 2**32 - 1), max_size=40)
 
 
-def vector_of(patterns: list[int]) -> torch.Tensor:
-    return torch.from_numpy(np.array(patterns, dtype=np.uint32).view(np.float32))
+def vector_of(patterns: list[int]) -> Floats:
+    return np.array(patterns, dtype=np.uint32).view(np.float32)
 
 
-def bits(vector: torch.Tensor) -> list[int]:
-    assert vector.dtype == torch.float32
-    return [int(word) for word in vector.numpy().view(np.uint32)]
+def bits(vector: Floats) -> list[int]:
+    assert vector.dtype == np.float32
+    return [int(word) for word in vector.view(np.uint32)]
 
 
-def gradient(num_elements: int, seed: int = 0) -> torch.Tensor:
+def gradient(num_elements: int, seed: int = 0) -> Floats:
     """Values spread like those of an outer gradient: they pack."""
     generator = torch.Generator().manual_seed(seed)
-    return torch.randn(num_elements, generator=generator) * 1e-3
+    return (torch.randn(num_elements, generator=generator) * 1e-3).numpy()
 
 
-def expected(name: str, vector: torch.Tensor) -> torch.Tensor:
-    return vector if name.startswith("fp32") else vector.to(torch.bfloat16).to(torch.float32)
+def expected(name: str, vector: Floats) -> Floats:
+    if name.startswith("fp32"):
+        return vector
+    rounded = torch.from_numpy(vector).bfloat16().float().numpy()
+    return np.where(np.isnan(vector), np.float32("nan"), rounded)  # torch's NaN varies by processor
 
 
-def decoded(name: str, raw: bytes, num_elements: int) -> torch.Tensor | Reason:
+def decoded(name: str, raw: bytes, num_elements: int) -> Floats | Reason:
     """The vector, or the reason of a refusal."""
     try:
         return get_codec(name).decode(raw, num_elements)
@@ -111,14 +117,14 @@ def test_gradients_of_any_length_survive(name, num_elements):
 
 @pytest.mark.parametrize("name", NAMES)
 def test_a_lone_element_of_any_stride_survives(name):
-    vector = torch.tensor([1.0, 2.0, 3.0])[::3]
-    assert vector.stride() == (3,)
-    assert vector.is_contiguous()
+    vector = np.float32([1, 2, 3])[::3]
+    assert vector.strides == (12,)
+    assert vector.flags.c_contiguous
     assert bits(get_codec(name).decode(get_codec(name).encode(vector), 1)) == bits(vector)
 
 
 def test_fp32_is_little_endian():
-    assert bytes(get_codec("fp32").encode(torch.tensor([1.5, -2.0]))) == struct.pack("<2f", 1.5, -2)
+    assert bytes(get_codec("fp32").encode(np.float32([1.5, -2]))) == struct.pack("<2f", 1.5, -2)
 
 
 @pytest.mark.parametrize("name", NAMES)
@@ -127,10 +133,10 @@ def test_encode_and_decode_share_no_memory_with_their_input(name):
     vector = gradient(1000)
     before = bits(expected(name, vector))
     payload = codec.encode(vector)
-    vector.zero_()
+    vector.fill(0)
     first = codec.decode(payload, 1000)
     assert bits(first) == before
-    first.add_(1)  # fresh and writable
+    first += 1  # fresh and writable
     assert bits(codec.decode(payload, 1000)) == before
 
 
@@ -145,7 +151,7 @@ def test_packing_pays_on_gradients(name, most_bits):
 def test_incompressible_data_costs_one_extra_byte(name):
     codec = get_codec(name)
     noise = np.random.default_rng(0).integers(0, 2**32, 4096, dtype=np.uint32)
-    payload = codec.encode(torch.from_numpy(noise.view(np.float32)))
+    payload = codec.encode(noise.view(np.float32))
     assert len(payload) == codec.payload_bounds(4096)[1]
 
 
@@ -153,7 +159,7 @@ def test_incompressible_data_costs_one_extra_byte(name):
 @given(raw=st.binary(max_size=200), num_elements=st.integers(0, 60))
 def test_arbitrary_bytes_decode_or_are_refused_with_a_reason(name, raw, num_elements):
     outcome = decoded(name, raw, num_elements)
-    if isinstance(outcome, torch.Tensor):
+    if isinstance(outcome, np.ndarray):
         assert outcome.shape == (num_elements,)
     else:
         assert outcome in (Reason.CODEC_MISMATCH, Reason.CORRUPT)
@@ -169,7 +175,7 @@ def test_arbitrary_bytes_decode_or_are_refused_with_a_reason(name, raw, num_elem
 )
 def test_anything_in_place_of_a_frame_decodes_or_is_refused(frame, num_elements):
     outcome = decoded("bf16+zstd", b"\1" + bytes(num_elements) + frame, num_elements)
-    if isinstance(outcome, torch.Tensor):
+    if isinstance(outcome, np.ndarray):
         assert outcome.shape == (num_elements,)
     else:
         assert outcome in (Reason.CODEC_MISMATCH, Reason.CORRUPT)
@@ -187,7 +193,7 @@ def test_a_damaged_frame_decodes_to_the_right_size_or_is_refused(name):
         damaged = bytearray(payload)
         damaged[at] ^= rng.randrange(1, 256)
         outcome = decoded(name, bytes(damaged), 400)
-        if isinstance(outcome, torch.Tensor):
+        if isinstance(outcome, np.ndarray):
             assert outcome.shape == (400,)
         else:
             assert outcome is Reason.CORRUPT
@@ -275,3 +281,53 @@ def test_a_stored_plane_cut_short_is_refused():
     with pytest.raises(DilocoError, match="kind byte 0") as caught:
         get_codec("bf16+zstd").decode(payload, 1000)
     assert caught.value.reason is Reason.CORRUPT
+
+
+@pytest.mark.parametrize(
+    ("kind", "digest"),
+    [
+        ("FP32", "759376f2897049ad"),
+        ("BF16", "bbbd20ca47d27540"),
+        ("INT8", "3c427846456fd700"),
+        ("INT4", "145ca83b3b89631e"),
+        ("E3M0", "fe864b2241dc6fd9"),
+    ],
+)
+def test_payloads_are_those_of_release_0_1_0(kind, digest):
+    """The digests were computed by that release, over all block sizes."""
+    vector = portable(300_001, seed=0)
+    payloads = b"".join(Codec(x).encode(vector) for x in FORMATS if x.kind.name == kind)
+    assert hashlib.sha256(payloads).hexdigest().startswith(digest)
+
+
+@pytest.mark.parametrize(
+    ("name", "written"),
+    [
+        ("bf16+zstd", "01" + "e080" * 16 + "28b52ffd20204500001040bf0100890e0b"),
+        ("int4+zstd", "803f0128b52ffd2040650000208f878888020040c4890e0b"),
+    ],
+)
+def test_packed_payloads_of_release_0_1_0_decode(name, written):
+    assert get_codec(name).decode(bytes.fromhex(written), 32).tolist() == [7, -1] * 16
+
+
+@pytest.mark.parametrize("name", [x for x in ALL if x.endswith("+zstd")])
+def test_without_compression_a_payload_is_stored_and_decodes_alike(name):
+    codec, vector = get_codec(name), gradient(5001)
+    stored, packed = codec.encode(vector, compress=False), codec.encode(vector)
+    assert len(packed) < len(stored) == codec.payload_bounds(5001)[1]
+    assert bits(codec.decode(stored, 5001)) == bits(codec.decode(packed, 5001))
+
+
+@pytest.mark.parametrize(("name", "at_1_gbit"), [("int4+zstd", False), ("bf16+zstd", True)])
+def test_compression_saves_time_on_slow_and_unmeasured_links(name, at_1_gbit):
+    links = (None, 8 / 1e8, 8 / 1e9, 8 / 1e10, 0.0)
+    found = [zstd.saves_time(get_codec(name).format, byte_s) for byte_s in links]
+    assert found == [True, True, at_1_gbit, False, False]
+
+
+@pytest.mark.parametrize("name", ALL)
+def test_the_residual_is_what_the_payload_loses(name):
+    codec, vector, residual = get_codec(name), gradient(1001), np.empty(1001, np.float32)
+    payload = codec.encode(vector, residual=residual)
+    assert bits(residual) == bits(vector - codec.decode(payload, 1001))

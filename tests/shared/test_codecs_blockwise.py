@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 
+import numpy as np
 import pytest
 import torch
 from hypothesis import given
@@ -11,15 +12,15 @@ from hypothesis import strategies as st
 
 from decoupled_diloco.codecs import get_codec
 from decoupled_diloco.errors import UsageError
+from decoupled_diloco.kernels import Floats
 from diloco_fleet.simulation.scale.model import CODEC_BITS
-from learner_client.sync.feedback import lost_by
 from tests.shared.test_codecs import gradient
 
 SIZES = {"int8": range(128), "int4": range(8), "e3m0": (0, 1, 2, 4, 8, 16, 32, 64)}
 each_format = pytest.mark.parametrize("name", SIZES)
 
 
-def through(name: str, vector: torch.Tensor) -> torch.Tensor:
+def through(name: str, vector: Floats) -> Floats:
     codec = get_codec(name)
     payload = codec.encode(vector)
     low, high = codec.payload_bounds(len(vector))
@@ -30,9 +31,9 @@ def through(name: str, vector: torch.Tensor) -> torch.Tensor:
 @each_format
 @given(st.lists(st.floats(-1, 1, width=32), max_size=40), st.integers(-140, 120))
 def test_every_element_becomes_exactly_the_nearest_level_of_its_block(name, values, exponent):
-    vector = torch.tensor([x * 2.0**exponent for x in values])
+    vector = np.float32([x * 2.0**exponent for x in values])
     for at, found in enumerate(through(f"{name}/16", vector).tolist()):
-        largest = vector[at - at % 16 :][:16].abs().max()
+        largest = torch.from_numpy(vector[at - at % 16 :][:16]).abs().max()
         scale = max(float((largest / max(SIZES[name])).bfloat16()), 2.0**-126)
         levels = [sign * size * scale for size in SIZES[name] for sign in (1, -1)]
         assert found in levels
@@ -42,9 +43,9 @@ def test_every_element_becomes_exactly_the_nearest_level_of_its_block(name, valu
 
 @each_format
 def test_the_largest_of_a_block_keeps_its_sign_and_size_however_its_scale_rounds(name):
-    vector = torch.linspace(1, 2, 20_000).repeat_interleave(16)
+    vector = np.linspace(1, 2, 20_000, dtype=np.float32).repeat(16)
     vector[::2] *= -1
-    assert torch.allclose(through(f"{name}/16", vector), vector, rtol=1 / 256, atol=0)
+    assert np.allclose(through(f"{name}/16", vector), vector, rtol=1 / 256, atol=0)
 
 
 @pytest.mark.parametrize(
@@ -56,7 +57,7 @@ def test_the_largest_of_a_block_keeps_its_sign_and_size_however_its_scale_rounds
     ],
 )
 def test_the_bytes_on_the_wire_stay_as_they_are(name, values, written):
-    assert get_codec(name).encode(torch.tensor(values).float()).hex() == written
+    assert get_codec(name).encode(np.float32(values)).hex() == written
     assert get_codec(name).decode(bytes.fromhex(written), len(values)).tolist() == values
 
 
@@ -64,9 +65,11 @@ def test_the_bytes_on_the_wire_stay_as_they_are(name, values, written):
 @pytest.mark.parametrize("num_elements", [0, 1, 129, 300_001])
 def test_neither_packing_nor_the_length_changes_what_becomes_of_a_block(name, num_elements):
     vector = gradient(num_elements)
-    in_parts = torch.cat([through(name, part) for part in vector.split(128 * 100)])
-    assert torch.equal(through(f"{name}+zstd", vector), in_parts)
-    assert torch.equal(vector, gradient(num_elements))
+    in_parts = np.concatenate(
+        [through(name, x) for x in np.split(vector, range(12_800, num_elements, 12_800))]
+    )
+    assert np.array_equal(through(f"{name}+zstd", vector), in_parts)
+    assert np.array_equal(vector, gradient(num_elements))
 
 
 @each_format
@@ -74,7 +77,7 @@ def test_neither_packing_nor_the_length_changes_what_becomes_of_a_block(name, nu
 def test_divergence_is_not_hidden_from_the_synchronizer(name, wrong):
     vector = gradient(256)
     vector[200] = wrong
-    assert through(name, vector).isfinite().tolist() == [True] * 128 + [False] * 128
+    assert np.isfinite(through(name, vector)).tolist() == [True] * 128 + [False] * 128
 
 
 @pytest.mark.parametrize("name", CODEC_BITS)
@@ -87,12 +90,12 @@ def test_packed_int4_takes_less_than_nine_tenths_of_a_byte_both_ways():
 
 
 def test_with_feedback_the_errors_of_many_pushes_do_not_add_up():
-    residual = error = torch.zeros(1000)
+    residual, error = np.zeros((2, 1000), dtype=np.float32)
     for seed in range(50):
         sent = gradient(1000, seed) + residual
-        residual = lost_by("int4", sent, get_codec("int4").encode(sent))
+        get_codec("int4").encode(sent, residual=residual)
         error = error + gradient(1000, seed) - through("int4", sent)
-    assert error.norm() < 0.15 * gradient(1000).norm()
+    assert np.linalg.norm(error) < 0.15 * np.linalg.norm(gradient(1000))
 
 
 def test_unknown_block_size_lists_the_valid_ones():

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
+import numpy as np
 import pytest
-import torch
 
 from decoupled_diloco.codecs import AUTO_CODECS, get_codec
 from synchronizer_server.core.codec_choice import RECENT_PUSHES, CodecChoice, CodecCost
@@ -64,7 +64,9 @@ async def test_a_pull_names_a_codec_and_its_push_is_measured(sent, reason, monke
         await learner.step()
         pull = await learner.expect("pull")
         assert pull.codec == AUTO_CODECS[-1]
-        payload = bytes(get_codec(sent).encode(torch.ones(learner.num_elements(pull.fragment))))
+        payload = bytes(
+            get_codec(sent).encode(np.ones(learner.num_elements(pull.fragment), np.float32))
+        )
         header = learner.header_for(pull, payload, encoding={"codec": sent})
         answer = await learner.send(header, payload)
     assert (answer.outcome == ACCEPTED, answer.reason) == (not reason, reason)

@@ -7,12 +7,16 @@ import safetensors.torch
 import torch
 
 from decoupled_diloco.codecs import chunk_message, get_codec
+from decoupled_diloco.kernels import bytes_of
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from decoupled_diloco.v1 import types_pb2
-from decoupled_diloco.values.versions import Version
+from decoupled_diloco.values.versions import Version, copy_digest
 from learner_client.sync.updates import StagedUpdate, apply_update
-from synchronizer_server.merge.fragment_state import vector_digest
 from synchronizer_server.replication.messages import encode_tensor
+
+
+def vector_digest(tensor: torch.Tensor) -> bytes:
+    return copy_digest(bytes_of(tensor.numpy()))
 
 
 def test_a_chunk_filled_in_place_makes_the_same_message():
@@ -22,17 +26,17 @@ def test_a_chunk_filled_in_place_makes_the_same_message():
 
 def test_a_tensor_goes_to_a_standby_from_its_own_memory():
     tensor = torch.arange(5.0)
-    payload = encode_tensor(0, "momentum", tensor, "fp32").payload
+    payload = encode_tensor(0, "momentum", tensor.numpy()).payload
     tensor += 1
-    assert payload == get_codec("fp32").encode(tensor)
+    assert payload == get_codec("fp32").encode(tensor.numpy())
     assert payload.readonly
 
 
 @pytest.mark.parametrize("name", ["fp32", "bf16", "int4"])
 def test_an_update_leaves_base_and_payload_alone_and_its_result_can_be_saved(name):
     codec, base = get_codec(name), torch.arange(5.0)
-    sent = bytes(codec.encode(base / 3))
-    expected = base + codec.decode(sent, 5)
+    sent = bytes(codec.encode(base.numpy() / 3))
+    expected = base + torch.from_numpy(codec.decode(sent, 5))
     update = StagedUpdate(
         fragment=0,
         base=Version(1, 0, vector_digest(base)),

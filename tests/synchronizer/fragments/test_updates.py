@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import weakref
 
+import numpy as np
 import pytest
-import torch
 
 from decoupled_diloco.codecs import get_codec
-from decoupled_diloco.values.versions import Version
-from synchronizer_server.fragments.updates import UpdateHistory, make_update
-from synchronizer_server.merge.fragment_state import vector_digest
+from decoupled_diloco.outer import FragmentState
+from decoupled_diloco.values.versions import DigestKind, Version
+from synchronizer_server.fragments.updates import Update, UpdateHistory
 
 NUM_ELEMENTS = 64
 
@@ -19,21 +19,23 @@ class History:
     """One fragment with published copies that the test chooses."""
 
     def __init__(self, num_retained: int = 4) -> None:
-        self.copy = torch.arange(NUM_ELEMENTS, dtype=torch.float32)
-        self.versions = [Version(1, 0, vector_digest(self.copy))]
+        self.copy = np.arange(NUM_ELEMENTS, dtype=np.float32)
+        state = FragmentState.seeded(self.copy)
+        self.versions = [Version(1, 0, state.digest())]
         self.history = UpdateHistory(num_retained)
-        self.history.start(self.versions, [self.copy])
+        self.history.start(self.versions, [state])
 
     def publish(self, delta: float) -> Version:
         codec = get_codec("bf16")
-        payload = codec.encode(torch.full((NUM_ELEMENTS,), delta))
+        payload = codec.encode(np.full(NUM_ELEMENTS, delta, np.float32))
         copy = self.copy + codec.decode(payload, NUM_ELEMENTS)
-        version = Version(1, len(self.versions), vector_digest(copy))
-        update = make_update(
-            0, base=self.versions[-1], result=version, codec="bf16", payload=payload,
+        state = FragmentState.seeded(copy)
+        version = Version(1, len(self.versions), state.digest())
+        update = Update(
+            fragment=0, base=self.versions[-1], result=version, codec="bf16", payload=payload,
             num_elements=NUM_ELEMENTS,
         )  # fmt: skip
-        self.history.publish(update, copy)
+        self.history.publish(update, state)
         self.copy = copy
         self.versions.append(version)
         return version
@@ -84,20 +86,23 @@ def test_version_no_longer_retained_is_replaced_and_forgotten():
     for _ in range(4):
         history.publish(1.0)
     assert history.steps(history.versions[1]) == [(None, 4)]
-    with pytest.raises(AssertionError, match="retained"):
-        history.history.copy_at(0, history.versions[1])
+    assert history.history.translate(0, history.versions[1], DigestKind.SHA256) is None
 
 
 @pytest.mark.parametrize("num_retained", [1, 2, 4])
-def test_every_retained_version_is_rebuilt_bit_for_bit_whatever_comes_meanwhile(num_retained):
-    history, asked = History(num_retained), []
-    for delta in (0.3, 0.0, 1e-7, 1e6, -1e6, 0.0, 0.0, 0.7, 0.1):
-        history.publish(delta)
-        asked += [(x, history.history.copy_at(0, x)) for x in history.versions[-num_retained - 1 :]]
-    assert [vector_digest(make()) for _, make in asked] == [x.digest for x, _ in asked]
+def test_a_version_keeps_its_sha_256_while_it_is_retained(num_retained):
+    history = History(num_retained)
+    updates, [first] = history.history, history.versions
+    assert updates.translate(0, first, DigestKind.SHA256) is None, "it is not computed yet"
+    translated = Version(1, 0, updates.state(0).digest(DigestKind.SHA256))
+    for _ in range(num_retained + 1):
+        assert updates.translate(0, first, DigestKind.SHA256) == translated
+        assert updates.resolve(0, translated) == first
+        history.publish(1.0)
+    assert updates.resolve(0, translated) == translated
 
 
-def test_copies_between_the_oldest_and_the_newest_take_no_memory():
+def test_only_the_newest_copy_takes_memory():
     history, copies = History(), []
     for _ in range(4):
         history.publish(1.0)

@@ -10,9 +10,11 @@ import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from decoupled_diloco.codecs import get_codec
 from decoupled_diloco.layout import Piece
+from synchronizer_server.merge import accumulate
 from synchronizer_server.merge.accumulate import Accumulator, MergeMethod
-from synchronizer_server.merge.units import Granularity
+from synchronizer_server.merge.units import Granularity, units_of
 
 SHAPES = [(4, 5), (7,), (), (3, 2, 2), (1, 6)]
 PIECES = [
@@ -73,10 +75,10 @@ def merge(
     method: MergeMethod = MergeMethod.RDA,
     granularity: Granularity = Granularity.TENSOR,
 ) -> torch.Tensor:
-    accumulator = Accumulator(PIECES, method, granularity)
+    accumulator = Accumulator(units_of(PIECES, granularity), method)
     for vector, weight in zip(vectors, weights, strict=True):
-        accumulator.add(vector, weight)
-    return accumulator.result()
+        accumulator.add(vector.numpy(), weight)
+    return torch.from_numpy(accumulator.result().dense())
 
 
 def random_vectors(count: int, seed: int = 0) -> list[torch.Tensor]:
@@ -230,9 +232,9 @@ def test_order_of_arrival_matters_only_by_rounding(
 
 
 def test_merged_weight_is_the_sum_of_the_accepted_weights() -> None:
-    accumulator = Accumulator(PIECES, MergeMethod.RDA, Granularity.TENSOR)
+    accumulator = Accumulator(units_of(PIECES, Granularity.TENSOR), MergeMethod.RDA)
     for vector, weight in zip(random_vectors(4), [2.0, 0.0, 1e12, 0.125], strict=True):
-        accumulator.add(vector, weight)
+        accumulator.add(vector.numpy(), weight)
     assert accumulator.num_contributions == 4
     assert accumulator.total_weight == 2.0 + 0.0 + 1e12 + 0.125
 
@@ -241,15 +243,34 @@ def test_merged_weight_is_the_sum_of_the_accepted_weights() -> None:
 def test_result_can_be_taken_at_any_time_and_owns_its_memory(
     method: MergeMethod, granularity: Granularity
 ) -> None:
-    """Neither the caller's vectors (reused buffers) nor earlier results alias the sums."""
-    accumulator = Accumulator(PIECES, method, granularity)
-    vectors = random_vectors(3)
-    buffer = torch.empty(NUM_ELEMENTS)
+    """No result aliases the sums or the contributions, and those are never changed."""
+    accumulator = Accumulator(units_of(PIECES, granularity), method)
+    vectors = random_vectors(5)
     for count, vector in enumerate(vectors, start=1):
-        buffer.copy_(vector)
-        accumulator.add(buffer, 1.0)
-        assert torch.equal(buffer, vector)
-        buffer.fill_(math.nan)
-        expected = merge(vectors[:count], [1.0] * count, method, granularity)
-        assert torch.equal(accumulator.result(), expected)
-        accumulator.result().fill_(math.nan)
+        accumulator.add(vector.numpy(), 1.0)
+        accumulator.result().dense().fill(math.nan)
+        expected = merge(random_vectors(count), [1.0] * count, method, granularity)
+        assert accumulator.result().dense().tolist() == expected.tolist()
+    assert all(map(torch.equal, vectors, random_vectors(5)))
+
+
+@pytest.mark.parametrize(("method", "granularity"), METHODS)
+@pytest.mark.parametrize("codec_name", ["fp32", "bf16", "int4/16"])
+@pytest.mark.parametrize(
+    "weights", [[3, 0.7, 0, 11, 5, 1.3, 2], [1e-9, 3e-9, 1e9, 7e9, 1e30, 3e30]]
+)
+def test_no_bit_depends_on_when_contributions_are_folded(
+    method, granularity, codec_name, weights, monkeypatch
+) -> None:
+    codec, vectors = get_codec(codec_name), random_vectors(len(weights))
+    vectors[1][:5] = -vectors[0][:5]
+    pushes = [codec.view(codec.encode(x.numpy()), NUM_ELEMENTS) for x in vectors]
+    outcomes = set()
+    for limit in (0, 1, 3, 8, math.inf):
+        monkeypatch.setattr(accumulate, "_MAX_HELD_BYTES_PER_ELEMENT", limit)
+        accumulator, results = Accumulator(units_of(PIECES, granularity), method), []
+        for push, weight in zip(pushes, weights, strict=True):
+            accumulator.add(push, weight)
+            results.append(accumulator.result().dense().tobytes())
+        outcomes.add(tuple(results))
+    assert len(outcomes) == 1

@@ -11,14 +11,14 @@ from hypothesis import assume, example, given, settings
 from hypothesis import strategies as st
 
 from decoupled_diloco.codecs import get_codec
-from decoupled_diloco.codecs.slabs import SLAB
 from decoupled_diloco.errors import DilocoError, UsageError
+from decoupled_diloco.kernels import Units
 from decoupled_diloco.layout import Strategy, TensorSpec, build_layout
-from decoupled_diloco.settings import OUTER_OPTIMIZERS, RunSettings
-from decoupled_diloco.values.versions import Version
-from diloco_fleet.local.settings import resolve
-from synchronizer_server.fragments.merger import Merger
 from decoupled_diloco.outer import FragmentState
+from decoupled_diloco.settings import OUTER_OPTIMIZERS, RunSettings
+from decoupled_diloco.values.versions import SLAB, Version
+from diloco_fleet.local.settings import resolve
+from synchronizer_server.fragments.merger import Merger, difference
 from synchronizer_server.merge.heloco import corrected
 from synchronizer_server.replication.messages import run_message
 from tests.support.synchronizer.fake_learner import PATIENCE_S
@@ -62,7 +62,7 @@ def plain_rda(vectors, weights):
 def test_the_correction_is_the_formula_and_neither_lengthens_nor_turns_away(c, size, history, mu):
     d, b = size * torch.tensor([c, (1 - c * c) ** 0.5]), torch.tensor([history, 0.0])
     before = torch.cat([d, b])
-    found = corrected(d, b, one_fragment(2).fragments[0].pieces, mu).double()
+    found = torch.from_numpy(corrected(d.numpy(), b.numpy(), Units([2]), mu)).double()
     assert (found - plainly_corrected(d.double(), (1 - mu) * b.double())).norm() <= 1e-5 * size
     assert found.norm() <= size * (1 + 1e-5)
     assert found[0] >= d[0] - 1e-6 * size
@@ -77,17 +77,22 @@ def test_rounds_of_fresh_and_stale_pushes_follow_the_formulas(optimizer, rate, m
     layout, rng = one_fragment(size, 9), torch.Generator().manual_seed(seed)
     sizes = [piece.num_elements for piece in layout.fragments[0].pieces]
     run = RunSettings(
-        outer_optimizer=optimizer, outer_learning_rate=rate, outer_momentum=mu, codec_down="fp32"
+        outer_optimizer=optimizer,
+        outer_learning_rate=rate,
+        outer_momentum=mu,
+        codec_up="fp32",
+        codec_down="fp32",
     )
-    book, first = Merger(layout, run, 1), torch.randn(size + 9, generator=rng)
-    book.start([FragmentState.seeded(first)])
+    merger, first = Merger(layout, run, 1), torch.randn(size + 9, generator=rng)
+    state = FragmentState.seeded(first.numpy())
     x, m, weights = first.double(), torch.zeros(size + 9).double(), (1.0, 3.0)
     for step in range(1, 5):
         fresh, stale = torch.randn(2, size + 9, generator=rng)
         for push, weight, base in zip((fresh, stale), weights, (None, first), strict=True):
-            staged, _ = book.decode("fp32", get_codec("fp32").encode(push), 0)
-            book.accumulate(step, 0, staged, weight, base)
-        book.publish(book.merge(step, 0, Version(1, step - 1, book.state(0).digest())))
+            staged, _ = merger.decode("fp32", get_codec("fp32").encode(push.numpy()), 0)
+            shift = None if base is None else difference(state.published, base.numpy())
+            merger.add(step, 0, staged, weight, shift=shift, momentum=state.momentum)
+        state = merger.merge(step, 0, Version(1, step - 1, state.digest()), state).state
 
         whole = (x, m, fresh.double(), stale + x - first)
         for theta, momentum, *pushes in zip(*(v.split(sizes) for v in whole), strict=True):
@@ -98,7 +103,7 @@ def test_rounds_of_fresh_and_stale_pushes_follow_the_formulas(optimizer, rate, m
                 g = plain_rda(pushes, weights)
                 momentum.copy_(mu * momentum + g)
             theta.sub_(rate * (g if optimizer == "sgd" else g + mu * momentum))
-        assert (book.state(0).published - x).norm() < 1e-4 * x.norm()
+        assert (torch.from_numpy(state.published) - x).norm() < 1e-4 * x.norm()
 
 
 def test_an_unknown_optimizer_is_refused_with_those_that_there_are():

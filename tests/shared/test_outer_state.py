@@ -4,32 +4,42 @@ from __future__ import annotations
 
 import math
 
+import numpy as np
 import pytest
-import torch
 
 from decoupled_diloco.codecs import get_codec
-from decoupled_diloco.errors import DilocoError, Reason
-from synchronizer_server.merge.fragment_state import FragmentState, advance, apply_update
-from synchronizer_server.merge.outer import OuterSettings, outer_step
+from decoupled_diloco.outer import FragmentState, OuterSettings, OuterStep
+from tests.support.kernels import randn
 
-BF16 = get_codec("bf16")
+BF16, FP32 = get_codec("bf16"), get_codec("fp32")
 OUTER = OuterSettings(learning_rate=0.8, momentum=0.4, nesterov=True)
 
 
-def randn(num_elements: int, seed: int) -> torch.Tensor:
-    return torch.randn(num_elements, generator=torch.Generator().manual_seed(seed))
+def step_of(gradient, optimizer, codec) -> OuterStep:
+    payload = FP32.encode(np.float32(gradient))
+    return OuterStep(gradient=payload, gradient_codec=FP32, optimizer=optimizer, update_codec=codec)
 
 
-def copies(state: FragmentState) -> list[torch.Tensor]:
-    return [state.published.clone(), state.residual.clone(), state.momentum.clone()]
+def advance(state, gradient, optimizer, codec):
+    after, update, is_taken = step_of(gradient, optimizer, codec).apply(state)
+    assert is_taken
+    return after, update
 
 
-@pytest.mark.parametrize("codec_name", ["bf16", "fp32"])
+def apply_update(published, payload, codec):
+    return published + codec.decode(payload, len(published))
+
+
+def copies(state: FragmentState) -> list[np.ndarray]:
+    return [vector.copy() for vector in state.named().values()]
+
+
+@pytest.mark.parametrize("codec_name", ["bf16", "fp32", "int8", "int4/32", "e3m0"])
 def test_learners_hold_the_published_copy_bit_for_bit(codec_name: str) -> None:
     """Over 50 updates, with one plain add at the learner; also for one that starts midway."""
     codec = get_codec(codec_name)
     state = FragmentState.seeded(randn(501, seed=0))
-    learner, late_learner = state.published.clone(), None
+    learner, late_learner = state.published.copy(), None
     for t in range(50):
         merged = randn(501, seed=t + 1) * 10.0 ** ((t % 9) - 7)
         state, payload = advance(state, merged, OUTER, codec)
@@ -37,36 +47,37 @@ def test_learners_hold_the_published_copy_bit_for_bit(codec_name: str) -> None:
         if late_learner is not None:
             late_learner = apply_update(late_learner, payload, codec)
         elif t == 20:
-            late_learner = state.published.clone()
-        assert torch.equal(learner.view(torch.int32), state.published.view(torch.int32))
+            late_learner = state.published.copy()
+        assert np.array_equal(learner.view(np.int32), state.published.view(np.int32))
     assert late_learner is not None
-    assert torch.equal(late_learner.view(torch.int32), state.published.view(torch.int32))
+    assert np.array_equal(late_learner.view(np.int32), state.published.view(np.int32))
 
 
 def test_residual_carries_what_the_codec_lost() -> None:
     """Published + residual follows the fp32 trajectory without a codec; what is published stays
     within one rounding of an update, where forgetting the residual would drift away."""
     state = FragmentState.seeded(randn(301, seed=0))
-    exact, momentum = state.published.clone(), state.momentum.clone()
-    forgetful = state.published.clone()
+    exact, momentum = state.published.copy(), state.momentum.copy()
+    forgetful = state.published.copy()
     for t in range(200):
         merged = randn(301, seed=7) * 0.01 + randn(301, seed=t + 1) * 0.001
-        exact, momentum = outer_step(exact, momentum, merged, OUTER)
+        momentum = OUTER.momentum * momentum + merged
+        exact = exact - OUTER.learning_rate * (merged + OUTER.momentum * momentum)
         forgetful = apply_update(forgetful, BF16.encode(-OUTER.learning_rate * merged), BF16)
         state, _ = advance(state, merged, OUTER, BF16)
-        torch.testing.assert_close(state.published + state.residual, exact, rtol=1e-5, atol=1e-4)
-        assert torch.equal(state.momentum, momentum)
-    assert (state.published - exact).abs().max() < 3e-4
-    assert state.residual.abs().max() < 3e-4
+        np.testing.assert_allclose(state.published + state.residual, exact, rtol=1e-5, atol=1e-4)
+        assert np.array_equal(state.momentum, momentum)
+    assert abs(state.published - exact).max() < 3e-4
+    assert abs(state.residual).max() < 3e-4
 
 
 def test_small_updates_are_not_lost_to_the_codec() -> None:
     """A step far below the codec's resolution of the last one still arrives, within few rounds."""
-    state = FragmentState.seeded(torch.zeros(1))
+    state = FragmentState.seeded(np.zeros(1, np.float32))
     plain = OuterSettings(learning_rate=1.0, momentum=0.0, nesterov=False)
-    state, _ = advance(state, torch.tensor([-1.001]), plain, BF16)
+    state, _ = advance(state, np.float32([-1.001]), plain, BF16)
     assert state.published.item() != pytest.approx(1.001, abs=1e-4)
-    state, _ = advance(state, torch.tensor([0.0]), plain, BF16)
+    state, _ = advance(state, np.float32([0.0]), plain, BF16)
     assert state.published.item() == pytest.approx(1.001, abs=1e-5)
 
 
@@ -76,37 +87,37 @@ def test_a_commit_that_fails_leaves_the_state_as_it_was() -> None:
     before, merged = copies(state), randn(40, seed=2)
     advanced, payload = advance(state, merged, OUTER, BF16)
     for tensor in (advanced.published, advanced.residual, advanced.momentum):
-        tensor.fill_(math.nan)
-    assert all(map(torch.equal, before, copies(state)))
-    assert torch.equal(merged, randn(40, seed=2))
+        tensor.fill(math.nan)
+    assert all(map(np.array_equal, before, copies(state)))
+    assert np.array_equal(merged, randn(40, seed=2))
     assert bytes(advance(state, merged, OUTER, BF16)[1]) == bytes(payload), "and is repeatable"
 
 
-def test_seeded_state_owns_its_memory() -> None:
-    parameters = torch.ones(3)
-    state = FragmentState.seeded(parameters)
-    parameters.fill_(9.0)
-    assert torch.equal(state.published, torch.ones(3))
+def test_a_seeded_state_needs_only_its_published_copy() -> None:
+    state = FragmentState.seeded(np.ones(3, np.float32))
+    assert {name: x.tolist() for name, x in state.essential().items()} == {"published": [1, 1, 1]}
     assert not state.residual.any()
     assert not state.momentum.any()
+    assert len(advance(state, np.ones(3), OUTER, BF16)[0].essential()) == 3
 
 
 def test_denormals_are_kept() -> None:
     """Flushing them to zero on one side alone would part the copies."""
-    tiny = torch.tensor([1e-40, -1e-44, 2e-39])
+    tiny = np.float32([1e-40, -1e-44, 2e-39])
     plain = OuterSettings(learning_rate=1.0, momentum=0.0, nesterov=False)
-    state, payload = advance(FragmentState.seeded(torch.zeros(3)), -tiny, plain, BF16)
+    state, payload = advance(FragmentState.seeded(np.zeros(3, np.float32)), -tiny, plain, BF16)
     assert (state.published != 0).tolist() == [True, False, True]
-    assert torch.equal(state.published + state.residual, tiny)
-    assert torch.equal(apply_update(torch.zeros(3), payload, BF16), state.published)
+    assert np.array_equal(state.published + state.residual, tiny)
+    assert np.array_equal(apply_update(np.zeros(3, np.float32), payload, BF16), state.published)
 
 
 @pytest.mark.parametrize("step", [3e38, math.inf, math.nan])
 def test_a_step_to_infinity_is_refused(step: float) -> None:
     """The copy that learners hold is never poisoned, and the state before still serves."""
-    state = FragmentState.seeded(torch.tensor([1.0, -3e38]))
+    state = FragmentState.seeded(np.float32([1.0, -3e38]))
     before = copies(state)
-    with pytest.raises(DilocoError) as caught:
-        advance(state, torch.tensor([0.0, step]), OUTER, BF16)
-    assert caught.value.reason is Reason.NON_FINITE
-    assert all(map(torch.equal, before, copies(state)))
+    after, update, is_taken = step_of([0.5, step], OUTER, BF16).apply(state)
+    assert not is_taken
+    assert BF16.decode(update, 2).tolist() == [0, 0]
+    assert all(map(np.array_equal, before, copies(state)))
+    assert all(map(np.array_equal, before, copies(after)))

@@ -9,8 +9,21 @@ import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from decoupled_diloco.codecs import get_codec
 from decoupled_diloco.errors import Reason, UsageError
-from synchronizer_server.merge.outer import OuterSettings, outer_step
+from decoupled_diloco.outer import FragmentState, OuterSettings, OuterStep
+
+FP32 = get_codec("fp32")
+
+
+def outer_step(x, b, d, optimizer):
+    """Returns the exact parameters and the momentum after a step without a lossy codec."""
+    step = OuterStep(
+        gradient=FP32.encode(d.numpy()), gradient_codec=FP32, optimizer=optimizer, update_codec=FP32
+    )
+    before = FragmentState(published=x.numpy(), residual=(0 * x).numpy(), momentum=b.numpy())
+    after = step.apply(before).state
+    return torch.from_numpy(after.published + after.residual), torch.from_numpy(after.momentum)
 
 
 @settings(max_examples=60, deadline=None)
@@ -91,7 +104,7 @@ def test_impossible_settings_are_refused(learning_rate: float, momentum: float) 
 
 
 def test_a_long_vector_gets_the_very_bits_of_the_formula() -> None:
-    x, b, d = torch.randn(3, 200_003, generator=torch.Generator().manual_seed(0))
+    x, b, d = torch.randn(3, 300_003, generator=torch.Generator().manual_seed(0))
     found = outer_step(x, b, d, OuterSettings(learning_rate=0.7, momentum=0.9, nesterov=True))
     assert torch.equal(found[1], 0.9 * b + d)
-    assert torch.equal(found[0], x.sub(0.9 * found[1] + d, alpha=0.7))
+    assert torch.equal(found[0], x - 0.7 * (0.9 * found[1] + d))
