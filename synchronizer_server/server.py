@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Final
 
 from decoupled_diloco.errors import EXIT_DRAINED, EXIT_OK, Reason, UsageError
-from decoupled_diloco.kernels import this_platform, use_threads
+from decoupled_diloco.kernels import NUMPY_REMEDY, this_platform, use_threads
 from decoupled_diloco.rpc.channel import (
     Address,
     check_target,
@@ -101,8 +101,7 @@ class Server:
             require_secure(
                 settings.http_address, insecure=self._is_page_open, instead=INSECURE_HTTP_HINT
             )
-        tune_allocator(one_heap=True)
-        use_threads(settings.threads)
+        _prepare_process(settings)
         membership, lease_store = self._open_membership()
         store = DiskStore(
             settings.store,
@@ -267,8 +266,7 @@ async def serve_owner(settings: ServerSettings) -> int:
             Reason.CONFIG_CONFLICT,
             "an owner needs --peers, the addresses of leader and standby, and their --key-file",
         )
-    tune_allocator(one_heap=True)
-    use_threads(settings.threads)
+    _prepare_process(settings)
     with contextlib.closing(ThreadRunner("tensors")) as runner:
         owner = OwnerProcess(settings, read_key(settings.key_file), runner)
         work = asyncio.ensure_future(owner.run())
@@ -277,6 +275,14 @@ async def serve_owner(settings: ServerSettings) -> int:
         with contextlib.suppress(asyncio.CancelledError):
             await work
     return EXIT_DRAINED
+
+
+def _prepare_process(settings: ServerSettings) -> None:
+    """Sets up the allocator and the kernels, and warns if these are the slow ones."""
+    tune_allocator(one_heap=True)
+    use_threads(settings.threads)
+    if this_platform().kernels != "C":
+        logger.warning("merging with NumPy: %s", NUMPY_REMEDY)
 
 
 def read_key(path: Path | None) -> bytes:

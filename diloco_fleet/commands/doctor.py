@@ -86,24 +86,26 @@ def command(probe_seconds: float, as_json: bool, **flags: object) -> int:
 
 def _candidate(flags: dict[str, Any]) -> Candidate:
     from diloco_fleet.doctor.examination import Candidate
-    from learner_client.train.device import resolve_device
 
     address, role = flags["address"], Role(flags["role"])
     run_dir = flags["run_dir"] or (Path() if address else _running_fleet())
-    footprint = machine.SYNCHRONIZER
-    if role is Role.LEARNER:
-        is_cpu = resolve_device(flags["device"]).type == "cpu"
-        footprint = machine.CPU_LEARNER if is_cpu else machine.GPU_LEARNER
+    learner = _learner_footprint(flags["device"]) if role is Role.LEARNER else None
     return Candidate(
         addresses=read_addresses(address or fleet_address(run_dir, None)),
         security=partial(security_of, flags, is_run_dir=not address),
         run_dir=run_dir,
         role=role,
-        footprint=footprint,
+        footprint=lambda run: learner or machine.synchronizer_footprint(run),
         factory=partial(_build, flags["model"]) if flags["model"] else None,
         embedding_names=flags["embedding"],
         step_s=flags["step_seconds"],
     )
+
+
+def _learner_footprint(device: str) -> machine.Footprint:
+    from learner_client.train.device import resolve_device
+
+    return machine.CPU_LEARNER if resolve_device(device).type == "cpu" else machine.GPU_LEARNER
 
 
 def _running_fleet() -> Path:

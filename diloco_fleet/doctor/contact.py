@@ -1,7 +1,8 @@
-"""Checks addresses, TLS credentials and versions."""
+"""Checks addresses, TLS credentials, versions and kernels."""
 
 from __future__ import annotations
 
+import importlib.metadata
 import socket
 from collections.abc import Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
@@ -9,9 +10,8 @@ from dataclasses import dataclass
 from datetime import datetime
 from typing import Final
 
-import torch
-
 from decoupled_diloco.errors import DilocoError, Reason
+from decoupled_diloco.kernels import NUMPY_REMEDY, this_platform
 from decoupled_diloco.protocol import UNNEGOTIATED, ours
 from decoupled_diloco.rpc.channel import Address, is_loopback, parse_address
 from decoupled_diloco.security.credentials import Security
@@ -126,10 +126,15 @@ def check_protection(client: Client, caller: str, role: Role) -> Finding:
 
 
 def check_versions(run: GetRunResponse, theirs: ProbeResponse | None) -> Finding:
-    """Protocol, release and PyTorch; ``theirs`` is None where no ping was answered."""
+    """Compares protocol and release; ``theirs`` is None where no ping was answered.
+
+    PyTorch is compared only if both sides have it, which takes a synchronizer of release 0.1.0.
+    """
     protocol = run.protocol_version or UNNEGOTIATED
-    here = _software(version(), torch.__version__)
-    there = _software(theirs.release, theirs.platform.torch_version) if theirs else "not known"
+    their_torch = theirs.platform.torch_version if theirs else ""
+    our_torch = _torch_version() if their_torch else ""
+    here = _software(version(), our_torch)
+    there = _software(theirs.release, our_torch and their_torch) if theirs else "not known"
     both = f"{here} on both sides" if here == there else f"here {here}; there {there}"
     values: dict[str, float | str] = {"protocol": protocol, "here": here, "there": there}
     found = Finding(Check.VERSIONS, f"protocol {protocol}; {both}", values)
@@ -140,6 +145,26 @@ def check_versions(run: GetRunResponse, theirs: ProbeResponse | None) -> Finding
     return found
 
 
+def _torch_version() -> str:
+    """Returns the version of the installed PyTorch, or an empty string if there is none."""
+    try:
+        return importlib.metadata.version("torch")
+    except importlib.metadata.PackageNotFoundError:
+        return ""
+
+
 def _software(release: str, torch_version: str) -> str:
     """Omits the build suffix, which differs between a CPU synchronizer and GPU learners."""
-    return f"diloco {release}, torch {torch_version.partition('+')[0]}"
+    torch = f", torch {torch_version.partition('+')[0]}" if torch_version else ""
+    return f"diloco {release}{torch}"
+
+
+def check_kernels(theirs: ProbeResponse | None) -> Finding:
+    """Names the kernels of both sides; ``theirs`` is None where no ping was answered."""
+    here = this_platform().kernels
+    there = (theirs.platform.kernels or "PyTorch") if theirs else "not known"
+    detail = f"{here} on both sides" if here == there else f"here {here}; there {there}"
+    found = Finding(Check.KERNELS, detail, {"here": here, "there": there})
+    sides = {"this machine": here, "the synchronizer": there}
+    slow = " and ".join(side for side, kernels in sides.items() if kernels == "NumPy")
+    return found.warn(f"on {slow}: {NUMPY_REMEDY}") if slow else found

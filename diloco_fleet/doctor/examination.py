@@ -7,6 +7,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.layout import Layout, layout_in
@@ -17,9 +18,13 @@ from decoupled_diloco.security.credentials import Security
 from decoupled_diloco.security.identity import Role
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.v1.admin_pb2 import GetStatusResponse
-from diloco_fleet.doctor import contact, link, machine, model
+from decoupled_diloco.v1.probe_pb2 import ProbeResponse
+from diloco_fleet.doctor import contact, link, machine
 from diloco_fleet.doctor.client import Client
 from diloco_fleet.doctor.findings import Check, Finding, failed, skipped
+
+if TYPE_CHECKING:
+    from diloco_fleet.doctor.model import Factory
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -31,7 +36,7 @@ class Candidate:
         security: loads its credentials. An error becomes a finding.
         run_dir: holds ``data/`` and receives the process's output.
         role: LEARNER or SYNCHRONIZER.
-        footprint: its memory and disk needs.
+        footprint: gives its memory and disk needs from the run's settings.
         factory: builds its model; None for the shipped trainer's model.
         embedding_names: as passed to `Learner`; empty for the default.
         step_s: duration of an inner step; None uses the fleet's.
@@ -41,8 +46,8 @@ class Candidate:
     security: Callable[[], Security]
     run_dir: Path
     role: Role
-    footprint: machine.Footprint
-    factory: model.Factory | None
+    footprint: Callable[[RunSettings], machine.Footprint]
+    factory: Factory | None
     embedding_names: tuple[str, ...]
     step_s: float | None
 
@@ -63,15 +68,24 @@ def examine(candidate: Candidate, probe_s: float) -> list[Finding]:
 
 @dataclass(slots=True)
 class _Examination:
-    """One run of the checks. ``layout`` is the fleet's if known, else the candidate's."""
+    """One run of the checks.
+
+    Attributes:
+        layout: the fleet's if known, else the candidate's.
+        run: the fleet's settings if known.
+        answer: the leader's answer to a ping, if there was one.
+    """
 
     candidate: Candidate
     probe_s: float
     layout: Layout | None = None
+    run: RunSettings | None = None
+    answer: ProbeResponse | None = None
 
     def findings(self) -> Iterator[Finding]:
         yield from self._of_fleet()
-        footprint = self.candidate.footprint
+        yield contact.check_kernels(self.answer)
+        footprint = self.candidate.footprint(self.run or RunSettings())
         num_parameters = self.layout.num_parameters if self.layout else 0
         yield machine.check_memory(machine.free_memory(), footprint, num_parameters)
         yield machine.check_disk(self.candidate.run_dir, footprint, num_parameters)
@@ -88,7 +102,7 @@ class _Examination:
         if leader is None:
             return
         try:
-            run = settings_from_proto(leader.run.settings)
+            self.run = run = settings_from_proto(leader.run.settings)
             if leader.run.tensors:
                 self.layout = layout_in(run, tensors_from(leader.run.tensors))
         except DilocoError as error:
@@ -111,6 +125,9 @@ class _Examination:
         if candidate.role is Role.SYNCHRONIZER:
             yield from (skipped(x, "for learners only") for x in (Check.DATA, Check.LAYOUT))
             return
+        # Imported late, because it imports torch, which a synchronizer's machine may lack.
+        from diloco_fleet.doctor import model
+
         finding, shipped = model.check_data(run, candidate.run_dir / "data")
         yield finding
         if factory := candidate.factory or shipped:
@@ -123,18 +140,17 @@ class _Examination:
     def _of_pings(
         self, leader: contact.Leader, run: RunSettings, step_s: float | None
     ) -> Iterator[Finding]:
-        answer = None
         try:
             pings = leader.client.pings()
         except DilocoError as error:
             yield from (_unmeasured(x, error) for x in (Check.CLOCK, Check.ROUND_TRIP))
         else:
-            answer = pings.answer
+            self.answer = pings.answer
             yield link.check_clock(pings)
             yield link.check_round_trip(pings.round_trip_s, run, step_s)
-        caller = answer.caller if answer else ""
+        caller = self.answer.caller if self.answer else ""
         yield contact.check_protection(leader.client, caller, self.candidate.role)
-        yield contact.check_versions(leader.run, answer)
+        yield contact.check_versions(leader.run, self.answer)
 
     def _of_bandwidth(
         self, way: Check, client: Client, run: RunSettings, step_s: float | None

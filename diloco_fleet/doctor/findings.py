@@ -15,6 +15,7 @@ class Check(StrEnum):
     ADDRESS = "address"
     TLS = "tls"
     VERSIONS = "versions"
+    KERNELS = "kernels"
     CLOCK = "clock"
     ROUND_TRIP = "round_trip"
     DOWNLOAD = "download"

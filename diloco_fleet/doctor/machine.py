@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import shutil
 import tempfile
 from collections.abc import Iterator
@@ -11,10 +12,14 @@ from pathlib import Path
 from typing import Final
 
 from decoupled_diloco.errors import Reason
+from decoupled_diloco.settings import RunSettings
 from diloco_fleet.doctor.findings import Check, Finding, skipped
 from diloco_fleet.view.learner_table import size
+from synchronizer_server.fragments.merger import log_codec
+from synchronizer_server.store.logs import CHECKPOINT_EVERY
 
-_PROCESS_BYTES: Final = 700 << 20
+_CHECKPOINT_BYTES: Final = 12
+"""Per parameter: published copy, residual and momentum in fp32."""
 _LOG_BYTES: Final = 64 << 20
 _MARGIN: Final = 1.5
 _CGROUP_FILES: Final = {
@@ -31,18 +36,36 @@ class Footprint:
     Attributes:
         memory: host memory, excluding activations and in-flight buffers.
         disk: minimum disk space.
-        disk_with_snapshots: disk space with the two snapshots that are kept by default.
+        disk_with_snapshots: disk space with the snapshots that are kept.
+        process: host memory that does not depend on the model, in bytes.
     """
 
     memory: int
     disk: int
     disk_with_snapshots: int
+    process: int = 700 << 20
 
 
-SYNCHRONIZER: Final = Footprint(memory=24, disk=24, disk_with_snapshots=48)
 CPU_LEARNER: Final = Footprint(memory=24, disk=0, disk_with_snapshots=32)
 GPU_LEARNER: Final = Footprint(memory=8, disk=0, disk_with_snapshots=32)
 """Parameters, gradients and AdamW's moments, 16 bytes in fp32, are on the device."""
+
+
+def synchronizer_footprint(run: RunSettings) -> Footprint:
+    """Returns the needs of a synchronizer with the default ``checkpoint_every``.
+
+    The disk figures are averages over the fragments, which take turns at being checkpointed.
+    """
+    entry = log_codec(run.codec_up).format.kind.bits / 8
+    newest = _CHECKPOINT_BYTES + entry * (CHECKPOINT_EVERY - 1) / 2
+    # A replaced checkpoint and its log stay as long as a retained version is built on them.
+    replaced = (_CHECKPOINT_BYTES / CHECKPOINT_EVERY + entry) * (run.retained_updates + 1)
+    return Footprint(
+        memory=17,
+        disk=math.ceil(newest + replaced),
+        disk_with_snapshots=math.ceil(newest * (1 + run.keep_snapshots) + replaced),
+        process=300 * 10**6,
+    )
 
 
 def free_memory(root: Path = Path("/")) -> int | None:
@@ -76,7 +99,7 @@ def check_memory(free: int | None, footprint: Footprint, num_parameters: int) ->
     """Whether ``free`` bytes hold one more process; ``num_parameters`` is 0 where not known."""
     if free is None:
         return skipped(Check.MEMORY, "/proc/meminfo does not report the available memory")
-    needed = _PROCESS_BYTES + footprint.memory * num_parameters
+    needed = footprint.process + footprint.memory * num_parameters
     found = _room(Check.MEMORY, "", free, needed, num_parameters)
     remedy = "end other processes, raise the container's limit, or take a larger machine"
     if free < needed:

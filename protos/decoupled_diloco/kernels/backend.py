@@ -18,9 +18,23 @@ except ImportError:
 
     IMPLEMENTATION = "NumPy"
 
-__all__ = ["IMPLEMENTATION", "combine", "map_slabs", "outer_step", "this_platform", "use_threads"]
+__all__ = [
+    "IMPLEMENTATION",
+    "NUMPY_REMEDY",
+    "combine",
+    "map_slabs",
+    "outer_step",
+    "this_platform",
+    "use_threads",
+]
 
 T = TypeVar("T")
+
+NUMPY_REMEDY: Final = (
+    "the NumPy kernels give the same results, but are slower than the C kernels; install gcc and "
+    "Python's headers, then reinstall decoupled-diloco with pip's --no-cache-dir (in a checkout: "
+    "make kernels)"
+)
 
 _pools: Final[list[ThreadPoolExecutor]] = []
 

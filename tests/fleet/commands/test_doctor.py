@@ -13,6 +13,7 @@ from click.testing import CliRunner
 from torch import nn
 
 from decoupled_diloco.errors import DilocoError, Reason
+from decoupled_diloco.kernels import backend
 from decoupled_diloco.protocol import Spoken
 from decoupled_diloco.security.identity import Role
 from diloco_fleet.chaos.network.proxy import Proxies, Way
@@ -39,6 +40,7 @@ NOWHERE = "127.0.0.1:1"
 def small(monkeypatch, tmp_path):
     monkeypatch.setattr(client, "MOST_BYTES", 2 * client.MESSAGE_BYTES)
     monkeypatch.setattr(machine, "free_memory", lambda: 8 << 30)
+    monkeypatch.setattr(backend, "IMPLEMENTATION", "C")  # also where there is no compiler
     monkeypatch.chdir(tmp_path)
 
 
@@ -154,6 +156,15 @@ async def test_another_clock_and_another_release_are_warnings(monkeypatch):
     assert having("warn", found) == {"clock", "versions"}
     assert found["clock"]["values"]["offset_s"] == pytest.approx(600, abs=10)
     assert "behind the leader" in found["clock"]["detail"]
+
+
+async def test_numpy_kernels_are_a_warning_with_the_remedy(monkeypatch):
+    monkeypatch.setattr(backend, "IMPLEMENTATION", "NumPy")
+    async with serving() as fleet:
+        found = await doctor(fleet.address, "--probe-seconds", 0)
+    assert having("warn", found) == {"kernels"}
+    assert found["kernels"]["detail"] == "NumPy on both sides"
+    assert "install gcc" in found["kernels"]["remedy"]
 
 
 async def test_a_server_without_probes_is_checked_as_far_as_it_goes(monkeypatch):

@@ -10,11 +10,16 @@ from types import SimpleNamespace
 
 import pytest
 
+from decoupled_diloco.kernels import backend
 from decoupled_diloco.layout import TensorSpec, layout_in
+from decoupled_diloco.protocol import ours
 from decoupled_diloco.settings import RunSettings
+from decoupled_diloco.telemetry.metrics import version
+from decoupled_diloco.v1.admin_pb2 import GetRunResponse
+from decoupled_diloco.v1.probe_pb2 import ProbeResponse
+from decoupled_diloco.v1.trace_pb2 import Platform
 from diloco_fleet.commands.doctor import command
-from diloco_fleet.doctor import machine
-from diloco_fleet.doctor.contact import check_certificates
+from diloco_fleet.doctor import contact, machine
 from diloco_fleet.doctor.findings import Check
 from diloco_fleet.doctor.link import check_bandwidth
 from tests.support.tls_files import Authority
@@ -58,12 +63,66 @@ def test_free_memory_is_the_least_of_machine_and_cgroups(tmp_path, line, folder,
     assert machine.free_memory(tmp_path) == free
 
 
-@pytest.mark.parametrize(("gb", "status"), [(23, "fail"), (30, "warn"), (50, "ok")])
-def test_free_space_is_compared_with_the_model_size(tmp_path, monkeypatch, gb, status):
-    monkeypatch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(free=gb * 10**9))
-    assert machine.check_memory(gb * 10**9, machine.SYNCHRONIZER, 10**9).status == status
-    assert machine.check_disk(tmp_path / "new", machine.SYNCHRONIZER, 10**9).status == status
+@pytest.mark.parametrize(
+    ("memory_gb", "disk_gb", "status"),
+    [(17.2, 41, "fail"), (17.4, 42, "warn"), (25.9, 95, "warn"), (26, 96, "ok")],
+)
+def test_free_space_is_compared_with_the_model_size(
+    tmp_path, monkeypatch, memory_gb, disk_gb, status
+):
+    monkeypatch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(free=disk_gb * 10**9))
+    footprint = machine.synchronizer_footprint(RunSettings())
+    assert machine.check_memory(int(memory_gb * 10**9), footprint, 10**9).status == status
+    assert machine.check_disk(tmp_path / "new", footprint, 10**9).status == status
     assert list(tmp_path.iterdir()) == []
+
+
+@pytest.mark.parametrize(
+    ("changes", "disk", "with_snapshots"),
+    [
+        ({"codec_up": "int8"}, 41, 95),
+        ({"codec_up": "int4"}, 29, 68),
+        ({"codec_up": "fp32"}, 66, 150),
+        ({"retained_updates": 8, "keep_snapshots": 1}, 52, 79),
+    ],
+)
+def test_a_synchronizers_disk_follows_the_runs_settings(changes, disk, with_snapshots):
+    found = machine.synchronizer_footprint(RunSettings(**changes))
+    assert (found.disk, found.disk_with_snapshots) == (disk, with_snapshots)
+
+
+@pytest.mark.parametrize(
+    ("our_torch", "theirs", "status", "there"),
+    [
+        ("2.9.0", Platform(kernels="C"), "ok", ""),
+        ("2.9.0+cu126", Platform(torch_version="2.9.0+cpu"), "ok", ", torch 2.9.0"),
+        ("2.9.0", Platform(torch_version="2.8.0"), "warn", ", torch 2.8.0"),
+        ("", Platform(torch_version="2.8.0"), "ok", ""),
+    ],
+)
+def test_torch_is_compared_only_if_both_sides_have_it(
+    monkeypatch, our_torch, theirs, status, there
+):
+    monkeypatch.setattr(contact, "_torch_version", lambda: our_torch)
+    run = GetRunResponse(protocol_version=ours().newest)
+    found = contact.check_versions(run, ProbeResponse(release=version(), platform=theirs))
+    assert (found.status, found.values["there"]) == (status, f"diloco {version()}{there}")
+
+
+@pytest.mark.parametrize(
+    ("here", "theirs", "detail", "slow"),
+    [
+        ("C", Platform(kernels="C"), "C on both sides", ""),
+        ("C", Platform(torch_version="2.9.0"), "here C; there PyTorch", ""),
+        ("C", Platform(kernels="NumPy"), "here C; there NumPy", "on the synchronizer"),
+        ("NumPy", None, "here NumPy; there not known", "on this machine"),
+    ],
+)
+def test_the_side_with_numpy_kernels_is_named(monkeypatch, here, theirs, detail, slow):
+    monkeypatch.setattr(backend, "IMPLEMENTATION", here)
+    found = contact.check_kernels(None if theirs is None else ProbeResponse(platform=theirs))
+    assert (found.detail, found.status) == (detail, "warn" if slow else "ok")
+    assert found.remedy.partition(":")[0] == slow
 
 
 def test_unwritable_folder_fails():
@@ -72,7 +131,9 @@ def test_unwritable_folder_fails():
 
 @pytest.mark.parametrize(("days", "advice"), [(-1, ["set"]), (1, []), (4.5, ["renew"])])
 def test_certificates_that_end_soon_or_have_not_begun_are_named(tmp_path, days, advice):
-    found = check_certificates(Authority(tmp_path).learner(), datetime.now(UTC) + timedelta(days))
+    found = contact.check_certificates(
+        Authority(tmp_path).learner(), datetime.now(UTC) + timedelta(days)
+    )
     assert [x.remedy.split()[0] for x in found] == advice
 
 
