@@ -5,9 +5,11 @@ from __future__ import annotations
 import re
 
 import pytest
+import yaml
 
 from decoupled_diloco.config.fields import settings_of
 from decoupled_diloco.settings import RunSettings
+from diloco_fleet.doctor.machine import synchronizer_footprint
 from tests.support.deploy.manifests import (
     FOLDERS,
     ROOT,
@@ -24,8 +26,8 @@ require_builder()
 
 DEPLOY = (ROOT / "docs/deploy-kubernetes.md").read_text(encoding="utf-8")
 GIB = 2.0**30
-PROCESS = 0.5 * GIB
-"""Python and torch."""
+PROCESS = 300e6
+"""Python and gRPC."""
 DEFAULTS = {x.name: x.default for x in settings_of(RunSettings)}
 UNITS = {"M": 1e6, "B": 1e9, "MiB": 2.0**20, "GiB": GIB, "Mbit/s": 1e6, "Gbit/s": 1e9, "": 1.0}
 
@@ -45,10 +47,9 @@ def rows() -> list[list[str]]:
 
 def memory(parameters: float, num_learners: float) -> float:
     """Bytes that a synchronizer takes."""
-    fragments, overlap = DEFAULTS["num_fragments"], DEFAULTS["overlap"]
-    sums = 8 * parameters / fragments * (overlap + 1)
+    fragments = DEFAULTS["num_fragments"]
     staged = max(2 * parameters * num_learners / fragments * 2, 512 * 2**20)
-    return PROCESS + 24 * parameters + min(12 * parameters, GIB) + sums + staged
+    return PROCESS + 17 * parameters + staged
 
 
 def test_the_table_has_small_and_large_models_and_fleets() -> None:
@@ -62,8 +63,7 @@ def test_the_table_has_small_and_large_models_and_fleets() -> None:
 def test_the_table_follows_from_its_formulas(row: list[str]) -> None:
     parameters, num_learners, said_memory, store, link, hub = map(number, row)
     assert said_memory == pytest.approx(memory(parameters, num_learners), rel=0.05)
-    kept = 2 + DEFAULTS["keep_snapshots"]
-    least = 12 * parameters * kept
+    least = parameters * (41 + 27 * DEFAULTS["keep_snapshots"])
     assert max(least, GIB / 2) <= store <= max(1.3 * least, GIB)
     bits = 8 * 2 * parameters / DEFAULTS["sync_interval"]
     assert link == pytest.approx(bits, rel=0.06)
@@ -78,3 +78,21 @@ def test_a_synchronizer_has_room_for_the_pushes_that_it_takes(folder: str) -> No
             if staged is not None:
                 limit = quantity(container["resources"]["limits"]["memory"])
                 assert PROCESS + int(staged) * 2**20 <= limit, "and for the model what is left"
+
+
+def test_the_doctor_uses_the_figures_of_the_document() -> None:
+    found = synchronizer_footprint(RunSettings())
+    assert (found.process, found.memory) == (PROCESS, 17)
+    assert (found.disk, found.disk_with_snapshots) == (41, 41 + 2 * 27)
+
+
+def test_the_hub_has_room_for_the_models_that_its_comments_name() -> None:
+    path = ROOT / "k8s/base/synchronizer/synchronizer.yaml"
+    (spec,) = (
+        x["spec"] for x in yaml.safe_load_all(path.read_text()) if x["kind"] == "StatefulSet"
+    )
+    (container,) = spec["template"]["spec"]["containers"]
+    (claim,) = spec["volumeClaimTemplates"]
+    assert quantity(container["resources"]["limits"]["memory"]) >= memory(45e6, 8)
+    needed = 100e6 * synchronizer_footprint(RunSettings()).disk_with_snapshots
+    assert quantity(claim["spec"]["resources"]["requests"]["storage"]) >= needed

@@ -86,13 +86,11 @@ spec:
           env:
             - {name: OMP_NUM_THREADS, value: "1"}
           resources: &resources
-            # Memory: 0.5 GiB for Python and torch
-            #   + 24 B per parameter: two published copies, residual and momentum in fp32, 4 updates
-            #       in bf16
-            #   + 8 B per parameter of a fragment, tau + 1 times: sums in flight
+            # Memory: 0.3 GB for Python and gRPC
+            #   + 17 B per parameter: published copy, residual and momentum in fp32, recent updates
+            #       and the rounds in flight
             #   + DILOCO_MAX_STAGED_MB: pushes in flight
-            #   + 12 B per parameter, up to 1 GiB: freed buffers that the allocator keeps
-            # For 100M parameters in 24 fragments: 0.5 + 2.3 + 0.1 + 0.5 + 1 GiB. The request equals
+            # This is enough for 45M parameters; 100M need 0.3 + 1.6 + 0.5 GiB. The request equals
             # the limit, so node memory pressure does not evict the leader.
             # docs/deploy-kubernetes.md has a table.
             requests: {cpu: 500m, memory: 1536Mi, ephemeral-storage: 512Mi}
@@ -183,5 +181,7 @@ spec:
       spec:
         accessModes: [ReadWriteOnce]
         resources:
-          # 12 B per parameter, twice while a round is written, and as much again per snapshot that is kept.
+          # With the default settings, 41 B per parameter: 12 of checkpoints, 4 of replaced ones that
+          # are still retained, and 25 of log. Each kept snapshot adds 27 B. This is enough for 100M
+          # parameters with two snapshots. A lower DILOCO_CHECKPOINT_EVERY shortens the log.
           requests: {storage: 10Gi}

@@ -9,8 +9,8 @@ spec:
       initContainers:
         - name: prepare
           resources: &resources
-            requests: {cpu: 100m, memory: 768Mi, ephemeral-storage: 64Mi}
-            limits: {cpu: "2", memory: 768Mi, ephemeral-storage: 4Gi}
+            requests: {cpu: 100m, memory: 512Mi, ephemeral-storage: 64Mi}
+            limits: {cpu: "2", memory: 512Mi, ephemeral-storage: 4Gi}
       containers:
         - name: synchronizer
           env:
