@@ -1,4 +1,4 @@
-# Images of Decoupled DiLoCo: --target synchronizer, learner (trainer, evaluator, the `diloco` command)
+# Images of Decoupled DiLoCo: --target synchronizer (without torch), learner (every role and command)
 # or link (tc, for compose/chaos.yaml). docs/deploy-compose.md says how they are used.
 #
 #   TORCH_INDEX   package index of torch's build; the CPU one by default, another one for CUDA:
@@ -8,42 +8,64 @@
 #
 # A torch wheel in wheels/ is taken instead of the index's; it enters no layer.
 ARG BASE=python:3.11-slim-bookworm
+ARG VERSION=0.1.0
+ARG REVISION=unknown
 
-# Only the pinned dependencies, so this layer changes only with the lock file.
+# The pinned dependencies of both images, so this layer changes only with the lock file. The
+# synchronizer needs tokenizers for `diloco prepare`, which its pod runs first.
 FROM ${BASE} AS dependencies
-ARG TORCH_INDEX=https://download.pytorch.org/whl/cpu
 ENV PIP_DISABLE_PIP_VERSION_CHECK=1 PIP_ROOT_USER_ACTION=ignore
 WORKDIR /build
 COPY pyproject.toml requirements.lock ./
 COPY scripts/image_requirements.py scripts/
-# Compile bytecode now: on a read-only root, every start would recompile torch. The parts of torch
-# that serve only extension builds and its own tests are left out.
+# pip compiles the bytecode now: on a read-only root, every start would do it again.
+RUN --mount=type=cache,target=/root/.cache/pip \
+    set -eu; \
+    python -m venv --without-pip /opt/diloco; \
+    python scripts/image_requirements.py synchronizer > requirements.txt; \
+    pip --python /opt/diloco/bin/python install --quiet --constraint requirements.lock \
+        --requirement requirements.txt
+
+# The packages that only the learner's image has, under /added. The parts of torch that serve only
+# extension builds and its own tests are left out.
+FROM dependencies AS learner-dependencies
+ARG TORCH_INDEX=https://download.pytorch.org/whl/cpu
 RUN --mount=type=bind,source=wheels,target=/wheels \
     --mount=type=cache,target=/root/.cache/pip \
     set -eu; \
-    python -m venv --without-pip /opt/diloco; \
-    python scripts/image_requirements.py fast tokenizers > requirements.txt; \
+    python scripts/image_requirements.py learner > requirements.txt; \
     index="--extra-index-url ${TORCH_INDEX}"; \
     if ls /wheels/torch-*.whl >/dev/null 2>&1; then index=""; fi; \
     pip --python /opt/diloco/bin/python install --quiet --constraint requirements.lock \
-        --requirement requirements.txt --find-links /wheels ${index}; \
-    torch=$(/opt/diloco/bin/python -c 'import sysconfig; print(sysconfig.get_path("purelib"))')/torch; \
+        --requirement requirements.txt --find-links /wheels ${index} \
+        --root /added --no-warn-script-location; \
+    torch=/added$(/opt/diloco/bin/python -c 'import sysconfig; print(sysconfig.get_path("purelib"))')/torch; \
     rm -rf "${torch}/include" "${torch}/share" "${torch}/test"; \
     find "${torch}/bin" -mindepth 1 ! -name torch_shm_manager -delete
 
 FROM ${BASE} AS wheel
 ENV PIP_DISABLE_PIP_VERSION_CHECK=1 PIP_ROOT_USER_ACTION=ignore
 WORKDIR /build
+# The official Python images have their headers; Debian's Python has them in a separate package.
+RUN set -eu; \
+    include=$(python -c 'import sysconfig; print(sysconfig.get_path("include"))'); \
+    headers=""; \
+    if [ ! -f "${include}/Python.h" ]; then headers="lib${include##*/}-dev"; fi; \
+    apt-get update; \
+    apt-get install --yes --no-install-recommends gcc libc6-dev ${headers}; \
+    rm -rf /var/lib/apt/lists/*
 COPY requirements.lock ./
 RUN --mount=type=cache,target=/root/.cache/pip \
     pip install --quiet --constraint requirements.lock setuptools
-COPY pyproject.toml README.md LICENSE ./
+COPY pyproject.toml setup.py README.md LICENSE ./
 COPY protos protos
 COPY synchronizer_server synchronizer_server
 COPY learner_client learner_client
 COPY diloco_fleet diloco_fleet
-RUN pip wheel --quiet --no-deps --no-build-isolation --wheel-dir /dist .
+# An image must not fall back to the NumPy kernels, so a compiler error fails the build.
+RUN REQUIRE_C_KERNELS=1 pip wheel --quiet --no-deps --no-build-isolation --wheel-dir /dist .
 
+# The layers that both images share.
 FROM ${BASE} AS runtime
 # The user is numeric so that orchestrators can verify that it is not root. The folders are mount
 # points, and a new volume inherits their owner.
@@ -55,21 +77,13 @@ RUN groupadd --gid 10001 diloco \
         /var/lib/diloco/certs/learner /var/lib/diloco/certs/viewer /var/lib/diloco/certs/operator \
         /var/lib/diloco/certs/redis
 COPY --from=dependencies /opt/diloco /opt/diloco
-RUN --mount=type=bind,from=wheel,source=/dist,target=/dist \
-    pip --python /opt/diloco/bin/python install --quiet --no-deps --no-index --no-cache-dir /dist/*.whl
 ENV PATH=/opt/diloco/bin:/usr/local/bin:/usr/bin:/bin \
     HOME=/tmp \
     PYTHONUNBUFFERED=1 \
     PYTHONDONTWRITEBYTECODE=1
-ARG VERSION=0.1.0
-ARG REVISION=unknown
-LABEL org.opencontainers.image.title="Decoupled DiLoCo" \
-      org.opencontainers.image.description="Pre-training that never stops" \
-      org.opencontainers.image.licenses="Apache-2.0" \
-      org.opencontainers.image.version="${VERSION}" \
-      org.opencontainers.image.revision="${REVISION}"
+LABEL org.opencontainers.image.description="Pre-training that never stops" \
+      org.opencontainers.image.licenses="Apache-2.0"
 WORKDIR /var/lib/diloco
-USER 10001:10001
 STOPSIGNAL SIGTERM
 
 # Only for simulating slow links. It runs in another container's network, as root with only
@@ -80,7 +94,15 @@ RUN apt-get update \
  && rm -rf /var/lib/apt/lists/*
 
 FROM runtime AS synchronizer
-LABEL org.opencontainers.image.title="Decoupled DiLoCo synchronizer"
+RUN --mount=type=bind,from=wheel,source=/dist,target=/dist \
+    pip --python /opt/diloco/bin/python install --quiet --no-deps --no-index --no-cache-dir /dist/*.whl \
+ && diloco version | grep --line-regexp 'kernels C'
+USER 10001:10001
+ARG VERSION
+ARG REVISION
+LABEL org.opencontainers.image.title="Decoupled DiLoCo synchronizer" \
+      org.opencontainers.image.version="${VERSION}" \
+      org.opencontainers.image.revision="${REVISION}"
 EXPOSE 50051 8080
 HEALTHCHECK --interval=10s --timeout=10s --start-period=60s --retries=3 \
     CMD ["diloco-health", "serving", "127.0.0.1:50051"]
@@ -88,7 +110,17 @@ ENTRYPOINT ["diloco-synchronizer"]
 CMD ["serve", "--store", "/var/lib/diloco/store"]
 
 FROM runtime AS learner
-LABEL org.opencontainers.image.title="Decoupled DiLoCo learner"
+# Below the project's own layer, so that a change of the source does not ship torch again.
+COPY --from=learner-dependencies /added/opt/diloco /opt/diloco
+RUN --mount=type=bind,from=wheel,source=/dist,target=/dist \
+    pip --python /opt/diloco/bin/python install --quiet --no-deps --no-index --no-cache-dir /dist/*.whl \
+ && diloco version | grep --line-regexp 'kernels C'
+USER 10001:10001
+ARG VERSION
+ARG REVISION
+LABEL org.opencontainers.image.title="Decoupled DiLoCo learner" \
+      org.opencontainers.image.version="${VERSION}" \
+      org.opencontainers.image.revision="${REVISION}"
 EXPOSE 8080
 HEALTHCHECK --interval=20s --timeout=10s --start-period=120s --retries=3 \
     CMD ["diloco-health", "writing", "/var/lib/diloco/run", \

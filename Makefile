@@ -38,8 +38,9 @@ EXPERIMENTS = $(subst _,-,$(basename $(notdir $(shell grep -l __main__ benchmark
 BENCHMARKS = $(basename $(notdir $(shell grep -l __main__ benchmarks/speed/*.py)))
 RELEASE_PARTS := test-release-suite storm load fuzz test-containers
 PROTOS := $(wildcard protos/decoupled_diloco/v1/*.proto)
+KERNELS := setup.py $(wildcard protos/decoupled_diloco/kernels/*.[ch])
 
-$(STAMP): pyproject.toml requirements.lock scripts/setup.sh scripts/setup_environment.py
+$(STAMP): pyproject.toml requirements.lock scripts/setup.sh scripts/setup_environment.py $(KERNELS)
 	@scripts/setup.sh --venv $(VENV) --torch $(TORCH) $(if $(filter undefined,$(origin TORCH_INDEX)),,--index '$(TORCH_INDEX)')
 	@touch $@
 
@@ -70,12 +71,13 @@ help:
 	@echo 'make quality      compare loss and accuracy with data-parallel; ARGS="--form full --minutes 60" continues the suite'
 	@echo 'make bench        speed and size, into benchmarks/speed/results/; or bench-NAME: $(BENCHMARKS)'
 	@echo 'make peers        install torchft and hivemind into .peers/, for bench-peers and bench-churn'
+	@echo 'make kernels      compile the C kernels again, for example after installing a compiler'
 	@echo 'make protos       regenerate the modules of protos/ after a change of a .proto'
 	@echo 'make released-protos   record the protobuf messages of a release; make lint compares with them'
 	@echo 'make docs         write the settings and metric tables in docs/, and the API reference into artifacts/api/'
 	@echo 'make manifests    copy alert rules and dashboard of compose/ to k8s/ after a change'
 	@echo 'make lock         resolve pyproject.toml anew and write both locks; lock-integrations: only theirs'
-	@echo 'make clean        remove the environment and all caches; runs/ stays'
+	@echo 'make clean        remove the environment, the compiled kernels and all caches; runs/ stays'
 	@echo
 	@echo 'ARGS="..."        more arguments for run, test, chaos, storm, load, fuzz, audit, test-containers, test-k8s, proof-NAME'
 	@echo 'TORCH=cpu|cuda|existing   which torch .venv has; existing keeps the one of your Python'
@@ -169,6 +171,11 @@ fuzz: $(STAMP)
 load: $(STAMP)
 	@$(BIN)/python -u -m benchmarks.proofs.load --seconds 60 --no-write $(ARGS)
 
+.PHONY: kernels
+kernels:
+	@rm -f $(STAMP)
+	@$(MAKE) --silent --no-print-directory $(STAMP)
+
 .PHONY: protos
 protos: $(STAMP)
 	@$(BIN)/buf format --write protos
@@ -235,4 +242,5 @@ lock-integrations: $(STAMP)
 .PHONY: clean
 clean:
 	@rm -rf $(VENV) $(LAYER) .peers .make artifacts build dist *.egg-info .coverage .hypothesis .mypy_cache .pytest_cache .ruff_cache
+	@rm -f protos/decoupled_diloco/kernels/*.so
 	@find . -name __pycache__ -type d -not -path './runs/*' -prune -exec rm -rf {} +

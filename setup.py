@@ -1,4 +1,10 @@
-"""Builds the C kernels; everything else is configured in pyproject.toml."""
+"""Builds the C kernels; everything else is configured in pyproject.toml.
+
+Where they cannot be compiled, the package is installed without them and uses its NumPy kernels.
+With ``REQUIRE_C_KERNELS=1`` in the environment, the build fails instead.
+"""
+
+import os
 
 from setuptools import Extension, setup
 
@@ -13,7 +19,7 @@ setup(
             # A fused multiply-add rounds once instead of twice, and would change the results.
             extra_compile_args=["-O3", "-ffp-contract=off", "-fno-trapping-math", "-fno-wrapv"],
             py_limited_api=True,
-            optional=True,  # Without a compiler, the package uses its NumPy kernels.
+            optional=os.environ.get("REQUIRE_C_KERNELS") != "1",
         )
     ],
     options={"bdist_wheel": {"py_limited_api": "cp311"}},

@@ -24,7 +24,6 @@ x-synchronizer: &synchronizer
   build:
     context: ..
     target: synchronizer
-    args: {TORCH_INDEX: "${TORCH_INDEX:-https://download.pytorch.org/whl/cpu}"}
   restart: unless-stopped
   # Longer than --drain-s, so the leader can finish rounds in flight and release its lease.
   stop_grace_period: 30s
@@ -254,5 +253,7 @@ volumes:
   key:
   no-data:
   redis:
+  # With the default settings, a store holds about 41 bytes per parameter. Each snapshot adds about
+  # 27 to `run`. docs/deploy-kubernetes.md has the formulas.
   store-0:
   store-1:

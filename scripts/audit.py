@@ -49,7 +49,6 @@ from write_lock import wanted  # noqa: E402 - as above
 PIP_AUDIT = "pip-audit==2.10.1"
 DATABASE = "https://api.osv.dev/"
 PROBE_TIMEOUT_S = 5.0
-IMAGE_EXTRAS = re.compile(r"image_requirements\.py ([a-z ]+) >")
 PROJECT = "decoupled-diloco"
 _WIDEST = 50
 
@@ -188,12 +187,9 @@ def listing(packages: Mapping[str, Package]) -> str:
 # -- what is in an image -------------------------------------------------------------------------
 
 
-def image_packages(packages: Mapping[str, Package], dockerfile: str) -> dict[str, Package]:
-    """The packages of the images: what the Dockerfile installs, and what that needs."""
-    found = IMAGE_EXTRAS.search(dockerfile)
-    if found is None:
-        sys.exit("audit: the Dockerfile no longer says which requirements its images take")
-    roots = [(Requirement(text), "image") for text in image_requirements(found[1].split())]
+def image_packages(packages: Mapping[str, Package], image: str) -> dict[str, Package]:
+    """Returns the packages of an image: its requirements, and theirs in turn."""
+    roots = [(Requirement(text), "image") for text in image_requirements(image)]
     reached = explained({name: x.version for name, x in packages.items()}, roots)
     return {name: x for name, x in reached.items() if x.reason}
 
@@ -283,7 +279,6 @@ def bill(
 def bills(packages: Mapping[str, Package], version: str) -> dict[str, Bom]:
     """The bills of materials, by name of the file."""
     dockerfile = (ROOT / "Dockerfile").read_text()
-    inside = image_packages(packages, dockerfile)
     made = {"environment": bill(PROJECT, version, packages)}
     base = base_of(dockerfile)
     for target, debian in targets_of(dockerfile).items():
@@ -293,7 +288,7 @@ def bills(packages: Mapping[str, Package], version: str) -> dict[str, Bom]:
             others.append(
                 Component(type=ComponentType.LIBRARY, name=name, purl=url, bom_ref=url.to_string())
             )
-        held = {} if target == "link" else inside
+        held = {} if target == "link" else image_packages(packages, target)
         made[target] = bill(f"{PROJECT}/{target}", version, held, others)
     elsewhere = [image_component(x) for x in taken_images(ROOT / "compose", ROOT / "k8s")]
     made["deployment"] = bill(f"{PROJECT}/deployment", version, {}, elsewhere)

@@ -14,9 +14,11 @@ import argparse
 import json
 import os
 import re
+import shutil
 import site
 import subprocess
 import sys
+import sysconfig
 import tempfile
 import tomllib
 import urllib.error
@@ -26,6 +28,7 @@ from pathlib import Path
 
 ROOT = Path(__file__).resolve().parent.parent
 LOCK = ROOT / "requirements.lock"
+KERNELS = ROOT / "protos" / "decoupled_diloco" / "kernels"
 CHOICE_FILE = "diloco-torch"
 CPU_INDEX = "https://download.pytorch.org/whl/cpu"
 PROBE_TIMEOUT_S = 5.0
@@ -46,7 +49,7 @@ def main() -> None:
         install_pinned(python, args.torch, args.index)
     else:
         install_around(python, existing)
-    pip(python, "--no-deps", "--no-build-isolation", "--editable", str(ROOT))
+    install_project(python)
     if args.torch == "cuda":
         check_cuda_build(python)
     (args.venv / CHOICE_FILE).write_text(args.torch + "\n")
@@ -137,6 +140,28 @@ def install_around(python: Path, version: str) -> None:
         without_torch.write("\n".join(lines) + "\n")
         without_torch.flush()
         pip(python, "--no-deps", "--requirement", without_torch.name)
+
+
+def install_project(python: Path) -> None:
+    """Installs the project in place, which compiles the kernels if that is possible."""
+    # A failed compilation would otherwise leave the kernels of older sources in use.
+    for stale in KERNELS.glob("*.so"):
+        stale.unlink()
+    options = ["--verbose"] if os.environ.get("REQUIRE_C_KERNELS") == "1" else []
+    pip(python, *options, "--no-deps", "--no-build-isolation", "--editable", str(ROOT))
+    if not any(KERNELS.glob("*.so")):
+        say(f"using the slower NumPy kernels, because {why_not_compiled()}")
+
+
+def why_not_compiled() -> str:
+    """Returns the likely reason why the kernels were not compiled, and the remedy."""
+    compiler = (os.environ.get("CC") or sysconfig.get_config_var("CC") or "cc").split()[0]
+    if shutil.which(compiler) is None:
+        return f"the C compiler {compiler} is missing; install it and run `make kernels`"
+    if not Path(sysconfig.get_path("include"), "Python.h").exists():
+        package = f"libpython{sysconfig.get_python_version()}-dev"
+        return f"Python.h is missing; install it ({package} on Debian) and run `make kernels`"
+    return f"{compiler} failed; `REQUIRE_C_KERNELS=1 make kernels` shows its errors"
 
 
 def probe_cpu_index() -> str:

@@ -195,7 +195,7 @@ def _load(
 def _tune_collector(num_learners: int) -> None:
     """Makes full garbage collections, which block the event loop, short and rare.
 
-    Call this after importing torch: freezing keeps its modules out of every later collection. The
+    Call this after the imports: freezing keeps their objects out of every later collection. The
     threshold grows with the fleet because all pushes of a round are alive at once. They would
     otherwise reach the oldest generation and trigger a full collection in every round.
     """

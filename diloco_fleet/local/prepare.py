@@ -86,7 +86,7 @@ def check_stores(files: RunFiles, resolved: Resolved) -> None:
         UsageError: CONFIG_CONFLICT, naming the setting. A damaged store is left to its
             synchronizer, since a standby may replace it.
     """
-    # Imported late, because it imports torch.
+    # Imported late, because only a resumed run needs the store.
     from synchronizer_server.store.stored_settings import check_settings
 
     trainer_json = "" if resolved.command else resolved.trainer.value.to_json()

@@ -227,8 +227,8 @@ def test_with_the_tls_overlay_redis_knows_the_synchronizers_alone() -> None:
     plain = " ".join(services("compose")["redis"]["command"])
     assert "--appendonly yes --appendfsync always --save " in plain
     assert "--appendonly yes --appendfsync always --save " in script
-    group = re.findall(r"(?m)^USER \d+:(\d+)$", DOCKERFILE)
-    assert overlay["redis"]["group_add"] == group
+    (group,) = set(re.findall(r"(?m)^USER \d+:(\d+)$", DOCKERFILE))
+    assert overlay["redis"]["group_add"] == [group]
     for name in ("synchronizer", "standby"):
         environment = overlay[name]["environment"]
         assert environment["DILOCO_REDIS"] == "rediss://synchronizer@redis:6379"
@@ -306,16 +306,21 @@ def test_the_example_names_every_variable_and_its_default() -> None:
 
 def test_the_image_is_of_this_version_and_not_of_root() -> None:
     assert re.findall(r"(?m)^ARG VERSION=(.*)$", DOCKERFILE) == [PROJECT["version"]]
-    assert re.findall(r"(?m)^USER (.*)$", DOCKERFILE) == ["10001:10001"]
+    assert re.findall(r"(?m)^USER (.*)$", DOCKERFILE) == ["10001:10001"] * 2
 
 
-def test_an_image_needs_the_dependencies_and_no_tools() -> None:
+@pytest.mark.parametrize(
+    ("image", "omitted"), [("learner", ()), ("synchronizer", ("matplotlib", "torch"))]
+)
+def test_an_image_needs_the_dependencies_and_no_tools(image: str, omitted: tuple[str, ...]) -> None:
     script = ROOT / "scripts" / "image_requirements.py"
     done = subprocess.run(
-        [sys.executable, script, "fast"], check=True, capture_output=True, text=True
+        [sys.executable, script, image], check=True, capture_output=True, text=True
     )
     extras = PROJECT["optional-dependencies"]
-    assert done.stdout.split("\n")[:-1] == [*PROJECT["dependencies"], *extras["fast"]]
+    needed = [x for x in PROJECT["dependencies"] if not x.startswith(omitted)]
+    assert done.stdout.splitlines() == [*needed, *extras["fast"], *extras["tokenizers"]]
+    assert f"image_requirements.py {image} >" in DOCKERFILE
 
 
 def test_an_image_is_made_of_what_the_dockerfile_copies_and_nothing_else() -> None:
@@ -328,3 +333,4 @@ def test_an_image_is_made_of_what_the_dockerfile_copies_and_nothing_else() -> No
     }
     assert lines[1] == "*"
     assert allowed == copied | {"wheels"}
+    assert lines[-1] == "**/*.so", "the last matching line decides, and kernels may be stale"

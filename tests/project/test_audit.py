@@ -89,7 +89,9 @@ def test_images_hold_what_they_run_on_and_nothing_that_only_tests_need(written: 
     for name in ("synchronizer", "learner"):
         found = purls(bill(written, name))
         names = {x.partition("@")[0].removeprefix("pkg:pypi/") for x in found}
-        assert {"grpcio", "torch", "uvloop", "tokenizers", "yarl"} <= names
+        assert {"grpcio", "uvloop", "tokenizers", "xxhash", "yarl"} <= names
+        of_learners = {"torch", "sympy", "matplotlib", "pillow"}
+        assert of_learners & names == (of_learners if name == "learner" else set())
         assert not {"pytest", "ruff", "mypy", "docker", "hypothesis"} & names
         assert "pkg:docker/python@3.11-slim-bookworm" in found
     assert purls(bill(written, "link")) == {

@@ -303,13 +303,17 @@ def _option(setting: Setting) -> Callable[[CommandT], CommandT]:
     )
 
 
+_LEARNER_PACKAGES: Final = ("matplotlib", "torch")
+
+
 def cli_errors(main: Callable[P, object]) -> Callable[P, NoReturn]:
     """Decorates the entry point of a CLI: every failure becomes one line and an exit code.
 
     The entry point calls its click command with ``standalone_mode=False``. An int that it returns
     is the exit code; anything else means 0. A `DilocoError` prints ``error: REASON: message`` on
-    stderr and exits with its code. Invalid arguments exit with 64. An unexpected exception is
-    logged with its traceback and exits with 70.
+    stderr and exits with its code. Invalid arguments exit with 64, as does a command that needs
+    a missing torch or matplotlib. An unexpected exception is logged with its traceback and exits
+    with 70.
     """
 
     @functools.wraps(main)
@@ -332,6 +336,12 @@ def cli_errors(main: Callable[P, object]) -> Callable[P, NoReturn]:
         except Exception as error:
             if isinstance(error, OSError) and error.errno in (errno.ENOSPC, errno.EDQUOT):
                 _fail(Reason.DISK_FULL, f"{error}; free some space and start again")
+            if isinstance(error, ModuleNotFoundError) and error.name in _LEARNER_PACKAGES:
+                _fail(
+                    Reason.CONFIG_INVALID,
+                    f"this command needs the Python package {error.name}, which the synchronizer's "
+                    f"image does not have; use the learner's image, or pip install {error.name}",
+                )
             logger.exception("unexpected error")
             _fail(Reason.INTERNAL, f"{type(error).__name__}: {error}")
         sys.exit(result if isinstance(result, int) else 0)

@@ -33,7 +33,7 @@ def configuration(image: str) -> dict[str, object]:
 
 
 def inside(image: str, *command: str) -> str:
-    hardened = ("--rm", "--read-only", "--cap-drop", "ALL", "--network", "none")
+    hardened = ("--rm", "--read-only", "--tmpfs", "/tmp", "--cap-drop", "ALL", "--network", "none")
     return run("docker", "run", *hardened, "--entrypoint", command[0], image, *command[1:])
 
 
@@ -55,16 +55,45 @@ def test_an_image_has_neither_compiler_nor_pip_of_its_own(image: str) -> None:
     assert inside(image, "sh", "-c", script) == ""
 
 
-def test_the_versions_are_those_of_the_lock_and_nothing_of_the_dev_group() -> None:
+@pytest.mark.integration
+@pytest.mark.parametrize("image", IMAGES)
+def test_both_images_have_the_c_kernels_and_only_the_learner_has_torch(image: str) -> None:
+    lines = inside(image, "diloco", "version").splitlines()
+    assert "kernels C" in lines
+    assert ("torch not installed" in lines) == ("synchronizer" in image)
+
+
+@pytest.mark.integration
+def test_the_synchronizer_image_can_prepare_a_run() -> None:
+    """Its pod does so in an init container."""
+    assert "is prepared" in inside(IMAGES[0], "diloco", "prepare", "--run-dir=/tmp/run")
+
+
+def test_a_command_that_needs_torch_names_the_other_image() -> None:
+    output = inside(IMAGES[0], "sh", "-c", "diloco run --run-dir=/tmp/run 2>&1; echo $?")
+    error, code = output.splitlines()
+    assert "use the learner's image" in error
+    assert code == "64"
+
+
+def test_the_images_share_all_layers_but_the_projects_own_and_that_of_torch() -> None:
+    known = json.loads(run("docker", "image", "inspect", *IMAGES))
+    synchronizer, learner = (x["RootFS"]["Layers"] for x in known)
+    assert synchronizer[:-1] == learner[:-2]
+
+
+@pytest.mark.parametrize("image", IMAGES)
+def test_the_versions_are_those_of_the_lock_and_nothing_of_the_dev_group(image: str) -> None:
     script = (
         "import importlib.metadata, json; "
         "print(json.dumps([(d.name, d.version) for d in importlib.metadata.distributions()]))"
     )
-    installed = json.loads(inside(IMAGES[1], "/opt/diloco/bin/python", "-c", script))
+    installed = json.loads(inside(image, "/opt/diloco/bin/python", "-c", script))
     lines = (ROOT / "requirements.lock").read_text().splitlines()
     pins = dict(line.split("==") for line in lines if not line.startswith("#"))
     known = {n.lower().replace("_", "-"): v.partition("+")[0] for n, v in installed}
-    assert known["torch"] == pins["torch"]
+    assert len(known) == len(installed), "no package is installed twice"
+    assert known.get("torch") == (pins["torch"] if "learner" in image else None)
     differing = {n: v for n, v in known.items() if n in pins and pins[n] != v}
     assert not differing
     # Python below 3.11.3 needs a package more than the lock was made with.
