@@ -453,13 +453,14 @@ class DiskStore:
         if self._unsynced:
             self._force(records | set(map(self._paths.file, needed)))
             self._unsynced.clear()
+        unneeded = ((self._stored or set()) | self._logs.created) - needed
+        dropped = [x.record for x in before if self._record_path(x.record) not in records]
+        terms = {file.term for file in unneeded} | {record.term for record in dropped}
         # Listing the directories is slow, and needed only after a load, a failure or a failover.
-        if self._stored is None or any(x.term != tip.term for x in self._stored - needed):
+        if self._stored is None or terms - {tip.term}:
             self._sweep(records | set(map(self._paths.file, needed)))
         else:
-            unneeded = map(self._paths.file, (self._stored | self._logs.created) - needed)
-            dropped = {self._record_path(envelope.record) for envelope in before} - records
-            self._discard([*sorted(unneeded), *sorted(dropped)])
+            self._discard([*map(self._paths.file, unneeded), *map(self._record_path, dropped)])
         self._stored, self._logs.created = needed, set()
 
     def _sweep(self, needed: set[Path]) -> None:

@@ -75,18 +75,18 @@ def _newest_complete(
     Only a record that was not forced out may be passed over: it can be torn by a crash of the
     machine. Any other was complete once, and passing it over would lose published rounds.
     """
-    newest_error: DilocoError | None = None
-    for index in reversed(range(len(found))):
-        item = found[index]
+    for index, item in reversed(list(enumerate(found))):
         try:
             if isinstance(item.content, DilocoError):
                 raise item.content
-            return item.content, read_fragments(item.content, item.path, paths.file)
+            return item.content, read_fragments(item.content, paths.file)
         except DilocoError as error:
-            newest_error = newest_error or error
-            damaged = error.reason in (Reason.STORE_CORRUPT, Reason.STORE_LOST)
-            if not damaged or not _may_be_torn(found, index):
+            if error.reason not in (Reason.STORE_CORRUPT, Reason.STORE_LOST):
                 raise
+            if not _may_be_torn(found, index):
+                path = Path(error.details["path"])
+                message = f"{error.message}, {_remedy(paths, found, path)}"
+                raise DilocoError(error.reason, message, path=path) from error
             logger.warning(
                 "round %d of term %d was not complete when the machine stopped, falling back to "
                 "the previous round: %s",
@@ -94,26 +94,38 @@ def _newest_complete(
                 item.term,
                 error.message,
             )
-    if newest_error is not None:
-        raise newest_error
     return None
 
 
 def _may_be_torn(found: list[_Found], index: int) -> bool:
     """Tells whether a record may have been left incomplete by a crash of the machine.
 
-    The first record of a term here never is. An unreadable record cannot say how it was written;
-    the nearest readable one before it in its term does.
+    The oldest record of a term never is: it was forced out when it was written, or before older
+    ones were removed. An unreadable record cannot say how it was written; the nearest readable one
+    before it in its term does.
     """
     own = found[index]
+    before = [item.content for item in found[:index] if item.term == own.term]
     if isinstance(own.content, Envelope):
-        return not own.content.forced
-    before = [
-        item.content
-        for item in found[:index]
-        if item.term == own.term and isinstance(item.content, Envelope)
-    ]
-    return bool(before) and before[-1].durability != "disk"
+        return bool(before) and not own.content.forced
+    readable = [content for content in before if isinstance(content, Envelope)]
+    return bool(readable) and readable[-1].durability != "disk"
+
+
+def _remedy(paths: StorePaths, found: list[_Found], damaged: Path) -> str:
+    """Consecutive records share most files, so discarding the newest one does not always help."""
+    previous = found[-2].content if len(found) > 1 else None
+    if isinstance(previous, Envelope) and not any(
+        paths.file(file) == damaged for log in previous.logs for file in log.files
+    ):
+        return (
+            f"or discard this round: move {found[-1].path} out of the store, and the run resumes "
+            "from the previous record"
+        )
+    return (
+        "restore a snapshot, or restart this synchronizer with an empty store, which an in-sync "
+        "peer will fill"
+    )
 
 
 def _examine(run_id: str, group: int, term: int, global_step: int, path: Path) -> _Found:
@@ -137,40 +149,30 @@ def _examine(run_id: str, group: int, term: int, global_step: int, path: Path) -
 
 
 def read_fragments(
-    envelope: Envelope, record_path: Path, path_of: Callable[[FileId], Path]
+    envelope: Envelope, path_of: Callable[[FileId], Path]
 ) -> dict[int, FragmentState]:
-    """Rebuilds and checks every fragment of a cut.
-
-    Args:
-        envelope: the cut.
-        record_path: where its record lies, for messages.
-        path_of: tells where a file is.
+    """Rebuilds and checks every fragment of a cut, whose files lie where ``path_of`` says.
 
     Raises:
-        DilocoError: ``STORE_CORRUPT`` or ``STORE_LOST``.
+        DilocoError: ``STORE_CORRUPT``, ``STORE_LOST`` or ``STORAGE_FAILED``.
     """
-    pairs = enumerate(zip(envelope.logs, envelope.record.versions, strict=True))
-    try:
-        with storage_errors(record_path.parent):
-            return {
-                fragment: log.replay(lambda file: path_of(file).open("rb"), version)
-                for fragment, (log, version) in pairs
-            }
-    except UnusableFileError as error:
-        raise _unusable(error.reason, path_of(error.file), error.problem, record_path) from error
+    states = {}
+    for fragment, log in enumerate(envelope.logs):
+        version = envelope.record.versions[fragment]
+        try:
+            with storage_errors(path_of(log.checkpoint).parent):
+                states[fragment] = log.replay(lambda file: path_of(file).open("rb"), version)
+        except UnusableFileError as error:
+            raise _unusable(error.reason, path_of(error.file), error.problem) from error
+    return states
 
 
 def _damaged_record(path: Path, damage: str) -> DilocoError:
-    return _unusable(Reason.STORE_CORRUPT, path, f"is damaged: {damage}", path)
+    return _unusable(Reason.STORE_CORRUPT, path, f"is damaged: {damage}")
 
 
-def _unusable(reason: Reason, path: Path, problem: str, record_path: Path) -> DilocoError:
-    return DilocoError(
-        reason,
-        f"{path} {problem}; restore it from a backup, or discard this round: move {record_path} "
-        "out of the store, and the run resumes from the previous record",
-        path=path,
-    )
+def _unusable(reason: Reason, path: Path, problem: str) -> DilocoError:
+    return DilocoError(reason, f"{path} {problem}; restore it from a backup", path=path)
 
 
 def _refuse_rounds_without_record(paths: StorePaths) -> None:

@@ -27,7 +27,7 @@ from decoupled_diloco.storage.fragment_files import (
     read_entry,
     read_entry_base,
 )
-from decoupled_diloco.storage.fragment_log import FileId, FragmentLog, reading
+from decoupled_diloco.storage.fragment_log import FileId, FragmentLog, UnusableFileError, reading
 from decoupled_diloco.values.versions import Version
 from synchronizer_server.core.records import RoundRecord
 from synchronizer_server.store.files import storage_errors
@@ -134,12 +134,23 @@ class Logs:
         Raises:
             DilocoError: ``STALE_BASE`` if it is not retained; as the methods of `Cut`.
         """
-        for known, log in reversed(self._recent[fragment] if self._recent else ()):
-            if known.digest == version.digest or known.may_equal(version):
+        while (log := self._find(fragment, version)) is not None:
+            try:
                 return _replay(self._files, log, version)
+            except UnusableFileError:
+                if self._find(fragment, version) is log:  # else a commit removed it meanwhile
+                    raise
         raise DilocoError(
             Reason.STALE_BASE, f"the store does not hold version {version} of fragment {fragment}"
         )
+
+    def _find(self, fragment: int, version: Version) -> FragmentLog | None:
+        """Prefers the version itself: another with its digest may have another momentum."""
+        recent = self._recent
+        held = recent[fragment] if recent else ()
+        found = [log for known, log in held if known.may_equal(version)]
+        found = found or [log for known, log in held if known.digest == version.digest]
+        return found[-1] if found else None
 
     def needed(self, also: Sequence[Sequence[FragmentLog]] = ()) -> set[FileId]:
         """Returns the files that must stay: those in use here, and those of the given logs."""
@@ -147,7 +158,8 @@ class Logs:
         for group in (*also, *(cut.logs for cut in self._cuts)):
             logs.update((id(log), log) for log in group)
         files = {file for log in logs.values() for file in log.files}
-        return files if self._writing is None else files | {self._writing}
+        writing = self._writing  # read once, because a failing checkpoint resets it
+        return files if writing is None else files | {writing}
 
     # -- a commit, in this order ------------------------------------------------------------------
 
@@ -199,8 +211,8 @@ class Logs:
         self._tip = self._new_cut(record, logs)
         for fragment in fragments:
             newest = (record.versions[fragment], logs[fragment])
-            older = self._recent[fragment][-self._num_retained :] if logs[fragment].entries else ()
-            self._recent[fragment] = (*older, newest)
+            older = self._recent[fragment] if logs[fragment].entries else ()
+            self._recent[fragment] = (*older, newest)[-1 - self._num_retained :]
         # A checkpoint that was finished during this commit waits for the next one.
         if (written := self._written) is not None:
             log = logs[written.checkpoint.fragment]
@@ -243,11 +255,12 @@ class Logs:
         def write() -> None:
             try:
                 written = self._checkpoint(file, state, record, sync=True)
-            except DilocoError as error:
+            except Exception as error:  # any failure must let the next checkpoint start
                 logger.warning(
                     "fragment %d was not checkpointed, so its log grows: %s",
                     file.fragment,
-                    error.message,
+                    error,
+                    exc_info=not isinstance(error, DilocoError),
                 )
                 self._writing = None
             else:

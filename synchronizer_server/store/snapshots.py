@@ -37,6 +37,7 @@ from synchronizer_server.store.envelope import (
     encode_record,
 )
 from synchronizer_server.store.files import (
+    TEMPORARY_SUFFIX,
     make_directory,
     read_if_exists,
     storage_errors,
@@ -163,7 +164,7 @@ class DiskSnapshots:
                 raise DilocoError(
                     Reason.STORE_CORRUPT, f"{path} holds a record that does not match its name"
                 )
-            return envelope, read_fragments(envelope, path, lambda file: directory / file.name)
+            return envelope, read_fragments(envelope, lambda file: directory / file.name)
         except DilocoError as error:
             raise DilocoError(
                 error.reason,
@@ -218,16 +219,22 @@ def _files_of(envelope: Envelope) -> Iterator[FileId]:
 
 
 def _link(source: Path, target: Path) -> None:
-    """Gives a file a second name, durably; what has that name already is replaced."""
+    """Gives a file a second name, durably, and replaces any file of that name.
+
+    The replacement is atomic, because the store's newest record may name the target too.
+    """
     with storage_errors(target):
         sync_path(source)  # with durability async it may not be on the disk yet
         if target.exists() and target.samefile(source):
             return
-        target.unlink(missing_ok=True)
+        temporary = target.with_name(target.name + TEMPORARY_SUFFIX)
+        temporary.unlink(missing_ok=True)
         try:
-            os.link(source, target)
+            os.link(source, temporary)
         except OSError as error:
             if error.errno not in _NO_LINKS:
                 raise
             with source.open("rb") as file:
                 write_blocks(target, iter(lambda: file.read(_COPY_BYTES), b""), sync=True)
+        else:
+            os.replace(temporary, target)

@@ -13,7 +13,7 @@ from tests.support.synchronizer.store_faults import Crash, failing, logged, open
 from tests.support.synchronizer.store_scenario import assert_holds, begin, rounds
 
 
-@pytest.mark.parametrize("torn", ["record", "record empty", "fragment", "fragment missing"])
+@pytest.mark.parametrize("torn", ["record", "record empty", "entry", "entry missing"])
 @pytest.mark.parametrize("count", [1, 2])
 def test_async_falls_back_over_torn_rounds_and_names_them(
     tmp_path: Path, caplog: pytest.LogCaptureFixture, torn: str, count: int
@@ -25,9 +25,9 @@ def test_async_falls_back_over_torn_rounds_and_names_them(
     store.close()
     for record in made[-count:]:
         t = record.global_step
-        name = "round-*" if torn.startswith("record") else "fragment-*-*"
+        name = "round-*" if torn.startswith("record") else "gradient-*-*"
         (file,) = tmp_path.rglob(f"{name}{t:010d}.*")
-        if torn == "fragment missing":
+        if torn == "entry missing":
             file.unlink()
         else:
             size = 0 if torn == "record empty" else file.stat().st_size // 2
@@ -61,13 +61,13 @@ def test_async_still_refuses_damage_in_the_seed_or_the_start_of_a_term(tmp_path:
 
 
 def test_async_never_falls_back_past_the_start_of_a_term(tmp_path: Path) -> None:
-    """A damaged fragment under it is damage, although its round was left to the kernel once."""
+    """A damaged log entry under it is damage, although its round was left to the kernel once."""
     store = open_disk(tmp_path, "async", keep_rounds=4)
     rounds(store, begin(store), 3)
     store.close()
     store = open_disk(tmp_path, "async", keep_rounds=4)
     begin(store)
-    (file,) = tmp_path.rglob("fragment-*-0000000003.safetensors")
+    (file,) = tmp_path.rglob("gradient-*-0000000003.bin")
     os.truncate(file, file.stat().st_size // 2)
     refused(store, Reason.STORE_CORRUPT, file)
     store.close()
@@ -78,16 +78,15 @@ def test_failover_syncs_the_unsynced_files_of_an_async_term(
 ) -> None:
     """Its record counts as complete for good, so everything that it names must be on the disk."""
     store = open_disk(tmp_path, "async")
-    record = rounds(store, begin(store), 2)
+    record = rounds(store, begin(store), 5)
     store.close()
     store = open_disk(tmp_path, "async")
     with logged(monkeypatch) as log:
         begin(store)
     store.close()
     name = log.index(f"name round-{record.global_step:010d}.json")
-    for fragment, version in enumerate(record.versions):
-        file = f"fragment-{fragment:04d}-{version.global_step:010d}.safetensors"
-        assert f"fsync {file}" in log[:name]
+    for step in range(1, 6):
+        assert f"fsync gradient-{step % 3:04d}-{step:010d}.bin" in log[:name]
 
 
 def test_async_forces_nothing_out_in_most_rounds_and_what_it_keeps_before_it_removes(
@@ -102,4 +101,17 @@ def test_async_forces_nothing_out_in_most_rounds_and_what_it_keeps_before_it_rem
         counts.append(calls[0])
     assert counts.count(0) >= 4
     assert sum(counts) > 0
+    store.close()
+
+
+def test_async_never_falls_back_into_an_earlier_term(tmp_path: Path) -> None:
+    """The forced record that began the term is gone, and every later one names the entry."""
+    store = open_disk(tmp_path, "async")
+    rounds(store, begin(store), 3)
+    rounds(store, begin(store), 8)
+    assert not (tmp_path / "group-000/term-00000002/round-0000000003.json").exists()
+    assert (tmp_path / "group-000/term-00000001/round-0000000003.json").exists()
+    (file,) = tmp_path.rglob("gradient-*-0000000004.bin")
+    os.truncate(file, 10)
+    refused(store, Reason.STORE_CORRUPT, file)
     store.close()

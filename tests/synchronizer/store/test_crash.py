@@ -19,6 +19,7 @@ from tests.support.synchronizer.store_scenario import (
     DESCRIPTION,
     assert_holds,
     begin,
+    commit,
     following,
     rounds,
     seed,
@@ -32,7 +33,7 @@ def act(store: DiskStore, before: RoundRecord | None, after: RoundRecord) -> Non
     """The commit, seed or start of a term that makes ``after`` the newest record."""
     if after.fragment is not None:
         assert before is not None
-        store.commit(*following(before))
+        commit(store, following(before)[0])
     elif after.global_step == 0 and after.term == 1:
         store.open_run(DESCRIPTION)
         store.begin_term(1)
@@ -142,14 +143,14 @@ def test_a_record_gets_its_name_only_after_everything_it_names_is_on_the_disk(
 ) -> None:
     """What a crash of the machine asks for, and a crash of the process cannot show."""
     store = open_disk(tmp_path)
-    record, fragments = following(begin(store))
+    record, _ = following(begin(store))
     with logged(monkeypatch) as log:
-        store.commit(record, fragments)
+        commit(store, record)
     store.close()
-    fragment, round_record = "fragment-0001-0000000001.safetensors", "round-0000000001.json"
+    entry, round_record = "gradient-0001-0000000001.bin", "round-0000000001.json"
     assert log == [
-        f"fsync {fragment}.tmp",
-        f"name {fragment}",
+        f"fsync {entry}.tmp",
+        f"name {entry}",
         "fsync term-00000001",
         f"fsync {round_record}.tmp",
         f"name {round_record}",
@@ -164,17 +165,17 @@ def test_store_continues_after_a_failed_round(
     record = begin(store)
     num_failed = 0
     for at in range(1, 7):
-        after, fragments = following(record)
+        after, _ = following(record)
         error = OSError(errno.ENOSPC, "No space left on device")
         with failing(monkeypatch, "fsync", at, error, after=False) as calls:
             try:
-                store.commit(after, fragments)
+                commit(store, after)
             except DilocoError:
                 num_failed += 1
         if calls[0] >= at:
-            store.commit(after, fragments)  # the same round again
+            commit(store, after)  # the same round again
         record = after
-    assert num_failed == 4  # fragment, its directory, record, its directory
+    assert num_failed == 4  # log entry, its directory, record, its directory
     assert_holds(store, record)
     store.close()
 
@@ -183,16 +184,16 @@ def test_a_commit_whose_record_could_not_be_taken_back_is_replaced_by_the_next(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     store = open_disk(tmp_path)
-    record, fragments = following(begin(store))
+    record, _ = following(begin(store))
     eio = OSError(errno.EIO, "Input/output error")
     with (
         failing(monkeypatch, "fsync", 4, eio, after=False),
         failing(monkeypatch, "unlink", 2, eio, after=False),
         pytest.raises(DilocoError) as caught,
     ):
-        store.commit(record, fragments)
+        commit(store, record)
     assert caught.value.reason is Reason.STORAGE_FAILED
-    store.commit(record, fragments)
+    commit(store, record)
     assert_holds(store, record)
     store.close()
 
@@ -200,21 +201,21 @@ def test_a_commit_whose_record_could_not_be_taken_back_is_replaced_by_the_next(
 def test_a_limit_on_file_sizes_is_a_full_disk(tmp_path: Path) -> None:
     """A real refusal by the kernel: the message says where and how many bytes."""
     store = open_disk(tmp_path)
-    record, fragments = following(begin(store))
+    record, _ = following(begin(store))
     soft, hard = resource.getrlimit(resource.RLIMIT_FSIZE)
     assert signal.getsignal(signal.SIGXFSZ) is signal.SIG_IGN
     resource.setrlimit(resource.RLIMIT_FSIZE, (100, hard))
     try:
         with pytest.raises(
-            DilocoError, match=r"no room for \d{3} bytes at .*fragment-0001"
+            DilocoError, match=r"no room for \d{3} bytes at .*gradient-0001"
         ) as caught:
-            store.commit(record, fragments)
+            commit(store, record)
     finally:
         resource.setrlimit(resource.RLIMIT_FSIZE, (soft, hard))
     assert caught.value.reason is Reason.DISK_FULL
     assert int(caught.value.details["needed_bytes"]) > 100
     assert not list(tmp_path.rglob("*.tmp"))
-    store.commit(record, fragments)
+    commit(store, record)
     assert_holds(store, record)
     store.close()
 
@@ -224,10 +225,10 @@ def test_trouble_with_old_rounds_does_not_fail_the_new_one(
 ) -> None:
     store = open_disk(tmp_path)
     record = rounds(store, begin(store), 5)
-    after, fragments = following(record)
+    after, _ = following(record)
     eacces = OSError(errno.EACCES, "Permission denied")
     with failing(monkeypatch, "unlink", 2, eacces, after=False) as calls:
-        store.commit(after, fragments)
+        commit(store, after)
     assert calls[0] >= 2
     assert "old rounds could not be removed" in caplog.text
     record = rounds(store, after, 1)

@@ -4,21 +4,23 @@ from __future__ import annotations
 
 import random
 from dataclasses import replace
-from hashlib import sha256
 from pathlib import Path
 
 import pytest
 
 from decoupled_diloco.errors import DilocoError, Reason
+from decoupled_diloco.storage.fragment_files import checksum_of, encode_checkpoint
 from synchronizer_server.core.records import RoundRecord
-from synchronizer_server.store.envelope import (
-    decode_fragment,
-    decode_record,
-    encode_fragment,
-    encode_record,
-)
+from synchronizer_server.store.envelope import decode_record, encode_record
 from tests.support.synchronizer.store_faults import open_disk, refused
-from tests.support.synchronizer.store_scenario import DESCRIPTION, assert_holds, begin, rounds
+from tests.support.synchronizer.store_scenario import (
+    DESCRIPTION,
+    RUN,
+    assert_holds,
+    begin,
+    rounds,
+    tensors_of,
+)
 
 
 @pytest.fixture
@@ -37,8 +39,8 @@ def files_of_the_cut(path: Path) -> list[Path]:
     return [
         newest,
         terms / "term-00000001" / "fragment-0000-0000000000.safetensors",
-        terms / "term-00000001" / "fragment-0001-0000000001.safetensors",
-        terms / "term-00000002" / "fragment-0002-0000000002.safetensors",
+        terms / "term-00000001" / "gradient-0001-0000000001.bin",
+        terms / "term-00000002" / "gradient-0002-0000000002.bin",
     ]
 
 
@@ -128,14 +130,12 @@ def test_a_published_copy_that_is_not_its_version_is_refused(
 ) -> None:
     """File and record agree with each other, and both are wrong."""
     path, _ = closed_store
-    newest, *_, file = files_of_the_cut(path)
+    newest, file, *_ = files_of_the_cut(path)
     envelope = decode_record(newest.read_bytes())
-    tensors = decode_fragment(file.read_bytes())
-    tensors.published[0] = 1.0
-    data = b"".join(encode_fragment(tensors, envelope.record, 2))
+    data = b"".join(encode_checkpoint(tensors_of(0, 9, 9), RUN, 0, envelope.record.versions[0]))
     file.write_bytes(data)
-    ref = replace(envelope.files[2], num_bytes=len(data), sha256=sha256(data).hexdigest())
-    newest.write_bytes(encode_record(replace(envelope, files=(*envelope.files[:2], ref))))
+    log = replace(envelope.logs[0], num_bytes=len(data), checksum=checksum_of([data]))
+    newest.write_bytes(encode_record(replace(envelope, logs=(log, *envelope.logs[1:]))))
     store = open_disk(path)
     refused(store, Reason.STORE_CORRUPT, file)
     store.close()
@@ -150,4 +150,34 @@ def test_damage_in_an_older_record_stops_nothing(
     store = open_disk(path)
     assert_holds(store, record)
     assert str(oldest) in caplog.text
+    store.close()
+
+
+def test_intact_entry_of_another_round_is_refused(tmp_path: Path) -> None:
+    store = open_disk(tmp_path)
+    rounds(store, begin(store), 9)
+    first, second, _ = sorted(tmp_path.rglob("gradient-0002-*"))
+    second.write_bytes(first.read_bytes())
+    refused(store, Reason.STORE_CORRUPT, second)
+    store.close()
+
+
+@pytest.mark.parametrize("index", range(4))
+def test_discarding_the_round_is_advised_only_where_it_helps(
+    closed_store: tuple[Path, RoundRecord], index: int
+) -> None:
+    path, _ = closed_store
+    files = files_of_the_cut(path)
+    files[index].write_bytes(b"")
+    store = open_disk(path)
+    with pytest.raises(DilocoError) as caught:
+        store.load()
+    files[0].unlink()
+    if index in (0, 3):
+        assert f"move {files[0]} out of the store" in caught.value.message
+        assert store.load()[0].global_step == 1
+    else:
+        assert "discard this round" not in caught.value.message
+        assert "restore a snapshot" in caught.value.message
+        refused(store, Reason.STORE_CORRUPT, files[index])
     store.close()

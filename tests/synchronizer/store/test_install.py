@@ -12,8 +12,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from decoupled_diloco.errors import DilocoError, Reason
-from synchronizer_server.core.records import RoundRecord
 from decoupled_diloco.outer import FragmentState
+from synchronizer_server.core.records import RoundRecord
 from synchronizer_server.store import DiskStore, MemoryStore, RoundStore
 from tests.support.synchronizer.store_faults import open_disk
 from tests.support.synchronizer.store_lineage import differing, follow, history, reason_of
@@ -23,6 +23,7 @@ from tests.support.synchronizer.store_scenario import (
     Fragments,
     assert_holds,
     begin,
+    entries_of,
     following,
     rounds,
     seed,
@@ -66,7 +67,7 @@ def test_records_that_come_one_by_one_are_kept_one_by_one(reopen: Reopen) -> Non
     store.load()
     store.open_run(DESCRIPTION)
     for record in history():
-        store.install(record, differing(record, held))
+        store.install(record, differing(record, held), entries_of(record))
         held = record
     assert_holds(reopen(), record)
 
@@ -171,7 +172,7 @@ def unfit(record: RoundRecord, fragments: Fragments) -> list[tuple[str, RoundRec
     swapped = FragmentState(
         published=tensors.momentum, residual=tensors.residual, momentum=tensors.published
     )
-    double = replace(tensors, residual=tensors.residual.double())
+    double = replace(tensors, residual=tensors.residual.astype(float))
     others = tuple(replace(v, term=0) if i != p else v for i, v in enumerate(record.versions))
     return [
         ("did not come", record, {}),
@@ -229,7 +230,7 @@ def play(store: RoundStore, restart: Callable[[], RoundStore], steps: list[str])
             case "skip" if not leads:
                 tip = following(tip)[0]
             case "install" if not leads:
-                store.install(tip, differing(tip, held))
+                store.install(tip, differing(tip, held), entries_of(tip))
                 held = tip
             case "restart":
                 store, leads = restart(), False
@@ -240,7 +241,7 @@ def play(store: RoundStore, restart: Callable[[], RoundStore], steps: list[str])
                 store.begin_term(tip.term, tip)
                 leads = True
     if not leads and (held is None or tip.term > held.term):
-        store.install(tip, differing(tip, held))
+        store.install(tip, differing(tip, held), entries_of(tip))
         held = tip
     if held is not None:
         assert_holds(store, held)

@@ -22,6 +22,8 @@ from tests.support.synchronizer.store_scenario import (
     DESCRIPTION,
     assert_holds,
     begin,
+    commit,
+    entries_of,
     following,
     rounds,
     seed,
@@ -57,7 +59,9 @@ def test_two_histories_of_one_term_are_refused(tmp_path: Path) -> None:
     made = history(1)
     store.install(made[1], state_of(made[1]))
     (p,) = following(made[0])[1]
-    forged_state = replace(state_of(made[1])[p], published=state_of(made[1])[p].published + 1)
+    forged_state = replace(
+        state_of(made[1])[p], published=state_of(made[1])[p].published + 1, digests={}
+    )
     forged_version = replace(made[1].versions[p], digest=forged_state.digest())
     versions = tuple(forged_version if i == p else v for i, v in enumerate(made[2].versions))
     forged = replace(made[2], versions=versions)
@@ -88,12 +92,12 @@ def test_records_lost_after_a_first_install_are_reported(tmp_path: Path) -> None
 
 
 def test_retention_applies_to_installs(tmp_path: Path) -> None:
-    store = open_disk(tmp_path, keep_rounds=2)
+    store = open_disk(tmp_path, keep_rounds=2, checkpoint_every=2, num_retained=1)
     store.load()
     store.open_run(DESCRIPTION)
     held: RoundRecord | None = None
     for record in history(num_terms=6, rounds_each=9):
-        store.install(record, differing(record, held))
+        store.install(record, differing(record, held), entries_of(record))
         held = record
         assert len(list(tmp_path.rglob("round-*.json"))) <= 6
         assert len(list((tmp_path / "group-000").glob("term-*"))) <= 5
@@ -208,13 +212,13 @@ def test_forced_round_syncs_every_file_that_it_names(
     with logged(monkeypatch) as log:
         record = rounds(store, record, 2)
     assert not [line for line in log if line.startswith("fsync")]
-    record, fragments = following(record)
+    record, _ = following(record)
     with logged(monkeypatch) as log:
-        store.commit(record, fragments, force=True)
+        commit(store, record, force=True)
     named = log.index("name round-0000000003.json")
     forced = [line.removeprefix("fsync ").removesuffix(".tmp") for line in log[:named]]
     for fragment, t in ((0, 3), (1, 1), (2, 2)):
-        assert f"fragment-{fragment:04d}-{t:010d}.safetensors" in forced
+        assert f"gradient-{fragment:04d}-{t:010d}.bin" in forced
     assert "round-0000000003.json" in forced
     assert log[-1] == "fsync term-00000001"
     with logged(monkeypatch) as log:
@@ -234,10 +238,10 @@ def test_a_forced_round_is_never_passed_over(tmp_path: Path) -> None:
         store = open_disk(path, durability="standby", keep_rounds=8)
         before = rounds(store, begin(store), 2)
         after, fragments = following(before)
-        store.commit(after, fragments, force=force)
+        commit(store, after, force=force)
         store.close()
         (p,) = fragments
-        next(path.rglob(f"fragment-{p:04d}-0000000003.safetensors")).write_bytes(b"")
+        next(path.rglob(f"gradient-{p:04d}-0000000003.bin")).write_bytes(b"")
         store = open_disk(path, durability="standby")
         if force:
             assert reason_of(store.load) is Reason.STORE_CORRUPT
@@ -248,8 +252,8 @@ def test_a_forced_round_is_never_passed_over(tmp_path: Path) -> None:
 
 def test_a_torn_round_after_a_forced_one_is_passed_over(tmp_path: Path) -> None:
     store = open_disk(tmp_path, durability="standby", keep_rounds=8)
-    forced, fragments = following(begin(store))
-    store.commit(forced, fragments, force=True)
+    forced, _ = following(begin(store))
+    commit(store, forced, force=True)
     rounds(store, forced, 1)
     store.close()
     damage_newest(tmp_path)
@@ -304,7 +308,7 @@ def test_nothing_is_built_on_a_store_that_was_taken_away(
     take(path)
     before = files_below(path)
     works: list[Callable[[], object]] = [
-        lambda: store.commit(*following(record)),
+        lambda: commit(store, following(record)[0]),
         lambda: store.begin_term(2, takeover(record, 2)),
         lambda: store.install(takeover(record, 2), state_of(record)),
         lambda: store.open_run(DESCRIPTION),
@@ -329,9 +333,9 @@ def test_store_continues_once_its_directory_is_back(tmp_path: Path) -> None:
     store = open_disk(path)
     record = rounds(store, begin(store), 2)
     path.rename(tmp_path / "away")
-    round_, fragments = following(record)
-    assert reason_of(lambda: store.commit(round_, fragments)) is Reason.STORE_REMOVED
+    round_, _ = following(record)
+    assert reason_of(lambda: commit(store, round_)) is Reason.STORE_REMOVED
     (tmp_path / "away").rename(path)
-    store.commit(round_, fragments)
+    commit(store, round_)
     assert_holds(store, round_)
     store.close()

@@ -22,6 +22,7 @@ from tests.support.synchronizer.store_scenario import (
     assert_holds,
     begin,
     bits,
+    commit,
     following,
     rounds,
     state_of,
@@ -31,7 +32,7 @@ from tests.support.synchronizer.store_scenario import (
 
 @pytest.fixture(params=["memory", "disk", "async"])
 def reopen(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Reopen]:
-    with reopening(request.param, tmp_path) as restart:
+    with reopening(request.param, tmp_path, checkpoint_every=3) as restart:
         yield restart
 
 
@@ -51,7 +52,8 @@ def manifest_of(record: RoundRecord) -> Manifest:
 
 
 def snapshot(store: RoundStore, record: RoundRecord, keep: int = 2) -> SnapshotName:
-    store.pin(name_of(record))
+    assert store.cut().record == record
+    store.pin(store.cut())
     store.keep_snapshot(manifest_of(record), keep)
     return name_of(record)
 
@@ -129,7 +131,7 @@ def test_an_incomplete_one_replaces_nothing_and_is_gone_after_a_restart(reopen: 
     complete = rounds(store, begin(store), 3)
     snapshot(store, complete)
     pending = rounds(store, complete, 3)
-    store.pin(name_of(pending))
+    store.pin(store.cut())
     assert names(store) == [name_of(complete)]
     with pytest.raises(DilocoError, match=r"there are: 1\.3") as caught:
         store.restore_snapshot(name_of(pending))
@@ -142,7 +144,7 @@ def test_an_incomplete_one_replaces_nothing_and_is_gone_after_a_restart(reopen: 
 def test_a_dropped_one_is_gone_and_dropping_it_again_is_fine(reopen: Reopen) -> None:
     store = reopen()
     record = rounds(store, begin(store), 3)
-    store.pin(name_of(record))
+    store.pin(store.cut())
     store.drop_snapshot(name_of(record))
     store.drop_snapshot(name_of(record))
     assert store.snapshots() == []
@@ -174,23 +176,62 @@ def test_rounds_given_up_stay_on_the_disk(tmp_path: Path) -> None:
     store.close()
 
 
-def test_without_hard_links_the_files_are_copied(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def refuse_links(monkeypatch: pytest.MonkeyPatch, code: int = errno.EXDEV) -> None:
     def refuse(*_: object) -> None:
-        raise OSError(errno.EPERM, "no links here")
+        raise OSError(code, os.strerror(code))
 
-    store = open_disk(tmp_path)
-    cut = rounds(store, begin(store), 3)
     monkeypatch.setattr(os, "link", refuse)
+
+
+@pytest.mark.parametrize("code", [errno.EPERM, errno.EXDEV])
+def test_without_hard_links_checkpoints_and_logs_are_copied(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, code: int
+) -> None:
+    store = open_disk(tmp_path, checkpoint_every=4)
+    cut = rounds(store, begin(store), 11)
+    refuse_links(monkeypatch, code)
     name = snapshot(store, cut)
-    rounds(store, cut, 9)
-    restore_snapshot(store, name)
+    copies = list((tmp_path / "snapshots" / str(name)).iterdir())
+    assert {path.suffix for path in copies} == {".json", ".safetensors", ".bin"}
+    assert {path.stat().st_nlink for path in copies} == {1}
+    rounds(store, cut, 40)
+    assert_holds(store, rounds(store, restore_snapshot(store, name), 40))
+    assert not (tmp_path / "group-000/term-00000001").exists()
     store.close()
 
 
+def test_full_disk_while_a_snapshot_is_copied_back_keeps_the_newest_round(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The snapshot and the newest record name the same checkpoints and log entries."""
+    refuse_links(monkeypatch)
+    store = open_disk(tmp_path)
+    cut = rounds(store, begin(store), 2)
+    name = snapshot(store, cut)
+    newest = rounds(store, cut, 2)
+    for at in range(1, 6):
+        with (
+            failing(monkeypatch, "replace", at, OSError(errno.ENOSPC, "full"), after=False),
+            pytest.raises(DilocoError, match="DISK_FULL"),
+        ):
+            store.restore_snapshot(name)
+        assert_holds(store, newest)
+    store.close()
+
+
+def test_cut_is_pinned_long_after_its_round(reopen: Reopen) -> None:
+    """The thread that writes snapshots may lag behind the commits."""
+    store = reopen()
+    record = rounds(store, begin(store), 5)
+    cut = store.cut()
+    rounds(store, record, 60)
+    store.pin(cut)
+    store.keep_snapshot(manifest_of(record), 1)
+    assert restore_snapshot(reopen(), name_of(record)) == takeover(record, 2)
+
+
 @pytest.mark.parametrize("damage", ["flip", "cut", "lose"])
-@pytest.mark.parametrize("kind", ["round", "fragment", MANIFEST])
+@pytest.mark.parametrize("kind", ["round", "fragment", "gradient", MANIFEST])
 def test_damaged_snapshot_is_refused_and_the_store_continues(
     tmp_path: Path, kind: str, damage: str
 ) -> None:
@@ -213,6 +254,7 @@ def test_damaged_snapshot_is_refused_and_the_store_continues(
     expected = {
         "round": {Reason.STORE_CORRUPT},
         "fragment": {Reason.STORE_CORRUPT, Reason.STORE_LOST},
+        "gradient": {Reason.STORE_CORRUPT, Reason.STORE_LOST},
         MANIFEST: {Reason.SNAPSHOT_NOT_FOUND},
     }
     assert caught.value.reason in expected[kind]
@@ -309,8 +351,7 @@ def test_a_full_disk_fails_the_snapshot_and_nothing_else(
             assert names(store) == [name_of(first)]
         assert_holds(store, second)
         begin(store)
-        record, fragments = following(takeover(second, 2))
-        store.commit(record, fragments)
+        commit(store, following(takeover(second, 2))[0])
         store.close()
     assert failures > 0
 
@@ -321,7 +362,7 @@ def test_crash_during_restore_leaves_the_newest_round_or_the_snapshot(
 ) -> None:
     for at in range(1, 1000):
         path = tmp_path / str(at)
-        store = open_disk(path)
+        store = open_disk(path, checkpoint_every=2, num_retained=0)  # removes the cut's files
         cut = rounds(store, begin(store), 2)
         snapshot(store, cut)
         newest = rounds(store, cut, 9)

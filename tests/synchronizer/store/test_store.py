@@ -9,8 +9,8 @@ import threading
 from collections.abc import Iterator
 from pathlib import Path
 
+import numpy as np
 import pytest
-import torch
 
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.outer import FragmentState
@@ -53,6 +53,7 @@ def test_a_restart_gives_back_the_newest_round_bit_for_bit(reopen: Reopen) -> No
         assert record.term == expected_term
         record = rounds(store, record, 11)
         assert_holds(reopen(), record)
+    rounds(store := reopen(), begin(store), 3, logged=False)
     loaded = reopen().load()
     assert loaded is not None
     assert loaded[1][0].published[0].item() == DENORMAL
@@ -119,20 +120,20 @@ def test_a_round_of_another_term_is_refused(reopen: Reopen) -> None:
 def test_committed_tensors_are_copies(reopen: Reopen) -> None:
     store = reopen()
     record = begin(store)
-    record, fragments = following(record)
+    record, fragments = following(record, logged=False)
     store.commit(record, fragments)
     for tensors in fragments.values():
-        tensors.momentum.fill_(7.0)
+        tensors.momentum.fill(7.0)
     loaded = store.load()
     assert loaded is not None
-    loaded[1][0].residual.fill_(7.0)  # and so are the loaded ones: writable, and nobody else's
+    loaded[1][0].residual.fill(7.0)  # and so are the loaded ones: writable, and nobody else's
     assert_holds(store, record)
 
 
 @pytest.mark.parametrize("shared", ["same tensor", "one buffer"])
 def test_tensors_may_share_memory(reopen: Reopen, shared: str) -> None:
     record, fragments = seed()
-    zeros = torch.zeros(2, SIZES[0])
+    zeros = np.zeros((2, SIZES[0]), dtype=np.float32)
     fragments[0] = FragmentState(
         published=fragments[0].published,
         residual=zeros[0],
@@ -158,7 +159,9 @@ def test_misuse_is_caught_before_anything_is_written(reopen: Reopen) -> None:
         for p, t in fragments.items()
     }
     doubled = {
-        p: FragmentState(published=t.published, residual=t.residual.double(), momentum=t.momentum)
+        p: FragmentState(
+            published=t.published, residual=t.residual.astype(float), momentum=t.momentum
+        )
         for p, t in fragments.items()
     }
     for wrong in ({}, other, swapped, doubled):
@@ -191,7 +194,7 @@ def test_the_layout_on_disk_is_the_documented_one(tmp_path: Path) -> None:
         "group-000/term-00000001/fragment-0000-0000000000.safetensors",
         "group-000/term-00000001/fragment-0001-0000000000.safetensors",
         "group-000/term-00000001/fragment-0002-0000000000.safetensors",
-        "group-000/term-00000001/fragment-0001-0000000001.safetensors",
+        "group-000/term-00000001/gradient-0001-0000000001.bin",
     }
     store.close()
 
@@ -201,7 +204,7 @@ def test_retention_keeps_the_last_records_and_every_file_they_name(
     tmp_path: Path, keep_rounds: int
 ) -> None:
     store = open_disk(tmp_path, keep_rounds=keep_rounds)
-    record = rounds(store, begin(store), 20)
+    record = rounds(store, begin(store), 20, logged=False)
     kept = sorted(tmp_path.rglob("round-*.json"))
     assert [int(p.stem[6:]) for p in kept] == list(range(21 - keep_rounds, 21))
     named = set()
@@ -223,7 +226,7 @@ def test_retention_keeps_the_last_records_and_every_file_they_name(
 def test_many_restarts_do_not_fill_the_disk(tmp_path: Path) -> None:
     for _ in range(12):
         store = open_disk(tmp_path, keep_rounds=2, keep_terms=3)
-        record = rounds(store, begin(store), 4)
+        record = rounds(store, begin(store), 4, logged=False)
         store.close()
     terms = sorted(p.name for p in (tmp_path / "group-000").glob("term-*"))
     assert terms == ["term-00000010", "term-00000011", "term-00000012"]

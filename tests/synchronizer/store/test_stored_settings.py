@@ -10,8 +10,8 @@ import json
 import pytest
 
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
-from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.kernels import this_platform
+from decoupled_diloco.settings import RunSettings
 from synchronizer_server import cli
 from synchronizer_server.core.data.records import DataRecord
 from synchronizer_server.core.synchronizer import SynchronizerCore
