@@ -11,6 +11,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import pairwise
 
+from decoupled_diloco.values.versions import DigestKind
 from diloco_fleet.report.records import Applied, Round, RunMetrics, Step
 from diloco_fleet.run_files import FLEET, is_synchronizer
 
@@ -122,10 +123,11 @@ def lost_rounds(
         later = [entry.global_step for entry in terms if entry.term > applied.term]
         if applied.global_step > min([head, *later]):
             return True
-        record = final.get(applied.global_step)
-        return record is not None and (
-            record.term != applied.term or (bool(record.digest) and record.digest != applied.digest)
-        )
+        if (record := final.get(applied.global_step)) is None:
+            return False
+        # A learner of release 0.1.0 notes SHA-256 digests, whichever kind the leader notes.
+        is_comparable = bool(record.digest) and _kind_of(record.digest) is _kind_of(applied.digest)
+        return record.term != applied.term or (is_comparable and record.digest != applied.digest)
 
     return {
         (applied.term, applied.global_step)
@@ -134,6 +136,13 @@ def lost_rounds(
         for applied in record.applied
         if applied.global_step > 0 and is_lost(applied)
     }
+
+
+def _kind_of(digest: str) -> DigestKind:
+    try:
+        return DigestKind.of(bytes.fromhex(digest))
+    except ValueError:  # a damaged line
+        return DigestKind.SHA256
 
 
 def leader_changes(metrics: RunMetrics) -> tuple[LeaderChange, ...]:

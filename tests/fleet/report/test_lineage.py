@@ -6,6 +6,7 @@ from typing import Any
 
 import pytest
 
+from decoupled_diloco.values.versions import digest_of, digest_of_slabs
 from diloco_fleet.report.lineage import final_rounds, leaderships, lost_rounds
 from diloco_fleet.report.records import parse_metrics
 from diloco_fleet.report.text import markdown
@@ -119,3 +120,10 @@ def test_a_start_of_the_fleet_is_not_a_leader_change_and_is_counted_apart() -> N
     assert (report.leader_changes, report.fleet_starts) == ((), 2)
     assert "| leader changes | 0 |" in markdown(report)
     assert "| starts of the fleet | 2 |" in markdown(report)
+
+
+def test_digest_of_another_kind_does_not_make_a_round_lost() -> None:
+    xxh3, other = (digest_of_slabs([data]).hex() for data in (b"a", b"b"))
+    rounds = alone(term(0.0, 1, 0), one(1.0, 1, 1, xxh3))
+    assert lost(rounds, (1, 1, digest_of(b"a").hex())) == set()
+    assert lost(rounds, (1, 1, other)) == {(1, 1)}
