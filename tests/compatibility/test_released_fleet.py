@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from tests.compatibility import stored
-from tests.compatibility.versions import COMMIT, ROOT, TODAY, Source, extract_released
+from tests.compatibility.versions import ROOT, TODAY, Source
 
 pytestmark = pytest.mark.integration
 
@@ -31,14 +31,6 @@ batch_size = 2
 [fleet]
 data = ["{ROOT / "LICENSE"}"]
 """
-
-
-@pytest.fixture(scope="module")
-def sources(tmp_path_factory) -> dict[str, Source]:
-    try:
-        return {"released": extract_released(tmp_path_factory.mktemp(COMMIT)), "today": TODAY}
-    except FileNotFoundError as error:
-        pytest.skip(f"needs commit {COMMIT} in the git history (git fetch --unshallow): {error}")
 
 
 def prepare(source: Source, folder: Path, settings: str = SETTINGS) -> Path:

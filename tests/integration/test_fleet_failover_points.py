@@ -20,6 +20,8 @@ pytestmark = pytest.mark.integration
 LEARNERS = 2
 LEADER = (
     FaultPoint.BEFORE_PERSIST,
+    FaultPoint.AFTER_LOG,
+    FaultPoint.AFTER_CHECKPOINT,
     FaultPoint.MID_REPLICATE,
     FaultPoint.BEFORE_PUBLISH,
 )

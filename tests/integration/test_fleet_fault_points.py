@@ -22,7 +22,9 @@ pytestmark = pytest.mark.integration
 LEARNERS = 2
 PLACES = [
     (FaultPoint.BEFORE_PERSIST, "synchronizer"),
+    (FaultPoint.AFTER_LOG, "synchronizer"),
     (FaultPoint.AFTER_PERSIST, "synchronizer"),
+    (FaultPoint.AFTER_CHECKPOINT, "synchronizer"),
     (FaultPoint.MID_PUSH, "synchronizer"),
     (FaultPoint.MID_WATCH, "synchronizer"),
     (FaultPoint.MID_PUSH, "learner-1"),
@@ -30,7 +32,7 @@ PLACES = [
 ]
 
 
-MORE = {FaultPoint.BEFORE_PERSIST: (0,), FaultPoint.AFTER_PERSIST: (1,)}
+MORE = {FaultPoint.BEFORE_PERSIST: (0,), FaultPoint.AFTER_LOG: (0,), FaultPoint.AFTER_PERSIST: (1,)}
 """Durable rounds beyond the logged ones at a death. At other points one may be in flight."""
 
 
@@ -132,5 +134,5 @@ def test_the_report_agrees_and_every_fault_was_hit(struck: Struck) -> None:
     assert_one_lineage(struck.fleet)
     report = struck.fleet.report()
     assert (report["rounds_lost"], report["problems"]) == (0, [])
-    assert report["restarts_by_process"] == {"learner-1": 2, "synchronizer": 4}
-    assert len(report["leader_changes"]) == 4
+    assert report["restarts_by_process"] == {"learner-1": 2, "synchronizer": 6}
+    assert len(report["leader_changes"]) == 6

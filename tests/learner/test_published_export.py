@@ -8,6 +8,7 @@ import json
 import shutil
 import socket
 import time
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 import torch
@@ -272,3 +273,23 @@ def test_address_that_does_not_answer_fails_after_the_timeout(tmp_path):
         closed.bind(("127.0.0.1", 0))
         with fails(Reason.UNAVAILABLE, ""):
             run_export(f"127.0.0.1:{closed.getsockname()[1]}", tmp_path, "--timeout", "0.1")
+
+
+def test_store_is_read_whole_while_rounds_and_checkpoints_replace_its_files(tmp_path):
+    options = {"keep_rounds": 1, "checkpoint_every": 2, "num_retained": 0}
+    run = StoredRun(tmp_path, tied_model(), num_fragments=3, **options)
+    expected, found, model = {0: bits(run.model.state_dict())}, {}, tied_model(1)
+
+    def write():
+        for step in range(1, 61):
+            expected[step] = bits(run.advance(1).model.state_dict())
+
+    with ThreadPoolExecutor(1) as pool:
+        writing = pool.submit(write)
+        while not writing.done():
+            step = load_published(model, tmp_path)
+            found[step] = bits(model.state_dict())
+        writing.result()
+    run.store.close()
+    assert found
+    assert found.items() <= expected.items()

@@ -47,17 +47,27 @@ class StoredRun:
     """Writes the rounds of a run into a store; ``model`` holds what a learner would hold."""
 
     def __init__(
-        self, path: Path, model: nn.Module, *, strategy="balanced", described=None, **options
+        self,
+        path: Path,
+        model: nn.Module,
+        *,
+        strategy="balanced",
+        described=None,
+        num_fragments=9,
+        **options,
     ) -> None:
         self.model, self._parameters = model, ModuleParameters(model)
         self.layout = build_layout(
-            self._parameters.tensors, strategy=Strategy(strategy), num_fragments=9, overlap=1
+            self._parameters.tensors,
+            strategy=Strategy(strategy),
+            num_fragments=num_fragments,
+            overlap=1,
         )
         self.store = DiskStore(path, store_scenario.RUN, background=at_once, **options)
         self.store.load()
         self.store.open_run({"layout": layout_description(self.layout), **(described or {})})
         self.store.begin_term(1)
-        self._states = states = {x.index: self._draw(x) for x in self.layout.fragments}
+        self.states = states = {x.index: self._draw(x) for x in self.layout.fragments}
         self.record = dataclasses.replace(
             store_scenario.seed()[0],
             versions=tuple(Version(1, 0, state.digest()) for state in states.values()),
@@ -70,8 +80,8 @@ class StoredRun:
             step = self.record.global_step + 1
             index = step % self.layout.num_fragments
             versions = list(self.record.versions)
-            state, entry = store_scenario.logged_step(self._states[index], versions[index], 1, step)
-            self._states[index], versions[index] = state, entry.result
+            state, entry = store_scenario.logged_step(self.states[index], versions[index], 1, step)
+            self.states[index], versions[index] = state, entry.result
             vector = torch.from_numpy(state.published)
             self._parameters.write_fragment(self.layout.fragments[index], vector)
             self.record = dataclasses.replace(

@@ -1,0 +1,150 @@
+"""A fleet of the released commit is upgraded process by process while it trains."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from decoupled_diloco.errors import DilocoError
+from diloco_fleet.admin.status import StatusClient, find_leader
+from diloco_fleet.local.plan import free_ports
+from diloco_fleet.local.standby import find_redis_server, write_key
+from diloco_fleet.report.lineage import final_rounds, leaderships, lost_rounds
+from diloco_fleet.report.records import read_metrics
+from diloco_fleet.run_files import RunFiles
+from tests.compatibility.test_released_fleet import GLOBAL_STEPS, SETTINGS, prepare
+from tests.compatibility.versions import TODAY
+from tests.support.fleet.view import read_lines, wait_for
+
+pytestmark = pytest.mark.integration
+
+LEARNERS = {"learner-0", "learner-1"}
+NUM_ROUNDS = 8
+"""Two full syncs, within which every fragment is logged and checkpointed."""
+
+
+class MixedFleet:
+    """Redis, two synchronizers and two learners, each started from a source of choice."""
+
+    def __init__(self, stack: contextlib.ExitStack, run: Path) -> None:
+        self._stack, self.files, self._processes = stack, RunFiles(run), {}
+        self._redis_port, *ports = free_ports(0, 0, 0)
+        self._addresses = [f"127.0.0.1:{port}" for port in ports]
+        write_key(self.files.key)
+        self.files.metrics.mkdir(exist_ok=True)
+        path = os.pathsep.join([str(Path(sys.executable).parent), os.environ["PATH"]])
+        command = [find_redis_server({"PATH": path}, otherwise="skip this test"), "--save", ""]
+        command += ["--bind", "127.0.0.1", "--port", str(self._redis_port)]
+        redis = stack.enter_context(subprocess.Popen(command, cwd=run, stdout=subprocess.DEVNULL))
+        stack.callback(redis.kill)
+
+    def serve(self, index: int, source) -> None:
+        name, address = f"synchronizer-{index}", self._addresses[index]
+        self._start(
+            *(name, source, "synchronizer_server.cli", "serve", "--address", address),
+            *("--config", "synchronizer.toml", "--trainer-json-file", "trainer.json"),
+            *("--store", self.files.store_of(index), "--journal", self.files.metrics_of(name)),
+            *("--peers", self._addresses[1 - index], "--key-file", self.files.key),
+            *("--redis", f"redis://127.0.0.1:{self._redis_port}"),
+            *(("--checkpoint-every", 2) if source is TODAY else ()),
+        )
+
+    def train(self, name: str, source) -> None:
+        self._start(
+            *(name, source, "learner_client.cli", "train", "--learner-id", name, "--run-dir", "."),
+            *("--address", ",".join(self._addresses), "--device", "cpu", "--pace", 0.1),
+        )
+
+    def _start(self, name: str, source, *command) -> None:
+        self.kill(name)
+        log = self.files.root / f"{name}.log"
+        self._processes[name] = self._stack.enter_context(source.start(*command, log=log))
+
+    def kill(self, name: str) -> None:
+        if (process := self._processes.pop(name, None)) is not None:
+            process.popen.kill()
+            process.popen.wait()
+
+    def settle(self, *, standby: bool = True) -> int:
+        """Waits for a standby in sync, then for rounds of both learners; returns the leader."""
+        leader = wait_for(lambda: self._find_leader(standby), "a leader", alive=self._exits)
+        index = self._addresses.index(leader)
+        journal = self.files.metrics_of(f"synchronizer-{index}")
+        before = len(read_lines(journal))
+
+        def has_merged() -> bool:
+            rounds = [x for x in read_lines(journal)[before:] if x["kind"] == "round"]
+            contributors = {name for x in rounds[2:] for name in x["contributors"]}
+            return len(rounds) >= NUM_ROUNDS and contributors == LEARNERS
+
+        wait_for(has_merged, "rounds of both learners", alive=self._exits)
+        return index
+
+    def _find_leader(self, standby: bool) -> str | None:
+        client = StatusClient(",".join(self._addresses))
+        with contextlib.closing(client), contextlib.suppress(DilocoError):
+            seen = client.look()
+            leader = find_leader(seen)
+            if leader is None or (standby and "following" not in {x.role for x in seen}):
+                return None
+            if not standby or any(
+                x.connected and x.in_sync for x in leader.status.replication.replicas
+            ):
+                return leader.address
+        return None
+
+    def _exits(self) -> str:
+        exited = [x for x in self._processes.values() if x.popen.poll() is not None]
+        return "".join(process.log.read_text() for process in exited)
+
+
+def test_fleet_upgrades_process_by_process_without_losing_a_round(sources, tmp_path):
+    released = sources["released"]
+    settings = SETTINGS.replace(f"total_global_steps = {GLOBAL_STEPS}", "total_global_steps = 0")
+    run = prepare(released, tmp_path, settings.replace("quorum = 2", "quorum = 1"))
+    with contextlib.ExitStack() as stack:
+        fleet = MixedFleet(stack, run)
+
+        def fail_over(leader, restart_from):
+            fleet.kill(f"synchronizer-{leader}")
+            assert fleet.settle(standby=False) == 1 - leader
+            fleet.serve(leader, restart_from)
+            assert fleet.settle() == 1 - leader
+
+        for index in range(2):
+            fleet.serve(index, released)
+            fleet.train(f"learner-{index}", released)
+        first = fleet.settle()
+        second = 1 - first
+        fleet.serve(second, TODAY)
+        assert fleet.settle() == first
+        fail_over(first, released)  # today's leader, with a released standby
+        fleet.train("learner-0", TODAY)
+        fleet.settle()
+        fail_over(second, TODAY)  # that standby leads
+        fail_over(first, TODAY)  # and is upgraded on its store
+        fleet.train("learner-1", TODAY)
+        fleet.settle()
+        fail_over(second, TODAY)
+
+    metrics = read_metrics(fleet.files.metrics)
+    terms = leaderships(metrics)
+    leaders = [first, second, first, second, first]
+    assert [term.synchronizer for term in terms] == [f"synchronizer-{x}" for x in leaders]
+    assert set(metrics.steps) == LEARNERS
+    assert not lost_rounds(metrics.rounds, terms, metrics.steps)
+    assert final_rounds(metrics.rounds, terms) == list(metrics.rounds), "no round is redone"
+    for name in LEARNERS:
+        assert len(metrics.marks_of(name, "start")) == 2, "only the upgrade restarted it"
+    for index in range(2):
+        newest = json.loads(max(fleet.files.store_of(index).glob("*/*/round-*.json")).read_text())
+        assert newest["format"] == 2
+        assert any(file["log"] for file in newest["files"])
+    # Today's code reproduces every inner step and every merge of all five terms.
+    assert "bit-identical" in TODAY.run("diloco_fleet.cli", "replay", ".", folder=run)
