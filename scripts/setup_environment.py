@@ -147,8 +147,7 @@ def install_project(python: Path) -> None:
     # A failed compilation would otherwise leave the kernels of older sources in use.
     for stale in KERNELS.glob("*.so"):
         stale.unlink()
-    options = ["--verbose"] if os.environ.get("REQUIRE_C_KERNELS") == "1" else []
-    pip(python, *options, "--no-deps", "--no-build-isolation", "--editable", str(ROOT))
+    pip(python, "--no-deps", "--no-build-isolation", "--editable", str(ROOT))
     if not any(KERNELS.glob("*.so")):
         say(f"using the slower NumPy kernels, because {why_not_compiled()}")
 
