@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import gc
 import logging
 import secrets
 import signal
@@ -80,6 +81,7 @@ class Server:
         self._stopping = asyncio.Event()
         self._replication_runner = ThreadRunner("replication")
         self._snapshot_runner = ThreadRunner("snapshots")
+        self._digest_runner = ThreadRunner("digests")
         self._history = History()
         self._redis: RedisClient | None = None
         self._security = settings.security()
@@ -117,6 +119,7 @@ class Server:
             tensors_runner=ThreadRunner("tensors"),
             store_runner=ThreadRunner("store"),
             snapshot_runner=self._snapshot_runner,
+            digest_runner=self._digest_runner,
             clock=time.monotonic,
             journal_path=settings.journal,
             security=security,
@@ -124,6 +127,7 @@ class Server:
             refusals=self._refusals,
             tape=_tape_options(settings),
             record_settings=lambda: record_settings(settings.store, self._run),
+            collect_garbage=gc.collect,
         )
         try:
             check_settings(settings.store, self._run, settings.tape_dir)
@@ -134,6 +138,7 @@ class Server:
             resources.store_runner.close()
             self._replication_runner.close()
             self._snapshot_runner.close()
+            self._digest_runner.close()
             store.close()
             await membership.aclose()
 

@@ -58,6 +58,7 @@ class Committer:
         tensors_runner: runs tensor work, in order.
         store_runner: runs the store, in order.
         snapshot_runner: runs the store's work on snapshots, which may take long.
+        digest_runner: hashes fragments for watchers, which must not wait for a merge.
         updates: the published versions and their retained updates.
         term: term of leadership.
         make_record: builds a round record.
@@ -69,6 +70,7 @@ class Committer:
     tensors_runner: Runner
     store_runner: Runner
     snapshot_runner: Runner
+    digest_runner: Runner
     updates: UpdateHistory
     term: int
     make_record: RecordMaker
@@ -76,6 +78,7 @@ class Committer:
     cut: Cut | None = None
     _merger: Merger | None = None
     _merged: dict[int, Merged] = field(default_factory=dict)
+    _targets: dict[int, dict[Version, Floats]] = field(default_factory=dict)
     _seed: dict[int, FragmentState] = field(default_factory=dict)
 
     @property
@@ -110,7 +113,20 @@ class Committer:
 
         return rebuild
 
-    async def older_copy(self, fragment: int, version: Version) -> Floats:
+    async def prepare_roll_back(self, fragment: int, target: Version) -> None:
+        """Reads a retained version, so that `roll_back` does not depend on its files.
+
+        Raises:
+            DilocoError: as `RoundStore.state_at`.
+        """
+        copy = await self._older_copy(fragment, target)
+        self._targets.setdefault(fragment, {})[target] = copy
+
+    def cancel_roll_back(self, fragment: int) -> None:
+        """Frees what `prepare_roll_back` has read."""
+        self._targets.pop(fragment, None)
+
+    async def _older_copy(self, fragment: int, version: Version) -> Floats:
         """Rebuilds the published copy of a retained version. Raises as `RoundStore.state_at`."""
         state = await self.tensors_runner.submit(lambda: self.store.state_at(fragment, version))
         return state.published
@@ -141,7 +157,8 @@ class Committer:
 
     async def roll_back(self, global_step: int, fragment: int, target: Version) -> Version:
         """Makes the content of a retained version the result of a round; returns its version."""
-        copy = await self.older_copy(fragment, target)
+        prepared = self._targets.pop(fragment, {}).get(target)
+        copy = await self._older_copy(fragment, target) if prepared is None else prepared
         merged = self._merged[global_step] = await self.tensors_runner.submit(
             lambda: self.merger.roll_back(global_step, fragment, copy)
         )

@@ -225,8 +225,10 @@ class Engine:
                     fragment = effect.summary.fragment
                     self.roll_backs.published(fragment, self.updates.version(fragment))
             case fx.RollBackFailed():
-                error = DilocoError(Reason.STALE_BASE, effect.message)
-                self.roll_backs.failed(effect.fragment, error)
+                self.deps.committer.cancel_roll_back(effect.fragment)
+                self.roll_backs.failed(
+                    effect.fragment, DilocoError(Reason.STALE_BASE, effect.message)
+                )
             case fx.PersistSeed():
                 self.spawn(self.rounds.persist_seed())
             case fx.PublishSeed():

@@ -143,7 +143,9 @@ class _Watcher:
         with engine.outflow.sending(name, sum(len(update.payload) for update, _ in planned)):
             for update, result in planned:
                 if self._protocol not in update.digests:
-                    await engine.deps.tensors_runner.submit(partial(update.digest, self._protocol))
+                    await engine.deps.committer.digest_runner.submit(
+                        partial(update.digest, self._protocol)
+                    )
                 numbers = await self._stripes.choose(len(update.payload))
                 header = self._header(update, result)
                 if numbers and not header.owner:
@@ -182,7 +184,7 @@ class _Watcher:
         """Returns a digest of the version that is published now."""
         state = self._engine.updates.state(fragment)
         if kind not in state.digests:
-            await self._engine.deps.tensors_runner.submit(partial(state.digest, kind))
+            await self._engine.deps.committer.digest_runner.submit(partial(state.digest, kind))
         return state.digests[kind]
 
     def _header(self, update: Update, result: Version) -> pb.UpdateHeader:

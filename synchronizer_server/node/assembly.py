@@ -55,6 +55,7 @@ class Resources:
         tensors_runner: runs tensor work.
         store_runner: runs store operations.
         snapshot_runner: copies snapshots; by default the store's runner.
+        digest_runner: hashes fragments for watchers; by default the tensors' runner.
         clock: monotonic seconds.
         journal_path: file to write events to; None for no file.
         on_event: called with every journal event.
@@ -65,6 +66,8 @@ class Resources:
             loaded, so that a damaged one is left as it is.
         opener: opens the gRPC channels to other synchronizers.
         rng: draws the term of a forced promotion.
+        collect_garbage: frees what a past term or stream holds in reference cycles. That can be a
+            copy of the model, in too few objects to trigger the garbage collector.
     """
 
     store: RoundStore
@@ -72,6 +75,7 @@ class Resources:
     tensors_runner: Runner
     store_runner: Runner
     snapshot_runner: Runner | None = None
+    digest_runner: Runner | None = None
     clock: Callable[[], float]
     journal_path: Path | None = None
     on_event: Observer | None = None
@@ -81,6 +85,7 @@ class Resources:
     record_settings: Callable[[], None] = lambda: None
     opener: ChannelOpener = open_channel
     rng: random.Random = field(default_factory=random.SystemRandom)
+    collect_garbage: Callable[[], object] = lambda: None
 
 
 @dataclass(slots=True, kw_only=True)
@@ -180,6 +185,7 @@ def _new_committer(settings: RunSettings, resources: Resources, term: int) -> Co
         tensors_runner=resources.tensors_runner,
         store_runner=resources.store_runner,
         snapshot_runner=resources.snapshot_runner or resources.store_runner,
+        digest_runner=resources.digest_runner or resources.tensors_runner,
         updates=UpdateHistory(settings.retained_updates),
         term=term,
         make_record=lambda *_: _never(),

@@ -57,6 +57,7 @@ class StandbyCopy:
         """
         self._follower = self._new_follower()
         self._is_acquiring = False
+        self._resources.collect_garbage()
         await self._follower.load()
         await self._resources.store_runner.submit(self._resources.record_settings)
         try:
@@ -73,6 +74,9 @@ class StandbyCopy:
             self._is_acquiring = False
             await leadership.changed()
             return
+        if self._following is not None:
+            self._following = None  # its error refers to the records that were in flight
+            self._resources.collect_garbage()
         claim = leadership.claim_of_begun(self._follower.highest_term)
         following = asyncio.ensure_future(self._follower.follow(address, claim))
         self._following = following

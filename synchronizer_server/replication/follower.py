@@ -150,7 +150,7 @@ class Follower:
         states, self._states = self._load(), None
         if self.record is None:
             return None
-        return self.record, {p: states.get(p, x) for p, x in enumerate(self.record.versions)}
+        return self.record, states.take_all(self.record.versions)
 
     async def follow(self, address: str, highest: Claim | None = None) -> None:
         """Follows the leader at an address; returns never.
@@ -178,6 +178,8 @@ class Follower:
             # Without it: a channel connects, closed or not, while an error leads to its call.
             failed = error_from_rpc(error)
         finally:
+            if self._stager is not None:
+                self._stager.close()
             self.streaming, self._stager, self._buffers = False, None, None
             await channel.close()
             self._on_change()
@@ -195,7 +197,7 @@ class Follower:
             raise malformed("the leader did not answer the hello with the run")
         await self._begin(first.run, handshake, highest, leader)
         due: asyncio.Queue[Transfer | BufferSet] = asyncio.Queue(MAX_RECORDS)
-        self._progress.acknowledged()
+        self._progress = Progress()
 
         async def report(num_bytes: int) -> None:
             await self._write(call, pb.ReplicateRequest(received_bytes=num_bytes))
@@ -217,6 +219,8 @@ class Follower:
     async def _receive(self, call: Call, due: asyncio.Queue[Transfer | BufferSet]) -> None:
         while True:
             if (transfer := await self._take(await self._read(call))) is not None:
+                if isinstance(transfer, Transfer):
+                    self._progress.completed()
                 await due.put(transfer)
                 del transfer  # it may hold the whole model
 
@@ -278,11 +282,12 @@ class Follower:
 
     def _hello(self, handshake: Handshake, highest: Claim | None) -> pb.ReplicateHello:
         """Said to the leader of an earlier term, too: it must hear of the later one."""
-        spoken = ours()
+        assert self._states is not None, "the store is loaded"
+        spoken, versions = ours(), self.record.versions if self.record else ()
         return pb.ReplicateHello(
             run_id=self._settings.run_id,
             standby_id=self._standby_id,
-            held=held_to(dict(enumerate(self.record.versions)) if self.record else {}),
+            held=held_to({p: x for p, x in enumerate(versions) if p not in self._states.unusable}),
             claim=highest.to_proto() if highest is not None else None,
             nonce=handshake.standby_nonce,
             proof=handshake.standby_signature(self._key),
@@ -398,6 +403,8 @@ class Follower:
     def _install(self, transfer: Transfer) -> None:
         """In the runner, with what is exposed: a stream that is cut off here changes nothing."""
         self._store.install(transfer.record, transfer.fragments, transfer.entries)
+        if self._states is not None:
+            self._states.unusable -= transfer.fragments.keys() - transfer.entries.keys()
         held = self.persisted
         if held is None or held < (transfer.record.term, transfer.record.global_step):
             self.record = transfer.record

@@ -89,6 +89,7 @@ class ReplicationLeader:
         self._runner = runner
         self._description: RunDescription | None = None
         self._newest: Persisted | None = None
+        self._damaged: set[int] = set()
         self._buffers: BufferSet | None = None
         self._outboxes: dict[str, Outbox] = {}
         self._error: DilocoError | None = None
@@ -285,6 +286,7 @@ class ReplicationLeader:
             self._claim,
             self._runner,
             self._known,
+            self._damaged,
             protocol=protocol,
             applies_log=outbox.applies_log,
         )

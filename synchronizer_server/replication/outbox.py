@@ -61,6 +61,7 @@ class Outbox:
         self._behind = behind
         self._waiting: deque[Shipment] = deque()
         self._unacked: deque[tuple[int, int]] = deque()
+        self._catch_up: tuple[int, int] | None = None
         self._in_sync: bool | None = None
         self._closed = False
         self._error: Exception | None = None
@@ -115,6 +116,9 @@ class Outbox:
             return None
         if self._behind:
             assert newest is not None, "a standby can only be behind a record"
+            if self._catch_up in self._unacked:
+                return None  # each may be the whole model, which the standby holds until it acks
+            self._catch_up = (newest.record.term, newest.record.global_step)
             versions = enumerate(newest.record.versions)
             lacks = tuple(p for p, x in versions if not x.may_equal(self._held.get(p)))
             shipment, self._behind = Shipment(cut=newest, fragments=lacks, held=self._held), False

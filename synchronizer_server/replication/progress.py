@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections import deque
 from collections.abc import Awaitable, Callable
 from typing import Final
 
@@ -19,16 +20,22 @@ class Progress:
     def __init__(self) -> None:
         self._num_bytes = self._reported_bytes = 0
         self._credit_s = 0.0
+        self._record_bytes: deque[int] = deque()
 
     def received(self, num_bytes: int) -> None:
         """Counts a chunk."""
         self._num_bytes += num_bytes
         self._credit_s += num_bytes / _SLOWEST_DISK_BYTES_PER_S
 
+    def completed(self) -> None:
+        """Notes that a record has arrived whole."""
+        self._record_bytes.append(self._num_bytes - sum(self._record_bytes))
+
     def acknowledged(self) -> None:
-        """Starts again for the next record."""
-        self._num_bytes = self._reported_bytes = 0
-        self._credit_s = 0.0
+        """Stops counting the oldest record. Later ones may have arrived while it was persisted."""
+        self._num_bytes -= self._record_bytes.popleft()
+        self._reported_bytes = 0
+        self._credit_s = self._num_bytes / _SLOWEST_DISK_BYTES_PER_S
 
     async def run(self, report: Callable[[int], Awaitable[None]], timeout_s: float) -> None:
         """Reports the count several times per timeout while there is progress, until cancelled."""

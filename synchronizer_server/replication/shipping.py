@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import dataclasses
+import logging
 from collections.abc import AsyncGenerator, Callable
 from functools import partial
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, TypeVar
 
+from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.fault_points import FaultPoint, reach
 from decoupled_diloco.outer import FragmentState
 from decoupled_diloco.rpc.claims import Claim
@@ -24,6 +26,10 @@ from synchronizer_server.replication.messages import (
 )
 from synchronizer_server.replication.outbox import Shipment
 from synchronizer_server.runner import Runner
+
+logger = logging.getLogger(__name__)
+
+T = TypeVar("T")
 
 _STATE_BYTES_PER_ELEMENT: Final = 12
 
@@ -44,6 +50,8 @@ class Shipper:
         claim: the leader's claim.
         runner: encodes tensors.
         newest: returns the newest record with the states of all fragments.
+        damaged: the fragments whose files could not be read in this term, shared by all streams.
+            They are sent from memory.
         protocol: version of the protocol that is spoken with the standby.
         applies_log: whether it takes log entries. A standby of release 0.1.0 needs whole states
             instead, and records with SHA-256 digests.
@@ -54,6 +62,7 @@ class Shipper:
         claim: Claim,
         runner: Runner,
         newest: Callable[[], Persisted],
+        damaged: set[int],
         *,
         protocol: int,
         applies_log: bool,
@@ -61,16 +70,23 @@ class Shipper:
         self._claim = claim
         self._runner = runner
         self._newest = newest
+        self._damaged = damaged
         self._protocol = protocol
         self._applies_log = applies_log
         self._translated: dict[int, Version] = {}
 
     def messages(self, shipment: Shipment) -> Messages:
-        """Yields a record and its tensors. Call it in the turn in which the shipment was taken."""
-        if self._applies_log:
-            return self._with_log(shipment)
+        """Yields a record and its tensors. Call it in the turn in which the shipment was taken.
+
+        Raises:
+            DilocoError: UNAVAILABLE if a file cannot be read. The next stream does without it.
+        """
         states = shipment.states if shipment.held is None else self._newest().fragments
-        return self._with_states(shipment, dict(states))
+        if not self._applies_log:
+            return self._with_states(shipment, dict(states))
+        if shipment.held is not None:
+            states = {p: states[p] for p in self._damaged.intersection(shipment.fragments)}
+        return self._with_log(dataclasses.replace(shipment, states=states))
 
     async def _with_log(self, shipment: Shipment) -> Messages:
         """Sends the shortest form of each fragment, and holds only one of them at a time."""
@@ -80,16 +96,30 @@ class Shipper:
         reach(FaultPoint.MID_REPLICATE)
         for fragment, plan in zip(shipment.fragments, plans, strict=True):
             for job in await self._jobs(shipment, fragment, plan):
-                for message in (await self._runner.submit(job)).messages():
+                for message in (await self._read(fragment, job)).messages():
                     yield message
+
+    async def _read(self, fragment: int, job: Callable[[], T]) -> T:
+        """Runs a job that may read the files of a fragment."""
+        try:
+            return await self._runner.submit(job)
+        except DilocoError as error:
+            self._damaged.add(fragment)
+            logger.error("fragment %d is sent to standbys from memory: %s", fragment, error)
+            # The store's own error would tell the standby to repair a store that is intact.
+            raise DilocoError(
+                Reason.UNAVAILABLE,
+                f"the leader cannot read the files of fragment {fragment}; it is sent again",
+            ) from error
 
     async def _plan(self, shipment: Shipment, fragment: int) -> _Plan:
         if fragment in shipment.entries:
             return _Plan(entries=(shipment.entries[fragment],))
-        if (held := (shipment.held or {}).get(fragment)) is not None:
+        held = (shipment.held or {}).get(fragment)
+        if held is not None and fragment not in self._damaged:
             most = _STATE_BYTES_PER_ELEMENT * len(self._newest().fragments[fragment].published)
             find = partial(shipment.cut.entries_since, fragment, held, most)
-            if entries := await self._runner.submit(find):
+            if entries := await self._read(fragment, find):
                 return _Plan(entries=entries)
         state = self._in_memory(shipment, fragment)
         return _Plan(names=TENSOR_NAMES if state is None else tuple(state.essential()))
@@ -111,7 +141,7 @@ class Shipper:
             return [partial(encode, entry) for entry in plan.entries]
         state = self._in_memory(shipment, fragment)
         if state is None:  # it has been merged again since the shipment began
-            state = await self._runner.submit(partial(shipment.cut.state, fragment))
+            state = await self._read(fragment, partial(shipment.cut.state, fragment))
         vectors, is_fresh = state.named(), plan.names != TENSOR_NAMES
         return [
             partial(encode_tensor, fragment, name, vectors[name], self._protocol, is_fresh=is_fresh)
@@ -120,7 +150,8 @@ class Shipper:
 
     async def _with_states(self, shipment: Shipment, states: dict[int, FragmentState]) -> Messages:
         record = shipment.cut.record
-        for fragment, state in states.items():
+        for fragment in list(states):
+            state = states[fragment] if fragment in shipment.fragments else states.pop(fragment)
             digest = await self._runner.submit(partial(state.digest, DigestKind.SHA256))
             version = record.versions[fragment]
             self._translated[fragment] = dataclasses.replace(version, digest=digest)

@@ -18,6 +18,7 @@ from decoupled_diloco.rpc.wire import malformed
 from decoupled_diloco.storage.fragment_files import LogEntry
 from decoupled_diloco.v1 import replication_pb2 as pb
 from decoupled_diloco.v1 import types_pb2
+from decoupled_diloco.values.versions import Version
 from synchronizer_server.core.records import RoundRecord
 from synchronizer_server.replication.messages import GRADIENT, TENSOR_NAMES
 from synchronizer_server.replication.warm_states import WarmStates
@@ -69,6 +70,11 @@ class RecordStager:
         self._vectors: dict[str, Floats] = {}
         self._header: pb.ReplicateTensor | None = None
         self._stager: Stager | None = None
+        self._is_closed = False
+
+    def close(self) -> None:
+        """Ends the stream. A `decode` that still runs in its thread then replaces no state."""
+        self._is_closed = True
 
     @property
     def idle(self) -> bool:
@@ -186,7 +192,7 @@ class RecordStager:
 
         Raises:
             DilocoError: CORRUPT, NON_FINITE, or DIGEST_MISMATCH where a published copy is not the
-                one of the record; as `WarmStates.get`.
+                one of the record, or a log entry cannot be applied.
         """
         assert self._stager is not None, "complete"
         assert self._header is not None, "complete"
@@ -204,10 +210,12 @@ class RecordStager:
         fragment, entry = header.fragment, _entry_of(header, payload)
         try:
             state = entry.apply(self._states.get(fragment, entry.base))
-        except ValueError as error:
-            raise _mismatch(fragment, str(error)) from error
+        except (ValueError, DilocoError) as error:
+            self._states.distrust(fragment)
+            why = error.message if isinstance(error, DilocoError) else str(error)
+            raise _mismatch(fragment, why) from error
         is_first, self._current = self._current is None, fragment
-        self._states.put(fragment, entry.result, state)
+        self._keep(fragment, entry.result, state)
         if entry.result == self._record.versions[fragment]:
             self._fragments[fragment], self._current = state, None
             if is_first:
@@ -232,8 +240,12 @@ class RecordStager:
         version = self._record.versions[fragment]
         if not state.is_version(version):
             raise _mismatch(fragment, f"its published copy is not version {version}")
-        self._states.put(fragment, version, state)
+        self._keep(fragment, version, state)
         self._fragments[fragment], self._current, self._vectors = state, None, {}
+
+    def _keep(self, fragment: int, version: Version, state: FragmentState) -> None:
+        if not self._is_closed:
+            self._states.put(fragment, version, state)
 
     def _complete(self) -> Transfer | None:
         if self._record is None or self._num_due > 0:

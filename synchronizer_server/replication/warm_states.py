@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 
 from decoupled_diloco.outer import FragmentState
 from decoupled_diloco.values.versions import Version
@@ -16,15 +16,32 @@ class WarmStates:
 
     Args:
         read: rebuilds a version of a fragment from the store.
+
+    Attributes:
+        unusable: fragments to which a log entry could not be applied. The leader is asked for
+            their whole states, since the same entry would fail again.
     """
 
     def __init__(self, read: Callable[[int, Version], FragmentState]) -> None:
         self._read = read
         self._states: dict[int, tuple[Version, FragmentState]] = {}
+        self.unusable: set[int] = set()
 
     def put(self, fragment: int, version: Version, state: FragmentState) -> None:
         """Replaces the state of a fragment."""
         self._states[fragment] = (version, state)
+
+    def distrust(self, fragment: int) -> None:
+        """Drops the state of a fragment, and marks the fragment as `unusable`."""
+        self._states.pop(fragment, None)
+        self.unusable.add(fragment)
+
+    def take_all(self, versions: Sequence[Version]) -> dict[int, FragmentState]:
+        """Returns one version of every fragment, as `get` does, and keeps no state."""
+        try:
+            return {fragment: self.get(fragment, x) for fragment, x in enumerate(versions)}
+        finally:
+            self._states.clear()
 
     def get(self, fragment: int, version: Version) -> FragmentState:
         """Returns a version of a fragment. Raises as `RoundStore.state_at` if it is not here."""

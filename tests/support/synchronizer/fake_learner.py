@@ -115,12 +115,14 @@ class Fleet:
         self._runners = [
             self.tensors_runner or ThreadRunner("tensors"),
             self.store_runner or ThreadRunner("store"),
+            ThreadRunner("digests"),
         ]
         resources = Resources(
             store=self.store,
             membership=self.membership,
             tensors_runner=self._runners[0],
             store_runner=self._runners[1],
+            digest_runner=self._runners[2],
             clock=time.monotonic,
             journal_path=self.journal,
             on_event=self.on_event,

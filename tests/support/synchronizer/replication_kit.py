@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import copy
 import dataclasses
 from collections.abc import AsyncIterator, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
@@ -11,33 +12,38 @@ from typing import Any
 
 import grpc
 import grpc.aio
-import torch
+import numpy as np
 
+from decoupled_diloco.codecs import get_codec, payload_digest
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.layout import Layout, Strategy, TensorSpec, build_layout
+from decoupled_diloco.outer import FragmentState, OuterSettings, OuterStep
 from decoupled_diloco.rpc.channel import add_port, open_channel, server_options
 from decoupled_diloco.rpc.claims import Claim, claim_from
 from decoupled_diloco.settings import RunSettings
+from decoupled_diloco.storage.fragment_files import LogEntry, checksum_of
 from decoupled_diloco.v1 import replication_pb2 as pb
 from decoupled_diloco.v1 import replication_pb2_grpc as rpc
 from decoupled_diloco.values.versions import Version
 from synchronizer_server.core.records import RoundRecord
 from synchronizer_server.election.authentication import Handshake, new_nonce
-from synchronizer_server.fragments.commits import layout_description
-from decoupled_diloco.outer import FragmentState
+from synchronizer_server.fragments.commits import Persisted, layout_description
 from synchronizer_server.replication.follower import Follower
 from synchronizer_server.replication.leader import ReplicationLeader
 from synchronizer_server.replication.messages import (
-    Transfer,
+    EncodedTensor,
     challenge_message,
+    encode_entry,
     encode_tensor,
     record_message,
     run_message,
 )
+from synchronizer_server.replication.staging import Transfer
 from synchronizer_server.rpc.refusals import Refusals
 from synchronizer_server.runner import ThreadRunner
 from synchronizer_server.service.replicate import ReplicationService
 from synchronizer_server.store import MemoryStore, RoundStore
+from synchronizer_server.store.memory import MemoryFiles
 from tests.support.synchronizer.fake_learner import make_settings, until
 
 KEY = b"a key that only synchronizers hold"
@@ -65,24 +71,31 @@ def believes(claim: Claim) -> bool:
 
 
 def drawn_state(fragment: int, term: int, global_step: int) -> FragmentState:
-    """Random tensors with a denormal and a negative zero, fixed by the arguments."""
-    seed = fragment + 100 * global_step + 100_000 * term
-    generator = torch.Generator().manual_seed(seed)
-    drawn = torch.randn(3, LAYOUT.fragments[fragment].num_elements, generator=generator)
-    drawn[:, 0] = torch.tensor([2.0**-149, -0.0, 3.4e38])
+    """Random vectors with a denormal, a negative zero and a huge value, fixed by the arguments."""
+    generator = np.random.default_rng([fragment, term, global_step])
+    drawn = generator.standard_normal((3, LAYOUT.fragments[fragment].num_elements), np.float32)
+    drawn[:, 0] = [2.0**-149, -0.0, 1e38]
     return FragmentState(published=drawn[0], residual=drawn[1], momentum=drawn[2])
 
 
 class Lineage:
     """The state that a leader has committed.
 
+    Args:
+        term: the term of the seed.
+        is_fresh: whether the seed has zero residual and momentum, as a real one does.
+        options: arguments of its `MemoryStore`.
+
     Attributes:
         record: the newest record.
         states: its fragments.
+        files: the files of its store.
     """
 
-    def __init__(self, term: int = 1) -> None:
+    def __init__(self, term: int = 1, *, is_fresh: bool = False, **options: Any) -> None:
         self.states = {p: drawn_state(p, term, 0) for p in range(LAYOUT.num_fragments)}
+        if is_fresh:
+            self.states = {p: FragmentState.seeded(x.published) for p, x in self.states.items()}
         self.record = RoundRecord(
             run_id=SETTINGS.run_id, group=0, term=term, global_step=0, fragment=None,
             versions=tuple(Version(term, 0, s.digest()) for s in self.states.values()),
@@ -90,37 +103,59 @@ class Lineage:
             quorum=1, leases=(), num_tokens_merged=0, tokens_merged_by_learner={},
             layout_fingerprint=LAYOUT.fingerprint,
         )  # fmt: skip
+        self._open_store(**options)
+
+    def _open_store(self, **options: Any) -> None:
+        self.files = MemoryFiles()
+        self._store = store_with(self, MemoryStore(self.files, **options))
 
     def fork(self) -> Lineage:
-        other = Lineage.__new__(Lineage)
-        other.record, other.states = self.record, dict(self.states)
+        other = copy.copy(self)
+        other.states = dict(self.states)
+        other._open_store()
         return other
 
-    def round(self) -> Transfer:
-        """One more round."""
-        step = self.record.global_step + 1
-        fragment = step % LAYOUT.num_fragments
-        state = drawn_state(fragment, self.record.term, step)
-        versions = list(self.record.versions)
-        versions[fragment] = Version(self.record.term, step, state.digest())
-        self.states = self.states | {fragment: state}
-        self.record = dataclasses.replace(
-            self.record, global_step=step, fragment=fragment, versions=tuple(versions)
-        )
-        return Transfer(record=self.record, fragments={fragment: state})
+    def round(self, num_rounds: int = 1) -> Persisted:
+        """Takes more outer steps, and returns the last."""
+        for _ in range(num_rounds):
+            term, step = self.record.term, self.record.global_step + 1
+            fragment = step % LAYOUT.num_fragments
+            gradient, codec = drawn_state(fragment, term, step).published, get_codec("bf16")
+            outer = OuterStep(
+                gradient=codec.encode(gradient), gradient_codec=codec, update_codec=codec,
+                optimizer=OuterSettings(learning_rate=0.5, momentum=0.5, nesterov=True),
+            )  # fmt: skip
+            state, _, is_taken = outer.apply(self.states[fragment])
+            assert is_taken
+            versions = list(self.record.versions)
+            base, versions[fragment] = versions[fragment], Version(term, step, state.digest())
+            checksum = checksum_of([outer.gradient])
+            entry = LogEntry(base=base, result=versions[fragment], step=outer, checksum=checksum)
+            self.states = self.states | {fragment: state}
+            self.record = dataclasses.replace(
+                self.record, global_step=step, fragment=fragment, versions=tuple(versions)
+            )
+            persisted = self._persist({fragment: state}, {fragment: entry})
+        return persisted
 
-    def take_over(self, term: int) -> Transfer:
+    def _persist(self, fragments: Fragments, entries: Mapping[int, LogEntry]) -> Persisted:
+        self._store.install(self.record, fragments, entries)
+        return Persisted(cut=self._store.cut(), fragments=fragments, entries=entries)
+
+    def take_over(self, term: int) -> Persisted:
         """Continues under another term."""
         self.record = dataclasses.replace(self.record, term=term, fragment=None)
-        return self.whole()
+        return self._persist(dict(self.states), {})
 
-    def whole(self) -> Transfer:
-        return Transfer(record=self.record, fragments=dict(self.states))
+    def whole(self) -> Persisted:
+        cut = dataclasses.replace(self._store.cut(), record=self.record)
+        is_same = cut.record == self._store.cut().record
+        return Persisted(cut=self._store.cut() if is_same else cut, fragments=dict(self.states))
 
 
 def bits(fragments: Mapping[int, FragmentState]) -> dict[int, dict[str, bytes]]:
     return {
-        p: {name: tensor.numpy().tobytes() for name, tensor in state.named().items()}
+        p: {name: vector.tobytes() for name, vector in state.named().items()}
         for p, state in fragments.items()
     }
 
@@ -143,13 +178,27 @@ def store_with(lineage: Lineage, store: RoundStore | None = None) -> RoundStore:
 
 
 def messages_of(
-    claim: Claim, transfer: Transfer, codec: str = "fp32"
+    claim: Claim, transfer: Transfer | Persisted, codec: str = "fp32"
 ) -> Iterator[pb.ReplicateResponse]:
-    """Everything that is sent for a record."""
-    yield record_message(claim, transfer)
+    """A record with whole states, as a leader of release 0.1.0 sends it."""
+    yield record_message(claim, transfer.record, 3 * len(transfer.fragments))
     for fragment, state in sorted(transfer.fragments.items()):
-        for name, tensor in state.named().items():
-            yield from encode_tensor(fragment, name, tensor, codec).messages()
+        for name, vector in state.named().items():
+            header, payload = (
+                encode_tensor(fragment, name, vector).header,
+                get_codec(codec).encode(vector),
+            )
+            encoding = header.tensor.encoding
+            encoding.codec, encoding.payload_bytes = codec, len(payload)
+            encoding.digest = payload_digest(payload)
+            yield from EncodedTensor(header=header, payload=payload).messages()
+
+
+def logged_messages(persisted: Persisted) -> list[pb.ReplicateResponse]:
+    """A round of term 1 as its log entry."""
+    ((fragment, entry),) = persisted.entries.items()
+    record = record_message(claim_of(1), persisted.record, 1, is_compact=True)
+    return [record, *encode_entry(fragment, entry).messages()]
 
 
 def stream_of(lineage: Lineage, term: int = 1) -> list[pb.ReplicateResponse]:
@@ -166,16 +215,21 @@ class Heard:
     Attributes:
         log: ("connected" | "acked" | "lost", standby id, ...).
         claims: the claims in the hellos.
+        progress: the byte counts of progress reports.
     """
 
     log: list[tuple[object, ...]] = field(default_factory=list)
     claims: list[Claim] = field(default_factory=list)
+    progress: list[int] = field(default_factory=list)
 
     def connected(self, standby_id: str) -> None:
         self.log.append(("connected", standby_id))
 
     def acked(self, standby_id: str, term: int, global_step: int) -> None:
         self.log.append(("acked", standby_id, term, global_step))
+
+    def progressed(self, standby_id: str, received_bytes: int) -> None:
+        self.progress.append(received_bytes)
 
     def lost(self, standby_id: str) -> None:
         self.log.append(("lost", standby_id))
@@ -215,9 +269,9 @@ class Led:
         )
         return self.leader
 
-    def send(self, transfer: Transfer) -> None:
+    def send(self, persisted: Persisted) -> None:
         assert self.leader is not None
-        self.leader.send(transfer.record, transfer.fragments)
+        self.leader.send(persisted)
 
 
 @contextlib.asynccontextmanager
@@ -300,7 +354,8 @@ class Scripted(rpc.ReplicationServiceServicer):
             request = await anext(request_iterator, None)
             if request is None:
                 return
-            self.acks.append((request.ack.term, request.ack.global_step))
+            if request.HasField("ack"):
+                self.acks.append((request.ack.term, request.ack.global_step))
 
 
 class Standby:

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import gc
 import threading
 import time
+import weakref
 from collections.abc import AsyncIterator
 from pathlib import Path
 
@@ -11,11 +13,15 @@ import pytest
 import pytest_asyncio
 
 from decoupled_diloco.errors import DilocoError, Reason
+from decoupled_diloco.rpc.claims import Claim
 from synchronizer_server.membership import MemoryLease
 from synchronizer_server.runner import ThreadRunner
 from synchronizer_server.store.memory import MemoryStore
-from tests.support.synchronizer.fake_learner import until
-from tests.support.synchronizer.node_kit import LeaseStoreFixture, running_nodes
+from tests.support.synchronizer.fake_learner import make_settings, until
+from tests.support.synchronizer.node_kit import KEY, LeaseStoreFixture, running_nodes
+from tests.support.synchronizer.replication_kit import Lineage, bits, store_with
+
+RUN = make_settings(num_fragments=3, lease_timeout_s=0.4, replication="one")
 
 
 class FullDisk(MemoryStore):
@@ -130,31 +136,66 @@ async def test_a_leader_waiting_for_redis_stops_at_once(
     assert lease_store.server.lease is None, "another one need not wait until it has run out"
 
 
-async def test_a_leader_keeps_its_lease_while_it_loads_a_large_store(
+async def test_a_leader_keeps_its_lease_while_a_slow_store_begins_the_term(
     lease_store: LeaseStoreFixture,
 ) -> None:
-    is_loading, is_loaded = threading.Event(), threading.Event()
+    is_beginning, may_begin = threading.Event(), threading.Event()
 
-    class LargeStore(MemoryStore):
-        def load(self):
-            if lease_store.server.lease is not None:
-                is_loading.set()
-                is_loaded.wait(30)
-            return super().load()
+    class SlowStore(MemoryStore):
+        def begin_term(self, *args):
+            is_beginning.set()
+            may_begin.wait(30)
+            super().begin_term(*args)
 
-    loading, _ = lease_store.process("loading", store=LargeStore())
+    slow, _ = lease_store.process("slow", store=SlowStore())
     other, _ = lease_store.process("other")
     runner = ThreadRunner("store")
-    object.__setattr__(loading.node._resources, "store_runner", runner)
-    lease_store.names(loading, other)
-    lease_store.start(loading)
+    object.__setattr__(slow.node._resources, "store_runner", runner)
+    lease_store.names(slow, other)
+    lease_store.start(slow)
     try:
-        await until(is_loading.is_set)
+        await until(is_beginning.is_set)
         term, three_leases_later = lease_store.server.term, time.monotonic() + 1.2
         lease_store.start(other)
-        await until(lambda: loading.leadership.core.held_until > three_leases_later)
+        await until(lambda: slow.leadership.core.held_until > three_leases_later)
     finally:
-        is_loaded.set()
-    await until(lambda: loading.leads)
+        may_begin.set()
+    await until(lambda: slow.leads)
     assert lease_store.server.term == term
     assert not other.leads
+
+
+async def test_a_term_that_failed_after_the_hand_over_begins_again_from_the_store(
+    lease_store: LeaseStoreFixture,
+) -> None:
+    store, lineage = FullDisk(), Lineage()
+    lineage.round(2)
+    alone, _ = lease_store.process("alone", store=store_with(lineage, store), run=RUN)
+    lease_store.names(alone)
+    lease_store.start(alone)
+    await until(lambda: lease_store.server.term > 4 and lease_store.server.lease is None)
+    store.full = False
+    await until(lambda: alone.leads)
+    updates = alone.node.engine().updates
+    assert bits({p: updates.state(p) for p in lineage.states}) == bits(lineage.states)
+
+
+async def test_a_deposed_leader_frees_its_model_before_it_loads_the_store(
+    lease_store: LeaseStoreFixture,
+) -> None:
+    models, is_freed = [], []
+
+    class Watched(MemoryStore):
+        def load(self):
+            is_freed.extend(model() is None for model in models)
+            return super().load()
+
+    alone, _ = lease_store.process("alone", store=store_with(Lineage(), Watched()), run=RUN)
+    object.__setattr__(alone.node._resources, "collect_garbage", lambda: models and gc.collect())
+    lease_store.names(alone)
+    lease_store.start(alone)
+    await until(lambda: alone.leads)
+    models.append(weakref.ref(alone.node.engine().updates.state(0)))
+    alone.leadership.on_claim(Claim(run_id=RUN.run_id, term=99, leader_id="other").signed_with(KEY))
+    await until(lambda: is_freed)
+    assert is_freed[0]

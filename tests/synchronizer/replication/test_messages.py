@@ -13,15 +13,17 @@ from hypothesis import strategies as st
 from decoupled_diloco.codecs import CHUNK_BYTES, payload_digest
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.protocol import ours
+from decoupled_diloco.storage.store_format import LOG_FORMAT, seal
 from decoupled_diloco.v1 import replication_pb2 as pb
 from decoupled_diloco.v1 import types_pb2
+from decoupled_diloco.values.versions import Version
 from synchronizer_server.replication.messages import (
-    RecordStager,
-    Transfer,
     check_settings,
     description_from,
     run_message,
 )
+from synchronizer_server.replication.staging import RecordStager, Transfer
+from synchronizer_server.replication.warm_states import WarmStates
 from tests.support.synchronizer.fake_learner import make_settings
 from tests.support.synchronizer.replication_kit import (
     DESCRIPTION,
@@ -30,6 +32,8 @@ from tests.support.synchronizer.replication_kit import (
     Lineage,
     bits,
     claim_of,
+    drawn_state,
+    logged_messages,
     messages_of,
 )
 
@@ -37,8 +41,9 @@ Messages = list[pb.ReplicateResponse]
 
 
 def stage(messages: Iterable[pb.ReplicateResponse]) -> list[Transfer]:
-    """Assembles messages as a standby does."""
-    stager = RecordStager(LAYOUT, claim_of(1))
+    """Assembles messages as a standby does whose store holds the seed."""
+    states = WarmStates(lambda fragment, _: drawn_state(fragment, 1, 0))
+    stager = RecordStager(LAYOUT, claim_of(1), states)
     found: list[Transfer | None] = []
     for message in messages:
         match message.WhichOneof("kind"):
@@ -251,6 +256,62 @@ def test_a_tensor_of_many_chunks_comes_whole_or_not_at_all(
     change(messages)
     with pytest.raises(DilocoError) as caught:
         stage(messages)
+    assert caught.value.reason is reason
+
+
+def set_entry(**values: object) -> Callable[[Messages], None]:
+    """Changes the entry of `Lineage.round`, and seals its header again."""
+
+    def change(messages: Messages) -> None:
+        entry = dataclasses.replace(Lineage().round().entries[1], **values)
+        messages[1].tensor.entry_header = entry.header()
+
+    return change
+
+
+def other_optimizer(messages: Messages) -> None:
+    step = Lineage().round().entries[1].step
+    optimizer = dataclasses.replace(step.optimizer, learning_rate=0.25)
+    set_entry(step=dataclasses.replace(step, optimizer=optimizer))(messages)
+
+
+def broken_seal(messages: Messages) -> None:
+    tensor = messages[1].tensor
+    assert b"0.5" in tensor.entry_header
+    tensor.entry_header = tensor.entry_header.replace(b"0.5", b"0.4")
+
+
+BAD_ENTRIES: list[tuple[Callable[[Messages], None], Reason]] = [
+    (set_tensor(entry_header=b""), Reason.MALFORMED),
+    (set_tensor(entry_header=b"[]\n"), Reason.MALFORMED),
+    (set_tensor(entry_header=b"\xff" * 100), Reason.MALFORMED),
+    (set_tensor(entry_header=seal({"format": LOG_FORMAT})), Reason.MALFORMED),
+    (broken_seal, Reason.MALFORMED),
+    (set_entry(checksum="0" * 32), Reason.MALFORMED),
+    (set_tensor(is_fresh=True), Reason.MALFORMED),
+    (set_tensor(fragment=3), Reason.UNKNOWN_FRAGMENT),
+    (set_record(is_compact=False, num_tensors=3), Reason.MALFORMED),
+    (set_record(num_tensors=2**31), Reason.MALFORMED),
+    (set_record(num_tensors=2), Reason.TRUNCATED),
+    (set_encoding(payload_bytes=2**40), Reason.OVERSIZED),
+    (set_encoding(payload_bytes=1), Reason.MALFORMED),
+    (flipped_bit, Reason.CORRUPT),
+    (other_optimizer, Reason.DIGEST_MISMATCH),
+    (set_entry(result=Version(1, 1, bytes(32))), Reason.DIGEST_MISMATCH),
+]
+
+
+@pytest.mark.parametrize(("change", "reason"), BAD_ENTRIES)
+def test_invalid_log_entries_are_refused(
+    change: Callable[[Messages], None], reason: Reason
+) -> None:
+    persisted = Lineage().round()
+    messages = logged_messages(persisted)
+    (transfer,) = stage(messages)
+    assert bits(transfer.fragments) == bits(persisted.fragments)
+    change(messages)
+    with pytest.raises(DilocoError) as caught:
+        stage([*messages, *small()])
     assert caught.value.reason is reason
 
 

@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.v1 import replication_pb2 as pb
 from synchronizer_server.core.records import RoundRecord
-from synchronizer_server.replication.messages import Transfer
+from synchronizer_server.fragments.commits import Persisted
 from synchronizer_server.replication.outbox import MAX_RECORDS, Outbox
 from synchronizer_server.store import MemoryStore, RoundStore
 from tests.support.synchronizer.replication_kit import (
@@ -55,15 +55,16 @@ class Pair:
         self.unacked = []
         loaded = self.store.load()
         versions = loaded[0].versions if loaded is not None else ()
-        return Outbox("standby-1", dict(enumerate(versions)), behind=True)
+        return Outbox("standby-1", dict(enumerate(versions)), behind=True, applies_log=True)
 
     def send(self, *, whole: bool = True) -> bool:
-        transfer = self.outbox.take(self.lineage.whole())
+        transfer = self.outbox.take(self.lineage.whole().cut)
         if transfer is None:
             return False
         if whole:
-            self.store.install(transfer.record, transfer.fragments)
-        self.unacked.append(transfer.record)
+            states = {p: transfer.cut.state(p) for p in transfer.fragments}
+            self.store.install(transfer.cut.record, states, transfer.entries)
+        self.unacked.append(transfer.cut.record)
         assert len(self.unacked) <= MAX_RECORDS
         return True
 
@@ -107,26 +108,30 @@ def test_lagging_standby_gets_only_the_changed_fragments() -> None:
     lineage = Lineage()
     held = dict(enumerate(lineage.record.versions))
     lineage.round()
-    outbox = Outbox("standby-1", held, behind=True)
-    transfer = outbox.take(lineage.whole())
+    outbox = Outbox("standby-1", held, behind=True, applies_log=True)
+    transfer = outbox.take(lineage.whole().cut)
     assert transfer is not None
-    assert transfer.record == lineage.record
+    assert transfer.cut.record == lineage.record
     assert set(transfer.fragments) == {lineage.record.fragment}
 
 
 def test_standby_with_every_fragment_still_gets_the_newest_record() -> None:
     """The record may start a term that the standby has not seen, so its acknowledgement counts."""
     lineage = Lineage()
-    outbox = Outbox("standby-1", dict(enumerate(lineage.record.versions)), behind=True)
+    outbox = Outbox(
+        "standby-1", dict(enumerate(lineage.record.versions)), behind=True, applies_log=True
+    )
     lineage.take_over(2)
-    transfer = outbox.take(lineage.whole())
+    transfer = outbox.take(lineage.whole().cut)
     assert transfer is not None
-    assert (transfer.record, dict(transfer.fragments)) == (lineage.record, {})
+    assert (transfer.cut.record, transfer.fragments) == (lineage.record, ())
 
 
-def offered(num_rounds: int) -> tuple[Outbox, Lineage, list[Transfer]]:
+def offered(num_rounds: int) -> tuple[Outbox, Lineage, list[Persisted]]:
     lineage = Lineage()
-    outbox = Outbox("standby-1", dict(enumerate(lineage.record.versions)), behind=False)
+    outbox = Outbox(
+        "standby-1", dict(enumerate(lineage.record.versions)), behind=False, applies_log=True
+    )
     made = [lineage.round() for _ in range(num_rounds)]
     for transfer in made:
         outbox.offer(transfer)
@@ -135,36 +140,47 @@ def offered(num_rounds: int) -> tuple[Outbox, Lineage, list[Transfer]]:
 
 def test_records_that_fit_are_sent_in_order() -> None:
     outbox, lineage, made = offered(MAX_RECORDS)
-    assert [outbox.take(lineage.whole()) for _ in made] == made
+    assert [outbox.take(lineage.whole().cut).cut for _ in made] == [x.cut for x in made]
 
 
 def test_lagging_standby_gets_one_cut_instead_of_the_records() -> None:
     outbox, lineage, _ = offered(3 * MAX_RECORDS)
-    transfer = outbox.take(lineage.whole())
+    transfer = outbox.take(lineage.whole().cut)
     assert transfer is not None
-    assert transfer.record == lineage.record
+    assert transfer.cut.record == lineage.record
     assert set(transfer.fragments) == set(range(LAYOUT.num_fragments))
-    assert outbox.take(lineage.whole()) is None
+    assert outbox.take(lineage.whole().cut) is None
     following = lineage.round()
     outbox.offer(following)
-    assert outbox.take(lineage.whole()) == following
+    assert outbox.take(lineage.whole().cut).entries == following.entries
+
+
+def test_second_catch_up_waits_until_the_first_is_acknowledged() -> None:
+    """The standby would hold a copy of the model for each of them."""
+    outbox, lineage, _ = offered(MAX_RECORDS + 1)
+    first = outbox.take(lineage.whole().cut)
+    for _ in range(MAX_RECORDS + 1):
+        outbox.offer(lineage.round())
+    assert outbox.take(lineage.whole().cut) is None
+    outbox.acked(ack_of(first.cut.record))
+    assert outbox.take(lineage.whole().cut).cut.record == lineage.record
 
 
 def test_nothing_is_sent_while_too_much_is_not_acknowledged() -> None:
     outbox, lineage, made = offered(MAX_RECORDS)
     for _ in made:
-        outbox.take(lineage.whole())
+        outbox.take(lineage.whole().cut)
     outbox.offer(lineage.round())
-    assert outbox.take(lineage.whole()) is None
+    assert outbox.take(lineage.whole().cut) is None
     outbox.acked(ack_of(made[0].record))
-    assert outbox.take(lineage.whole()) is not None
+    assert outbox.take(lineage.whole().cut) is not None
 
 
 @pytest.mark.parametrize("which", [1, 2, None])
 def test_acknowledgements_come_in_order_and_for_what_was_sent(which: int | None) -> None:
     outbox, lineage, made = offered(2)
-    outbox.take(lineage.whole())
-    outbox.take(lineage.whole())
+    outbox.take(lineage.whole().cut)
+    outbox.take(lineage.whole().cut)
     if which is None:
         outbox.acked(ack_of(made[0].record))
         outbox.acked(ack_of(made[1].record))

@@ -3,14 +3,11 @@
 from __future__ import annotations
 
 import threading
-from collections.abc import Mapping
 from pathlib import Path
 
 import pytest
 
 from decoupled_diloco.errors import DilocoError, Reason
-from synchronizer_server.core.records import RoundRecord
-from decoupled_diloco.outer import FragmentState
 from synchronizer_server.replication.outbox import MAX_RECORDS
 from synchronizer_server.store import DiskStore, MemoryStore, RoundStore
 from tests.support.synchronizer.fake_learner import until
@@ -181,12 +178,12 @@ class HeldStore(MemoryStore):
         self.error: DilocoError | None = None
         self.num_asked = 0
 
-    def install(self, record: RoundRecord, fragments: Mapping[int, FragmentState]) -> None:
+    def install(self, *args) -> None:
         self.num_asked += 1
         self.barrier.wait(60)
         if self.error is not None:
             raise self.error
-        super().install(record, fragments)
+        super().install(*args)
 
 
 async def test_nothing_is_acknowledged_before_it_is_persisted() -> None:

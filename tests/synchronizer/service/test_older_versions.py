@@ -1,0 +1,93 @@
+"""Retained updates, and the older versions that rebasing and rollback read from the store."""
+
+from __future__ import annotations
+
+import asyncio
+
+import numpy as np
+import pytest
+
+from decoupled_diloco.errors import Reason
+from decoupled_diloco.rpc.wire import version_to
+from decoupled_diloco.v1 import admin_pb2
+from synchronizer_server.store.memory import MemoryFiles, MemoryStore
+from tests.support.synchronizer.fake_learner import (
+    ACCEPTED,
+    PATIENCE_S,
+    make_settings,
+    refusal,
+    serving,
+    until,
+)
+
+pytestmark = pytest.mark.asyncio
+
+
+async def rounds(fleet, learner, num_rounds):
+    for _ in range(num_rounds):
+        await fleet.committed_is((await learner.turn()).global_step)
+
+
+def roll_back(fleet, fragment):
+    request = admin_pb2.RollBackFragmentRequest(request_id="r", fragment=fragment, reason="bad")
+    return fleet.admin.RollBackFragment(request, timeout=PATIENCE_S)
+
+
+@pytest.mark.parametrize(("codec", "most"), [("fp32", 1), ("bf16", 1), ("int8/16", 3), ("int4/16", 4)])
+async def test_retained_updates_are_smaller_than_their_fragment(codec, most):
+    """The newest update is kept whatever its size, and never more than ``retained_updates``."""
+    settings = make_settings(num_learners=1, codec_down=codec, retained_updates=4)
+    async with serving(settings=settings) as fleet:
+        (a,) = await fleet.seeded("a")
+        await rounds(fleet, a, 24)
+        assert len(fleet.engine.updates._histories[0].chain) == most
+
+
+@pytest.mark.parametrize("age", [1, 2, 4])
+async def test_push_on_an_older_base_is_rebased(age):
+    """With learning rate 1, the only contributor's parameters become the published ones."""
+    settings = make_settings(
+        num_learners=2, codec_up="fp32", codec_down="fp32", retained_updates=4, startup_wait_s=0.0,
+        merge="average",
+    )  # fmt: skip
+    async with serving(settings=settings, store=MemoryStore(checkpoint_every=2)) as fleet:
+        (a,) = await fleet.seeded("a")
+        await rounds(fleet, a, 4)
+        updates = fleet.engine.updates
+        base, older = updates.version(1), updates.published(1)
+        await rounds(fleet, a, 4 * age)
+        a.hang_up()
+        await until(lambda: not a.is_live())
+        b = await fleet.learner("b")
+        await b.step()
+        pull = await b.expect("pull")
+        assert pull.fragment == 1
+        gradient = np.linspace(-1, 1, len(older), dtype=np.float32)
+        assert (await b.push(pull, gradient, base=version_to(base))).outcome == ACCEPTED
+        await fleet.committed_is(pull.global_step)
+        np.testing.assert_allclose(updates.published(1), older - gradient, rtol=0, atol=1e-5)
+
+
+async def test_damaged_store_fails_the_rollback_and_not_the_leader():
+    files = MemoryFiles()
+    async with serving(settings=make_settings(num_learners=1), store=MemoryStore(files)) as fleet:
+        (a,) = await fleet.seeded("a")
+        await rounds(fleet, a, 8)
+        files.contents.update({file: b"" for file in files.contents if file.fragment == 3})
+        assert (await refusal(roll_back(fleet, 3))).reason is Reason.STORE_CORRUPT
+        await rounds(fleet, a, 4)
+
+
+async def test_accepted_rollback_does_not_depend_on_the_store():
+    files = MemoryFiles()
+    async with serving(settings=make_settings(num_learners=1), store=MemoryStore(files)) as fleet:
+        (a,) = await fleet.seeded("a")
+        await rounds(fleet, a, 4)
+        _, expected = fleet.published()[0]
+        await rounds(fleet, a, 4)
+        answer = asyncio.ensure_future(roll_back(fleet, 0))
+        await until(lambda: fleet.engine.core.state.roll_backs)
+        files.contents.update({file: b"" for file in files.contents if file.fragment == 0})
+        await rounds(fleet, a, 3)
+        await answer
+        assert fleet.published()[0][1] == expected
