@@ -566,6 +566,7 @@ class Learner(Batching):
         # A restored learner's own buffers match its local progress, which it keeps.
         self._buffers.begin(buffers if self._saved is None or self.finished else {})
         if self._saved is not None:
+            self._saved.published.clear()  # else they outlive the updates that replace them
             self._wake()
         if self.finished:
             _LOG.warning("the run is complete; to train again, start a new run with an empty store")

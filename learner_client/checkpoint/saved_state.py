@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from dataclasses import dataclass
+import contextlib
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass, replace
 from typing import Final
 
 import torch
@@ -82,18 +83,36 @@ class SavedState:
         if self.trace:
             state["trace"] = torch.tensor(list(self.trace), dtype=torch.uint8, device="cpu")
         for p in sorted(self.published):
+            # Outer gradients are computed against the original, and callers may change the result.
             state[f"published.{p}"] = self.published[p][1].clone()
         return state
 
 
 def saved_state_from(state: Mapping[str, torch.Tensor]) -> SavedState:
-    """Decodes and validates the result of ``SavedState.to_dict``.
+    """Decodes and validates the result of ``SavedState.to_dict``, and copies its tensors.
 
     Raises:
         UsageError: ``CONFIG_INVALID`` if it is not such a state.
     """
+    with _validating():
+        saved, published = _read(state), {}
+        for p, (version, stored) in saved.published.items():
+            vector = stored.detach().to("cpu", copy=True, memory_format=torch.contiguous_format)
+            digest = copy_digest(bytes_of(vector), DigestKind.of(version.digest))
+            published[p] = (replace(version, digest=digest), vector)
+        return replace(saved, published=published)
+
+
+def check_saved_state(state: Mapping[str, torch.Tensor]) -> None:
+    """Raises as `saved_state_from`, without copying or reading the published copies."""
+    with _validating():
+        _read(state)
+
+
+@contextlib.contextmanager
+def _validating() -> Iterator[None]:
     try:
-        return _read(state)
+        yield
     except (KeyError, ValueError, IndexError, RuntimeError, TypeError, AttributeError) as error:
         raise UsageError(
             Reason.CONFIG_INVALID,
@@ -103,6 +122,7 @@ def saved_state_from(state: Mapping[str, torch.Tensor]) -> SavedState:
 
 
 def _read(state: Mapping[str, torch.Tensor]) -> SavedState:
+    """Returns a state that shares the published copies, with digests that give only their kind."""
     if state["format"].tolist() != [_FORMAT]:
         raise ValueError(f"format {state['format'].tolist()}, but this version reads {_FORMAT}")
     totals, *origins = _totals_from(state["counters"])
@@ -115,9 +135,10 @@ def _read(state: Mapping[str, torch.Tensor]) -> SavedState:
         vector = state[f"published.{p}"]
         if vector.dtype != torch.float32 or vector.dim() != 1:
             raise ValueError(f"published.{p} is not an fp32 vector")
-        vector = vector.detach().to("cpu").contiguous().clone()
+        if vector.is_meta or vector.layout != torch.strided:
+            raise ValueError(f"published.{p} has no dense data")
         kind = DigestKind.XXH3 if "xxh3" in state and state["xxh3"][p] else DigestKind.SHA256
-        version = Version(int(term), int(global_step), copy_digest(bytes_of(vector), kind))
+        version = Version(int(term), int(global_step), copy_digest(memoryview(b""), kind))
         published[p] = (version, vector)
     if not len(published) == len(origins) == len(applied):
         raise ValueError("counters and published copies cover different fragments")

@@ -20,7 +20,7 @@ from torch import nn
 
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
 from learner_client.checkpoint.files import storage_errors, write_atomically, write_slices
-from learner_client.checkpoint.saved_state import saved_state_from
+from learner_client.checkpoint.saved_state import check_saved_state
 from learner_client.core.progress import note_progress
 from learner_client.model import safetensors_io
 from learner_client.model.inner_state import InnerState
@@ -99,7 +99,7 @@ class TrainingState:
         targets = _tensors_of(model)
         _check_model(self.model, targets)
         _check_rng(self.rng)
-        saved_state_from(self.learner)
+        check_saved_state(self.learner)
         inner_state.restore(self.inner)
         learner.load_state_dict(self.learner)
         with torch.no_grad():

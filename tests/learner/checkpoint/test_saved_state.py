@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import weakref
+
 import pytest
 import safetensors.torch
 import torch
@@ -124,3 +126,32 @@ def test_misuse_raises_a_usage_error():
         make_learner(service, make_model(), address="127.0.0.1:1")
     with pytest.raises(UsageError, match="inside 'with learner:'"):
         make_learner(service, make_model()).step(num_tokens=1)
+
+
+@pytest.mark.asyncio
+async def test_caller_may_change_a_state_after_saving_or_loading_it():
+    service = ScriptedSynchronizer(make_settings())
+    async with make_learner(service, make_model()) as learner:
+        learner.state_dict()["published.1"].zero_()
+        state = learner.state_dict()
+    assert torch.equal(state["published.1"], service.published[1][1])
+    learner = make_learner(service, make_model())
+    learner.load_state_dict(state)
+    state["published.1"].zero_()
+    async with learner:
+        assert torch.equal(learner.state_dict()["published.1"], service.published[1][1])
+
+
+@pytest.mark.asyncio
+async def test_restored_published_copy_is_freed_once_an_update_replaces_it():
+    service = ScriptedSynchronizer(make_settings())
+    async with make_learner(service, make_model()) as learner:
+        state = learner.state_dict()
+    learner = make_learner(service, make_model())
+    learner.load_state_dict(state)
+    restored = weakref.ref(learner._saved.published[1][1])
+    async with learner:
+        service.publish(1, 1, torch.ones(len(restored())))
+        await until(lambda: learner.status.num_updates == 1)
+        learner.step(num_tokens=1)
+        assert restored() is None
