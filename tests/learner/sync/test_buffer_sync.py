@@ -15,6 +15,7 @@ from torch import nn
 
 from learner_client import Learner, load_published
 from learner_client.model import module_buffers
+from learner_client.model.buffer_payloads import decode_buffers
 from learner_client.published.export import write_export
 from learner_client.published.sources import open_published
 from learner_client.transport.grpc import GrpcTransport
@@ -54,7 +55,7 @@ def train_until(learner: Learner, model: nn.Module, done) -> None:
 
 
 def held(fleet) -> dict:
-    return bits(fleet.engine.buffers.current.decode()[0])
+    return bits(decode_buffers(fleet.engine.buffers.current)[0])
 
 
 def warnings_in(caplog) -> list[str]:

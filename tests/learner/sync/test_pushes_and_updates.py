@@ -84,11 +84,11 @@ async def test_a_push_carries_base_minus_local_in_the_codec_with_its_counters(dt
         for _ in range(3):
             train(model)
             learner.step(num_tokens=7)
-        expected = get_codec(codec).encode(base - local_vector(learner, 1))
+        expected = get_codec(codec).encode((base - local_vector(learner, 1)).numpy())
         service.pull(NAME, 1, 1)
         await until(lambda: service.pushes)
         pushed = service.pushes[0]
-        assert get_codec(codec).encode(pushed.vector) == expected
+        assert get_codec(codec).encode(pushed.vector.numpy()) == expected
         header = pushed.header
         assert (header.num_steps, header.num_tokens, header.local_step) == (3, 21, 3)
         assert header.base.digest == service.published[1][0].digest

@@ -28,7 +28,7 @@ def sha(vector: torch.Tensor) -> bytes:
 
 
 def full(fragment: int, vector: torch.Tensor, codec: str = "fp32"):
-    payload = get_codec(codec).encode(vector)
+    payload = get_codec(codec).encode(vector.numpy())
     header = synchronizer_pb2.UpdateHeader(
         kind=synchronizer_pb2.UPDATE_KIND_FULL,
         fragment=fragment,
@@ -159,8 +159,8 @@ def test_a_delta_is_added_without_modifying_the_held_copy(codec, seed):
     generator = torch.Generator().manual_seed(seed)
     held, delta = torch.randn(9, generator=generator), torch.randn(9, generator=generator)
     kept = held.clone()
-    payload = get_codec(codec).encode(delta)
-    expected = held + get_codec(codec).decode(payload, 9)
+    payload = get_codec(codec).encode(delta.numpy())
+    expected = held + torch.from_numpy(get_codec(codec).decode(payload, 9))
     update = StagedUpdate(
         fragment=0,
         base=Version(1, 1, sha(held)),
@@ -191,7 +191,7 @@ def test_digests_decide(held_version, result, reason):
         result=result or Version(1, 2, sha(held + 1)),
         codec="fp32",
         num_elements=4,
-        payload=memoryview(get_codec("fp32").encode(torch.ones(4))),
+        payload=memoryview(get_codec("fp32").encode(torch.ones(4).numpy())),
     )
     with pytest.raises(DilocoError) as caught:
         apply_update(update, None if version is None else (version, held))

@@ -14,12 +14,13 @@ import grpc
 import grpc.aio
 import numpy as np
 
-from decoupled_diloco.codecs import get_codec, payload_digest
+from decoupled_diloco.codecs import chunk_messages, get_codec, payload_digest
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.layout import Layout, Strategy, TensorSpec, build_layout
 from decoupled_diloco.outer import FragmentState, OuterSettings, OuterStep
 from decoupled_diloco.rpc.channel import add_port, open_channel, server_options
 from decoupled_diloco.rpc.claims import Claim, claim_from
+from decoupled_diloco.rpc.raw_chunks import serialize
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.storage.fragment_files import LogEntry, checksum_of
 from decoupled_diloco.v1 import replication_pb2 as pb
@@ -31,7 +32,6 @@ from synchronizer_server.fragments.commits import Persisted, layout_description
 from synchronizer_server.replication.follower import Follower
 from synchronizer_server.replication.leader import ReplicationLeader
 from synchronizer_server.replication.messages import (
-    EncodedTensor,
     challenge_message,
     encode_entry,
     encode_tensor,
@@ -191,7 +191,8 @@ def messages_of(
             encoding = header.tensor.encoding
             encoding.codec, encoding.payload_bytes = codec, len(payload)
             encoding.digest = payload_digest(payload)
-            yield from EncodedTensor(header=header, payload=payload).messages()
+            yield header
+            yield from chunk_messages(pb.ReplicateResponse, payload)
 
 
 def logged_messages(persisted: Persisted) -> list[pb.ReplicateResponse]:
@@ -274,9 +275,17 @@ class Led:
         self.leader.send(persisted)
 
 
+class _RawChunks(grpc.aio.ServerInterceptor):
+    """Serializes raw chunks, as a synchronizer's `Guard` does."""
+
+    async def intercept_service(self, continuation: Any, details: Any) -> Any:
+        handler = await continuation(details)
+        return handler and handler._replace(response_serializer=serialize)
+
+
 @contextlib.asynccontextmanager
 async def serve(servicer: rpc.ReplicationServiceServicer) -> AsyncIterator[str]:
-    server = grpc.aio.server(options=server_options())
+    server = grpc.aio.server(options=server_options(), interceptors=[_RawChunks()])
     rpc.add_ReplicationServiceServicer_to_server(servicer, server)
     port = add_port(server, "127.0.0.1:0")
     await server.start()

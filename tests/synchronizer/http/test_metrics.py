@@ -290,10 +290,10 @@ async def test_every_name_is_in_the_table_and_every_series_is_one_of_a_few():
 class FailingStore(MemoryStore):
     failing = False
 
-    def commit(self, record, fragments, *, force=False):
+    def commit(self, *args):
         if self.failing:
             raise DilocoError(Reason.DISK_FULL, "no room")
-        super().commit(record, fragments, force=force)
+        super().commit(*args)
 
 
 class FailingMembership(MemoryMembership):

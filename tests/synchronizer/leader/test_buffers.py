@@ -14,6 +14,7 @@ from decoupled_diloco.storage.buffer_sets import MAX_PAYLOAD_BYTES, BufferSet
 from decoupled_diloco.storage.snapshots import SnapshotName
 from decoupled_diloco.v1 import buffers_pb2 as pb
 from decoupled_diloco.values.versions import digest_of
+from learner_client.model.buffer_payloads import encode_buffers
 from synchronizer_server.node.restore import restore_snapshot
 from synchronizer_server.store import DiskStore, Manifest, MemoryStore
 from tests.support.synchronizer import store_scenario
@@ -23,7 +24,7 @@ from tests.support.synchronizer.replication_kit import Lineage, Standby, hello, 
 
 def buffers(value: float, global_step: int, size: int = 2) -> BufferSet:
     tensors = {"mean": torch.full((size,), value), "mask": torch.tensor([0.0, -math.inf])}
-    return BufferSet.of(tensors, global_step)
+    return encode_buffers(tensors, global_step)
 
 
 async def offer(learner, offered: BufferSet, *, has_payload=True, header=None, is_last=False):
@@ -147,7 +148,7 @@ def test_restoring_a_snapshot_restores_its_buffers(tmp_path, kind, at_snapshot):
         if at_snapshot is not None:
             store.keep_buffers(at_snapshot)
         name = SnapshotName(1, 3)
-        store.pin(name)
+        store.pin(store.cut())
         manifest = Manifest(
             name=name, run_id=record.run_id, group=0, versions=(), participants={}, left_out={}
         )

@@ -279,7 +279,7 @@ class Trainer:
             assert answer.outcome == pb.PUSH_OUTCOME_ACCEPTED, answer
 
     def _push(self, codec: str, vector: object, fragment: int, **fields: object) -> pb.PushResponse:
-        payload = bytes(get_codec(codec).encode(vector))
+        payload = bytes(get_codec(codec).encode(vector.numpy()))
         encoding = types_pb2.Encoding(
             codec=codec,
             num_elements=vector.numel(),

@@ -64,9 +64,9 @@ async def turns(fleet: Fleet, learners: list[FakeLearner], num_rounds: int) -> N
 
 def states_of(fleet: Fleet) -> list[bytes]:
     """Published copy, residual and momentum of every fragment, bit for bit."""
-    states = [fleet.engine.tensors.state(i) for i in range(fleet.layout.num_fragments)]
+    states = [fleet.engine.updates.state(i) for i in range(fleet.layout.num_fragments)]
     vectors = [t for s in states for t in (s.published, s.residual, s.momentum)]
-    return [t.numpy().tobytes() for t in vectors]
+    return [t.tobytes() for t in vectors]
 
 
 @pytest.mark.parametrize("drain", [True, False], ids=["drained", "crashed"])

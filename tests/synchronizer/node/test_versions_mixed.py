@@ -14,6 +14,7 @@ import pytest
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.protocol import PROTOCOL_VERSION, UNNEGOTIATED, Spoken, ours, spoken_from
 from decoupled_diloco.v1 import admin_pb2
+from decoupled_diloco.values.versions import DigestKind
 from synchronizer_server.core import records
 from synchronizer_server.core.records import RECORD_FORMAT, RoundRecord
 from synchronizer_server.replication.messages import check_settings, run_message
@@ -130,7 +131,12 @@ async def test_a_leader_serves_a_standby_that_sends_no_version() -> None:
         assert run.protocol_version == UNNEGOTIATED
         assert json.loads(run.settings_json) == known_before(json.loads(run.settings_json))
         record = (await call.read()).record
-        assert RoundRecord.from_json(record.record_json) == lineage.record
+        versions = tuple(
+            dataclasses.replace(version, digest=lineage.states[p].digest(DigestKind.SHA256))
+            for p, version in enumerate(lineage.record.versions)
+        )
+        expected = dataclasses.replace(lineage.record, versions=versions)
+        assert RoundRecord.from_json(record.record_json) == expected
         assert led.leader is not None
         assert led.leader.protocols == {"standby-1": UNNEGOTIATED}
 
@@ -229,7 +235,6 @@ def test_a_new_setting_in_use_is_not_hidden_from_a_standby_that_would_drop_it() 
 @pytest.mark.parametrize(
     ("name", "decode", "encode"),
     [
-        ("record.json", decode_record, encode_record),
         ("run.json", decode_run, lambda held: encode_run(*held)),
         ("manifest.json", decode_manifest, encode_manifest),
     ],
@@ -240,6 +245,15 @@ def test_files_of_the_version_before_are_read_and_written_byte_for_byte(
     """Either version can then resume from the other's files, as in a failover during an upgrade."""
     data = (BEFORE / name).read_bytes()
     assert encode(decode(data)) == data
+
+
+def test_record_of_the_version_before_loses_nothing_in_todays_format() -> None:
+    data = (BEFORE / "record.json").read_bytes()
+    envelope = decode_record(data)
+    assert [log.checksum for log in envelope.logs] == [
+        x["sha256"] for x in json.loads(data)["files"]
+    ]
+    assert decode_record(encode_record(envelope)) == envelope
 
 
 @pytest.mark.parametrize("durability", ["disk", "async"])

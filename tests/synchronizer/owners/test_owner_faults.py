@@ -29,7 +29,8 @@ pytestmark = pytest.mark.asyncio
 
 
 def watch_from_now(s: Spread) -> pb.WatchRequest:
-    return pb.WatchRequest(watcher_id="w", held=held_to(dict(enumerate(s.learners[0].versions()))))
+    held = held_to(dict(enumerate(s.learners[0].versions())))
+    return pb.WatchRequest(watcher_id="w", held=held, checks_xxh3=True)
 
 
 async def test_a_push_that_outlives_its_owner_does_not_collide_with_the_next_of_its_round():
@@ -94,7 +95,7 @@ async def test_fetches_of_one_watcher_wait_for_one_another_beyond_its_bytes():
         engine, base = s.fleet.engine, s.learners[0].versions()[1]
         await s.rounds(1)
         object.__setattr__(engine.deps, "max_staged_bytes", 1)
-        name = types_pb2.UpdateName(fragment=1, digest=engine.updates.plan(1, base)[0].digest)
+        name = types_pb2.UpdateName(fragment=1, digest=engine.updates.plan(1, base)[0].digest())
         request = pb.WatchRequest(watcher_id="w", fetch=name)
         first, second = watch(engine, request), watch(engine, request)
         chunk = await anext(first)

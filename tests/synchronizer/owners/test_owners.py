@@ -123,7 +123,7 @@ async def test_updates_come_in_the_leaders_order_wherever_their_payloads_are(is_
         await s.rounds(4)
         if is_reached:
             s.fleet.engine.updates.chunks_of = lambda _: ()
-        request = pb.WatchRequest(watcher_id="w", held=held)
+        request = pb.WatchRequest(watcher_id="w", held=held, checks_xxh3=True)
         assert await watched(s, request) == [(1, at), (2, ""), (3, at), (4, "")]
 
 

@@ -33,7 +33,9 @@ def roll_back(fleet, fragment):
     return fleet.admin.RollBackFragment(request, timeout=PATIENCE_S)
 
 
-@pytest.mark.parametrize(("codec", "most"), [("fp32", 1), ("bf16", 1), ("int8/16", 3), ("int4/16", 4)])
+@pytest.mark.parametrize(
+    ("codec", "most"), [("fp32", 1), ("bf16", 1), ("int8/16", 3), ("int4/16", 4)]
+)
 async def test_retained_updates_are_smaller_than_their_fragment(codec, most):
     """The newest update is kept whatever its size, and never more than ``retained_updates``."""
     settings = make_settings(num_learners=1, codec_down=codec, retained_updates=4)

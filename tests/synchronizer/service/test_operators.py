@@ -6,8 +6,8 @@ import asyncio
 import logging
 
 import grpc
+import numpy as np
 import pytest
-import torch
 
 from decoupled_diloco.errors import Reason
 from decoupled_diloco.rpc.wire import held_to
@@ -166,8 +166,8 @@ async def test_rollback_is_exact_persisted_and_sent_as_a_full_fragment() -> None
         fragment = (engine.core.state.last_opened + 1) % 4
         before = engine.core.state.lineage.before(fragment)
         assert before is not None
-        older = engine.updates.copy_at(fragment, before)()
-        assert not torch.equal(older, engine.updates.published(fragment))
+        older = store.state_at(fragment, before).published
+        assert not np.array_equal(older, engine.updates.published(fragment))
         held = held_to(dict(enumerate(engine.updates.versions())))
         answer = asyncio.ensure_future(roll_back(fleet, fragment))
         while not answer.done():  # the rounds before it are ordinary ones
@@ -178,8 +178,8 @@ async def test_rollback_is_exact_persisted_and_sent_as_a_full_fragment() -> None
             await asyncio.wait([answer], timeout=0.05)
         version = (await answer).version
         assert version.digest == before.digest
-        assert torch.equal(engine.updates.published(fragment), older)
-        state = engine.tensors.state(fragment)
+        assert np.array_equal(engine.updates.published(fragment), older)
+        state = engine.updates.state(fragment)
         assert not state.residual.any()
         assert not state.momentum.any()
         record, _ = store.load()
@@ -188,7 +188,9 @@ async def test_rollback_is_exact_persisted_and_sent_as_a_full_fragment() -> None
         assert updates == []
         (update,) = engine.updates.plan(fragment, None)
         assert update.base is None
-        watch = fleet.stub.Watch(synchronizer_pb2.WatchRequest(watcher_id="w", held=held))
+        watch = fleet.stub.Watch(
+            synchronizer_pb2.WatchRequest(watcher_id="w", held=held, checks_xxh3=True)
+        )
         async for message in watch:
             if message.WhichOneof("kind") == "header" and message.header.fragment == fragment:
                 assert message.header.kind == synchronizer_pb2.UPDATE_KIND_FULL

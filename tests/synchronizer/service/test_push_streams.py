@@ -6,8 +6,8 @@ import asyncio
 import threading
 from collections.abc import AsyncIterator, Awaitable, Callable
 
+import numpy as np
 import pytest
-import torch
 
 from decoupled_diloco.codecs import get_codec, payload_digest
 from decoupled_diloco.errors import Reason
@@ -229,15 +229,15 @@ async def test_an_older_base_is_carried_over_exactly() -> None:
     )
     async with serving(settings=settings) as fleet:
         a, b = await fleet.seeded("a", "b")
-        seed = fleet.engine.updates.published(1).clone()
+        seed = fleet.engine.updates.published(1)
         base = version_to(fleet.engine.updates.version(1))
         for step in range(1, 5):
             await a.turn()
             await fleet.committed_is(step)
         now = fleet.engine.updates.published(1)
-        residual = fleet.engine.tensors.state(1).residual
-        assert not torch.equal(now, seed)
-        v = vector_for(1, b.num_elements(1), 77)
+        residual = fleet.engine.updates.state(1).residual
+        assert not np.array_equal(now, seed)
+        v = vector_for(1, b.num_elements(1), 77).numpy()
         await b.step()
         pull = await b.expect("pull")
         assert (pull.global_step, pull.fragment) == (5, 1)
@@ -245,10 +245,10 @@ async def test_an_older_base_is_carried_over_exactly() -> None:
         await fleet.committed_is(5)
         merged = v + (now - seed)
         exact = (now + residual) - merged
-        delta = get_codec("fp32").decode(get_codec("fp32").encode(exact - now), exact.numel())
-        assert torch.equal(fleet.engine.updates.published(1), now + delta)
+        delta = get_codec("fp32").decode(get_codec("fp32").encode(exact - now), len(exact))
+        assert np.array_equal(fleet.engine.updates.published(1), now + delta)
         wrong = (now + residual) - v
-        assert not torch.equal(fleet.engine.updates.published(1), wrong)
+        assert not np.array_equal(fleet.engine.updates.published(1), wrong)
 
 
 async def test_a_base_older_than_its_own_contribution_is_refused() -> None:

@@ -143,11 +143,12 @@ async def test_a_hostile_donor_is_refused_and_the_next_one_asked(
 
 
 async def test_stalled_donor_is_replaced_and_notified() -> None:
-    async with serving(**recovering()) as fleet:
+    # With "auto", the leader would work with a copy of the settings that are changed below.
+    async with serving(**recovering(strategy="balanced")) as fleet:
         a, b = await trained(fleet, "a", "b")
         # Not before: on a busy machine the pushes of the first round would be late.
-        object.__setattr__(fleet.settings, "push_floor_s", 0.2)
-        object.__setattr__(fleet.settings, "push_timeout_s", 0.5)
+        object.__setattr__(fleet.engine.deps.settings, "push_floor_s", 0.2)
+        object.__setattr__(fleet.engine.deps.settings, "push_timeout_s", 0.5)
         x = await fleet.learner("x")
         recipient = Recipient(x)
         asked = await a.expect("donate")
@@ -228,7 +229,7 @@ async def test_recovery_outlasts_h_global_steps() -> None:
 async def test_only_a_recipient_that_accepts_them_gets_keep_alives(accepts_waiting: bool) -> None:
     async with serving(**recovering()) as fleet:
         (a,) = await trained(fleet, "a")
-        object.__setattr__(fleet.settings, "heartbeat_interval_s", 0.01)
+        object.__setattr__(fleet.engine.deps.settings, "heartbeat_interval_s", 0.01)
         x = await fleet.learner("x")
         call = fleet.stub.Recover(iter([hello(x, accepts_waiting=accepts_waiting)]))
         asked = await a.expect("donate")

@@ -85,7 +85,7 @@ async def test_a_seeder_that_is_lost_halfway_is_replaced_by_a_survivor(how: str)
         await survivor.seed()
         await until(lambda: is_seeded(fleet))
         expected = vector_for(0, survivor.num_elements(0), 0)
-        assert torch.equal(fleet.engine.updates.published(0), expected)
+        assert torch.equal(torch.tensor(fleet.engine.updates.published(0)), expected)
 
 
 async def test_invalid_seed_is_refused_and_a_valid_one_may_follow() -> None:
@@ -93,7 +93,7 @@ async def test_invalid_seed_is_refused_and_a_valid_one_may_follow() -> None:
         learner = await fleet.learner("a")
         bad = vector_for(1, learner.num_elements(1), 0)
         bad[3] = float("nan")
-        payload = bytes(get_codec("fp32").encode(bad.nan_to_num()))
+        payload = bytes(get_codec("fp32").encode(bad.nan_to_num().numpy()))
         refused = {
             "NON_FINITE": await learner.seed_fragment(1, bad),
             "CODEC_MISMATCH": await learner.seed_fragment(1, encoding={"codec": "bf16"}),
@@ -138,11 +138,11 @@ class FullStore(MemoryStore):
 
     num_failures = 1
 
-    def commit(self, record: object, fragments: object, *, force: bool = False) -> None:
+    def commit(self, *args: object) -> None:
         if self.num_failures:
             self.num_failures -= 1
             raise DilocoError(Reason.DISK_FULL, "no space left")
-        super().commit(record, fragments, force=force)
+        super().commit(*args)
 
 
 async def test_a_seed_that_cannot_be_persisted_is_not_published_and_tried_again(

@@ -114,16 +114,13 @@ async def test_non_finite_round_changes_nothing_and_the_run_continues(
 ) -> None:
     """It makes a version with the same bits, which watchers follow and learners build on."""
 
-    def diverged(*_: object) -> object:
-        raise DilocoError(Reason.NON_FINITE, "the run has diverged")
-
     async with serving(**alone()) as fleet:
         (a,) = await fleet.seeded("a")
         watcher = FakeWatcher(fleet).start()
         await until(watcher.follows)
         before = fleet.published()
         with monkeypatch.context() as patched:
-            patched.setattr("synchronizer_server.fragments.tensors.advance", diverged)
+            patched.setattr("decoupled_diloco.kernels.backend.outer_step", lambda *_: False)
             await rounds(fleet, a, 1)
         after = fleet.published()
         assert after[1][1] == before[1][1]
@@ -141,7 +138,7 @@ async def test_stalled_watcher_delays_no_round_and_uses_no_extra_memory() -> Non
     async with serving(**alone(retained_updates=2)) as fleet:
         (a,) = await fleet.seeded("a")
         prompt = FakeWatcher(fleet).start()
-        slow = watch(fleet.engine, pb.WatchRequest(watcher_id="slow"))
+        slow = watch(fleet.engine, pb.WatchRequest(watcher_id="slow", checks_xxh3=True))
         headers = [(await anext(slow)).header]
         await rounds(fleet, a, 24)
         await until(prompt.follows)
