@@ -42,29 +42,60 @@ class Mutant:
         return ((self.module, self.before, self.after), *self.also)
 
 
-SEEDS = {
+CAUGHT_BY = {
     "a_report_is_consumed_twice": 0,
-    "watch_by_number": 30,
+    "watch_by_number": "a_forced_promotion_fails_on_a_full_disk_and_is_repeated",
+    "lineage_by_number": "a_forced_promotion_fails_on_a_full_disk_and_is_repeated",
     "publish_before_acknowledged": 0,
-    "a_stale_standby_takes_over": 6,
+    "a_stale_standby_takes_over": "a_standby_that_missed_rounds_restarts_while_the_leader_is_dead",
+    "a_seeded_run_is_seeded_again": "an_empty_store_wins_and_its_request_to_clear_in_sync_is_lost",
+    "an_empty_synchronizer_seeds": "an_empty_store_wins_and_its_request_to_clear_in_sync_is_lost",
     "the_seed_is_marked_before_it_is_released": 9,
-    "the_residual_is_forgotten_at_a_restart": 0,
-    "the_momentum_of_a_standby_is_forgotten": 0,
-    "the_base_is_corrected_twice": 4,
-    "the_base_is_not_corrected": 4,
+    "the_term_comes_from_an_erased_lease_store":
+        "all_synchronizers_restart_on_an_erased_lease_store",
+    "the_residual_is_forgotten_at_a_restart": "all_synchronizers_restart_on_an_erased_lease_store",
+    "the_momentum_of_a_standby_is_forgotten": "a_standby_with_a_new_disk_takes_over",
+    "the_base_is_corrected_twice": "a_learner_pushes_against_a_base_that_is_several_versions_old",
+    "the_base_is_not_corrected": "a_learner_pushes_against_a_base_that_is_several_versions_old",
+    "an_old_base_is_corrected_by_one_update":
+        "a_learner_pushes_against_a_base_that_is_several_versions_old",
+    "the_step_is_taken_from_the_unrounded_gradient": 0,
+    "a_checkpoint_drops_one_entry_too_many":
+        "retained_versions_outlive_the_checkpoints_that_replace_them",
+    "a_checkpoint_drops_one_entry_too_few":
+        "retained_versions_outlive_the_checkpoints_that_replace_them",
+    "a_failed_checkpoint_blocks_all_later_ones": "a_checkpoint_fails_on_a_full_disk",
+    "pruning_ignores_a_cut_in_use": "a_cut_stays_in_use_for_many_rounds",
+    "pruning_ignores_a_checkpoint_being_written":
+        "a_learner_pushes_against_a_base_that_is_several_versions_old",
+    "pruning_ignores_retained_versions":
+        "retained_versions_outlive_the_checkpoints_that_replace_them",
+    "entries_are_sent_whatever_the_standby_holds":
+        "a_delayed_write_names_a_standby_that_has_died_since",
+    "warm_states_are_not_checked_against_the_record":
+        "a_standby_takes_over_after_it_failed_to_write_a_round",
     "acceptance_is_undone_by_fencing": 6,
     "acknowledged_before_persisted": 0,
-    "a_fenced_incarnation_contributes": 122,
+    "a_delayed_write_undoes_a_later_one": "a_delayed_write_names_a_standby_that_has_died_since",
+    "serves_before_in_sync_is_written": "the_winner_loses_the_lease_store_before_it_writes_in_sync",
+    "a_lower_term_leads_on": "a_restarted_standby_brings_a_forced_term_to_the_hub",
+    "a_fenced_incarnation_contributes": "a_learner_is_replaced_during_its_push",
     "counters_run_on_after_acceptance": 1,
     "merged_work_is_merged_again": 1,
     "rounds_commit_out_of_order": 0,
     "an_incarnation_is_granted_twice": 0,
     "a_late_grant_creates_an_unused_incarnation": 4,
-}
-"""A seed that catches each mutant; one without an entry is caught by a directed scenario.
+    "a_lost_request_to_clear_in_sync_is_not_repeated":
+        "an_empty_store_wins_and_its_request_to_clear_in_sync_is_lost",
+    "a_standby_claims_the_term_that_it_only_followed":
+        "a_restarted_standby_brings_a_forced_term_to_the_hub",
+    "a_refused_promotion_ends_the_role_loop":
+        "a_forced_promotion_fails_on_a_full_disk_and_is_repeated",
+}  # fmt: skip
+"""The seed or the directed scenario that catches each mutant.
 
-A change to the code may shift the timing of every seed. The scenarios are then tried, and after
-them the first `MOST_SEEDS` seeds; this script prints the seed to enter here.
+A change to the code may shift the timing of every seed. All scenarios are then tried, and after
+them the first `MOST_SEEDS` seeds; this script prints what to enter here.
 """
 
 SERVER = "synchronizer_server"
@@ -141,7 +172,7 @@ MUTANTS = (
            "return files if self._writing is None else files | {self._writing}", "return files"),
     Mutant("pruning_ignores_retained_versions", LOGS,
            "{id(log): log for recent in self._recent for _, log in recent}", "{}"),
-    Mutant("entries_are_sent_to_a_standby_of_another_lineage", LOGS,
+    Mutant("entries_are_sent_whatever_the_standby_holds", LOGS,
            "if base.may_equal(held) and num_bytes", "if num_bytes"),
     Mutant("warm_states_are_not_checked_against_the_record", f"{SERVER}.replication.warm_states",
            "if held is None or not version.may_equal(held[0]):", "if held is None:"),
@@ -245,8 +276,8 @@ def _first_failure(mutant: Mutant) -> str:
     from diloco_fleet.simulation.run import run_seed
     from tests.simulation.simulation_scenarios import SCENARIOS
 
-    first = SEEDS.get(mutant.name)
-    attempts = [] if first is None else [(run_seed, first)]
+    first, by_name = CAUGHT_BY[mutant.name], {x.__name__: x for x in SCENARIOS}
+    attempts = [(run_seed, first) if isinstance(first, int) else (by_name[first], 0)]
     attempts += [(scenario, 0) for scenario in SCENARIOS]
     attempts += [(run_seed, seed) for seed in range(MOST_SEEDS)]
     for simulate, seed in attempts:

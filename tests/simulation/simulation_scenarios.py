@@ -21,6 +21,7 @@ from diloco_fleet.simulation.convergence import check_convergence
 from diloco_fleet.simulation.faults import Faults, Profile
 from diloco_fleet.simulation.fleet import Fleet
 from diloco_fleet.simulation.learner import SimulatedLearner
+from diloco_fleet.simulation.lineages import bits_of
 from diloco_fleet.simulation.loop import Process
 from diloco_fleet.simulation.run import draw_settings, running
 from synchronizer_server.core.election import TERM_GAP
@@ -275,7 +276,62 @@ def a_learner_pushes_against_a_base_that_is_several_versions_old(seed):
         assert not fleet.converge()
 
 
+def retained_versions_outlive_the_checkpoints_that_replace_them(seed):
+    """Each version that the leader accepts as a base can be rebuilt from its store."""
+    with directed_fleet(seed, retained_updates=4) as fleet:
+        leader, _ = fleet.until_healthy()
+        fleet.publish_rounds(7 * fleet.settings.num_fragments)
+        fleet.until(lambda: fleet.tip_of(leader)[1] == leader.engine.core.state.committed)
+        lineage, states = leader.engine.core.state.lineage, fleet.oracle.lineages.states
+        retained = [key for key in states if lineage.retains(*key)]
+        assert len(retained) == 5 * fleet.settings.num_fragments
+        for key in retained:
+            assert bits_of(leader.store.state_at(*key)) == bits_of(states[key])
+
+
+def a_standby_that_missed_rounds_restarts_while_the_leader_is_dead(seed):
+    """Its own store still says that it is in sync, but it must wait for the leader's return."""
+    with directed_fleet(seed, 3) as fleet:
+        leader, stale, other = fleet.until_healthy()
+        stale.kill()
+        fleet.publish_rounds()
+        leader.kill()
+        other.kill()
+        stale.start()
+        fleet.wait(4 * fleet.settings.lease_timeout_s)
+        assert not fleet.converge()
+
+
+def a_standby_with_a_new_disk_takes_over(seed):
+    """It received whole states instead of log entries."""
+    with directed_fleet(seed) as fleet:
+        leader, standby = fleet.until_healthy()
+        standby.kill()
+        fleet.oracle.on_store_destroyed(standby.identity.store_id)
+        standby.replace_disk()
+        standby.start()
+        fleet.until(fleet.is_healthy)
+        leader.kill()
+        fleet.until(lambda: standby.engine is not None)
+        assert not fleet.converge()
+
+
+def a_cut_stays_in_use_for_many_rounds(seed):
+    """A slow standby or a snapshot still reads its files after checkpoints have replaced them."""
+    with directed_fleet(seed, retained_updates=1) as fleet:
+        leader, _ = fleet.until_healthy()
+        cut = leader.store.cut()
+        fleet.until(lambda: leader.store.cut().logs[0].checkpoint != cut.logs[0].checkpoint)
+        fleet.publish_rounds(2 * fleet.settings.num_fragments)
+        states = {fragment: cut.state(fragment) for fragment in range(len(cut.logs))}
+        fleet.oracle.lineages.check_states(cut.record.versions, states)
+
+
 SCENARIOS = (
+    a_cut_stays_in_use_for_many_rounds,
+    retained_versions_outlive_the_checkpoints_that_replace_them,
+    a_standby_that_missed_rounds_restarts_while_the_leader_is_dead,
+    a_standby_with_a_new_disk_takes_over,
     a_standby_takes_over_after_it_failed_to_write_a_round,
     a_checkpoint_fails_on_a_full_disk,
     a_learner_pushes_against_a_base_that_is_several_versions_old,

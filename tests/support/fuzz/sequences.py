@@ -15,7 +15,6 @@ from decoupled_diloco.kernels import this_platform
 from decoupled_diloco.protocol import PROTOCOL_VERSION
 from decoupled_diloco.rpc.claims import claim_from
 from decoupled_diloco.rpc.wire import INNER_STATE_CODEC, version_to
-from decoupled_diloco.storage.buffer_sets import BufferSet
 from decoupled_diloco.v1 import (
     admin_pb2,
     buffers_pb2,
@@ -26,6 +25,7 @@ from decoupled_diloco.v1 import (
 )
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from decoupled_diloco.v1.trace_pb2 import Apply, Trace
+from learner_client.model.buffer_payloads import encode_buffers
 from synchronizer_server.election.authentication import Handshake, new_nonce
 from synchronizer_server.owners.pipe import handshake_of
 from tests.support.fuzz.fleet import STRANGERS, World
@@ -241,7 +241,7 @@ class Sequences:
     def offer_buffers(self) -> list[Message]:
         learner, say = self._stranger(), buffers_pb2.OfferBuffersRequest
         tensors = {"norm.running_mean": torch.full((4,), self._rng.random())}
-        buffers = BufferSet.of(tensors, self._look.protected.committed)
+        buffers = encode_buffers(tensors, self._look.protected.committed)
         offer = buffers_pb2.BufferOffer(
             learner_id=learner.learner_id, incarnation=learner.incarnation,
             buffers=buffers.header(), is_last=self._rng.random() < 0.5,
