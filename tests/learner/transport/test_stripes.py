@@ -145,6 +145,22 @@ async def test_a_long_link_stripes_the_seed_a_push_and_ordered_updates():
 
 
 @pytest.mark.asyncio
+async def test_a_learner_trains_over_the_connections_that_it_is_given():
+    settings = make_settings(num_learners=1, quorum=1, num_fragments=2, overlap=1)
+    model, environ = torch.nn.Linear(1, SIZE), {"DILOCO_CONNECTIONS": "3"}
+    with Proxies() as proxies:
+        async with serving(settings=settings) as fleet, asyncio.timeout(2 * PATIENCE_S):
+            link = proxies.link("learner", fleet.address)
+            async with Learner(model, learner_id="a", address=link.address, environ=environ) as a:
+                while a.global_step < 2:
+                    model.weight.data += 0.01
+                    a.step(num_tokens=1)
+                    await asyncio.sleep(0.02)
+                assert link.state().num_accepted == 1 + 3
+                assert not any(x.rest_left_s for x in a._search.transport.extras._opened)
+
+
+@pytest.mark.asyncio
 async def test_a_short_link_uses_one_connection(monkeypatch):
     monkeypatch.setattr("learner_client.transport.stripes.LONG_ROUND_TRIP_S", 5.0)
     async with seeded(connections=0) as rig:
