@@ -24,6 +24,7 @@ __all__ = [
     "combine",
     "map_slabs",
     "outer_step",
+    "run_ranges",
     "this_platform",
     "use_threads",
 ]
@@ -55,3 +56,11 @@ def map_slabs(num_elements: int, work: Callable[[int, int], T]) -> list[T]:
     stops = (min(start + SLAB, num_elements) for start in starts)
     run = _pools[0].map if _pools and len(starts) > 1 else map
     return list(run(work, starts, stops))
+
+
+def run_ranges(num_elements: int, work: Callable[[int, int], object]) -> None:
+    """Like `map_slabs`, but with a single range where slabs would only cost calls."""
+    if _pools or IMPLEMENTATION != "C":  # NumPy needs slabs to keep its temporaries small
+        map_slabs(num_elements, work)
+    elif num_elements:
+        work(0, num_elements)

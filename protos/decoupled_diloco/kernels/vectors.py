@@ -166,7 +166,7 @@ class Sum:
     def _evaluate(
         self, target: Buffers | None, residual: Floats | None = None, squares: Doubles | None = None
     ) -> None:
-        backend.map_slabs(len(self), lambda a, b: self._run(a, b, target, residual, squares))
+        backend.run_ranges(len(self), lambda a, b: self._run(a, b, target, residual, squares))
 
     def _run(
         self,
