@@ -7,6 +7,7 @@ from collections import Counter
 
 import pytest
 
+from decoupled_diloco.codecs import chunk_messages
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.v1.replication_pb2 import ReplicateResponse
 from diloco_fleet.simulation.lineages import bits_of
@@ -43,7 +44,8 @@ def test_a_mutated_log_entry_never_yields_a_wrong_state(codec_up):
         fragment, states = cut.record.fragment, fleet.oracle.lineages.states
         entry = cut.entry(cut.logs[fragment].entries[-1])
     announced = record_message(claim, cut.record, 1, is_compact=True)
-    messages = [announced, *encode_entry(fragment, entry).messages()]
+    encoded = encode_entry(fragment, entry)
+    messages = [announced, encoded.header, *chunk_messages(ReplicateResponse, encoded.payload)]
 
     def new_stager():
         return RecordStager(fleet.environment.layout, claim, WarmStates(leader.store.state_at))
