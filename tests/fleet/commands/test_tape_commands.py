@@ -129,6 +129,6 @@ def test_invalid_tape_path_is_refused_before_the_simulation(records, monkeypatch
 
 
 def test_a_link_without_its_unit_is_pointed_out():
-    assert "--link (100 bit/s)" in refused(f"{SIMULATE} --link 100")
+    assert "--link (100 bit/s)" in said(f"{SIMULATE} --link 100")
     assert "no round was merged" in said(f"{SIMULATE} --link 100Mbit")
     assert "--link 100 bit/s" in said("plan -M 2 --duration 1min --link 100")
