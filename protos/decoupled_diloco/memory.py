@@ -62,23 +62,27 @@ class Pool:
             self._idle.append(self._freed.popleft())
             self._used_bytes -= len(self._idle[-1])
 
+    def _max_idle_bytes(self) -> float:
+        return max(_MIN_IDLE_BYTES, _IDLE_SHARE * self._used_bytes)
+
     def _trim(self) -> None:
-        most = max(_MIN_IDLE_BYTES, _IDLE_SHARE * self._used_bytes)
-        while sum(map(len, self._idle)) > most:
+        while sum(map(len, self._idle)) > self._max_idle_bytes():
             del self._idle[0]
 
     def _reuse(self, num_bytes: int) -> mmap.mmap | None:
-        """Takes the idle mapping that is nearest in size, within a factor of two."""
-        near = [x for x in reversed(self._idle) if num_bytes / 2 <= len(x) <= 2 * num_bytes]
+        """Takes an idle mapping that fits, or else resizes one of a similar size."""
+        fitting = [x for x in self._idle if num_bytes <= len(x) <= num_bytes * 9 // 8]
+        if fitting:
+            self._idle.remove(mapping := fitting[-1])  # the newest may still be in the cache
+            return mapping
+        near = [x for x in self._idle if num_bytes / 1.5 <= len(x) <= 1.5 * num_bytes]
         if not near:
             return None
-        mapping = min(near, key=lambda x: abs(len(x) - num_bytes))
-        self._idle.remove(mapping)
-        if not num_bytes <= len(mapping) <= num_bytes * 17 // 16:
-            try:
-                mapping.resize(num_bytes)
-            except (BufferError, OSError, SystemError):  # still exported, or there is no mremap
-                return None
+        self._idle.remove(mapping := min(near, key=lambda x: abs(len(x) - num_bytes)))
+        try:
+            mapping.resize(num_bytes)
+        except (BufferError, OSError, SystemError):  # still exported, or there is no mremap
+            return None
         return mapping
 
 

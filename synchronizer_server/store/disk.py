@@ -39,7 +39,7 @@ from collections.abc import Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from io import BufferedIOBase
 from pathlib import Path
-from typing import get_args
+from typing import Final, get_args
 
 from decoupled_diloco.codecs import Payload
 from decoupled_diloco.errors import DilocoError, Reason
@@ -77,6 +77,8 @@ from synchronizer_server.store.snapshots import DiskSnapshots
 
 logger = logging.getLogger(__name__)
 
+_LARGE_BYTES: Final = 1 << 20
+
 
 class _DiskFiles:
     """The `Files` of a store's directory."""
@@ -107,7 +109,7 @@ class DiskStore:
             removed after ``num_retained`` full syncs, before they pin a second copy of the model.
         num_retained: older versions of each fragment that `state_at` can rebuild.
         checkpoint_every: merges of a fragment between two of its checkpoints.
-        background: writes checkpoints; by default a thread of this store.
+        background: writes checkpoints and removes large files; by default a thread of this store.
         snapshots: directory of the snapshots, which synchronizers of a run may share; within the
             store by default.
 
@@ -143,9 +145,10 @@ class DiskStore:
         self._snapshots = DiskSnapshots(self._paths)
         self._num_retained = num_retained
         self._thread = ThreadPoolExecutor(1, thread_name_prefix="checkpoints")
+        self._background = background or self._thread.submit
         self._logs = Logs(
             _DiskFiles(self._paths),
-            background or self._thread.submit,
+            self._background,
             checkpoint_every,
             num_retained,
         )
@@ -460,8 +463,24 @@ class DiskStore:
         if self._stored is None or terms - {tip.term}:
             self._sweep(records | set(map(self._paths.file, needed)))
         else:
-            self._discard([*map(self._paths.file, unneeded), *map(self._record_path, dropped)])
+            self._discard(list(map(self._record_path, dropped)))
+            self._discard_soon(list(map(self._paths.file, unneeded)))
         self._stored, self._logs.created = needed, set()
+
+    def _discard_soon(self, paths: list[Path]) -> None:
+        """Removes files. Freeing large ones takes longer than a commit, so that is deferred."""
+
+        def discard() -> None:
+            try:
+                self._discard(paths)
+            except DilocoError as error:
+                self._stored = None
+                logger.warning("old rounds could not be removed yet: %s", error.message)
+
+        if paths and any(log.num_bytes >= _LARGE_BYTES for log in self._kept[-1].logs):
+            self._background(discard)
+        else:
+            self._discard(paths)
 
     def _sweep(self, needed: set[Path]) -> None:
         """Removes all other records and fragments, and the directories that this empties."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterator
+from functools import lru_cache
 from pathlib import Path
 from typing import Final
 
@@ -48,11 +49,11 @@ class StorePaths:
 
     def record(self, term: int, global_step: int) -> Path:
         """File of a round record."""
-        return self.term(term) / names.record_name(global_step)
+        return _path_in(self.directory, term, names.record_name(global_step))
 
     def file(self, file: FileId) -> Path:
         """Path of a checkpoint or a log entry."""
-        return self.term(file.term) / file.name
+        return _path_in(self.directory, file.term, file.name)
 
     def terms(self) -> list[tuple[int, Path]]:
         """Terms that have a directory, ascending."""
@@ -95,6 +96,11 @@ class StorePaths:
         """Records, then fragments of one term: the files that retention may remove, in order."""
         ours = [path for path in listing(directory) if _is_content(path.name)]
         return sorted(ours, key=lambda path: names.RECORD_NAME.fullmatch(path.name) is None)
+
+
+@lru_cache(maxsize=4096)  # Every commit asks for the same paths, and building one is slow.
+def _path_in(directory: Path, term: int, name: str) -> Path:
+    return directory / names.term_name(term) / name
 
 
 def listing(directory: Path) -> list[Path]:

@@ -31,6 +31,18 @@
 typedef float UnalignedFloat __attribute__((aligned(1), may_alias));
 typedef uint16_t UnalignedWord __attribute__((aligned(1), may_alias));
 
+/* Eight lanes. Left to itself, the compiler widens codes in a way that takes twice as long. */
+typedef float Floats __attribute__((vector_size(32), aligned(4), may_alias));
+typedef int32_t Integers __attribute__((vector_size(32)));
+#define WIDENED(p) ((Integers){(p)[0], (p)[1], (p)[2], (p)[3], (p)[4], (p)[5], (p)[6], (p)[7]})
+
+/* Where decoded values go: times the factor, they replace those of a tile or are added to them. */
+typedef struct {
+    float *tile;
+    float factor;
+    bool adds;
+} Sink;
+
 /* -- single values ---------------------------------------------------------------------------- */
 
 INLINE uint32_t bits_of(float value) {
@@ -68,25 +80,36 @@ INLINE int32_t to_level(Kind kind, float value) {
     return bits_of(value) > MAGNITUDE ? -level : level;
 }
 
-INLINE float from_level(Kind kind, int32_t level) {
-    if (kind != E3M0) return (float)level;
-    uint32_t power = (uint32_t)((level < 0 ? -level : level) + 126) << 23;
-    return float_of(level == 0 ? 0 : power | ((uint32_t)level & ~MAGNITUDE));
-}
-
 /* -- blocks ----------------------------------------------------------------------------------- */
 
 INLINE int block_bytes(Kind kind, int block) { return kind == INT8 ? block : block / 2; }
 
-INLINE void decode_block(Kind kind, int block, float scale, const uint8_t *restrict codes,
-                         float *restrict out) {
-    int half = block / 2;
-    if (kind == INT8) {
-        for (int i = 0; i < block; i++) out[i] = (float)(int8_t)codes[i] * scale;
-        return;
+/* Writes the values of eight levels to a sink, from an index on. */
+INLINE void emit(Kind kind, const Integers *levels, float scale, Sink sink, int index) {
+    Floats values = __builtin_convertvector(*levels, Floats);
+    if (kind == E3M0) {
+        Integers signs = (Integers)values & INT32_MIN;
+        Integers sizes = __builtin_convertvector((Floats)((Integers)values ^ signs), Integers);
+        values = (Floats)((((sizes + 126) << 23) | signs) & (sizes != 0));
     }
-    for (int i = 0; i < half; i++) out[i] = from_level(kind, (codes[i] & 15) - 8) * scale;
-    for (int i = 0; i < half; i++) out[half + i] = from_level(kind, (codes[i] >> 4) - 8) * scale;
+    values = sink.factor * (values * scale);
+    Floats *out = (Floats *)(sink.tile + index);
+    if (sink.adds) *out += values;
+    else *out = values;
+}
+
+INLINE void decode_block(Kind kind, int block, float scale, const uint8_t *restrict codes,
+                         Sink sink, int start) {
+    for (int i = 0; i < block_bytes(kind, block); i += 8) {
+        if (kind == INT8) {
+            Integers levels = WIDENED((const int8_t *)codes + i);
+            emit(kind, &levels, scale, sink, start + i);
+        } else {
+            Integers pairs = WIDENED(codes + i), low = (pairs & 15) - 8, high = (pairs >> 4) - 8;
+            emit(kind, &low, scale, sink, start + i);
+            emit(kind, &high, scale, sink, start + block / 2 + i);
+        }
+    }
 }
 
 /* Compares bit patterns as integers, where NaN is larger than infinity. */
@@ -122,12 +145,12 @@ INLINE void encode_block(Kind kind, int block, float scale, const float *restric
 }
 
 INLINE void decode_blocks(Kind kind, int block, const Vector *vector, int64_t at, int count,
-                          float *out) {
+                          Sink sink) {
     const UnalignedWord *scales = (const UnalignedWord *)vector->scales + at / block;
     const uint8_t *codes = vector->codes + at / block * block_bytes(kind, block);
     for (int i = 0; i * block < count; i++)
-        decode_block(kind, block, from_bf16(scales[i]), codes + i * block_bytes(kind, block),
-                     out + i * block);
+        decode_block(kind, block, from_bf16(scales[i]), codes + i * block_bytes(kind, block), sink,
+                     i * block);
 }
 
 INLINE void encode_blocks(Kind kind, int block, const Vector *vector, int64_t at, int count,
@@ -152,17 +175,35 @@ INLINE void encode_blocks(Kind kind, int block, const Vector *vector, int64_t at
 
 /* -- tiles ------------------------------------------------------------------------------------ */
 
-/* Decodes `count` elements from index `at` on. `out` has room for a whole tile. */
-CLONED static void decode(const Vector *vector, int64_t at, int count, float *restrict out) {
+INLINE void decode_to(const Vector *vector, int64_t at, int count, Sink sink) {
+    float *restrict out = sink.tile;
     if (vector->kind == FP32) {
-        const UnalignedFloat *values = (const UnalignedFloat *)vector->codes + at;
-        for (int i = 0; i < count; i++) out[i] = values[i];
+        const UnalignedFloat *restrict values = (const UnalignedFloat *)vector->codes + at;
+        if (sink.adds || sink.factor != 1.0f)
+            for (int i = 0; i < count; i++)
+                out[i] = sink.adds ? out[i] + sink.factor * values[i] : sink.factor * values[i];
+        else
+            memcpy(out, values, (size_t)count * sizeof *out); /* keeps the bits of any NaN */
     } else if (vector->kind == BF16) {
-        const UnalignedWord *words = (const UnalignedWord *)vector->codes + at;
-        for (int i = 0; i < count; i++) out[i] = from_bf16(words[i]);
+        const UnalignedWord *restrict words = (const UnalignedWord *)vector->codes + at;
+        for (int i = 0; i < count; i++) {
+            float value = sink.factor * from_bf16(words[i]);
+            out[i] = sink.adds ? out[i] + value : value;
+        }
     } else {
-        SPECIALIZED(decode_blocks, vector, at, count, out);
+        SPECIALIZED(decode_blocks, vector, at, count, sink);
     }
+}
+
+/* Sets a tile to `count` elements from index `at` on, times a factor. It may pad the last block. */
+CLONED static void decode(const Vector *vector, int64_t at, int count, float factor, float *tile) {
+    decode_to(vector, at, count, (Sink){tile, factor, false});
+}
+
+/* Like `decode`, but adds to the tile. */
+CLONED static void accumulate(const Vector *vector, int64_t at, int count, float factor,
+                              float *tile) {
+    decode_to(vector, at, count, (Sink){tile, factor, true});
 }
 
 /* Encodes `count` elements from index `at` on. `tile` is whole, and is padded with zeros here. */
@@ -211,22 +252,21 @@ INLINE void multiply(float *tile, const Factors *factors, Run run) {
     for (int i = run.from; i < run.to; i++) tile[i] *= factor;
 }
 
-INLINE void add(float *restrict tile, const UnalignedFloat *restrict values,
-                const Factors *factors, Run run) {
-    float factor = factor_of(factors, run);
-    for (int i = run.from; i < run.to; i++) tile[i] += factor * values[i];
-}
-
 INLINE void evaluate(const Sum *sum, int64_t at, int count, const Run *runs, int num_runs,
-                     float *tile) {
+                     float *restrict tile) {
     _Alignas(64) float decoded[TILE];
-    decode(&sum->terms->vector, at, count, tile);
-    for (int r = 0; r < num_runs; r++) multiply(tile, &sum->terms->factors, runs[r]);
-    for (const Term *term = sum->terms + 1; term < sum->terms + sum->num_terms; term++) {
-        const UnalignedFloat *values = decoded;
-        if (term->vector.kind == FP32) values = (const UnalignedFloat *)term->vector.codes + at;
-        else decode(&term->vector, at, count, decoded);
-        for (int r = 0; r < num_runs; r++) add(tile, values, &term->factors, runs[r]);
+    for (const Term *term = sum->terms; term < sum->terms + sum->num_terms; term++) {
+        bool is_first = term == sum->terms;
+        if (num_runs == 1) {
+            float factor = factor_of(&term->factors, runs[0]);
+            if (is_first) decode(&term->vector, at, count, factor, tile);
+            else accumulate(&term->vector, at, count, factor, tile);
+            continue;
+        }
+        float *values = is_first ? tile : decoded;
+        decode(&term->vector, at, count, 1.0f, values);
+        for (int r = 0; r < num_runs; r++) multiply(values, &term->factors, runs[r]);
+        for (int i = 0; !is_first && i < count; i++) tile[i] += decoded[i];
     }
     for (int r = 0; r < num_runs; r++) multiply(tile, &sum->scale, runs[r]);
 }
@@ -256,7 +296,7 @@ INLINE double take_total(double *lanes) {
 
 CLONED void combine(const Sum *sum, int64_t start, int64_t stop, const Vector *target,
                     float *residual, double *squares) {
-    _Alignas(64) float tile[TILE], decoded[TILE];
+    _Alignas(64) float tile[TILE] = {0}, decoded[TILE];
     _Alignas(64) double lanes[LANES] = {0};
     Run runs[TILE];
     int64_t segment = 0;
@@ -273,7 +313,7 @@ CLONED void combine(const Sum *sum, int64_t start, int64_t stop, const Vector *t
         }
         if (target) encode(target, at, count, tile);
         if (target && residual) {
-            decode(target, at, count, decoded);
+            decode(target, at, count, 1.0f, decoded);
             for (int i = 0; i < count; i++) residual[at + i] = tile[i] - decoded[i];
         }
     }
@@ -310,11 +350,11 @@ CLONED bool outer_step(const State *old, const Vector *gradient, const Optimizer
     int length = fit(fit(SHORT_TILE, gradient), update);
     for (int64_t at = start; at < stop; at += length) {
         int count = stop - at < length ? (int)(stop - at) : length;
-        decode(gradient, at, count, decoded);
+        decode(gradient, at, count, 1.0f, decoded);
         descend(optimizer, count, old->published + at, old->residual + at, old->momentum + at,
                 decoded, next->momentum + at, exact, change);
         encode(update, at, count, change);
-        decode(update, at, count, change);
+        decode(update, at, count, 1.0f, change);
         publish(count, old->published + at, exact, change, next->published + at,
                 next->residual + at);
         /* Any value that is not finite makes its residual so. */

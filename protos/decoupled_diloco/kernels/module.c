@@ -66,7 +66,7 @@ static bool read_vector(Borrowed *borrowed, PyObject *tuple, int flags, int64_t 
     if (kind < 0 || kind >= NUM_KINDS) return invalid("unknown kind of vector");
     int64_t num_blocks = 0, num_bytes = length * (kind == FP32 ? 4 : 2);
     if (kind != FP32 && kind != BF16) {
-        if (block < 2 || TILE % block) return invalid("the block size does not divide a tile");
+        if (block < 16 || TILE % block) return invalid("the block size is not supported");
         num_blocks = (length + block - 1) / block;
         num_bytes = num_blocks * (kind == INT8 ? block : block / 2);
     } else if (block) {
