@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final
@@ -28,6 +29,7 @@ from learner_client.sync.push_messages import encode, outer_gradient, push_heade
 _LOG = logging.getLogger("learner_client")
 
 _MAX_ATTEMPTS: Final = 20
+_RECENT_PUSHES: Final = 8
 _RETRIED: Final = frozenset(
     {
         Reason.UNAVAILABLE,
@@ -98,8 +100,9 @@ class Pusher:
         self._on_unknown = on_unknown
         self._feedback = Feedback()
         self._was_accepted = True
+        self._recent_byte_s: deque[float] = deque(maxlen=_RECENT_PUSHES)
         self._byte_s: float | None = None
-        """Moving average of the seconds per byte of accepted pushes."""
+        """Seconds per byte of the fastest recent push. Others also waited for the synchronizer."""
         self._above_bound_at: dict[int, int] = {}
         """By fragment, the global step of the first of its consecutive NORM_BOUND rejections."""
         self._tasks: dict[asyncio.Task[None], _Push] = {}
@@ -239,8 +242,8 @@ class Pusher:
         if not accepted:
             self._explain(header, response)
             return
-        byte_s = (link.runtime.clock() - began) / len(payload)
-        self._byte_s = 0.75 * (self._byte_s or byte_s) + 0.25 * byte_s
+        self._recent_byte_s.append((link.runtime.clock() - began) / len(payload))
+        self._byte_s = min(self._recent_byte_s)
         if lost is not None and response.reason != Reason.DUPLICATE:
             # A round may pull twice. A duplicate means that a different copy may have won.
             self._feedback.accepted(

@@ -190,14 +190,16 @@ async def _stage(
         return True
     if not is_newest or transfer.stager.num_bytes < transfer.encoding.payload_bytes:
         return False
-    payload, codec, fragment = (
-        transfer.stager.finish(),
-        transfer.encoding.codec,
-        transfer.key.fragment,
-    )
     if remote is not None:
-        remote.owner.relay(transfer, payload)
-        return True
+        remote.owner.relay(transfer, transfer.stager.finish())
+    else:
+        await _validate(engine, transfer, transfer.stager.finish())
+    return True
+
+
+async def _validate(engine: Engine, transfer: PendingPush, payload: memoryview) -> None:
+    """Checks a whole payload, and notifies the core. Raises DilocoError if it is invalid."""
+    codec, fragment = transfer.encoding.codec, transfer.key.fragment
     with _validating(engine, transfer):
         decoded: tuple[Staged, float] = await engine.deps.tensors_runner.submit(
             lambda: engine.merger.decode(codec, payload, fragment)
@@ -206,7 +208,6 @@ async def _stage(
     if not transfer.answer.done():
         transfer.vector, norm = decoded
         engine.handle(ev.PushStaged(key=transfer.key, norm=norm))
-    return True
 
 
 async def _wait_for_room(engine: Engine, transfer: PendingPush) -> None:

@@ -131,7 +131,9 @@ class _Watcher:
         """Returns the fragments that differ at the watcher, least recently updated first."""
         versions = self._engine.updates.versions()
         stale = [
-            i for i, x in enumerate(versions) if x != self._held.get(i) and x != self._resolved(i)
+            i
+            for i, x in enumerate(versions)
+            if x is not self._held.get(i) and x != self._resolved(i)
         ]
         return sorted(stale, key=lambda i: versions[i].global_step)
 

@@ -157,7 +157,8 @@ class Logs:
         logs = {id(log): log for recent in self._recent for _, log in recent}
         for group in (*also, *(cut.logs for cut in self._cuts)):
             logs.update((id(log), log) for log in group)
-        files = {file for log in logs.values() for file in log.files}
+        files = {log.checkpoint for log in logs.values()}
+        files.update(*(log.entries for log in logs.values()))
         writing = self._writing  # read once, because a failing checkpoint resets it
         return files if writing is None else files | {writing}
 
