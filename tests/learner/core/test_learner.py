@@ -91,6 +91,22 @@ def test_without_a_schedule_the_fragments_after_the_last_seen_step_are_due():
     assert due.now() == (3, 0, 1)
 
 
+@pytest.mark.parametrize(("is_lockstep", "needed"), [(True, (2,)), (False, (1, 2, 3))])
+def test_in_lockstep_a_step_after_a_pull_copies_only_the_next_fragment(is_lockstep, needed):
+    due = DueFragments(4, 2)
+    due.scheduled(0, [1, 2, 3], is_lockstep=is_lockstep)
+    due.pulled(1)
+    assert due.take_needed() == needed
+    assert due.take_needed() == (1, 2, 3), "no pull took the step before this one"
+
+
+def test_a_round_that_collects_again_gets_a_new_copy_in_lockstep():
+    due = DueFragments(4, 2)
+    due.pulled(1)
+    due.scheduled(0, [1, 2, 3], is_lockstep=True)
+    assert due.take_needed() == (1, 2, 3)
+
+
 def test_a_schedule_is_followed_until_a_newer_step_is_seen():
     due = DueFragments(8, 1)
     due.scheduled(3, [6, 2, 6, 99, -1])

@@ -91,6 +91,24 @@ def test_logs_and_files_stay_bounded(make, num_retained):
         assert kinds["gradient"] <= (4 + num_retained + 1) * NUM_FRAGMENTS
 
 
+def test_large_files_are_removed_in_the_background(tmp_path, monkeypatch):
+    monkeypatch.setattr("synchronizer_server.store.disk._LARGE_BYTES", 0)
+    jobs = []
+    store = open_disk(tmp_path, "disk", background=jobs.append, checkpoint_every=2, num_retained=0)
+    record, num_removed = begin(store), 0
+    for _ in range(30):
+        before = set(tmp_path.rglob("*-????-*"))
+        record = rounds(store, record, 1)
+        committed = set(tmp_path.rglob("*-????-*"))
+        assert before <= committed
+        while jobs:
+            jobs.pop(0)()
+        num_removed += len(committed - set(tmp_path.rglob("*-????-*")))
+    assert num_removed >= 20
+    assert_holds(store, record)
+    store.close()
+
+
 def test_slow_checkpoint_delays_no_commit_and_keeps_the_entries_after_it(make):
     jobs = []
     store, _ = make(background=jobs.append)
