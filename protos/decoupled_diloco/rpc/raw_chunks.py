@@ -8,7 +8,6 @@ the received buffer, and reads like the message that it stands for.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from functools import cache
 from typing import Any, Final, NamedTuple, TypeVar, cast
 
 import grpc.aio
@@ -118,7 +117,6 @@ def _parse(kind: type[Message], data: bytes) -> RawChunk | None:
     return RawChunk(kind, offset, memoryview(data)[at:])
 
 
-@cache
 def _chunk_tag(kind: type[Message]) -> bytes:
     return _varint(kind.DESCRIPTOR.fields_by_name["chunk"].number << 3 | 2)
 

@@ -8,9 +8,9 @@ import json
 import pytest
 
 from decoupled_diloco.errors import Reason, UsageError
+from decoupled_diloco.kernels import this_platform
 from decoupled_diloco.layout import layout_in, strategies
 from decoupled_diloco.protocol import ours
-from decoupled_diloco.kernels import this_platform
 from decoupled_diloco.v1 import admin_pb2
 from synchronizer_server.fragments.commits import layout_description
 from synchronizer_server.replication.messages import check_settings, run_message
