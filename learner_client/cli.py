@@ -14,6 +14,7 @@ from decoupled_diloco.config.loading import cli_errors, click_options, load_sett
 from decoupled_diloco.rpc.channel import tune_allocator
 from decoupled_diloco.telemetry.logs import configure_logging
 from learner_client.config.settings import EvaluatorSettings, LearnerSettings
+from learner_client.train.stopping import stop_on_signals
 
 T = TypeVar("T")
 
@@ -37,14 +38,15 @@ def _config_option(command: Callable[..., int]) -> Callable[..., int]:
 @click_options(LearnerSettings)
 def train_command(config_file: Path | None, **flags: object) -> int:
     """Train one learner until the run is complete."""
-    from learner_client.train.identity import identified
+    stop = stop_on_signals()
+    with stop.held_back():  # importing torch takes seconds, and aborts if it is interrupted
+        from learner_client.train.identity import identified
 
-    settings = identified(_load(LearnerSettings, "learner", flags, config_file))
-    _begin(settings.log_format, settings.learner_id)
-    from learner_client.train.loop import train
-    from learner_client.train.stopping import stop_on_signals
+        settings = identified(_load(LearnerSettings, "learner", flags, config_file))
+        _begin(settings.log_format, settings.learner_id)
+        from learner_client.train.loop import train
 
-    return train(settings, stop_on_signals())
+    return train(settings, stop)
 
 
 @cli.command("evaluate")
@@ -52,12 +54,13 @@ def train_command(config_file: Path | None, **flags: object) -> int:
 @click_options(EvaluatorSettings)
 def evaluate_command(config_file: Path | None, **flags: object) -> int:
     """Evaluate a run's published model as it trains, and export it at the end."""
+    stop = stop_on_signals()
     settings = _load(EvaluatorSettings, "evaluator", flags, config_file)
     _begin(settings.log_format, "evaluator")
-    from learner_client.train.evaluator import run_evaluator
-    from learner_client.train.stopping import stop_on_signals
+    with stop.held_back():
+        from learner_client.train.evaluator import run_evaluator
 
-    return run_evaluator(settings, stop_on_signals())
+    return run_evaluator(settings, stop)
 
 
 def _load(cls: type[T], section: str, flags: dict[str, object], file: Path | None) -> T:

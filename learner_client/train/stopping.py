@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import signal
 import threading
+from collections.abc import Iterator
+from contextlib import contextmanager
 from types import FrameType
 
 from decoupled_diloco.errors import EXIT_DRAINED
@@ -23,6 +25,17 @@ class StopRequest(threading.Event):
     def defer_exit(self) -> None:
         """Declares that the caller polls this event from now on."""
         self._is_exit_deferred = True
+
+    @contextmanager
+    def held_back(self) -> Iterator[None]:
+        """Delays an exit until the block ends, for work that an exception must not interrupt."""
+        self._is_exit_deferred = True
+        try:
+            yield
+        finally:
+            self._is_exit_deferred = False
+        if self.is_set():
+            self.ask()
 
     def ask(self) -> None:
         """Requests a stop.
