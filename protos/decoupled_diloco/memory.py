@@ -102,3 +102,14 @@ def empty(num_elements: int, dtype: type[T]) -> NDArray[T]:
     if num_bytes < _MIN_BYTES:
         return np.empty(num_elements, dtype=dtype)
     return _POOL.take(num_bytes).view(dtype)
+
+
+def zeros(num_elements: int, dtype: type[T]) -> NDArray[T]:
+    """Returns a vector of zeros that takes memory only once written, and none after it is freed.
+
+    ``numpy.zeros`` does neither where ``malloc`` is tuned to keep large blocks.
+    """
+    num_bytes = num_elements * np.dtype(dtype).itemsize
+    if num_bytes < _MIN_BYTES:
+        return np.zeros(num_elements, dtype=dtype)
+    return np.frombuffer(_new_mapping(num_bytes), dtype=dtype)

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import mmap
 import weakref
 from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
 
 import numpy as np
 import pytest
@@ -12,6 +14,7 @@ import torch
 from decoupled_diloco import memory
 
 MIB = 1 << 20
+STATM = Path("/proc/self/statm")
 
 
 @pytest.fixture(autouse=True)
@@ -98,3 +101,15 @@ def test_threads_never_share_an_array(mapped):
     with ThreadPoolExecutor(4) as threads:
         assert all(threads.map(work, range(1, 5)))
     assert len(mapped) <= 4 * 3
+
+
+@pytest.mark.skipif(not STATM.exists(), reason="needs /proc")
+def test_zeros_take_no_memory_although_freed_memory_is_at_hand():
+    def resident_bytes():
+        return int(STATM.read_text().split()[1]) * mmap.PAGESIZE
+
+    memory.empty(16 * MIB, np.uint8).fill(1)
+    before = resident_bytes()
+    arrays = [memory.zeros(4 * MIB, np.float32) for _ in range(8)]
+    assert resident_bytes() - before < 8 * MIB
+    assert not any(array.any() for array in arrays)

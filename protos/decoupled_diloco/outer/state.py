@@ -7,6 +7,7 @@ from typing import Self
 
 import numpy as np
 
+from decoupled_diloco import memory
 from decoupled_diloco.kernels import Floats, bytes_of
 from decoupled_diloco.values.versions import DigestKind, Version, copy_digest
 
@@ -35,7 +36,7 @@ class FragmentState:
     @classmethod
     def seeded(cls, parameters: Floats) -> Self:
         """Returns the state with this published copy, which is not copied, and all else zero."""
-        zeros = np.zeros(len(parameters), dtype=np.float32)  # takes no memory until it is written
+        zeros = memory.zeros(len(parameters), np.float32)
         return cls(published=parameters, residual=zeros, momentum=zeros, is_fresh=True)
 
     def named(self) -> dict[str, Floats]:
