@@ -133,36 +133,29 @@ async def receive(
     """
     transfer.streams += 1
     stream = transfer.streams
-    iterator = aiter(requests)
-    while (request := await _next(transfer, iterator)) is not None and transfer.streams == stream:
-        assert transfer.stager is not None, "the stager exists until the push is answered"
-        chunk = chunk_of(request)
-        data = chunk.data  # every access copies
-        total = transfer.encoding.payload_bytes
-        if crosses_half(transfer.stager.num_received, len(data), total):
-            reach(FaultPoint.MID_PUSH)
-        (transfer.stager.place if in_any_order else transfer.stager.add)(chunk.offset_bytes, data)
-        progressed(transfer.stager.num_received)
+
+    async def stage() -> None:
+        async for request in requests:
+            if transfer.answer.done() or transfer.streams != stream:
+                return
+            stager, chunk = transfer.stager, chunk_of(request)
+            assert stager is not None, "the stager exists until the push is answered"
+            data = chunk.data  # every access copies
+            if crosses_half(stager.num_received, len(data), transfer.encoding.payload_bytes):
+                reach(FaultPoint.MID_PUSH)
+            (stager.place if in_any_order else stager.add)(chunk.offset_bytes, data)
+            progressed(stager.num_received)
+
+    if not transfer.answer.done():
+        staging = asyncio.ensure_future(stage())
+        waiting: list[asyncio.Future[Any]] = [staging, transfer.answer]
+        try:
+            await asyncio.wait(waiting, return_when=asyncio.FIRST_COMPLETED)
+            if staging.done():
+                staging.result()
+        finally:
+            staging.cancel()
     return transfer.streams == stream
-
-
-async def _next(
-    transfer: PendingPush, iterator: AsyncIterator[pb.PushRequest]
-) -> pb.PushRequest | None:
-    """Returns the next message, or None once the stream ends or the push is answered."""
-    if transfer.answer.done():
-        return None
-    reading = asyncio.ensure_future(_read(iterator))
-    waiting: list[asyncio.Future[Any]] = [reading, transfer.answer]
-    try:
-        await asyncio.wait(waiting, return_when=asyncio.FIRST_COMPLETED)
-        return None if transfer.answer.done() else await reading
-    finally:
-        reading.cancel()
-
-
-async def _read(iterator: AsyncIterator[pb.PushRequest]) -> pb.PushRequest | None:
-    return await anext(iterator, None)
 
 
 async def read_within(
@@ -175,7 +168,7 @@ async def read_within(
     """
     try:
         async with asyncio.timeout(limit_s):
-            return await _read(iterator)
+            return await anext(iterator, None)
     except TimeoutError:
         raise DilocoError(
             Reason.NO_PROGRESS, f"no chunk of the push arrived within {limit_s:g} s"
