@@ -32,4 +32,4 @@ with Learner(
         learner.step(num_tokens=1)
         if learner.global_step > began_at + 1:
             Path(f"{learner_id}.trained").touch()
-        time.sleep(0.1)
+        time.sleep(0.1)  # stands in for the work of an inner step

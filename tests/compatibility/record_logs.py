@@ -77,7 +77,7 @@ def _record_learner() -> dict[str, object]:
         while not learner.finished:
             model.scale.data += 0.125
             learner.step(num_tokens=1)
-            time.sleep(0.002)
+            time.sleep(0.002)  # stands in for the work of an inner step
         learner.adopt_published()
         save_file(learner.state_dict(), LOGGED / "learner.safetensors")
         versions = fleet.store.cut().record.versions

@@ -126,7 +126,7 @@ def test_committed_tensors_are_copies(reopen: Reopen) -> None:
         tensors.momentum.fill(7.0)
     loaded = store.load()
     assert loaded is not None
-    loaded[1][0].residual.fill(7.0)  # and so are the loaded ones: writable, and nobody else's
+    loaded[1][0].residual.fill(7.0)  # the loaded arrays are writable copies too
     assert_holds(store, record)
 
 
