@@ -3,14 +3,17 @@
 from __future__ import annotations
 
 import contextlib
+import ctypes
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from functools import partial
 from typing import Final, Protocol, runtime_checkable
 
+import numpy as np
 import torch
 from torch import nn
 from torch.optim import LBFGS, Optimizer
 
+from decoupled_diloco import kernels
 from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.layout import Fragment, Layout, Piece, Role, TensorSpec
 from decoupled_diloco.rpc.frozen import FrozenTensor
@@ -35,6 +38,9 @@ _WRAPPERS: Final = frozenset({"_orig_mod", "_checkpoint_wrapped_module"})
 
 _ROUNDED_AT_ONCE: Final = 1 << 17
 """Elements that `_round` converts at a time, so that they stay in the cache between its copies."""
+
+_MIN_STREAMED: Final = 1 << 18
+"""Elements from which a copy gains by bypassing the cache."""
 
 
 def plain_name(name: str) -> str:
@@ -312,11 +318,34 @@ def _copy_all(pairs: Iterable[tuple[torch.Tensor, torch.Tensor]]) -> None:
     """Copies (target, source) pairs, those of like dtypes in one call, which CUDA can fuse."""
     alike: dict[object, tuple[list[torch.Tensor], list[torch.Tensor]]] = {}
     for target, source in pairs:
+        if _is_streamed(target) and _is_streamed(source):
+            kernels.copy(_memory_of(source), _memory_of(target))
+            torch.autograd.graph.increment_version(target)
+            continue
         targets, sources = alike.setdefault((target.dtype, source.dtype), ([], []))
         targets.append(target)
         sources.append(source)
     for targets, sources in alike.values():
         torch._foreach_copy_(targets, sources)
+
+
+def _is_streamed(tensor: torch.Tensor) -> bool:
+    """Whether `kernels.copy` can copy a tensor, and is faster at it than torch."""
+    return (
+        type(tensor) in (torch.Tensor, nn.Parameter)
+        and tensor.is_cpu
+        and tensor.dtype is torch.float32
+        and tensor.numel() >= _MIN_STREAMED
+        and tensor.is_contiguous()
+        and tensor.data_ptr() % 4 == 0
+        and torch.get_num_threads() == 1  # torch spreads a copy over its threads
+    )
+
+
+def _memory_of(tensor: torch.Tensor) -> kernels.Floats:
+    """Borrows a streamed tensor's memory. ``numpy()`` would forbid resizing its storage forever."""
+    values = (ctypes.c_float * tensor.numel()).from_address(tensor.data_ptr())
+    return np.frombuffer(memoryview(values), dtype=np.float32)
 
 
 def _parts(fragment: Fragment, vector: torch.Tensor) -> Iterator[tuple[Piece, torch.Tensor]]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import sys
 
 import numpy as np
@@ -10,6 +11,7 @@ import pytest
 from decoupled_diloco.codecs import Codec
 from decoupled_diloco.kernels import IMPLEMENTATION, Format, Kind, backend, bytes_of, reference
 from decoupled_diloco.kernels.formats import Buffers
+from decoupled_diloco.values.versions import SLAB, slab_digest
 from tests.support.kernels import FLAVORS, FORMATS, awkward, blank, canonical, contents, native
 
 TILE = 1024
@@ -105,6 +107,59 @@ def test_sums_over_segments_equal_the_reference(c, layout):
 
 
 @each_format
+@pytest.mark.parametrize("num_floats", [1, 2, 3, 4])
+def test_sums_that_begin_in_fp32_equal_the_reference(c, layout, num_floats):
+    """The C kernels read such terms in one loop."""
+    rng = np.random.default_rng([2, num_floats, *layout])
+    for flavor in FLAVORS:
+        length = pick(rng, LENGTHS[-8:])
+        formats = (*FORMATS[:1] * num_floats, layout)[: num_floats + pick(rng, (0, 1, 1))]
+        factors = (pick(rng, (ONE, ONE, rng.choice(FACTORS, 1))) for _ in formats)
+        terms = tuple((coded(rng, x, length, flavor), next(factors)) for x in formats)
+        arguments, target = (terms, ONE, np.array([length]), 0, length), pick(rng, FORMATS[:4])
+        ours, theirs = (combined(x, arguments, target, length % 4) for x in (c, reference))
+        assert ours == theirs, (flavor, length)
+
+
+@pytest.mark.parametrize("offset", range(4))
+def test_a_copy_keeps_every_bit_at_any_alignment(c, offset):
+    rng = np.random.default_rng(offset)
+    for kernels, length in itertools.product((c, reference), (0, *LENGTHS)):
+        source, target = awkward(rng, length, "bits"), floats(offset + length)
+        kernels.copy(source, target[offset:])
+        assert target.tobytes() == bytes(4 * offset) + source.tobytes()
+
+
+@pytest.mark.parametrize("layout", [FORMATS[0], Format(Kind.INT4, 128), Format(Kind.INT8, 1024)])
+@pytest.mark.parametrize(
+    "case",
+    [
+        (SLAB - 1, 0, SLAB - 1, []),
+        (SLAB, 0, SLAB, [0]),
+        (2 * SLAB + 700, 0, 2 * SLAB + 700, [0, 1]),
+        (3 * SLAB, SLAB, 3 * SLAB - TILE, [1]),
+    ],
+)
+def test_digests_of_whole_slabs_equal_those_of_xxhash(c, layout, case):
+    length, start, stop, slabs = case
+    rng = np.random.default_rng([length, *layout])
+    old = tuple(awkward(rng, length, flavor) for flavor in ("wide", "normal", "special"))
+    vector = coded(rng, layout, length, "normal")
+    arguments = ((plain(old[0]), ONE), (vector, ONE)), ONE, np.array([length]), start, stop
+    for kernels in (c, reference):
+        total, *new = (floats(length) for _ in range(4))
+        found = [np.zeros((length // SLAB, 16), np.uint8) for _ in range(2)]
+        kernels.combine(*arguments, plain(total), None, None, found[0])
+        step = old, vector, OPTIMIZERS["nesterov"], start, stop
+        kernels.outer_step(*step, tuple(new), blank(layout, length), found[1])
+        for values, digests in zip((total, new[0]), found, strict=True):
+            assert [x.tobytes() for x in digests] == [
+                slab_digest(bytes_of(values[i * SLAB :][:SLAB])) if i in slabs else bytes(16)
+                for i in range(len(digests))
+            ]
+
+
+@each_format
 @pytest.mark.parametrize("form", OPTIMIZERS)
 def test_the_outer_step_equals_the_reference(c, layout, form):
     rng = np.random.default_rng([len(form), ord(form[0]), *layout])
@@ -115,7 +170,7 @@ def test_the_outer_step_equals_the_reference(c, layout, form):
         gradient = coded(rng, pick(rng, FORMATS), length, flavor)
         span, results = random_range(rng, length), []
         for kernels in (c, reference):
-            new = tuple(np.full(length, 7, np.float32) for _ in old)
+            new = tuple(np.full(offset + length, 7, np.float32)[offset:] for offset in (0, 1, 4))
             update = blank(layout, length, length % 4)
             is_finite = kernels.outer_step(old, gradient, OPTIMIZERS[form], *span, new, update)
             results.append((is_finite, contents(update), *map(canonical, new)))
@@ -167,7 +222,11 @@ def wrong_floats() -> list[object]:
     return [floats(N - 1), floats(N + 1), unaligned(), floats(2 * N)[::2], [0.0] * N]
 
 
-RANGES = {"start": [-TILE, 1, 2 * TILE, 2**63, 0.0], "stop": [-1, 1000, N + 1, 2 * TILE, None]}
+WRONG_DIGESTS = [bytearray(16), b"", 0]
+RANGES = {
+    "start": [-TILE, 1, TILE, 2 * TILE, 2**63, 0.0],
+    "stop": [-1, 1000, N + 1, 2 * TILE, None],
+}
 
 
 def assert_each_is_refused(function, valid: dict[str, object], wrong: dict[str, list]) -> None:
@@ -189,6 +248,7 @@ def test_combine_refuses_invalid_arguments_and_releases_its_buffers(c):
         "target": blank(INT4, N),
         "residual": floats(),
         "squares": np.zeros(2),
+        "digests": bytearray(),
     }
     factors = [floats(0), floats(3), bytes(5), unaligned()[:2], 1.0]
     all_ends = ([], [0, N], [N, N], [N + 1, N], [-1, N], [700, N - 1], [700, 2**62])
@@ -203,6 +263,7 @@ def test_combine_refuses_invalid_arguments_and_releases_its_buffers(c):
         "target": wrong_outputs(),
         "residual": [*wrong_floats(), bytes(4 * N)],
         "squares": [np.zeros(1), np.zeros(3), bytes(16)],
+        "digests": WRONG_DIGESTS,
     }
     references = sys.getrefcount(ends)
     assert_each_is_refused(c.combine, valid, wrong)
@@ -218,6 +279,7 @@ def test_the_outer_step_refuses_invalid_arguments(c):
         "stop": N,
         "new": (floats(), floats(), floats()),
         "update": blank(INT4, N),
+        "digests": bytearray(),
     }
     states = [
         *(
@@ -235,5 +297,11 @@ def test_the_outer_step_refuses_invalid_arguments(c):
         "optimizer": [(0.7, 0.9, 0.9), ("fast", 0.9, 0.9, True), None],
         "new": [*states, (floats(), floats(), bytes(4 * N))],
         "update": wrong_outputs(),
+        "digests": WRONG_DIGESTS,
     }
     assert_each_is_refused(c.outer_step, valid, wrong)
+
+
+def test_copy_refuses_invalid_arguments(c):
+    wrong = {"source": wrong_floats(), "target": [*wrong_floats(), bytes(4 * N)]}
+    assert_each_is_refused(c.copy, {"source": floats(), "target": floats()}, wrong)

@@ -1,2 +1,3 @@
 from decoupled_diloco.kernels.reference import combine as combine
+from decoupled_diloco.kernels.reference import copy as copy
 from decoupled_diloco.kernels.reference import outer_step as outer_step

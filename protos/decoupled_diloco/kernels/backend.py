@@ -6,15 +6,18 @@ from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from typing import Final, TypeVar
 
+import numpy as np
+
+from decoupled_diloco.kernels.formats import Digests, Floats
 from decoupled_diloco.v1.trace_pb2 import Platform
-from decoupled_diloco.values.versions import SLAB
+from decoupled_diloco.values.versions import SLAB, digest_of_slabs, slab_digest
 
 try:
-    from decoupled_diloco.kernels._native import combine, outer_step
+    from decoupled_diloco.kernels._native import combine, copy, outer_step
 
     IMPLEMENTATION = "C"
 except ImportError:
-    from decoupled_diloco.kernels.reference import combine, outer_step
+    from decoupled_diloco.kernels.reference import combine, copy, outer_step
 
     IMPLEMENTATION = "NumPy"
 
@@ -22,8 +25,9 @@ __all__ = [
     "IMPLEMENTATION",
     "NUMPY_REMEDY",
     "combine",
-    "map_slabs",
+    "copy",
     "outer_step",
+    "run_hashed",
     "run_ranges",
     "this_platform",
     "use_threads",
@@ -50,17 +54,20 @@ def use_threads(count: int) -> None:
     _pools[:] = [ThreadPoolExecutor(count, thread_name_prefix="kernels")] if count > 1 else []
 
 
-def map_slabs(num_elements: int, work: Callable[[int, int], T]) -> list[T]:
-    """Calls ``work(start, stop)`` for each slab of a vector, and returns the results in order."""
-    starts = range(0, num_elements, SLAB)
-    stops = (min(start + SLAB, num_elements) for start in starts)
+def run_ranges(num_elements: int, work: Callable[[int, int], T]) -> list[T]:
+    """Calls ``work(start, stop)`` for ranges of slabs that cover a vector; returns the results."""
+    # Threads share the slabs, and NumPy needs them to keep its temporaries small.
+    step = SLAB if _pools or IMPLEMENTATION != "C" else max(num_elements, 1)
+    starts = range(0, num_elements, step)
+    stops = (min(start + step, num_elements) for start in starts)
     run = _pools[0].map if _pools and len(starts) > 1 else map
     return list(run(work, starts, stops))
 
 
-def run_ranges(num_elements: int, work: Callable[[int, int], object]) -> None:
-    """Like `map_slabs`, but with a single range where slabs would only cost calls."""
-    if _pools or IMPLEMENTATION != "C":  # NumPy needs slabs to keep its temporaries small
-        map_slabs(num_elements, work)
-    elif num_elements:
-        work(0, num_elements)
+def run_hashed(output: Floats, work: Callable[[int, int, Digests], T]) -> tuple[list[T], bytes]:
+    """Like `run_ranges` for a kernel that writes ``output``; also returns its `copy_digest`."""
+    digests = np.empty((len(output) // SLAB, 16), dtype=np.uint8)
+    results = run_ranges(len(output), lambda start, stop: work(start, stop, digests))
+    rest = output[len(digests) * SLAB :].view(np.uint8)
+    last = [slab_digest(rest.data)] if len(rest) else []
+    return results, digest_of_slabs([digests.tobytes(), *last])

@@ -16,6 +16,9 @@ from numpy.typing import NDArray
 Floats = NDArray[np.float32]
 """A contiguous fp32 vector."""
 
+Digests = NDArray[np.uint8]
+"""The `slab_digest` of each whole slab of a vector, [n // SLAB, 16]."""
+
 
 class Kind(IntEnum):
     """The representation of one element."""

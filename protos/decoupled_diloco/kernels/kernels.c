@@ -4,6 +4,11 @@
 
 #include <float.h>
 #include <string.h>
+#ifdef __SSE2__
+#include <emmintrin.h>
+#endif
+
+#include "digest.h"
 
 #if FLT_EVAL_METHOD == 2 || defined(__FAST_MATH__)
 #error "the kernels need IEEE arithmetic in single precision"
@@ -18,7 +23,8 @@
 #define CLONED __attribute__((target_clones("avx2", "default")))
 #endif
 
-#define INLINE static inline __attribute__((always_inline))
+/* Functions that take or return `Floats` are always inlined, so their ABI does not matter. */
+#pragma GCC diagnostic ignored "-Wpsabi"
 
 /* A sum of squares has this many partial sums; element i belongs to number i % LANES. */
 #define LANES 32
@@ -32,15 +38,16 @@ typedef float UnalignedFloat __attribute__((aligned(1), may_alias));
 typedef uint16_t UnalignedWord __attribute__((aligned(1), may_alias));
 
 /* Eight lanes. Left to itself, the compiler widens codes in a way that takes twice as long. */
-typedef float Floats __attribute__((vector_size(32), aligned(4), may_alias));
+typedef float Floats __attribute__((vector_size(32), aligned(1), may_alias));
 typedef int32_t Integers __attribute__((vector_size(32)));
 #define WIDENED(p) ((Integers){(p)[0], (p)[1], (p)[2], (p)[3], (p)[4], (p)[5], (p)[6], (p)[7]})
 
-/* Where decoded values go: times the factor, they replace those of a tile or are added to them. */
+/* Where decoded values go: a tile receives them times the factor, plus the addends if `adds`. */
 typedef struct {
     float *tile;
     float factor;
     bool adds;
+    const UnalignedFloat *addends;
 } Sink;
 
 /* -- single values ---------------------------------------------------------------------------- */
@@ -80,6 +87,53 @@ INLINE int32_t to_level(Kind kind, float value) {
     return bits_of(value) > MAGNITUDE ? -level : level;
 }
 
+/* -- memory ----------------------------------------------------------------------------------- */
+
+/* Calls `function(index, width, ...)` for eight elements at a time, and then for the rest. */
+#define BY_EIGHT(count, function, ...)                                \
+    do {                                                              \
+        int64_t i = 0;                                                \
+        for (; i + 8 <= (count); i += 8) function(i, 8, __VA_ARGS__); \
+        if (i < (count)) function(i, (count) % 8, __VA_ARGS__);       \
+    } while (0)
+
+/* Returns `width` values, followed by zeros. */
+INLINE Floats load(const UnalignedFloat *values, int width) {
+    if (width == 8) return *(const Floats *)values;
+    Floats loaded = {0};
+    memcpy(&loaded, values, (size_t)width * sizeof(float));
+    return loaded;
+}
+
+/* Writes `width` values past the caches, so that the lines need not be read first. That only pays
+ * within the loop that computes the values: a separate copy of a tile is no faster. */
+INLINE void stream(UnalignedFloat *out, Floats values, int width) {
+#ifdef __SSE2__
+    if (width == 8 && (uintptr_t)out % 16 == 0) {
+        _mm_stream_ps((float *)out, (__m128){values[0], values[1], values[2], values[3]});
+        _mm_stream_ps((float *)out + 4, (__m128){values[4], values[5], values[6], values[7]});
+        return;
+    }
+#endif
+    if (width == 8) *(Floats *)out = values;
+    for (int i = 0; width < 8 && i < width; i++) out[i] = values[i];
+}
+
+/* Makes streamed values visible to other threads. */
+INLINE void finish_streams(void) {
+#ifdef __SSE2__
+    _mm_sfence();
+#endif
+}
+
+INLINE void stream_copy(int64_t i, int width, UnalignedFloat *out, const UnalignedFloat *values) {
+    stream(out + i, load(values + i, width), width);
+}
+
+INLINE void stream_difference(int64_t i, int width, float *out, const float *a, const float *b) {
+    stream(out + i, load(a + i, width) - load(b + i, width), width);
+}
+
 /* -- blocks ----------------------------------------------------------------------------------- */
 
 INLINE int block_bytes(Kind kind, int block) { return kind == INT8 ? block : block / 2; }
@@ -93,9 +147,8 @@ INLINE void emit(Kind kind, const Integers *levels, float scale, Sink sink, int 
         values = (Floats)((((sizes + 126) << 23) | signs) & (sizes != 0));
     }
     values = sink.factor * (values * scale);
-    Floats *out = (Floats *)(sink.tile + index);
-    if (sink.adds) *out += values;
-    else *out = values;
+    if (sink.adds) values = *(const Floats *)(sink.addends + index) + values;
+    *(Floats *)(sink.tile + index) = values;
 }
 
 INLINE void decode_block(Kind kind, int block, float scale, const uint8_t *restrict codes,
@@ -176,19 +229,20 @@ INLINE void encode_blocks(Kind kind, int block, const Vector *vector, int64_t at
 /* -- tiles ------------------------------------------------------------------------------------ */
 
 INLINE void decode_to(const Vector *vector, int64_t at, int count, Sink sink) {
-    float *restrict out = sink.tile;
+    float *out = sink.tile;
+    const UnalignedFloat *addends = sink.addends;
     if (vector->kind == FP32) {
         const UnalignedFloat *restrict values = (const UnalignedFloat *)vector->codes + at;
         if (sink.adds || sink.factor != 1.0f)
             for (int i = 0; i < count; i++)
-                out[i] = sink.adds ? out[i] + sink.factor * values[i] : sink.factor * values[i];
+                out[i] = sink.adds ? addends[i] + sink.factor * values[i] : sink.factor * values[i];
         else
             memcpy(out, values, (size_t)count * sizeof *out); /* keeps the bits of any NaN */
     } else if (vector->kind == BF16) {
         const UnalignedWord *restrict words = (const UnalignedWord *)vector->codes + at;
         for (int i = 0; i < count; i++) {
             float value = sink.factor * from_bf16(words[i]);
-            out[i] = sink.adds ? out[i] + value : value;
+            out[i] = sink.adds ? addends[i] + value : value;
         }
     } else {
         SPECIALIZED(decode_blocks, vector, at, count, sink);
@@ -197,20 +251,19 @@ INLINE void decode_to(const Vector *vector, int64_t at, int count, Sink sink) {
 
 /* Sets a tile to `count` elements from index `at` on, times a factor. It may pad the last block. */
 CLONED static void decode(const Vector *vector, int64_t at, int count, float factor, float *tile) {
-    decode_to(vector, at, count, (Sink){tile, factor, false});
+    decode_to(vector, at, count, (Sink){tile, factor, false, NULL});
 }
 
-/* Like `decode`, but adds to the tile. */
+/* Like `decode`, but adds the addends, which may be the tile itself. */
 CLONED static void accumulate(const Vector *vector, int64_t at, int count, float factor,
-                              float *tile) {
-    decode_to(vector, at, count, (Sink){tile, factor, true});
+                              const UnalignedFloat *addends, float *tile) {
+    decode_to(vector, at, count, (Sink){tile, factor, true, addends});
 }
 
 /* Encodes `count` elements from index `at` on. `tile` is whole, and is padded with zeros here. */
 CLONED static void encode(const Vector *vector, int64_t at, int count, float *restrict tile) {
     if (vector->kind == FP32) {
-        UnalignedFloat *values = (UnalignedFloat *)vector->codes + at;
-        for (int i = 0; i < count; i++) values[i] = tile[i];
+        BY_EIGHT(count, stream_copy, (UnalignedFloat *)vector->codes + at, tile);
     } else if (vector->kind == BF16) {
         UnalignedWord *words = (UnalignedWord *)vector->codes + at;
         for (int i = 0; i < count; i++) words[i] = to_bf16(tile[i]);
@@ -252,21 +305,47 @@ INLINE void multiply(float *tile, const Factors *factors, Run run) {
     for (int i = run.from; i < run.to; i++) tile[i] *= factor;
 }
 
+INLINE const UnalignedFloat *floats_of(const Term *term, int64_t at) {
+    return (const UnalignedFloat *)term->vector.codes + at;
+}
+
+/* Sets a tile to the sum of the first terms, within one segment. Returns how many it took.
+ * Terms in fp32 are read in the same loop as their neighbors, which keeps the memory busy. */
+INLINE int begin_sum(const Sum *sum, int64_t at, int count, Run run, float *restrict tile) {
+    const Term *terms = sum->terms;
+    float first = factor_of(&terms[0].factors, run);
+    if (sum->num_terms >= 3 && terms[0].vector.kind == FP32 && terms[1].vector.kind == FP32 &&
+        terms[2].vector.kind == FP32) {
+        const UnalignedFloat *a = floats_of(terms, at), *b = floats_of(terms + 1, at),
+                             *c = floats_of(terms + 2, at);
+        float second = factor_of(&terms[1].factors, run), third = factor_of(&terms[2].factors, run);
+        for (int i = 0; i < count; i++) tile[i] = first * a[i] + second * b[i] + third * c[i];
+        return 3;
+    }
+    /* Whole blocks are decoded, so a partial one would read past the end of the addends. */
+    if (sum->num_terms >= 2 && terms[0].vector.kind == FP32 && first == 1.0f &&
+        (count & (fit(1, &terms[1].vector) - 1)) == 0) {
+        float second = factor_of(&terms[1].factors, run);
+        accumulate(&terms[1].vector, at, count, second, floats_of(terms, at), tile);
+        return 2;
+    }
+    decode(&terms[0].vector, at, count, first, tile);
+    return 1;
+}
+
 INLINE void evaluate(const Sum *sum, int64_t at, int count, const Run *runs, int num_runs,
-                     float *restrict tile) {
-    _Alignas(64) float decoded[TILE];
-    for (const Term *term = sum->terms; term < sum->terms + sum->num_terms; term++) {
-        bool is_first = term == sum->terms;
-        if (num_runs == 1) {
-            float factor = factor_of(&term->factors, runs[0]);
-            if (is_first) decode(&term->vector, at, count, factor, tile);
-            else accumulate(&term->vector, at, count, factor, tile);
-            continue;
-        }
-        float *values = is_first ? tile : decoded;
+                     float *tile) {
+    const Term *term = sum->terms, *end = term + sum->num_terms;
+    if (num_runs == 1) {
+        for (term += begin_sum(sum, at, count, runs[0], tile); term < end; term++)
+            accumulate(&term->vector, at, count, factor_of(&term->factors, runs[0]), tile, tile);
+    }
+    for (; term < end; term++) { /* A tile with several segments needs a pass for its factors. */
+        _Alignas(64) float decoded[TILE];
+        float *values = term == sum->terms ? tile : decoded;
         decode(&term->vector, at, count, 1.0f, values);
         for (int r = 0; r < num_runs; r++) multiply(values, &term->factors, runs[r]);
-        for (int i = 0; !is_first && i < count; i++) tile[i] += decoded[i];
+        for (int i = 0; values != tile && i < count; i++) tile[i] += decoded[i];
     }
     for (int r = 0; r < num_runs; r++) multiply(tile, &sum->scale, runs[r]);
 }
@@ -294,14 +373,30 @@ INLINE double take_total(double *lanes) {
 
 /* -- ranges ----------------------------------------------------------------------------------- */
 
+/* Sums with an fp32 term wait for memory. The others compute, and gain from fewer calls. */
+INLINE int tile_length(const Sum *sum, const Vector *target) {
+    int length = SHORT_TILE;
+    bool has_floats = false;
+    for (int64_t i = 0; i < sum->num_terms; i++) {
+        length = fit(length, &sum->terms[i].vector);
+        has_floats |= sum->terms[i].vector.kind == FP32;
+    }
+    return has_floats ? fit(length, target) : TILE;
+}
+
+CLONED void copy(const float *source, float *target, int64_t count) {
+    BY_EIGHT(count, stream_copy, target, source);
+    finish_streams();
+}
+
 CLONED void combine(const Sum *sum, int64_t start, int64_t stop, const Vector *target,
-                    float *residual, double *squares) {
+                    float *residual, double *squares, uint8_t *digests) {
     _Alignas(64) float tile[TILE] = {0}, decoded[TILE];
     _Alignas(64) double lanes[LANES] = {0};
     Run runs[TILE];
     int64_t segment = 0;
-    int length = fit(SHORT_TILE, target);
-    for (int64_t i = 0; i < sum->num_terms; i++) length = fit(length, &sum->terms[i].vector);
+    uint64_t accumulators[WORDS] = {0};
+    int length = tile_length(sum, target);
     for (int64_t at = start; at < stop; at += length) {
         int count = stop - at < length ? (int)(stop - at) : length;
         int num_runs = split(sum->ends, &segment, at, count, runs);
@@ -311,54 +406,63 @@ CLONED void combine(const Sum *sum, int64_t start, int64_t stop, const Vector *t
             if (sum->ends[runs[r].segment] == at + runs[r].to)
                 squares[runs[r].segment] = take_total(lanes);
         }
+        if (digests) hash(accumulators, at, count, tile, digests);
         if (target) encode(target, at, count, tile);
         if (target && residual) {
             decode(target, at, count, 1.0f, decoded);
-            for (int i = 0; i < count; i++) residual[at + i] = tile[i] - decoded[i];
+            BY_EIGHT(count, stream_difference, residual + at, tile, decoded);
         }
     }
+    finish_streams();
 }
 
-INLINE void descend(const Optimizer *optimizer, int count, const float *restrict published,
-                    const float *restrict residual, const float *restrict momentum,
-                    const float *restrict gradient, float *restrict new_momentum,
-                    float *restrict exact, float *restrict change) {
-    const Optimizer o = *optimizer;
-    for (int i = 0; i < count; i++) {
-        float buffer = o.momentum * momentum[i] + gradient[i];
-        float direction = o.is_nesterov ? o.look_ahead * buffer + gradient[i] : buffer;
-        new_momentum[i] = buffer;
-        exact[i] = (published[i] + residual[i]) - o.learning_rate * direction;
-        change[i] = exact[i] - published[i];
-    }
+INLINE State state_from(const State *state, int64_t at) {
+    return (State){state->published + at, state->residual + at, state->momentum + at};
 }
 
-INLINE void publish(int count, const float *restrict published, const float *restrict exact,
-                    const float *restrict change, float *restrict new_published,
-                    float *restrict new_residual) {
-    for (int i = 0; i < count; i++) {
-        float value = published[i] + change[i];
-        new_published[i] = value;
-        new_residual[i] = exact[i] - value;
-    }
+/* Replaces the gradient in `tile` with the change that would make the published copy exact. */
+INLINE void descend(int64_t i, int width, Optimizer o, State old, State next, float *tile,
+                    float *exact) {
+    Floats gradient = load(tile + i, width), published = load(old.published + i, width);
+    Floats buffer = o.momentum * load(old.momentum + i, width) + gradient;
+    Floats direction = buffer;
+    if (o.is_nesterov) direction = o.look_ahead * buffer + gradient;
+    Floats moved = (published + load(old.residual + i, width)) - o.learning_rate * direction;
+    stream(next.momentum + i, buffer, width);
+    *(Floats *)(exact + i) = moved;
+    *(Floats *)(tile + i) = moved - published;
+}
+
+/* Replaces the decoded update in `tile` with the new published copy. Any value that is not finite
+ * makes its residual so, and sets bits in `flaws`. */
+INLINE void publish(int64_t i, int width, State old, State next, float *tile, const float *exact,
+                    Integers *flaws) {
+    Floats published = load(old.published + i, width) + load(tile + i, width);
+    Floats residual = load(exact + i, width) - published;
+    stream(next.published + i, published, width);
+    stream(next.residual + i, residual, width);
+    *(Floats *)(tile + i) = published;
+    *flaws |= (Integers)(residual - residual);
 }
 
 CLONED bool outer_step(const State *old, const Vector *gradient, const Optimizer *optimizer,
-                       int64_t start, int64_t stop, const State *next, const Vector *update) {
-    _Alignas(64) float decoded[TILE], exact[TILE], change[TILE];
-    bool is_finite = true;
+                       int64_t start, int64_t stop, const State *next, const Vector *update,
+                       uint8_t *digests) {
+    _Alignas(64) float tile[TILE], exact[TILE];
+    const Optimizer settings = *optimizer;
+    uint64_t accumulators[WORDS] = {0};
+    Integers flaws = {0};
     int length = fit(fit(SHORT_TILE, gradient), update);
     for (int64_t at = start; at < stop; at += length) {
         int count = stop - at < length ? (int)(stop - at) : length;
-        decode(gradient, at, count, 1.0f, decoded);
-        descend(optimizer, count, old->published + at, old->residual + at, old->momentum + at,
-                decoded, next->momentum + at, exact, change);
-        encode(update, at, count, change);
-        decode(update, at, count, 1.0f, change);
-        publish(count, old->published + at, exact, change, next->published + at,
-                next->residual + at);
-        /* Any value that is not finite makes its residual so. */
-        is_finite &= largest_magnitude(next->residual + at, count) < INFINITE;
+        State from = state_from(old, at), to = state_from(next, at);
+        decode(gradient, at, count, 1.0f, tile);
+        BY_EIGHT(count, descend, settings, from, to, tile, exact);
+        encode(update, at, count, tile);
+        if (update->kind != FP32) decode(update, at, count, 1.0f, tile);
+        BY_EIGHT(count, publish, from, to, tile, exact, &flaws);
+        if (digests) hash(accumulators, at, count, tile, digests);
     }
-    return is_finite;
+    finish_streams();
+    return !memcmp(&flaws, &(Integers){0}, sizeof flaws);
 }

@@ -9,6 +9,12 @@
 /* The most elements that are processed at a time, in the L1 cache. Every block size divides it. */
 #define TILE 1024
 
+/* The elements per digest, as in values/versions.py, and the size of a digest. */
+#define SLAB (1 << 18)
+#define DIGEST_BYTES 16
+
+#define INLINE static inline __attribute__((always_inline))
+
 /* The values of `Kind` in formats.py. */
 typedef enum { FP32, BF16, INT8, INT4, E3M0, NUM_KINDS } Kind;
 
@@ -52,16 +58,23 @@ typedef struct {
     bool is_nesterov;
 } Optimizer;
 
-/* Both functions work on the elements from `start` to `stop`. `start` is a multiple of TILE, and
- * so is `stop` unless it is the vector's length. No output may overlap an input. */
+/* Copies `count` values past the caches. */
+void copy(const float *source, float *target, int64_t count);
+
+/* Both functions below work on the elements from `start` to `stop`. `start` is a multiple of TILE,
+ * and so is `stop` unless it is the vector's length. No output may overlap an input.
+ *
+ * Unless `digests` is NULL, `start` is a multiple of SLAB, and `digests` receives the digest of
+ * each whole slab in the range: of the sum in fp32, or of the new published copy. */
 
 /* Evaluates a sum into each output that is not NULL: its encoding, what that encoding loses, and
  * the sum of squares of each segment that ends within the range. */
 void combine(const Sum *sum, int64_t start, int64_t stop, const Vector *target, float *residual,
-             double *squares);
+             double *squares, uint8_t *digests);
 
 /* Takes the outer step and encodes its update. Returns whether the new state is finite. */
 bool outer_step(const State *old, const Vector *gradient, const Optimizer *optimizer,
-                int64_t start, int64_t stop, const State *next, const Vector *update);
+                int64_t start, int64_t stop, const State *next, const Vector *update,
+                uint8_t *digests);
 
 #endif

@@ -115,11 +115,38 @@ static bool check_range(int64_t start, int64_t stop, int64_t length) {
            invalid("the range is outside the vector, or does not consist of whole tiles");
 }
 
+/* Reads None, or room for the digest of each whole slab. Borrows 1 buffer. */
+static bool read_digests(Borrowed *borrowed, PyObject *object, int64_t start, int64_t length,
+                         uint8_t **digests) {
+    if (object == Py_None) return true;
+    if (start % SLAB) return invalid("digests need a range that starts with a slab");
+    return borrow(borrowed, object, PyBUF_WRITABLE, 1, digests, length / SLAB * DIGEST_BYTES);
+}
+
+static PyObject *py_copy(PyObject *module, PyObject *arguments) {
+    PyObject *py_source, *py_target;
+    if (!PyArg_ParseTuple(arguments, "OO", &py_source, &py_target)) return NULL;
+    Borrowed borrowed = {0};
+    float *source, *target;
+    int64_t length = 0;
+    bool ok = reserve(&borrowed, 2) &&
+              borrow_any(&borrowed, py_source, PyBUF_SIMPLE, 4, &source, &length) &&
+              borrow(&borrowed, py_target, PyBUF_WRITABLE, 4, &target, length);
+    if (ok) {
+        Py_BEGIN_ALLOW_THREADS
+        copy(source, target, length);
+        Py_END_ALLOW_THREADS
+    }
+    release(&borrowed);
+    return ok ? Py_NewRef(Py_None) : NULL;
+}
+
 static PyObject *py_combine(PyObject *module, PyObject *arguments) {
     PyObject *py_terms, *py_scale, *py_ends, *py_target, *py_residual, *py_squares;
+    PyObject *py_digests = Py_None;
     long long start, stop;
-    if (!PyArg_ParseTuple(arguments, "O!OOLLOOO", &PyTuple_Type, &py_terms, &py_scale, &py_ends,
-                          &start, &stop, &py_target, &py_residual, &py_squares))
+    if (!PyArg_ParseTuple(arguments, "O!OOLLOOO|O", &PyTuple_Type, &py_terms, &py_scale, &py_ends,
+                          &start, &stop, &py_target, &py_residual, &py_squares, &py_digests))
         return NULL;
     Term *terms = PyMem_Calloc((size_t)PyTuple_Size(py_terms) + 1, sizeof(Term));
     if (!terms) return PyErr_NoMemory();
@@ -128,13 +155,15 @@ static PyObject *py_combine(PyObject *module, PyObject *arguments) {
     Vector target;
     float *residual = NULL;
     double *squares = NULL;
+    uint8_t *digests = NULL;
     int64_t num_segments = 0;
-    bool ok = reserve(&borrowed, 3 * sum.num_terms + 6) &&
+    bool ok = reserve(&borrowed, 3 * sum.num_terms + 7) &&
               read_ends(&borrowed, py_ends, &sum.ends, &num_segments);
     int64_t length = ok ? sum.ends[num_segments - 1] : 0;
     ok = ok && check_range(start, stop, length) &&
          read_terms(&borrowed, py_terms, length, num_segments, terms) &&
-         read_factors(&borrowed, py_scale, num_segments, &sum.scale);
+         read_factors(&borrowed, py_scale, num_segments, &sum.scale) &&
+         read_digests(&borrowed, py_digests, start, length, &digests);
     if (ok && py_target != Py_None)
         ok = read_vector(&borrowed, py_target, PyBUF_WRITABLE, length, &target);
     if (ok && py_residual != Py_None)
@@ -143,7 +172,8 @@ static PyObject *py_combine(PyObject *module, PyObject *arguments) {
         ok = borrow(&borrowed, py_squares, PyBUF_WRITABLE, 8, &squares, num_segments);
     if (ok) {
         Py_BEGIN_ALLOW_THREADS
-        combine(&sum, start, stop, py_target == Py_None ? NULL : &target, residual, squares);
+        combine(&sum, start, stop, py_target == Py_None ? NULL : &target, residual, squares,
+                digests);
         Py_END_ALLOW_THREADS
     }
     release(&borrowed);
@@ -152,14 +182,14 @@ static PyObject *py_combine(PyObject *module, PyObject *arguments) {
 }
 
 static PyObject *py_outer_step(PyObject *module, PyObject *arguments) {
-    PyObject *py_old[3], *py_next[3], *py_gradient, *py_update;
+    PyObject *py_old[3], *py_next[3], *py_gradient, *py_update, *py_digests = Py_None;
     Optimizer optimizer;
     int is_nesterov;
     long long start, stop;
-    if (!PyArg_ParseTuple(arguments, "(OOO)O(fffp)LL(OOO)O", &py_old[0], &py_old[1], &py_old[2],
+    if (!PyArg_ParseTuple(arguments, "(OOO)O(fffp)LL(OOO)O|O", &py_old[0], &py_old[1], &py_old[2],
                           &py_gradient, &optimizer.learning_rate, &optimizer.momentum,
                           &optimizer.look_ahead, &is_nesterov, &start, &stop, &py_next[0],
-                          &py_next[1], &py_next[2], &py_update))
+                          &py_next[1], &py_next[2], &py_update, &py_digests))
         return NULL;
     /* Another sequence may have made its items on demand, and freed them again by now. */
     if (!is_tuple(PyTuple_GetItem(arguments, 0)) || !is_tuple(PyTuple_GetItem(arguments, 5)))
@@ -168,9 +198,10 @@ static PyObject *py_outer_step(PyObject *module, PyObject *arguments) {
     Borrowed borrowed = {0};
     State old, next;
     Vector gradient, update;
+    uint8_t *digests = NULL;
     int64_t length = 0;
     bool is_finite = false;
-    bool ok = reserve(&borrowed, 10) &&
+    bool ok = reserve(&borrowed, 11) &&
               borrow_any(&borrowed, py_old[0], PyBUF_SIMPLE, 4, &old.published, &length) &&
               borrow(&borrowed, py_old[1], PyBUF_SIMPLE, 4, &old.residual, length) &&
               borrow(&borrowed, py_old[2], PyBUF_SIMPLE, 4, &old.momentum, length) &&
@@ -179,10 +210,11 @@ static PyObject *py_outer_step(PyObject *module, PyObject *arguments) {
               borrow(&borrowed, py_next[2], PyBUF_WRITABLE, 4, &next.momentum, length) &&
               read_vector(&borrowed, py_gradient, PyBUF_SIMPLE, length, &gradient) &&
               read_vector(&borrowed, py_update, PyBUF_WRITABLE, length, &update) &&
-              check_range(start, stop, length);
+              check_range(start, stop, length) &&
+              read_digests(&borrowed, py_digests, start, length, &digests);
     if (ok) {
         Py_BEGIN_ALLOW_THREADS
-        is_finite = outer_step(&old, &gradient, &optimizer, start, stop, &next, &update);
+        is_finite = outer_step(&old, &gradient, &optimizer, start, stop, &next, &update, digests);
         Py_END_ALLOW_THREADS
     }
     release(&borrowed);
@@ -190,6 +222,7 @@ static PyObject *py_outer_step(PyObject *module, PyObject *arguments) {
 }
 
 static PyMethodDef methods[] = {
+    {"copy", py_copy, METH_VARARGS, "See `reference.copy`."},
     {"combine", py_combine, METH_VARARGS, "See `reference.combine`."},
     {"outer_step", py_outer_step, METH_VARARGS, "See `reference.outer_step`."},
     {NULL, NULL, 0, NULL},

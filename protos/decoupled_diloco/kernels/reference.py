@@ -12,7 +12,8 @@ from typing import Final
 import numpy as np
 from numpy.typing import NDArray
 
-from decoupled_diloco.kernels.formats import Buffers, Floats, Format, Kind
+from decoupled_diloco.kernels.formats import Buffers, Digests, Floats, Format, Kind
+from decoupled_diloco.values.versions import SLAB, slab_digest
 
 State = tuple[Floats, Floats, Floats]
 """Published copy, residual and momentum."""
@@ -24,6 +25,11 @@ _E3M0_VALUES: Final = np.array(
 )
 
 
+def copy(source: Floats, target: Floats) -> None:
+    """Copies the bits of a vector into another of the same length that does not overlap it."""
+    target[:] = source
+
+
 def combine(  # noqa: PLR0917 - the C function takes no keywords
     terms: tuple[tuple[Buffers, Floats], ...],
     scale: Floats,
@@ -33,6 +39,7 @@ def combine(  # noqa: PLR0917 - the C function takes no keywords
     target: Buffers | None,
     residual: Floats | None,
     squares: NDArray[np.float64] | None,
+    digests: Digests | None = None,
 ) -> None:
     """Evaluates ``scale * (factor * vector + factor * vector + ...)`` from left to right.
 
@@ -46,6 +53,7 @@ def combine(  # noqa: PLR0917 - the C function takes no keywords
         residual: receives the result minus the decoded target.
         squares: receives the result's sum of squares for each segment. No segment may cross
             ``start`` or ``stop``.
+        digests: receives the result's digest for each whole slab. ``start`` must start a slab.
     """
     lengths = np.diff(np.clip(ends, start, stop), prepend=start).astype(np.int64)
 
@@ -65,6 +73,8 @@ def combine(  # noqa: PLR0917 - the C function takes no keywords
                 first = int(ends[segment] - lengths[segment])
                 values = result[first - start : ends[segment] - start]
                 squares[segment] = _sum_of_squares(values, first)
+        if digests is not None:
+            _hash(digests, start, result)
         if target is not None:
             _encode(target, start, result)
             if residual is not None:
@@ -79,6 +89,7 @@ def outer_step(  # noqa: PLR0917
     stop: int,
     new: State,
     update: Buffers,
+    digests: Digests | None = None,
 ) -> bool:
     """Takes the outer step on a range, and returns whether the new state is finite there.
 
@@ -90,6 +101,7 @@ def outer_step(  # noqa: PLR0917
         stop: the element after the last.
         new: receives the state after the step.
         update: receives the encoded change of the published copy.
+        digests: as for `combine`, of the new published copy.
     """
     learning_rate, mu, look_ahead = map(np.float32, optimizer[:3])
     published, residual, momentum = (vector[start:stop] for vector in old)
@@ -102,7 +114,15 @@ def outer_step(  # noqa: PLR0917
         _encode(update, start, exact - published)
         new_published[:] = published + _decode(update, start, stop)
         new_residual[:] = exact - new_published
+    if digests is not None:
+        _hash(digests, start, new_published)
     return bool(np.isfinite(new_residual).all())
+
+
+def _hash(digests: Digests, start: int, values: Floats) -> None:
+    for i in range(len(values) // SLAB):
+        digest = slab_digest(values[i * SLAB : (i + 1) * SLAB].view(np.uint8).data)
+        digests[start // SLAB + i] = np.frombuffer(digest, dtype=np.uint8)
 
 
 def _sum_of_squares(values: Floats, first: int) -> float:

@@ -8,7 +8,7 @@ from __future__ import annotations
 import sys
 from collections.abc import Sequence
 from dataclasses import dataclass
-from functools import lru_cache
+from functools import lru_cache, partial
 from typing import Final, NamedTuple, Self
 
 import numpy as np
@@ -17,8 +17,8 @@ from numpy.typing import NDArray
 from decoupled_diloco import memory
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.kernels import backend
-from decoupled_diloco.kernels.formats import Buffers, Floats, Format, Kind
-from decoupled_diloco.values.versions import SLAB, digest_of_slabs, slab_digest
+from decoupled_diloco.kernels.formats import Buffers, Digests, Floats, Format, Kind
+from decoupled_diloco.values.versions import SLAB
 
 if sys.byteorder != "little":
     raise DilocoError(
@@ -141,15 +141,11 @@ class Sum:
         return result
 
     def dense_with_digest(self) -> tuple[Floats, bytes]:
-        """Returns `dense` and its `copy_digest`, which is computed while each slab is in cache."""
+        """Returns `dense` and its `copy_digest`, which is computed in the same pass."""
         result = memory.empty(len(self), np.float32)
         target = _buffers_of(result)
-
-        def work(start: int, stop: int) -> bytes:
-            self._run(start, stop, target, None, None)
-            return slab_digest(bytes_of(result[start:stop]))
-
-        return result, digest_of_slabs(backend.map_slabs(len(self), work))
+        _, digest = backend.run_hashed(result, partial(self._run, target, None, None))
+        return result, digest
 
     def encode(self, layout: Format, residual: Floats | None = None) -> memoryview:
         """Returns its scales and codes. ``residual``, fp32 [n], receives the rounding error."""
@@ -166,15 +162,16 @@ class Sum:
     def _evaluate(
         self, target: Buffers | None, residual: Floats | None = None, squares: Doubles | None = None
     ) -> None:
-        backend.run_ranges(len(self), lambda a, b: self._run(a, b, target, residual, squares))
+        backend.run_ranges(len(self), partial(self._run, target, residual, squares))
 
-    def _run(
+    def _run(  # noqa: PLR0917 - the backend passes the last three by position
         self,
-        start: int,
-        stop: int,
         target: Buffers | None,
         residual: Floats | None,
         squares: Doubles | None,
+        start: int,
+        stop: int,
+        digests: Digests | None = None,
     ) -> None:
-        ends = self._units.ends
-        backend.combine(self._terms, self._scale, ends, start, stop, target, residual, squares)
+        outputs = target, residual, squares, digests
+        backend.combine(self._terms, self._scale, self._units.ends, start, stop, *outputs)

@@ -4,17 +4,24 @@ from __future__ import annotations
 
 import math
 from dataclasses import dataclass
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 import numpy as np
 
 from decoupled_diloco import memory
 from decoupled_diloco.codecs import Codec, Payload
 from decoupled_diloco.errors import Reason, UsageError
-from decoupled_diloco.kernels import Coded, Sum, backend, bytes_of
+from decoupled_diloco.kernels import Coded, Floats, Sum, backend
+from decoupled_diloco.kernels.formats import Digests
 from decoupled_diloco.outer.state import FragmentState
 from decoupled_diloco.settings import RunSettings
-from decoupled_diloco.values.versions import DigestKind, digest_of_slabs, slab_digest
+from decoupled_diloco.values.versions import DigestKind
+
+_STAGGER: Final = 160
+"""Elements between the starts of a state's vectors, relative to their pages.
+
+Vectors with equal offsets compete for the same cache sets, which makes the step a fifth slower.
+"""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -111,18 +118,17 @@ class OuterStep:
         look_ahead = mu * (1 - mu) if optimizer.heloco else mu
         numbers = (optimizer.learning_rate, mu, look_ahead, optimizer.nesterov and mu > 0)
         old = (state.published, state.residual, state.momentum)
-        published, residual, momentum = (memory.empty(size, np.float32) for _ in old)
+        published, residual, momentum = (_staggered(size, place) for place in range(3))
         update = memory.empty(layout.num_bytes(size), np.uint8).data
         new, target = (published, residual, momentum), Coded.of(layout, size, update).buffers
 
-        def work(start: int, stop: int) -> bytes:
-            is_finite = backend.outer_step(old, gradient, numbers, start, stop, new, target)
-            return slab_digest(bytes_of(published[start:stop])) if is_finite else b""
+        def work(start: int, stop: int, digests: Digests) -> bool:
+            return backend.outer_step(old, gradient, numbers, start, stop, new, target, digests)
 
-        digests = backend.map_slabs(size, work)
-        if not all(digests):
+        are_finite, digest = backend.run_hashed(published, work)
+        if not all(are_finite):
             return self._skip(state)
-        known = {DigestKind.XXH3: digest_of_slabs(digests)}
+        known = {DigestKind.XXH3: digest}
         after = FragmentState(
             published=published, residual=residual, momentum=momentum, digests=known
         )
@@ -135,3 +141,8 @@ class OuterStep:
         published = Sum(state.published, Coded.of(layout, size, update)).dense()
         after = FragmentState(published=published, residual=state.residual, momentum=state.momentum)
         return Stepped(after, update, is_taken=False)
+
+
+def _staggered(size: int, place: int) -> Floats:
+    """Returns an uninitialized fp32 [size] for the first, second or third place in a state."""
+    return memory.empty(size + 2 * _STAGGER, np.float32)[place * _STAGGER :][:size]

@@ -8,6 +8,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from torch import nn
 
+from decoupled_diloco import kernels
 from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.layout import Role, Strategy, build_layout
 from learner_client import ModuleParameters
@@ -178,3 +179,27 @@ def test_a_gpu_capture_is_unaffected_by_the_next_step():
             parameter.detach().fill_(torch.nan)
         capture.wait()
         assert torch.equal(capture.vector, parameters.local_view_of(fragment, vector))
+
+
+@pytest.mark.parametrize(("num_threads", "num_streamed"), [(1, 2), (2, 0)])
+def test_large_tensors_are_copied_as_torch_would_copy_them(monkeypatch, num_threads, num_streamed):
+    streamed, copy = [], kernels.copy
+    monkeypatch.setattr(kernels, "copy", lambda *vectors: streamed.append(copy(*vectors)))
+    monkeypatch.setattr(torch, "get_num_threads", lambda: num_threads)
+    model = nn.ParameterList(torch.randn(515, 513) for _ in range(3))
+    model[1].data, model[2].data = model[1].data.t(), model[2].data.bfloat16()
+    parameters, loss = ModuleParameters(model), model[0].square().sum()
+    layout = build_layout(
+        parameters.tensors, strategy=Strategy.BALANCED, num_fragments=3, overlap=1
+    )
+    for fragment in layout.fragments:
+        vector = torch.randn(fragment.num_elements).bfloat16().float()
+        parameters.write_fragment(fragment, vector)
+        [piece] = fragment.pieces
+        assert torch.equal(parameters.named[piece.tensor].float().flatten(), vector)
+        parameters.read_fragment(fragment, out := torch.empty_like(vector))
+        assert torch.equal(out, vector)
+    assert len(streamed) == num_streamed
+    assert model[0].untyped_storage().resizable()
+    with pytest.raises(RuntimeError, match="modified by an inplace operation"):
+        loss.backward()
