@@ -13,8 +13,8 @@ import tomllib
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parent.parent
-EXTRAS = ("fast", "tokenizers")
-OMITTED = {"synchronizer": {"matplotlib", "torch"}, "learner": set()}
+EXTRAS = ("fast", "parquet", "tokenizers")
+OMITTED = {"synchronizer": {"matplotlib", "pyarrow", "torch"}, "learner": set()}
 """The dependencies that each image goes without."""
 
 

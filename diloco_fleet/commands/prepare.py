@@ -7,6 +7,8 @@ from pathlib import Path
 
 import click
 
+from diloco_fleet.local.command_argument import TakesFiles
+from diloco_fleet.local.corpus_options import corpus_options
 from diloco_fleet.local.prepare import with_corpus, write_run
 from diloco_fleet.local.settings import resolve
 from diloco_fleet.local.standby import write_key
@@ -15,7 +17,7 @@ from learner_client.checkpoint.files import storage_errors
 from learner_client.train.stopping import stop_on_signals
 
 
-@click.command()
+@click.command(cls=TakesFiles)
 @click.option(
     "--run-dir",
     type=click.Path(path_type=Path),
@@ -32,20 +34,21 @@ from learner_client.train.stopping import stop_on_signals
     type=click.Path(path_type=Path),
     help="TOML file with sections [run], [trainer] and [fleet] [default: the run's config.toml]",
 )
-def command(run_dir: Path, key_file: Path | None, config: Path | None) -> None:
+@corpus_options
+def command(run_dir: Path, key_file: Path | None, config: Path | None, **flags: object) -> None:
     """Prepare a run directory for a fleet that `diloco run` does not start.
 
     Writes the corpus, config.toml (all settings), and synchronizer.toml and trainer.json for
     `diloco-synchronizer serve --config ... --trainer-json-file ...`. Pass the directory to the
     learners and the evaluator as --run-dir.
 
-    DILOCO_* environment variables override the file.
+    Flags override DILOCO_* environment variables, which override the file.
     """
     # A stop signal then removes partly written files.
     stop_on_signals()
     files = RunFiles(run_dir.resolve())
     kept = files.config if files.config.is_file() else None
-    resolved = resolve({}, os.environ, config or kept, default_run_id=files.root.name)
+    resolved = resolve(flags, os.environ, config or kept, default_run_id=files.root.name)
     with storage_errors(files.root, "creating"):
         files.root.mkdir(parents=True, exist_ok=True)
     with hold_run(files):

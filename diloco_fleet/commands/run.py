@@ -20,7 +20,8 @@ from decoupled_diloco.errors import EXIT_OK, DilocoError, Reason, UsageError
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.telemetry.logs import LOG_FORMATS
 from diloco_fleet.admin.status import StatusPoller
-from diloco_fleet.local.command_argument import TakesCommand
+from diloco_fleet.local.command_argument import TakesCommand, TakesFiles
+from diloco_fleet.local.corpus_options import CORPUS_FLAGS, corpus_options, refuse_on_resume
 from diloco_fleet.local.journal import FleetJournal
 from diloco_fleet.local.plan import Plan, check_machine, make_plan
 from diloco_fleet.local.prepare import check_stores, existing_run, new_run, with_corpus, write_run
@@ -67,7 +68,7 @@ _RUN_FLAGS = (
     "data_mode",
 )
 _FLEET_FLAGS = (
-    *("data", "pace", "slow_learner", "restart", "max_restarts", "recover", "tape"),
+    *("pace", "slow_learner", "restart", "max_restarts", "recover", "tape"),
     *("redis", "standby", "owners", "device", "evaluate_every", "port", "tracker"),
     "gpus_per_learner",
 )
@@ -78,7 +79,7 @@ _HELP_GROUPS = {
         *("device", "gpus_per_learner"),
     ),
     "Shipped trainer (without a COMMAND)": (
-        *("preset", "data", "batch_size", "sequence_length", "learning_rate"),
+        *("preset", *CORPUS_FLAGS, "batch_size", "sequence_length", "learning_rate"),
         *("inner_optimizer", "precision", "seed", "evaluate_every", "tracker"),
     ),
     "Synchronization": (
@@ -96,7 +97,7 @@ _HELP_GROUPS = {
 _TRAINER = TrainSettings()
 
 
-class _RunCommand(GroupedCommand, TakesCommand):
+class _RunCommand(GroupedCommand, TakesCommand, TakesFiles):
     """Groups the options in ``--help`` and accepts a trailing ``-- COMMAND``."""
 
 
@@ -115,6 +116,7 @@ class _RunCommand(GroupedCommand, TakesCommand):
 )
 @click_options(RunSettings, include=_RUN_FLAGS)
 @click.option("--preset", help=f"model: {', '.join(PRESETS)} [default: {_TRAINER.preset}]")
+@corpus_options
 @click.option(
     "--batch-size", type=int, help=f"sequences per inner step [default: {_TRAINER.batch_size}]"
 )
@@ -218,11 +220,7 @@ def _resume(
         raise UsageError(
             Reason.CONFIG_INVALID, "--resume needs --name or --run-dir to find the run"
         )
-    if flags["data"]:
-        raise UsageError(
-            Reason.CONFIG_CONFLICT,
-            "--data cannot be given with --resume: a run keeps its corpus; begin a new run",
-        )
+    refuse_on_resume(flags)
     files = existing_run(run_dir or RUNS_FOLDER / str(name))
     refuse_running(files)
     stored = stored_fleet(files.config)

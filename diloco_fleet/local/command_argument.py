@@ -1,8 +1,24 @@
-"""The ``-- COMMAND`` at the end of a command line."""
+"""Arguments that click does not parse: a trailing ``-- COMMAND``, and several files per flag."""
 
 from __future__ import annotations
 
 import click
+
+
+class TakesFiles(click.Command):
+    """Accepts ``--data a.txt b.txt``, which is what a shell makes of ``--data *.txt``."""
+
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        """Repeats the flag before each further file."""
+        expanded: list[str] = []
+        is_data = False
+        for word in args:
+            if word.startswith("-"):
+                is_data = word.partition("=")[0].lower() == "--data"
+            elif is_data and expanded[-1].lower() != "--data":
+                expanded.append("--data")
+            expanded.append(word)
+        return super().parse_args(ctx, expanded)
 
 
 class TakesCommand(click.Command):

@@ -9,10 +9,11 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
+from diloco_fleet.local.progress import reading_progress
 from diloco_fleet.local.settings import Resolved
 from diloco_fleet.run_files import RunFiles
 from learner_client.checkpoint.files import storage_errors
-from learner_client.train.corpus import open_corpus
+from learner_client.train.corpus import describe_sources, open_corpus
 from learner_client.train.image_corpus import write_corpus_for
 from learner_client.train.model_config import config_for
 
@@ -62,7 +63,8 @@ def existing_run(*roots: Path) -> RunFiles:
 def with_corpus(files: RunFiles, resolved: Resolved) -> Resolved:
     """Writes the corpus if it is missing; returns the settings with its hash and length.
 
-    A user's command brings its own data and has no corpus.
+    The notes of the result say what was read and skipped. A user's command brings its own data and
+    has no corpus.
 
     Raises:
         UsageError: DATA_MISSING, DATA_EMPTY, DATA_BINARY, DATA_MISMATCH, CONFIG_INVALID.
@@ -70,12 +72,26 @@ def with_corpus(files: RunFiles, resolved: Resolved) -> Resolved:
     """
     if resolved.command:
         return resolved
-    trainer = resolved.trainer.value
+    trainer, fleet = resolved.trainer.value, resolved.fleet.value
+    notes = []
     if files.data.exists():
         info = open_corpus(files.data, trainer.corpus_hash).info
+        notes.append("the run keeps the corpus that it has")
     else:
-        info = write_corpus_for(trainer, resolved.fleet.value.data, files.data)
+        with reading_progress() as on_progress:
+            info = write_corpus_for(
+                trainer,
+                fleet.data,
+                files.data,
+                text_field=fleet.text_field,
+                max_bad_fraction=fleet.max_bad_fraction,
+                on_progress=on_progress,
+            )
     config_for(trainer, info)  # rejects a model that does not fit its data
+    notes += describe_sources(files.data, info)
+    resolved = dataclasses.replace(
+        resolved, notes=(*resolved.notes, *(f"data: {x}" for x in notes))
+    )
     return resolved.with_corpus(info.hash, info.num_samples(trainer.sequence_length))
 
 

@@ -30,6 +30,7 @@ from decoupled_diloco.settings import RunSettings
 from diloco_fleet.local.process import Restart
 from learner_client.config.settings import RECOVER_MODES
 from learner_client.train.settings import TrainSettings
+from learner_client.train.sources.summary import MAX_BAD_FRACTION
 from synchronizer_server.tape.levels import TAPE_HELP, TAPE_LEVELS
 
 
@@ -56,8 +57,12 @@ class FleetSettings:
     )
     data: tuple[str, ...] = _setting(
         (),
-        "text files, folders, glob patterns or .jsonl files to train on, or .npz files for vit "
-        "presets; unset uses Python's documentation, or scikit-learn's digits for vit presets",
+        "files, folders, glob patterns or URLs to train on: text, JSON, CSV, Parquet, Arrow or "
+        "token shards, or .npz for vit presets; unset uses Python's documentation, or digits",
+    )
+    text_field: str = _setting("text", "field or column of the data's records that holds the text")
+    max_bad_fraction: float = _setting(
+        MAX_BAD_FRACTION, "share of the data's records that may be skipped as unreadable"
     )
     pace: float = _setting(
         0.0, "minimum seconds per inner step, so that a shortage of cores does not distort timings"
@@ -124,6 +129,7 @@ class FleetSettings:
                 Reason.CONFIG_INVALID, f"tape is {self.tape!r}; use one of {', '.join(TAPE_LEVELS)}"
             )
         for name, low, high in (
+            ("max_bad_fraction", 0.0, 1.0),
             ("pace", 0.0, 3600.0),
             ("max_restarts", 0, 1_000_000),
             ("checkpoint_every_s", 0.0, 1e6),
@@ -176,7 +182,10 @@ class FleetSettings:
 _NEVER_CHOSEN: Final = frozenset({"trainer.num_shards", "trainer.corpus_hash", "run.data_length"})
 """Settings in a run's file that are derived from other settings."""
 
-TRAINER_ONLY: Final = ("data", "evaluate_every", "tracker", "checkpoint_every_s")
+TRAINER_ONLY: Final = (
+    *("data", "text_field", "max_bad_fraction"),
+    *("evaluate_every", "tracker", "checkpoint_every_s"),
+)
 """Settings of ``[fleet]`` that only the shipped trainer and its evaluator read."""
 
 SECTIONS: Final[Mapping[str, type[Any]]] = MappingProxyType(
@@ -192,7 +201,7 @@ class Resolved:
         run: the synchronizer's settings.
         trainer: the shipped trainer's settings; unused if the learners run a user's command.
         fleet: the settings of the local processes.
-        notes: messages about settings that changed as a consequence of others.
+        notes: messages about the corpus, and about settings that followed from others.
     """
 
     run: Loaded[RunSettings]

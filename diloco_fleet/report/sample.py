@@ -28,7 +28,7 @@ def sample_text(
 
     Raises:
         UsageError: RUN_NOT_FOUND without a model, CONFIG_INVALID for arguments out of range,
-            STORE_CORRUPT for a damaged one, CONFIG_CONFLICT for a vision model.
+            STORE_CORRUPT for a damaged one, CONFIG_CONFLICT for a model without a tokenizer.
     """
     # Imported late, because torch takes seconds to import.
     import torch
@@ -39,11 +39,17 @@ def sample_text(
     # Generating one token at a time uses one thread; more would only compete for cores.
     torch.set_num_threads(1)
     loaded = load_model(model_folder)
-    if loaded.tokenizer is None:
+    if loaded.config.images:
         raise UsageError(
             Reason.CONFIG_CONFLICT,
             f"the model in {model_folder} classifies images and writes no text; its accuracy is "
             "in the run's report, and docs/models.md shows how to use it",
+        )
+    if loaded.tokenizer is None:
+        raise UsageError(
+            Reason.CONFIG_CONFLICT,
+            f"the model in {model_folder} was trained on token ids without a tokenizer; give "
+            "--tokenizer when you train on token shards",
         )
     ids = generate(
         loaded.model,

@@ -1,7 +1,7 @@
 """A run's corpus: tokens that are written once, read by every learner and identified by hash.
 
 A corpus folder holds ``train.bin`` and ``held_out.bin`` (little-endian token ids),
-``corpus.json`` (see ``CorpusInfo``) and, for a Hugging Face tokenizer, ``tokenizer.json``.
+``corpus.json`` (see ``CorpusInfo``), ``sources.json`` (see ``Summary``) and the tokenizer's files.
 It appears whole or not at all. The hash covers tokens, tokenizer and format, not the paths.
 """
 
@@ -14,11 +14,11 @@ import os
 import platform
 import shutil
 import tempfile
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, Final
+from typing import IO, Any, Final
 
 import numpy as np
 import numpy.typing as npt
@@ -27,7 +27,11 @@ from decoupled_diloco.errors import Reason, UsageError
 from learner_client.checkpoint.files import fsync_path, storage_errors
 from learner_client.train.images import ImageShape
 from learner_client.train.python_docs import python_docs
-from learner_client.train.sources import find_files, read_pieces
+from learner_client.train.sources.listing import Listing, list_sources
+from learner_client.train.sources.reading import OnProgress, TokenReader, tokenizer_for
+from learner_client.train.sources.streams import without_credentials
+from learner_client.train.sources.summary import MAX_BAD_FRACTION, SUMMARY_FILE, load_summary
+from learner_client.train.sources.token_shards import MAX_VOCAB_SIZE
 from learner_client.train.tokenizer import Tokenizer, load_tokenizer
 
 FORMAT_VERSION: Final = 1
@@ -38,6 +42,7 @@ INFO_FILE: Final = "corpus.json"
 _ALL_FILE = "all.tmp"
 _HELD_OUT_PIECE = 4096
 _MAX_HELD_OUT_PIECES = 64
+_COPY_TOKENS = 1 << 22
 DTYPES: Final[dict[str, np.dtype[Any]]] = {
     "uint8": np.dtype("<u1"),
     "uint16": np.dtype("<u2"),
@@ -57,9 +62,9 @@ class CorpusInfo:
         num_held_out_tokens: tokens kept for evaluation; never trained on.
         vocab_size: number of token ids.
         dtype: ``uint8``, ``uint16`` or ``uint32``, of both files.
-        tokenizer: ``Tokenizer.name`` of the tokenizer used.
+        tokenizer: ``Tokenizer.name`` of the tokenizer used; empty if the ids came without one.
         sources: a human-readable list of the text's sources.
-        num_documents: files, or documents of the default corpus, read.
+        num_documents: records, plain text files and token shards that were read.
         format_version: version of the folder's format.
         images: the image size, for an image corpus (see ``image_corpus``). The tokens are then the
             records' values, the vocabulary is the classes, and there is no tokenizer.
@@ -104,8 +109,8 @@ class Corpus:
     held_out: Tokens
     folder: Path
 
-    def tokenizer(self) -> Tokenizer:
-        """Rebuilds the tokenizer that made the tokens.
+    def tokenizer(self) -> Tokenizer | None:
+        """Rebuilds the tokenizer that made the tokens; None if the corpus has none.
 
         Raises:
             UsageError: see ``load_tokenizer``.
@@ -126,22 +131,26 @@ def write_corpus(
     sequence_length: int,
     held_out_fraction: float = 0.05,
     text_field: str = "text",
+    max_bad_fraction: float = MAX_BAD_FRACTION,
+    on_progress: OnProgress | None = None,
 ) -> CorpusInfo:
     """Reads all sources and writes the corpus folder of a run.
 
     The held-out tokens are pieces spread evenly over the text, so that they resemble it.
 
     Args:
-        sources: see ``find_files``. If empty, the default corpus is used.
+        sources: see ``list_sources``. If empty, the default corpus is used.
         destination: the folder to create; its parents are created too.
-        tokenizer: makes the tokens.
+        tokenizer: makes the tokens. With the byte tokenizer, token shards set the vocabulary.
         sequence_length: tokens per training sequence, to refuse a text that is too short.
         held_out_fraction: share of the tokens kept for evaluation, above 0 and below 1.
-        text_field: the field of ``.jsonl`` records that holds the text.
+        text_field: the field of a record that holds the text.
+        max_bad_fraction: share of the records that may be skipped.
+        on_progress: called as the files are read.
 
     Raises:
-        UsageError: DATA_MISSING, DATA_EMPTY, DATA_BINARY (see ``find_files`` and
-            ``read_pieces``); CONFIG_INVALID for a fraction out of range; CONFIG_CONFLICT when
+        UsageError: DATA_MISSING, DATA_EMPTY, DATA_BINARY (see ``list_sources`` and
+            ``TokenReader``); CONFIG_INVALID for a fraction out of range; CONFIG_CONFLICT when
             ``destination`` already holds something.
         DilocoError: DISK_FULL, STORAGE_FAILED.
     """
@@ -150,23 +159,18 @@ def write_corpus(
             Reason.CONFIG_INVALID,
             f"held-out fraction {held_out_fraction} is not between 0 and 1; 0.05 is usual",
         )
-    documents = _documents(sources, text_field)
+    listing = list_sources(sources, text_field)
+    used = tokenizer_for(listing, tokenizer)
+    reader = TokenReader(
+        used, text_field=text_field, max_bad_fraction=max_bad_fraction, on_progress=on_progress
+    )
     with new_corpus(destination) as building:
-        dtype = dtype_for(tokenizer.vocab_size)
-        num_documents = _write_tokens(documents, building / _ALL_FILE, tokenizer, DTYPES[dtype])
-        unsplit = CorpusInfo(
-            hash="",
-            num_tokens=0,
-            num_held_out_tokens=0,
-            vocab_size=tokenizer.vocab_size,
-            dtype=dtype,
-            tokenizer=tokenizer.name,
-            sources=tuple(sources) or (f"python-docs {platform.python_version()}",),
-            num_documents=num_documents,
-        )
-        num_held_out = _num_held_out(building, unsplit, held_out_fraction, sequence_length)
+        unsplit = _write_tokens(building, sources, reader, listing, used)
+        num_held_out = _num_held_out(unsplit, held_out_fraction, sequence_length)
         info = _split(building, unsplit, num_held_out)
-        tokenizer.save(building)
+        reader.summary.save(building)
+        if used:
+            used.save(building)
     return info
 
 
@@ -182,13 +186,6 @@ def new_corpus(destination: Path) -> Iterator[Path]:
             _publish(building, destination)
         finally:
             shutil.rmtree(building, ignore_errors=True)
-
-
-def _documents(sources: Sequence[str], text_field: str) -> Iterator[Iterator[str]]:
-    """Finds the sources now, and reads each one lazily in pieces."""
-    if not sources:
-        return (iter((text,)) for text in python_docs())
-    return (read_pieces(path, text_field=text_field) for path in find_files(sources))
 
 
 def _refuse_occupied(destination: Path) -> None:
@@ -208,34 +205,44 @@ def dtype_for(vocab_size: int) -> str:
 
 
 def _write_tokens(
-    documents: Iterable[Iterator[str]], path: Path, tokenizer: Tokenizer, dtype: np.dtype[Any]
-) -> int:
-    """Writes the tokens of all documents, a blank line after each; returns how many were read."""
-    num_documents = 0
-    separator = tokenizer.encode("\n\n").astype(dtype)
-    with path.open("wb") as file:
-        for pieces in documents:
-            num_documents += 1
-            wrote = False
-            for piece in pieces:
-                if wrote or piece.strip():
-                    file.write(tokenizer.encode(piece).astype(dtype).tobytes())
-                    wrote = True
-            if wrote:
-                file.write(separator.tobytes())
-    return num_documents
+    building: Path,
+    sources: Sequence[str],
+    reader: TokenReader,
+    listing: Listing,
+    tokenizer: Tokenizer | None,
+) -> CorpusInfo:
+    """Writes all tokens to one file, and describes them as if none were held out."""
+    names = tuple(map(without_credentials, sources))
+    if sources:
+        chunks = reader.read_files(listing)
+    else:
+        names = (f"python-docs {platform.python_version()}",)
+        chunks = reader.read_texts(names[0], python_docs())
+    dtype = dtype_for(tokenizer.vocab_size if tokenizer else MAX_VOCAB_SIZE)
+    num_tokens = highest = 0
+    with (building / _ALL_FILE).open("wb") as file:
+        for ids in chunks:
+            file.write(ids.astype(DTYPES[dtype], copy=False).data)
+            num_tokens, highest = num_tokens + len(ids), max(highest, int(ids.max(initial=0)))
+    return CorpusInfo(
+        hash="",
+        num_tokens=num_tokens,
+        num_held_out_tokens=0,
+        vocab_size=tokenizer.vocab_size if tokenizer else highest + 1,
+        dtype=dtype,
+        tokenizer=tokenizer.name if tokenizer else "",
+        sources=names,
+        num_documents=reader.summary.num_documents,
+    )
 
 
-def _num_held_out(
-    building: Path, info: CorpusInfo, held_out_fraction: float, sequence_length: int
-) -> int:
+def _num_held_out(info: CorpusInfo, held_out_fraction: float, sequence_length: int) -> int:
     """Returns how many tokens to hold out; refuses a text too short to train on the rest."""
-    num_all = (building / _ALL_FILE).stat().st_size // DTYPES[info.dtype].itemsize
+    num_all = info.num_tokens
     if num_all == 0:
         raise UsageError(
             Reason.DATA_EMPTY,
-            f"no text in {', '.join(info.sources)} ({info.num_documents} files read); "
-            "give files that are not empty",
+            f"no text in {', '.join(info.sources)}; give files that are not empty",
         )
     num_held_out = max(2, round(num_all * held_out_fraction))
     if num_all - num_held_out < sequence_length + 1:
@@ -252,7 +259,7 @@ def _num_held_out(
 def _split(building: Path, info: CorpusInfo, num_held_out: int) -> CorpusInfo:
     """Cuts all tokens into ``train.bin`` and ``held_out.bin`` and writes ``corpus.json``."""
     tokens = np.memmap(building / _ALL_FILE, dtype=DTYPES[info.dtype], mode="r")
-    num_all = len(tokens)
+    num_all, dtype = len(tokens), dtype_for(info.vocab_size)
     num_pieces = min(max(num_held_out // _HELD_OUT_PIECE, 1), _MAX_HELD_OUT_PIECES)
     with (
         (building / TRAIN_FILE).open("wb") as train,
@@ -261,14 +268,19 @@ def _split(building: Path, info: CorpusInfo, num_held_out: int) -> CorpusInfo:
         for index in range(num_pieces):
             start, stop = num_all * index // num_pieces, num_all * (index + 1) // num_pieces
             share = num_held_out * (index + 1) // num_pieces - num_held_out * index // num_pieces
-            train.write(tokens[start : stop - share].data)
-            held_out.write(tokens[stop - share : stop].data)
+            _copy(tokens[start : stop - share], train, dtype)
+            _copy(tokens[stop - share : stop], held_out, dtype)
     del tokens
     (building / _ALL_FILE).unlink()
     info = dataclasses.replace(
-        info, num_tokens=num_all - num_held_out, num_held_out_tokens=num_held_out
+        info, dtype=dtype, num_tokens=num_all - num_held_out, num_held_out_tokens=num_held_out
     )
     return describe(building, info)
+
+
+def _copy(tokens: Tokens, file: IO[bytes], dtype: str) -> None:
+    for start in range(0, len(tokens), _COPY_TOKENS):
+        file.write(tokens[start : start + _COPY_TOKENS].astype(DTYPES[dtype], copy=False).data)
 
 
 def describe(building: Path, info: CorpusInfo) -> CorpusInfo:
@@ -310,7 +322,7 @@ def open_corpus(folder: Path, expected_hash: str | None = None) -> Corpus:
             the hash differs from the run's or the files differ from their own description.
         DilocoError: STORAGE_FAILED.
     """
-    info = _read_info(folder)
+    info = read_info(folder)
     arrays: list[Tokens] = []
     for name, count in ((TRAIN_FILE, info.num_tokens), (HELD_OUT_FILE, info.num_held_out_tokens)):
         try:
@@ -335,7 +347,26 @@ def open_corpus(folder: Path, expected_hash: str | None = None) -> Corpus:
     return Corpus(info=info, train=arrays[0], held_out=arrays[1], folder=folder)
 
 
-def _read_info(folder: Path) -> CorpusInfo:
+def describe_sources(folder: Path, info: CorpusInfo) -> list[str]:
+    """Returns lines for the user on what a corpus was made of, and what was skipped."""
+    summary = load_summary(folder)
+    lines = summary.describe() if summary else [f"read {', '.join(info.sources)}"]
+    if info.images:
+        return [*lines, f"{info.num_samples(1):,} of {info.num_documents:,} images to train on"]
+    if not info.tokenizer:
+        lines.append(
+            f"warning: the ids are taken as they are, with a vocabulary of {info.vocab_size:,}; "
+            "without --tokenizer, the model cannot be sampled from or scored"
+        )
+    sizes = f"{info.num_tokens:,} tokens to train on, {info.num_held_out_tokens:,} held out"
+    return [
+        *lines,
+        sizes + (f"; all files are listed in {folder / SUMMARY_FILE}" if summary else ""),
+    ]
+
+
+def read_info(folder: Path) -> CorpusInfo:
+    """Reads ``corpus.json`` without verifying the tokens. Raises like `open_corpus`."""
     try:
         text = (folder / INFO_FILE).read_text(encoding="utf-8")
     except UnicodeDecodeError as error:

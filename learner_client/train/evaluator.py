@@ -127,7 +127,7 @@ class Evaluator:
             state,
             self._setup.config,
             folder,
-            tokenizer=None if self._setup.config.images else self._setup.corpus.tokenizer(),
+            tokenizer=self._setup.corpus.tokenizer(),
             metadata={
                 "run_id": self._setup.run.run_id,
                 "global_step": published.global_step,

@@ -36,7 +36,7 @@ class LoadedModel:
     Attributes:
         model: the model in evaluation mode, on the CPU, in fp32.
         config: the model's shape.
-        tokenizer: the model's tokenizer, or None for a vision model.
+        tokenizer: the model's tokenizer, or None for a vision model or bare token ids.
         metadata: the metadata passed to ``export_model``.
     """
 
@@ -63,7 +63,7 @@ def export_model(
         state: every parameter by name, once (tied ones under the embedding's name).
         config: the model's shape.
         directory: created if missing. An older export in it is replaced.
-        tokenizer: saved beside the model; None for a vision model.
+        tokenizer: saved beside the model, if it has one.
         metadata: facts of the run (run id, global step, losses, ...), as JSON values.
 
     Raises:
@@ -186,7 +186,7 @@ def load_model(directory: Path) -> LoadedModel:
     return LoadedModel(
         model=model.eval(),
         config=config,
-        tokenizer=None if config.images else load_tokenizer(section["tokenizer"], directory),
+        tokenizer=load_tokenizer(section["tokenizer"], directory),
         metadata=section["metadata"],
     )
 

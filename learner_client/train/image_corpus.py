@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 import numpy as np
 
@@ -26,6 +26,7 @@ from learner_client.train.corpus import (
 from learner_client.train.images import DIGITS, ImageShape, read_images
 from learner_client.train.presets import preset_named
 from learner_client.train.settings import TrainSettings
+from learner_client.train.sources.streams import without_credentials
 from learner_client.train.tokenizer import build_tokenizer
 
 _HELD_OUT_ONE_IN: Final = 5
@@ -33,13 +34,17 @@ _MAX_HELD_OUT: Final = 10_000
 
 
 def write_corpus_for(
-    trainer: TrainSettings, sources: Sequence[str], destination: Path
+    trainer: TrainSettings,
+    sources: Sequence[str],
+    destination: Path,
+    **options: Any,  # noqa: ANN401 - those of write_corpus
 ) -> CorpusInfo:
     """Writes the preset's kind of corpus. Raises like `write_corpus` and `write_image_corpus`."""
     if preset_named(trainer.preset).patches_per_side:
         return write_image_corpus(sources, destination)
     tokenizer = build_tokenizer(trainer.tokenizer)
-    return write_corpus(sources, destination, tokenizer, sequence_length=trainer.sequence_length)
+    length = trainer.sequence_length
+    return write_corpus(sources, destination, tokenizer, sequence_length=length, **options)
 
 
 def write_image_corpus(sources: Sequence[str], destination: Path) -> CorpusInfo:
@@ -68,7 +73,7 @@ def write_image_corpus(sources: Sequence[str], destination: Path) -> CorpusInfo:
         vocab_size=num_classes,
         dtype=dtype,
         tokenizer="",
-        sources=tuple(sources) or (DIGITS,),
+        sources=tuple(map(without_credentials, sources)) or (DIGITS,),
         num_documents=len(images),
         images=ImageShape(*images.shape[1:]),
     )

@@ -6,14 +6,14 @@ import zipfile
 import zlib
 from collections.abc import Sequence
 from dataclasses import astuple, dataclass
-from pathlib import Path
 from typing import Final
 
 import numpy as np
 import numpy.typing as npt
 
 from decoupled_diloco.errors import Reason, UsageError
-from learner_client.train.sources import find_files
+from learner_client.train.sources.listing import expand
+from learner_client.train.sources.streams import DataFile
 
 DIGITS: Final = "scikit-learn digits"
 _MAX_CLASSES: Final = 1 << 16
@@ -56,14 +56,17 @@ def read_images(sources: Sequence[str]) -> Labelled:
     """
     if not sources:
         return _digits()
-    for path in map(Path, sources):
-        if path.is_dir():
-            raise _unfit(path, "it is a folder")
-    paths = find_files(sources)
-    images, labels = zip(*map(_read_file, paths), strict=True)
-    for path, part in zip(paths, images, strict=True):
+    found: dict[str, DataFile] = {}
+    for source in sources:
+        files, folder = expand(source)
+        if folder is not None:
+            raise _unfit(folder, "it is a folder")
+        found |= {file.identity: file for file in files}
+    files = list(found.values())
+    images, labels = zip(*map(_read_file, files), strict=True)
+    for file, part in zip(files, images, strict=True):
         if part.shape[1:] != images[0].shape[1:]:
-            raise _unfit(path, f"its images have another size than those of {paths[0]}")
+            raise _unfit(file.name, f"its images have another size than those of {files[0].name}")
     return np.concatenate(images), np.concatenate(labels)
 
 
@@ -81,9 +84,13 @@ def _digits() -> Labelled:
     return pixels.astype(np.uint8), digits.target.astype(np.int64)
 
 
-def _read_file(path: Path) -> Labelled:
+def _read_file(source: DataFile) -> Labelled:
+    path = source.name
     try:
-        with path.open("rb") as raw, np.lib.npyio.NpzFile(raw, allow_pickle=False) as file:
+        with (
+            source.open(seekable=True) as raw,
+            np.lib.npyio.NpzFile(raw, allow_pickle=False) as file,
+        ):
             images, labels = np.asarray(file["images"]), np.asarray(file["labels"])
     except (OSError, ValueError, KeyError, EOFError, zipfile.BadZipFile, zlib.error) as error:
         raise _unfit(path, str(error)) from error
@@ -96,7 +103,7 @@ def _read_file(path: Path) -> Labelled:
     return images.reshape(*images.shape[:3], -1), labels.astype(np.int64)
 
 
-def _unfit(path: Path, why: str) -> UsageError:
+def _unfit(path: str, why: str) -> UsageError:
     return UsageError(
         Reason.DATA_MISMATCH,
         f"a vision model cannot train on {path}: {why}; give .npz files with 'images' (uint8 "

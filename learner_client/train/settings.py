@@ -39,7 +39,8 @@ class TrainSettings:
         load_balancing_weight: weight of the auxiliary loss of a mixture of experts.
         precision: ``fp32``, or ``bf16`` for autocast over fp32 parameters.
         seed: seed for the initialization and the data order.
-        tokenizer: ``bytes``, or the path of a Hugging Face tokenizer.json.
+        tokenizer: ``bytes``, or a Hugging Face tokenizer: a name on the hub, a folder or a
+            tokenizer.json.
         total_global_steps: length of the schedule.
         num_shards: planned learners; each trains on a shard of its own.
         corpus_hash: hash of the run's corpus; empty until it is written.
@@ -81,7 +82,7 @@ class TrainSettings:
             if getattr(self, name) not in allowed:
                 raise _invalid(name, getattr(self, name), f"one of {', '.join(allowed)}")
         if not self.tokenizer:
-            raise _invalid("tokenizer", self.tokenizer, f"'{BYTES}' or a path")
+            raise _invalid("tokenizer", self.tokenizer, f"'{BYTES}', a name on the hub or a path")
         if self.warmup_steps >= self.total_global_steps:
             raise UsageError(
                 Reason.CONFIG_CONFLICT,

@@ -310,7 +310,7 @@ def test_the_image_is_of_this_version_and_not_of_root() -> None:
 
 
 @pytest.mark.parametrize(
-    ("image", "omitted"), [("learner", ()), ("synchronizer", ("matplotlib", "torch"))]
+    ("image", "omitted"), [("learner", ()), ("synchronizer", ("matplotlib", "pyarrow", "torch"))]
 )
 def test_an_image_needs_the_dependencies_and_no_tools(image: str, omitted: tuple[str, ...]) -> None:
     script = ROOT / "scripts" / "image_requirements.py"
@@ -318,8 +318,8 @@ def test_an_image_needs_the_dependencies_and_no_tools(image: str, omitted: tuple
         [sys.executable, script, image], check=True, capture_output=True, text=True
     )
     extras = PROJECT["optional-dependencies"]
-    needed = [x for x in PROJECT["dependencies"] if not x.startswith(omitted)]
-    assert done.stdout.splitlines() == [*needed, *extras["fast"], *extras["tokenizers"]]
+    needed = [*PROJECT["dependencies"], *extras["fast"], *extras["parquet"], *extras["tokenizers"]]
+    assert done.stdout.splitlines() == [x for x in needed if not x.startswith(omitted)]
     assert f"image_requirements.py {image} >" in DOCKERFILE
 
 

@@ -10,15 +10,17 @@ MODEL = """--json --config --chips --params --duration --seed --mtbi --slice-chi
     --latency --loss --commit --scavenged --day --night --failover-every
     --redis-loss-every --redis-loss-for --num-fragments --overlap --grace --grace-gamma
     --grace-min --lease-timeout-s --push-timeout-s"""
+CORPUS = "--data --text-field --max-bad-fraction --tokenizer"
 SURFACE = {
     "run": """--config --learners --global-steps --quorum --num-fragments --sync-interval --grace
         --outer-optimizer
         --merge --codec-up --codec-down --preset --batch-size --sequence-length --learning-rate
-        --precision --seed --data --pace --slow-learner --restart --max-restarts --redis --standby
+        --precision --seed --pace --slow-learner --restart --max-restarts --redis --standby
         --replication --device --recover --data-mode --tape --error-feedback --owners --tracker
         --evaluate-every --port --name --run-dir --resume --snapshot --log-format
-        --inner-optimizer --gpus-per-learner""",
-    "prepare": "--run-dir --key-file --config",
+        --inner-optimizer --gpus-per-learner """
+    + CORPUS,
+    "prepare": "--run-dir --key-file --config " + CORPUS,
     "status": "--run-dir --address --json --watch " + SECURITY,
     "doctor": "--address --run-dir --role --device --model --embedding --step-seconds "
     "--probe-seconds --json " + SECURITY,

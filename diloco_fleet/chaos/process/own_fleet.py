@@ -140,6 +140,8 @@ class OwnFleet:
         with new_run(root) as files:
             self.files = files
             self.resolved = with_corpus(files, resolved)
+            for note in self.resolved.notes:
+                echo(note)
             self.plan = make_plan(self.resolved, files, {**os.environ, **faults(files)})
             write_run(files, self.resolved)
             if self.plan.redis is not None:

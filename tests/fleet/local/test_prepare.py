@@ -83,3 +83,16 @@ def test_interrupted_preparation_is_completed(tmp_path: Path, text: Path) -> Non
     files.trainer.unlink()
     prepare(files.root, data=text)
     assert served(files).trainer_json
+
+
+def test_output_names_what_was_read_and_skipped_also_for_a_kept_corpus(tmp_path: Path) -> None:
+    (folder := tmp_path / "dataset").mkdir()
+    (folder / "README.md").write_text("A dataset.")
+    (folder / "a.jsonl").write_text(f'{{"body": "{"word " * 40}"}}\n{{"body": null}}\n')
+    (other := tmp_path / "b.txt").write_text("more")
+    flags = ("--data", str(folder), str(other), "--text-field", "body")
+    for output in (prepare(tmp_path / "run", *flags).output, prepare(tmp_path / "run").output):
+        assert f"data: read {folder}/a.jsonl as JSON: 204 tokens" in output
+        assert f"data: read {other} as text: 6 tokens" in output
+        assert f"data: skipped {folder}/README.md: documentation" in output
+        assert f"warning: skipped 1 bad record: line 2 of {folder}/a.jsonl has null" in output

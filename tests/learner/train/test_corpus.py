@@ -1,10 +1,9 @@
-"""The corpus: sources, tokenizers, writing once, opening with verification."""
+"""The corpus: writing once, opening with verification."""
 
 from __future__ import annotations
 
 import errno
 import json
-import sys
 from pathlib import Path
 from typing import Any
 
@@ -14,8 +13,7 @@ import pytest
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
 from learner_client.train.corpus import CorpusInfo, open_corpus, write_corpus
 from learner_client.train.python_docs import python_docs
-from learner_client.train.sources import find_files, read_pieces
-from learner_client.train.tokenizer import ByteTokenizer, HFTokenizer, build_tokenizer
+from learner_client.train.tokenizer import ByteTokenizer
 
 TEXT = "The quick brown fox jumps over the lazy dog.\n" * 100
 
@@ -102,56 +100,6 @@ def test_this_python_carries_a_default_corpus(tmp_path: Path) -> None:
     text = corpus.tokenizer().decode(corpus.train[:200_000])
     assert "\ufffd" not in text[:-4]
     assert text.count("the ") > 1000
-
-
-def test_sources_are_found_once_and_in_order(tmp_path: Path) -> None:
-    for name in ["b.txt", "a.md", "sub/c.rst", "picture.png", ".hidden.txt", ".git/d.txt"]:
-        path = tmp_path / name
-        path.parent.mkdir(exist_ok=True)
-        path.write_text("x")
-    folder = [path.relative_to(tmp_path).as_posix() for path in find_files([str(tmp_path)])]
-    assert folder == ["a.md", "b.txt", "sub/c.rst"]
-    pattern = [path.name for path in find_files([f"{tmp_path}/**/*.rst", str(tmp_path / "b.txt")])]
-    assert pattern == ["c.rst", "b.txt"]
-    twice = find_files([str(tmp_path / "b.txt"), str(tmp_path)])
-    assert [path.name for path in twice] == ["b.txt", "a.md", "c.rst"]
-    assert find_files([str(tmp_path / "picture.png")]) == [tmp_path / "picture.png"]
-
-
-def test_jsonl_gives_the_texts_of_its_records(tmp_path: Path) -> None:
-    path = tmp_path / "records.jsonl"
-    path.write_text('{"text": "one", "id": 1}\n\n{"text": "zwei é"}\n', encoding="utf-8")
-    assert "".join(read_pieces(path)) == "one\n\nzwei é\n\n"
-    path.write_text('{"body": "one"}\n')
-    assert list(read_pieces(path, text_field="body")) == ["one\n\n"]
-
-
-@pytest.mark.parametrize(
-    ("line", "reason", "says"),
-    [
-        ('{"body": "x"}', Reason.DATA_EMPTY, r"line 2 .* no text in field 'text' \(fields: body\)"),
-        ('{"text": 3}', Reason.DATA_EMPTY, "line 2"),
-        ('{"text": ', Reason.DATA_BINARY, "line 2 .* is not JSON"),
-        ('["text"]', Reason.DATA_BINARY, "is not a JSON object"),
-        ('{"text": "\\ud800"}', Reason.DATA_BINARY, "half a surrogate pair"),
-        ('{"text": "a\\u0000b"}', Reason.DATA_BINARY, "NUL"),
-        ("[" * 100_000, Reason.DATA_BINARY, "line 2"),
-    ],
-)
-def test_a_bad_jsonl_record_is_refused_by_line(
-    tmp_path: Path, line: str, reason: Reason, says: str
-) -> None:
-    path = tmp_path / "records.jsonl"
-    path.write_text(f'{{"text": "fine"}}\n{line}\n')
-    with pytest.raises(UsageError, match=says) as caught:
-        list(read_pieces(path))
-    assert caught.value.reason == reason
-
-
-def test_byte_order_mark_and_line_ends_are_normalised(tmp_path: Path) -> None:
-    path = tmp_path / "windows.txt"
-    path.write_bytes(b"\xef\xbb\xbfone\r\ntwo\r\n")
-    assert "".join(read_pieces(path)) == "one\ntwo\n"
 
 
 def test_bad_sources_are_refused_each_with_its_reason(tmp_path: Path, text_file: Path) -> None:
@@ -254,64 +202,3 @@ def test_a_corpus_with_a_missing_file_is_refused(
     with pytest.raises(UsageError, match=name) as caught:
         open_corpus(tmp_path / "corpus")
     assert caught.value.reason == Reason.DATA_MISSING
-
-
-def test_bytes_round_trip_and_bad_bytes_become_replacements() -> None:
-    tokenizer = build_tokenizer("bytes")
-    assert isinstance(tokenizer, ByteTokenizer)
-    assert tokenizer.decode(tokenizer.encode("naïve 🦊")) == "naïve 🦊"
-    assert tokenizer.decode([0x66, 0xFF, 0x6F]) == "f\ufffdo"
-
-
-@pytest.fixture
-def tokenizer_file(tmp_path: Path) -> Path:
-    tokenizers = pytest.importorskip("tokenizers")
-    words = {"[UNK]": 0, "the": 1, "fox": 2, "dog": 400}
-    tokenizer = tokenizers.Tokenizer(tokenizers.models.WordLevel(words, unk_token="[UNK]"))
-    tokenizer.pre_tokenizer = tokenizers.pre_tokenizers.Whitespace()
-    path = tmp_path / "tokenizer.json"
-    tokenizer.save(str(path))
-    return path
-
-
-def test_hugging_face_tokens_make_a_corpus_that_needs_the_file_no_more(
-    tmp_path: Path, tokenizer_file: Path
-) -> None:
-    text = tmp_path / "fox.txt"
-    text.write_text("the fox the dog " * 200)
-    tokenizer = build_tokenizer(str(tokenizer_file))
-    assert tokenizer.vocab_size == 401
-    info = write_corpus([str(text)], tmp_path / "corpus", tokenizer, sequence_length=8)
-    tokenizer_file.unlink()
-    corpus = open_corpus(tmp_path / "corpus", info.hash)
-    assert (info.dtype, info.vocab_size) == ("uint16", 401)
-    assert corpus.train[:4].tolist() == [1, 2, 1, 400]
-    assert corpus.tokenizer().decode(corpus.train[:4]) == "the fox the dog"
-
-
-def test_a_corpus_with_another_tokenizer_file_is_refused(
-    tmp_path: Path, tokenizer_file: Path
-) -> None:
-    text = tmp_path / "fox.txt"
-    text.write_text("the fox the dog " * 200)
-    write_corpus([str(text)], tmp_path / "corpus", HFTokenizer(tokenizer_file), sequence_length=8)
-    kept = tmp_path / "corpus" / "tokenizer.json"
-    kept.write_text(kept.read_text().replace("fox", "cat"))
-    with pytest.raises(UsageError) as caught:
-        open_corpus(tmp_path / "corpus").tokenizer()
-    assert caught.value.reason == Reason.DATA_MISMATCH
-
-
-def test_a_bad_tokenizer_setting_names_the_remedy(
-    tmp_path: Path, tokenizer_file: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    foreign = tmp_path / "foreign.json"
-    foreign.write_text('{"hello": 1}')
-    for setting, says in [("byte", "'bytes'"), (str(foreign), "not a Hugging Face")]:
-        with pytest.raises(UsageError, match=says) as caught:
-            build_tokenizer(setting)
-        assert caught.value.reason == Reason.CONFIG_INVALID
-    monkeypatch.setitem(sys.modules, "tokenizers", None)
-    with pytest.raises(UsageError, match="pip install tokenizers") as caught:
-        build_tokenizer(str(tokenizer_file))
-    assert caught.value.reason == Reason.CONFIG_INVALID

@@ -238,6 +238,8 @@ def test_an_export_comes_back_bit_for_bit(tmp_path: Path, tied: bool) -> None:
     assert {path.name for path in (tmp_path / "model").iterdir()} == {
         "config.json",
         "model.safetensors",
+        "tokenizer.json",
+        "tokenizer_config.json",
     }
 
 
@@ -310,7 +312,7 @@ def _edit(folder: Path, **changes: object) -> None:
             lambda f: _edit(f, model=json.loads(changed(num_layers=3).to_json())),
             Reason.LAYOUT_MISMATCH,
         ),
-        (lambda f: _edit(f, tokenizer="hf:00"), Reason.CONFIG_INVALID),
+        (lambda f: _edit(f, tokenizer="hf:00"), Reason.DATA_MISMATCH),
     ],
 )
 def test_a_damaged_or_foreign_model_is_refused(

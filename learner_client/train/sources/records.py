@@ -1,0 +1,297 @@
+"""Reads the text of a file: plain text in pieces, and JSON, CSV, Parquet and Arrow by record."""
+
+from __future__ import annotations
+
+import csv
+import io
+import itertools
+import json
+import re
+from collections.abc import Generator, Iterable, Iterator
+from contextlib import closing
+from dataclasses import dataclass
+from typing import IO, Any, Final, cast
+
+from decoupled_diloco.config.text_files import encoding_of
+from decoupled_diloco.errors import Reason, UsageError
+from learner_client.train.sources.formats import Format
+from learner_client.train.sources.streams import DataFile, IncompleteFileError, OnBytes, unreadable
+
+_PIECE_CHARACTERS: Final = 1 << 20
+_MAX_RECORD_CHARACTERS: Final = 1 << 28
+_BATCH_ROWS: Final = 256
+_MAX_RECORDS_WITHOUT_FIELD: Final = 1000
+_DECODER: Final = json.JSONDecoder(strict=False)
+_BETWEEN_VALUES: Final = re.compile(r"[\s,\ufeff]*")
+
+_Rows = Generator[tuple[str, Any]]
+"""The position of each record, such as ``line 3``, and the record or a `BadRecord`."""
+
+
+@dataclass(frozen=True, slots=True)
+class BadRecord:
+    """A record without usable text.
+
+    Attributes:
+        problem: completes a sentence about the record, such as "is not JSON".
+        position: such as ``line 3 of a.jsonl``.
+    """
+
+    problem: str
+    position: str = ""
+
+    def __str__(self) -> str:
+        return f"{self.position} {self.problem}"
+
+
+def read_plain(file: DataFile, on_bytes: OnBytes | None = None) -> Iterator[str]:
+    r"""Yields a text file in pieces of a million characters. Line ends become ``\n``.
+
+    Raises:
+        UsageError: DATA_BINARY for NUL bytes or an unknown encoding; and as `DataFile.open`.
+    """
+    remedy = "remove it from the sources or convert it to UTF-8"
+    with file.open(on_bytes) as stream, _decoded(stream, errors="strict") as text:
+        try:
+            while piece := text.read(_PIECE_CHARACTERS):
+                if "\0" in piece:
+                    raise unreadable(file.name, f"is not text: it holds NUL bytes; {remedy}")
+                yield piece
+        except UnicodeDecodeError as error:
+            why = f"byte 0x{error.object[error.start]:02x} is not {error.encoding.upper()}"
+            raise unreadable(file.name, f"is not text: {why}; {remedy}") from error
+
+
+def read_records(
+    file: DataFile, file_format: Format, text_field: str, on_bytes: OnBytes | None = None
+) -> Generator[str | BadRecord]:
+    """Yields the text of each record.
+
+    Args:
+        file: the file.
+        file_format: JSON, CSV, Parquet or Arrow.
+        text_field: name of the field or column. Dots lead into nested records.
+        on_bytes: reports progress.
+
+    Raises:
+        UsageError: DATA_EMPTY if the records lack the field, DATA_BINARY if the file is damaged
+            beyond single records, CONFIG_INVALID without pyarrow; and as `DataFile.open`.
+    """
+    is_table = file_format in {Format.PARQUET, Format.ARROW}
+    read = {Format.JSON: _json_rows, Format.CSV: _csv_rows}.get(file_format, _table_rows)
+    other_fields: dict[str, None] = {}
+    has_field = False
+    with (
+        file.open(on_bytes, seekable=is_table) as stream,
+        closing(read(file, stream, text_field)) as rows,
+    ):
+        for count, (position, record) in enumerate(rows):
+            value = _field_of(record, text_field) if isinstance(record, dict) else record
+            if not isinstance(value, BadRecord):
+                has_field = True
+            elif isinstance(record, dict) and not has_field:
+                other_fields |= dict.fromkeys(record)
+                if count >= _MAX_RECORDS_WITHOUT_FIELD:
+                    break
+            problem = _problem_of(value, text_field)
+            yield BadRecord(problem, f"{position} of {file.name}") if problem else value
+    if other_fields and not has_field:
+        raise _no_field(file, text_field, other_fields)
+
+
+def _field_of(record: dict[str, Any], text_field: str) -> Any:  # noqa: ANN401 - JSON
+    value: Any = record
+    for name in _path_to(text_field, record):
+        if not isinstance(value, dict) or name not in value:
+            return BadRecord(f"has no field '{text_field}'")
+        value = value[name]
+    return value
+
+
+def _path_to(text_field: str, names: Iterable[str]) -> list[str]:
+    """Finds a field by its exact name, or ignoring case and spaces, or as a dotted path."""
+    if text_field in names:
+        return [text_field]
+    similar = [name for name in names if name.strip().lower() == text_field.strip().lower()]
+    return similar[:1] or text_field.split(".")
+
+
+def _problem_of(value: object, text_field: str) -> str:
+    if isinstance(value, BadRecord):
+        return value.problem
+    if not isinstance(value, str):
+        found = "null" if value is None else f"a value of type {type(value).__name__}"
+        return f"has {found} in field '{text_field}'"
+    if "\0" in value:
+        return "holds a NUL character"
+    try:
+        value.encode()
+    except UnicodeEncodeError:
+        return "holds bytes that are not UTF-8, or half a surrogate pair"
+    return ""
+
+
+def _no_field(file: DataFile, text_field: str, fields: Iterable[str]) -> UsageError:
+    listed = ", ".join(itertools.islice(fields, 20))[:400]
+    return UsageError(
+        Reason.DATA_EMPTY,
+        f"data file {file.name} has no field '{text_field}' (fields: {listed}); name the field "
+        "that holds the text with --text-field",
+        path=file.name,
+    )
+
+
+def _decoded(stream: Any, *, errors: str = "surrogateescape") -> io.TextIOWrapper:  # noqa: ANN401
+    """Decodes by the byte-order mark. By default, an invalid byte spoils only its own record."""
+    encoding = encoding_of(stream.peek(4))
+    return io.TextIOWrapper(stream, encoding, errors if encoding == "utf-8-sig" else "replace")
+
+
+def _json_rows(file: DataFile, stream: IO[bytes], text_field: str) -> _Rows:
+    """Reads JSON lines, an array, indented objects, or one object that wraps the records."""
+    with _decoded(stream) as text:
+        head = text.read(_PIECE_CHARACTERS)
+        if _is_json_lines(head):
+            rows = _json_lines(itertools.chain(io.StringIO(head + text.readline()), text))
+        else:
+            rows = _json_values(file, head, text)
+        first = list(itertools.islice(rows, 2))
+        wrapped = _wrapped_records(first[0][1], text_field) if len(first) == 1 else None
+        if wrapped is None:
+            yield from itertools.chain(first, rows)
+        else:
+            yield from ((f"record {number}", x) for number, x in enumerate(wrapped, 1))
+
+
+def _is_json_lines(head: str) -> bool:
+    lines = head.lstrip().split("\n", 8)[:8]
+    # One of the first lines may be a bad record. Indented JSON has no whole object at the margin.
+    endings = {x.rstrip()[-1] for x in lines if x.startswith("{") and "}" in x.rstrip()[-2:]}
+    return not lines[0].startswith("[") and (len(lines) == 1 or endings == {"}"})
+
+
+def _json_lines(lines: Iterable[str]) -> _Rows:
+    for number, line in enumerate(lines, 1):
+        # Concatenated files leave byte-order marks at the start of a line.
+        if content := line.lstrip("\ufeff").strip():
+            try:
+                record = _DECODER.decode(content)
+            except (ValueError, RecursionError) as error:
+                record = BadRecord(f"is not JSON ({getattr(error, 'msg', error)})")
+            is_record = isinstance(record, dict | str | BadRecord)
+            yield f"line {number}", record if is_record else BadRecord("is not a JSON object")
+
+
+def _json_values(file: DataFile, buffer: str, text: IO[str]) -> _Rows:
+    """Streams values that follow each other. The elements of an outer array count as values."""
+    start, number, is_in_array = 0, 0, False
+    while True:
+        start = cast("re.Match[str]", _BETWEEN_VALUES.match(buffer, start)).end()
+        if buffer[start : start + 1] == ("]" if is_in_array else "["):
+            start, is_in_array = start + 1, not is_in_array
+            continue
+        try:
+            record, start = _DECODER.raw_decode(buffer, start)
+        except (ValueError, RecursionError) as error:
+            # The value may continue beyond the buffer. Doubling it keeps the retries linear.
+            buffer, start = buffer[start:], 0
+            is_too_long = len(buffer) > _MAX_RECORD_CHARACTERS
+            if more := "" if is_too_long else text.read(max(len(buffer), _PIECE_CHARACTERS)):
+                buffer += more
+                continue
+            if not buffer and not is_in_array:
+                return
+            raise unreadable(
+                file.name,
+                f"is not JSON at record {number + 1} ({getattr(error, 'msg', error)}); repair it, "
+                "or write one object per line",
+            ) from error
+        number += 1
+        is_record = isinstance(record, dict | str)
+        yield f"record {number}", record if is_record else BadRecord("is not a JSON object")
+
+
+def _wrapped_records(value: object, text_field: str) -> list[Any] | None:
+    """Unwraps ``{"data": [...]}``, and the columns that pandas and datasets write."""
+    if not isinstance(value, dict):
+        return None
+    column = _field_of(value, text_field)
+    if isinstance(column, dict | list):
+        return [{text_field: x} for x in (column.values() if isinstance(column, dict) else column)]
+    lists = [x for x in value.values() if x and isinstance(x, list) and isinstance(x[0], dict)]
+    return lists[0] if isinstance(column, BadRecord) and len(lists) == 1 else None
+
+
+def _csv_rows(file: DataFile, stream: IO[bytes], text_field: str) -> _Rows:
+    csv.field_size_limit(_MAX_RECORD_CHARACTERS)
+    with _decoded(stream) as text:
+        header = next((line for line in text if line.strip()), "")
+        delimiter = max("\t,;" if file.suffix == ".tsv" else ",\t;", key=header.count)
+        names = next(csv.reader([header], delimiter=delimiter), [])
+        if header and _path_to(text_field, names)[0] not in names:
+            raise _no_field(file, text_field, names)
+        reader = csv.reader(text, delimiter=delimiter, strict=True)
+        for number in itertools.count(1):
+            try:
+                row = next(reader)
+            except StopIteration:
+                return
+            except csv.Error as error:
+                # After a stray quote, the boundaries of the following rows are unknown.
+                raise unreadable(
+                    file.name, f"is not CSV at row {number} ({error}); check its quotes"
+                ) from error
+            if not any(row):
+                continue
+            if len(row) == len(names):
+                yield f"row {number}", dict(zip(names, row, strict=True))
+            else:
+                yield f"row {number}", BadRecord(f"has {len(row)} of {len(names)} columns")
+
+
+def _table_rows(file: DataFile, stream: IO[bytes], text_field: str) -> _Rows:
+    try:
+        import pyarrow  # noqa: PLC0415 - an optional extra
+    except ImportError as error:
+        raise UsageError(
+            Reason.CONFIG_INVALID,
+            f"data file {file.name} needs the Python package pyarrow: pip install pyarrow",
+        ) from error
+    number = 0
+    try:
+        for column, path in _columns(file, stream, text_field):
+            is_text = column.type in (pyarrow.string(), pyarrow.large_string())
+            # Arrow does not validate UTF-8 on reading, and one bad value would fail its batch.
+            for cell in (column.cast(pyarrow.large_binary()) if is_text else column).to_pylist():
+                number += 1
+                value = cell.decode(errors="surrogateescape") if isinstance(cell, bytes) else cell
+                yield f"row {number}", {path[0] if path[1:] else text_field: value}
+    except (pyarrow.ArrowException, OSError) as error:
+        raise IncompleteFileError(file.name, str(error)) from error
+
+
+def _columns(file: DataFile, stream: IO[bytes], text_field: str) -> Iterator[tuple[Any, list[str]]]:
+    """Yields the text's column in batches, with the path of the text in a row."""
+    from pyarrow import ipc, parquet  # noqa: PLC0415 - an optional extra
+
+    magic = stream.read(6)
+    stream.seek(0)
+    if magic.startswith(b"PAR1"):
+        table = parquet.ParquetFile(stream, buffer_size=_PIECE_CHARACTERS, pre_buffer=False)
+        names = table.schema_arrow.names
+        wanted = _path_to(text_field, names)[:1]
+        batches = table.iter_batches(_BATCH_ROWS, columns=wanted, use_threads=False)
+    elif magic == b"ARROW1":
+        table = ipc.open_file(stream)
+        names, batches = table.schema.names, map(table.get_batch, range(table.num_record_batches))
+    elif magic.startswith(b"\xff\xff\xff\xff"):
+        batches = ipc.open_stream(stream)
+        names = batches.schema.names
+    else:
+        raise unreadable(file.name, "is neither Parquet nor Arrow; correct its suffix")
+    path = _path_to(text_field, names)
+    if path[0] not in names:
+        raise _no_field(file, text_field, names)
+    for batch in batches:
+        for start in range(0, batch.num_rows, _BATCH_ROWS):
+            yield batch.column(path[0]).slice(start, _BATCH_ROWS), path

@@ -1,0 +1,123 @@
+"""Records what was read into a corpus and what was skipped."""
+
+from __future__ import annotations
+
+import dataclasses
+import json
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Final
+
+from decoupled_diloco.errors import Reason, UsageError
+from learner_client.errors import some_of
+
+SUMMARY_FILE: Final = "sources.json"
+"""Apart from ``corpus.json``, in which release 0.1.0 refuses unknown keys."""
+
+MAX_BAD_FRACTION: Final = 0.01
+_ALWAYS_TOLERATED: Final = 10
+_REASONS_SHOWN: Final = 8
+
+
+@dataclass(slots=True, kw_only=True)
+class FileSummary:
+    """The contribution of one file.
+
+    Attributes:
+        name: its path or URL.
+        format: the value of its `Format`.
+        num_documents: its good records; 1 for plain text or a token shard.
+        num_tokens: its tokens, separators included.
+        num_bad_records: its skipped records.
+    """
+
+    name: str
+    format: str
+    num_documents: int = 0
+    num_tokens: int = 0
+    num_bad_records: int = 0
+
+
+@dataclass(slots=True, kw_only=True)
+class Summary:
+    """The contents of ``sources.json``.
+
+    Attributes:
+        files: the files that were read, in order.
+        skipped: the reason for each file that was left out, by name.
+        first_bad_record: its position and its problem; empty if there is none.
+        separator: what follows each document of a text.
+    """
+
+    files: list[FileSummary] = field(default_factory=list)
+    skipped: dict[str, str] = field(default_factory=dict)
+    first_bad_record: str = ""
+    separator: str = ""
+
+    @property
+    def num_documents(self) -> int:
+        """Documents of all files."""
+        return sum(file.num_documents for file in self.files)
+
+    @property
+    def num_bad_records(self) -> int:
+        """Skipped records of all files."""
+        return sum(file.num_bad_records for file in self.files)
+
+    def check_bad_records(self, max_fraction: float) -> None:
+        """Raises UsageError (DATA_BINARY) if more than this fraction of the records is bad.
+
+        Up to ten are tolerated in any case, unless they are the majority.
+        """
+        num_bad = self.num_bad_records
+        num_all = num_bad + self.num_documents
+        if num_bad > max(max_fraction * num_all, min(_ALWAYS_TOLERATED, num_all // 2)):
+            raise UsageError(
+                Reason.DATA_BINARY,
+                f"{num_bad:,} of {num_all:,} records are bad; the first, {self.first_bad_record}. "
+                f"Repair them, check --text-field, or raise --max-bad-fraction ({max_fraction:g})",
+            )
+
+    def describe(self) -> list[str]:
+        """Returns a line for each format that was read and for each reason to skip."""
+        lines = []
+        for file_format in dict.fromkeys(file.format for file in self.files):
+            files = [file for file in self.files if file.format == file_format]
+            names = some_of([file.name for file in files])
+            lines.append(
+                f"read {names} as {file_format}: {sum(x.num_tokens for x in files):,} tokens"
+            )
+        if self.separator:
+            lines.append(f"documents: {self.num_documents:,}, separated by {self.separator}")
+        lines += describe_skipped(self.skipped)
+        if self.first_bad_record:
+            count = self.num_bad_records
+            records = "1 bad record:" if count == 1 else f"{count:,} bad records; the first,"
+            lines.append(f"warning: skipped {records} {self.first_bad_record}")
+        return lines
+
+    def save(self, folder: Path) -> None:
+        """Writes ``sources.json``."""
+        content = json.dumps(dataclasses.asdict(self), indent=2) + "\n"
+        (folder / SUMMARY_FILE).write_text(content, encoding="utf-8")
+
+
+def load_summary(folder: Path) -> Summary | None:
+    """Reads ``sources.json``. Training does not need it, so a missing or bad file gives None."""
+    try:
+        values = json.loads((folder / SUMMARY_FILE).read_text(encoding="utf-8"))
+        return Summary(**{**values, "files": [FileSummary(**x) for x in values["files"]]})
+    except (OSError, ValueError, TypeError, KeyError):
+        return None
+
+
+def describe_skipped(skipped: Mapping[str, str]) -> list[str]:
+    """Returns a line for each reason, with the first names."""
+    by_reason: dict[str, list[str]] = {}
+    for name, reason in skipped.items():
+        by_reason.setdefault(reason, []).append(name)
+    groups = list(by_reason.items())
+    if rest := [name for _, names in groups[_REASONS_SHOWN:] for name in names]:
+        groups[_REASONS_SHOWN:] = [("other reasons", rest)]
+    return [f"skipped {some_of(names)}: {reason}" for reason, names in groups]
