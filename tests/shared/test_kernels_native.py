@@ -121,6 +121,33 @@ def test_sums_that_begin_in_fp32_equal_the_reference(c, layout, num_floats):
         assert ours == theirs, (flavor, length)
 
 
+@each_format
+def test_the_norms_of_one_vector_equal_the_reference(c, layout):
+    """Those of integer levels come from the codes, unless a block is cut or may overflow."""
+    rng = np.random.default_rng([3, *layout])
+    for flavor, density in itertools.product(FLAVORS, (0, 0.005)):
+        length = pick(rng, LENGTHS[-4:])
+        ends = np.union1d(np.flatnonzero(rng.random(length) < density), [0, length])[1:]
+        factors, scale = (rng.choice(FACTORS[:3], len(ends)) if density else ONE for _ in range(2))
+        arguments = ((coded(rng, layout, length, flavor), factors),), scale, ends, 0, length
+        ours, theirs = (combined(x, arguments, FORMATS[0], 0) for x in (c, reference))
+        assert ours == theirs, (flavor, length)
+
+
+@pytest.mark.parametrize(("kind", "code"), [(Kind.INT8, 0x80), (Kind.INT4, 0x00)])
+def test_the_norm_of_the_lowest_levels_is_finite_exactly_if_they_are(c, kind, code):
+    lowest, outcomes = 2.0 ** (kind.bits - 1), set()
+    for kernels, exponent in itertools.product((c, reference), (-133, 0, *range(118, 128))):
+        vector, squares = blank(Format(kind, TILE), TILE), np.zeros(1)
+        vector.scales[:] = np.float32(2.0**exponent).tobytes()[2:]
+        vector.codes[:] = bytes([code]) * len(vector.codes)
+        kernels.combine(((vector, ONE),), ONE, np.array([TILE]), 0, TILE, None, None, squares)
+        size = lowest * 2.0**exponent
+        assert squares[0] == (TILE * size**2 if size < 2.0**128 else np.inf)
+        outcomes.add(np.isfinite(squares[0]))
+    assert outcomes == {True, False}
+
+
 @pytest.mark.parametrize("offset", range(4))
 def test_a_copy_keeps_every_bit_at_any_alignment(c, offset):
     rng = np.random.default_rng(offset)

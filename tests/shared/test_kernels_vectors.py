@@ -35,7 +35,8 @@ def everything(name: str) -> list[bytes]:
         FragmentState(published=first, residual=residual, momentum=total.dense())
     )
     assert is_taken
-    arrays = total.norms(), residual, *total.dense_with_digest(), *state.named().values()
+    arrays = Sum(second, units=units).norms(), total.norms(), residual, *state.named().values()
+    arrays += total.dense_with_digest()
     return [bytes(x) for x in (payload, update, state.digest(), *arrays)]
 
 
@@ -78,6 +79,14 @@ def test_norms_equal_the_sums_in_float64(rows, columns, scale, seed):
     expected = [math.hypot(*row) for row in vector.reshape(rows, columns).tolist()]
     found = Sum(vector, units=Units([columns] * rows)).norms()
     assert found == pytest.approx(expected, rel=1e-12, abs=0)
+
+
+@pytest.mark.parametrize("name", ["int8", "int4", "int4/16"])
+def test_norms_from_integer_levels_equal_those_of_the_decoded_vector(name):
+    codec, units = get_codec(name), Units(SIZES)
+    vector = Sum(codec.view(codec.encode(randn(LENGTH)), LENGTH), units=units)
+    expected = Sum(vector.dense(), units=units).norms()
+    assert vector.norms() == pytest.approx(expected, rel=1e-12, abs=0)
 
 
 def test_the_norm_of_a_long_vector_is_accurate():

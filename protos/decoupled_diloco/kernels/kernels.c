@@ -31,6 +31,8 @@
 #define USUAL_BLOCK 128
 /* Short tiles let the processor fetch all streams from memory at once, while it computes. */
 #define SHORT_TILE 256
+/* The distance at which bf16 is fetched ahead, in bytes. */
+#define PREFETCH 2048
 #define MAGNITUDE 0x7FFFFFFFu
 #define INFINITE 0x7F800000u
 
@@ -40,6 +42,7 @@ typedef uint16_t UnalignedWord __attribute__((aligned(1), may_alias));
 /* Eight lanes. Left to itself, the compiler widens codes in a way that takes twice as long. */
 typedef float Floats __attribute__((vector_size(32), aligned(1), may_alias));
 typedef int32_t Integers __attribute__((vector_size(32)));
+typedef uint32_t Naturals __attribute__((vector_size(32)));
 #define WIDENED(p) ((Integers){(p)[0], (p)[1], (p)[2], (p)[3], (p)[4], (p)[5], (p)[6], (p)[7]})
 
 /* Where decoded values go: a tile receives them times the factor, plus the addends if `adds`. */
@@ -105,6 +108,13 @@ INLINE Floats load(const UnalignedFloat *values, int width) {
     return loaded;
 }
 
+/* Writes eight values to a sink, from an index on. */
+INLINE void put(Floats values, Sink sink, int index) {
+    values = sink.factor * values;
+    if (sink.adds) values = *(const Floats *)(sink.addends + index) + values;
+    *(Floats *)(sink.tile + index) = values;
+}
+
 /* Writes `width` values past the caches, so that the lines need not be read first. That only pays
  * within the loop that computes the values: a separate copy of a tile is no faster. */
 INLINE void stream(UnalignedFloat *out, Floats values, int width) {
@@ -146,9 +156,7 @@ INLINE void emit(Kind kind, const Integers *levels, float scale, Sink sink, int 
         Integers sizes = __builtin_convertvector((Floats)((Integers)values ^ signs), Integers);
         values = (Floats)((((sizes + 126) << 23) | signs) & (sizes != 0));
     }
-    values = sink.factor * (values * scale);
-    if (sink.adds) values = *(const Floats *)(sink.addends + index) + values;
-    *(Floats *)(sink.tile + index) = values;
+    put(values * scale, sink, index);
 }
 
 INLINE void decode_block(Kind kind, int block, float scale, const uint8_t *restrict codes,
@@ -240,7 +248,13 @@ INLINE void decode_to(const Vector *vector, int64_t at, int count, Sink sink) {
             memcpy(out, values, (size_t)count * sizeof *out); /* keeps the bits of any NaN */
     } else if (vector->kind == BF16) {
         const UnalignedWord *restrict words = (const UnalignedWord *)vector->codes + at;
-        for (int i = 0; i < count; i++) {
+        int i = 0;
+#pragma GCC unroll 4
+        for (; i + 8 <= count; i += 8) {
+            __builtin_prefetch((const void *)((uintptr_t)(words + i) + PREFETCH));
+            put((Floats)((Naturals)WIDENED(words + i) << 16), sink, i);
+        }
+        for (; i < count; i++) {
             float value = sink.factor * from_bf16(words[i]);
             out[i] = sink.adds ? addends[i] + value : value;
         }
@@ -350,6 +364,8 @@ INLINE void evaluate(const Sum *sum, int64_t at, int count, const Run *runs, int
     for (int r = 0; r < num_runs; r++) multiply(tile, &sum->scale, runs[r]);
 }
 
+/* -- norms ------------------------------------------------------------------------------------ */
+
 INLINE void add_squares(double *restrict lanes, const float *restrict tile, Run run) {
     int i = run.from;
     for (; i < run.to && i % LANES; i++) lanes[i % LANES] += (double)tile[i] * tile[i];
@@ -369,6 +385,55 @@ INLINE double take_total(double *lanes) {
     for (int lane = 0; lane < LANES; lane++) total += lanes[lane];
     memset(lanes, 0, LANES * sizeof *lanes);
     return total;
+}
+
+/* Whether a run of a sum is just one vector of integer levels, whose norm needs no decoding. */
+INLINE bool is_levels(const Sum *sum, Run run) {
+    const Term *term = sum->terms;
+    return sum->num_terms == 1 && (term->vector.kind == INT8 || term->vector.kind == INT4) &&
+           factor_of(&term->factors, run) == 1.0f && factor_of(&sum->scale, run) == 1.0f;
+}
+
+/* Reads the codes in words of 16 bits, which hold the sum of their levels' squares too. */
+INLINE uint32_t squared_levels(Kind kind, int block, const uint8_t *codes) {
+    const int bits = kind == INT8 ? 8 : 4, half = 1 << (bits - 1);
+    uint32_t total = 0;
+#pragma GCC unroll 1
+    for (int i = 0; i < block_bytes(kind, block) / 2; i++) {
+        uint16_t word = ((const UnalignedWord *)codes)[i] ^ (kind == INT8 ? 0x8080 : 0), sum = 0;
+        for (int shift = 0; shift < 16; shift += bits) {
+            int16_t level = (int16_t)(((word >> shift) & (2 * half - 1)) - half);
+            sum += (uint16_t)(level * level);
+        }
+        total += sum;
+    }
+    return total;
+}
+
+/* Returns the sum of squares of the elements `from` to `to` in the block that starts at `at`. */
+CLONED static double squared_values(const Vector *vector, int64_t at, int from, int to) {
+    _Alignas(64) float values[TILE];
+    _Alignas(64) double lanes[LANES] = {0};
+    decode(vector, at, vector->block, 1.0f, values);
+    add_squares(lanes, values, (Run){0, from, to});
+    return take_total(lanes);
+}
+
+/* Adds the exact sum of squares of each block's part of a run to `total`. */
+INLINE void add_block_squares(Kind kind, int block, const Vector *vector, int64_t at, Run run,
+                              double *total) {
+    for (int first = run.from / block * block; first < run.to; first += block) {
+        int from = run.from > first ? run.from - first : 0;
+        int to = run.to < first + block ? run.to - first : block;
+        int64_t index = (at + first) / block;
+        const uint8_t *codes = vector->codes + index * block_bytes(kind, block);
+        double scale = from_bf16(((const UnalignedWord *)vector->scales)[index]);
+        /* From a scale of 2^120 on, a value may overflow, and the sum must then be infinite. */
+        if (to - from == block && scale * scale < 0x1p240)
+            *total += scale * scale * squared_levels(kind, block, codes);
+        else
+            *total += squared_values(vector, at + first, from, to);
+    }
 }
 
 /* -- ranges ----------------------------------------------------------------------------------- */
@@ -400,9 +465,14 @@ CLONED void combine(const Sum *sum, int64_t start, int64_t stop, const Vector *t
     for (int64_t at = start; at < stop; at += length) {
         int count = stop - at < length ? (int)(stop - at) : length;
         int num_runs = split(sum->ends, &segment, at, count, runs);
-        evaluate(sum, at, count, runs, num_runs, tile);
+        bool needs_values = target || digests;
+        for (int r = 0; r < num_runs; r++) needs_values |= !is_levels(sum, runs[r]);
+        if (needs_values) evaluate(sum, at, count, runs, num_runs, tile);
         for (int r = 0; squares && r < num_runs; r++) {
-            add_squares(lanes, tile, runs[r]);
+            if (is_levels(sum, runs[r]))
+                SPECIALIZED(add_block_squares, &sum->terms->vector, at, runs[r], lanes);
+            else
+                add_squares(lanes, tile, runs[r]);
             if (sum->ends[runs[r].segment] == at + runs[r].to)
                 squares[runs[r].segment] = take_total(lanes);
         }

@@ -72,7 +72,8 @@ def combine(  # noqa: PLR0917 - the C function takes no keywords
             for segment in np.flatnonzero(lengths):
                 first = int(ends[segment] - lengths[segment])
                 values = result[first - start : ends[segment] - start]
-                squares[segment] = _sum_of_squares(values, first)
+                block = _block_of_levels(terms, scale, int(segment))
+                squares[segment] = _sum_of_squares(values, first, block)
         if digests is not None:
             _hash(digests, start, result)
         if target is not None:
@@ -125,11 +126,24 @@ def _hash(digests: Digests, start: int, values: Floats) -> None:
         digests[start // SLAB + i] = np.frombuffer(digest, dtype=np.uint8)
 
 
-def _sum_of_squares(values: Floats, first: int) -> float:
-    """Sums in fp64: element i goes to partial sum ``i % _LANES``, then those are added in order."""
-    padded = np.pad(values.astype(np.float64), (first % _LANES, -(first + len(values)) % _LANES))
-    lanes = np.cumsum(np.square(padded).reshape(-1, _LANES), axis=0)[-1]
-    return float(np.cumsum(lanes)[-1])
+def _block_of_levels(terms: tuple[tuple[Buffers, Floats], ...], scale: Floats, segment: int) -> int:
+    """Returns the block size if a segment is just one vector of integer levels, or else 0."""
+    (vector, factors), *others = terms
+    is_plain = not others and all(x[segment if len(x) > 1 else 0] == 1 for x in (factors, scale))
+    return vector.block if is_plain and vector.kind in (Kind.INT8, Kind.INT4) else 0
+
+
+def _sum_of_squares(values: Floats, first: int, block: int) -> float:
+    """Computes partial sums in fp64, and adds them in order.
+
+    Element i goes to partial sum ``i % _LANES``. With a ``block`` it goes to ``i // block``: those
+    sums are exact in any order, so the C kernels compute them from the integer levels.
+    """
+    width = block or _LANES
+    padded = np.pad(values.astype(np.float64), (first % width, -(first + len(values)) % width))
+    squares = np.square(padded).reshape(-1, width)
+    partial_sums = squares.sum(axis=1) if block else np.cumsum(squares, axis=0)[-1]
+    return float(np.cumsum(partial_sums)[-1])
 
 
 def _parts(vector: Buffers, start: int, stop: int) -> tuple[NDArray[np.uint16], NDArray[np.uint8]]:
