@@ -101,7 +101,7 @@ class ServerSettings(SecuritySettings):
         "times as many are allowed, and most calls count as 20 messages",
     )
     stream_timeout_s: float = setting(
-        120.0, "seconds that a peer may leave a 1 MiB message unread before its stream is closed"
+        120.0, "seconds that a peer may leave a message unread before its stream is closed"
     )
     denied_file: Path | None = setting(
         None,

@@ -49,6 +49,7 @@ class Exchange:
         self, learner_id: str, *, on_change: Callable[[Change], None] | None = None
     ) -> None:
         self._lock = threading.Lock()
+        self._offered = threading.Condition(self._lock)
         self._learner_id = learner_id
         self._on_change = on_change
         self._connection = Connection()
@@ -210,6 +211,7 @@ class Exchange:
                 return
             self._newest[update.fragment] = update.version
             self._pending.offer(update.fragment, update)
+            self._offered.notify_all()
 
     def all_held(self) -> None:
         """Lets training start once every fragment is held, unless a recovery is still pending."""
@@ -278,6 +280,11 @@ class Exchange:
         """Takes the pending updates without a step."""
         with self._lock:
             return self._pending.take()
+
+    def wait_for_updates(self, timeout_s: float) -> None:
+        """Blocks until an update is pending or the time is up. A step never calls this."""
+        with self._offered:
+            self._offered.wait_for(lambda: len(self._pending), timeout_s)
 
     def applied(self, update: Update) -> None:
         """Records that an update was written into the model."""

@@ -19,6 +19,7 @@ from learner_client.state.grants import Update
 _LOG = logging.getLogger("learner_client")
 
 _POLL_S: Final = 0.02
+"""An update ends a wait at once. Other changes of state are noticed at this interval."""
 
 
 class Boundary:
@@ -140,7 +141,7 @@ class Boundary:
             self.write(self._exchange.take_updates())
             if (is_done := until(is_caught_up)) or time.monotonic() >= give_up:
                 return is_done
-            time.sleep(_POLL_S)
+            self._exchange.wait_for_updates(_POLL_S)
 
     def begin(self, saved: SavedState | None, settings: RunSettings) -> None:
         """Writes the published parameters before the first step, and resumes a saved state."""

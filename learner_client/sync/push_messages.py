@@ -18,6 +18,7 @@ from decoupled_diloco.values.versions import Incarnation
 from learner_client.model.captures import PushWork
 from learner_client.model.tensors import floats_of
 from learner_client.sync.striped_push import push_striped
+from learner_client.sync.uplink import Upload
 from learner_client.transport.base import Transport
 
 SMALL_CHUNK_BYTES: Final = 1024
@@ -107,10 +108,12 @@ async def send(
     *,
     begins_small: bool = False,
     may_stripe: bool = False,
+    upload: Upload | None = None,
 ) -> synchronizer_pb2.PushResponse:
     """Sends a push from byte ``offset`` on; with ``begins_small``, `SMALL_CHUNK_BYTES` first.
 
-    With ``may_stripe``, a large payload crosses a long link on several connections.
+    With ``may_stripe``, a large payload crosses a long link on several connections. ``upload``
+    gives the size of the chunks and receives the progress.
 
     Raises:
         DilocoError: the call failed, or the response is invalid (``MALFORMED``).
@@ -119,9 +122,11 @@ async def send(
     sent.CopyFrom(header)
     sent.offset_bytes = offset
     first_bytes = SMALL_CHUNK_BYTES * begins_small
-    response = await push_striped(transport, sent, payload, first_bytes) if may_stripe else None
+    upload, response = upload or Upload(), None
+    if may_stripe:
+        response = await push_striped(transport, sent, payload, first_bytes, upload)
     if response is None:
-        response = await transport.push(_requests(sent, payload, offset, first_bytes))
+        response = await transport.push(_requests(sent, payload, first_bytes, upload))
     if response.outcome == synchronizer_pb2.PUSH_OUTCOME_UNSPECIFIED:
         raise DilocoError(Reason.MALFORMED, "a push was answered without an outcome")
     if response.outcome == synchronizer_pb2.PUSH_OUTCOME_RESUME and not (
@@ -135,12 +140,15 @@ async def send(
 
 
 async def _requests(
-    header: synchronizer_pb2.PushHeader, payload: Payload, offset: int, first_bytes: int
+    header: synchronizer_pb2.PushHeader, payload: Payload, first_bytes: int, upload: Upload
 ) -> AsyncGenerator[synchronizer_pb2.PushRequest, None]:
     yield synchronizer_pb2.PushRequest(header=header)
+    offset = header.offset_bytes
     head = memoryview(payload)[: offset + first_bytes]
-    for chunk in (*iter_chunks(head, offset), *iter_chunks(payload, len(head))):
+    for chunk in (*iter_chunks(head, offset), *iter_chunks(payload, len(head), upload.chunk_bytes)):
         if crosses_half(offset, len(chunk), len(payload)):
             reach(FaultPoint.MID_PUSH)
         yield raw_message(synchronizer_pb2.PushRequest, offset, chunk)
         offset += len(chunk)
+        upload.record_progress()
+    upload.is_sent.set()

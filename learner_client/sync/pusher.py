@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import logging
 from collections import deque
 from collections.abc import Callable
@@ -13,7 +14,14 @@ import numpy as np
 import torch
 
 from decoupled_diloco import memory
-from decoupled_diloco.codecs import CHUNK_BYTES, Payload, codec_in_force, get_codec, zstd
+from decoupled_diloco.codecs import (
+    CHUNK_BYTES,
+    Payload,
+    agreed_chunk_bytes,
+    codec_in_force,
+    get_codec,
+    zstd,
+)
 from decoupled_diloco.errors import DilocoError, Reason, reason_of
 from decoupled_diloco.kernels import Floats
 from decoupled_diloco.v1 import synchronizer_pb2, types_pb2
@@ -25,6 +33,7 @@ from learner_client.state.grants import Grant
 from learner_client.sync.feedback import Feedback
 from learner_client.sync.link import Link
 from learner_client.sync.push_messages import encode, outer_gradient, push_header, seed_header
+from learner_client.sync.uplink import Uplink, Upload
 
 _LOG = logging.getLogger("learner_client")
 
@@ -61,6 +70,7 @@ class _Push:
     Attributes:
         pull: the pull that it answers.
         grant: the join under which it started.
+        upload: its use of the link.
         next_report: the timer of its next progress report.
         expires_at: when to give up on the answer, in the loop's time; None while the round waits.
         limit: the timeout of its delivery, while that runs.
@@ -68,6 +78,7 @@ class _Push:
 
     pull: PullRequest
     grant: Grant
+    upload: Upload
     next_report: asyncio.TimerHandle | None = None
     expires_at: float | None = None
     limit: asyncio.Timeout | None = None
@@ -99,6 +110,7 @@ class Pusher:
         self._link = link
         self._on_unknown = on_unknown
         self._feedback = Feedback()
+        self._uplink = Uplink()
         self._was_accepted = True
         self._recent_byte_s: deque[float] = deque(maxlen=_RECENT_PUSHES)
         self._byte_s: float | None = None
@@ -108,12 +120,18 @@ class Pusher:
         self._tasks: dict[asyncio.Task[None], _Push] = {}
 
     def on_pull(
-        self, pull: PullRequest, grant: Grant, owner: str, report_after_s: float = 0.0
+        self,
+        pull: PullRequest,
+        grant: Grant,
+        owner: str,
+        report_after_s: float = 0.0,
+        chunk_bytes: int = 0,
     ) -> Reason | None:
         """Starts a push, to ``owner`` if one is given, or returns the reason for declining.
 
         The number of pushes in flight is capped, so that a synchronizer cannot make the learner
         hold unlimited payloads. A push that outlasts a positive ``report_after_s`` is reported.
+        ``chunk_bytes`` is the size that the leader offers.
         """
         self._expire(lambda global_step: global_step == pull.global_step)
         if len(self._tasks) >= 2 * grant.settings.overlap + 2:
@@ -121,7 +139,7 @@ class Pusher:
         work = self._link.exchange.pull(pull)
         if isinstance(work, AnswerDecline):
             return work.reason
-        push = _Push(pull, grant)
+        push = _Push(pull, grant, Upload(agreed_chunk_bytes(chunk_bytes)))
         task = asyncio.get_running_loop().create_task(self._push(push, work, owner))
         self._tasks[task] = push
         if self._link.runtime.has_time and report_after_s > 0:
@@ -223,10 +241,10 @@ class Pusher:
         )
         header.has_feedback = owed is not None
         header.MergeFrom(synchronizer_pb2.PushHeader(trace=link.exchange.trace.to_send()))
-        began = link.runtime.clock()
         try:
-            async with asyncio.timeout_at(push.expires_at) as push.limit:
-                response = await self.deliver(header, payload, owner)
+            async with asyncio.timeout_at(push.expires_at) as push.limit, self._turn(push, owner):
+                began = link.runtime.clock()
+                response = await self.deliver(header, payload, owner, push.upload)
         except TimeoutError:
             self._settled(stamp, accepted=False, outcome=str(Reason.TOO_LATE))
             return
@@ -249,6 +267,14 @@ class Pusher:
             self._feedback.accepted(
                 pull.fragment, term=pull.term, global_step=pull.global_step, residual=lost
             )
+
+    def _turn(self, push: _Push, owner: str) -> contextlib.AbstractAsyncContextManager[None]:
+        """Queues a push behind the earlier ones to the leader.
+
+        Only a push whose progress is reported may wait, or the leader would take it for stalled.
+        """
+        may_wait = push.next_report is not None and not owner
+        return self._uplink.turn(push.upload) if may_wait else contextlib.nullcontext()
 
     def _settled(self, stamp: Stamp, *, accepted: bool, outcome: str) -> None:
         self._was_accepted = accepted
@@ -274,7 +300,11 @@ class Pusher:
         return encoding, payload, lost
 
     async def deliver(
-        self, header: synchronizer_pb2.PushHeader, payload: Payload, owner: str = ""
+        self,
+        header: synchronizer_pb2.PushHeader,
+        payload: Payload,
+        owner: str = "",
+        upload: Upload | None = None,
     ) -> synchronizer_pb2.PushResponse:
         """Sends a push until it is answered, resuming from the bytes that the synchronizer has.
 
@@ -288,7 +318,12 @@ class Pusher:
             num_attempts, sent_before = num_attempts + 1, offset
             try:
                 response = await self._link.routes.push(
-                    owner, header, payload, offset, begins_small=not self._was_accepted
+                    owner,
+                    header,
+                    payload,
+                    offset,
+                    begins_small=not self._was_accepted,
+                    upload=upload,
                 )
             except DilocoError as error:
                 if error.reason not in _RETRIED:

@@ -23,6 +23,7 @@ from decoupled_diloco.v1 import types_pb2
 from learner_client.core.progress import ProgressMeter
 from learner_client.sync import striped_watch
 from learner_client.sync.push_messages import send
+from learner_client.sync.uplink import Upload
 from learner_client.transport.base import Transport
 from learner_client.transport.tasks import cancel
 
@@ -83,6 +84,7 @@ class Routes:
         offset: int,
         *,
         begins_small: bool = False,
+        upload: Upload | None = None,
     ) -> pb.PushResponse:
         """Like `send`, but sends the payload to ``owner`` if that address is reachable."""
         # A round that loses its owner pulls again at once. The earlier push may still be on its way
@@ -92,7 +94,13 @@ class Routes:
             await self._pushing[key].wait()
         if not owner:
             return await send(
-                self._leader, header, payload, offset, begins_small=begins_small, may_stripe=True
+                self._leader,
+                header,
+                payload,
+                offset,
+                begins_small=begins_small,
+                may_stripe=True,
+                upload=upload,
             )
         self._pushing[key] = asyncio.Event()
         try:

@@ -18,6 +18,7 @@ from decoupled_diloco.fault_points import FaultPoint, crosses_half, reach
 from decoupled_diloco.rpc.raw_chunks import raw_message
 from decoupled_diloco.rpc.stripes import STRIPE_CHUNK_BYTES
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
+from learner_client.sync.uplink import Upload
 from learner_client.transport.base import Transport
 from learner_client.transport.stripes import ExtraConnection, extra_connections
 from learner_client.transport.tasks import cancel
@@ -31,7 +32,7 @@ _MAX_PUSHES: Final = 3
 
 
 async def push_striped(
-    transport: Transport, header: pb.PushHeader, payload: Payload, first_bytes: int
+    transport: Transport, header: pb.PushHeader, payload: Payload, first_bytes: int, upload: Upload
 ) -> pb.PushResponse | None:
     """Sends a push from its header's offset on, or returns None if one connection is to carry it.
 
@@ -40,6 +41,7 @@ async def push_striped(
         header: the push's header.
         payload: the whole payload.
         first_bytes: size of a small first chunk; 0 for none.
+        upload: receives the progress.
 
     Raises:
         DilocoError: the main stream failed.
@@ -51,7 +53,8 @@ async def push_striped(
     if not usable:
         return None
     patience_s = PATIENCE_S + _ROUND_TRIPS * pool.round_trip_s
-    return await _StripedPush(header, payload, first_bytes, patience_s).run(transport, usable)
+    push = _StripedPush(header, payload, first_bytes, patience_s, upload)
+    return await push.run(transport, usable)
 
 
 @dataclass(slots=True, eq=False)
@@ -63,7 +66,12 @@ class _Stripe:
 
 class _StripedPush:
     def __init__(
-        self, header: pb.PushHeader, payload: Payload, first_bytes: int, patience_s: float
+        self,
+        header: pb.PushHeader,
+        payload: Payload,
+        first_bytes: int,
+        patience_s: float,
+        upload: Upload,
     ) -> None:
         self._header = pb.PushHeader()
         self._header.CopyFrom(header)
@@ -72,7 +80,7 @@ class _StripedPush:
         self._first_bytes = first_bytes
         self._patience_s = patience_s
         start = header.offset_bytes + first_bytes
-        self._unsent: Iterator[int] = iter(range(start, len(payload), STRIPE_CHUNK_BYTES))
+        self._unsent = _offsets(start, len(payload), upload)
         self._stripes: dict[asyncio.Task[None], _Stripe] = {}
         self._is_repeating = self._is_over = False
 
@@ -139,3 +147,11 @@ class _StripedPush:
         if crosses_half(offset, len(data), len(self._payload)):
             reach(FaultPoint.MID_PUSH)
         return raw_message(pb.PushRequest, offset, data)
+
+
+def _offsets(start: int, stop: int, upload: Upload) -> Iterator[int]:
+    """Yields the offset of each chunk, to whichever stream is ready for one."""
+    for offset in range(start, stop, STRIPE_CHUNK_BYTES):
+        upload.record_progress()
+        yield offset
+    upload.is_sent.set()

@@ -11,7 +11,7 @@ from typing import Final
 
 import torch
 
-from decoupled_diloco.codecs import CHUNK_BYTES, Stager, get_codec
+from decoupled_diloco.codecs import MAX_CHUNK_BYTES, Stager, get_codec
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.fault_points import FaultPoint, crosses_half, reach
 from decoupled_diloco.kernels import Sum, bytes_of
@@ -85,7 +85,9 @@ class UpdateStager:
         _check_encoding(header, self._layout.fragments[fragment].num_elements)
         codec = get_codec(header.encoding.codec)
         _, most = codec.payload_bounds(header.encoding.num_elements)
-        self._stager = Stager(header.encoding.payload_bytes, header.encoding.digest, most)
+        self._stager = Stager(
+            header.encoding.payload_bytes, header.encoding.digest, most, adopts=True
+        )
         self._header = header
 
     def chunk(self, chunk: types_pb2.Chunk) -> StagedUpdate | None:
@@ -97,9 +99,10 @@ class UpdateStager:
         if self._stager is None or self._header is None:
             raise DilocoError(Reason.MALFORMED, "a chunk came before the header of its update")
         data = chunk.data  # every access copies
-        if not 0 < len(data) <= CHUNK_BYTES:
+        if not 0 < len(data) <= MAX_CHUNK_BYTES:
             raise DilocoError(
-                Reason.MALFORMED, f"a chunk of {len(data)} bytes; 1 to {CHUNK_BYTES} are allowed"
+                Reason.MALFORMED,
+                f"a chunk of {len(data)} bytes; 1 to {MAX_CHUNK_BYTES} are allowed",
             )
         header = self._header
         if crosses_half(self._stager.num_bytes, len(data), header.encoding.payload_bytes):

@@ -9,6 +9,7 @@ from typing import Final
 
 import torch
 
+from decoupled_diloco.codecs import MAX_CHUNK_BYTES
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.rpc.wire import held_to, incarnation_to
 from decoupled_diloco.v1 import synchronizer_pb2
@@ -110,6 +111,8 @@ class Watcher:
             held=held_to(self.versions),
             layout_fingerprint=layout.fingerprint,
             checks_xxh3=True,
+            max_chunk_bytes=MAX_CHUNK_BYTES,
+            wants_one_caught_up=True,
             clock=link.clock(),
         )
         self._report_missing(layout.num_fragments)

@@ -308,13 +308,7 @@ class Worker:
         if kind == "pull":
             self._on_pull(response.pull, grant, pusher)
         elif kind == "schedule":
-            schedule = response.schedule
-            self._exchange.scheduled(
-                schedule.global_step,
-                tuple(schedule.due_fragments),
-                is_lockstep=schedule.is_lockstep,
-            )
-            pusher.on_committed(schedule.global_step)
+            self._on_schedule(response.schedule, pusher)
         elif kind == "drain":
             self._exchange.on_event(Event.DRAIN, "drain", response.drain.reason)
         elif kind == "stop":
@@ -337,7 +331,15 @@ class Worker:
                 Reason.NOT_LEADING, "the synchronizer is not the leader; searching for the leader"
             )
 
+    def _on_schedule(self, schedule: synchronizer_pb2.Schedule, pusher: Pusher) -> None:
+        self._exchange.scheduled(
+            schedule.global_step, tuple(schedule.due_fragments), is_lockstep=schedule.is_lockstep
+        )
+        pusher.on_committed(schedule.global_step)
+
     def _on_pull(self, message: synchronizer_pb2.Pull, grant: Grant, pusher: Pusher) -> None:
+        if message.HasField("schedule"):
+            self._on_schedule(message.schedule, pusher)
         pull = PullRequest(
             term=message.term,
             group=message.group,
@@ -345,7 +347,9 @@ class Worker:
             fragment=message.fragment,
             codec=message.codec,
         )
-        reason = pusher.on_pull(pull, grant, message.owner, message.report_preparing_after_seconds)
+        reason = pusher.on_pull(
+            pull, grant, message.owner, message.report_preparing_after_seconds, message.chunk_bytes
+        )
         if reason is not None:
             declined = synchronizer_pb2.PullDeclined(
                 global_step=pull.global_step, fragment=pull.fragment, reason=reason
@@ -365,6 +369,7 @@ class Worker:
                 incarnation=incarnation_to(grant.incarnation),
                 clock=link.clock(),
                 reports_preparing=True,
+                reads_pull_schedule=True,
             )
         )
         if grant.term != self._search.leadership.term:

@@ -55,6 +55,15 @@ class CodecChoice:
         """Returns the seconds per byte of the slowest measured link among these learners."""
         return max((self._byte_s[x] for x in learner_ids if x in self._byte_s), default=None)
 
+    def has_carried(self, learner_id: str, num_bytes: int, within_s: float) -> bool:
+        """Whether a link's recent pushes show that it carries so many bytes in that time.
+
+        Fewer bytes show nothing, because they may all have arrived together with their headers.
+        """
+        recent = self._recent.get(learner_id, ())
+        is_measured = sum(n for n, _ in recent) >= num_bytes
+        return is_measured and num_bytes * self._byte_s[learner_id] <= within_s
+
     def choose(self, learner_ids: Iterable[str], num_elements: int, interval_s: float) -> str:
         """Returns the codec for the slowest measured link among these learners.
 

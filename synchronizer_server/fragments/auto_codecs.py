@@ -1,4 +1,4 @@
-"""Adapts to the learners' links: chooses the codecs for ``auto``, and skips needless zstd."""
+"""Adapts to each link: chooses ``auto`` codecs and chunk sizes, and skips needless zstd."""
 
 from __future__ import annotations
 
@@ -10,12 +10,22 @@ from typing import Final
 
 import numpy as np
 
-from decoupled_diloco.codecs import AUTO, AUTO_CODECS, codec_in_force, get_codec, zstd
+from decoupled_diloco.codecs import (
+    AUTO,
+    AUTO_CODECS,
+    CHUNK_BYTES,
+    MAX_CHUNK_BYTES,
+    codec_in_force,
+    get_codec,
+    zstd,
+)
 from synchronizer_server.core.codec_choice import CodecChoice, CodecCost
 from synchronizer_server.core.state import CoreState
 from synchronizer_server.fragments.updates import UpdateHistory
 
 _PROBE_ELEMENTS: Final = 1 << 17
+_CHUNK_S: Final = 0.1
+"""The longest time that a large chunk may take. Only whole chunks count as progress."""
 
 
 @cache
@@ -64,6 +74,11 @@ class AutoCodecs:
         codec = get_codec(codec_in_force(self._state.settings.codec_down, chosen))
         learner_ids = (x.learner_id for x in self._state.roster.taking_part())
         return codec.is_packed and zstd.saves_time(codec.format, self._choice.byte_s(learner_ids))
+
+    def chunk_bytes(self, learner_id: str) -> int:
+        """Returns the largest chunk that a learner's link carries quickly."""
+        is_fast = self._choice.has_carried(learner_id, MAX_CHUNK_BYTES, _CHUNK_S)
+        return MAX_CHUNK_BYTES if is_fast else CHUNK_BYTES
 
     def _choose(self, setting: str, learner_ids: Iterable[str], fragment: int) -> str:
         if setting != AUTO:

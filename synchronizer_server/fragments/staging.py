@@ -65,7 +65,7 @@ def new_stager(
     encoding: types_pb2.Encoding,
     codec_name: str,
 ) -> Stager:
-    """Validates an announced encoding, and allocates a buffer for the payload.
+    """Validates an announced encoding, and returns a stager for the payload.
 
     Raises:
         DilocoError: the encoding is invalid, or there is no room. Nothing was allocated.
@@ -79,8 +79,8 @@ def new_stager(
 
 
 def stager_for(encoding: types_pb2.Encoding) -> Stager:
-    """Allocates the buffer for an encoding that has passed `check_encoding`."""
-    return Stager(encoding.payload_bytes, encoding.digest, encoding.payload_bytes)
+    """Returns the stager for an encoding that has passed `check_encoding`."""
+    return Stager(encoding.payload_bytes, encoding.digest, encoding.payload_bytes, adopts=True)
 
 
 def check_encoding(

@@ -322,6 +322,7 @@ class Engine:
         pull.report_preparing_after_seconds = self.deps.settings.push_floor_s / 4
         pull.owner = self.owners.place(effect.global_step, effect.fragment)
         pull.codec = self.rounds.codecs.up(effect.learner_id, effect.fragment)
+        pull.chunk_bytes = self.rounds.codecs.chunk_bytes(effect.learner_id)
         self.send_to(effect.learner_id, effect.incarnation, pb.ReportResponse(pull=pull))
 
     def _quarantine(self, effect: fx.QuarantineChanged) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections import deque
 from collections.abc import AsyncIterator
 
 from decoupled_diloco.errors import DilocoError, Reason
@@ -18,12 +19,17 @@ class ReportStream:
     Args:
         learner_id: the learner.
         incarnation: the incarnation that opened the stream.
+
+    Attributes:
+        reads_pull_schedule: whether the learner accepts a schedule as part of a pull.
     """
 
     def __init__(self, learner_id: str, incarnation: Incarnation) -> None:
         self.learner_id = learner_id
         self.incarnation = incarnation
-        self._queue: asyncio.Queue[pb.ReportResponse | None] = asyncio.Queue()
+        self.reads_pull_schedule = False
+        self._queue: deque[pb.ReportResponse] = deque()
+        self._changed = asyncio.Event()
         self._error: Exception | None = None
         self._closed = False
 
@@ -35,16 +41,23 @@ class ReportStream:
     def send(self, message: pb.ReportResponse) -> bool:
         """Queues a message; does nothing on a closed stream.
 
+        An unsent schedule is replaced by a schedule that follows it, or travels inside a pull.
+
         Returns:
             False if this call closed the stream because its queue was full.
         """
         if self._closed:
             return True
-        if self._queue.qsize() < _MAX_QUEUED:
-            self._queue.put_nowait(message)
+        if self._queue and self._queue[-1].HasField("schedule"):
+            if message.HasField("schedule"):
+                self._queue.pop()
+            elif message.HasField("pull") and self.reads_pull_schedule:
+                message.pull.schedule.CopyFrom(self._queue.pop().schedule)
+        if len(self._queue) < _MAX_QUEUED:
+            self._queue.append(message)
+            self._changed.set()
             return True
-        while not self._queue.empty():
-            self._queue.get_nowait()
+        self._queue.clear()
         self.close(
             DilocoError(Reason.NO_PROGRESS, f"{self.learner_id} does not read its report stream")
         )
@@ -55,7 +68,7 @@ class ReportStream:
         if not self._closed:
             self._closed = True
             self._error = error
-            self._queue.put_nowait(None)
+            self._changed.set()
 
     async def messages(self) -> AsyncIterator[pb.ReportResponse]:
         """Yields the queued messages until the stream ends.
@@ -63,7 +76,11 @@ class ReportStream:
         Raises:
             Exception: the error that the stream was closed with.
         """
-        while (message := await self._queue.get()) is not None:
-            yield message
+        while self._queue or not self._closed:
+            if self._queue:
+                yield self._queue.popleft()
+            else:
+                self._changed.clear()
+                await self._changed.wait()
         if self._error is not None:
             raise self._error

@@ -8,7 +8,7 @@ from collections.abc import AsyncGenerator, AsyncIterator, Iterator, Sequence
 from functools import partial
 from itertools import chain
 
-from decoupled_diloco.codecs import CHUNK_BYTES
+from decoupled_diloco.codecs import agreed_chunk_bytes
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.fault_points import FaultPoint, reach
 from decoupled_diloco.protocol import PROTOCOL_VERSION, UNNEGOTIATED
@@ -84,6 +84,7 @@ async def _serve(
     engine: Engine, request: pb.WatchRequest, learner_id: str | None, stripes: WatchStripes
 ) -> AsyncIterator[pb.WatchResponse]:
     watcher: _Watcher | None = None
+    wants_caught_up = True
     while True:
         published = engine.deps.committer.published
         if watcher is None and engine.core.state.seeded:
@@ -95,7 +96,8 @@ async def _serve(
                     async for message in messages:
                         yield message
                 sent = True
-            if not sent:
+            if not sent and wants_caught_up:
+                wants_caught_up = not request.wants_one_caught_up
                 yield pb.WatchResponse(caught_up=pb.CaughtUp(clock=engine.clock_message()))
         if not sent:
             if not engine.closed:  # or it was closed while this watcher was being served
@@ -124,6 +126,7 @@ class _Watcher:
         self._learner_id = learner_id
         self._is_current = request.checks_xxh3
         self._fetches = request.fetches and request.checks_xxh3
+        self._max_chunk_bytes = agreed_chunk_bytes(request.max_chunk_bytes)
         self._protocol = PROTOCOL_VERSION if request.checks_xxh3 else UNNEGOTIATED
         self._held = held_from(request.held, engine.updates.num_fragments)
 
@@ -157,7 +160,8 @@ class _Watcher:
                     async for message in self._stripes.deal(update.payload, numbers):
                         yield message
                 else:
-                    for message in _messages(header, update):
+                    size = min(engine.rounds.codecs.chunk_bytes(name), self._max_chunk_bytes)
+                    for message in _messages(header, update, size):
                         yield message
                 self._held[fragment] = result
                 engine.totals.record_update(self._learner_id, len(update.payload), update.codec)
@@ -206,10 +210,13 @@ class _Watcher:
         )
 
 
-def _messages(header: pb.UpdateHeader, update: Update) -> Iterator[pb.WatchResponse]:
+def _messages(
+    header: pb.UpdateHeader, update: Update, chunk_bytes: int
+) -> Iterator[pb.WatchResponse]:
     payload = b"" if header.owner else update.payload
-    messages = chain([pb.WatchResponse(header=header)], raw_messages(pb.WatchResponse, payload))
-    middle = (1 + math.ceil(len(payload) / CHUNK_BYTES)) // 2
+    chunks = raw_messages(pb.WatchResponse, payload, chunk_bytes)
+    messages = chain([pb.WatchResponse(header=header)], chunks)
+    middle = (1 + math.ceil(len(payload) / chunk_bytes)) // 2
     for number, message in enumerate(messages):
         if number == middle:
             reach(FaultPoint.MID_WATCH)

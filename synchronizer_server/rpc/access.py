@@ -38,6 +38,7 @@ class Rule:
         weight: the number of messages that a call counts as in the rate limit.
         max_bytes: size limit of its messages, other than chunks.
         is_bulk: whether it carries chunks, which have a larger size limit.
+        large_chunks: its type of message, if that may be a chunk of up to `MAX_CHUNK_BYTES`.
         is_paced: whether its messages are rate-limited.
         begins: whether it starts a peer's session. The peer's address is logged when it changes.
     """
@@ -47,6 +48,7 @@ class Rule:
     weight: float = 1.0
     max_bytes: int = MAX_BYTES
     is_bulk: bool = False
+    large_chunks: type[pb.PushRequest] | None = None
     is_paced: bool = True
     begins: bool = False
 
@@ -87,7 +89,9 @@ RULES: Final[dict[str, Rule]] = {
         begins=True,
     ),
     _SYNCHRONIZER + "Report": Rule(roles=_LEARNERS, learner_id_of=_hello),
-    _SYNCHRONIZER + "Push": Rule(roles=_LEARNERS, learner_id_of=_header, is_bulk=True),
+    _SYNCHRONIZER + "Push": Rule(
+        roles=_LEARNERS, learner_id_of=_header, is_bulk=True, large_chunks=pb.PushRequest
+    ),
     _SYNCHRONIZER + "Watch": Rule(
         roles=_READERS,
         learner_id_of=_watcher,

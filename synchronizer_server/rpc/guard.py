@@ -16,9 +16,9 @@ import grpc
 import grpc.aio
 from google.protobuf.message import DecodeError
 
-from decoupled_diloco.codecs import CHUNK_BYTES
+from decoupled_diloco.codecs import CHUNK_BYTES, MAX_CHUNK_BYTES
 from decoupled_diloco.errors import DilocoError, Reason
-from decoupled_diloco.rpc.raw_chunks import RawChunk, deserializer, serialize
+from decoupled_diloco.rpc.raw_chunks import RawChunk, deserializer, parse_raw, serialize
 from decoupled_diloco.rpc.wire import malformed
 from decoupled_diloco.security.identity import Identity, TokenRegistry, identify, require_learner
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
@@ -37,8 +37,6 @@ FULL_BYTES: Final = 64 * 1024
 
 _BYTES_PER_MESSAGE: Final = 1024
 """Other messages count once per this many bytes, because decoding takes time."""
-
-_MAX_CHUNK_BYTES: Final = CHUNK_BYTES + FULL_BYTES
 
 Identify = Callable[[Context], Identity | None]
 """Returns the identity of a caller; see `identify`."""
@@ -293,7 +291,7 @@ class Guard(grpc.aio.ServerInterceptor):
             waits_as_bytes = weight > 1.0 and not rule.is_bulk
             try:
                 self._check_still(call)
-                call.check_size(num_bytes, _MAX_CHUNK_BYTES if rule.is_bulk else rule.max_bytes)
+                call.check_size(num_bytes, _most_bytes(rule, data))
                 if waits_as_bytes:
                     await self._hold_back(call, weight)
                 message = decode(data)
@@ -383,6 +381,15 @@ async def _next_bytes(stream: AsyncIterator[bytes]) -> bytes | None:
         return await anext(stream, None)
     except grpc.aio.BaseError as error:
         raise asyncio.CancelledError("the call was over before the read began") from error
+
+
+def _most_bytes(rule: Rule, data: bytes) -> int:
+    """Returns the size limit of a message that has not been decoded."""
+    if not rule.is_bulk:
+        return rule.max_bytes
+    # Only a raw chunk may be large, because protobuf never decodes it.
+    is_raw = rule.large_chunks is not None and parse_raw(rule.large_chunks, data) is not None
+    return (MAX_CHUNK_BYTES if is_raw else CHUNK_BYTES) + FULL_BYTES
 
 
 def _is_chunk(message: object) -> bool:

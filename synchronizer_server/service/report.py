@@ -31,6 +31,7 @@ async def report(
         stream = engine.open_stream(
             hello.learner_id, incarnation, reports_preparing=hello.reports_preparing
         )
+        stream.reads_pull_schedule = hello.reads_pull_schedule
         engine.snapshots.on_clock(hello.learner_id, incarnation, hello.clock)
         reader = asyncio.ensure_future(_read(engine, stream, requests))
         try:

@@ -9,7 +9,14 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from decoupled_diloco.codecs import CHUNK_BYTES, Stager, iter_chunks, payload_digest
+from decoupled_diloco.codecs import (
+    CHUNK_BYTES,
+    MAX_CHUNK_BYTES,
+    Stager,
+    agreed_chunk_bytes,
+    iter_chunks,
+    payload_digest,
+)
 from decoupled_diloco.errors import DilocoError, Reason
 
 
@@ -139,3 +146,30 @@ def test_an_oversized_claim_is_refused_before_it_is_allocated():
 
 def test_a_negative_claim_is_malformed():
     assert reason_of_call(Stager, -1, bytes(32), 10) is Reason.MALFORMED
+
+
+@pytest.mark.parametrize(
+    ("offered", "agreed"),
+    [(0, CHUNK_BYTES), (1, CHUNK_BYTES), (2 << 20, 2 << 20), (1 << 31, MAX_CHUNK_BYTES)],
+)
+def test_an_offered_chunk_size_is_kept_within_bounds(offered, agreed):
+    assert agreed_chunk_bytes(offered) == agreed
+
+
+@pytest.mark.parametrize(
+    ("adopts", "kind", "is_kept"),
+    [(True, bytes, True), (True, bytearray, False), (False, bytes, False)],
+)
+def test_only_a_read_only_whole_chunk_is_adopted(adopts, kind, is_kept):
+    data = kind(b"abcd")
+    stager = Stager(4, payload_digest(data), 4, adopts=adopts)
+    stager.add(0, data)
+    assert stager.finish() == b"abcd"
+    assert (stager.finish().obj is data) == is_kept
+
+
+def test_an_adopted_chunk_is_checked_and_cannot_be_replaced():
+    stager = Stager(4, payload_digest(b"abcd"), 4, adopts=True)
+    stager.place(0, b"abcx")
+    stager.place(0, b"abcd")
+    assert reason_of_call(stager.finish) is Reason.CORRUPT

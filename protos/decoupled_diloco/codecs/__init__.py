@@ -14,7 +14,9 @@ from decoupled_diloco.codecs.base import (
 )
 from decoupled_diloco.codecs.chunks import (
     CHUNK_BYTES,
+    MAX_CHUNK_BYTES,
     Stager,
+    agreed_chunk_bytes,
     chunk_message,
     chunk_messages,
     iter_chunks,
@@ -25,9 +27,11 @@ __all__ = [
     "AUTO",
     "AUTO_CODECS",
     "CHUNK_BYTES",
+    "MAX_CHUNK_BYTES",
     "Codec",
     "Payload",
     "Stager",
+    "agreed_chunk_bytes",
     "check_codecs",
     "chunk_message",
     "chunk_messages",

@@ -18,7 +18,10 @@ from decoupled_diloco.v1 import types_pb2
 from decoupled_diloco.values.versions import digest_of
 
 CHUNK_BYTES: Final = 1024 * 1024
-"""Bytes per chunk; 256 KiB to 4 MiB measure alike, less and more are slower."""
+"""Bytes per chunk, unless the receiver has said that it accepts more."""
+
+MAX_CHUNK_BYTES: Final = 4 * 1024 * 1024 - 64 * 1024
+"""Bytes per chunk on a fast link, where every message costs time. It fits gRPC's limit of 4 MiB."""
 
 _XXH3_BYTES: Final = 16
 _BYTES_PER_GAP: Final = 64 * 1024
@@ -35,8 +38,15 @@ def payload_digest(payload: Payload, protocol: int = UNNEGOTIATED) -> bytes:
     return digest_of(payload) if protocol == UNNEGOTIATED else xxhash.xxh3_128_digest(payload)
 
 
-def iter_chunks(payload: Payload, offset: int = 0) -> Iterator[memoryview]:
-    """Yields the payload from byte ``offset`` on in views of at most ``CHUNK_BYTES``, in order.
+def agreed_chunk_bytes(offered: int) -> int:
+    """Returns the chunk size for a peer that offers one. Release 0.1.0 offers 0."""
+    return min(max(offered, CHUNK_BYTES), MAX_CHUNK_BYTES)
+
+
+def iter_chunks(
+    payload: Payload, offset: int = 0, chunk_bytes: int = CHUNK_BYTES
+) -> Iterator[memoryview]:
+    """Yields the payload from byte ``offset`` on in views of at most ``chunk_bytes``, in order.
 
     Raises:
         DilocoError: ``OFFSET_MISMATCH`` at once where ``offset`` is outside the payload.
@@ -49,7 +59,7 @@ def iter_chunks(payload: Payload, offset: int = 0) -> Iterator[memoryview]:
             expected=0,
         )
     view = memoryview(payload)
-    return (view[at : at + CHUNK_BYTES] for at in range(offset, len(view), CHUNK_BYTES))
+    return (view[at : at + chunk_bytes] for at in range(offset, len(view), chunk_bytes))
 
 
 class _HasChunk(Protocol):
@@ -84,20 +94,24 @@ class Stager:
         digest: `payload_digest` that the header claims; its length selects the algorithm.
         max_bytes: the most that may be claimed (the codec's upper bound); checked before the buffer
             is allocated.
+        adopts: whether a read-only chunk that holds the whole payload is kept instead of copied.
+            The payload may then have any alignment.
 
     Raises:
         DilocoError: ``OVERSIZED`` where more is claimed, ``MALFORMED`` for a negative size.
     """
 
-    def __init__(self, expected_bytes: int, digest: bytes, max_bytes: int) -> None:
+    def __init__(
+        self, expected_bytes: int, digest: bytes, max_bytes: int, *, adopts: bool = False
+    ) -> None:
         if expected_bytes < 0:
             raise DilocoError(
                 Reason.MALFORMED, f"a header claims a payload of {expected_bytes} bytes"
             )
         if expected_bytes > max_bytes:
             raise _oversized(expected_bytes, max_bytes)
-        # The buffer is not zeroed, because it is read only after every byte has been written.
-        self._buffer = memory.empty(expected_bytes, np.uint8).data
+        self._expected_bytes, self._adopts = expected_bytes, adopts
+        self._buffer = memoryview(b"")
         self._digest = digest
         self._hash = xxhash.xxh3_128() if len(digest) == _XXH3_BYTES else hashlib.sha256()
         self._num_bytes = 0
@@ -117,7 +131,7 @@ class Stager:
     @property
     def is_whole(self) -> bool:
         """Whether every byte has been received."""
-        return self._num_bytes == len(self._buffer)
+        return self._num_bytes == self._expected_bytes
 
     def add(self, offset: int, data: Payload) -> None:
         """Takes the next chunk.
@@ -145,18 +159,18 @@ class Stager:
             DilocoError: ``OVERSIZED`` as `add`; ``MALFORMED`` if it leaves too many gaps.
         """
         start, end, ahead = max(offset, self._num_bytes), offset + len(data), self._ahead
-        if end > len(self._buffer):
-            raise _oversized(end, len(self._buffer))
+        if end > self._expected_bytes:
+            raise _oversized(end, self._expected_bytes)
         if start >= end:
             return
         first = bisect.bisect_left(ahead, start, key=lambda x: x[1])
         last = bisect.bisect_right(ahead, end, key=lambda x: x[0])
         opens_gap = first == last and start > self._num_bytes
-        if opens_gap and len(ahead) > len(self._buffer) // _BYTES_PER_GAP:
+        if opens_gap and len(ahead) > self._expected_bytes // _BYTES_PER_GAP:
             raise DilocoError(
                 Reason.MALFORMED, "the chunks of a payload leave too many gaps; send larger ones"
             )
-        self._buffer[start:end] = memoryview(data)[start - offset :]
+        self._write(start, memoryview(data)[start - offset :])
         if first < last:
             start, end = min(start, ahead[first][0]), max(end, ahead[last - 1][1])
         if start > self._num_bytes:
@@ -166,24 +180,33 @@ class Stager:
             self._hash.update(self._buffer[start:end])
             self._num_bytes = end
 
+    def _write(self, start: int, data: memoryview) -> None:
+        if self._adopts and data.readonly and len(data) == self._expected_bytes:
+            self._buffer = data
+            return
+        if not self._buffer:
+            # The buffer is not zeroed, because it is read only after every byte has been written.
+            self._buffer = memory.empty(self._expected_bytes, np.uint8).data
+        self._buffer[start : start + len(data)] = data
+
     def finish(self) -> memoryview:
         """Returns the whole payload, read-only, once it is complete and matches its digest.
 
         Raises:
             DilocoError: ``TRUNCATED`` (more chunks may still follow) or ``CORRUPT``.
         """
-        if self._num_bytes < len(self._buffer):
+        if self._num_bytes < self._expected_bytes:
             raise DilocoError(
                 Reason.TRUNCATED,
-                f"payload ends at byte {self._num_bytes} of {len(self._buffer)}; resume there",
+                f"payload ends at byte {self._num_bytes} of {self._expected_bytes}; resume there",
                 num_bytes=self._num_bytes,
-                expected=len(self._buffer),
+                expected=self._expected_bytes,
             )
         if self._hash.digest() != self._digest:
             raise DilocoError(
                 Reason.CORRUPT,
-                f"payload of {len(self._buffer)} bytes does not match its digest; send it again",
-                num_bytes=len(self._buffer),
+                f"payload of {self._expected_bytes} bytes does not match its digest; send it again",
+                num_bytes=self._expected_bytes,
             )
         return self._buffer.toreadonly()
 

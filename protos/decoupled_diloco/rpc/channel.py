@@ -2,7 +2,7 @@
 
 Bulk and control traffic use separate connections (``own_connection``), so a large transfer never
 delays a heartbeat. Both ends configure keepalive, because the defaults would reject the other end's
-pings. Message limits stay at gRPC's default of 4 MiB; tensors travel in 1 MiB chunks.
+pings. Message limits stay at gRPC's default of 4 MiB; tensors travel in chunks.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from decoupled_diloco.errors import DOMAIN, DilocoError, Reason, UsageError
 from decoupled_diloco.security.credentials import PLAINTEXT, Security
 
 MAX_MESSAGE_BYTES: Final = 4 * 1024 * 1024
-"""Largest message that either end accepts; a chunk of 1 MiB and its header fit."""
+"""Largest message that either end accepts; the largest chunk and its header fit."""
 
 MAX_LISTING_MESSAGE_BYTES: Final = 256 * 1024 * 1024
 """Largest message that a standby or a status client accepts. Round records and status responses

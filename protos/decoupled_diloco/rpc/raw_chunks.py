@@ -66,10 +66,12 @@ def raw_message(kind: type[Bulk], offset: int, data: Payload) -> Bulk:
     return cast("Bulk", RawChunk(kind, offset, data))
 
 
-def raw_messages(kind: type[Bulk], payload: Payload) -> Iterator[Bulk]:
+def raw_messages(
+    kind: type[Bulk], payload: Payload, chunk_bytes: int = CHUNK_BYTES
+) -> Iterator[Bulk]:
     """Returns the `raw_message` of each chunk of a payload, in order."""
-    for number, data in enumerate(iter_chunks(payload)):
-        yield raw_message(kind, number * CHUNK_BYTES, data)
+    for number, data in enumerate(iter_chunks(payload, 0, chunk_bytes)):
+        yield raw_message(kind, number * chunk_bytes, data)
 
 
 def serialize(message: Message | RawChunk) -> bytes:
@@ -82,7 +84,7 @@ def deserializer(decode: Callable[[bytes], object]) -> Callable[[bytes], object]
     kind = getattr(decode, "__self__", None)
     if kind not in _KINDS:
         return decode
-    return lambda data: _parse(cast("type[Message]", kind), data) or decode(data)
+    return lambda data: parse_raw(cast("type[Message]", kind), data) or decode(data)
 
 
 def with_raw_chunks(channel: grpc.aio.Channel) -> grpc.aio.Channel:
@@ -103,7 +105,7 @@ class _RawChannel:
         return method
 
 
-def _parse(kind: type[Message], data: bytes) -> RawChunk | None:
+def parse_raw(kind: type[Message], data: bytes) -> RawChunk | None:
     """Recognizes exactly what `RawChunk` serializes to. Protobuf parses or refuses all else."""
     if len(data) < _MIN_BYTES or not data.startswith(_chunk_tag(kind)):
         return None

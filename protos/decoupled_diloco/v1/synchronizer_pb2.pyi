@@ -465,10 +465,13 @@ class ReportHello(_message.Message):
     INCARNATION_FIELD_NUMBER: _builtins.int
     CLOCK_FIELD_NUMBER: _builtins.int
     REPORTS_PREPARING_FIELD_NUMBER: _builtins.int
+    READS_PULL_SCHEDULE_FIELD_NUMBER: _builtins.int
     learner_id: _builtins.str
     """Id of the learner."""
     reports_preparing: _builtins.bool
     """True if the learner sends PushPreparing. Others get more time after a silent pull."""
+    reads_pull_schedule: _builtins.bool
+    """True if the learner reads Pull.schedule."""
     @_builtins.property
     def incarnation(self) -> _types_pb2.Incarnation:
         """Its incarnation."""
@@ -484,10 +487,11 @@ class ReportHello(_message.Message):
         incarnation: _types_pb2.Incarnation | None = ...,
         clock: _types_pb2.Clock | None = ...,
         reports_preparing: _builtins.bool = ...,
+        reads_pull_schedule: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["clock", b"clock", "incarnation", b"incarnation"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["clock", b"clock", "incarnation", b"incarnation", "learner_id", b"learner_id", "reports_preparing", b"reports_preparing"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["clock", b"clock", "incarnation", b"incarnation", "learner_id", b"learner_id", "reads_pull_schedule", b"reads_pull_schedule", "reports_preparing", b"reports_preparing"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -748,6 +752,8 @@ class Pull(_message.Message):
     CODEC_FIELD_NUMBER: _builtins.int
     OWNER_FIELD_NUMBER: _builtins.int
     REPORT_PREPARING_AFTER_SECONDS_FIELD_NUMBER: _builtins.int
+    CHUNK_BYTES_FIELD_NUMBER: _builtins.int
+    SCHEDULE_FIELD_NUMBER: _builtins.int
     term: _builtins.int
     """Term of the round."""
     group: _builtins.int
@@ -764,6 +770,12 @@ class Pull(_message.Message):
     """If the push takes longer than this, the learner sends PushPreparing, and repeats it well within
     push_timeout_seconds. 0 from a leader that does not know that message.
     """
+    chunk_bytes: _builtins.int
+    """Size for the chunks of a push to the leader, which chooses it by the link's speed. 0 is 1 MiB."""
+    @_builtins.property
+    def schedule(self) -> Global___Schedule:
+        """Stands for a Schedule message directly before this pull. Set only if the hello allows it."""
+
     def __init__(
         self,
         *,
@@ -774,10 +786,12 @@ class Pull(_message.Message):
         codec: _builtins.str = ...,
         owner: _builtins.str = ...,
         report_preparing_after_seconds: _builtins.float = ...,
+        chunk_bytes: _builtins.int = ...,
+        schedule: Global___Schedule | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["schedule", b"schedule"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["codec", b"codec", "fragment", b"fragment", "global_step", b"global_step", "group", b"group", "owner", b"owner", "report_preparing_after_seconds", b"report_preparing_after_seconds", "term", b"term"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["chunk_bytes", b"chunk_bytes", "codec", b"codec", "fragment", b"fragment", "global_step", b"global_step", "group", b"group", "owner", b"owner", "report_preparing_after_seconds", b"report_preparing_after_seconds", "schedule", b"schedule", "term", b"term"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1174,6 +1188,8 @@ class WatchRequest(_message.Message):
     TRANSFER_ID_FIELD_NUMBER: _builtins.int
     NUM_STRIPES_FIELD_NUMBER: _builtins.int
     STRIPE_FIELD_NUMBER: _builtins.int
+    MAX_CHUNK_BYTES_FIELD_NUMBER: _builtins.int
+    WANTS_ONE_CAUGHT_UP_FIELD_NUMBER: _builtins.int
     run_id: _builtins.str
     """Run to watch; empty takes whichever run is served."""
     watcher_id: _builtins.str
@@ -1192,6 +1208,10 @@ class WatchRequest(_message.Message):
     """Stripes that the watcher is opening now; the first large update waits briefly for them."""
     stripe: _builtins.int
     """Above 0, makes this call the stripe with this number of the watch that has the same transfer_id."""
+    max_chunk_bytes: _builtins.int
+    """The largest chunk that the watcher accepts; 0 is 1 MiB. Only a fast link gets larger ones."""
+    wants_one_caught_up: _builtins.bool
+    """True if the watcher needs only the first CaughtUp, and none after later updates."""
     @_builtins.property
     def incarnation(self) -> _types_pb2.Incarnation:
         """Incarnation of a learner; unset for an observer, which never contributes."""
@@ -1226,10 +1246,12 @@ class WatchRequest(_message.Message):
         transfer_id: _builtins.int = ...,
         num_stripes: _builtins.int = ...,
         stripe: _builtins.int = ...,
+        max_chunk_bytes: _builtins.int = ...,
+        wants_one_caught_up: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["clock", b"clock", "fetch", b"fetch", "incarnation", b"incarnation"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["asks_for_stripes", b"asks_for_stripes", "checks_xxh3", b"checks_xxh3", "clock", b"clock", "fetch", b"fetch", "fetches", b"fetches", "held", b"held", "incarnation", b"incarnation", "layout_fingerprint", b"layout_fingerprint", "num_stripes", b"num_stripes", "run_id", b"run_id", "stripe", b"stripe", "transfer_id", b"transfer_id", "watcher_id", b"watcher_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["asks_for_stripes", b"asks_for_stripes", "checks_xxh3", b"checks_xxh3", "clock", b"clock", "fetch", b"fetch", "fetches", b"fetches", "held", b"held", "incarnation", b"incarnation", "layout_fingerprint", b"layout_fingerprint", "max_chunk_bytes", b"max_chunk_bytes", "num_stripes", b"num_stripes", "run_id", b"run_id", "stripe", b"stripe", "transfer_id", b"transfer_id", "wants_one_caught_up", b"wants_one_caught_up", "watcher_id", b"watcher_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -108,3 +108,14 @@ async def test_a_push_outlasts_the_timeout_until_its_round_is_over(report_after_
         service.send_to(NAME, schedule=pb.Schedule(global_step=1))
         await until(lambda: learner.status.pushes)
         assert dict(learner.status.pushes) == {"TOO_LATE": 1}
+
+
+async def test_schedule_inside_a_pull_is_followed():
+    service, model = ScriptedSynchronizer(make_settings()), make_model()
+    async with make_learner(service, model) as learner:
+        learner.step(num_tokens=4)
+        await until(lambda: service.steps)
+        schedule = pb.Schedule(global_step=0, due_fragments=[3, 1])
+        service.send_to(NAME, pull=pb.Pull(term=1, global_step=1, fragment=1, schedule=schedule))
+        await until(lambda: service.pushes)
+        assert learner._exchange.core.due.now() == (3, 1)

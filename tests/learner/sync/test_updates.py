@@ -7,7 +7,7 @@ import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from decoupled_diloco.codecs import CHUNK_BYTES, codec_names, get_codec, payload_digest
+from decoupled_diloco.codecs import MAX_CHUNK_BYTES, codec_names, get_codec, payload_digest
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.layout import Strategy, TensorSpec, build_layout
 from decoupled_diloco.v1 import synchronizer_pb2, types_pb2
@@ -104,7 +104,7 @@ def test_chunks_out_of_place_are_refused():
         (types_pb2.Chunk(offset_bytes=4, data=payload[4:]), Reason.OFFSET_MISMATCH),
         (types_pb2.Chunk(data=payload + b"x"), Reason.OVERSIZED),
         (types_pb2.Chunk(data=b""), Reason.MALFORMED),
-        (types_pb2.Chunk(data=bytes(CHUNK_BYTES + 1)), Reason.MALFORMED),
+        (types_pb2.Chunk(data=bytes(MAX_CHUNK_BYTES + 1)), Reason.MALFORMED),
         (types_pb2.Chunk(data=bytes(len(payload))), Reason.CORRUPT),
     ]:
         stager = UpdateStager(LAYOUT)

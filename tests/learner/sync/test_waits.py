@@ -36,6 +36,24 @@ def test_wait_synced_applies_missed_updates_and_keeps_other_progress():
         assert torch.equal(local_vector(learner, 2), progress)
 
 
+def test_wait_synced_wakes_as_soon_as_an_update_arrives(monkeypatch):
+    monkeypatch.setattr("learner_client.step.boundary._POLL_S", 3600.0)
+    with (
+        served() as running,
+        Learner(make_model(), address=running.address, learner_id=NAME) as learner,
+    ):
+        service, exchange = running.service, learner._exchange
+        running.wait(lambda: exchange.is_caught_up)
+        wait = exchange.wait_for_updates
+
+        def publish_and_wait(timeout_s):
+            running.do(lambda: service.publish(1, 1, torch.ones_like(service.published[1][1])))
+            wait(timeout_s)
+
+        monkeypatch.setattr(exchange, "wait_for_updates", publish_and_wait)
+        assert learner.wait_synced(60, global_step=1)
+
+
 def test_wait_synced_raises_permanent_errors():
     model = make_model()
     with served() as running, Learner(model, address=running.address, learner_id=NAME) as learner:

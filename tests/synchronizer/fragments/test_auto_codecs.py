@@ -49,6 +49,15 @@ def test_push_without_bytes_is_measured_and_later_forgotten():
     assert chosen == ["small"] * RECENT_PUSHES + ["exact"]
 
 
+def test_link_is_fast_only_once_it_has_carried_enough_bytes_quickly():
+    choice = links(fast=100 * MILLION, slow=10 * MILLION)
+    choice.observe("untried", MILLION, 0.0)
+    names = ("fast", "slow", "untried", "unknown")
+    assert [x for x in names if choice.has_carried(x, 4 * MILLION, 0.1)] == ["fast"]
+    choice.observe("fast", 0, 60.0)
+    assert not choice.has_carried("fast", 4 * MILLION, 0.1)
+
+
 def test_the_codecs_to_choose_from_are_ever_smaller():
     sizes = [measure_cost(name).num_bytes for name in AUTO_CODECS]
     assert sizes == pytest.approx([2, 1.02, 0.52, 0.45], abs=0.02)

@@ -175,7 +175,7 @@ async def test_learner_that_does_not_read_is_cut_off_without_blocking_others() -
         assert stream.closed
         await until(lambda: not roster.find("deaf").live)
         assert "deaf" not in fleet.engine.streams
-        assert stream._queue.qsize() <= 1
+        assert not stream._queue
         await a.turn()
         await fleet.committed_is(1)
         await channel.close()
@@ -201,8 +201,8 @@ async def fill(stream: ReportStream) -> None:
     for _ in range(512):
         stream.send(pb.ReportResponse(drain=pb.Drain(reason="x" * 100_000)))
     before = 0
-    while before != stream._queue.qsize():
-        before = stream._queue.qsize()
+    while before != len(stream._queue):
+        before = len(stream._queue)
         await asyncio.sleep(0.05)
     assert before > 0, "50 MB fit in no window"
 
@@ -268,3 +268,20 @@ def num_connections(port: int) -> int:
     tables = [Path("/proc/net/tcp"), Path("/proc/net/tcp6")]
     lines = [line.split() for t in tables if t.exists() for line in t.read_text().splitlines()]
     return sum(x[1].endswith(f":{port:04X}") and x[3] == "01" for x in lines)
+
+
+@pytest.mark.parametrize("reads_pull_schedule", [False, True], ids=["0.1.0", "today"])
+async def test_unsent_schedules_are_coalesced_and_keep_their_order(reads_pull_schedule) -> None:
+    def schedule(global_step):
+        return pb.ReportResponse(schedule=pb.Schedule(global_step=global_step))
+
+    def pull(**fields):
+        return pb.ReportResponse(pull=pb.Pull(global_step=3, **fields))
+
+    stream, stop = ReportStream("a", None), pb.ReportResponse(stop=pb.Stop())
+    stream.reads_pull_schedule = reads_pull_schedule
+    for message in (schedule(1), schedule(2), pull(), schedule(3), stop, schedule(4)):
+        stream.send(message)
+    stream.close()
+    first = [pull(schedule={"global_step": 2})] if reads_pull_schedule else [schedule(2), pull()]
+    assert [x async for x in stream.messages()] == [*first, schedule(3), stop, schedule(4)]

@@ -61,6 +61,18 @@ async def test_a_watcher_that_follows_gets_deltas_alone_and_holds_every_bit() ->
         await watcher.stop()
 
 
+async def test_watcher_that_wants_one_caught_up_gets_no_other() -> None:
+    async with serving(**alone()) as fleet:
+        (a,) = await fleet.seeded("a")
+        watcher = FakeWatcher(fleet, wants_one_caught_up=True).start()
+        await until(lambda: watcher.caught_up)
+        for _ in range(3):
+            await rounds(fleet, a, 1)
+            await until(watcher.follows)
+        assert [x.own_step for x in watcher.caught_up] == [0]
+        await watcher.stop()
+
+
 @pytest.mark.parametrize(
     ("num_missed", "kinds"),
     [(0, []), (1, [DELTA]), (2, [FULL]), (4, [FULL])],

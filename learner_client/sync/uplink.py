@@ -1,0 +1,69 @@
+"""Sends a learner's pushes one after the other.
+
+Two pushes that share a link both end late, and the link then idles while both rounds merge. In
+order, the second push still ends at the same time, and keeps the link busy while the first merges.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import AsyncIterator
+from dataclasses import dataclass, field
+from typing import Final
+
+from decoupled_diloco.codecs import CHUNK_BYTES
+
+PATIENCE_S: Final = 2.0
+"""Seconds without a sent chunk after which a push no longer holds back later ones."""
+
+
+@dataclass(slots=True, eq=False)
+class Upload:
+    """One push's use of the link. Its sender reports the progress here.
+
+    Attributes:
+        chunk_bytes: the largest chunk to send.
+        is_sent: set once the transport has taken the last chunk, or the push has ended.
+        progressed_at: when it began to send or last sent a chunk, in the loop's time.
+    """
+
+    chunk_bytes: int = CHUNK_BYTES
+    is_sent: asyncio.Event = field(default_factory=asyncio.Event)
+    progressed_at: float | None = None
+
+    def record_progress(self) -> None:
+        """Records that it begins to send, or that the transport has taken a chunk."""
+        self.progressed_at = asyncio.get_running_loop().time()
+
+
+class Uplink:
+    """Gives uploads their turns in the order of arrival."""
+
+    def __init__(self) -> None:
+        self._uploads: list[Upload] = []
+
+    @contextlib.asynccontextmanager
+    async def turn(self, upload: Upload) -> AsyncIterator[None]:
+        """Waits until every earlier upload is sent, has ended or has stalled."""
+        earlier = list(self._uploads)
+        self._uploads.append(upload)
+        try:
+            for other in earlier:
+                await _wait_for(other)
+            upload.record_progress()
+            yield
+        finally:
+            self._uploads.remove(upload)
+            upload.is_sent.set()
+
+
+async def _wait_for(upload: Upload) -> None:
+    loop = asyncio.get_running_loop()
+    while not upload.is_sent.is_set():
+        since = loop.time() if upload.progressed_at is None else upload.progressed_at
+        if since + PATIENCE_S <= loop.time():
+            return
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout_at(since + PATIENCE_S):
+                await upload.is_sent.wait()
