@@ -18,7 +18,7 @@ from typing import Final, NoReturn
 import torch
 
 from benchmarks.peers.job import LIMIT_S, TENSORS, Job
-from benchmarks.peers.with_ours import merge_every_fragment
+from benchmarks.peers.with_ours import Stepper
 from benchmarks.peers.worker import MOVE, Answer, seconds_of, synchronisations
 from benchmarks.speed.stand_in import StandIn
 from learner_client import Learner
@@ -44,8 +44,9 @@ class Follower:
     def __init__(self, job: Job, addresses: Sequence[str]) -> None:
         self._job, self._addresses = job, addresses
         self._model = StandIn(job.millions, TENSORS)
+        self._stepper = Stepper()
         self._stages = synchronisations(
-            job, self._model, lambda: merge_every_fragment(self._learner)
+            job, self._model, lambda: self._stepper.merge_every_fragment(self._learner)
         )
 
     def answers(self) -> Iterator[Answer]:
@@ -67,6 +68,7 @@ class Follower:
             address=self._addresses,
             learner_id=f"learner-{self._job.rank}",
             join_timeout_s=LIMIT_S,
+            connect=self._stepper.connect,
         )
         seconds = seconds_of(self._learner.__enter__)
         settings = self._learner.settings

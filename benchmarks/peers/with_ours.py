@@ -1,28 +1,31 @@
-"""A worker that is a `Learner`."""
+"""A worker that is a `Learner`. It also runs on the source of the released commit."""
 
 from __future__ import annotations
 
+import threading
 import time
-from typing import Final
+from collections.abc import AsyncGenerator, AsyncIterator
+from contextlib import aclosing
 
 from benchmarks.peers.job import LIMIT_S, PORT, Job
 from benchmarks.peers.worker import seconds_of
 from benchmarks.speed.stand_in import StandIn
 from decoupled_diloco.security.credentials import Security
+from decoupled_diloco.v1.synchronizer_pb2 import ReportRequest, ReportResponse
 from learner_client import Learner
-
-_LOOK_S: Final = 0.003
+from learner_client.transport import GrpcTransport
 
 
 class Member:
     """A worker that stays joined until its process exits."""
 
     def __init__(self, job: Job, model: StandIn) -> None:
+        self._stepper = Stepper()
         self._learner = Learner(
             model,
             address=f"{job.hub}:{PORT}",
             learner_id=f"worker-{job.rank}",
-            security=Security(insecure=True),
+            connect=self._stepper.connect,
         ).__enter__()
 
     def step(self) -> int:
@@ -32,24 +35,52 @@ class Member:
 
     def synchronise(self) -> float:
         """Merges each fragment exactly once; returns the seconds of standstill."""
-        return merge_every_fragment(self._learner)
+        return self._stepper.merge_every_fragment(self._learner)
 
 
-def merge_every_fragment(learner: Learner) -> float:
-    """Merges each fragment exactly once; returns the seconds of standstill.
+class Stepper:
+    """Takes inner steps as fast as the synchronizer uses them.
 
-    An inner step serves one round, so the next is taken when the push of the last is answered.
+    An inner step serves one round, so the next is taken when the last has been pulled. As in
+    training, no step waits for a push or an update.
     """
-    still_s = 0.0
-    fragments = learner.settings.num_fragments
-    updates = learner.status.num_updates + fragments
-    accepted = learner.status.pushes.get("ACCEPTED", 0) + fragments
-    stepped_at = -1
-    while (status := learner.status).num_updates < updates:
-        answers = sum(status.pushes.values()) + sum(status.declined.values())
-        if answers > stepped_at and status.pushes.get("ACCEPTED", 0) < accepted:
-            stepped_at = answers
+
+    def __init__(self) -> None:
+        self._pulls = threading.Semaphore(0)
+
+    def connect(self, address: str) -> GrpcTransport:
+        """Opens the default transport, with its pulls counted. Pass this to the `Learner`."""
+        return _CountingTransport(address, self._pulls)
+
+    def merge_every_fragment(self, learner: Learner) -> float:
+        """Merges each fragment exactly once; returns the seconds of standstill.
+
+        Raises:
+            TimeoutError: a pull or an update did not come.
+        """
+        fragments = learner.settings.num_fragments
+        last, still_s = learner.global_step + fragments, 0.0
+        for _ in range(fragments):
             still_s += seconds_of(lambda: learner.step(num_tokens=1))
-        time.sleep(_LOOK_S)
-    still_s += seconds_of(lambda: learner.wait_synced(LIMIT_S, global_step=accepted))
-    return still_s
+            if not self._pulls.acquire(timeout=LIMIT_S):
+                raise TimeoutError(f"a step was not pulled: {learner.status}")
+        # Only the writing of the last updates is standstill, not the wait for them.
+        before_s = time.thread_time()
+        if not learner.wait_synced(LIMIT_S, global_step=last):
+            raise TimeoutError(f"global step {last} was not published: {learner.status}")
+        return still_s + time.thread_time() - before_s
+
+
+class _CountingTransport(GrpcTransport):
+    def __init__(self, address: str, pulls: threading.Semaphore) -> None:
+        super().__init__(address, Security(insecure=True))
+        self._pulls = pulls
+
+    async def report(
+        self, requests: AsyncIterator[ReportRequest]
+    ) -> AsyncGenerator[ReportResponse, None]:
+        async with aclosing(super().report(requests)) as responses:
+            async for response in responses:
+                yield response
+                if response.HasField("pull"):  # the learner has taken its copy by now
+                    self._pulls.release()
