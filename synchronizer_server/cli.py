@@ -30,7 +30,7 @@ SECTIONS: dict[str, type[Any]] = {"run": RunSettings, "synchronizer": ServerSett
 _NOT_OF_OWNERS: Final = (
     "store", "snapshots", "durability", "redis", "redis_password_file", "redis_ca", "redis_cert",
     "redis_key", "journal", "tape", "tape_dir", "tape_max_mb", "http_address", "http_insecure",
-    "drain_s", "checkpoint_every",
+    "drain_s", "checkpoint_every", "redis_min_replicas", "redis_sentinel_password_file",
 )  # fmt: skip
 
 _SERVE_GROUPS: Final = {
@@ -54,7 +54,8 @@ _SERVE_GROUPS: Final = {
     ),
     "Standbys and Redis": (
         "peers", "advertise", "key_file", "replication", "lease_timeout_s", "redis",
-        "redis_password_file", "redis_ca", "redis_cert", "redis_key",
+        "redis_min_replicas", "redis_password_file", "redis_sentinel_password_file", "redis_ca",
+        "redis_cert", "redis_key",
     ),
     "Security": (
         "tls_cert", "tls_key", "tls_ca", "token_file", "known_tokens", "denied_file", "insecure",

@@ -158,8 +158,15 @@ class Server:
             cert=settings.redis_cert,
             key=settings.redis_key,
             password=settings.redis_password_file,
+            sentinel_password=settings.redis_sentinel_password_file,
         )
-        client = RedisClient(settings.redis, self._run.run_id, files=files, timeout_s=timeout_s)
+        client = RedisClient(
+            settings.redis,
+            self._run.run_id,
+            files=files,
+            timeout_s=timeout_s,
+            min_replicas=settings.redis_min_replicas,
+        )
         self._redis = client
         return RedisMembership(client), RedisLease(client) if settings.peers else None
 

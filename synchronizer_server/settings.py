@@ -40,14 +40,23 @@ class ServerSettings(SecuritySettings):
     )
     redis: str | None = setting(
         None,
-        "Redis for membership and the leader lease: redis://[user:password@]host:port, or "
-        "rediss:// for TLS; required with peers [default: membership is kept in memory]",
+        "Redis for membership and the leader lease: redis://[user:password@]host:port, "
+        "redis+sentinel://host:port,host:port/service or redis+cluster://host:port,host:port, with "
+        "rediss for TLS; required with peers [default: membership is kept in memory]",
         secret=True,
+    )
+    redis_min_replicas: int | None = setting(
+        None,
+        "Redis replicas that must acknowledge the leader lease and the in-sync set [default: 1 "
+        "with Sentinel; otherwise 1 while the primary has a connected replica]",
     )
     redis_password_file: Path | None = setting(
         None,
         "file with the password of the Redis user, as in rediss://user@host:port; reloaded when "
         "it changes",
+    )
+    redis_sentinel_password_file: Path | None = setting(
+        None, "file with the Sentinels' password, if they require another one than Redis"
     )
     redis_ca: Path | None = setting(
         None, "CA certificates trusted for rediss:// [default: the system's]"
@@ -169,6 +178,11 @@ class ServerSettings(SecuritySettings):
                 Reason.CONFIG_CONFLICT,
                 "denied_file is given without tls_cert: plaintext connections carry no peer name, "
                 "so no peer would be refused",
+            )
+        if self.redis_min_replicas is not None and self.redis_min_replicas < 0:
+            raise UsageError(
+                Reason.CONFIG_INVALID,
+                f"redis_min_replicas is {self.redis_min_replicas}; it must be 0 or more",
             )
         if (self.redis_cert is None) != (self.redis_key is None):
             raise UsageError(

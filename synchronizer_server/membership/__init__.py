@@ -6,7 +6,8 @@ from synchronizer_server.membership.memory import MemoryMembership
 from synchronizer_server.membership.memory_lease import MemoryLease
 from synchronizer_server.membership.memory_server import Link, MemoryLeaseServer
 from synchronizer_server.membership.redis import RedisMembership
-from synchronizer_server.membership.redis_client import RedisClient, RedisFiles
+from synchronizer_server.membership.redis_client import RedisClient
+from synchronizer_server.membership.redis_credentials import RedisFiles
 from synchronizer_server.membership.redis_lease import RedisLease
 
 __all__ = [

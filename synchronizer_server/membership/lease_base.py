@@ -6,7 +6,32 @@ from collections.abc import Collection
 from dataclasses import dataclass
 from typing import Protocol
 
+from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.rpc.claims import Claim
+
+
+class NotReplicatedError(DilocoError):
+    """The primary executed a call, but too few replicas acknowledged it in time.
+
+    A failover of the lease store may undo the call, so callers treat it as unanswered.
+
+    Args:
+        where: address of the lease store.
+        count: replicas that acknowledged.
+        wanted: replicas that had to.
+
+    Attributes:
+        shortfall: the two numbers as a phrase.
+    """
+
+    def __init__(self, where: str, count: int, wanted: int) -> None:
+        self.shortfall = f"{count} of {wanted} required replicas acknowledged in time"
+        super().__init__(
+            Reason.MEMBERSHIP_UNAVAILABLE,
+            f"Redis at {where} cannot be used ({self.shortfall}); check that its replicas run and "
+            "reach the primary, and see redis_min_replicas",
+            address=where,
+        )
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -33,9 +58,12 @@ class LeaseView:
 class LeaseStore(Protocol):
     """The leader lease, term and in-sync set of one group of one run.
 
-    Every call is one round trip and may raise ``DilocoError``: ``MEMBERSHIP_UNAVAILABLE`` if the
-    lease store does not answer (the call may still have taken effect), or ``MALFORMED`` if it holds
+    Every call is atomic and may raise ``DilocoError``: ``MEMBERSHIP_UNAVAILABLE`` if the lease
+    store does not answer (the call may still have taken effect), or ``MALFORMED`` if it holds
     invalid data. The lease store does not verify signatures; its readers do.
+
+    A lease store with replicas returns only state that a replica holds too, and otherwise raises
+    `NotReplicatedError`. This includes `read`, from which a candidate may learn of its own grant.
     """
 
     async def read(self) -> LeaseView:

@@ -32,7 +32,7 @@ class RedisMembership:
         self._members = client.script(scripts.MEMBERS)
         self._expire = client.script(scripts.EXPIRE)
         self._remove = client.script(scripts.REMOVE)
-        self._set_quorum = client.script(scripts.SET_QUORUM)
+        self._set_quorum = client.script(scripts.SET_QUORUM, replicated=True)
         self._mark_seeded = client.script(scripts.MARK_SEEDED)
         self._read_back = client.script(scripts.READ_BACK)
 

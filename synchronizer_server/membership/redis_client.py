@@ -1,30 +1,29 @@
 """The Redis client that membership and the leader lease share.
 
-It translates redis-py's errors, puts a deadline on every call, and validates every reply.
+It finds the primary, puts a deadline on every call, waits for replicas where a result must survive
+a failover of Redis, translates redis-py's errors, and validates every reply.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
+import hashlib
 import logging
 import re
-import ssl
-from collections.abc import AsyncIterator, Callable, Coroutine, Sequence
-from dataclasses import dataclass
-from pathlib import Path
+from collections.abc import Callable, Coroutine, Sequence
 from typing import Any, Final
-from urllib.parse import urlsplit
 
-import redis.asyncio as redis_asyncio
 from redis import exceptions as redis_errors
-from redis.asyncio.retry import Retry
-from redis.backoff import NoBackoff
 
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
-from decoupled_diloco.rpc.channel import is_loopback
-from decoupled_diloco.security.files import WatchedFiles
+from decoupled_diloco.rpc.channel import Address, is_loopback
 from decoupled_diloco.values.versions import Incarnation
+from synchronizer_server.membership.lease_base import NotReplicatedError
+from synchronizer_server.membership.redis_address import parse_redis_address
+from synchronizer_server.membership.redis_connections import Command, Connection, Connections
+from synchronizer_server.membership.redis_credentials import RedisFiles, watch_credentials
+from synchronizer_server.membership.redis_primary import PrimaryLocator
 
 logger = logging.getLogger(__name__)
 
@@ -40,66 +39,53 @@ A corrupt value with no room above it would block every later election or join.
 Script = Callable[[Sequence[str], Sequence[str | int]], Coroutine[Any, Any, object]]
 """Runs a script with keys and arguments, and returns the unvalidated reply."""
 
-_BROKEN: Final = "the handler is closed"
 _INCARNATION: Final = re.compile(rb"(\d{1,16})\.(\d{1,16})")
 _NUMBER: Final = re.compile(rb"\d{1,18}")
 _MALFORMED: Final = re.compile(r"MALFORMED (\w+)")
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class RedisFiles:
-    """Credential files for Redis. New connections pick up changes to them.
-
-    Attributes:
-        ca: trusted CA certificates; None for the system's.
-        cert: certificate of this process; None without one.
-        key: its private key.
-        password: password of the address's user; None if it is in the address or not needed.
-    """
-
-    ca: Path | None = None
-    cert: Path | None = None
-    key: Path | None = None
-    password: Path | None = None
-
-    @property
-    def of_tls(self) -> list[Path]:
-        """The TLS files that are set."""
-        return [path for path in (self.ca, self.cert, self.key) if path is not None]
-
-    @property
-    def given(self) -> list[Path]:
-        """All files that are set."""
-        return [*self.of_tls, *([] if self.password is None else [self.password])]
-
-
 _NO_FILES: Final = RedisFiles()
 
-_NO_PASSWORD: Final = ""
-"""Password of the private key. With None, OpenSSL would prompt for an encrypted key and hang."""
+_WAIT_SHARE: Final = 0.75
+"""Share of a call's remaining time that WAIT may take, so that its count still arrives."""
+
+_CHECK: Final = (
+    "check that it runs, that this address is right, and that user, password and certificates are "
+    "valid"
+)
+
+# redis-py strips the code from an error reply if its version has a class for that code.
+_CODES: Final = {
+    redis_errors.MovedError: "MOVED",
+    redis_errors.AskError: "ASK",
+    redis_errors.TryAgainError: "TRYAGAIN",
+    redis_errors.ReadOnlyError: "READONLY",
+    redis_errors.NoScriptError: "NOSCRIPT",
+}
 
 
 class RedisClient:
-    """Connections of one process to a Redis server (5 or newer), for one group of one run.
+    """Connections of one process to Redis (5 or newer) or Valkey, for one group of one run.
 
     A call never takes longer than ``timeout_s``: a Redis that is gone or frozen gives
-    ``MEMBERSHIP_UNAVAILABLE``, and the next call tries again.
+    ``MEMBERSHIP_UNAVAILABLE``. After any failure, the client closes its connections and looks for
+    the primary again.
 
     Args:
-        address: ``redis://[user:password@]host[:port][/db]``, ``rediss://...``, or ``host:port``.
+        address: see `parse_redis_address`.
         run_id: the run; it is part of every key.
         group: group of fragments.
-        files: certificates and password.
-        timeout_s: deadline for connecting, for each reply, and for a whole call.
+        files: certificates and passwords.
+        timeout_s: deadline of a whole call, including the search for the primary.
+        min_replicas: replicas that must acknowledge a replicated script. None means one with
+            Sentinel, and otherwise one whenever the primary reports a connected replica.
 
     Attributes:
         run_id: the run.
-        where: host:port, without credentials.
+        where: the address, without credentials.
         trouble: why the last call failed; empty if it succeeded, None before the first call.
 
     Raises:
         UsageError: ``CONFIG_INVALID`` for an invalid address, run id or file. ``CONFIG_CONFLICT``
-            for TLS files without ``rediss://``, or a password in both the address and a file.
+            for files that do not fit the address.
     """
 
     def __init__(
@@ -110,84 +96,62 @@ class RedisClient:
         group: int = 0,
         files: RedisFiles = _NO_FILES,
         timeout_s: float = 2.0,
+        min_replicas: int | None = None,
     ) -> None:
         if not run_id or set(run_id) & set("{}"):
             raise UsageError(
                 Reason.CONFIG_INVALID, f"run id {run_id!r} must be non-empty and contain no braces"
             )
-        url, self.where = _parse(address)
+        parsed = parse_redis_address(address)
+        self.where = str(parsed)
         self.run_id = run_id
         self.trouble: str | None = None
         # the braces make a Redis cluster keep all keys of a run on one node, as scripts need
         self._prefix = f"diloco:{{{run_id}}}:g{group}:"
         self._timeout_s = timeout_s
-        self._url = url
-        if not url.startswith("rediss:") and not is_loopback(self.where):
+        self._min_replicas = 1 if min_replicas is None and parsed.service else min_replicas
+        # Enough for a stale connection, every configured node, and a redirection.
+        self._num_attempts = len(parsed.nodes) + 2
+        if not parsed.is_tls and not all(map(is_loopback, parsed.nodes)):
             logger.warning(
                 "Redis at %s is reached in plaintext: an attacker on the network can read its "
-                "password and choose the leader; write its address as rediss://...",
+                "password and choose the leader; write its address with rediss in place of redis",
                 self.where,
             )
-        self._files = files
-        self._watched = _watched(url, files)
-        self._read = None if self._watched is None else self._watched.current()
-        self._redis = redis_asyncio.Redis.from_pool(self._new_pool())
-
-    def _new_pool(self) -> redis_asyncio.ConnectionPool:
-        tls: dict[str, Any] = {}
-        if self._url.startswith("rediss:"):
-            tls = {
-                "ssl_cert_reqs": "required",
-                "ssl_check_hostname": True,
-                "ssl_ca_certs": _text(self._files.ca),
-                "ssl_certfile": _text(self._files.cert),
-                "ssl_keyfile": _text(self._files.key),
-                "ssl_password": _NO_PASSWORD,
-            }
-        return redis_asyncio.ConnectionPool.from_url(
-            self._url,
-            socket_timeout=self._timeout_s,
-            socket_connect_timeout=self._timeout_s,
-            # a connection that broke while idle is replaced at once; timeouts are not retried
-            retry=Retry(NoBackoff(), 1, supported_errors=(redis_errors.ConnectionError,)),
-            decode_responses=False,
-            **tls,
-            **({} if self._read is None else {"password": self._read.password}),
-        )
-
-    async def _renew(self) -> None:
-        """Replaces the pool if the files have changed, since open connections never reload them."""
-        if self._watched is None or self._watched.current() is self._read:
-            return
-        self._read = self._watched.current()
-        left, self._redis.connection_pool = self._redis.connection_pool, self._new_pool()
-        # Close only idle connections, so that calls in flight can finish.
-        await left.disconnect(inuse_connections=False)
+        self._connections = Connections(watch_credentials(parsed, files), parsed.database)
+        self._primary = PrimaryLocator(parsed, self._connections, timeout_s / 2)
 
     def key(self, name: str) -> str:
         """Returns the full Redis key for a name in this run and group."""
         return self._prefix + name
 
-    def script(self, text: str) -> Script:
-        """Wraps a Lua script as a call: one EVALSHA, after loading the script if needed."""
-        registered = self._redis.register_script(text)
+    def script(self, text: str, *, replicated: bool = False) -> Script:
+        """Wraps a Lua script as a call: one EVALSHA, after loading the script if needed.
+
+        Args:
+            text: the script. It must be safe to repeat.
+            replicated: return only once ``min_replicas`` replicas hold everything that the script
+                wrote or read, and raise `NotReplicatedError` otherwise.
+        """
+        digest = hashlib.sha1(text.encode(), usedforsecurity=False).hexdigest()
 
         async def run(keys: Sequence[str], args: Sequence[str | int]) -> object:
-            async with self._errors():
-                return await registered(keys=keys, args=args)
+            command = ("EVALSHA", digest, len(keys), *keys, *args)
+            return await self._call(command, text, replicated=replicated)
 
         return run
 
     async def get(self, name: str) -> object:
         """Returns the unvalidated bytes of a key, or None if it does not exist."""
-        async with self._errors():
-            return await self._redis.get(self.key(name))
+        return await self._call(("GET", self.key(name)), "", replicated=False)
 
     async def aclose(self) -> None:
         """Closes the connections. Calling it again does nothing."""
-        with contextlib.suppress(redis_errors.RedisError, OSError, TimeoutError):
+        with contextlib.suppress(redis_errors.RedisError, OSError):
             async with asyncio.timeout(self._timeout_s):
-                await self._redis.aclose()
+                await self._connections.close_idle(wait=True)
+
+    # -- replies ---------------------------------------------------------------------------------
 
     def malformed(self, key: str, value: object) -> DilocoError:
         """Returns the error for an invalid stored value."""
@@ -244,118 +208,140 @@ class RedisClient:
             raise self.malformed("incarnations", value)
         return Incarnation(int(match[1]), int(match[2]))
 
-    @contextlib.asynccontextmanager
-    async def _errors(self) -> AsyncIterator[None]:
+    # -- calls -----------------------------------------------------------------------------------
+
+    async def _call(self, command: Command, script: str, *, replicated: bool) -> object:
         """Applies the deadline and maps errors to MALFORMED or MEMBERSHIP_UNAVAILABLE."""
+        deadline = asyncio.get_running_loop().time() + self._timeout_s
         try:
-            async with asyncio.timeout(self._timeout_s):
-                await self._renew()
-                yield
-        except redis_errors.ResponseError as error:
-            text = str(error)
-            found = _MALFORMED.search(text)
-            if found is not None or "WRONGTYPE" in text:
-                raise self.malformed(found[1] if found else "value", text[-100:]) from error
-            raise self._unavailable(text) from error
+            async with asyncio.timeout_at(deadline):
+                reply = await self._call_primary(command, script, deadline if replicated else None)
+        except NotReplicatedError as error:
+            self.trouble = error.shortfall
+            raise
         except TimeoutError as error:
             raise self._unavailable(f"no answer within {self._timeout_s} s") from error
+        except redis_errors.ResponseError as error:
+            raise self._refused(_text(error)) from error
         except (redis_errors.RedisError, OSError) as error:
             raise self._unavailable(str(error)) from error
-        except RuntimeError as error:
-            # uvloop raises this if the connection broke since it was last used.
-            if _BROKEN not in str(error):
-                raise
-            raise self._unavailable("its connection broke") from error
-        else:
-            self.trouble = ""
+        self.trouble = ""
+        return reply
 
-    def _unavailable(self, why: str) -> DilocoError:
+    async def _call_primary(
+        self, command: Command, script: str, replicate_by: float | None
+    ) -> object:
+        """Runs a command, and repeats it at once if another connection or node may succeed."""
+        attempts_left = self._num_attempts
+        while True:
+            node = await self._primary.locate()
+            attempts_left -= 1
+            try:
+                async with self._connections.to_data_node(node) as connection:
+                    return await self._execute(connection, command, script, replicate_by)
+            except BaseException as error:  # the deadline arrives as a cancellation
+                self._primary.on_failed(node)
+                await self._connections.close_idle()
+                if not (self._prepare_retry(node, error) and attempts_left):
+                    raise
+
+    def _prepare_retry(self, node: Address, error: BaseException) -> bool:
+        """Follows a redirection, and returns whether the failed call is worth repeating now."""
+        if isinstance(error, redis_errors.ResponseError):
+            if _has_code(error, "MOVED"):
+                self._primary.on_moved(node, str(error).rpartition(" ")[2])
+                return True
+            return "READONLY" in _text(error)  # Redis 6 and older wrap it in a script error
+        is_refused = isinstance(error, redis_errors.AuthenticationError)
+        return isinstance(error, redis_errors.ConnectionError) and not is_refused
+
+    async def _execute(
+        self, connection: Connection, command: Command, script: str, replicate_by: float | None
+    ) -> object:
+        asks_role = replicate_by is not None and self._min_replicas is None
+        reply, *role = await connection.execute(command, *[("ROLE",)] * asks_role)
+        if _has_code(reply, "MOVED"):  # a cluster's replica names the primary too
+            _check(reply)
+        num_replicas = self._replicas_to_await(role[0]) if role else self._min_replicas
+        if _has_code(reply, "NOSCRIPT"):
+            loaded, reply = await connection.execute(("SCRIPT", "LOAD", script), command)
+            _check(loaded)
+        _check(reply)
+        if replicate_by is not None and num_replicas:
+            await self._await_replicas(connection, num_replicas, replicate_by)
+        return reply
+
+    def _replicas_to_await(self, role: object) -> int:
+        """Decides from the reply to ROLE, where ``min_replicas`` is not set."""
+        match role:
+            case [b"master", _, list(replicas)]:
+                return min(len(replicas), 1)
+            case [b"sentinel", *_]:
+                raise redis_errors.RedisError("it is a Sentinel, which needs redis+sentinel://")
+            case [b"slave" | b"replica", *_]:
+                # A script that only reads succeeds on a replica, whose data may be old.
+                raise redis_errors.ResponseError("READONLY")
+        if _has_code(role, "BUSY"):  # a slow script, which says nothing about the replicas
+            _check(role)
+        if self._min_replicas is None:
+            logger.info(
+                "Redis at %s refuses ROLE, so it is taken to have no replicas; if it has any, set "
+                "redis_min_replicas",
+                self.where,
+            )
+        self._min_replicas = 0
+        return 0
+
+    async def _await_replicas(self, connection: Connection, wanted: int, deadline: float) -> None:
+        """Waits until replicas hold all that the primary has executed so far.
+
+        WAIT covers only this connection's last write, and the script may have written nothing but
+        read what another call wrote. The extra write makes WAIT cover that too.
+        """
+        left_s = deadline - asyncio.get_running_loop().time()
+        wait = ("WAIT", wanted, max(1, int(left_s * _WAIT_SHARE * 1e3)))  # 0 would wait forever
+        written, count = await connection.execute(("SET", self.key("barrier"), 1), wait)
+        _check(written)
+        if not isinstance(count, int):
+            raise redis_errors.RedisError(
+                f"it refuses WAIT: {count!s:.100}; allow that command, or set redis_min_replicas "
+                "to 0 and accept that a failover of Redis can lose rounds"
+            )
+        if count < wanted:
+            raise NotReplicatedError(self.where, count, wanted)
+
+    def _refused(self, text: str) -> DilocoError:
+        """Returns the error for an error reply."""
+        found = _MALFORMED.search(text)
+        if found is not None or "WRONGTYPE" in text:
+            return self.malformed(found[1] if found else "value", text[-100:])
+        if "READONLY" in text:
+            remedy = "wait for its failover to end, or give the address of the primary"
+            return self._unavailable("it is a read-only replica", remedy)
+        if text.startswith(("MOVED ", "ASK ", "TRYAGAIN ")):
+            why = "the cluster is moving the run's keys to another node"
+            return self._unavailable(why, "if this lasts, run `redis-cli --cluster check`")
+        return self._unavailable(text)
+
+    def _unavailable(self, why: str, remedy: str = _CHECK) -> DilocoError:
         self.trouble = why
         return DilocoError(
             Reason.MEMBERSHIP_UNAVAILABLE,
-            f"Redis at {self.where} cannot be used ({why}); check that it runs, that this "
-            "address is right, and that user, password and certificates are valid",
+            f"Redis at {self.where} cannot be used ({why}); {remedy}",
             address=self.where,
         )
 
 
-@dataclass(frozen=True, slots=True, eq=False)
-class _Read:
-    """The contents of the files. Each change creates a new object."""
-
-    password: str | None
+def _check(reply: object) -> None:
+    if isinstance(reply, redis_errors.ResponseError):
+        raise reply
 
 
-def _watched(url: str, files: RedisFiles) -> WatchedFiles[_Read] | None:
-    """Returns a watcher that validates and reloads the files, or None if there are none.
-
-    Raises:
-        UsageError: CONFIG_CONFLICT, CONFIG_INVALID.
-    """
-    if not files.given:
-        return None
-    if files.password is not None and urlsplit(url).password is not None:
-        raise UsageError(
-            Reason.CONFIG_CONFLICT,
-            "redis_password_file is given, and the redis address has a password too; remove one",
-        )
-    if files.of_tls and not url.startswith("rediss:"):
-        raise UsageError(
-            Reason.CONFIG_CONFLICT,
-            "redis_ca, redis_cert and redis_key are for TLS: write the address of Redis as "
-            "rediss://..., or leave them out",
-        )
-
-    def make(contents: Sequence[bytes]) -> _Read:
-        password = None if files.password is None else _password(contents[-1], files.password)
-        if not files.of_tls:
-            return _Read(password)
-        try:
-            context = ssl.create_default_context(cafile=files.ca)
-            if files.cert is not None:
-                context.load_cert_chain(files.cert, files.key, _NO_PASSWORD)
-        except (ssl.SSLError, OSError) as error:
-            raise UsageError(
-                Reason.CONFIG_INVALID,
-                f"redis_ca, redis_cert and redis_key cannot be loaded: {error}",
-            ) from error
-        return _Read(password)
-
-    return WatchedFiles(files.given, make)
+def _has_code(reply: object, code: str) -> bool:
+    return isinstance(reply, redis_errors.ResponseError) and _text(reply).startswith(f"{code} ")
 
 
-def _password(content: bytes, path: Path) -> str:
-    text = content.decode(errors="replace").strip()
-    if not text or not text.isprintable():
-        raise UsageError(
-            Reason.CONFIG_INVALID, f"redis_password_file {path} must hold a password on one line"
-        )
-    return text
-
-
-def _text(path: Path | None) -> str | None:
-    return None if path is None else str(path)
-
-
-def _parse(address: str) -> tuple[str, str]:
-    """Returns the URL for redis-py, with a lowercase scheme, and host:port for messages.
-
-    Raises:
-        UsageError: ``CONFIG_INVALID``. The message omits the address, which may hold a password.
-    """
-    url = address if "://" in address else f"redis://{address}"
-    try:
-        parts = urlsplit(url)
-        port = parts.port or 6379
-    except ValueError:
-        parts, port = urlsplit(""), 0
-    database = parts.path.removeprefix("/")
-    known = parts.scheme in ("redis", "rediss") and (database.isdecimal() or not database)
-    if not known or not parts.hostname or parts.query or parts.fragment:
-        raise UsageError(
-            Reason.CONFIG_INVALID,
-            "the address of Redis cannot be read; write redis://[user:password@]host[:port][/db], "
-            "rediss:// for TLS, or host:port",
-        )
-    host = f"[{parts.hostname}]" if ":" in parts.hostname else parts.hostname
-    return parts.scheme + url[len(parts.scheme) :], f"{host}:{port}"
+def _text(error: redis_errors.ResponseError) -> str:
+    """Returns an error reply with its code."""
+    code = _CODES.get(type(error))
+    return str(error) if code is None else f"{code} {error}"

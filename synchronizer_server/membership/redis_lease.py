@@ -28,11 +28,11 @@ class RedisLease:
     def __init__(self, client: RedisClient) -> None:
         self._client = client
         self._keys = [client.key(name) for name in ("lease", "term", "in_sync", "in_sync_revision")]
-        self._read = client.script(lease_scripts.READ)
-        self._acquire = client.script(lease_scripts.ACQUIRE)
-        self._renew = client.script(lease_scripts.RENEW)
-        self._set_in_sync = client.script(lease_scripts.SET_IN_SYNC)
-        self._release = client.script(lease_scripts.RELEASE)
+        self._read = client.script(lease_scripts.READ, replicated=True)
+        self._acquire = client.script(lease_scripts.ACQUIRE, replicated=True)
+        self._renew = client.script(lease_scripts.RENEW, replicated=True)
+        self._set_in_sync = client.script(lease_scripts.SET_IN_SYNC, replicated=True)
+        self._release = client.script(lease_scripts.RELEASE, replicated=True)
 
     async def read(self) -> LeaseView:
         """See ``LeaseStore.read``."""

@@ -158,9 +158,9 @@ class Process:
 
 @contextlib.asynccontextmanager
 async def process_at(
-    address: str, run_id: str | None = None, timeout_s: float = 10.0
+    address: str, run_id: str | None = None, timeout_s: float = 10.0, **options
 ) -> AsyncIterator[Process]:
-    client = RedisClient(address, run_id or f"run-{next(RUNS)}", timeout_s=timeout_s)
+    client = RedisClient(address, run_id or f"run-{next(RUNS)}", timeout_s=timeout_s, **options)
     made = Process(client, RedisMembership(client), RedisLease(client))
     try:
         yield made

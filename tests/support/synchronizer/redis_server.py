@@ -10,9 +10,12 @@ import signal
 import socket
 import subprocess
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
+from typing import Any
+
+import redis
 
 from diloco_fleet.local.plan import free_ports
 
@@ -23,6 +26,25 @@ class RedisServer:
 
     address: str
     process: subprocess.Popen[bytes]
+
+    @property
+    def port(self) -> int:
+        return int(self.address.rpartition(":")[2])
+
+    def execute(self, *command: object, password: str | None = None) -> Any:
+        """Runs a command and returns its raw reply."""
+        connection = redis.Connection(
+            host="127.0.0.1", port=self.port, password=password, protocol=2, socket_timeout=30
+        )
+        try:
+            connection.send_command(*command)
+            return connection.read_response()
+        finally:
+            connection.disconnect()
+
+    def kill(self) -> None:
+        self.process.kill()
+        self.process.wait()
 
     def freeze(self) -> None:
         os.kill(self.process.pid, signal.SIGSTOP)
@@ -65,6 +87,7 @@ def running_redis(
     password: str | None = None,
     acl: Path | None = None,
     is_kept: bool = False,
+    options: Sequence[str] = (),
 ) -> Iterator[RedisServer]:
     """Runs a server in ``directory`` until the block ends. ``is_kept`` persists its data."""
     port = port or free_port()
@@ -75,6 +98,13 @@ def running_redis(
         command += ["--requirepass", password]
     if acl is not None:
         command += ["--aclfile", str(acl)]
+    with running_command([*command, *options], directory, port) as server:
+        yield server
+
+
+@contextlib.contextmanager
+def running_command(command: Sequence[str], directory: Path, port: int) -> Iterator[RedisServer]:
+    """Runs a Redis or a Sentinel that listens on ``port`` until the block ends."""
     log_path = directory / "redis.log"
     with log_path.open("wb") as log:
         process = subprocess.Popen(command, stdout=log, stderr=subprocess.STDOUT)

@@ -16,6 +16,7 @@ import pytest
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.values.versions import Incarnation
 from synchronizer_server.membership import RedisClient
+from synchronizer_server.membership.redis_connections import Connection
 from tests.support.synchronizer.lease_stores import CALLS, Process, process_at, prolong, take, until
 from tests.support.synchronizer.redis_server import RedisServer, free_port, running_redis
 
@@ -134,10 +135,14 @@ async def test_a_connection_that_uvloop_finds_broken_counts_as_unavailable(
     client = RedisClient("127.0.0.1:1", "run")
     why = "unable to perform operation on <TCPTransport closed=True>; the handler is closed"
 
-    async def broken(_: str) -> None:
+    async def connect(*_: object) -> None:
+        pass
+
+    async def broken(*_: object) -> None:
         raise RuntimeError(why)
 
-    monkeypatch.setattr(client._redis, "get", broken)
+    monkeypatch.setattr(Connection, "connect", connect)
+    monkeypatch.setattr(Connection, "send_packed_command", broken)
     with pytest.raises(DilocoError, match="its connection broke") as caught:
         await client.get("term")
     assert caught.value.reason is Reason.MEMBERSHIP_UNAVAILABLE

@@ -66,6 +66,8 @@ spec:
             - +pttl
             - +pexpire
             - +time
+            - +role
+            - +wait
             # For redis-cli in this pod: the probe, and fault `redis-empty`, which takes the last user.
             - --user
             - pod

@@ -1,0 +1,186 @@
+"""Connections to single Redis nodes.
+
+redis-py's pools hide which connection a command uses, but ``WAIT`` covers only the writes of its
+own connection. Its cluster and Sentinel clients also try nodes one after another, so one dead node
+would use up the deadline of a call.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import ipaddress
+import socket
+import ssl
+from collections.abc import AsyncIterator, Callable, Mapping
+from typing import Any, Final
+
+import redis.asyncio as redis_asyncio
+from redis import exceptions as redis_errors
+
+from decoupled_diloco.rpc.channel import Address
+from synchronizer_server.membership.redis_credentials import Credentials, Login
+
+Command = tuple[str | int, ...]
+
+_BROKEN: Final = "the handler is closed"
+
+
+class Connection(redis_asyncio.Connection):
+    """A connection to a resolved address. It speaks RESP2, which needs no ``HELLO``.
+
+    Args:
+        node: the node; its certificate must name this host.
+        ip: an IP address of that host.
+        tls: None for plaintext.
+        login: user and password.
+        database: number of the database.
+    """
+
+    def __init__(
+        self, node: Address, ip: str, tls: ssl.SSLContext | None, login: Login, database: int
+    ) -> None:
+        super().__init__(
+            host=node.host,
+            port=node.port,
+            db=database,
+            username=login.username,
+            password=login.password,
+            protocol=2,
+            # The caller's deadline covers the whole call.
+            socket_timeout=None,
+            socket_connect_timeout=None,
+        )
+        self._target: dict[str, Any] = {"host": ip, "port": node.port}
+        if tls is not None:
+            self._target |= {"ssl": tls, "server_hostname": node.host}
+
+    def _connection_arguments(self) -> Mapping[str, Any]:
+        """Overrides the arguments that redis-py passes to ``asyncio.open_connection``."""
+        return self._target
+
+    async def execute(self, *commands: Command) -> list[object]:
+        """Sends the commands in one round trip. An error reply is returned as a ``ResponseError``.
+
+        Raises:
+            RedisError: the connection failed, or the login was refused.
+        """
+        replies: list[object] = []
+        try:
+            await self.send_packed_command(self.pack_commands(commands))
+            for _ in commands:
+                try:
+                    replies.append(await self.read_response())
+                except redis_errors.ResponseError as error:
+                    replies.append(error)
+        except RuntimeError as error:
+            # uvloop raises this if the connection broke since it was last used.
+            if _BROKEN not in str(error):
+                raise
+            raise redis_errors.ConnectionError("its connection broke") from error
+        except ValueError as error:
+            raise redis_errors.InvalidResponse("its reply cannot be parsed") from error
+        return replies
+
+
+class Connections:
+    """Opens connections, and keeps idle ones for reuse.
+
+    Args:
+        credentials: returns the current credentials.
+        database: number of the database.
+    """
+
+    def __init__(self, credentials: Callable[[], Credentials], database: int) -> None:
+        self._credentials = credentials
+        self._database = database
+        self._idle: list[tuple[Address, Credentials, Connection]] = []
+        self._lookups: dict[str, asyncio.Task[list[str] | OSError]] = {}
+
+    @contextlib.asynccontextmanager
+    async def to_data_node(self, node: Address) -> AsyncIterator[Connection]:
+        """Lends a connection. After any error it is closed, because a reply may still be due."""
+        credentials = self._credentials()
+        connection = await self._take_idle(node, credentials)
+        if connection is None:
+            connection = await self._open(node, credentials.tls, credentials.login, self._database)
+        try:
+            yield connection
+        except BaseException:
+            await connection.disconnect(nowait=True)
+            raise
+        self._idle.append((node, credentials, connection))
+
+    async def ask_sentinel(self, node: Address, command: Command) -> object:
+        """Runs one command on a new connection. The password is sent only if it is demanded."""
+        credentials = self._credentials()
+        try:
+            return await self._ask(await self._open(node, credentials.tls, Login(), 0), command)
+        except redis_errors.AuthenticationError:
+            connection = await self._open(node, credentials.tls, credentials.sentinel_login, 0)
+            return await self._ask(connection, command)
+
+    async def close_idle(self, *, wait: bool = False) -> None:
+        """Closes the connections that no call is using."""
+        while self._idle:
+            await self._idle.pop()[-1].disconnect(nowait=not wait)
+
+    async def _take_idle(self, node: Address, credentials: Credentials) -> Connection | None:
+        while self._idle:
+            *opened_with, connection = self._idle.pop()
+            if opened_with == [node, credentials]:
+                return connection
+            await connection.disconnect(nowait=True)
+        return None
+
+    async def _ask(self, connection: Connection, command: Command) -> object:
+        try:
+            return (await connection.execute(command))[0]
+        finally:
+            await connection.disconnect(nowait=True)
+
+    async def _open(
+        self, node: Address, tls: ssl.SSLContext | None, login: Login, database: int
+    ) -> Connection:
+        async def connect(ip: str) -> Connection:
+            connection = Connection(node, ip, tls, login, database)
+            try:
+                await connection.connect()  # type: ignore[no-untyped-call]
+            except BaseException:
+                await connection.disconnect(nowait=True)
+                raise
+            return connection
+
+        *first, last = await self._resolve(node.host)
+        for ip in first:
+            try:
+                return await connect(ip)
+            except redis_errors.ConnectionError as error:
+                if isinstance(error, redis_errors.AuthenticationError):
+                    raise
+        return await connect(last)
+
+    async def _resolve(self, host: str) -> list[str]:
+        """Returns the host's IP addresses. Concurrent and successive callers share one look-up.
+
+        A look-up cannot be cancelled, and outlasts many calls while DNS is down. One per call would
+        fill the thread pool, and uvloop would log each abandoned one as an unretrieved exception.
+        """
+        with contextlib.suppress(ValueError):
+            return [str(ipaddress.ip_address(host))]
+        if host not in self._lookups:
+            self._lookups[host] = asyncio.ensure_future(_look_up(host))
+            self._lookups[host].add_done_callback(lambda _: self._lookups.pop(host))
+        found = await asyncio.shield(self._lookups[host])
+        if isinstance(found, OSError):
+            raise redis_errors.RedisError(f"the name {host} cannot be resolved: {found}")
+        return found
+
+
+async def _look_up(host: str) -> list[str] | OSError:
+    """Returns a failure instead of raising it, because no caller may be waiting any more."""
+    try:
+        found = await asyncio.get_running_loop().getaddrinfo(host, None, type=socket.SOCK_STREAM)
+    except (OSError, UnicodeError) as error:
+        return OSError(str(error))
+    return list(dict.fromkeys(str(address[0]) for *_, address in found))
