@@ -12,13 +12,14 @@ import functools
 import random
 from collections.abc import Callable
 from enum import StrEnum
-from typing import Any, Final
+from typing import Final
 
 from decoupled_diloco.errors import DilocoError
 from decoupled_diloco.values.versions import Version
 from diloco_fleet.simulation.fleet import Fleet
 from diloco_fleet.simulation.learner import Push, SimulatedLearner, stream_of
 from diloco_fleet.simulation.loop import Process
+from diloco_fleet.simulation.redis_replicas import Snapshot
 from diloco_fleet.simulation.synchronizer import SimulatedSynchronizer
 from learner_client.transport.grpc import GrpcTransport
 
@@ -86,6 +87,8 @@ class Profile(StrEnum):
     """Overlapping faults."""
     RESTORED_LEASE_STORE = "restored_lease_store"
     """Overlapping faults, and the lease store is restored from old backups."""
+    REDIS_FAILOVER = "redis_failover"
+    """Overlapping faults, and the lease store fails over to replicas that lag."""
     LOST_HUB = "lost_hub"
     """See `diloco_fleet.simulation.lost_hub`."""
 
@@ -109,9 +112,9 @@ class Faults(Process):
         self.profile = profile
         self.limit_s = rng.uniform(8.0, 16.0)
         self._num_rounds_wanted = rng.randint(8, 20)
-        self._backup: dict[str, Any] | None = None
+        self._backup: Snapshot | None = None
         self._replaced: list[SimulatedLearner] = []
-        overlapping = {Profile.MULTI, Profile.RESTORED_LEASE_STORE}
+        overlapping = {Profile.MULTI, Profile.RESTORED_LEASE_STORE, Profile.REDIS_FAILOVER}
         fleet.oracle.has_overlapping_faults = profile in overlapping
         if profile is not Profile.CALM:
             fleet.environment.is_faulty = True
@@ -119,6 +122,8 @@ class Faults(Process):
             fleet.network.push_loss = rng.choice((0.0, 0.01, 0.05))
         if profile is Profile.MULTI:
             fleet.lease_store.extra_delay_s = self._delay_lease_store_call
+        if profile is Profile.REDIS_FAILOVER:
+            fleet.lease_store.primary.add_replicas(2)
 
     async def main(self) -> None:
         """Injects faults until `stop`."""
@@ -147,7 +152,7 @@ class Faults(Process):
         self.kill()
         self.disarm()
         fleet.environment.is_faulty = False
-        fleet.lease_store.extra_delay_s = lambda _caller, _name: 0.0
+        fleet.lease_store.heal()
         fleet.network.heal()
         for synchronizer in fleet.synchronizers:
             synchronizer.disk_full_until = 0.0
@@ -171,7 +176,9 @@ class Faults(Process):
         if self.profile is Profile.LEARNERS:
             self._hit_learner()
             return
-        if rng.random() < 0.6:
+        if self.profile is Profile.REDIS_FAILOVER and rng.random() < 0.5:
+            await self._fail_over_lease_store()
+        elif rng.random() < 0.6:
             self.arm(rng.choice(POINTS), rng.choice((1, 1, 2, 3, 5)))
             await self._wait_for_armed_fault(_ARMED_S)
         else:
@@ -185,7 +192,9 @@ class Faults(Process):
 
     def _timed_faults(self) -> list[Callable[[], None]]:
         faults = [self._partition_leader] * 4 + [self._break_call] * 2
-        faults += [self._kill_lease_store, self._freeze_lease_store, self._erase_lease_store]
+        faults += [self._kill_lease_store, self._freeze_lease_store]
+        if self.profile is not Profile.REDIS_FAILOVER:  # erasing would suspend the strict checks
+            faults += [self._erase_lease_store]
         faults += [self._fill_disks, self._hit_synchronizer]
         if self.profile is not Profile.SINGLE:
             faults += [self._degrade_network, self._kill_all_synchronizers]
@@ -276,6 +285,28 @@ class Faults(Process):
         else:
             self.fleet.lease_store.restore(self._backup)
             self._backup = None
+
+    async def _fail_over_lease_store(self) -> None:
+        """Lets replicas lag while the lease or the in-sync set changes, then loses the primary."""
+        fleet, rng, leader = self.fleet, self.rng, self.pick_leader()
+        store, standbys = fleet.lease_store, [x for x in fleet.synchronizers if x is not leader]
+        fleet.counts["fault_fail_over_lease_store"] += 1
+        lag_s = rng.uniform(0.1, 3.0) * fleet.settings.lease_timeout_s
+        for replica in rng.sample(store.primary.replicas, rng.choice((1, 2, 2))):
+            replica.stalled_until = self.scheduler.now + lag_s + 0.1
+        if rng.random() < 0.3:
+            self.kill_for_a_while(leader)
+        else:
+            for standby in standbys:
+                fleet.network.cut(leader.name, standby.name, lag_s + self._duration_s())
+        await asyncio.sleep(lag_s)
+        leader = self.pick_leader()
+        if rng.random() < 0.5:  # the node with the leader and the primary dies
+            self.kill_for_a_while(leader)
+            self.kill_for_a_while(store, rng.uniform(0.1, 2.0))
+            store.fail_over()
+        else:  # that node is partitioned, and both keep running
+            store.fail_over([leader], self._duration_s())
 
     def _break_call(self) -> None:
         if calls := list(self.fleet.environment.rpc.calls):

@@ -1,40 +1,44 @@
 """The simulated Redis: the shipped in-memory lease store and membership, behind the network.
 
 Every call travels alone. A delayed call may therefore be executed long after its caller gave up,
-and after later calls.
+and after later calls. With replicas, a call is answered as `RedisClient` answers it: only once a
+replica holds its result.
 """
 
 from __future__ import annotations
 
 import asyncio
-import copy
-import dataclasses
-import functools
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Collection, Coroutine
 from types import MethodType
-from typing import Any
+from typing import Any, Final
 
 from decoupled_diloco.errors import DilocoError, Reason
 from diloco_fleet.simulation.loop import Process, ProcessLoop, complete
 from diloco_fleet.simulation.network import Network
+from diloco_fleet.simulation.redis_replicas import Primary, Snapshot, restore, snapshot_of
+from synchronizer_server.membership.lease_base import NotReplicatedError
 from synchronizer_server.membership.memory import MemoryMembership
 from synchronizer_server.membership.memory_lease import MemoryLease
 from synchronizer_server.membership.memory_server import MemoryLeaseServer
 
-_Command = Callable[[], Coroutine[Any, Any, object]]
+_Command = Callable[[MemoryLeaseServer], Coroutine[Any, Any, object]]
+
+REPLICATED: Final = frozenset({"read", "acquire", "renew", "set_in_sync", "release", "set_quorum"})
+"""The calls that wait for a replica."""
+
+_WAIT_SHARE: Final = 0.75
 
 
 class LeaseStore(Process):
-    """One Redis process. Its data survives a kill unless `erase` is called.
+    """Redis at one address. Its data survives a kill unless `erase` or `fail_over` is called.
 
     Args:
         network: the links to it.
         timeout_s: how long a client waits for an answer.
 
     Attributes:
-        data: what it holds.
-        lease: its commands for the leader lease.
-        membership: its commands for learner membership.
+        data: what the current primary holds.
+        primary: that node with its replicas, of which it has none at first.
         extra_delay_s: returns, for a caller and a command name, how long that call is delayed.
         num_erased: how often it lost its data.
         num_restored: how often it was restored from a backup.
@@ -43,8 +47,8 @@ class LeaseStore(Process):
     def __init__(self, network: Network, timeout_s: float) -> None:
         super().__init__(network.scheduler, "redis")
         self.data = MemoryLeaseServer(clock=lambda: network.scheduler.now)
-        self.lease = MemoryLease(self.data)
-        self.membership = MemoryMembership(server=self.data)
+        self.primary = Primary(self.data, network)
+        self._deposed: dict[str, tuple[Primary, float]] = {}
         self.extra_delay_s: Callable[[Process, str], float] = lambda _caller, _name: 0.0
         self.num_erased = self.num_restored = 0
         self._network = network
@@ -55,16 +59,34 @@ class LeaseStore(Process):
         self.num_erased += 1
         self.data.empty()
 
-    def backup(self) -> dict[str, Any]:
+    def backup(self) -> Snapshot:
         """Returns a copy of all data."""
-        names = [field.name for field in dataclasses.fields(self.data) if field.name != "clock"]
-        return {name: copy.deepcopy(getattr(self.data, name)) for name in names}
+        return snapshot_of(self.data)
 
-    def restore(self, backup: dict[str, Any]) -> None:
+    def restore(self, backup: Snapshot) -> None:
         """Replaces all data with an earlier backup."""
         self.num_restored += 1
-        for name, value in backup.items():
-            setattr(self.data, name, value)
+        restore(self.data, backup)
+
+    def fail_over(self, left_behind: Collection[Process] = (), seconds: float = 0.0) -> None:
+        """Promotes the most current replica, as Sentinel does. Writes that it lacks are lost.
+
+        Args:
+            left_behind: clients that keep reaching the old primary, which has no replicas now.
+            seconds: for how long they do.
+        """
+        deposed = self.primary
+        deposed.data = MemoryLeaseServer(clock=self.data.clock)
+        restore(deposed.data, snapshot_of(self.data))
+        self.primary = deposed.promote_replica(self.data)
+        for process in left_behind:
+            self._deposed[process.name] = (deposed, self.scheduler.now + seconds)
+
+    def heal(self) -> None:
+        """Ends all delays, and lets every client reach the current primary."""
+        self.extra_delay_s = lambda _caller, _name: 0.0
+        self._deposed.clear()
+        self.primary.resume_replication()
 
     async def call(self, caller: ProcessLoop, name: str, command: _Command) -> object:
         """Executes a command remotely and returns its result.
@@ -77,7 +99,8 @@ class LeaseStore(Process):
         caller.point(f"{name}:before")
         if caller.is_alive:
             delay_s = self._network.latency_s() + self.extra_delay_s(caller.process, name)
-            self.scheduler.call_at(caller.sends_at + delay_s, self._arrive, caller, command, answer)
+            arrives_at = caller.sends_at + delay_s
+            self.scheduler.call_at(arrives_at, self._arrive, caller, name, command, answer)
         caller.point(f"{name}:after")
         timer = caller.call_later(self._timeout_s, complete, answer, _raise_unavailable)
         try:
@@ -87,43 +110,68 @@ class LeaseStore(Process):
         caller.point("lease_store_answer")
         return result
 
-    def _arrive(self, caller: ProcessLoop, command: _Command, answer: asyncio.Future[Any]) -> None:
+    def _arrive(
+        self, caller: ProcessLoop, name: str, command: _Command, answer: asyncio.Future[Any]
+    ) -> None:
         if self._network.loses(caller.process.name, self.name):
             return
         if self.is_alive:
-            self.loop.call_soon(self._execute, caller, command, answer)
+            self.loop.call_soon(self._execute, caller, name, command, answer)
         else:
             self.scheduler.call_later(
                 self._network.latency_s(), complete, answer, _raise_unavailable
             )
 
-    def _execute(self, caller: ProcessLoop, command: _Command, answer: asyncio.Future[Any]) -> None:
+    def _execute(
+        self, caller: ProcessLoop, name: str, command: _Command, answer: asyncio.Future[Any]
+    ) -> None:
+        deposed, until = self._deposed.get(caller.process.name, (self.primary, 0.0))
+        node = deposed if self.scheduler.now < until else self.primary
         outcome = self.loop.create_future()
-        complete(outcome, lambda: _run_to_end(command()))
-        if not self._network.loses(self.name, caller.process.name):
-            self.scheduler.call_later(self._network.latency_s(), complete, answer, outcome.result)
+        complete(outcome, lambda: _run_to_end(command(node.data)))
+
+        def send(result: Callable[[], object]) -> None:
+            if not self._network.loses(self.name, caller.process.name):
+                self.scheduler.call_later(self._network.latency_s(), complete, answer, result)
+
+        offset = node.replicate()
+        if node.has_replicas and name in REPLICATED and outcome.exception() is None:
+            node.wait(
+                offset,
+                self._timeout_s * _WAIT_SHARE,
+                lambda is_acked: send(outcome.result if is_acked else _raise_not_replicated),
+            )
+        else:
+            send(outcome.result)
 
 
 class LeaseStoreClient:
-    """Forwards the methods of `LeaseStore.lease` or `LeaseStore.membership` over the network.
+    """Forwards the methods of an in-memory lease store or membership over the network.
 
     Args:
         lease_store: the server.
-        commands: one of those two objects.
+        commands: `MemoryLease` or `MemoryMembership`.
         caller: the process run that calls.
     """
 
-    def __init__(self, lease_store: LeaseStore, commands: object, caller: ProcessLoop) -> None:
+    def __init__(
+        self,
+        lease_store: LeaseStore,
+        commands: type[MemoryLease | MemoryMembership],
+        caller: ProcessLoop,
+    ) -> None:
         self._lease_store = lease_store
         self._commands = commands
         self._caller = caller
 
     def __getattr__(self, name: str) -> Callable[..., Coroutine[Any, Any, object]]:
         """Returns the remote version of a method."""
-        method = getattr(self._commands, name)
+        method: Callable[..., Coroutine[Any, Any, object]] = getattr(self._commands, name)
 
         def forward(_: object, *args: object, **options: object) -> Coroutine[Any, Any, object]:
-            command = functools.partial(method, *args, **options)
+            def command(data: MemoryLeaseServer) -> Coroutine[Any, Any, object]:
+                return method(self._commands(server=data), *args, **options)
+
             return self._lease_store.call(self._caller, name, command)
 
         forward.__name__ = name
@@ -140,3 +188,7 @@ def _run_to_end(command: Coroutine[Any, Any, object]) -> object:
 
 def _raise_unavailable() -> None:
     raise DilocoError(Reason.MEMBERSHIP_UNAVAILABLE, "the simulated Redis does not answer")
+
+
+def _raise_not_replicated() -> None:
+    raise NotReplicatedError("the simulated address", 0, 1)

@@ -24,7 +24,8 @@ _PROFILE_WEIGHTS: Final = {
     Profile.CALM: 3,
     Profile.LEARNERS: 12,
     Profile.SINGLE: 40,
-    Profile.MULTI: 42,
+    Profile.MULTI: 32,
+    Profile.REDIS_FAILOVER: 10,
     Profile.RESTORED_LEASE_STORE: 3,
 }
 

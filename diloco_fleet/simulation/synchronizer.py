@@ -27,6 +27,8 @@ from synchronizer_server.core.records import RoundRecord
 from synchronizer_server.election.leadership import Candidate, Leadership
 from synchronizer_server.leader.engine import Engine
 from synchronizer_server.membership import LeaseStore, Membership
+from synchronizer_server.membership.memory import MemoryMembership
+from synchronizer_server.membership.memory_lease import MemoryLease
 from synchronizer_server.node.assembly import Resources
 from synchronizer_server.node.election_setup import new_election
 from synchronizer_server.node.node import Node
@@ -104,7 +106,7 @@ class SimulatedSynchronizer(Process):
         """Wires and runs a node, as `synchronizer_server.server.Server` does."""
         environment, loop = self.environment, self.loop
         settings, lease_store = environment.settings, environment.lease_store
-        membership = LeaseStoreClient(lease_store, lease_store.membership, loop)
+        membership = LeaseStoreClient(lease_store, MemoryMembership, loop)
         resources = Resources(
             store=self.store,
             membership=cast("Membership", membership),
@@ -126,7 +128,7 @@ class SimulatedSynchronizer(Process):
                 timeout_s=settings.lease_timeout_s,
                 num_peers=len(peers),
             ),
-            lease_store=cast("LeaseStore", LeaseStoreClient(lease_store, lease_store.lease, loop)),
+            lease_store=cast("LeaseStore", LeaseStoreClient(lease_store, MemoryLease, loop)),
             identity=self.identity,
             peers=peers,
             resources=resources,

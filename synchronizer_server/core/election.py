@@ -364,8 +364,8 @@ class LeaseCore:
         if (resumed := self._resume(0, now)) is not None:
             return resumed
         self.why_waiting = f"{self._lease_store_name} does not answer"
-        is_found = self.highest.address or self.highest.leader_id == self.leader_id
-        return self._ask_peers() if self.highest.term and not is_found else []
+        # A leader may be waiting for our acknowledgement, and only a peer can name it now.
+        return self._ask_peers() if self.replica.leader_seen_at is None else []
 
     def on_lease_read(self, reading: LeaseReading, now: float) -> list[Effect]:
         """Handles an answer from the lease store."""

@@ -122,6 +122,8 @@ class Leadership:
         self.num_bad_claims = 0
         self.highest_claim: Claim | None = None
         self._addresses: dict[str, str] = {}
+        self._live_term = 0
+        self._waiting_since = clock()
         self._changed = asyncio.Event()
         self._tasks: set[asyncio.Task[None]] = set()
         self._changes = ChangeLogger(logger)
@@ -151,6 +153,13 @@ class Leadership:
     def lease_seconds(self) -> float:
         """Returns the seconds for which this process still holds the lease."""
         return max(self.core.held_until - self._clock(), 0.0) if self.holds() else 0.0
+
+    def waiting_seconds(self) -> float:
+        """Returns for how long this process has followed the current leader, or known none.
+
+        Failed attempts to lead do not restart the count, although they change `why_waiting`.
+        """
+        return self._clock() - self._waiting_since
 
     @property
     def lease_store_answers(self) -> bool:
@@ -189,6 +198,7 @@ class Leadership:
     def on_term_begun(self) -> None:
         """Records that the term has begun in the store and is now served."""
         self.core.on_promoted_term_begun()
+        self._set_live_term(self.core.term)
         if self.core.may_announce:
             self.on_claim(self.claim())
 
@@ -314,6 +324,7 @@ class Leadership:
                     level = logging.INFO if effect.reason == STOPPING else logging.WARNING
                     logger.log(level, "no longer leading: %s", effect.reason)
                     self._forget_standbys()
+                    self._set_live_term(0)
                     self._wake()
         if self.core.role is Role.FOLLOWING:
             self._changes.log("leadership", self.core.why_waiting)
@@ -323,6 +334,16 @@ class Leadership:
         self.in_sync = lambda: ()
         self.revision = lambda: 0
         self.on_lease = lambda _: None
+
+    def _set_live_term(self, term: int) -> None:
+        """Records the term whose leader is known to be alive; 0 for none."""
+        if term != self._live_term:
+            self._live_term, self._waiting_since = term, self._clock()
+
+    def _on_holder_seen(self, holder: Holder | None) -> None:
+        if self.core.role is Role.FOLLOWING or self._live_term != self.core.term:
+            is_other = holder is not None and holder.leader_id != self.core.leader_id
+            self._set_live_term(holder.term if holder is not None and is_other else 0)
 
     def _wake(self) -> None:
         self._changed.set()
@@ -377,6 +398,7 @@ class Leadership:
             view = await question
         except DilocoError as error:
             self._changes.log("Redis", str(error.reason), error.message, level=logging.WARNING)
+            self._on_holder_seen(None)
             self._do(self.core.on_no_answer(self._clock()))
             if self.core.role is Role.LEADING:
                 self.on_lease(None)
@@ -388,6 +410,7 @@ class Leadership:
 
     def _answered(self, view: LeaseView, asked_at: float) -> None:
         seen = self._seen(view, asked_at)
+        self._on_holder_seen(None if seen is None else seen.holder)
         if seen is None:
             self._do(self.core.on_no_answer(self._clock()))
             return

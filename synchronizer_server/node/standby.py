@@ -196,6 +196,7 @@ class StandbyCopy:
                     subject="leadership",
                     reason="following" if is_following else "beginning",
                     detail=leadership.core.why_waiting,
+                    seconds=leadership.waiting_seconds(),
                 )
             ],
             versions=held_to(dict(enumerate(record.versions))) if record is not None else [],

@@ -91,6 +91,12 @@ CAUGHT_BY = {
         "a_restarted_standby_brings_a_forced_term_to_the_hub",
     "a_refused_promotion_ends_the_role_loop":
         "a_forced_promotion_fails_on_a_full_disk_and_is_repeated",
+    "an_unreplicated_in_sync_set_counts_as_written":
+        "a_promoted_redis_replica_has_an_old_in_sync_set",
+    "a_read_shows_an_unreplicated_grant": "a_promoted_redis_replica_has_an_old_lease",
+    "no_call_waits_for_a_redis_replica":
+        "the_leader_is_partitioned_together_with_the_redis_primary",
+    "a_restarted_standby_asks_no_peer": "a_standby_restarts_while_the_lease_store_is_down",
 }  # fmt: skip
 """The seed or the directed scenario that catches each mutant.
 
@@ -228,6 +234,15 @@ MUTANTS = (
            "self._candidate.claim(term, anonymous=True)", "self._candidate.claim(term)"),
     Mutant("a_refused_promotion_ends_the_role_loop", f"{SERVER}.node.promotion",
            "raise error.with_traceback(None)", "raise error"),
+    Mutant("an_unreplicated_in_sync_set_counts_as_written", f"{SERVER}.replication.commit_barrier",
+           "            answer = None\n",
+           "            answer = hasattr(error, 'shortfall') or None\n"),
+    Mutant("a_read_shows_an_unreplicated_grant", "diloco_fleet.simulation.lease_store",
+           '{"read", "acquire",', '{"acquire",'),
+    Mutant("no_call_waits_for_a_redis_replica", "diloco_fleet.simulation.lease_store",
+           "name in REPLICATED and", "False and"),
+    Mutant("a_restarted_standby_asks_no_peer", f"{CORE}.election",
+           "if self.replica.leader_seen_at is None else []", "if self.highest.term else []"),
 )  # fmt: skip
 
 

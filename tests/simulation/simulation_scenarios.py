@@ -327,7 +327,84 @@ def a_cut_stays_in_use_for_many_rounds(seed):
         fleet.oracle.lineages.check_states(cut.record.versions, states)
 
 
+def stall_redis_replicas_at(fleet, synchronizer, point):
+    def stall(name):
+        if name == point:
+            synchronizer.on_point = None
+            for replica in fleet.lease_store.primary.replicas:
+                replica.stalled_until = FOREVER_S
+
+    synchronizer.on_point = stall
+
+
+def a_promoted_redis_replica_has_an_old_in_sync_set(seed):
+    """It still lists the standby that the leader removed, and the leader dies with the primary."""
+    with directed_fleet(seed, lease_timeout_s=4.0) as fleet:
+        store = fleet.lease_store
+        store.primary.add_replicas(2)
+        leader, standby = fleet.until_healthy()
+        stall_redis_replicas_at(fleet, leader, "set_in_sync:before")
+        fleet.partition([leader, store], [standby])
+        fleet.until(lambda: store.data.in_sync == {leader.identity.store_id})
+        fleet.wait(3.0)
+        leader.kill()
+        store.fail_over()
+        fleet.network.heal()
+        assert standby.identity.store_id in store.data.in_sync
+        fleet.until(lambda: standby.engine is not None)
+        assert not fleet.converge()
+
+
+def a_promoted_redis_replica_has_an_old_lease(seed):
+    """It missed the grant of a term, and grants the same term to another standby."""
+    with directed_fleet(seed, 3) as fleet:
+        store = fleet.lease_store
+        store.primary.add_replicas(2)
+        leader, first, second = fleet.until_healthy()
+        term = store.data.term
+        fleet.partition([second], [first, store, *fleet.learners])
+        leader.kill()
+        stall_redis_replicas_at(fleet, first, "AcquireLease")
+        fleet.until(lambda: store.data.term > term)
+        fleet.wait(3.0)
+        store.fail_over([first], FOREVER_S)
+        assert store.data.term == term
+        fleet.partition([second], [store, *fleet.learners], seconds=0.0)
+        fleet.until(lambda: second.engine is not None)
+        assert (store.data.term, first.is_leader) == (term + 1, False)
+        assert not fleet.converge()
+
+
+def the_leader_is_partitioned_together_with_the_redis_primary(seed):
+    """The old primary accepts all its writes, while the standby wins on the new primary."""
+    with directed_fleet(seed, num_learners=2) as fleet:
+        fleet.lease_store.primary.add_replicas(2)
+        leader, standby = fleet.until_healthy()
+        fleet.partition([leader, fleet.learners[0]], [standby])
+        fleet.partition([leader], [fleet.learners[1]])
+        fleet.lease_store.fail_over([leader], FOREVER_S)
+        fleet.until(lambda: standby.engine is not None)
+        fleet.publish_rounds()
+        assert not fleet.converge()
+
+
+def a_standby_restarts_while_the_lease_store_is_down(seed):
+    """The leader waits for it, and it must find the leader by asking its peers."""
+    with directed_fleet(seed) as fleet:
+        _, standby = fleet.until_healthy()
+        fleet.lease_store.kill()
+        standby.kill()
+        fleet.wait(5.0)
+        standby.start()
+        fleet.publish_rounds()
+        assert not fleet.converge()
+
+
 SCENARIOS = (
+    a_promoted_redis_replica_has_an_old_in_sync_set,
+    a_promoted_redis_replica_has_an_old_lease,
+    the_leader_is_partitioned_together_with_the_redis_primary,
+    a_standby_restarts_while_the_lease_store_is_down,
     a_cut_stays_in_use_for_many_rounds,
     retained_versions_outlive_the_checkpoints_that_replace_them,
     a_standby_that_missed_rounds_restarts_while_the_leader_is_dead,

@@ -155,3 +155,31 @@ def test_the_oracle_lets_a_term_begin_again_only_if_it_left_no_trace():
         oracle.on_term_served("store-b", Claim(run_id="simulated", term=1, leader_id="b"))
         with pytest.raises(AssertionError, match="b and a both lead term 1"):
             oracle.on_term_begun("store-a", "a", 1, None)
+
+
+def test_a_standby_reports_how_long_it_has_waited_without_a_leader():
+    """The count starts when the leader is lost, and survives attempts to lead that fail."""
+    with directed_fleet(0, lease_timeout_s=1.0) as fleet:
+        leader, standby = fleet.until_healthy()
+
+        def waited_s():
+            (wait,) = standby._node._copy.status().waits
+            return wait.seconds
+
+        fleet.wait(20.0)
+        assert waited_s() > 20.0, "it has followed this leader for so long"
+        leader.kill()
+        fleet.lease_store.kill()
+        fleet.wait(150.0)
+        assert waited_s() == pytest.approx(150.0, abs=1.0)
+        fill_disk(standby)
+        fleet.lease_store.start()
+        fleet.wait(10.0)
+        assert waited_s() == pytest.approx(160.0, abs=1.0)
+        standby.disk_full_until = 0.0
+        check_takes_over(fleet, standby)
+        leader.start()
+        fleet.until_healthy()
+        standby.freeze(5.0)
+        fleet.until(lambda: standby.engine is None)
+        assert waited_s() < 1.0, "its own term does not count"

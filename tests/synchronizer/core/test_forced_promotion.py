@@ -207,7 +207,7 @@ def test_promotion_that_cannot_be_persisted_is_not_led():
     core.force_promotion(0)
     assert core.on_promotion_not_persisted("no room") == []
     assert core.role is Role.FOLLOWING
-    assert core.on_no_answer(1.0) == []
+    assert core.on_no_answer(1.0) == [AskPeers()]
     assert not core.is_forced
 
 
@@ -254,9 +254,13 @@ def test_lagging_store_asks_a_leading_peer_again_on_an_emptied_lease_store():
 
 def test_peers_are_asked_for_the_leader_address_while_the_lease_store_is_down():
     core = make()
-    assert core.on_no_answer(0.0) == []
+    assert core.on_no_answer(0.0) == [AskPeers()], "a restarted standby knows no leader"
+    core.on_peers([], 0.5)
     core.on_claim(Holder(term=9, leader_id="promoted"))
     assert core.on_no_answer(1.0) == [AskPeers()]
+    core.on_peers([], 1.5)
+    core.replica.leader_seen_at = 1.6
+    assert core.on_no_answer(2.0) == [], "it replicates from the leader"
 
 
 @pytest.mark.parametrize(
