@@ -9,7 +9,7 @@ import asyncio
 import contextlib
 import gc
 import os
-from collections.abc import Callable
+from collections.abc import Callable, Coroutine
 from pathlib import Path
 from typing import Any, Final, TypeVar
 
@@ -27,11 +27,13 @@ T = TypeVar("T")
 
 SECTIONS: dict[str, type[Any]] = {"run": RunSettings, "synchronizer": ServerSettings}
 
-_NOT_OF_OWNERS: Final = (
-    "store", "snapshots", "durability", "redis", "redis_password_file", "redis_ca", "redis_cert",
+_ONLY_OF_SERVE: Final = (
+    "snapshots", "durability", "redis", "redis_password_file", "redis_ca", "redis_cert",
     "redis_key", "journal", "tape", "tape_dir", "tape_max_mb", "http_address", "http_insecure",
-    "drain_s", "checkpoint_every", "redis_min_replicas", "redis_sentinel_password_file",
+    "drain_s", "redis_min_replicas", "redis_sentinel_password_file", "shard_addresses",
 )  # fmt: skip
+_NOT_OF_SHARDS: Final = (*_ONLY_OF_SERVE, "peers", "key_file", "max_staged_mb", "max_peer_mb")
+_NOT_OF_OWNERS: Final = (*_ONLY_OF_SERVE, "store", "checkpoint_every")
 
 _SERVE_GROUPS: Final = {
     "Main options": (
@@ -57,6 +59,7 @@ _SERVE_GROUPS: Final = {
         "redis_min_replicas", "redis_password_file", "redis_sentinel_password_file", "redis_ca",
         "redis_cert", "redis_key",
     ),
+    "Shards": ("shard_addresses",),
     "Security": (
         "tls_cert", "tls_key", "tls_ca", "token_file", "known_tokens", "denied_file", "insecure",
         "http_insecure",
@@ -123,36 +126,46 @@ def serve(config_file: Path | None, trainer_json_file: Path | None, **flags: obj
 
 @cli.command()
 @_config_option
-@click.option("--peers", help="comma-separated addresses of the leader and standbys; required")
 @click.option(
-    "--key-file",
-    type=click.Path(path_type=Path),
-    help="the same secret file as the synchronizers' --key-file; required",
+    "--advertise",
+    help="host:port that learners connect to [default: as in the synchronizer's --shard-addresses]",
 )
-@click.option("--advertise", help="host:port that learners connect to [default: the address]")
-@click_options(ServerSettings, exclude=("peers", "key_file", "advertise", *_NOT_OF_OWNERS))
-def own(config_file: Path | None, **flags: object) -> int:
-    """Serves a share of the fragments for the leader, until SIGTERM.
+@click_options(ServerSettings, exclude=("advertise", *_NOT_OF_SHARDS))
+def shard(config_file: Path | None, **flags: object) -> int:
+    """Holds one share of a synchronizer's state, until SIGTERM.
 
-    The process is a fragment owner: it finds the leader among --peers, stores nothing on disk, and
-    can be started or stopped at any time. Give learners and `diloco status` the leader's address,
-    not the owner's. See docs/scale-out.md.
+    List its address in the synchronizer's --shard-addresses, which gives it its place and the run's
+    settings. Learners need only the synchronizer's address. See docs/scale-out.md.
+    """
+    from synchronizer_server.server import serve_shard
+
+    return _run_process("shard", serve_shard, flags, config_file)
+
+
+@cli.command(hidden=True)
+@_config_option
+@click_options(ServerSettings, exclude=_NOT_OF_OWNERS)
+def own(config_file: Path | None, **flags: object) -> int:
+    """Deprecated: only answers health checks, so that a deployment with owners keeps running.
+
+    Shards have replaced owners. See docs/scale-out.md.
     """
     from synchronizer_server.server import serve_owner
 
+    return _run_process("owner", serve_owner, flags, config_file)
+
+
+def _run_process(
+    name: str,
+    serve: Callable[[ServerSettings], Coroutine[object, object, int]],
+    flags: dict[str, object],
+    config_file: Path | None,
+) -> int:
     settings = _load(ServerSettings, "synchronizer", flags, config_file)
-    if settings.address in settings.peer_addresses:
-        raise UsageError(
-            Reason.CONFIG_CONFLICT,
-            f"this owner would listen on {settings.address}, which --peers lists as a "
-            "synchronizer; give it an --address of its own (port 0 picks a free port)",
-        )
-    configure_logging(
-        log_format="json" if settings.log_format == "json" else "text", process="owner"
-    )
+    configure_logging(log_format="json" if settings.log_format == "json" else "text", process=name)
     gc.freeze()
     with asyncio.Runner(loop_factory=_loop_factory()) as runner:
-        return runner.run(serve_owner(settings))
+        return runner.run(serve(settings))
 
 
 @cli.command()

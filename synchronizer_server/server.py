@@ -12,6 +12,7 @@ import logging
 import secrets
 import signal
 import time
+from collections.abc import Awaitable
 from pathlib import Path
 from typing import Final
 
@@ -20,6 +21,7 @@ from decoupled_diloco.kernels import NUMPY_REMEDY, this_platform, use_threads
 from decoupled_diloco.rpc.channel import (
     Address,
     check_target,
+    open_channel,
     parse_address,
     require_secure,
     tune_allocator,
@@ -48,14 +50,16 @@ from synchronizer_server.membership import (
 from synchronizer_server.node.assembly import Resources
 from synchronizer_server.node.election_setup import Election, new_election
 from synchronizer_server.node.node import Node
-from synchronizer_server.node.owner import OwnerProcess
 from synchronizer_server.node.ports import Ports
+from synchronizer_server.node.shard import ShardProcess, run_idle
 from synchronizer_server.rpc.refusals import Refusals
 from synchronizer_server.runner import ThreadRunner
 from synchronizer_server.service.own import OwnerService
 from synchronizer_server.service.replicate import ReplicationService
 from synchronizer_server.service.switchboard import Switchboard, SwitchedAdmin, SwitchedSynchronizer
 from synchronizer_server.settings import ServerSettings
+from synchronizer_server.shards.group import Shards
+from synchronizer_server.shards.resharding import reshard
 from synchronizer_server.stats.loop_delay import LoopDelay
 from synchronizer_server.store.disk import DiskStore
 from synchronizer_server.store.identity import StoreIdentity
@@ -73,6 +77,9 @@ class Server:
     Args:
         run: settings of the run.
         settings: settings of this process.
+
+    Attributes:
+        node: its roles; None until it has opened its store.
     """
 
     def __init__(self, run: RunSettings, settings: ServerSettings) -> None:
@@ -87,6 +94,7 @@ class Server:
         self._security = settings.security()
         self._is_page_open = settings.insecure or settings.http_insecure
         self._refusals = Refusals()
+        self.node: Node | None = None
 
     async def serve(self) -> int:
         """Serves until SIGTERM or SIGINT; returns the exit code.
@@ -97,8 +105,10 @@ class Server:
         settings = self._settings
         security = self._security
         check_target(settings.address, security)
-        if settings.peers:
+        if settings.peers or settings.shards:
             security.channel_credentials()
+        for address in settings.shards:
+            check_target(address, security)
         if settings.http_address is not None:
             require_secure(
                 settings.http_address, insecure=self._is_page_open, instead=INSECURE_HTTP_HINT
@@ -125,6 +135,7 @@ class Server:
             security=security,
             on_event=None if settings.http_address is None else self._history.record,
             refusals=self._refusals,
+            shards=self._shards(),
             tape=_tape_options(settings),
             record_settings=lambda: record_settings(settings.store, self._run),
             collect_garbage=gc.collect,
@@ -132,7 +143,7 @@ class Server:
         try:
             check_settings(settings.store, self._run, settings.tape_dir)
             election = None if lease_store is None else self._election(lease_store, resources)
-            return await self._serve(resources, election)
+            return await self._serve(resources, election, store)
         finally:
             resources.tensors_runner.close()
             resources.store_runner.close()
@@ -141,6 +152,11 @@ class Server:
             self._digest_runner.close()
             store.close()
             await membership.aclose()
+
+    def _shards(self) -> Shards | None:
+        if not (addresses := self._settings.shards):
+            return None
+        return Shards(addresses, self._run, secrets.token_hex(8), self._security, open_channel)
 
     def _open_membership(self) -> tuple[Membership, LeaseStore | None]:
         """Returns the membership and the lease store, which is None without peers."""
@@ -194,10 +210,12 @@ class Server:
             runner=self._replication_runner,
         )
 
-    async def _serve(self, resources: Resources, election: Election | None) -> int:
+    async def _serve(
+        self, resources: Resources, election: Election | None, store: DiskStore
+    ) -> int:
         board = Switchboard()
-        node = Node(self._run, self._settings, resources, board, election)
-        ports = self._ports(board, node)
+        node = self.node = Node(self._run, self._settings, resources, board, election)
+        ports = self._ports(board)
         delay = LoopDelay()
         source = source_of(node, board, election, self._run.run_id, delay)
         page = self._page(source, election, ports.port)
@@ -208,12 +226,16 @@ class Server:
                 await page.start()
             await ports.set_health(serving=True)
 
+        async def prepare() -> None:
+            path, runner = self._settings.store, resources.store_runner
+            await reshard(store, path, resources.shards, self._run, runner)
+
         loop = asyncio.get_running_loop()
         for number in (signal.SIGTERM, signal.SIGINT):
             loop.add_signal_handler(number, self._stopping.set)
         beside = [asyncio.ensure_future(x) for x in (self._fail_health_on_stop(ports), delay.run())]
         try:
-            await node.run(self._stopping, serve)
+            await node.run(self._stopping, serve, prepare)
         finally:
             for task in beside:
                 task.cancel()
@@ -228,8 +250,9 @@ class Server:
         await self._stopping.wait()
         await ports.set_health(serving=False)
 
-    def _ports(self, board: Switchboard, node: Node) -> Ports:
-        key = b"" if self._settings.key_file is None else read_key(self._settings.key_file)
+    def _ports(self, board: Switchboard) -> Ports:
+        if self._settings.key_file is not None:
+            read_key(self._settings.key_file)
         ports = Ports(self._settings, self._run, self._security, self._refusals)
         server = ports.server
         synchronizer_pb2_grpc.add_SynchronizerServiceServicer_to_server(
@@ -239,7 +262,7 @@ class Server:
         replication_pb2_grpc.add_ReplicationServiceServicer_to_server(
             ReplicationService(lambda: board.replication, board.no_replication), server
         )
-        owner_pb2_grpc.add_OwnerServiceServicer_to_server(OwnerService(node.engine, key), server)
+        owner_pb2_grpc.add_OwnerServiceServicer_to_server(OwnerService(), server)
         logger.info("serving run %s on port %d", self._run.run_id, ports.port)
         return ports
 
@@ -267,25 +290,31 @@ class Server:
         )
 
 
-async def serve_owner(settings: ServerSettings) -> int:
-    """Runs an owner until SIGTERM or SIGINT; returns the exit code.
+async def serve_shard(settings: ServerSettings) -> int:
+    """Runs a shard until SIGTERM or SIGINT; returns the exit code.
 
     Raises:
         DilocoError: if the process cannot start or continue.
     """
-    if not settings.peer_addresses or settings.key_file is None:
-        raise UsageError(
-            Reason.CONFIG_CONFLICT,
-            "an owner needs --peers, the addresses of leader and standby, and their --key-file",
-        )
     _prepare_process(settings)
-    with contextlib.closing(ThreadRunner("tensors")) as runner:
-        owner = OwnerProcess(settings, read_key(settings.key_file), runner)
-        work = asyncio.ensure_future(owner.run())
-        for number in (signal.SIGTERM, signal.SIGINT):
-            asyncio.get_running_loop().add_signal_handler(number, work.cancel)
-        with contextlib.suppress(asyncio.CancelledError):
-            await work
+    return await _until_stopped(ShardProcess(settings).run())
+
+
+async def serve_owner(settings: ServerSettings) -> int:
+    """Stands in for an owner of release 0.1.0 until SIGTERM or SIGINT; returns the exit code."""
+    logger.warning(
+        "`diloco-synchronizer own` is deprecated, and this process only answers health checks: the "
+        "leader does its work. To scale out, run shards; see docs/scale-out.md"
+    )
+    return await _until_stopped(run_idle(settings))
+
+
+async def _until_stopped(serving: Awaitable[None]) -> int:
+    work = asyncio.ensure_future(serving)
+    for number in (signal.SIGTERM, signal.SIGINT):
+        asyncio.get_running_loop().add_signal_handler(number, work.cancel)
+    with contextlib.suppress(asyncio.CancelledError):
+        await work
     return EXIT_DRAINED
 
 

@@ -7,6 +7,7 @@ from pathlib import Path
 
 from decoupled_diloco.config.fields import setting
 from decoupled_diloco.errors import Reason, UsageError
+from decoupled_diloco.layout import MAX_SHARDS
 from decoupled_diloco.rpc.channel import parse_address
 from decoupled_diloco.security.settings import SecuritySettings
 from synchronizer_server.rpc.limits import PeerBounds
@@ -64,6 +65,11 @@ class ServerSettings(SecuritySettings):
     redis_cert: Path | None = setting(None, "client certificate, if Redis requires one")
     redis_key: Path | None = setting(None, "private key of redis_cert")
     peers: str = setting("", "comma-separated addresses of the run's other synchronizers")
+    shard_addresses: str = setting(
+        "",
+        "comma-separated addresses of this synchronizer's shards, always in the same order "
+        "[default: it holds the model itself]",
+    )
     advertise: str = setting(
         "", "host:port that learners and peers connect to [default: the address]"
     )
@@ -125,6 +131,11 @@ class ServerSettings(SecuritySettings):
         """Addresses of the other synchronizers."""
         return tuple(x.strip() for x in self.peers.split(",") if x.strip())
 
+    @property
+    def shards(self) -> tuple[str, ...]:
+        """Addresses of this synchronizer's shards."""
+        return tuple(x.strip() for x in self.shard_addresses.split(",") if x.strip())
+
     def peer_bounds(self, overlap: int) -> PeerBounds:
         """Returns the per-peer limits for a run with ``overlap`` rounds in flight."""
         return PeerBounds(
@@ -140,6 +151,7 @@ class ServerSettings(SecuritySettings):
         for plain in (self.health_address, self.http_address):
             if plain is not None:
                 parse_address(plain)
+        self._check_shards()
         self._check_security()
         for name, allowed in (
             ("durability", ("disk", "standby", "async")),
@@ -161,17 +173,37 @@ class ServerSettings(SecuritySettings):
                     Reason.CONFIG_INVALID, f"{name} is {getattr(self, name)}; at least {low}"
                 )
 
+    def _check_shards(self) -> None:
+        shards = [str(parse_address(address)) for address in self.shards]
+        if len(shards) == 1 or len(shards) > MAX_SHARDS:
+            raise UsageError(
+                Reason.CONFIG_INVALID,
+                f"shard_addresses names {len(shards)}; give 2 to {MAX_SHARDS}, or none for a "
+                "synchronizer that holds the model itself",
+            )
+        for index, address in enumerate(shards):
+            if address in (*shards[:index], self.address, *self.peer_addresses):
+                raise UsageError(
+                    Reason.CONFIG_CONFLICT,
+                    f"shard_addresses names {address}, which is another shard or a synchronizer; "
+                    "give each shard an address of its own",
+                )
+
     def _check_security(self) -> None:
         if self.known_tokens is not None and self.tls_cert is None:
             raise UsageError(
                 Reason.CONFIG_CONFLICT,
                 "known_tokens is given without tls_cert: tokens are accepted only over TLS",
             )
-        if self.known_tokens is not None and self.peers and self.token_file is None:
+        if (
+            self.known_tokens is not None
+            and (self.peers or self.shards)
+            and self.token_file is None
+        ):
             raise UsageError(
                 Reason.CONFIG_CONFLICT,
-                "known_tokens and peers are given without token_file: each synchronizer needs a "
-                "token to connect to its peers",
+                "known_tokens and peers or shards are given without token_file: each synchronizer "
+                "needs a token to connect to them",
             )
         if self.denied_file is not None and self.tls_cert is None:
             raise UsageError(

@@ -9,8 +9,9 @@ from __future__ import annotations
 import logging
 import resource
 import tempfile
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
+from functools import partial
 from io import BufferedReader
 from pathlib import Path
 from typing import Any, Final
@@ -22,9 +23,11 @@ from decoupled_diloco import memory
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
 from decoupled_diloco.kernels import Floats, bytes_of
 from decoupled_diloco.layout import Layout, Strategy, build_layout
+from decoupled_diloco.outer import FragmentState
 from decoupled_diloco.storage import store_format as names
 from decoupled_diloco.storage.buffer_sets import BufferSet
 from decoupled_diloco.storage.fragment_log import FragmentLog, UnusableFileError
+from decoupled_diloco.storage.range_files import StoredShards
 from decoupled_diloco.storage.snapshots import MANIFEST
 from decoupled_diloco.values.versions import Version
 from learner_client.checkpoint.files import storage_errors
@@ -209,32 +212,25 @@ def _open_cut(
         record, layout = envelope["record"], _layout_of(run["description"]["layout"])
         if (record["run_id"], record["layout_fingerprint"]) != (run["run_id"], layout.fingerprint):
             raise _damaged(record_path, f"it is not of the run that {names.RUN_FILE} describes")
-        logs = [
-            (
-                FragmentLog.from_json(fragment.index, item),
-                Version(version["term"], version["global_step"], bytes.fromhex(version["digest"])),
-            )
-            for fragment, item, version in zip(
-                layout.fragments, envelope["files"], record["versions"], strict=True
-            )
+        versions = [
+            Version(version["term"], version["global_step"], bytes.fromhex(version["digest"]))
+            for _, version in zip(layout.fragments, record["versions"], strict=True)
         ]
+        num_shards, items = int(envelope.get("num_shards", 1)), envelope.get("files", ())
+        logs = [FragmentLog.from_json(*item) for item in enumerate(items)]
+        if num_shards == 1 and len(logs) != len(versions):
+            raise ValueError("its files are not those of its versions")
         unshared = names.unshared_parameters(run["description"])
     except (KeyError, TypeError, ValueError) as error:
         raise _damaged(record_path, f"this version cannot read it ({error!r})") from error
-    paths = {
-        file: (home if is_snapshot else home / names.term_name(file.term)) / file.name
-        for log, _ in logs
-        for file in log.files
-    }
-    _allow_open_files(len(paths))
     with ExitStack() as opened:
-        handles = {file: opened.enter_context(_open(path)) for file, path in paths.items()}
+        if num_shards > 1:
+            readers = _open_shards(home.parent, layout, num_shards, versions, opened)
+        else:
+            readers = _open_logs(home, logs, versions, opened, is_snapshot=is_snapshot)
         buffers, copies = _read_buffers(home / names.BUFFERS_FILE), _Copies(files)
-        try:
-            for log, version in logs:
-                copies.append(log.replay(handles.__getitem__, version).published)
-        except UnusableFileError as error:
-            raise _unusable(error.reason, paths[error.file], error.problem) from error
+        for read in readers:
+            copies.append(read().published)
     return PublishedModel(
         run_id=run["run_id"],
         global_step=record["global_step"],
@@ -243,6 +239,49 @@ def _open_cut(
         buffers=buffers,
         unshared=unshared,
     )
+
+
+def _open_logs(
+    home: Path,
+    logs: Sequence[FragmentLog],
+    versions: Sequence[Version],
+    opened: ExitStack,
+    *,
+    is_snapshot: bool,
+) -> list[Callable[[], FragmentState]]:
+    """Opens the files of a cut, and returns for each fragment a function that rebuilds it."""
+    paths = {
+        file: (home if is_snapshot else home / names.term_name(file.term)) / file.name
+        for log in logs
+        for file in log.files
+    }
+    _allow_open_files(len(paths))
+    handles = {file: opened.enter_context(_open(path)) for file, path in paths.items()}
+
+    def replay(log: FragmentLog, version: Version) -> FragmentState:
+        try:
+            return log.replay(handles.__getitem__, version)
+        except UnusableFileError as error:
+            raise _unusable(error.reason, paths[error.file], error.problem) from error
+
+    return [partial(replay, *pair) for pair in zip(logs, versions, strict=True)]
+
+
+def _open_shards(
+    store: Path, layout: Layout, num_shards: int, versions: Sequence[Version], opened: ExitStack
+) -> list[Callable[[], FragmentState]]:
+    """Like `_open_logs`, for a cut that lies in the stores of shards."""
+    stored = StoredShards(store, layout, num_shards)
+    if stored.missing:
+        raise UsageError(
+            Reason.RUN_NOT_FOUND,
+            f"the model lies in {num_shards} shards, and {store / names.SHARDS_FOLDER} lacks the "
+            f"store of shard {stored.missing[0]}; link their stores into that folder, or give a "
+            "snapshot or the host:port of the running synchronizer",
+            path=store,
+        )
+    _allow_open_files(len(stored))
+    return [stored.open(fragment, version, opened) for fragment, version in enumerate(versions)]
 
 
 def _allow_open_files(count: int) -> None:

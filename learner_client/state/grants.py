@@ -40,6 +40,7 @@ class Grant:
         seed: True if this incarnation must upload the initial parameters.
         snapshot: cut of the newest snapshot already started, which does not include this learner.
         protocol: the negotiated protocol version.
+        shard_addresses: where the initial parameters go, if the synchronizer has shards.
     """
 
     incarnation: Incarnation
@@ -51,3 +52,4 @@ class Grant:
     seed: bool
     snapshot: int = 0
     protocol: int = UNNEGOTIATED
+    shard_addresses: tuple[str, ...] = ()

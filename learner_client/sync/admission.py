@@ -196,4 +196,5 @@ def _read_grant(response: synchronizer_pb2.JoinResponse) -> Grant:
         seed=response.seed,
         snapshot=response.clock.snapshot,
         protocol=protocol,
+        shard_addresses=tuple(response.shard_addresses),
     )

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator
-from typing import Final
+from collections.abc import AsyncGenerator, Callable, Sequence
+from dataclasses import dataclass
+from typing import Final, NamedTuple
 
 import torch
 
@@ -11,8 +12,10 @@ from decoupled_diloco.codecs import Payload, get_codec, iter_chunks, payload_dig
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.fault_points import FaultPoint, crosses_half, reach
 from decoupled_diloco.kernels import Floats, Sum, Term, Vector
+from decoupled_diloco.layout import MAX_SHARDS, Fragment, Range
+from decoupled_diloco.layout.ranges import cut_fragment
 from decoupled_diloco.rpc.raw_chunks import raw_message
-from decoupled_diloco.rpc.wire import incarnation_to, version_to
+from decoupled_diloco.rpc.wire import incarnation_to, malformed, version_to
 from decoupled_diloco.v1 import synchronizer_pb2, types_pb2
 from decoupled_diloco.values.versions import Incarnation
 from learner_client.model.captures import PushWork
@@ -26,6 +29,32 @@ SMALL_CHUNK_BYTES: Final = 1024
 
 The synchronizer sees only whole chunks, and extends a push's deadline only after receiving one.
 """
+
+
+class RangePayload(NamedTuple):
+    """The encoded range of a push, and the shard that it goes to."""
+
+    shard: int
+    address: str
+    encoding: types_pb2.Encoding
+    payload: Payload
+
+
+@dataclass(frozen=True, slots=True)
+class Ranges:
+    """The payload of a push to a synchronizer with shards. Its length is in bytes."""
+
+    parts: tuple[RangePayload, ...]
+
+    def __len__(self) -> int:
+        return sum(len(x.payload) for x in self.parts)
+
+
+def ranges_at(fragment: Fragment, addresses: Sequence[str]) -> tuple[Range, ...]:
+    """Returns a fragment's ranges for the shards that a leader names. Raises MALFORMED."""
+    if len(addresses) > MAX_SHARDS:
+        raise malformed(f"the leader names {len(addresses)} shards")
+    return cut_fragment(fragment.index, fragment.num_elements, len(addresses))
 
 
 def outer_gradient(base: torch.Tensor, local: torch.Tensor, owed: Floats | None = None) -> Sum:
@@ -50,6 +79,27 @@ def encode(
         digest=payload_digest(payload, protocol),
     )
     return encoding, payload
+
+
+def encode_for(
+    addresses: Sequence[str],
+    fragment: Fragment,
+    encode_part: Callable[[slice], tuple[types_pb2.Encoding, Payload]],
+) -> tuple[types_pb2.Encoding, Payload | Ranges]:
+    """Encodes a fragment range by range for the shards at ``addresses``, or whole without any."""
+    if not addresses:
+        return encode_part(slice(None))
+    parts = tuple(
+        RangePayload(x.shard, addresses[x.shard], *encode_part(slice(x.start, x.stop)))
+        for x in ranges_at(fragment, addresses)
+    )
+    encoding = types_pb2.Encoding(
+        codec=parts[0].encoding.codec,
+        num_elements=fragment.num_elements,
+        payload_bytes=len(Ranges(parts)),
+        digest=payload_digest(b"".join(x.encoding.digest for x in parts)),
+    )
+    return encoding, Ranges(parts)
 
 
 def push_header(
@@ -151,4 +201,4 @@ async def _requests(
         yield raw_message(synchronizer_pb2.PushRequest, offset, chunk)
         offset += len(chunk)
         upload.record_progress()
-    upload.is_sent.set()
+    upload.record_sent()

@@ -6,7 +6,7 @@ import asyncio
 import contextlib
 import logging
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Final
 
@@ -32,7 +32,14 @@ from learner_client.model.tensors import floats_of
 from learner_client.state.grants import Grant
 from learner_client.sync.feedback import Feedback
 from learner_client.sync.link import Link
-from learner_client.sync.push_messages import encode, outer_gradient, push_header, seed_header
+from learner_client.sync.push_messages import (
+    Ranges,
+    encode,
+    encode_for,
+    outer_gradient,
+    push_header,
+    seed_header,
+)
 from learner_client.sync.uplink import Uplink, Upload
 
 _LOG = logging.getLogger("learner_client")
@@ -123,11 +130,11 @@ class Pusher:
         self,
         pull: PullRequest,
         grant: Grant,
-        owner: str,
+        shards: Sequence[str] = (),
         report_after_s: float = 0.0,
         chunk_bytes: int = 0,
     ) -> Reason | None:
-        """Starts a push, to ``owner`` if one is given, or returns the reason for declining.
+        """Starts a push, to ``shards`` if there are any, or returns the reason for declining.
 
         The number of pushes in flight is capped, so that a synchronizer cannot make the learner
         hold unlimited payloads. A push that outlasts a positive ``report_after_s`` is reported.
@@ -140,7 +147,7 @@ class Pusher:
         if isinstance(work, AnswerDecline):
             return work.reason
         push = _Push(pull, grant, Upload(agreed_chunk_bytes(chunk_bytes)))
-        task = asyncio.get_running_loop().create_task(self._push(push, work, owner))
+        task = asyncio.get_running_loop().create_task(self._push(push, work, shards))
         self._tasks[task] = push
         if self._link.runtime.has_time and report_after_s > 0:
             self._report_after(push, report_after_s)
@@ -178,9 +185,14 @@ class Pusher:
         Raises:
             DilocoError: the push was rejected.
         """
-        link = self._link
+        link, layout = self._link, self._link.exchange.layout
+        assert layout is not None, "joined"
         encoding, payload = await link.runtime.offload(
-            lambda: encode(floats_of(vector), "fp32", grant.protocol)
+            lambda: encode_for(
+                grant.shard_addresses,
+                layout.fragments[fragment],
+                lambda part: encode(floats_of(vector)[part], "fp32", grant.protocol),
+            )
         )
         header = seed_header(
             fragment,
@@ -223,12 +235,12 @@ class Pusher:
 
         push.next_report = asyncio.get_running_loop().call_later(min(delay_s, interval_s), report)
 
-    async def _push(self, push: _Push, work: PushWork, owner: str) -> None:
+    async def _push(self, push: _Push, work: PushWork, shards: Sequence[str]) -> None:
         link, grant, stamp, pull = self._link, push.grant, work.answer.stamp, work.answer.pull
         owed = self._feedback.owed(pull.fragment, term=pull.term, base_step=stamp.base.global_step)
         try:
             encoding, payload, lost = await link.runtime.offload(
-                lambda: self._encode(work, grant, owed)
+                lambda: self._encode(work, grant, owed, shards)
             )
         finally:
             link.exchange.release(work.capture)
@@ -242,9 +254,9 @@ class Pusher:
         header.has_feedback = owed is not None
         header.MergeFrom(synchronizer_pb2.PushHeader(trace=link.exchange.trace.to_send()))
         try:
-            async with asyncio.timeout_at(push.expires_at) as push.limit, self._turn(push, owner):
+            async with asyncio.timeout_at(push.expires_at) as push.limit, self._turn(push):
                 began = link.runtime.clock()
-                response = await self.deliver(header, payload, owner, push.upload)
+                response = await self.deliver(header, payload, push.upload)
         except TimeoutError:
             self._settled(stamp, accepted=False, outcome=str(Reason.TOO_LATE))
             return
@@ -268,12 +280,12 @@ class Pusher:
                 pull.fragment, term=pull.term, global_step=pull.global_step, residual=lost
             )
 
-    def _turn(self, push: _Push, owner: str) -> contextlib.AbstractAsyncContextManager[None]:
-        """Queues a push behind the earlier ones to the leader.
+    def _turn(self, push: _Push) -> contextlib.AbstractAsyncContextManager[None]:
+        """Queues a push behind the earlier ones.
 
         Only a push whose progress is reported may wait, or the leader would take it for stalled.
         """
-        may_wait = push.next_report is not None and not owner
+        may_wait = push.next_report is not None
         return self._uplink.turn(push.upload) if may_wait else contextlib.nullcontext()
 
     def _settled(self, stamp: Stamp, *, accepted: bool, outcome: str) -> None:
@@ -283,8 +295,8 @@ class Pusher:
         self._link.exchange.settled(stamp, accepted=accepted, outcome=outcome)
 
     def _encode(
-        self, work: PushWork, grant: Grant, owed: Floats | None
-    ) -> tuple[types_pb2.Encoding, Payload, Floats | None]:
+        self, work: PushWork, grant: Grant, owed: Floats | None, shards: Sequence[str]
+    ) -> tuple[types_pb2.Encoding, Payload | Ranges, Floats | None]:
         """Returns the encoding, the payload and, with error feedback, the residual."""
         layout = self._link.exchange.layout
         assert layout is not None, "joined"
@@ -292,18 +304,21 @@ class Pusher:
         base = self._link.parameters.local_view_of(fragment, work.base)
         if work.capture.wait is not None:
             work.capture.wait()
-        vector = outer_gradient(base, work.capture.vector, owed)
         codec = codec_in_force(grant.settings.codec_up, work.answer.pull.codec)
-        lost = memory.empty(len(vector), np.float32) if grant.settings.error_feedback else None
+        lost = memory.empty(len(base), np.float32) if grant.settings.error_feedback else None
         compress = zstd.saves_time(get_codec(codec).format, self._byte_s)
-        encoding, payload = encode(vector, codec, grant.protocol, residual=lost, compress=compress)
-        return encoding, payload, lost
+
+        def encode_part(part: slice) -> tuple[types_pb2.Encoding, Payload]:
+            own, residual = (None if x is None else x[part] for x in (owed, lost))
+            vector = outer_gradient(base[part], work.capture.vector[part], own)
+            return encode(vector, codec, grant.protocol, residual=residual, compress=compress)
+
+        return *encode_for(shards, fragment, encode_part), lost
 
     async def deliver(
         self,
         header: synchronizer_pb2.PushHeader,
-        payload: Payload,
-        owner: str = "",
+        payload: Payload | Ranges,
         upload: Upload | None = None,
     ) -> synchronizer_pb2.PushResponse:
         """Sends a push until it is answered, resuming from the bytes that the synchronizer has.
@@ -318,7 +333,6 @@ class Pusher:
             num_attempts, sent_before = num_attempts + 1, offset
             try:
                 response = await self._link.routes.push(
-                    owner,
                     header,
                     payload,
                     offset,

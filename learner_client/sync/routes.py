@@ -1,28 +1,27 @@
-"""Routes payloads to and from fragment owners. See docs/scale-out.md.
+"""Routes the ranges of pushes and updates to and from the shards. See docs/scale-out.md.
 
-Headers, responses and their order always come from the leader. An owner is only a shortcut for the
-payload. If it fails or has not responded yet, the payload goes through the leader.
+Headers, responses and their order always come from the leader. A range whose shard is not known to
+answer goes through the leader too, which passes it on.
 """
 
 from __future__ import annotations
 
 import asyncio
-import copy
 import logging
-from collections import deque
-from collections.abc import AsyncGenerator, Callable
+from collections.abc import AsyncGenerator, Callable, Sequence
 from contextlib import aclosing
 from dataclasses import dataclass
-from functools import partial
 from typing import Final
 
-from decoupled_diloco.codecs import CHUNK_BYTES, Payload
+from decoupled_diloco.codecs import Payload
 from decoupled_diloco.errors import DilocoError, Reason
+from decoupled_diloco.layout import MAX_SHARDS, Range
+from decoupled_diloco.rpc.range_updates import RangeUpdate
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from decoupled_diloco.v1 import types_pb2
 from learner_client.core.progress import ProgressMeter
 from learner_client.sync import striped_watch
-from learner_client.sync.push_messages import send
+from learner_client.sync.push_messages import RangePayload, Ranges, send
 from learner_client.sync.uplink import Upload
 from learner_client.transport.base import Transport
 from learner_client.transport.tasks import cancel
@@ -30,20 +29,21 @@ from learner_client.transport.tasks import cancel
 _LOG = logging.getLogger("learner_client")
 
 PATIENCE_S: Final = 5.0
-"""Seconds to wait for an owner's first response, and between attempts to reach it."""
+"""Seconds to wait for a shard's first response."""
 CHUNK_PATIENCE_S: Final = 30.0
-"""Seconds to wait for each later chunk. gRPC answers pings even if the owner's event loop hangs."""
-_MAX_OWNERS: Final = 64
-_READ_AHEAD: Final = 8
-"""Watch messages to read ahead, so that updates from different owners download in parallel."""
+"""Seconds to wait for each later chunk. gRPC answers pings even if a shard's event loop hangs."""
+RETRY_S: Final = 0.5
+"""Seconds between two attempts to reach a shard."""
+_FIRST_CONTACT_S: Final = 0.5
+"""Seconds that a range waits for the first connection to its shard."""
 
-_Chunks = deque[pb.WatchResponse]
-_Ahead = asyncio.Queue[tuple[pb.WatchResponse, asyncio.Task[_Chunks] | None] | Exception | None]
+_PASSING: Final = frozenset({Reason.UNAVAILABLE, Reason.TRUNCATED, Reason.TOO_MANY_STREAMS})
+_STALLED: Final = (Reason.TOO_LATE, Reason.NO_PROGRESS)
 
 
 @dataclass(slots=True)
 class _Route:
-    """The route to one owner. It is usable when ``calls`` is set and no probe is in flight."""
+    """The route to one shard. It is usable when ``calls`` is set and no probe is in flight."""
 
     calls: Transport | None = None
     probe: asyncio.Task[None] | None = None
@@ -74,25 +74,26 @@ class Routes:
         self._name, self._leader, self._dial = name, leader, dial
         self.num_chunks = 0
         self._routes: dict[str, _Route] = {}
-        self._pushing: dict[tuple[str, int], asyncio.Event] = {}
+        self._pushing: dict[int, asyncio.Event] = {}
+
+    async def aclose(self) -> None:
+        """Closes the connections to all shards."""
+        while self._routes:
+            await _close(self._routes.popitem()[1])
+
+    # -- pushes -----------------------------------------------------------------------------------
 
     async def push(
         self,
-        owner: str,
         header: pb.PushHeader,
-        payload: Payload,
+        payload: Payload | Ranges,
         offset: int,
         *,
         begins_small: bool = False,
         upload: Upload | None = None,
     ) -> pb.PushResponse:
-        """Like `send`, but sends the payload to ``owner`` if that address is reachable."""
-        # A round that loses its owner pulls again at once. The earlier push may still be on its way
-        # to the leader, which rejects both if two pushes of one round are open.
-        key = header.learner_id, header.global_step
-        while key in self._pushing:
-            await self._pushing[key].wait()
-        if not owner:
+        """Like `send` to the leader. `Ranges` go to their shards, which track their own offsets."""
+        if not isinstance(payload, Ranges):
             return await send(
                 self._leader,
                 header,
@@ -102,203 +103,180 @@ class Routes:
                 may_stripe=True,
                 upload=upload,
             )
-        self._pushing[key] = asyncio.Event()
+        # A round that loses a shard pulls again. The earlier push may still be on its way to the
+        # leader, which rejects both if two pushes of one round are open.
+        while header.global_step in self._pushing:
+            await self._pushing[header.global_step].wait()
+        self._pushing[header.global_step] = asyncio.Event()
         try:
-            return await self._push(owner, header, payload, offset, begins_small=begins_small)
+            return await self._push_ranges(header, payload, upload or Upload())
         finally:
-            self._pushing.pop(key).set()
+            self._pushing.pop(header.global_step).set()
 
-    async def _push(
-        self,
-        owner: str,
-        header: pb.PushHeader,
-        payload: Payload,
-        offset: int,
-        *,
-        begins_small: bool,
+    async def _push_ranges(
+        self, header: pb.PushHeader, ranges: Ranges, upload: Upload
     ) -> pb.PushResponse:
-        send_to = partial(send, header=header, payload=payload, begins_small=begins_small)
-        calls = self._reach(owner)
-        if calls is None:
-            return await send_to(self._leader, offset=offset)
-        alone = copy.deepcopy(header)
-        alone.payload_at_owner = True
-        asking = asyncio.create_task(send(self._leader, alone, payload, len(payload)))
-        upload = asyncio.create_task(send_to(calls, offset=offset))
+        whole = pb.PushHeader(ranges=[x.encoding for x in ranges.parts])
+        whole.MergeFrom(header)
+        uploads = zip(ranges.parts, upload.split(len(ranges.parts)), strict=True)
+        tasks = {x.address: asyncio.create_task(self._upload(header, x, own)) for x, own in uploads}
         try:
-            await asyncio.wait((asking, upload), return_when=asyncio.FIRST_COMPLETED)
-            error = None if asking.done() else upload.exception()
-            if isinstance(error, DilocoError) and error.reason is not Reason.OUT_OF_MEMORY_BUDGET:
-                self._doubt(owner)
-                return await send_to(self._leader, offset=0)
-            if not asking.done() and upload.result().outcome == pb.PUSH_OUTCOME_RESUME:
-                return upload.result()
-            answer = await asking
+            response = await send(self._leader, whole, b"", 0)
+            for address, task in tasks.items():
+                if response.reason in _STALLED and not task.done():
+                    self._doubt(address)
+            return response
         finally:
-            await cancel(asking, upload)
-        if answer.outcome == pb.PUSH_OUTCOME_RESUME:  # The leader has taken over the round.
-            return await send_to(self._leader, offset=answer.staged_bytes)
-        if answer.reason in (Reason.TOO_LATE, Reason.UNAVAILABLE):
-            self._doubt(owner)
-        return answer
+            await cancel(*tasks.values())
+
+    async def _upload(self, push: pb.PushHeader, part: RangePayload, upload: Upload) -> None:
+        """Sends a range until it has arrived. The leader's answer to the push ends the attempts."""
+        header = pb.PushHeader(
+            kind=pb.PUSH_KIND_RANGE,
+            learner_id=push.learner_id,
+            incarnation=push.incarnation,
+            global_step=push.global_step,
+            fragment=push.fragment,
+            encoding=part.encoding,
+            shard=part.shard,
+        )
+        offset, direct = 0, await self._reach(part.address)
+        while True:
+            try:
+                calls = direct or self._leader
+                response = await send(calls, header, part.payload, offset, upload=upload)
+            except DilocoError:
+                if direct is not None:
+                    self._doubt(part.address)
+                    direct = None
+                    continue
+            else:
+                if response.outcome != pb.PUSH_OUTCOME_RESUME:
+                    upload.record_sent()
+                    return
+                sent_before, offset = offset, response.staged_bytes
+                if offset > sent_before:
+                    continue
+            await asyncio.sleep(RETRY_S)
+            direct = await self._reach(part.address)
+
+    # -- updates ----------------------------------------------------------------------------------
 
     async def watch(
         self, request: pb.WatchRequest, largest_bytes: int = 0
     ) -> AsyncGenerator[pb.WatchResponse, None]:
-        """Like `striped_watch.watch`. Each header is followed by its chunks, whatever their source.
-
-        Raises:
-            DilocoError: also TRUNCATED if an update is no longer stored. The caller should watch
-                again.
-        """
-        fragment = 0
-        async with aclosing(self._watch(request, largest_bytes)) as responses:
+        """Like `striped_watch.watch`. A header that names shards is to be followed by `fetch`."""
+        fragment, request.fetches_ranges = 0, True
+        async with aclosing(striped_watch.watch(self._leader, request, largest_bytes)) as responses:
             async for response in responses:
                 if response.HasField("header"):
                     fragment = response.header.fragment
                 elif response.HasField("chunk"):
+                    self.num_chunks += 1
                     self._arrivals.reach(fragment, response.chunk.offset_bytes)
                 yield response
 
-    async def _watch(
-        self, request: pb.WatchRequest, largest_bytes: int
-    ) -> AsyncGenerator[pb.WatchResponse, None]:
-        request.fetches = True
-        async with aclosing(striped_watch.watch(self._leader, request, largest_bytes)) as responses:
-            async for response in responses:
-                if response.header.owner:
-                    break
-                self._count(response)
-                yield response
-            else:
-                return
-            ahead: _Ahead = asyncio.Queue(_READ_AHEAD)
-            fetches: set[asyncio.Task[_Chunks]] = set()
-            reading = asyncio.create_task(self._read(request, response, responses, ahead, fetches))
-            try:
-                while (item := await ahead.get()) is not None:
-                    if isinstance(item, Exception):
-                        raise item
-                    response, fetch = item
-                    yield response
-                    if fetch is not None:
-                        chunks = await fetch
-                        fetches.remove(fetch)
-                        while chunks:
-                            yield chunks.popleft()
-            finally:
-                await cancel(reading, *fetches)
+    async def fetch(
+        self, addresses: Sequence[str], requests: Sequence[tuple[Range, pb.WatchRequest]]
+    ) -> list[RangeUpdate] | None:
+        """Fetches the ranges of an update in parallel, and waits for a shard that is down.
 
-    async def aclose(self) -> None:
-        """Closes the connections to all owners."""
-        while self._routes:
-            await _close(self._routes.popitem()[1])
+        Returns:
+            The ranges, or None if a shard has a later version, which the leader will announce.
 
-    async def _read(
-        self,
-        request: pb.WatchRequest,
-        response: pb.WatchResponse,
-        responses: AsyncGenerator[pb.WatchResponse, None],
-        ahead: _Ahead,
-        fetches: set[asyncio.Task[_Chunks]],
-    ) -> None:
-        """Reads ahead from ``response`` and starts each fetch as soon as its header arrives."""
+        Raises:
+            DilocoError: an error that waiting does not cure.
+        """
+        tasks = [asyncio.create_task(self._fetch(addresses[x.shard], x, y)) for x, y in requests]
         try:
-            while True:
-                fetch = None
-                if response.header.owner:
-                    fetch = asyncio.create_task(self._fetch(request, response.header))
-                    fetches.add(fetch)
-                self._count(response)
-                await ahead.put((response, fetch))
-                response = await anext(responses)
-        except StopAsyncIteration:
-            await ahead.put(None)
-        except Exception as error:
-            await ahead.put(error)
+            return await asyncio.gather(*tasks)
+        except DilocoError as error:
+            if error.reason is not Reason.STALE_BASE:
+                raise
+            return None
+        finally:
+            await cancel(*tasks)
 
-    async def _fetch(self, watch: pb.WatchRequest, header: pb.UpdateHeader) -> _Chunks:
-        name = types_pb2.UpdateName(fragment=header.fragment, digest=header.encoding.digest)
-        incarnation = watch.incarnation if watch.HasField("incarnation") else None
-        request = pb.WatchRequest(watcher_id=watch.watcher_id, incarnation=incarnation, fetch=name)
-        number = -(-header.encoding.payload_bytes // CHUNK_BYTES)
-        if (calls := self._reach(header.owner)) is not None:
+    async def _fetch(self, address: str, part: Range, request: pb.WatchRequest) -> RangeUpdate:
+        while True:
+            if (direct := await self._reach(address)) is not None:
+                try:
+                    return await self._receive(direct, part, request, PATIENCE_S)
+                except DilocoError as error:
+                    if error.reason is Reason.STALE_BASE:
+                        raise
+                    self._doubt(address)
             try:
-                return await _chunks(calls, request, number, PATIENCE_S, self._count)
-            except DilocoError:
-                self._doubt(header.owner)
-        return await _chunks(self._leader, request, number, None, self._count)
+                return await self._receive(self._leader, part, request, None)
+            except DilocoError as error:
+                if error.reason not in _PASSING:
+                    raise
+            await asyncio.sleep(RETRY_S)
 
-    def _count(self, response: pb.WatchResponse) -> None:
-        self.num_chunks += response.HasField("chunk")
+    async def _receive(
+        self, calls: Transport, part: Range, request: pb.WatchRequest, patience_s: float | None
+    ) -> RangeUpdate:
+        update, loop = RangeUpdate(part), asyncio.get_running_loop()
+        try:
+            async with (
+                aclosing(calls.watch(request)) as responses,
+                asyncio.timeout(patience_s) as limit,
+            ):
+                async for response in responses:
+                    update.take(response)
+                    self.num_chunks += 1
+                    self._arrivals.reach((request.range.fragment, part.shard), update.num_bytes)
+                    if patience_s is not None:
+                        limit.reschedule(loop.time() + CHUNK_PATIENCE_S)
+        except TimeoutError:
+            raise DilocoError(Reason.UNAVAILABLE, f"shard {part.shard} does not answer") from None
+        update.check_complete()
+        return update
 
-    def _reach(self, owner: str) -> Transport | None:
-        """Returns an owner's transport only if it is known to respond, so no round is delayed."""
-        route = self._routes[owner] = self._routes.pop(owner, _Route())  # newest last
+    # -- reaching a shard -------------------------------------------------------------------------
+
+    async def _reach(self, address: str) -> Transport | None:
+        """Returns a shard's transport only if it is known to respond, so no round is delayed."""
+        route = self._routes[address] = self._routes.pop(address, _Route())  # newest last
         if route.calls is None:
-            self._doubt(owner)
+            self._doubt(address)
+        if route.probe is not None and not route.was_missed:
+            await asyncio.wait([route.probe], timeout=_FIRST_CONTACT_S)
         return route.calls if route.probe is None else None
 
-    def _doubt(self, owner: str) -> None:
-        route = self._routes.get(owner)
+    def _doubt(self, address: str) -> None:
+        route = self._routes.get(address)
         if route is not None and route.probe is None:
-            route.probe = asyncio.create_task(self._probe(owner, route))
+            route.probe = asyncio.create_task(self._probe(address, route))
 
-    async def _probe(self, owner: str, route: _Route) -> None:
-        if len(self._routes) > _MAX_OWNERS and (oldest := next(iter(self._routes))) != owner:
+    async def _probe(self, address: str, route: _Route) -> None:
+        if len(self._routes) > 2 * MAX_SHARDS and (oldest := next(iter(self._routes))) != address:
             await _close(self._routes.pop(oldest))
         try:
-            route.calls = route.calls or self._dial(owner)
-            nothing = pb.WatchRequest(watcher_id=self._name, fetch=types_pb2.UpdateName())
-            await _chunks(route.calls, nothing, 0, PATIENCE_S, self._count)
+            route.calls = route.calls or self._dial(address)
+            await _ping(route.calls, self._name)
         except DilocoError as error:
             if not route.was_missed:
-                text = "%s: owner %.300r is unreachable; sending through the leader instead: %s"
-                _LOG.warning(text, self._name, owner, error)
+                text = "%s: the shard at %.300r is unreachable; trying through the leader: %s"
+                _LOG.warning(text, self._name, address, error)
             calls, route.calls, route.was_missed = route.calls, None, True
             if calls is not None:
                 await calls.aclose()
-            await asyncio.sleep(PATIENCE_S)
         else:
             if route.was_missed:
-                _LOG.info("%s: owner %r is reachable again", self._name, owner)
+                _LOG.info("%s: the shard at %r is reachable again", self._name, address)
             route.was_missed = False
         route.probe = None
 
 
-async def _chunks(
-    calls: Transport,
-    request: pb.WatchRequest,
-    number: int,
-    patience_s: float | None,
-    on_response: Callable[[pb.WatchResponse], None],
-) -> _Chunks:
-    """Fetches a payload of ``number`` chunks. The caller validates them.
-
-    Raises:
-        DilocoError: the call's error, UNAVAILABLE on a timeout, or TRUNCATED.
-    """
-    chunks: _Chunks = deque()
+async def _ping(calls: Transport, name: str) -> None:
+    """Makes an empty fetch. Raises DilocoError if it fails or takes too long."""
+    request = pb.WatchRequest(watcher_id=name, fetch=types_pb2.UpdateName())
     try:
-        async with (
-            aclosing(calls.watch(request)) as responses,
-            asyncio.timeout(patience_s) as limit,
-        ):
-            async for response in responses:
-                on_response(response)
-                if patience_s is not None:
-                    patience_s = CHUNK_PATIENCE_S
-                    limit.reschedule(asyncio.get_running_loop().time() + patience_s)
-                if response.HasField("chunk"):
-                    chunks.append(response)
-                if len(chunks) > number:
-                    break
+        async with aclosing(calls.watch(request)) as responses, asyncio.timeout(PATIENCE_S):
+            await anext(responses, None)
     except TimeoutError:
-        raise DilocoError(Reason.UNAVAILABLE, f"no answer within {patience_s:g} s") from None
-    if len(chunks) != number:
-        fragment = request.fetch.fragment
-        raise DilocoError(Reason.TRUNCATED, f"an update of fragment {fragment} is no longer kept")
-    return chunks
+        raise DilocoError(Reason.UNAVAILABLE, f"no answer within {PATIENCE_S:g} s") from None
 
 
 async def _close(route: _Route) -> None:

@@ -154,4 +154,4 @@ def _offsets(start: int, stop: int, upload: Upload) -> Iterator[int]:
     for offset in range(start, stop, STRIPE_CHUNK_BYTES):
         upload.record_progress()
         yield offset
-    upload.is_sent.set()
+    upload.record_sent()

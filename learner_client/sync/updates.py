@@ -6,19 +6,23 @@ gets the same bits. Both the base and the result are always checked by digest.
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Final
 
+import numpy as np
 import torch
 
+from decoupled_diloco import memory
 from decoupled_diloco.codecs import MAX_CHUNK_BYTES, Stager, get_codec
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.fault_points import FaultPoint, crosses_half, reach
 from decoupled_diloco.kernels import Sum, bytes_of
 from decoupled_diloco.layout import Layout
+from decoupled_diloco.rpc.range_updates import RangeUpdate
 from decoupled_diloco.rpc.wire import version_from
 from decoupled_diloco.v1 import synchronizer_pb2, types_pb2
-from decoupled_diloco.values.versions import DigestKind, Version, copy_digest
+from decoupled_diloco.values.versions import DigestKind, Version, copy_digest, digest_of_slabs
 from learner_client.model.tensors import floats_of
 
 LOSSLESS: Final = ("fp32", "fp32+zstd")
@@ -150,14 +154,38 @@ def apply_update(update: StagedUpdate, held: tuple[Version, torch.Tensor] | None
     vector, digest = result.dense_with_digest()
     if (kind := DigestKind.of(update.result.digest)) is not DigestKind.XXH3:
         digest = copy_digest(bytes_of(vector), kind)
-    if digest != update.result.digest:
+    _check_digest(update.fragment, digest, update.result)
+    return torch.from_numpy(vector)
+
+
+def apply_ranges(
+    fragment: int, result: Version, ranges: Sequence[RangeUpdate], held: torch.Tensor | None
+) -> torch.Tensor:
+    """Like `apply_update`, for an update from shards. Either all ranges apply or none does."""
+    vector, slabs = memory.empty(ranges[-1].part.stop, np.float32), []
+    for update in ranges:
+        part, terms = slice(update.part.start, update.part.stop), update.vectors()
+        if update.is_full:
+            total = Sum(*terms)
+        elif held is not None:
+            total = Sum(floats_of(held)[part], *terms)
+        else:
+            raise DilocoError(
+                Reason.MALFORMED, f"a delta of fragment {fragment} came without a base"
+            )
+        slabs.append(total.write_to(vector[part]))
+    _check_digest(fragment, digest_of_slabs(slabs), result)
+    return torch.from_numpy(vector)
+
+
+def _check_digest(fragment: int, digest: bytes, result: Version) -> None:
+    if digest != result.digest:
         raise DilocoError(
             Reason.DIGEST_MISMATCH,
-            f"fragment {update.fragment} has checksum {digest[:4].hex()} after the update to "
-            f"version {update.result}; rejecting it and requesting the whole fragment",
-            fragment=update.fragment,
+            f"fragment {fragment} has checksum {digest[:4].hex()} after the update to "
+            f"version {result}; rejecting it and requesting the whole fragment",
+            fragment=fragment,
         )
-    return torch.from_numpy(vector)
 
 
 def _check_encoding(header: synchronizer_pb2.UpdateHeader, num_elements: int) -> None:

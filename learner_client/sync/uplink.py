@@ -26,15 +26,32 @@ class Upload:
         chunk_bytes: the largest chunk to send.
         is_sent: set once the transport has taken the last chunk, or the push has ended.
         progressed_at: when it began to send or last sent a chunk, in the loop's time.
+        whole: the upload that this one is a part of.
+        parts: its parts, if it is sent as several.
     """
 
     chunk_bytes: int = CHUNK_BYTES
     is_sent: asyncio.Event = field(default_factory=asyncio.Event)
     progressed_at: float | None = None
+    whole: Upload | None = None
+    parts: list[Upload] = field(default_factory=list)
 
     def record_progress(self) -> None:
         """Records that it begins to send, or that the transport has taken a chunk."""
         self.progressed_at = asyncio.get_running_loop().time()
+        if self.whole is not None:
+            self.whole.record_progress()
+
+    def record_sent(self) -> None:
+        """Records that the transport has taken the last chunk."""
+        self.is_sent.set()
+        if self.whole is not None and all(x.is_sent.is_set() for x in self.whole.parts):
+            self.whole.record_sent()
+
+    def split(self, count: int) -> list[Upload]:
+        """Returns uploads that are sent side by side, and together make up this one."""
+        self.parts = [Upload(self.chunk_bytes, whole=self) for _ in range(count)]
+        return self.parts
 
 
 class Uplink:

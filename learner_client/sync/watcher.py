@@ -4,20 +4,24 @@ from __future__ import annotations
 
 import contextlib
 import logging
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
+from functools import partial
 from typing import Final
 
 import torch
 
 from decoupled_diloco.codecs import MAX_CHUNK_BYTES
 from decoupled_diloco.errors import DilocoError, Reason
-from decoupled_diloco.rpc.wire import held_to, incarnation_to
-from decoupled_diloco.v1 import synchronizer_pb2
+from decoupled_diloco.layout import Layout
+from decoupled_diloco.rpc.range_updates import range_request
+from decoupled_diloco.rpc.wire import held_to, incarnation_to, malformed, version_from
+from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from decoupled_diloco.values.versions import Version
 from learner_client.core.retry import Backoff
 from learner_client.state.grants import Grant, Update
 from learner_client.sync.link import Link
-from learner_client.sync.updates import FRAGMENT_BROKEN, StagedUpdate, UpdateStager, apply_update
+from learner_client.sync.push_messages import ranges_at
+from learner_client.sync.updates import FRAGMENT_BROKEN, UpdateStager, apply_ranges, apply_update
 
 _LOG = logging.getLogger("learner_client")
 
@@ -104,7 +108,7 @@ class Watcher:
         layout = link.exchange.layout
         assert layout is not None, "joined"
         stager = UpdateStager(layout)
-        request = synchronizer_pb2.WatchRequest(
+        request = pb.WatchRequest(
             run_id=grant.settings.run_id,
             watcher_id=link.identity.learner_id,
             incarnation=incarnation_to(grant.incarnation),
@@ -116,6 +120,8 @@ class Watcher:
             clock=link.clock(),
         )
         self._report_missing(layout.num_fragments)
+        skipped: set[int] = set()  # fragments for which a later header is on its way
+        is_caught_up = False
         async with contextlib.aclosing(
             link.routes.watch(request, stager.largest_bytes)
         ) as responses:
@@ -126,33 +132,57 @@ class Watcher:
                     # Read the clock first, because it may be the marker of a cut before this
                     # update.
                     link.exchange.snapshots.observe(response.header.clock)
-                    stager.header(response.header)
-                elif kind == "chunk":
-                    staged = stager.chunk(response.chunk)
-                    if staged is not None:
-                        await self._take(staged, layout.num_fragments)
+                    if not response.header.shard_addresses:
+                        stager.header(response.header)
+                    elif await self._take_ranges(response.header, request, layout):
+                        skipped.discard(response.header.fragment)
+                    else:
+                        skipped.add(response.header.fragment)
+                elif kind == "chunk" and (staged := stager.chunk(response.chunk)) is not None:
+                    apply = partial(apply_update, staged, self._held.get(staged.fragment))
+                    await self._take(staged.fragment, staged.result, len(staged.payload), apply)
                 elif kind == "caught_up":
                     link.exchange.snapshots.observe(response.caught_up.clock)
+                    is_caught_up = True
+                if is_caught_up and not skipped:
                     self._is_current = link.exchange.is_caught_up = True
+                if not link.exchange.synced.done() or kind == "caught_up":
                     self._check_complete(layout.num_fragments)
         raise DilocoError(Reason.UNAVAILABLE, "the synchronizer ended the stream of updates")
 
-    async def _take(self, staged: StagedUpdate, num_fragments: int) -> None:
-        exchange = self._link.exchange
-        held = self._held.get(staged.fragment)
-        vector = await self._link.runtime.offload(lambda: self._prepare(staged, held))
-        self._held[staged.fragment] = (staged.result, vector)
-        exchange.counts.bytes_down += len(staged.payload)
-        exchange.offer(Update(fragment=staged.fragment, version=staged.result, vector=vector))
-        self._backoff.succeeded()
-        self._check_complete(num_fragments)
+    async def _take_ranges(
+        self, header: pb.UpdateHeader, watch: pb.WatchRequest, layout: Layout
+    ) -> bool:
+        """Fetches an update from the shards. Returns False if they already have a later one."""
+        fragment, result = header.fragment, version_from(header.result)
+        if fragment >= layout.num_fragments:
+            raise malformed(f"an update of fragment {fragment} of {layout.num_fragments}")
+        held, vector = self._held.get(fragment, (None, None))
+        requests = [
+            (part, range_request(watch.watcher_id, fragment, part, held, result))
+            for part in ranges_at(layout.fragments[fragment], header.shard_addresses)
+        ]
+        for _, request in requests:
+            request.incarnation.CopyFrom(watch.incarnation)
+        if (ranges := await self._link.routes.fetch(header.shard_addresses, requests)) is None:
+            return False
+        apply = partial(apply_ranges, fragment, result, ranges, vector)
+        await self._take(fragment, result, sum(x.num_bytes for x in ranges), apply)
+        return True
 
-    def _prepare(
-        self, staged: StagedUpdate, held: tuple[Version, torch.Tensor] | None
-    ) -> torch.Tensor:
-        vector = apply_update(staged, held)
-        self._link.stage(staged.fragment, vector)
-        return vector
+    async def _take(
+        self, fragment: int, result: Version, num_bytes: int, apply: Callable[[], torch.Tensor]
+    ) -> None:
+        def prepare() -> torch.Tensor:
+            vector = apply()
+            self._link.stage(fragment, vector)
+            return vector
+
+        exchange, vector = self._link.exchange, await self._link.runtime.offload(prepare)
+        self._held[fragment] = (result, vector)
+        exchange.counts.bytes_down += num_bytes
+        exchange.offer(Update(fragment=fragment, version=result, vector=vector))
+        self._backoff.succeeded()
 
     def _check_complete(self, num_fragments: int) -> None:
         if self._is_current and len(self._held) == num_fragments:

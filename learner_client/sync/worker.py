@@ -347,9 +347,8 @@ class Worker:
             fragment=message.fragment,
             codec=message.codec,
         )
-        reason = pusher.on_pull(
-            pull, grant, message.owner, message.report_preparing_after_seconds, message.chunk_bytes
-        )
+        shards, after_s = tuple(message.shard_addresses), message.report_preparing_after_seconds
+        reason = pusher.on_pull(pull, grant, shards, after_s, message.chunk_bytes)
         if reason is not None:
             declined = synchronizer_pb2.PullDeclined(
                 global_step=pull.global_step, fragment=pull.fragment, reason=reason

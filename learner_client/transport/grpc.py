@@ -133,7 +133,7 @@ class GrpcTransport:
                 raise
         raise DilocoError(
             Reason.UNIMPLEMENTED,
-            f"the server at {self._address} is not a synchronizer; it may be an owner, a health "
+            f"the server at {self._address} is not a synchronizer; it may be a shard, a health "
             "port or a proxy without a route; give the --address of `diloco-synchronizer serve`",
             address=self._address,
         )

@@ -30,22 +30,26 @@ class FaultPoint(StrEnum):
     """Points in the protocol: first those of a round, then failover, snapshots and recovery."""
 
     MID_PUSH = "mid_push"
-    """Synchronizer: half of a push has arrived, unstaged. Learner: half of it is sent."""
+    """Synchronizer and shard: half of a push has arrived, unstaged. Learner: half of it is
+    sent."""
     BEFORE_PERSIST = "before_persist"
-    """Synchronizer: a round is merged in memory but not persisted. Owner: the sum is computed but
-    not sent to the leader."""
+    """Synchronizer: a round is merged in memory but not persisted. Shard: its range is merged in
+    memory but not logged."""
     AFTER_LOG = "after_log"
-    """Synchronizer: a round's merged gradient is logged, but its record is not written."""
+    """Synchronizer: a round's merged gradient is logged, but its record is not written. Shard: its
+    range is logged, but that is not reported to the leader."""
     AFTER_PERSIST = "after_persist"
     """Synchronizer: a round is durable here, and not yet acknowledged by a standby."""
     BEFORE_PUBLISH = "before_publish"
-    """Synchronizer: a round is durable on all required replicas but not published."""
+    """Synchronizer: a round is durable on all required replicas but not published. Shard: the
+    leader has committed a round, which is not current here yet."""
     AFTER_PUBLISH = "after_publish"
-    """Synchronizer: a round is published to the watchers but not written to the journal."""
+    """Synchronizer: a round is published to the watchers but not written to the journal. Shard:
+    a committed round is current here, but that is not reported to the leader."""
     AFTER_CHECKPOINT = "after_checkpoint"
     """Synchronizer: a fragment's checkpoint is on disk, but no record names it yet."""
     MID_WATCH = "mid_watch"
-    """Synchronizer: half of an update is sent. Learner: half of it has arrived."""
+    """Synchronizer and shard: half of an update is sent. Learner: half of it has arrived."""
     MID_REPLICATE = "mid_replicate"
     """Leader: a round's record is sent to a standby, but its tensors are not. Standby: a round has
     arrived but is not durable."""

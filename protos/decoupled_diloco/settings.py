@@ -67,7 +67,7 @@ class RunSettings:
     outer_optimizer: str = setting(
         "nesterov",
         "nesterov; sgd, which ignores outer_momentum; or heloco, which corrects stale outer "
-        "gradients against the momentum and cannot be used with owners",
+        "gradients against the momentum",
     )
     outer_learning_rate: float = setting(
         0.4,
@@ -180,15 +180,6 @@ class RunSettings:
     def recovery_notice_s(self) -> float:
         """Seconds between the messages that show a peer recovery alive while no state flows."""
         return min(self.heartbeat_interval_s, self.push_timeout_s / 4)
-
-    def check_owners(self) -> None:
-        """Raises UsageError (CONFIG_CONFLICT) where only the leader can sum this run's rounds."""
-        if self.outer_optimizer == "heloco":
-            raise UsageError(
-                Reason.CONFIG_CONFLICT,
-                "outer_optimizer heloco corrects every push against the momentum, which owners do "
-                "not hold; run without owners, or with nesterov or sgd",
-            )
 
     def _check_numbers(self) -> None:
         at_least = {

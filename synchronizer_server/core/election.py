@@ -126,6 +126,7 @@ class ReplicaState:
         leader_seen_at: time of the last message on the replication stream, seconds; None if no
             stream is open.
         may_lead: False while the store cannot serve or an operator forbids leading.
+        shards_problem: why its shards cannot serve the store's newest record; empty if they can.
     """
 
     position: tuple[int, int] = (0, 0)
@@ -133,6 +134,7 @@ class ReplicaState:
     in_sync: bool = True
     leader_seen_at: float | None = None
     may_lead: bool = True
+    shards_problem: str = ""
 
 
 # -- effects -------------------------------------------------------------------------------------
@@ -466,6 +468,11 @@ class LeaseCore:
             return [] if self.promotion.wanted else None
         if self.promotion.is_over(stored_term, max(self.highest.term, self.replica.begun_term)):
             return self.promotion.void()
+        if self.replica.shards_problem:
+            self.why_waiting = (
+                f"the forced promotion needs all shards: {self.replica.shards_problem}"
+            )
+            return []
         if not self.replica.may_lead or self.replica.position == (0, 0):
             self.why_waiting = "the forced promotion needs a store with a complete copy of the run"
             return []
@@ -516,8 +523,8 @@ class LeaseCore:
 
     def _may_acquire(self, reading: LeaseReading, now: float) -> list[Effect]:
         """Decides whether to acquire the free lease."""
-        if not self.replica.may_lead:
-            self.why_waiting = "this synchronizer may not lead now"
+        if self.replica.shards_problem or not self.replica.may_lead:
+            self.why_waiting = self.replica.shards_problem or "this synchronizer may not lead now"
             return []
         last_seen_at = self.replica.leader_seen_at
         if last_seen_at is not None and now < last_seen_at + self.timeout_s:
@@ -576,7 +583,8 @@ class LeaseCore:
 
     def _on_granted(self, reading: LeaseReading) -> list[Effect]:
         assert reading.holder is not None, "granted to us"
-        if reading.holder.term <= self._used_term() or not self.replica.may_lead:
+        can_serve = self.replica.may_lead and not self.replica.shards_problem
+        if reading.holder.term <= self._used_term() or not can_serve:
             # The grant came too late: its term was already used or overtaken.
             self.why_waiting = (
                 f"term {reading.holder.term} is over; waiting for its lease to expire"

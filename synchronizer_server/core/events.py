@@ -252,9 +252,20 @@ class SeedPersisted:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SumLost:
-    """The owner that held a round's sum was lost before any acceptance reached a learner."""
+    """A shard with part of a round's sum was lost before any acceptance reached a learner."""
 
     global_step: int
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ShardsChanged:
+    """The shards began or ceased to serve. No round pulls while they do not.
+
+    Attributes:
+        problem: human-readable cause; empty if they serve.
+    """
+
+    problem: str
 
 
 @frequent
@@ -445,6 +456,7 @@ Event = (
     | DataRequested
     | PushEvent
     | SumLost
+    | ShardsChanged
     | SeedProgressed
     | SeedStaged
     | SeedPersisted

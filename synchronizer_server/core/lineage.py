@@ -89,6 +89,10 @@ class Lineage:
         newer = (version.term, version.global_step) > (chain[-1].term, chain[-1].global_step)
         return Place.FOREIGN if foreign or newer else Place.STALE
 
+    def own(self, fragment: int, version: Version) -> Version:
+        """Returns the retained version that a base stands for, which may have other numbers."""
+        return self._match(fragment, version) or version
+
     def contribute(self, fragment: int, learner_id: str, global_step: int) -> None:
         """Records that the learner contributed to the round ``global_step``."""
         self._contributed[fragment][learner_id] = global_step
@@ -103,7 +107,7 @@ class Lineage:
         if accepted is None:
             return False
         # After an update that changed nothing, two versions share a digest. Use the older one.
-        known = self._match(fragment, base) or base
+        known = self.own(fragment, base)
         return base.global_step < accepted or known.global_step < accepted
 
     def _match(self, fragment: int, version: Version) -> Version | None:

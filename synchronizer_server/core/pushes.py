@@ -61,7 +61,7 @@ _ACCEPTED_BEFORE: Final = Verdict(
 
 
 SUM_LOST: Final = Verdict(
-    Outcome.DROPPED, Reason.UNAVAILABLE, "the fragment's owner was lost; the round will pull again"
+    Outcome.DROPPED, Reason.UNAVAILABLE, "a shard was lost; the round will pull again"
 )
 
 

@@ -63,6 +63,10 @@ class Scheduler:
         active = self._collecting_round()
         if active is None:
             return self._try_open(now)
+        if state.shards_problem:
+            if is_in_grace := active.state is RoundState.GRACE:
+                active.move(RoundInput.QUORUM_LOST)
+            return is_in_grace
         if active.state is RoundState.COLLECTING:
             return self._try_quorum(active, now)
         return self._try_end_grace(active, now)
@@ -178,6 +182,8 @@ class Scheduler:
         for round_ in self.state.rounds:
             if not round_.collecting:
                 continue
+            if self.state.shards_problem:
+                return False
             if round_.state is RoundState.GRACE:
                 return not self._is_any_absent(round_)
             return self._quorum_is_there(round_)

@@ -102,6 +102,7 @@ class CoreState:
         seed_progress_at: when the seeder was chosen or last made progress, seconds.
         seed_retry_at: when to persist the seed again after a failure, seconds; None: no failure.
         held: reason and detail of the commit barrier's hold on the persisted round.
+        shards_problem: why the shards cannot merge; empty if they can, or if there are none.
         seed_forbidden: a learner that holds a merged version of this run; empty without one.
         roll_backs: pending rollbacks by fragment.
         draining: True once no new round may open.
@@ -141,6 +142,7 @@ class CoreState:
     seed_progress_at: float = 0.0
     seed_retry_at: float | None = None
     held: tuple[str, str] = ("", "")
+    shards_problem: str = ""
     seed_forbidden: str = ""
     roll_backs: dict[int, RollBackOrder] = field(default_factory=dict)
     draining: bool = False

@@ -234,6 +234,8 @@ class SynchronizerCore:
                 self._persist_failed(event, now)
             case ev.SumLost():
                 self._scheduler.on_sum_lost(event.global_step)
+            case ev.ShardsChanged():
+                self.state.shards_problem = event.problem
             case ev.RoundHeld():
                 self.state.held = (event.reason, event.detail)
             case ev.SeedProgressed():

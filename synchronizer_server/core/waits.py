@@ -23,6 +23,7 @@ _REASONS: Final = {
 }
 _SNAPSHOT: Final = "snapshot"
 _CLAIMS: Final = "claims"
+_SHARDS: Final = "shards"
 _NO_ROUND: Final = -1
 _SHORTEST_PATIENCE_S: Final = 1.0
 _NEVER_LOGGED: Final = frozenset({"pace", "in_flight"})
@@ -83,6 +84,8 @@ class Waits:
         global_step, reason = key
         if reason == _SNAPSHOT:
             return Waiting(subject_of(key), reason, self._snapshot_detail())
+        if reason == _SHARDS:
+            return Waiting(subject_of(key), reason, self.state.shards_problem)
         if reason == _CLAIMS:
             detail = f"waiting until {claimants_text(self.state)} reclaimed earlier data leases"
             return Waiting(subject_of(key), reason, detail)
@@ -101,6 +104,8 @@ class Waits:
         return "waiting for the checkpoints of " + ", ".join(sorted(pending.awaited))
 
     def _seed_reason(self) -> str:
+        if self.state.shards_problem:
+            return _SHARDS
         if self.state.seed_persisting:
             return self.state.held[0] or "persist"
         if self.state.seed_forbidden:
@@ -126,6 +131,8 @@ class Waits:
         return f"{state.seeder[0]} is uploading the initial weights ({done}/{total})"
 
     def _round_reason(self, round_: Round) -> str:
+        if self.state.shards_problem and round_ is self.state.rounds[0]:
+            return _SHARDS
         if round_ is not self.state.rounds[0] and round_.state is RoundState.MERGED:
             return "earlier_round"
         if self.state.held[0] and round_.state is RoundState.PERSISTING:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 import timeit
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from functools import cache
 from typing import Final
 
@@ -21,7 +21,6 @@ from decoupled_diloco.codecs import (
 )
 from synchronizer_server.core.codec_choice import CodecChoice, CodecCost
 from synchronizer_server.core.state import CoreState
-from synchronizer_server.fragments.updates import UpdateHistory
 
 _PROBE_ELEMENTS: Final = 1 << 17
 _CHUNK_S: Final = 0.1
@@ -48,11 +47,11 @@ class AutoCodecs:
 
     Args:
         state: state of the core; only read.
-        updates: provides the sizes of the fragments.
+        size_of: returns the number of elements of a fragment.
     """
 
-    def __init__(self, state: CoreState, updates: UpdateHistory) -> None:
-        self._state, self._updates = state, updates
+    def __init__(self, state: CoreState, size_of: Callable[[int], int]) -> None:
+        self._state, self._size_of = state, size_of
         is_used = AUTO in (state.settings.codec_up, state.settings.codec_down)
         self._choice = CodecChoice([measure_cost(x) for x in AUTO_CODECS] if is_used else [])
 
@@ -83,5 +82,5 @@ class AutoCodecs:
     def _choose(self, setting: str, learner_ids: Iterable[str], fragment: int) -> str:
         if setting != AUTO:
             return ""
-        num_elements = len(self._updates.published(fragment))
+        num_elements = self._size_of(fragment)
         return self._choice.choose(learner_ids, num_elements, self._state.pace.opening_interval_s())

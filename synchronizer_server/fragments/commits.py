@@ -15,7 +15,7 @@ from decoupled_diloco.values.versions import Version
 from synchronizer_server.core.effects import RoundSummary
 from synchronizer_server.core.records import RoundRecord
 from synchronizer_server.fragments.merger import Merged, Merger, difference
-from synchronizer_server.fragments.updates import Update, UpdateHistory
+from synchronizer_server.fragments.updates import UpdateHistory
 from synchronizer_server.runner import Runner
 from synchronizer_server.store.base import NO_ENTRIES, Entries, RoundStore
 from synchronizer_server.store.logs import Cut
@@ -63,7 +63,7 @@ class Committer:
         term: term of leadership.
         make_record: builds a round record.
         published: the event that watchers wait on; set and replaced at every publication.
-        cut: the newest record that was persisted in this term.
+        cut: the newest record that was persisted in this term; None before the seed.
     """
 
     store: RoundStore
@@ -132,37 +132,27 @@ class Committer:
         return state.published
 
     async def merge(
-        self,
-        global_step: int,
-        fragment: int,
-        chosen: str,
-        *,
-        compress: bool,
-        gradient: Floats | None,
-    ) -> Update:
-        """Computes a round's outer step (`Merger.merge`) and returns its update."""
+        self, global_step: int, fragment: int, chosen: str, *, compress: bool
+    ) -> Merged:
+        """Computes a round's outer step; see `Merger.merge`."""
         base, state = self.updates.version(fragment), self.updates.state(fragment)
-        merged = self._merged[global_step] = await self.tensors_runner.submit(
+        return await self.tensors_runner.submit(
             lambda: self.merger.merge(
-                global_step,
-                fragment,
-                base,
-                state,
-                chosen=chosen,
-                compress=compress,
-                gradient=gradient,
+                global_step, fragment, base, state, chosen=chosen, compress=compress
             )
         )
-        return merged.update
 
-    async def roll_back(self, global_step: int, fragment: int, target: Version) -> Version:
-        """Makes the content of a retained version the result of a round; returns its version."""
+    async def roll_back(self, global_step: int, fragment: int, target: Version) -> Merged:
+        """Computes a round whose result is the content of a retained version."""
         prepared = self._targets.pop(fragment, {}).get(target)
         copy = await self._older_copy(fragment, target) if prepared is None else prepared
-        merged = self._merged[global_step] = await self.tensors_runner.submit(
+        return await self.tensors_runner.submit(
             lambda: self.merger.roll_back(global_step, fragment, copy)
         )
-        return merged.update.result
+
+    def hold(self, global_step: int, merged: Merged) -> None:
+        """Keeps the result of a round for `persist` and `publish`."""
+        self._merged[global_step] = merged
 
     async def persist(
         self, summary: RoundSummary, first: Callable[[], object] | None = None
@@ -211,9 +201,9 @@ class Committer:
         self.updates.publish(merged.update, merged.state)
         self.wake_watchers()
 
-    def stage_seed(self, fragment: int, vector: Floats) -> None:
+    def stage_seed(self, fragment: int, state: FragmentState) -> None:
         """Holds a fragment's initial weights until all fragments have arrived."""
-        self._seed[fragment] = FragmentState.seeded(vector)
+        self._seed[fragment] = state
 
     async def persist_seed(self) -> Persisted:
         """Makes the seed durable.

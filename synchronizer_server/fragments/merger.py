@@ -15,14 +15,15 @@ import numpy as np
 
 from decoupled_diloco.codecs import Codec, Payload, codec_in_force, get_codec
 from decoupled_diloco.kernels import Doubles, Floats, Format, Kind, Sum, Term, Units, Vector
-from decoupled_diloco.layout import Layout, Role
+from decoupled_diloco.layout import Layout, Role, Share
 from decoupled_diloco.outer import FragmentState, OuterSettings, OuterStep
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.storage.fragment_files import LogEntry, checksum_of
 from decoupled_diloco.values.versions import Version
 from synchronizer_server.fragments.updates import FULL_CODEC, Update
 from synchronizer_server.merge.accumulate import Accumulator, MergeMethod
-from synchronizer_server.merge.heloco import corrected
+from synchronizer_server.merge.heloco import correcting
+from synchronizer_server.merge.measuring import Measuring, locally
 from synchronizer_server.merge.units import Granularity, units_of
 from synchronizer_server.merge.validate import check_norm
 
@@ -49,11 +50,13 @@ class Merged:
         state: the fragment's new state.
         update: the update for watchers.
         entry: the step from the previous state; None for a rollback.
+        is_skipped: whether the step was skipped, because it would have produced NaN or infinity.
     """
 
     state: FragmentState
     update: Update
     entry: LogEntry | None = None
+    is_skipped: bool = False
 
 
 def log_codec(codec_up: str) -> Codec:
@@ -76,10 +79,15 @@ class Merger:
         layout: the run's layout.
         settings: settings of the run.
         term: term of leadership, part of every new version.
+        share: on a shard, its ranges, which then take the place of the fragments. Only the methods
+            that are `Measuring` may be used for sums, and digests are those of the ranges.
     """
 
-    def __init__(self, layout: Layout, settings: RunSettings, term: int) -> None:
+    def __init__(
+        self, layout: Layout, settings: RunSettings, term: int, share: Share | None = None
+    ) -> None:
         self._layout = layout
+        self._share = share
         self._settings = settings
         self._term = term
         self._outer = OuterSettings.of(settings)
@@ -95,10 +103,27 @@ class Merger:
         Raises:
             DilocoError: the outer gradient cannot be merged.
         """
-        vector = get_codec(codec).view(payload, self._layout.fragments[fragment].num_elements)
-        norms = Sum(vector, units=self._merging(fragment)[0]).norms()
-        norm = check_norm(math.hypot(*norms.tolist()), self._settings.max_outer_gradient_norm)
-        return Staged(vector, norms), norm
+        vector, squares = self.measure(codec, payload, fragment)
+        norms = self.norms(fragment, squares)
+        return Staged(vector, norms), self.check(norms)
+
+    def measure(self, codec: str, payload: Payload, fragment: int) -> tuple[Vector, Doubles]:
+        """Returns the vector in a payload and its `Sum.squares`. Raises as `Codec.view`."""
+        vector = get_codec(codec).view(payload, self.num_elements(fragment))
+        return vector, Sum(vector, units=self._merging(fragment)[0]).squares()
+
+    def norms(self, fragment: int, squares: Doubles) -> Doubles:
+        """Returns the norms of a push's units from the squares of the whole push."""
+        return self._merging(fragment)[0].norms(squares)
+
+    def check(self, norms: Doubles) -> float:
+        """Returns the L2 norm of a push from those of its units. Raises as `check_norm`."""
+        return check_norm(math.hypot(*norms.tolist()), self._settings.max_outer_gradient_norm)
+
+    def num_elements(self, fragment: int) -> int:
+        """Returns the length of the vectors of a fragment."""
+        start, stop = self._bounds(fragment)
+        return stop - start
 
     def decode_seed(self, payload: Payload, fragment: int) -> Floats:
         """Validates a payload in `FULL_CODEC`, and returns it as fp32 [n] without a copy.
@@ -106,7 +131,7 @@ class Merger:
         Raises:
             DilocoError: the payload is invalid.
         """
-        vector = get_codec(FULL_CODEC).view(payload, self._layout.fragments[fragment].num_elements)
+        vector = get_codec(FULL_CODEC).view(payload, self.num_elements(fragment))
         check_norm(float(Sum(vector).norms()[0]), None)
         return np.require(np.frombuffer(payload, dtype=np.float32), requirements="A")
 
@@ -131,19 +156,39 @@ class Merger:
                 newest update where the base is one version old, and otherwise their `difference`.
             momentum: the fragment's momentum, fp32 [n]; only HeLoCo needs it.
         """
+        locally(self.adding(global_step, fragment, staged, weight, shift=shift, momentum=momentum))
+
+    def adding(
+        self,
+        global_step: int,
+        fragment: int,
+        staged: Staged,
+        weight: float,
+        *,
+        shift: Vector | None,
+        momentum: Floats | None,
+    ) -> Measuring[None]:
+        """Computes `add`."""
+        units, method = self._merging(fragment)
         if shift is not None:
             staged = Staged(Sum(staged.vector, shift).dense())
         if self._outer.heloco:
-            assert momentum is not None, "see RunSettings.check_owners"
-            pieces = self._units_of(fragment, Granularity.TENSOR)
-            staged = Staged(corrected(staged.vector, momentum, pieces, self._outer.momentum))
+            assert momentum is not None, "HeLoCo needs it"
+            pieces, mu = self._units_of(fragment, Granularity.TENSOR), self._outer.momentum
+            staged = Staged((yield from correcting(staged.vector, momentum, pieces, mu)))
+        if staged.norms is None and method is MergeMethod.RDA:
+            staged = Staged(staged.vector, (yield Sum(staged.vector, units=units)))
         if global_step not in self._sums:
-            self._sums[global_step] = Accumulator(*self._merging(fragment))
+            self._sums[global_step] = Accumulator(units, method)
         self._sums[global_step].add(staged.vector, weight, staged.norms)
 
     def take_sum(self, global_step: int) -> Sum:
         """Removes the sum of a round, and returns its merged outer gradient."""
-        return self._sums.pop(global_step).result()
+        return locally(self.taking_sum(global_step))
+
+    def taking_sum(self, global_step: int) -> Measuring[Sum]:
+        """Computes `take_sum`."""
+        return (yield from self._sums.pop(global_step).summing())
 
     def merge(
         self,
@@ -154,7 +199,7 @@ class Merger:
         *,
         chosen: str = "",
         compress: bool = True,
-        gradient: Floats | None = None,
+        gradient: Floats | Sum | None = None,
     ) -> Merged:
         """Rounds the merged gradient to its log format, and takes the outer step from those bytes.
 
@@ -165,7 +210,7 @@ class Merger:
             state: the state of that version.
             chosen: the codec of the update if the setting is ``auto``.
             compress: see `Codec.pack`.
-            gradient: fp32 [n] that replaces `take_sum` if an owner summed the round.
+            gradient: the merged outer gradient; by default `take_sum`.
         """
         logged = log_codec(self._settings.codec_up)
         down = get_codec(codec_in_force(self._settings.codec_down, chosen))
@@ -194,7 +239,7 @@ class Merger:
         )
         update.digest()  # computed here, off the event loop
         entry = LogEntry(base=base, result=result, step=step, checksum=checksum)
-        return Merged(state=after, update=update, entry=entry)
+        return Merged(state=after, update=update, entry=entry, is_skipped=not is_taken)
 
     def roll_back(self, global_step: int, fragment: int, copy: Floats) -> Merged:
         """Computes a rollback to ``copy``, fp32 [n], with zero residual and momentum."""
@@ -211,5 +256,13 @@ class Merger:
     def _units_of(self, fragment: int, granularity: Granularity) -> Units:
         if (fragment, granularity) not in self._units:
             pieces = self._layout.fragments[fragment].pieces
-            self._units[fragment, granularity] = units_of(pieces, granularity)
+            units = units_of(pieces, granularity)
+            self._units[fragment, granularity] = units.within(*self._bounds(fragment))
         return self._units[fragment, granularity]
+
+    def _bounds(self, fragment: int) -> tuple[int, int]:
+        if self._share is None:
+            return 0, self._layout.fragments[fragment].num_elements
+        part = self._share.range_of(self._layout, fragment)
+        assert part is not None, "the shard holds a range of this fragment"
+        return part.start, part.stop

@@ -26,8 +26,8 @@ class PendingPush:
         vector: the validated payload; None until it is complete.
         room: completes when its bytes are reserved; None until it asks for room.
         streams: counts the streams that carried it; only the newest may add bytes.
-        number: its id between leader and owner; 0 if the leader sums it.
-        is_whole: whether the payload is complete. An owner then ignores further bytes.
+        num_holders: the processes over which its bytes are spread.
+        is_whole: whether the payload is complete.
         answer: the response, once there is one.
     """
 
@@ -37,11 +37,16 @@ class PendingPush:
     vector: Staged | None = None
     room: asyncio.Future[None] | None = None
     streams: int = 0
-    number: int = 0
+    num_holders: int = 1
     is_whole: bool = False
     answer: asyncio.Future[pb.PushResponse] = field(
         default_factory=lambda: asyncio.get_running_loop().create_future()
     )
+
+    @property
+    def room_bytes(self) -> int:
+        """The staging room that it takes in each process that holds it."""
+        return self.encoding.payload_bytes // self.num_holders
 
     def settle(self, response: pb.PushResponse) -> None:
         """Answers the push and frees its payload. The first answer is kept."""
@@ -93,24 +98,19 @@ class PendingPushes:
             self._admit()
         return transfer.room
 
-    def stage(self, transfer: PendingPush, stager: Stager) -> None:
-        """Gives a push its buffer at once. The caller has checked `has_room`."""
-        self.reserve(transfer)
-        transfer.stager = stager
-
     def drop(self, key: PushKey) -> PendingPush | None:
         """Removes a push and passes its room on. The caller settles it afterwards."""
         transfer = self._pending_pushes.pop(key, None)
         if transfer is not None and transfer.room is not None:
             if self._waiting.pop(key, None) is None:
-                self._count(key.learner_id, -transfer.encoding.payload_bytes)
+                self._count(key.learner_id, -transfer.room_bytes)
             self._admit()
         return transfer
 
     def _admit(self) -> None:
         admitted = []
         for key, transfer in self._waiting.items():
-            num_bytes = transfer.encoding.payload_bytes
+            num_bytes = transfer.room_bytes
             if not _fits(self._own_bytes[key.learner_id], num_bytes, self._max_peer_bytes):
                 continue  # it waits for its learner's other pushes, which need delay no one else
             if not _fits(self._staged_bytes, num_bytes, self._max_staged_bytes):

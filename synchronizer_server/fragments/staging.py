@@ -1,10 +1,10 @@
-"""Assembles the payload of a push from its messages, on the leader or on an owner."""
+"""Assembles the payload of a push from its messages, on the leader or on a shard."""
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Callable
-from typing import Any
+from typing import Any, Final
 
 from decoupled_diloco.codecs import Stager, codec_in_force, get_codec
 from decoupled_diloco.errors import DilocoError, Reason
@@ -17,6 +17,8 @@ from synchronizer_server.core.events import PushKey
 from synchronizer_server.fragments.pending_pushes import PendingPush, PendingPushes
 from synchronizer_server.rpc.convert import check_id
 from synchronizer_server.rpc.limits import MAX_PER_PEER, StreamLimits
+
+_KINDS: Final = (pb.PUSH_KIND_SEED, pb.PUSH_KIND_OUTER_GRADIENT, pb.PUSH_KIND_RANGE)
 
 
 def most_pushes(overlap: int) -> int:
@@ -43,7 +45,7 @@ async def read_header(
     if header.group != 0:
         raise malformed(f"a push to unknown group {header.group}")
     is_stripe = takes_stripes and header.kind == pb.PUSH_KIND_STRIPE and header.transfer_id
-    if not is_stripe and header.kind not in {pb.PUSH_KIND_SEED, pb.PUSH_KIND_OUTER_GRADIENT}:
+    if not is_stripe and header.kind not in _KINDS:
         raise malformed(f"a push of unknown kind {header.kind}")
     return key, header
 
@@ -70,7 +72,7 @@ def new_stager(
     Raises:
         DilocoError: the encoding is invalid, or there is no room. Nothing was allocated.
     """
-    check_encoding(layout, key, encoding, codec_name)
+    check_encoding(encoding, codec_name, key.fragment, layout.fragments[key.fragment].num_elements)
     if not pending_pushes.has_room(key.learner_id, encoding.payload_bytes):
         raise DilocoError(
             Reason.OUT_OF_MEMORY_BUDGET, "too many bytes are in flight; push again later"
@@ -84,14 +86,13 @@ def stager_for(encoding: types_pb2.Encoding) -> Stager:
 
 
 def check_encoding(
-    layout: Layout, key: PushKey, encoding: types_pb2.Encoding, codec_name: str
+    encoding: types_pb2.Encoding, codec_name: str, fragment: int, num_elements: int
 ) -> None:
-    """Validates an announced encoding.
+    """Validates the announced encoding of a fragment or range of ``num_elements``.
 
     Raises:
         DilocoError: CODEC_MISMATCH, MALFORMED, TRUNCATED or OVERSIZED.
     """
-    num_elements = layout.fragments[key.fragment].num_elements
     if encoding.codec != codec_in_force(codec_name, encoding.codec):
         raise DilocoError(
             Reason.CODEC_MISMATCH, f"encoded as {encoding.codec[:40]!r}; this run uses {codec_name}"
@@ -99,7 +100,7 @@ def check_encoding(
     if encoding.num_elements != num_elements:
         raise DilocoError(
             Reason.MALFORMED,
-            f"{encoding.num_elements} elements, but fragment {key.fragment} has {num_elements}",
+            f"{encoding.num_elements} elements, but fragment {fragment} has {num_elements}",
         )
     low, high = get_codec(encoding.codec).payload_bounds(num_elements)
     if encoding.payload_bytes < low:

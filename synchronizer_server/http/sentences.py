@@ -74,7 +74,7 @@ _SENTENCES: Final[Mapping[str, Callable[[Fields], Sentence | None]]] = {
     "store_lost": lambda x: ("store", f"lacks the run that {x['learner_id']} holds"),
     "quorum": lambda x: ("quorum", f"is {x['quorum']}, was {x['before']}"),
     "drain": lambda x: (x["learner_id"], _because("is asked to leave", x["reason"])),
-    "owner": lambda x: (f"owner {x['address']}", x["what"]),
+    "shards": lambda x: ("shards", x["detail"]),
     "recovery": lambda x: (x["learner_id"], f"asks {x['donor']} for its inner state"),
     "recovered": lambda x: (x["learner_id"], f"has the inner state of {x['donor']}"),
     "not_recovered": lambda x: (x["learner_id"], _because("got no inner state", x["reason"])),

@@ -14,6 +14,7 @@ from synchronizer_server.membership.base import Membership
 from synchronizer_server.replication.replicas import Replicas
 from synchronizer_server.rpc.refusals import Refusals
 from synchronizer_server.runner import Runner
+from synchronizer_server.shards.group import Shards
 from synchronizer_server.tape.recording import TapeSession
 
 
@@ -35,6 +36,7 @@ class Dependencies:
         refusals: records refused calls.
         claim: this process's leadership claim for the term.
         replicas: the standbys and the commit barrier; None without peers.
+        shards: the processes that hold the fragments; None if this one does.
         on_claim: receives a leadership claim and returns whether it is signed; None without peers.
         addresses: addresses of all synchronizers, this one first; empty without peers.
         tape: records the tape (the event log for replay); None if recording is off.
@@ -52,6 +54,7 @@ class Dependencies:
     refusals: Refusals
     claim: Claim
     replicas: Replicas | None = None
+    shards: Shards | None = None
     on_claim: Callable[[Claim], bool] | None = None
     addresses: tuple[str, ...] = ()
     tape: TapeSession | None = None

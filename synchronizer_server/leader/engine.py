@@ -26,10 +26,10 @@ from synchronizer_server.fragments.pending_pushes import PendingPushes
 from synchronizer_server.fragments.updates import UpdateHistory
 from synchronizer_server.leader.buffers import PublishedBuffers
 from synchronizer_server.leader.dependencies import Dependencies
-from synchronizer_server.leader.owners import OwnerPool
 from synchronizer_server.leader.recovery import RecoveryRelay
 from synchronizer_server.leader.roll_backs import RollBacks
 from synchronizer_server.leader.round_work import RoundWork
+from synchronizer_server.leader.shards import ShardCoordinator
 from synchronizer_server.leader.snapshotting import SnapshotCoordinator
 from synchronizer_server.leader.streams import ReportStream
 from synchronizer_server.rpc.convert import OUTCOMES
@@ -66,18 +66,19 @@ class Engine:
         self.roll_backs = RollBacks()
         self.totals = Totals()
         self.timings = Timings(Baseline.of(deps.core.state))
-        self.owners = OwnerPool(deps, self.handle)
-        self.rounds = RoundWork(deps, self.totals, self.timings, self.owners, self.handle)
+        shards = deps.shards
+        self.shards = None if shards is None else ShardCoordinator(deps, shards, self.handle)
+        self.rounds = RoundWork(deps, self.totals, self.timings, self.shards, self.handle)
         self.relays = RecoveryRelay(self.send_to, deps.journal)
         self.snapshots = SnapshotCoordinator(
-            deps, handle=self.handle, send_all=self._send_all, spawn=self.spawn
+            deps, self.shards, handle=self.handle, send_all=self._send_all, spawn=self.spawn
         )
         self.buffers = PublishedBuffers(deps, lambda: self.closed)
         self.quorum_owed = False
         """Whether a write of the quorum failed, so that the membership may hold an older one."""
         self.complete = asyncio.Event()
         self.started_at = deps.clock()
-        self._tasks: set[asyncio.Task[None]] = set()
+        self._tasks: set[asyncio.Task[object]] = set()
         self._timer: asyncio.Event = asyncio.Event()
         self._timer_at = math.inf
         self._failure: BaseException | None = None
@@ -154,7 +155,7 @@ class Engine:
                 if self.core.calm_until <= at:  # else the deadline has moved
                     self.handle(ev.Tick())
 
-    def spawn(self, work: Coroutine[object, object, None]) -> asyncio.Task[None]:
+    def spawn(self, work: Coroutine[object, object, object]) -> asyncio.Task[object]:
         """Starts a background task. An exception in it stops the engine."""
         task = asyncio.get_running_loop().create_task(work)
         self._tasks.add(task)
@@ -175,7 +176,8 @@ class Engine:
         for stream in list(self.streams.values()):
             stream.close(self.close_error)
         self.relays.close_all(self.close_error)
-        self.owners.close(self.close_error)
+        if self.shards is not None:
+            self.shards.close()
         left = set(self._tasks)
         for _ in range(_CLOSE_TRIES):
             for task in left:
@@ -185,7 +187,7 @@ class Engine:
         for task in left:
             logger.error("abandoning a task that ignores cancellation: %r", task)
 
-    def _finished(self, task: asyncio.Task[None]) -> None:
+    def _finished(self, task: asyncio.Task[object]) -> None:
         self._tasks.discard(task)
         if not task.cancelled() and (error := task.exception()) is not None:
             self._fail(error)
@@ -214,9 +216,7 @@ class Engine:
             case fx.AnswerPush():
                 self._answer(effect)
             case fx.MergeRound():
-                is_merged = effect.roll_back_to is None
-                remote = self.owners.finish(effect.global_step, is_merged=is_merged)
-                self.spawn(self.rounds.merge(effect, remote))
+                self.spawn(self.rounds.merge(effect, self.shards.group if self.shards else None))
             case fx.PersistRound():
                 self.spawn(self.rounds.persist(effect))
             case fx.PublishRound():
@@ -320,7 +320,8 @@ class Engine:
             term=self.core.state.term, global_step=effect.global_step, fragment=effect.fragment
         )
         pull.report_preparing_after_seconds = self.deps.settings.push_floor_s / 4
-        pull.owner = self.owners.place(effect.global_step, effect.fragment)
+        if self.shards is not None:
+            pull.shard_addresses.extend(self.shards.on_pull(effect.global_step))
         pull.codec = self.rounds.codecs.up(effect.learner_id, effect.fragment)
         pull.chunk_bytes = self.rounds.codecs.chunk_bytes(effect.learner_id)
         self.send_to(effect.learner_id, effect.incarnation, pb.ReportResponse(pull=pull))
@@ -363,7 +364,8 @@ class Engine:
             self.totals.record_rejection(effect.outcome, str(effect.reason))
         transfer = self.pending_pushes.drop(effect.key)
         if transfer is not None:
-            self.owners.left_out(transfer, is_dropped=effect.outcome is fx.Outcome.DROPPED)
+            if self.shards is not None:
+                self.shards.forget(transfer)
             transfer.settle(
                 pb.PushResponse(
                     outcome=OUTCOMES[effect.outcome],
@@ -377,12 +379,11 @@ class Engine:
         key = effect.key
         transfer = self.pending_pushes.drop(key)
         assert transfer is not None, "only staged pushes are accepted"
-        shift = None
+        base = None
         if effect.rebase:
             header = self.core.state.round(key.global_step)
             assert header is not None, "accepted into a round in flight"
             base = header.accepted[key.learner_id].base
-            shift = self.deps.committer.shift_from(key.fragment, base)
         encoding = transfer.encoding
         count = partial(
             self.totals.record_push, key.learner_id, encoding.payload_bytes, encoding.codec
@@ -390,12 +391,15 @@ class Engine:
         if self.deps.tape is not None and encoding.codec != self.deps.settings.codec_up:
             self.deps.tape.encoded(key.global_step, key.learner_id, encoding.codec)
         answer = pb.PushResponse(outcome=pb.PUSH_OUTCOME_ACCEPTED, clock=self.clock_message())
-        if (remote := self.owners.sum_of(key.global_step)) is not None:
-            remote.owner.add(transfer, effect.weight, shift)
+        if self.shards is not None:
+            self.shards.add(transfer, effect.weight, base)
+            outcome = self.shards.outcome(key.global_step)
+            assert outcome is not None, "the round has pulled"
             lost = partial(self.totals.record_rejection, SUM_LOST.outcome, str(SUM_LOST.reason))
-            remote.result.add_done_callback(lambda x: lost() if x.result() is None else count())
+            outcome.add_done_callback(lambda is_logged: count() if is_logged.result() else lost())
             transfer.settle(answer)
             return
+        shift = None if base is None else self.deps.committer.shift_from(key.fragment, base)
         count()
         vector = transfer.vector
         assert vector is not None, "staged means decoded"

@@ -246,6 +246,8 @@ class JoinHandler:
             **describe_frozen(frozen),
             "layout": layout_description(layout),
         }
+        if engine.shards is not None:
+            engine.shards.connected()  # no learner can upload the initial weights without them
         store_runner = engine.deps.committer.store_runner
         await store_runner.submit(lambda: self._store.open_run(description))
         if engine.deps.replicas is not None:
@@ -254,6 +256,8 @@ class JoinHandler:
         settings = engine.deps.settings.resolved(layout.strategy)
         engine.deps.settings = engine.core.state.settings = settings
         engine.deps.committer.begin(Merger(layout, settings, engine.core.state.term))
+        if engine.shards is not None:
+            engine.shards.begin(description, layout)
         engine.core.fix_layout(layout.num_fragments)
         logger.info(
             "layout: %d parameters in %d fragments, strategy %s",
@@ -339,6 +343,7 @@ class JoinHandler:
             clock=engine.clock_message(),
             protocol_version=protocol,
             wants_trace=engine.deps.tape is not None,
+            shard_addresses=() if engine.deps.shards is None else engine.deps.shards.advertised,
         )
 
     async def _grant_incarnation(self, learner_id: str) -> Incarnation:

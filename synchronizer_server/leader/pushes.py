@@ -5,11 +5,12 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Iterator
 from contextlib import closing, contextmanager
+from functools import partial
 from typing import Any
 
 from decoupled_diloco.codecs import Stager
 from decoupled_diloco.errors import DilocoError, Reason
-from decoupled_diloco.kernels import Floats
+from decoupled_diloco.outer import FragmentState
 from decoupled_diloco.rpc.wire import check_count, malformed, version_from
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from decoupled_diloco.v1 import types_pb2
@@ -30,7 +31,12 @@ from synchronizer_server.fragments.staging import (
 from synchronizer_server.fragments.updates import FULL_CODEC
 from synchronizer_server.leader.engine import Engine
 from synchronizer_server.leader.incarnations import require_current
-from synchronizer_server.leader.owners import RemoteSum
+from synchronizer_server.leader.shard_pushes import (
+    check_ranges,
+    cut_payload,
+    store_seed,
+    validate_ranges,
+)
 from synchronizer_server.rpc.stripes import MergedPush
 
 
@@ -40,9 +46,9 @@ async def handle_push(
     """Handles the chunks that follow a push's header, and returns the push's outcome."""
     if header.kind == pb.PUSH_KIND_SEED:
         return await _push_seed(engine, key, header, requests)
-    remote = engine.owners.sum_of(key.global_step)
+    outcome = None if engine.shards is None else engine.shards.outcome(key.global_step)
     response = await _push_outer_gradient(engine, key, header, requests)
-    return response if remote is None else await _await_remote_sum(response, remote)
+    return response if outcome is None else await _await_log(response, outcome)
 
 
 async def handle_stripe(
@@ -85,10 +91,10 @@ def _with_stripes(
         yield merged, True
 
 
-async def _await_remote_sum(response: pb.PushResponse, remote: RemoteSum) -> pb.PushResponse:
-    """Delays an acceptance until the owner has delivered the sum: a learner cannot undo one."""
+async def _await_log(response: pb.PushResponse, is_logged: asyncio.Future[bool]) -> pb.PushResponse:
+    """Delays an acceptance until the shards have logged its round: a learner cannot undo one."""
     is_accepted = response.outcome == pb.PUSH_OUTCOME_ACCEPTED
-    if not is_accepted or await asyncio.shield(remote.result) is not None:
+    if not is_accepted or await asyncio.shield(is_logged):
         return response
     return pb.PushResponse(
         outcome=pb.PUSH_OUTCOME_DROPPED,
@@ -166,12 +172,14 @@ async def _stage(
     def progressed(num_bytes: int) -> None:
         engine.handle(ev.PushProgressed(key=transfer.key, staged_bytes=num_bytes))
 
-    if (remote := engine.owners.sum_of(transfer.key.global_step)) is not None:
-        remote.owner.expect(transfer)
-        if header.payload_at_owner:
-            progressed(1)  # a stalled owner must not get its learners quarantined
-            return True
+    if header.ranges:
+        await _stage_at_shards(engine, transfer, header)
+        return True
     if transfer.stager is None:
+        assert engine.layout is not None, "the core checked the fragment"
+        fragment, codec_name = transfer.key.fragment, engine.deps.settings.codec_up
+        size = engine.layout.fragments[fragment].num_elements
+        check_encoding(transfer.encoding, codec_name, fragment, size)
         await _wait_for_room(engine, transfer)
         if transfer.answer.done():
             return True
@@ -190,16 +198,41 @@ async def _stage(
         return True
     if not is_newest or transfer.stager.num_bytes < transfer.encoding.payload_bytes:
         return False
-    if remote is not None:
-        remote.owner.relay(transfer, transfer.stager.finish())
-    else:
-        await _validate(engine, transfer, transfer.stager.finish())
+    await _validate(engine, transfer, transfer.stager.finish())
     return True
+
+
+async def _stage_at_shards(engine: Engine, transfer: PendingPush, header: pb.PushHeader) -> None:
+    """Lets the shards receive the ranges of a push. That goes on if this stream breaks."""
+    check_ranges(engine, header, engine.deps.settings.codec_up)
+    if transfer.room is None:
+        transfer.num_holders = len(header.ranges)
+    await _wait_for_room(engine, transfer)
+    began, key, num_bytes = engine.deps.clock(), transfer.key, transfer.encoding.payload_bytes
+
+    def progressed(staged_bytes: int) -> None:
+        if transfer.answer.done():
+            return
+        engine.handle(ev.PushProgressed(key=key, staged_bytes=staged_bytes))
+        if staged_bytes == num_bytes and not transfer.is_whole:
+            transfer.is_whole = True
+            _hold(engine, transfer, ev.WAIT_FOR_VALIDATION)
+
+    async def validate() -> None:
+        if await validate_ranges(engine, transfer, header.ranges, progressed):
+            engine.rounds.codecs.observe(key.learner_id, num_bytes, engine.deps.clock() - began)
+
+    engine.spawn(validate())
 
 
 async def _validate(engine: Engine, transfer: PendingPush, payload: memoryview) -> None:
     """Checks a whole payload, and notifies the core. Raises DilocoError if it is invalid."""
     codec, fragment = transfer.encoding.codec, transfer.key.fragment
+    if engine.shards is not None:
+        with _validating(engine, transfer):
+            encodings, payloads = await cut_payload(engine, fragment, codec, payload)
+        engine.spawn(validate_ranges(engine, transfer, encodings, lambda _: None, payloads))
+        return
     with _validating(engine, transfer):
         decoded: tuple[Staged, float] = await engine.deps.tensors_runner.submit(
             lambda: engine.merger.decode(codec, payload, fragment)
@@ -211,16 +244,9 @@ async def _validate(engine: Engine, transfer: PendingPush, payload: memoryview) 
 
 
 async def _wait_for_room(engine: Engine, transfer: PendingPush) -> None:
-    """Waits until a push has staging room or an answer. Flow control holds its chunks back.
-
-    Raises:
-        DilocoError: the announced encoding is invalid.
-    """
+    """Waits until a push has staging room or an answer. Flow control holds its chunks back."""
     room = transfer.room
     if room is None:
-        assert engine.layout is not None, "the core checked the fragment"
-        codec_name = engine.deps.settings.codec_up
-        check_encoding(engine.layout, transfer.key, transfer.encoding, codec_name)
         room = engine.pending_pushes.reserve(transfer)
         if not room.done():
             # A callback, because the push's clock must restart even if this stream has broken.
@@ -270,35 +296,53 @@ async def _push_seed(
     if refusal is not None:
         return _seed_answer(engine, refusal, "this learner was not asked for the initial weights")
     try:
-        stager = _seed_stager(engine, key, header.encoding)
-        with engine.pending_pushes.set_aside(key.learner_id, header.encoding.payload_bytes):
-            vector = await _seed_vector(engine, key, header, stager, requests)
+        state = await _receive_seed(engine, key._replace(global_step=0), header, requests)
     except DilocoError as error:
-        if error.reason is Reason.OUT_OF_MEMORY_BUDGET:
+        if error.reason in (Reason.OUT_OF_MEMORY_BUDGET, Reason.UNAVAILABLE):
             raise
         return _seed_answer(engine, error.reason, error.message)
     refusal = engine.core.seed_refusal(key.learner_id, key.incarnation, key.fragment)
     if refusal is not None:
         return _seed_answer(engine, refusal, "another learner is now uploading the initial weights")
-    engine.deps.committer.stage_seed(key.fragment, vector)
+    if state is not None:
+        engine.deps.committer.stage_seed(key.fragment, state)
     engine.handle(
         ev.SeedStaged(learner_id=key.learner_id, incarnation=key.incarnation, fragment=key.fragment)
     )
     return pb.PushResponse(outcome=pb.PUSH_OUTCOME_ACCEPTED, clock=engine.clock_message())
 
 
-async def _seed_vector(
+async def _receive_seed(
+    engine: Engine, key: PushKey, header: pb.PushHeader, requests: AsyncIterator[pb.PushRequest]
+) -> FragmentState | None:
+    """Returns the state of a fragment of the seed, or None if the shards have stored it.
+
+    Raises:
+        DilocoError: the payload is invalid or stalls.
+    """
+    if header.ranges:
+        check_ranges(engine, header, FULL_CODEC)
+        await store_seed(engine, key, header.ranges)
+        return None
+    stager = _seed_stager(engine, key, header.encoding)
+    with engine.pending_pushes.set_aside(key.learner_id, header.encoding.payload_bytes):
+        payload = await _seed_payload(engine, key, header, stager, requests)
+        if engine.shards is not None:
+            await store_seed(
+                engine, key, *await cut_payload(engine, key.fragment, FULL_CODEC, payload)
+            )
+            return None
+        decode = partial(engine.merger.decode_seed, payload, key.fragment)
+        return FragmentState.seeded(await engine.deps.tensors_runner.submit(decode))
+
+
+async def _seed_payload(
     engine: Engine,
     key: PushKey,
     header: pb.PushHeader,
     stager: Stager,
     requests: AsyncIterator[pb.PushRequest],
-) -> Floats:
-    """Receives and decodes a fragment of the seed.
-
-    Raises:
-        DilocoError: the payload is invalid or stalls.
-    """
+) -> memoryview:
     with _with_stripes(engine, key, header, stager, requests) as (chunks, is_striped):
         iterator, limit_s = aiter(chunks), engine.deps.settings.push_timeout_s
         while (request := await read_within(iterator, limit_s)) is not None:
@@ -312,11 +356,7 @@ async def _seed_vector(
                     staged_bytes=stager.num_received,
                 )
             )
-    payload = stager.finish()
-    vector: Floats = await engine.deps.tensors_runner.submit(
-        lambda: engine.merger.decode_seed(payload, key.fragment)
-    )
-    return vector
+    return stager.finish()
 
 
 def _seed_answer(engine: Engine, reason: Reason, message: str) -> pb.PushResponse:

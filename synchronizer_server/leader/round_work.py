@@ -15,8 +15,10 @@ from synchronizer_server.core import effects as fx
 from synchronizer_server.core import events as ev
 from synchronizer_server.fragments.auto_codecs import AutoCodecs
 from synchronizer_server.fragments.commits import Persisted
+from synchronizer_server.fragments.merger import Merged
 from synchronizer_server.leader.dependencies import Dependencies
-from synchronizer_server.leader.owners import OwnerPool, RemoteSum
+from synchronizer_server.leader.shards import ShardCoordinator
+from synchronizer_server.shards.group import Group
 from synchronizer_server.stats.timings import Timings
 from synchronizer_server.stats.totals import Totals
 
@@ -33,7 +35,7 @@ class RoundWork:
         deps: the engine's components.
         totals: counts published rounds.
         timings: records durations and store failures.
-        owners: other processes that sum rounds.
+        shards: runs rounds on the shards; None without any.
         handle: feeds an event to the core.
 
     Attributes:
@@ -45,44 +47,42 @@ class RoundWork:
         deps: Dependencies,
         totals: Totals,
         timings: Timings,
-        owners: OwnerPool,
+        shards: ShardCoordinator | None,
         handle: Callable[[ev.Event], object],
     ) -> None:
         self._deps = deps
         self._totals = totals
         self._timings = timings
-        self._owners = owners
+        self._shards = shards
         self._handle = handle
-        self.codecs = AutoCodecs(deps.core.state, deps.committer.updates)
+        self.codecs = AutoCodecs(deps.core.state, self._num_elements)
 
-    async def merge(self, effect: fx.MergeRound, remote: RemoteSum | None) -> None:
-        """Computes the outer step of a full round. ``remote`` is set if an owner has the sum."""
+    def _num_elements(self, fragment: int) -> int:
+        return self._deps.committer.merger.num_elements(fragment)
+
+    async def merge(self, effect: fx.MergeRound, group: Group | None) -> None:
+        """Computes the result of a full round. ``group`` is the shards that hold its sum."""
         committer, step, target = self._deps.committer, effect.global_step, effect.roll_back_to
         self._timings.record_grace(self._deps.core.state.round(step))
         began = self._deps.clock()
-        gradient = None
-        if remote is not None:
-            gradient = await self._owners.answer_of(remote.owner, remote.result)
-            if gradient is None:
-                return  # the core was notified and collects the pushes again
-        if target is None:
-            chosen = self.codecs.down(effect.fragment)
-            if chosen and self._deps.tape is not None:
-                self._deps.tape.encoded(step, None, chosen)
-            update = await committer.merge(
-                step,
-                effect.fragment,
-                chosen,
-                compress=self.codecs.compresses(chosen),
-                gradient=gradient,
-            )
-            version = update.result
-            if remote is not None:
-                await self._owners.hand_over(remote.owner, update)
+        if target is not None:
+            merged = await (self._shards or committer).roll_back(step, effect.fragment, target)
+        elif (stepped := await self._step(effect, group)) is not None:
+            merged = stepped
         else:
-            version = await committer.roll_back(step, effect.fragment, target)
+            return  # the core was notified and collects the pushes again
+        committer.hold(step, merged)
         self._timings.merge.observe(self._deps.clock() - began)
-        self._handle(ev.RoundMerged(global_step=effect.global_step, version=version))
+        self._handle(ev.RoundMerged(global_step=step, version=merged.update.result))
+
+    async def _step(self, effect: fx.MergeRound, group: Group | None) -> Merged | None:
+        step, chosen = effect.global_step, self.codecs.down(effect.fragment)
+        if chosen and self._deps.tape is not None:
+            self._deps.tape.encoded(step, None, chosen)
+        compress = self.codecs.compresses(chosen)
+        if self._shards is not None:
+            return await self._shards.merge(group, effect, chosen, compress=compress)
+        return await self._deps.committer.merge(step, effect.fragment, chosen, compress=compress)
 
     async def persist(self, effect: fx.PersistRound) -> None:
         """Persists and replicates a merged round. The core retries after a failure.
@@ -112,11 +112,12 @@ class RoundWork:
 
     async def _replicate(self, persisted: Persisted) -> None:
         """Waits until a persisted record may be published."""
-        if self._deps.replicas is None:
-            return
-        acked = await self._deps.replicas.publishable(persisted)
-        if not acked:
-            await self._deps.committer.flush()
+        if self._deps.replicas is not None:
+            acked = await self._deps.replicas.publishable(persisted)
+            if not acked:
+                await self._deps.committer.flush()
+        if self._shards is not None:
+            await self._shards.commit(persisted.record)
 
     def _should_fail_over(self, error: DilocoError) -> bool:
         """Whether the store was removed and a standby can take over.

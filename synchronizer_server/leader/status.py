@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 
+from decoupled_diloco.layout import Share
 from decoupled_diloco.protocol import ours
 from decoupled_diloco.rpc.wire import held_to, incarnation_to
 from decoupled_diloco.v1 import admin_pb2 as pb
@@ -13,6 +14,7 @@ from synchronizer_server.core.rounds import Round
 from synchronizer_server.core.state import CoreState
 from synchronizer_server.leader.engine import Engine
 from synchronizer_server.replication.replicas import Replicas
+from synchronizer_server.shards.status import shard_statuses
 
 
 def status_message(engine: Engine, labels: Mapping[str, Mapping[str, str]]) -> pb.GetStatusResponse:
@@ -67,7 +69,8 @@ def status_message(engine: Engine, labels: Mapping[str, Mapping[str, str]]) -> p
         record_term=engine.deps.claim.term,
         replication=None if engine.deps.replicas is None else _replication(engine.deps.replicas),
         data=data_status(state),
-        owners=engine.owners.status(),
+        owners=_owners(engine),
+        shards=shard_statuses(engine.deps.shards),
         newest_protocol_version=ours().newest_on_wire,
     )
 
@@ -184,3 +187,21 @@ def _versions_behind(published: Sequence[int], learner: Learner) -> int:
     if len(published) != len(learner.known_global_steps):
         return len(published)
     return sum(a != b for a, b in zip(published, learner.known_global_steps, strict=True))
+
+
+def _owners(engine: Engine) -> list[pb.OwnerStatus]:
+    """Describes the connected shards for clients of release 0.1.0."""
+    shards, layout = engine.deps.shards, engine.layout
+    if shards is None or layout is None:
+        return []
+    fragments = range(layout.num_fragments)
+    return [
+        pb.OwnerStatus(
+            address=x.address,
+            fragments=[p for p in fragments if Share(x.number, len(shards)).range_of(layout, p)],
+            num_rounds=x.num_rounds,
+            num_relayed=x.num_relayed,
+        )
+        for x in shards.views
+        if x.is_connected
+    ]

@@ -18,9 +18,11 @@ from decoupled_diloco.rpc.wire import held_from, incarnation_from, version_to
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from decoupled_diloco.v1 import types_pb2
 from decoupled_diloco.values.versions import DigestKind, Version
-from synchronizer_server.fragments.updates import Update
+from synchronizer_server.fragments.updates import FULL_CODEC, Update
 from synchronizer_server.leader.engine import Engine
 from synchronizer_server.leader.incarnations import require_current
+from synchronizer_server.leader.shard_updates import relay_fetch, whole_update
+from synchronizer_server.leader.shards import ShardCoordinator
 from synchronizer_server.rpc.convert import check_id
 from synchronizer_server.rpc.limits import HELLO_S, MAX_OBSERVERS, MAX_PER_PEER, MAX_STRIPES
 from synchronizer_server.rpc.stripes import WatchStripes
@@ -39,8 +41,9 @@ async def watch(engine: Engine, request: pb.WatchRequest) -> AsyncIterator[pb.Wa
     if request.asks_for_stripes:
         yield pb.WatchResponse(stripe_offer=pb.StripeOffer(max_connections=MAX_CONNECTIONS))
         return
-    if request.stripe:
-        async with contextlib.aclosing(_serve_stripe(engine, request, learner_id)) as messages:
+    if request.stripe or request.HasField("range"):
+        serve = _serve_stripe if request.stripe else relay_fetch
+        async with contextlib.aclosing(serve(engine, request, learner_id)) as messages:
             async for message in messages:
                 yield message
         return
@@ -96,6 +99,8 @@ async def _serve(
                     async for message in messages:
                         yield message
                 sent = True
+            if sent and engine.closed and engine.shards is not None:
+                raise engine.close_error  # or it would wait for the shards for ever
             if not sent and wants_caught_up:
                 wants_caught_up = not request.wants_one_caught_up
                 yield pb.WatchResponse(caught_up=pb.CaughtUp(clock=engine.clock_message()))
@@ -125,7 +130,7 @@ class _Watcher:
         self._stripes = stripes
         self._learner_id = learner_id
         self._is_current = request.checks_xxh3
-        self._fetches = request.fetches and request.checks_xxh3
+        self._fetches_ranges = request.fetches_ranges and request.checks_xxh3
         self._max_chunk_bytes = agreed_chunk_bytes(request.max_chunk_bytes)
         self._protocol = PROTOCOL_VERSION if request.checks_xxh3 else UNNEGOTIATED
         self._held = held_from(request.held, engine.updates.num_fragments)
@@ -143,6 +148,9 @@ class _Watcher:
     async def update(self, fragment: int) -> AsyncGenerator[pb.WatchResponse, None]:
         """Yields a fragment's new updates, once the watcher is below its limit of bytes."""
         engine, name = self._engine, self._learner_id or ""
+        if engine.shards is not None and self._fetches_ranges:
+            yield pb.WatchResponse(header=self._announce(engine.shards, fragment))
+            return
         await engine.outflow.room(name, _most_bytes(engine, self._learner_id))
         planned = await self._plan(fragment)
         with engine.outflow.sending(name, sum(len(update.payload) for update, _ in planned)):
@@ -153,7 +161,7 @@ class _Watcher:
                     )
                 numbers = await self._stripes.choose(len(update.payload))
                 header = self._header(update, result)
-                if numbers and not header.owner:
+                if numbers:
                     header.stripes.extend(numbers)
                     yield pb.WatchResponse(header=header)
                     reach(FaultPoint.MID_WATCH)
@@ -166,6 +174,23 @@ class _Watcher:
                 self._held[fragment] = result
                 engine.totals.record_update(self._learner_id, len(update.payload), update.codec)
 
+    def _announce(self, shards: ShardCoordinator, fragment: int) -> pb.UpdateHeader:
+        """Returns the header for a version that the watcher fetches from the shards itself."""
+        engine, version = self._engine, self._engine.updates.version(fragment)
+        newest = engine.updates.newest_update(fragment)
+        if newest is not None and newest.base == self._held.get(fragment):
+            num_bytes, codec = shards.update_bytes[fragment], newest.codec
+        else:
+            num_bytes, codec = 4 * engine.merger.num_elements(fragment), FULL_CODEC
+        engine.totals.record_update(self._learner_id, num_bytes, codec)
+        self._held[fragment] = version
+        return pb.UpdateHeader(
+            fragment=fragment,
+            result=version_to(version),
+            clock=engine.clock_message(),
+            shard_addresses=shards.shards.advertised,
+        )
+
     def _resolved(self, fragment: int) -> Version | None:
         held = self._held.get(fragment)
         return None if held is None else self._engine.updates.resolve(fragment, held)
@@ -173,6 +198,9 @@ class _Watcher:
     async def _plan(self, fragment: int) -> Sequence[tuple[Update, Version]]:
         """Returns the updates to send, each with its result as the watcher is to know it."""
         updates, held = self._engine.updates, self._held.get(fragment)
+        if self._engine.shards is not None:
+            kind = DigestKind.XXH3 if self._is_current else DigestKind.SHA256
+            return await whole_update(self._engine, fragment, self._resolved(fragment), kind)
         if held is not None and updates.version(fragment).may_equal(held):
             await self._compute_digest(fragment, DigestKind.of(held.digest))
         if self._is_current:
@@ -206,14 +234,13 @@ class _Watcher:
                 digest=update.digest(self._protocol),
             ),
             clock=self._engine.clock_message(),
-            owner=self._engine.owners.source_of(update) if self._fetches else "",
         )
 
 
 def _messages(
     header: pb.UpdateHeader, update: Update, chunk_bytes: int
 ) -> Iterator[pb.WatchResponse]:
-    payload = b"" if header.owner else update.payload
+    payload = update.payload
     chunks = raw_messages(pb.WatchResponse, payload, chunk_bytes)
     messages = chain([pb.WatchResponse(header=header)], chunks)
     middle = (1 + math.ceil(len(payload) / chunk_bytes)) // 2

@@ -15,6 +15,7 @@ from typing import Final
 import numpy as np
 
 from decoupled_diloco.kernels import Doubles, Sum, Term, Units, Vector
+from synchronizer_server.merge.measuring import Measuring, locally
 
 MIN_DIRECTION: Final = 1e-6
 """Mean direction below which contributors cancel and are averaged instead."""
@@ -92,13 +93,17 @@ class Accumulator:
 
     def result(self) -> Sum:
         """Returns the merged outer gradient so far: zeros without any weight."""
+        return locally(self.summing())
+
+    def summing(self) -> Measuring[Sum]:
+        """Computes `result`."""
         units = self._units
         if self._num_weighted == 0:
             return Sum(np.zeros(units.ends[-1], dtype=np.float32))
         total = self.total_weight / self._unit_weight
         if self._num_weighted == 1 or not self._is_rda:
             return Sum(*self._vectors, scale=1 / total)
-        lengths = Sum(*self._directions, units=units).norms()
+        lengths = yield Sum(*self._directions, units=units)
         has_direction = lengths >= MIN_DIRECTION * total
         scale = _ratio(self._norms / total, lengths, has_direction)
         merged = Sum(*self._directions, units=units, scale=scale)

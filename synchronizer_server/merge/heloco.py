@@ -12,6 +12,7 @@ from typing import Final
 import numpy as np
 
 from decoupled_diloco.kernels import Floats, Sum, Term, Units, Vector
+from synchronizer_server.merge.measuring import Measuring, locally
 
 # The source's constants. With them its caps on beta (0.5) and lambda (1) are never reached.
 _ALIGNED: Final = 0.2
@@ -36,12 +37,18 @@ def corrected(gradient: Vector, buffer: Floats, pieces: Units, mu: float) -> Flo
     Returns:
         A new fp32 [n].
     """
-    norms, buffer_norms = (Sum(x, units=pieces).norms() for x in (gradient, buffer))
+    return locally(correcting(gradient, buffer, pieces, mu))
+
+
+def correcting(gradient: Vector, buffer: Floats, pieces: Units, mu: float) -> Measuring[Floats]:
+    """Computes `corrected`."""
+    norms = yield Sum(gradient, units=pieces)
+    buffer_norms = yield Sum(buffer, units=pieces)
     momentum_norms = (1 - mu) * buffer_norms
     is_used = np.minimum(norms, momentum_norms) >= _EPSILON
     # These factors give the buffer the length of the gradient.
     stretch = np.divide(norms, buffer_norms, out=np.zeros_like(norms), where=is_used)
-    joint_norms = Sum(gradient, Term(buffer, stretch), units=pieces).norms()
+    joint_norms = yield Sum(gradient, Term(buffer, stretch), units=pieces)
     own, along = np.ones_like(norms), np.zeros_like(norms)
     for i in np.flatnonzero(is_used):
         ratio = joint_norms[i] / norms[i]  # |u + v|^2 = 2 + 2c for unit vectors

@@ -34,6 +34,7 @@ from synchronizer_server.membership.base import Membership, MembershipState
 from synchronizer_server.replication.replicas import Replicas
 from synchronizer_server.rpc.refusals import Refusals
 from synchronizer_server.runner import Runner
+from synchronizer_server.shards.group import Shards
 from synchronizer_server.stats.totals import make_record, restored_from
 from synchronizer_server.store.base import RoundStore
 from synchronizer_server.store.run_layout import layout_from
@@ -61,6 +62,7 @@ class Resources:
         on_event: called with every journal event.
         security: how connections to other synchronizers are protected.
         refusals: counts refused calls.
+        shards: the processes that hold the fragments; None if this one does.
         tape: how the tape is recorded; None for no tape.
         record_settings: writes the run's settings into the store. Called once the store has
             loaded, so that a damaged one is left as it is.
@@ -81,6 +83,7 @@ class Resources:
     on_event: Observer | None = None
     security: Security = PLAINTEXT
     refusals: Refusals = field(default_factory=Refusals)
+    shards: Shards | None = None
     tape: TapeOptions | None = None
     record_settings: Callable[[], None] = lambda: None
     opener: ChannelOpener = open_channel
@@ -142,6 +145,7 @@ async def assemble(
         refusals=resources.refusals,
         claim=claim,
         replicas=replicas,
+        shards=resources.shards,
     )
     if resources.tape is not None:
         deps.tape = TapeSession(resources.tape, deps.core.state, restored, runner)
@@ -249,10 +253,15 @@ def _start(
     record, states = loaded
     deps.committer.begin(Merger(engine.layout, deps.settings, deps.claim.term))
     deps.committer.updates.start(record.versions, [states[i] for i in sorted(states)])
+    deps.committer.cut = cut = store.cut()
+    if deps.replicas is None and engine.shards is None:
+        return
+    description = store.read_run()
+    assert description is not None, "a record belongs to a run"
     if deps.replicas is not None:
-        description = store.read_run()
-        assert description is not None, "a record belongs to a run"
-        deps.replicas.start(description, Persisted(cut=store.cut(), fragments=states))
+        deps.replicas.start(description, Persisted(cut=cut, fragments=states))
+    if engine.shards is not None:
+        engine.shards.begin(description, engine.layout)
 
 
 def _first_record(record: RoundRecord, term: int) -> RoundRecord:

@@ -6,7 +6,7 @@ import asyncio
 import contextlib
 import logging
 from collections.abc import Awaitable, Callable
-from typing import Any, Final
+from typing import Final
 
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.fault_points import FaultPoint, reach
@@ -18,10 +18,12 @@ from synchronizer_server.core.election import Role
 from synchronizer_server.election.leadership import STOPPING, Leadership
 from synchronizer_server.leader.engine import Engine
 from synchronizer_server.leader.heartbeats import run_heartbeats
+from synchronizer_server.leader.shards import ShardCoordinator
 from synchronizer_server.node.assembly import Assembled, Resources, assemble
 from synchronizer_server.node.election_setup import Election
 from synchronizer_server.node.promotion import PromotionHandler
 from synchronizer_server.node.standby import StandbyCopy
+from synchronizer_server.node.tasks import cancel, first_of
 from synchronizer_server.replication.replicas import Replicas
 from synchronizer_server.rpc.refusals import Refusals
 from synchronizer_server.service.admin import AdminService
@@ -97,23 +99,33 @@ class Node:
             return ""
         return "does not serve the run yet" if self._copy is None else self._copy.why_not_ready
 
-    async def run(self, stopping: asyncio.Event, serve: Callable[[], Awaitable[None]]) -> None:
+    async def run(
+        self,
+        stopping: asyncio.Event,
+        serve: Callable[[], Awaitable[None]],
+        prepare: Callable[[], Awaitable[None]] | None = None,
+    ) -> None:
         """Leads or follows until ``stopping`` is set.
 
         Args:
             stopping: set by the caller to stop the process.
             serve: opens the ports. With peers it is called immediately, because they need answers.
                 Otherwise it is called once the run is ready to be served.
+            prepare: works on the store before the process takes any role.
 
         Raises:
             DilocoError: if the process cannot continue.
         """
         self._serve = serve
-        if self._election is None:
+        if (election := self._election) is not None:
+            await serve()
+        if prepare is not None:
+            await first_of(prepare(), stopping.wait())
+            if stopping.is_set():
+                return
+        if election is None:
             await self._lead(stopping, None)
             return
-        election = self._election
-        await serve()
         ticking = asyncio.ensure_future(election.leadership.run())
         try:
             while not stopping.is_set():
@@ -123,7 +135,7 @@ class Node:
                 await self._lead(stopping, election)
         finally:
             await election.leadership.give_up(STOPPING)
-            await _cancel(ticking)
+            await cancel(ticking)
 
     # -- following -------------------------------------------------------------------------------
 
@@ -134,7 +146,7 @@ class Node:
         self._board.follow()
         self._promotion.on_following()
         leading = election.leadership.until(Role.LEADING)
-        await _first_of(leading, stopping.wait(), self._copy.run())
+        await first_of(leading, stopping.wait(), self._copy.run())
 
     # -- leading ---------------------------------------------------------------------------------
 
@@ -153,7 +165,7 @@ class Node:
             if self._promotion is not None:
                 self._promotion.on_term_failed(claim.term, error)
             # A stopping process must exit before it can acquire the lease again.
-            await _first_of(asyncio.sleep(_RETRY_S), stopping.wait())
+            await first_of(asyncio.sleep(_RETRY_S), stopping.wait())
             return
         if election is not None:
             election.leadership.on_term_begun()
@@ -173,8 +185,10 @@ class Node:
         waits: list[Awaitable[object]] = [stopping.wait(), engine.fatal.wait()]
         if election is not None:
             waits += [election.leadership.until(Role.FOLLOWING), engine.store_lost.wait()]
+            if engine.shards is not None:
+                waits.append(_step_down_for(engine.shards, election.leadership))
         try:
-            await _first_of(*waits)
+            await first_of(*waits)
         finally:
             await self._end(assembled, election)
         if engine.failure is not None:
@@ -195,7 +209,7 @@ class Node:
                 identity = election.identity
                 await self._resources.store_runner.submit(lambda: identity.set_in_sync(True))
                 # Redis may be down indefinitely, so the wait must be interruptible.
-                await _first_of(replicas.barrier.begin(), stopping.wait())
+                await first_of(replicas.barrier.begin(), stopping.wait())
                 if not replicas.barrier.core.begun:
                     why = "this process was stopped before the term was served"
                     raise DilocoError(Reason.NOT_LEADING, why)
@@ -223,6 +237,9 @@ class Node:
             engine.spawn(deps.replicas.run())
         if deps.tape is not None:
             engine.spawn(deps.tape.run(engine.send_to))
+        if engine.shards is not None:
+            engine.shards.start()
+            engine.spawn(engine.shards.run())
         engine.spawn(engine.run_timer())
         engine.spawn(run_heartbeats(engine, self._resources.membership))
         return assembled
@@ -237,6 +254,7 @@ class Node:
             runner=election.runner,
             clock=self._resources.clock,
             refusals=self._resources.refusals,
+            shard_addresses=self._resources.shards.addresses if self._resources.shards else (),
         )
 
     async def _end(self, assembled: Assembled, election: Election | None) -> None:
@@ -279,6 +297,13 @@ class Node:
         )
 
 
+async def _step_down_for(shards: ShardCoordinator, leadership: Leadership) -> None:
+    """Gives the term up once a shard is lost and the standby is the faster way to go on."""
+    await shards.must_step_down.wait()
+    leadership.core.replica.shards_problem = why = "a shard of this synchronizer is lost"
+    await asyncio.shield(leadership.give_up(why))
+
+
 async def _cannot_begin(leadership: Leadership, term: int, error: DilocoError) -> None:
     """Gives up a term that could not begin, since another synchronizer may have all rounds."""
     is_lost = error.reason is Reason.STORE_LOST
@@ -290,22 +315,5 @@ async def _cannot_begin(leadership: Leadership, term: int, error: DilocoError) -
     await leadership.give_up(error.message, forget=is_lost and leadership.core.is_alone)
 
 
-async def _first_of(*works: Awaitable[object]) -> None:
-    """Waits for the first to finish, cancels the others, and re-raises its exception."""
-    tasks = [asyncio.ensure_future(work) for work in works]
-    try:
-        done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
-    finally:
-        await _cancel(*tasks)
-    for task in done:
-        task.result()
-
-
 def _ignore(_: object) -> None:
     """Discards the core's effects, which the engine has already carried out."""
-
-
-async def _cancel(*tasks: asyncio.Future[Any]) -> None:
-    for task in tasks:
-        task.cancel()
-    await asyncio.gather(*tasks, return_exceptions=True)

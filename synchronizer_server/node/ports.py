@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import time
+from collections.abc import Mapping
 from typing import Final
 
 import grpc
@@ -14,6 +15,7 @@ from decoupled_diloco.security.credentials import Security
 from decoupled_diloco.security.tokens import KnownTokens
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.v1.probe_pb2_grpc import add_ProbeServiceServicer_to_server
+from synchronizer_server.rpc.access import RULES, Rule
 from synchronizer_server.rpc.decoding import DecodingInterceptor
 from synchronizer_server.rpc.deny_list import DenyList
 from synchronizer_server.rpc.guard import Guard, identify_by
@@ -42,6 +44,7 @@ class Ports:
         run: determines the number of concurrent calls to allow.
         security: how connections are protected.
         refusals: counts refused calls.
+        rules: the access rule of each method.
 
     Attributes:
         server: the main server, behind authentication and per-peer limits.
@@ -52,12 +55,17 @@ class Ports:
     """
 
     def __init__(
-        self, settings: ServerSettings, run: RunSettings, security: Security, refusals: Refusals
+        self,
+        settings: ServerSettings,
+        run: RunSettings,
+        security: Security,
+        refusals: Refusals,
+        rules: Mapping[str, Rule] = RULES,
     ) -> None:
         limits = PeerLimits(settings.peer_bounds(run.overlap), time.monotonic)
         tokens = None if settings.known_tokens is None else KnownTokens(settings.known_tokens)
         denied = None if settings.denied_file is None else DenyList(settings.denied_file).check
-        guard = Guard(identify_by(tokens), limits, refusals, denied)
+        guard = Guard(identify_by(tokens), limits, refusals, denied, rules=rules)
         options = server_options() + backlog_options(run.num_learners, run.overlap)
         self.server = grpc.aio.server(options=options, interceptors=(guard, DecodingInterceptor()))
         add_ProbeServiceServicer_to_server(ProbeService(identify_by(tokens), refusals), self.server)
@@ -84,12 +92,12 @@ class Ports:
         for name in SERVICES:
             await self._health.set(name, response.SERVING if serving else response.NOT_SERVING)
 
-    async def stop(self) -> None:
-        """Closes the ports, giving calls in flight `STOP_GRACE_S` to finish."""
+    async def stop(self, grace_s: float = STOP_GRACE_S) -> None:
+        """Closes the ports, giving calls in flight ``grace_s`` seconds to finish."""
         if self._next_check is not None:
             self._next_check.cancel()
         for server in self._servers:
-            await server.stop(STOP_GRACE_S)
+            await server.stop(grace_s)
 
     def _check_certificates(self) -> None:
         """Warns of expiring certificates, even if no client connects or scrapes metrics."""

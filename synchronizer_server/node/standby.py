@@ -17,12 +17,17 @@ from decoupled_diloco.v1 import admin_pb2 as pb
 from synchronizer_server.core.election import Role
 from synchronizer_server.node.assembly import Loaded, Resources
 from synchronizer_server.node.election_setup import Election
+from synchronizer_server.node.tasks import first_of
 from synchronizer_server.replication.follower import Follower
 from synchronizer_server.settings import ServerSettings
+from synchronizer_server.shards.group import RETRY_S, Shards
+from synchronizer_server.shards.standby import StandbyShards
+from synchronizer_server.shards.status import shard_statuses
 
 logger = logging.getLogger(__name__)
 
 _RETRIES_PER_TIMEOUT: Final = 8
+_CONNECTING: Final = "connecting to the shards"
 
 
 class StandbyCopy:
@@ -46,6 +51,7 @@ class StandbyCopy:
         self._following: asyncio.Future[None] | None = None
         self._is_acquiring = False
         self._last_seen_at: float | None = None
+        self._set_shards_problem(_CONNECTING)
         election.leadership.before_acquire = self._before_acquire
 
     async def run(self) -> None:
@@ -57,15 +63,46 @@ class StandbyCopy:
         """
         self._follower = self._new_follower()
         self._is_acquiring = False
+        self._set_shards_problem(_CONNECTING)
         self._resources.collect_garbage()
         await self._follower.load()
         await self._resources.store_runner.submit(self._resources.record_settings)
+        if self._resources.shards is None:
+            await self._follow()
+        else:
+            await self._follow_with(self._resources.shards)
+
+    async def _follow(self) -> None:
         try:
             while True:
                 await self._follow_leader()
         finally:
             await self._stop()
             self._election.leadership.core.replica.leader_seen_at = None
+
+    async def _follow_with(self, shards: Shards) -> None:
+        """Follows only while all shards are connected, so that the leader never counts on less."""
+        follower = self._follower
+        while True:
+            try:
+                async with shards.connect() as group:
+                    follower.shards = StandbyShards(group, self._run, self._set_shards_problem)
+                    group.on_lost = lambda error: self._set_shards_problem(error.message)
+                    await follower.shards.verify(follower.description, follower.record)
+                    self._changes.log("shards", "connected")
+                    await first_of(self._follow(), asyncio.shield(group.lost))
+                    error = group.lost.result()
+            except DilocoError as caught:
+                if caught.reason is Reason.STORE_REMOVED and "shard" not in caught.details:
+                    raise
+                error = caught
+            self._set_shards_problem(error.message)
+            self._changes.log("shards", str(error.reason), error.message)
+            await asyncio.sleep(RETRY_S)
+
+    def _set_shards_problem(self, problem: str) -> None:
+        if self._resources.shards is not None:
+            self._election.leadership.core.replica.shards_problem = problem
 
     async def _follow_leader(self) -> None:
         leadership = self._election.leadership
@@ -170,6 +207,8 @@ class StandbyCopy:
     @property
     def why_not_ready(self) -> str:
         """Why this process cannot take over without losing rounds; empty if it can."""
+        if problem := self._election.leadership.core.replica.shards_problem:
+            return problem
         if not self._follower.streaming:
             return self._election.leadership.core.why_waiting or "follows no leader yet"
         if self._follower.in_sync or self._run.replication == "off":
@@ -195,10 +234,11 @@ class StandbyCopy:
                 pb.Wait(
                     subject="leadership",
                     reason="following" if is_following else "beginning",
-                    detail=leadership.core.why_waiting,
+                    detail=leadership.core.replica.shards_problem or leadership.core.why_waiting,
                     seconds=leadership.waiting_seconds(),
                 )
             ],
             versions=held_to(dict(enumerate(record.versions))) if record is not None else [],
             newest_protocol_version=ours().newest_on_wire,
+            shards=shard_statuses(self._resources.shards),
         )

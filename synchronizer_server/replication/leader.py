@@ -6,7 +6,7 @@ import asyncio
 import contextlib
 import functools
 import logging
-from collections.abc import AsyncGenerator, AsyncIterator, Callable
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Sequence
 from typing import Final, Protocol
 
 from decoupled_diloco.errors import DilocoError, Reason
@@ -21,6 +21,7 @@ from synchronizer_server.election.authentication import Handshake, new_nonce
 from synchronizer_server.fragments.commits import Persisted
 from synchronizer_server.replication.messages import (
     challenge_message,
+    check_num_shards,
     run_message,
     state_message,
 )
@@ -64,6 +65,7 @@ class ReplicationLeader:
         key: both sides of a stream prove that they hold it.
         runner: encodes tensors; not the store's, which would be held up.
         refusals: hears of what is refused.
+        shard_addresses: the leader's shards, if it has any.
 
     Attributes:
         num_unproven: hellos of strangers: not signed with the key for the stream they came on.
@@ -80,7 +82,9 @@ class ReplicationLeader:
         key: bytes,
         runner: Runner,
         refusals: Refusals,
+        shard_addresses: Sequence[str] = (),
     ) -> None:
+        self._shard_addresses = shard_addresses
         self._claim = claim
         self._settings = settings
         self._events = events
@@ -211,6 +215,7 @@ class ReplicationLeader:
         self._check_claim(claim_from(hello.claim))
         if self._error is not None:
             raise self._error
+        check_num_shards(len(self._shard_addresses), hello.num_shards)
         before = self._outboxes.pop(standby_id, None)
         if before is not None:
             before.close(
@@ -280,6 +285,7 @@ class ReplicationLeader:
             settings=self._settings,
             proof=handshake.leader_signature(self._key),
             protocol=protocol,
+            shard_addresses=self._shard_addresses,
         )
         yield say(description=described)
         shipper = Shipper(

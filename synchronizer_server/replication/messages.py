@@ -7,7 +7,7 @@ Each of these is a header and chunks of at most 1 MiB.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from dataclasses import asdict, dataclass
 from typing import Final
 
@@ -75,6 +75,7 @@ def run_message(
     *,
     proof: bytes,
     protocol: int = PROTOCOL_VERSION,
+    shard_addresses: Sequence[str] = (),
 ) -> pb.ReplicateResponse:
     """Describes the run; without a description before the first Join.
 
@@ -84,6 +85,7 @@ def run_message(
         settings: settings of the run.
         proof: the leader's, for this stream.
         protocol: version of the protocol that is spoken on it.
+        shard_addresses: the leader's shards, if it has any.
     """
     run = pb.ReplicateRun(
         claim=claim.to_proto(),
@@ -92,6 +94,7 @@ def run_message(
         proof=proof,
         protocol_version=protocol,
         takes_progress=True,
+        shard_addresses=shard_addresses,
     )
     return pb.ReplicateResponse(run=run)
 
@@ -197,6 +200,16 @@ def check_settings(text: str, settings: RunSettings, leader: Spoken) -> None:
         raise UsageError(
             Reason.CONFIG_CONFLICT,
             f"{'; '.join(different)}: start all synchronizers of a run with the same settings",
+        )
+
+
+def check_num_shards(of_leader: int, of_standby: int) -> None:
+    """Raises UsageError CONFIG_CONFLICT unless both have as many shards; 0 stands for none."""
+    if of_leader != of_standby:
+        raise UsageError(
+            Reason.CONFIG_CONFLICT,
+            f"the leader has {of_leader or 'no'} shards and the standby {of_standby or 'none'}: "
+            "give all synchronizers of a run the same number of --shard-addresses",
         )
 
 

@@ -101,7 +101,8 @@ class Outbox:
         if len(self._waiting) < MAX_RECORDS:
             entries = persisted.entries if self.applies_log else {}
             states = {p: x for p, x in persisted.fragments.items() if p not in entries}
-            fragments = tuple(sorted(persisted.fragments))
+            # The standby's shards fetch what the leader's shards hold.
+            fragments = () if persisted.cut.num_shards > 1 else tuple(sorted(persisted.fragments))
             self._waiting.append(
                 Shipment(cut=persisted.cut, fragments=fragments, entries=entries, states=states)
             )
@@ -119,7 +120,7 @@ class Outbox:
             if self._catch_up in self._unacked:
                 return None  # each may be the whole model, which the standby holds until it acks
             self._catch_up = (newest.record.term, newest.record.global_step)
-            versions = enumerate(newest.record.versions)
+            versions = enumerate(() if newest.num_shards > 1 else newest.record.versions)
             lacks = tuple(p for p, x in versions if not x.may_equal(self._held.get(p)))
             shipment, self._behind = Shipment(cut=newest, fragments=lacks, held=self._held), False
         else:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 
 from decoupled_diloco.errors import DilocoError
 from decoupled_diloco.settings import RunSettings
@@ -32,6 +32,7 @@ class Replicas:
         runner: encodes tensors.
         clock: monotonic seconds.
         refusals: records refused calls.
+        shard_addresses: the leader's shards, if it has any.
     """
 
     def __init__(
@@ -45,6 +46,7 @@ class Replicas:
         runner: Runner,
         clock: Callable[[], float],
         refusals: Refusals,
+        shard_addresses: Sequence[str] = (),
     ) -> None:
         self._settings = settings
         self._leadership = leadership
@@ -71,6 +73,7 @@ class Replicas:
             key=key,
             runner=runner,
             refusals=refusals,
+            shard_addresses=shard_addresses,
         )
 
     def start(self, description: RunDescription, first: Persisted) -> None:

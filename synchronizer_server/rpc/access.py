@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any, Final
 
 from decoupled_diloco.rpc.channel import MAX_MESSAGE_BYTES
@@ -13,6 +13,7 @@ from decoupled_diloco.v1 import synchronizer_pb2 as pb
 
 _SYNCHRONIZER: Final = "/decoupled_diloco.v1.SynchronizerService/"
 _ADMIN: Final = "/decoupled_diloco.v1.AdminService/"
+_SHARD: Final = "/decoupled_diloco.v1.ShardService/"
 _REPLICATION: Final = "/decoupled_diloco.v1.ReplicationService/"
 
 HEAVY: Final = 20.0
@@ -35,6 +36,7 @@ class Rule:
     Attributes:
         roles: the roles that may call it.
         learner_id_of: returns the learner that a message names; only that learner may send it.
+        relays: the roles that may pass on the messages of any learner.
         weight: the number of messages that a call counts as in the rate limit.
         max_bytes: size limit of its messages, other than chunks.
         is_bulk: whether it carries chunks, which have a larger size limit.
@@ -45,6 +47,7 @@ class Rule:
 
     roles: frozenset[Role]
     learner_id_of: LearnerIdOf = lambda _: None
+    relays: frozenset[Role] = frozenset()
     weight: float = 1.0
     max_bytes: int = MAX_BYTES
     is_bulk: bool = False
@@ -75,6 +78,7 @@ def _fetcher(message: buffers_pb2.FetchBuffersRequest) -> str | None:
 
 
 _LEARNERS: Final = frozenset({Role.LEARNER})
+_SYNCHRONIZERS: Final = frozenset({Role.SYNCHRONIZER})
 _READERS: Final = frozenset({Role.LEARNER, Role.VIEWER, Role.OPERATOR})
 OPERATORS: Final = frozenset({Role.OPERATOR})
 """The roles that may change a run. Every such call is logged."""
@@ -114,18 +118,31 @@ RULES: Final[dict[str, Rule]] = {
     _ADMIN + "RollBackFragment": Rule(roles=OPERATORS, weight=HEAVY),
     _ADMIN + "Promote": Rule(roles=OPERATORS, weight=HEAVY),
     _REPLICATION + "Replicate": Rule(
-        roles=frozenset({Role.SYNCHRONIZER}), max_bytes=MAX_MESSAGE_BYTES, begins=True
+        roles=_SYNCHRONIZERS, max_bytes=MAX_MESSAGE_BYTES, begins=True
     ),
     # Every role may measure its link. The service limits streams and bytes.
     "/decoupled_diloco.v1.ProbeService/Probe": Rule(
         roles=frozenset(Role), weight=HEAVY, max_bytes=1024, is_bulk=True
     ),
-    # An owner reports every learner's pushes, which were already rate-limited at the owner.
-    "/decoupled_diloco.v1.OwnerService/Own": Rule(
-        roles=frozenset({Role.SYNCHRONIZER}), is_bulk=True, is_paced=False, begins=True
+    "/decoupled_diloco.v1.OwnerService/Own": Rule(roles=_SYNCHRONIZERS),
+    # The leader commands for every learner, whose calls it has already rate-limited.
+    _SHARD + "Control": Rule(
+        roles=_SYNCHRONIZERS, max_bytes=MAX_MESSAGE_BYTES, is_paced=False, begins=True
     ),
+    _SHARD + "Read": Rule(roles=_SYNCHRONIZERS),
+    _SHARD + "Write": Rule(roles=_SYNCHRONIZERS, is_bulk=True),
 }
 """The rule of every method in the project's protos."""
+
+
+def _relayed(rule: Rule) -> Rule:
+    return replace(rule, roles=rule.roles | _SYNCHRONIZERS, relays=_SYNCHRONIZERS, weight=1.0)
+
+
+SHARD_RULES: Final = RULES | {
+    _SYNCHRONIZER + name: _relayed(RULES[_SYNCHRONIZER + name]) for name in ("Push", "Watch")
+}
+"""The rules at a shard, where the leader also sends and fetches ranges for learners."""
 
 PUBLIC: Final = "/grpc.health.v1.Health/"
 """Prefix of the health methods, which need no identity.

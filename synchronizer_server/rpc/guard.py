@@ -7,7 +7,7 @@ import contextlib
 import logging
 import re
 from collections import OrderedDict
-from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Mapping
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from typing import Any, Final
@@ -23,8 +23,8 @@ from decoupled_diloco.rpc.wire import malformed
 from decoupled_diloco.security.identity import Identity, TokenRegistry, identify, require_learner
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from decoupled_diloco.v1.buffers_pb2 import OfferBuffersRequest
-from decoupled_diloco.v1.owner_pb2 import OwnRequest
 from decoupled_diloco.v1.probe_pb2 import ProbeRequest
+from decoupled_diloco.v1.shard_pb2 import WriteRequest
 from synchronizer_server.rpc.access import DENY_ALL, OPERATORS, PUBLIC, RULES, Rule
 from synchronizer_server.rpc.answers import Context, refuse
 from synchronizer_server.rpc.limits import HELLO_S, PeerLimits, Throttle
@@ -107,7 +107,7 @@ class _Call:
         """
         if self.peer is not None and not isinstance(message, DecodeError):
             learner_id = self.rule.learner_id_of(message)
-            if learner_id is not None:
+            if learner_id is not None and self.peer.role not in self.rule.relays:
                 require_learner(self.peer, learner_id)
 
 
@@ -123,6 +123,7 @@ class Guard(grpc.aio.ServerInterceptor):
         refusals: records refused calls.
         denied: raises for a peer on the deny list; also checked during streams.
         now: the current time in UTC, for certificate expiry.
+        rules: the access rule of each method.
     """
 
     def __init__(
@@ -132,7 +133,10 @@ class Guard(grpc.aio.ServerInterceptor):
         refusals: Refusals,
         denied: Callable[[Identity], None] | None = None,
         now: Callable[[], datetime] = lambda: datetime.now(UTC),
+        *,
+        rules: Mapping[str, Rule] = RULES,
     ) -> None:
+        self._rules = rules
         self._identify = identify
         self._limits = limits
         self._refusals = refusals
@@ -150,7 +154,7 @@ class Guard(grpc.aio.ServerInterceptor):
         method = handler_call_details.method
         if handler is None or method.startswith(PUBLIC):
             return handler
-        rule, name = RULES.get(method, DENY_ALL), method.rpartition("/")[2]
+        rule, name = self._rules.get(method, DENY_ALL), method.rpartition("/")[2]
         # Every method is served as a stream of bytes, so that nothing is read from a refused caller
         # and no oversized message is decoded.
         if handler.response_streaming:
@@ -288,7 +292,7 @@ class Guard(grpc.aio.ServerInterceptor):
         while (data := await asyncio.shield(_next_bytes(stream))) is not None:
             num_bytes = len(data)
             weight = max(1.0, num_bytes / _BYTES_PER_MESSAGE)
-            waits_as_bytes = weight > 1.0 and not rule.is_bulk
+            waits_as_bytes = weight > 1.0 and rule.is_paced and not rule.is_bulk
             try:
                 self._check_still(call)
                 call.check_size(num_bytes, _most_bytes(rule, data))
@@ -398,7 +402,7 @@ def _is_chunk(message: object) -> bool:
         pb.PushRequest,
         pb.RecoverRequest,
         OfferBuffersRequest,
-        OwnRequest,
+        WriteRequest,
         ProbeRequest,
     )
     return isinstance(message, kinds) and message.WhichOneof("kind") == "chunk"

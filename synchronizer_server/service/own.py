@@ -1,38 +1,23 @@
-"""The Own RPC: the leader's end of an owner's stream."""
+"""The Own RPC of release 0.1.0, whose owners shards have replaced."""
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Callable
-from contextlib import aclosing
+from collections.abc import AsyncIterator
 
+from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.v1 import owner_pb2 as pb
 from decoupled_diloco.v1 import owner_pb2_grpc as rpc
-from synchronizer_server.leader.engine import Engine
-from synchronizer_server.leader.owner_streams import Requests, serve_owner
 from synchronizer_server.rpc.answers import Context, refuse
 
 
 class OwnerService(rpc.OwnerServiceServicer):
-    """Serves owners while this process leads.
-
-    Args:
-        engine: returns the engine, or raises if this process is not the leader.
-        key: the run's key, which owners must hold; empty if owners are not accepted.
-    """
-
-    def __init__(self, engine: Callable[[], Engine], key: bytes) -> None:
-        self._engine = engine
-        self._key = key
+    """Keeps an owner of that release waiting, so that its deployment goes on running."""
 
     async def Own(
-        self, request_iterator: Requests, context: Context
+        self, request_iterator: AsyncIterator[pb.OwnRequest], context: Context
     ) -> AsyncIterator[pb.OwnResponse]:
-        """Serves one owner."""
-        try:
-            async with aclosing(
-                serve_owner(self._engine(), self._key, request_iterator)
-            ) as messages:
-                async for message in messages:
-                    yield message
-        except Exception as error:
-            await refuse(context, error)
+        """Refuses with a reason that an owner retries."""
+        why = (
+            "this synchronizer needs no owners; stop this one, and see docs/scale-out.md for shards"
+        )
+        yield await refuse(context, DilocoError(Reason.NOT_LEADING, why))

@@ -11,6 +11,7 @@ from synchronizer_server.fragments.staging import (
 )
 from synchronizer_server.leader.engine import Engine
 from synchronizer_server.leader.pushes import handle_push, handle_stripe
+from synchronizer_server.leader.shard_pushes import relay_range
 from synchronizer_server.rpc.limits import MAX_STRIPES
 
 
@@ -22,6 +23,8 @@ async def push(engine: Engine, requests: AsyncIterator[pb.PushRequest]) -> pb.Pu
             fragment of the seed, which the learner may send again. Other pushes wait for room.
     """
     key, header = await read_header(engine.limits, requests, takes_stripes=True)
+    if header.kind == pb.PUSH_KIND_RANGE:
+        return await relay_range(engine, key, header, requests)
     if header.kind == pb.PUSH_KIND_STRIPE:
         with engine.limits.hold("stripe", key.learner_id, MAX_STRIPES):
             return await handle_stripe(engine, key, header, requests)

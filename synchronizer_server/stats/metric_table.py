@@ -126,8 +126,8 @@ _TRAFFIC: Final = (
         "leg",
         "codec",
     ),
-    gauge("diloco_owners", "Fragment owners, not counting the leader."),
-    counter("diloco_sums_lost_total", "Rounds that were collected again after losing their owner."),
+    gauge("diloco_owners", "Deprecated: the connected shards."),
+    counter("diloco_sums_lost_total", "Rounds that were collected again after losing a shard."),
     gauge("diloco_inflight_bytes", "Memory reserved for pushes in flight."),
     gauge(
         "diloco_inflight_limit_bytes", "Limit on memory for pushes in flight; further pushes wait."

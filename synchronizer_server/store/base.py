@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
 from types import MappingProxyType
 from typing import Final, Protocol
@@ -11,6 +11,7 @@ from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.outer import FragmentState
 from decoupled_diloco.storage.buffer_sets import BufferSet
 from decoupled_diloco.storage.fragment_files import LogEntry
+from decoupled_diloco.storage.fragment_log import FragmentLog
 from decoupled_diloco.storage.snapshots import SnapshotName
 from decoupled_diloco.values.versions import Version
 from synchronizer_server.core.records import RoundRecord
@@ -33,6 +34,9 @@ class RoundStore(Protocol):
     then ``commit`` for the seed and for every round in order. A round may be published once its
     ``commit`` has returned. A standby calls ``install`` instead of the last two, until a failover
     begins a term on its newest record.
+
+    If the first record comes with `ShardedState`s, the store keeps only records, and returns such
+    stand-ins for the fragments.
     """
 
     def read_run(self) -> RunDescription | None:
@@ -167,6 +171,12 @@ class RoundStore(Protocol):
             DilocoError: ``DISK_FULL`` or ``STORAGE_FAILED``; nothing of it counts then.
         """
 
+    def pin_state(self, record: RoundRecord, fragment: int, state: FragmentState) -> FragmentLog:
+        """Adds a fragment that was gathered from shards to a pinned snapshot. Raises as ``pin``."""
+
+    def pin_logs(self, record: RoundRecord, logs: Sequence[FragmentLog]) -> None:
+        """Makes a pinned snapshot name what ``pin_state`` returned, instead of the shards."""
+
     def keep_snapshot(self, manifest: Manifest, keep: int) -> None:
         """Makes a pinned snapshot complete, then removes those that it outdates.
 
@@ -193,7 +203,9 @@ class RoundStore(Protocol):
             DilocoError: ``STORAGE_FAILED``.
         """
 
-    def restore_snapshot(self, name: SnapshotName) -> tuple[RoundRecord, dict[int, FragmentState]]:
+    def restore_snapshot(
+        self, name: SnapshotName
+    ) -> tuple[RoundRecord, Mapping[int, FragmentState]]:
         """Makes the cut of a snapshot the one to go on from, in place of ``load``.
 
         It counts once ``begin_term`` has taken it over; until then nothing has changed. Newer

@@ -28,14 +28,15 @@ The durability modes:
   passes ``force`` while no standby is in sync. The round and every file that its record names are
   then as durable as with ``disk``.
 
-Seed, start of a term and the first record that a standby gets of a term are always forced out.
+Seed, start of a term and the first record that a standby gets of a term are always forced out. So
+is every record whose fragments lie in shards, because those keep only what the newest record needs.
 """
 
 from __future__ import annotations
 
 import contextlib
 import logging
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from io import BufferedIOBase
 from pathlib import Path
@@ -46,8 +47,9 @@ from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.fault_points import FaultPoint, reach
 from decoupled_diloco.outer import FragmentState
 from decoupled_diloco.storage.buffer_sets import BufferSet
-from decoupled_diloco.storage.fragment_log import FileId
+from decoupled_diloco.storage.fragment_log import FileId, FragmentLog
 from decoupled_diloco.storage.snapshots import SnapshotName
+from decoupled_diloco.storage.store_format import record_name
 from decoupled_diloco.values.versions import Version
 from synchronizer_server.core.records import RoundRecord
 from synchronizer_server.store.base import (
@@ -68,8 +70,15 @@ from synchronizer_server.store.files import (
     sync_path,
     write_atomic,
 )
-from synchronizer_server.store.lineage import load_lineage, newest_of
-from synchronizer_server.store.logs import CHECKPOINT_EVERY, Background, Cut, Logs
+from synchronizer_server.store.lineage import load_lineage, newest_num_shards, newest_of
+from synchronizer_server.store.logs import (
+    CHECKPOINT_EVERY,
+    Background,
+    Cut,
+    Logs,
+    checkpoint_id,
+    checkpoint_of,
+)
 from synchronizer_server.store.manifest import Manifest
 from synchronizer_server.store.paths import StorePaths, listing
 from synchronizer_server.store.run_file import read_run
@@ -197,17 +206,27 @@ class DiskStore:
 
     def load(self) -> tuple[RoundRecord, dict[int, FragmentState]] | None:
         """See ``RoundStore.load``."""
+        loaded = self._load(in_memory=True)
+        return None if loaded is None else (loaded[0], dict(loaded[1]))
+
+    def check(self) -> Cut | None:
+        """Like `load`, but holds only one fragment in memory at a time, and returns the cut."""
+        return self._load(in_memory=False) and self.cut()
+
+    def _load(self, *, in_memory: bool) -> tuple[RoundRecord, Mapping[int, FragmentState]] | None:
         self._lock.check(self._paths.lock)
         self._term, self._kept, self._loaded, self._written = None, [], False, ()
         self._gone_back, self._restored_buffers, self._stored = False, None, None
         self._logs.start(None)
         self.read_run()  # another run's store, or one without its description, is told first
-        self._kept, fragments = load_lineage(self._paths, self._run_id, self._group)
+        self._kept, fragments = load_lineage(
+            self._paths, self._run_id, self._group, in_memory=in_memory
+        )
         self._loaded = True
         self._unsynced = set()
         if (tip := self._tip) is None:
             return None
-        self._logs.start(tip.record, tip.logs)
+        self._logs.start(tip.record, tip.logs, tip.num_shards)
         self._term_began_at = tip.record.global_step
         self._end_first_install()
         if not tip.forced:  # an earlier process may have left it to the kernel
@@ -306,14 +325,15 @@ class DiskStore:
         force: bool,
     ) -> None:
         """Writes fragments, then the record on top of the tip; takes all back when that fails."""
-        sync, path = force or self._durability == "disk", self._record_path(record)
+        num_shards, path = self._logs.num_shards(fragments), self._record_path(record)
+        sync = force or self._durability == "disk" or num_shards > 1
         before = set(self._logs.created)
         try:
             self._discard([path])
             logs = self._logs.write(record, fragments, entries, sync=sync)
-            if entries:
+            if entries or (num_shards > 1 and record.fragment is not None):
                 reach(FaultPoint.AFTER_LOG)
-            envelope = Envelope(record=record, logs=logs, durability=self._durability, forced=sync)
+            envelope = self._envelope(record, logs, num_shards, forced=sync)
             if sync and self._unsynced:  # what it names from before counts as forced out with it
                 self._force(self._fragment_paths(envelope))
             write_atomic(path, encode_record(envelope), sync=sync)
@@ -330,10 +350,8 @@ class DiskStore:
         self._kept.append(envelope)
         self._logs.committed(record, logs, fragments)
         # Each commit looks for all checkpoints, and for the log of the fragment that is next.
-        watched = (
-            *(log.checkpoint for log in logs),
-            *logs[(record.global_step + 1) % len(logs)].entries,
-        )
+        following = logs[(record.global_step + 1) % len(logs)].entries if logs else ()
+        watched = (*(log.checkpoint for log in logs), *following)
         self._written = (path, *map(self._paths.file, watched))
         try:
             self._end_first_install()
@@ -341,6 +359,53 @@ class DiskStore:
         except DilocoError as error:  # the commit stands
             self._stored = None
             logger.warning("old rounds could not be removed yet: %s", error.message)
+
+    def _envelope(
+        self, record: RoundRecord, logs: Sequence[FragmentLog], num_shards: int, *, forced: bool
+    ) -> Envelope:
+        return Envelope(
+            record=record,
+            logs=tuple(logs),
+            durability=self._durability,
+            forced=forced,
+            num_shards=num_shards,
+        )
+
+    # -- changing the number of shards ------------------------------------------------------------
+
+    def num_shards(self) -> int | None:
+        """Returns the number of shards that the newest record names; None without one."""
+        self.read_run()
+        return newest_num_shards(self._paths, self._run_id, self._group)
+
+    def move_to_shards(self, record: RoundRecord, num_shards: int) -> None:
+        """Replaces the newest record by one whose fragments shards hold, and removes their files.
+
+        Raises:
+            DilocoError: ``DISK_FULL`` or ``STORAGE_FAILED``. The store holds either record whole.
+        """
+        self._replace_tip(self._envelope(record, (), num_shards, forced=True))
+
+    def move_from_shards(self, read: Callable[[int], FragmentState]) -> None:
+        """Stores the fragments that ``read`` returns as those of the newest record.
+
+        Raises:
+            DilocoError: as `move_to_shards` and ``read``.
+        """
+        record, logs = self.cut().record, []
+        for fragment in range(len(record.versions)):
+            log, parts = checkpoint_of(checkpoint_id(record, fragment), read(fragment), record)
+            _DiskFiles(self._paths).write(log.checkpoint, parts, sync=True)
+            logs.append(log)
+        self._replace_tip(self._envelope(record, logs, 1, forced=True))
+
+    def _replace_tip(self, envelope: Envelope) -> None:
+        path = self._record_path(envelope.record)
+        write_atomic(path, encode_record(envelope), sync=True)
+        sync_path(path.parent)
+        self._kept, self._unsynced = [envelope], set()
+        self._logs.start(envelope.record, envelope.logs, envelope.num_shards)
+        self._sweep({path, *self._fragment_paths(envelope)}, keeps_terms=True)
 
     # -- buffers ----------------------------------------------------------------------------------
 
@@ -370,8 +435,22 @@ class DiskStore:
     def pin(self, cut: Cut) -> None:
         """See ``RoundStore.pin``."""
         record = cut.record
-        envelope = Envelope(record=record, logs=cut.logs, durability=self._durability, forced=True)
+        envelope = self._envelope(record, cut.logs, cut.num_shards, forced=True)
         self._snapshots.pin(SnapshotName(record.term, record.global_step), envelope)
+
+    def pin_state(self, record: RoundRecord, fragment: int, state: FragmentState) -> FragmentLog:
+        """See ``RoundStore.pin_state``."""
+        log, parts = checkpoint_of(checkpoint_id(record, fragment), state, record)
+        name = SnapshotName(record.term, record.global_step)
+        self._snapshots.add(name, log.checkpoint.name, parts)
+        reach(FaultPoint.MID_SNAPSHOT)
+        return log
+
+    def pin_logs(self, record: RoundRecord, logs: Sequence[FragmentLog]) -> None:
+        """See ``RoundStore.pin_logs``."""
+        content = encode_record(self._envelope(record, logs, 1, forced=True))
+        name = SnapshotName(record.term, record.global_step)
+        self._snapshots.add(name, record_name(record.global_step), [content])
 
     def keep_snapshot(self, manifest: Manifest, keep: int) -> None:
         """See ``RoundStore.keep_snapshot``."""
@@ -385,13 +464,15 @@ class DiskStore:
         """See ``RoundStore.snapshots``."""
         return self._snapshots.complete()
 
-    def restore_snapshot(self, name: SnapshotName) -> tuple[RoundRecord, dict[int, FragmentState]]:
+    def restore_snapshot(
+        self, name: SnapshotName
+    ) -> tuple[RoundRecord, Mapping[int, FragmentState]]:
         """See ``RoundStore.restore_snapshot``."""
         self.read_run()
         envelope, fragments = self._snapshots.read(name, self._run_id, self._group)
         buffers = _read_buffers(self._snapshots.buffers_path(name))
         try:
-            self.load()
+            self.check()
         except DilocoError as error:
             if error.reason not in {Reason.STORE_CORRUPT, Reason.STORE_LOST}:
                 raise
@@ -482,13 +563,13 @@ class DiskStore:
         else:
             self._discard(paths)
 
-    def _sweep(self, needed: set[Path]) -> None:
+    def _sweep(self, needed: set[Path], *, keeps_terms: bool = False) -> None:
         """Removes all other records and fragments, and the directories that this empties."""
         for term, directory in self._paths.terms():
             for path in self._paths.content(directory):
                 if path not in needed:
                     self._discard([path])
-            if term != self._kept[-1].record.term and not listing(directory):
+            if not keeps_terms and term != self._kept[-1].record.term and not listing(directory):
                 with storage_errors(directory):
                     directory.rmdir()
 

@@ -9,11 +9,13 @@ from dataclasses import dataclass
 from typing import Any, Literal, cast, get_args
 
 from decoupled_diloco.errors import DilocoError, Reason
+from decoupled_diloco.layout import MAX_SHARDS
 from decoupled_diloco.storage.fragment_log import FragmentLog
 from decoupled_diloco.storage.snapshots import SnapshotName
 from decoupled_diloco.storage.store_format import (
     LOG_FORMAT,
     RECORD_FORMATS,
+    SHARDED_FORMAT,
     STORE_FORMAT,
     seal,
     unseal,
@@ -35,27 +37,30 @@ class Envelope:
         logs: the files of each fragment, in order.
         durability: with which setting it was written.
         forced: True where it was forced out, with all that it names, before it counted.
+        num_shards: above 1 if that many shards hold the files; ``logs`` is then empty.
     """
 
     record: RoundRecord
     logs: tuple[FragmentLog, ...]
     durability: Durability
     forced: bool
+    num_shards: int = 1
 
 
 def _corrupt(what: str) -> DilocoError:
     return DilocoError(Reason.STORE_CORRUPT, what)
 
 
-def _unseal(
-    data: bytes, keys: set[str], formats: tuple[int, ...] = (STORE_FORMAT,)
-) -> dict[str, Any]:
+def _unseal(data: bytes, keys: set[str]) -> dict[str, Any]:
     """Returns the content of a sealed object with exactly these keys.
 
     Raises:
         DilocoError: ``STORE_CORRUPT``.
     """
-    content = unseal(data, formats)
+    return _with_keys(unseal(data), keys)
+
+
+def _with_keys(content: dict[str, Any], keys: set[str]) -> dict[str, Any]:
     if set(content) != keys | {"format"}:
         raise _corrupt(f"its keys are {sorted(content)}")
     return content
@@ -81,15 +86,15 @@ def decode_run(data: bytes) -> tuple[str, RunDescription]:
 
 def encode_record(envelope: Envelope) -> bytes:
     """Returns the bytes of a record file."""
-    return seal(
-        {
-            "format": LOG_FORMAT,
-            "record": envelope.record.to_dict(),
-            "files": [log.to_json() for log in envelope.logs],
-            "durability": envelope.durability,
-            "forced": envelope.forced,
-        }
-    )
+    content: dict[str, object] = {
+        "record": envelope.record.to_dict(),
+        "durability": envelope.durability,
+        "forced": envelope.forced,
+    }
+    if envelope.num_shards > 1:
+        return seal({**content, "format": SHARDED_FORMAT, "num_shards": envelope.num_shards})
+    files = [log.to_json() for log in envelope.logs]
+    return seal({**content, "format": LOG_FORMAT, "files": files})
 
 
 def decode_record(data: bytes) -> Envelope:
@@ -98,16 +103,31 @@ def decode_record(data: bytes) -> Envelope:
     Raises:
         DilocoError: ``STORE_CORRUPT``.
     """
-    content = _unseal(data, {"record", "files", "durability", "forced"}, RECORD_FORMATS)
+    content = unseal(data, RECORD_FORMATS)
+    is_sharded = content["format"] == SHARDED_FORMAT
+    _with_keys(content, {"record", "durability", "forced", "num_shards" if is_sharded else "files"})
     if content["durability"] not in get_args(Durability):
         raise _corrupt(f"durability {content['durability']!r} is not known")
     if not isinstance(content["forced"], bool):
         raise _corrupt("forced is neither true nor false")
-    if not isinstance(content["files"], list):
-        raise _corrupt("files is not a list")
+    num_shards = content.get("num_shards", 1)
+    if is_sharded and not (type(num_shards) is int and 1 < num_shards <= MAX_SHARDS):
+        raise _corrupt(f"num_shards is {num_shards!r}")
     record = RoundRecord.from_dict(content["record"])
+    return Envelope(
+        record=record,
+        logs=() if is_sharded else _logs_from(content["files"], record),
+        durability=cast("Durability", content["durability"]),
+        forced=content["forced"],
+        num_shards=num_shards,
+    )
+
+
+def _logs_from(files: object, record: RoundRecord) -> tuple[FragmentLog, ...]:
+    if not isinstance(files, list):
+        raise _corrupt("files is not a list")
     try:
-        logs = tuple(FragmentLog.from_json(*item) for item in enumerate(content["files"]))
+        logs = tuple(FragmentLog.from_json(*item) for item in enumerate(files))
     except ValueError as error:
         raise _corrupt(str(error)) from error
     if len(logs) != len(record.versions) or not all(
@@ -115,12 +135,7 @@ def decode_record(data: bytes) -> Envelope:
         for file, version in zip((log.files[-1] for log in logs), record.versions, strict=True)
     ):
         raise _corrupt("its files are not those of its versions")
-    return Envelope(
-        record=record,
-        logs=logs,
-        durability=cast("Durability", content["durability"]),
-        forced=content["forced"],
-    )
+    return logs
 
 
 def encode_manifest(manifest: Manifest) -> bytes:

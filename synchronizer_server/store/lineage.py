@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 
 from decoupled_diloco.errors import DilocoError, Reason
-from decoupled_diloco.outer import FragmentState
+from decoupled_diloco.outer import FragmentState, ShardedState
 from decoupled_diloco.storage.fragment_log import FileId, UnusableFileError
 from synchronizer_server.store.envelope import Envelope, decode_record
 from synchronizer_server.store.files import read_if_exists, storage_errors
@@ -28,20 +28,21 @@ class _Found:
 
 
 def load_lineage(
-    paths: StorePaths, run_id: str, group: int
-) -> tuple[list[Envelope], dict[int, FragmentState]]:
+    paths: StorePaths, run_id: str, group: int, *, in_memory: bool = True
+) -> tuple[list[Envelope], Mapping[int, FragmentState]]:
     """Reads the lineage of the highest term that has a record.
 
     Returns:
         The readable records, oldest first, up to the newest complete one, and that one's
-        fragments, every byte checked. Both empty in a store without a record.
+        fragments, every byte checked. Both empty in a store without a record. Without
+        ``in_memory``, the fragments are `StoredFragments`.
 
     Raises:
         DilocoError: ``STORE_CORRUPT`` or ``STORE_LOST`` when a record that was complete once is
             not any more; ``STORE_TOO_NEW``; ``STORAGE_FAILED``.
     """
     found = [_examine(run_id, group, *item) for item in paths.records()]
-    tip = _newest_complete(paths, found)
+    tip = _newest_complete(paths, found, in_memory=in_memory)
     if tip is None:
         _refuse_rounds_without_record(paths)
         return [], {}
@@ -68,8 +69,8 @@ def newest_of(kept: list[Envelope], num_terms: int, num_rounds: int) -> list[Env
 
 
 def _newest_complete(
-    paths: StorePaths, found: list[_Found]
-) -> tuple[Envelope, dict[int, FragmentState]] | None:
+    paths: StorePaths, found: list[_Found], *, in_memory: bool
+) -> tuple[Envelope, Mapping[int, FragmentState]] | None:
     """Walks back from the newest record to the first complete one.
 
     Only a record that was not forced out may be passed over: it can be torn by a crash of the
@@ -79,7 +80,8 @@ def _newest_complete(
         try:
             if isinstance(item.content, DilocoError):
                 raise item.content
-            return item.content, read_fragments(item.content, paths.file)
+            stored = StoredFragments(item.content, paths.file)
+            return item.content, dict(stored) if in_memory else stored.checked()
         except DilocoError as error:
             if error.reason not in (Reason.STORE_CORRUPT, Reason.STORE_LOST):
                 raise
@@ -148,23 +150,48 @@ def _examine(run_id: str, group: int, term: int, global_step: int, path: Path) -
     return _Found(term=term, global_step=global_step, path=path, content=content)
 
 
-def read_fragments(
-    envelope: Envelope, path_of: Callable[[FileId], Path]
-) -> dict[int, FragmentState]:
-    """Rebuilds and checks every fragment of a cut, whose files lie where ``path_of`` says.
+class StoredFragments(Mapping[int, FragmentState]):
+    """The fragments of a cut, rebuilt and checked at each access, so they need not fit into memory.
 
-    Raises:
-        DilocoError: ``STORE_CORRUPT``, ``STORE_LOST`` or ``STORAGE_FAILED``.
+    An access raises ``STORE_CORRUPT``, ``STORE_LOST`` or ``STORAGE_FAILED``.
+
+    Args:
+        envelope: the cut.
+        path_of: returns the path of a file.
     """
-    states = {}
-    for fragment, log in enumerate(envelope.logs):
+
+    def __init__(self, envelope: Envelope, path_of: Callable[[FileId], Path]) -> None:
+        self._envelope, self._path_of = envelope, path_of
+
+    def __len__(self) -> int:
+        return len(self._envelope.record.versions)
+
+    def __iter__(self) -> Iterator[int]:
+        return iter(range(len(self)))
+
+    def __getitem__(self, fragment: int) -> FragmentState:
+        envelope, path_of = self._envelope, self._path_of
         version = envelope.record.versions[fragment]
+        if envelope.num_shards > 1:
+            return ShardedState.of(version, envelope.num_shards)
+        log = envelope.logs[fragment]
         try:
             with storage_errors(path_of(log.checkpoint).parent):
-                states[fragment] = log.replay(lambda file: path_of(file).open("rb"), version)
+                return log.replay(lambda file: path_of(file).open("rb"), version)
         except UnusableFileError as error:
             raise _unusable(error.reason, path_of(error.file), error.problem) from error
-    return states
+
+    def checked(self) -> StoredFragments:
+        """Reads every fragment once, and returns itself."""
+        for _ in self.values():
+            pass
+        return self
+
+
+def newest_num_shards(paths: StorePaths, run_id: str, group: int) -> int | None:
+    """Returns the number of shards that the newest readable record names; None without one."""
+    found = (_examine(run_id, group, *item).content for item in reversed(paths.records()))
+    return next((x.num_shards for x in found if isinstance(x, Envelope)), None)
 
 
 def _damaged_record(path: Path, damage: str) -> DilocoError:

@@ -19,7 +19,7 @@ from typing import Final, Protocol
 from decoupled_diloco.codecs import Payload
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.fault_points import FaultPoint, reach
-from decoupled_diloco.outer import FragmentState
+from decoupled_diloco.outer import FragmentState, ShardedState
 from decoupled_diloco.storage.fragment_files import (
     LogEntry,
     checksum_of,
@@ -65,14 +65,18 @@ class Cut:
     """A committed record, whose files stay in the store while this object lives. Thread-safe.
 
     Its methods read files. They raise ``STORE_LOST``, ``STORE_CORRUPT`` or ``STORAGE_FAILED``.
+    If ``num_shards`` is above 1, the files are in the stores of the shards, and ``logs`` is empty.
     """
 
     record: RoundRecord
     logs: tuple[FragmentLog, ...]
     files: Files
+    num_shards: int = 1
 
     def state(self, fragment: int) -> FragmentState:
         """Rebuilds the state of a fragment."""
+        if self.num_shards > 1:
+            return ShardedState.of(self.record.versions[fragment], self.num_shards)
         return _replay(self.files, self.logs[fragment], self.record.versions[fragment])
 
     def entries_since(self, fragment: int, held: Version, max_bytes: int) -> tuple[FileId, ...]:
@@ -117,11 +121,20 @@ class Logs:
         self._written: FragmentLog | None = None
         self.created: set[FileId] = set()
 
-    def start(self, record: RoundRecord | None, logs: Sequence[FragmentLog] = ()) -> None:
+    def start(
+        self, record: RoundRecord | None, logs: Sequence[FragmentLog] = (), num_shards: int = 1
+    ) -> None:
         """Starts from a loaded record, or from nothing."""
-        self._tip = None if record is None else self._new_cut(record, logs)
-        versions = () if record is None else record.versions
+        self._tip = None if record is None else self.hold(record, logs, num_shards)
+        versions = () if record is None or num_shards > 1 else record.versions
         self._recent = [(pair,) for pair in zip(versions, logs, strict=True)]
+
+    def num_shards(self, fragments: Mapping[int, FragmentState]) -> int:
+        """Returns the number of shards of a record that changes these fragments."""
+        if self._tip is not None:
+            return self._tip.num_shards
+        first = next(iter(fragments.values()))
+        return first.num_shards if isinstance(first, ShardedState) else 1
 
     def cut(self) -> Cut:
         """Returns the newest record with its files."""
@@ -180,6 +193,8 @@ class Logs:
         Raises:
             DilocoError: as `Files.write`; ``STORE_CORRUPT`` if a file in use would be replaced.
         """
+        if self.num_shards(fragments) > 1:
+            return ()
         logs = {} if self._tip is None else dict(enumerate(self._tip.logs))
         if (written := self._written) is not None and self._tip is not None:
             fragment = written.checkpoint.fragment
@@ -206,10 +221,10 @@ class Logs:
         fragments: Mapping[int, FragmentState],
     ) -> None:
         """Notes that a record with these logs is durable, and starts a checkpoint if one is due."""
-        if self._tip is None:
-            self.start(record, logs)
+        if (num_shards := self.num_shards(fragments)) > 1 or self._tip is None:
+            self.start(record, logs, num_shards)
             return
-        self._tip = self._new_cut(record, logs)
+        self._tip = self.hold(record, logs)
         for fragment in fragments:
             newest = (record.versions[fragment], logs[fragment])
             older = self._recent[fragment] if logs[fragment].entries else ()
@@ -223,8 +238,9 @@ class Logs:
             if self._writing is None and self._is_due(logs[fragment], len(logs)):
                 self._begin_checkpoint(logs[fragment].entries[-1], state, record)
 
-    def _new_cut(self, record: RoundRecord, logs: Sequence[FragmentLog]) -> Cut:
-        cut = Cut(record, tuple(logs), self._files)
+    def hold(self, record: RoundRecord, logs: Sequence[FragmentLog], num_shards: int = 1) -> Cut:
+        """Returns a cut whose files are `needed` while it lives."""
+        cut = Cut(record, tuple(logs), self._files, num_shards)
         self._cuts.add(cut)
         return cut
 
@@ -273,11 +289,24 @@ class Logs:
     def _checkpoint(
         self, file: FileId, state: FragmentState, record: RoundRecord, *, sync: bool
     ) -> FragmentLog:
-        version = record.versions[file.fragment]
-        parts = encode_checkpoint(state, record.run_id, file.fragment, version)
+        log, parts = checkpoint_of(file, state, record)
         self._files.write(file, parts, sync=sync)
-        num_bytes = sum(map(len, parts))
-        return FragmentLog(checkpoint=file, num_bytes=num_bytes, checksum=checksum_of(parts))
+        return log
+
+
+def checkpoint_of(
+    file: FileId, state: FragmentState, record: RoundRecord
+) -> tuple[FragmentLog, list[Payload]]:
+    """Returns a log that consists of one checkpoint, and the contents of that file."""
+    version = record.versions[file.fragment]
+    parts = encode_checkpoint(state, record.run_id, file.fragment, version)
+    num_bytes = sum(map(len, parts))
+    return FragmentLog(checkpoint=file, num_bytes=num_bytes, checksum=checksum_of(parts)), parts
+
+
+def checkpoint_id(record: RoundRecord, fragment: int) -> FileId:
+    """Returns the file of a new checkpoint of a record's fragment."""
+    return FileId(record.term, fragment, record.versions[fragment].global_step, is_entry=False)
 
 
 def _shortened(log: FragmentLog, checkpoint: FragmentLog) -> FragmentLog:

@@ -22,7 +22,15 @@ from synchronizer_server.store.base import (
     check_install,
     snapshot_missing,
 )
-from synchronizer_server.store.logs import CHECKPOINT_EVERY, Background, Cut, Logs, at_once
+from synchronizer_server.store.logs import (
+    CHECKPOINT_EVERY,
+    Background,
+    Cut,
+    Logs,
+    at_once,
+    checkpoint_id,
+    checkpoint_of,
+)
 from synchronizer_server.store.manifest import Manifest
 
 
@@ -71,6 +79,7 @@ class MemoryStore:
         self._newest: Cut | None = None
         self._pinned: dict[SnapshotName, tuple[Cut, BufferSet | None]] = {}
         self._manifests: dict[SnapshotName, Manifest] = {}
+        self._gathered: dict[FileId, bytes] = {}
         self._restored: SnapshotName | None = None
         self._buffers: BufferSet | None = None
 
@@ -99,7 +108,7 @@ class MemoryStore:
         self._term = self._restored = None
         if self._newest is None:
             return None
-        self._logs.start(self._newest.record, self._newest.logs)
+        self._logs.start(self._newest.record, self._newest.logs, self._newest.num_shards)
         return _loaded(self._newest)
 
     def cut(self) -> Cut:
@@ -116,7 +125,7 @@ class MemoryStore:
         check_begin(term, record, tip=tip, highest_term=self._highest_term)
         if self._restored is not None:
             self._newest, self._buffers = self._pinned[self._restored]
-            self._logs.start(self._newest.record, self._newest.logs)
+            self._logs.start(self._newest.record, self._newest.logs, self._newest.num_shards)
             self._restored = None
         for name in [name for name in self._pinned if name not in self._manifests]:
             self.drop_snapshot(name)
@@ -186,6 +195,19 @@ class MemoryStore:
         """See ``RoundStore.pin``."""
         self._pinned[SnapshotName(cut.record.term, cut.record.global_step)] = (cut, self._buffers)
 
+    def pin_state(self, record: RoundRecord, fragment: int, state: FragmentState) -> FragmentLog:
+        """See ``RoundStore.pin_state``."""
+        log, parts = checkpoint_of(checkpoint_id(record, fragment), state, record)
+        self._gathered[log.checkpoint] = b"".join(parts)
+        return log
+
+    def pin_logs(self, record: RoundRecord, logs: Sequence[FragmentLog]) -> None:
+        """See ``RoundStore.pin_logs``."""
+        name = SnapshotName(record.term, record.global_step)
+        self._pinned[name] = (self._logs.hold(record, logs), self._pinned[name][1])
+        self._files.contents.update(self._gathered)
+        self._gathered.clear()
+
     def keep_snapshot(self, manifest: Manifest, keep: int) -> None:
         """See ``RoundStore.keep_snapshot``."""
         self._manifests[manifest.name] = manifest
@@ -203,7 +225,9 @@ class MemoryStore:
         """See ``RoundStore.snapshots``."""
         return [self._manifests[name] for name in sorted(self._manifests)]
 
-    def restore_snapshot(self, name: SnapshotName) -> tuple[RoundRecord, dict[int, FragmentState]]:
+    def restore_snapshot(
+        self, name: SnapshotName
+    ) -> tuple[RoundRecord, Mapping[int, FragmentState]]:
         """See ``RoundStore.restore_snapshot``."""
         if name not in self._manifests:
             raise snapshot_missing(name, self.snapshots())
@@ -216,4 +240,6 @@ class MemoryStore:
 
 
 def _loaded(cut: Cut) -> tuple[RoundRecord, dict[int, FragmentState]]:
-    return cut.record, {fragment: cut.state(fragment) for fragment in range(len(cut.logs))}
+    return cut.record, {
+        fragment: cut.state(fragment) for fragment in range(len(cut.record.versions))
+    }

@@ -18,10 +18,11 @@ import errno
 import logging
 import os
 import shutil
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Final
 
+from decoupled_diloco.codecs import Payload
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
 from decoupled_diloco.fault_points import FaultPoint, reach
 from decoupled_diloco.outer import FragmentState
@@ -45,7 +46,7 @@ from synchronizer_server.store.files import (
     write_atomic,
     write_blocks,
 )
-from synchronizer_server.store.lineage import read_fragments
+from synchronizer_server.store.lineage import StoredFragments
 from synchronizer_server.store.manifest import Manifest
 from synchronizer_server.store.paths import StorePaths, listing
 
@@ -84,7 +85,12 @@ class DiskSnapshots:
             reach(FaultPoint.MID_SNAPSHOT)
         # With the run's description, a snapshot can be exported without its store.
         _link(self._paths.run, directory / RUN_FILE)
-        write_atomic(directory / record_name(name.global_step), encode_record(envelope), sync=True)
+        self.add(name, record_name(name.global_step), [encode_record(envelope)])
+
+    def add(self, name: SnapshotName, file_name: str, parts: Sequence[Payload]) -> None:
+        """Writes or replaces a file of a pinned snapshot, durably. Raises as `pin`."""
+        directory = self._directory(name)
+        write_atomic(directory / file_name, *parts, sync=True)
         sync_path(directory)
 
     def keep(self, manifest: Manifest, keep: int) -> None:
@@ -144,7 +150,7 @@ class DiskSnapshots:
 
     def read(
         self, name: SnapshotName, run_id: str, group: int
-    ) -> tuple[Envelope, dict[int, FragmentState]]:
+    ) -> tuple[Envelope, Mapping[int, FragmentState]]:
         """Reads the cut of a complete snapshot, every byte checked.
 
         Raises:
@@ -164,7 +170,7 @@ class DiskSnapshots:
                 raise DilocoError(
                     Reason.STORE_CORRUPT, f"{path} holds a record that does not match its name"
                 )
-            return envelope, read_fragments(envelope, lambda file: directory / file.name)
+            return envelope, StoredFragments(envelope, lambda file: directory / file.name).checked()
         except DilocoError as error:
             raise DilocoError(
                 error.reason,

@@ -10,7 +10,7 @@ import numpy as np
 
 from decoupled_diloco.kernels.formats import Digests, Floats
 from decoupled_diloco.v1.trace_pb2 import Platform
-from decoupled_diloco.values.versions import SLAB, digest_of_slabs, slab_digest
+from decoupled_diloco.values.versions import SLAB, slab_digest
 
 try:
     from decoupled_diloco.kernels._native import combine, copy, outer_step
@@ -65,9 +65,9 @@ def run_ranges(num_elements: int, work: Callable[[int, int], T]) -> list[T]:
 
 
 def run_hashed(output: Floats, work: Callable[[int, int, Digests], T]) -> tuple[list[T], bytes]:
-    """Like `run_ranges` for a kernel that writes ``output``; also returns its `copy_digest`."""
+    """Like `run_ranges` for a kernel that writes ``output``; also returns its slab digests."""
     digests = np.empty((len(output) // SLAB, 16), dtype=np.uint8)
     results = run_ranges(len(output), lambda start, stop: work(start, stop, digests))
     rest = output[len(digests) * SLAB :].view(np.uint8)
     last = [slab_digest(rest.data)] if len(rest) else []
-    return results, digest_of_slabs([digests.tobytes(), *last])
+    return results, b"".join([digests.tobytes(), *last])

@@ -5,6 +5,7 @@ A `Sum` is evaluated in one pass over its terms, so no term is ever decoded as a
 
 from __future__ import annotations
 
+import copy
 import sys
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -18,7 +19,7 @@ from decoupled_diloco import memory
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.kernels import backend
 from decoupled_diloco.kernels.formats import Buffers, Digests, Floats, Format, Kind
-from decoupled_diloco.values.versions import SLAB
+from decoupled_diloco.values.versions import SLAB, digest_of_slabs
 
 if sys.byteorder != "little":
     raise DilocoError(
@@ -52,6 +53,14 @@ class Coded:
     def __len__(self) -> int:
         return self.num_elements
 
+    def within(self, start: int, stop: int) -> Coded:
+        """Returns a range that starts at a block, without a copy."""
+        kind, block, scales, codes = self.buffers
+        layout = Format(kind, block)
+        scales = scales[layout.scale_bytes(start) : layout.scale_bytes(stop)]
+        codes = codes[layout.code_bytes(start) : layout.code_bytes(stop)]
+        return Coded(stop - start, Buffers(kind, block, scales, codes))
+
     @property
     def nbytes(self) -> int:
         """Its size in memory, like that of an array."""
@@ -82,21 +91,27 @@ class Units:
     def __init__(self, sizes: Sequence[int] | NDArray[np.int64]) -> None:
         unit_ends = np.cumsum(sizes, dtype=np.int64)
         self.ends = np.union1d(unit_ends, np.arange(SLAB, unit_ends[-1], SLAB, dtype=np.int64))
-        self._unit_of = np.searchsorted(unit_ends, self.ends)
+        self._unit_of = self._own_units = np.searchsorted(unit_ends, self.ends)
         self._count = len(unit_ends)
 
     def __len__(self) -> int:
         return self._count
 
+    def within(self, start: int, stop: int) -> Self:
+        """Returns the units for a range of whole slabs. Norms and factors still cover all units."""
+        part, is_inside = copy.copy(self), (self.ends > start) & (self.ends <= stop)
+        part.ends, part._own_units = self.ends[is_inside] - start, self._own_units[is_inside]
+        return part
+
     def spread(self, factors: float | Doubles) -> Floats:
         """Converts one factor, or one per unit, to what the kernels take."""
         if isinstance(factors, np.ndarray):
-            return factors.astype(np.float32)[self._unit_of]
+            return factors.astype(np.float32)[self._own_units]
         return np.array([factors], dtype=np.float32)
 
-    def gather(self, by_segment: Doubles) -> Doubles:
-        """Adds up the values of each unit's segments, in order."""
-        return np.bincount(self._unit_of, weights=by_segment).astype(np.float64)
+    def norms(self, squares: Doubles) -> Doubles:
+        """Returns the L2 norm of each unit, from the `Sum.squares` of the whole vector."""
+        return np.sqrt(np.bincount(self._unit_of, weights=squares).astype(np.float64))
 
 
 @lru_cache(maxsize=1024)
@@ -127,7 +142,7 @@ class Sum:
     ) -> None:
         weighted = [term if isinstance(term, Term) else Term(term) for term in terms]
         self._num_elements = len(weighted[0].vector)
-        self._units = units = units or _one_unit(self._num_elements)
+        self.units = units = units or _one_unit(self._num_elements)
         self._terms = tuple((_buffers_of(x.vector), units.spread(x.factor)) for x in weighted)
         self._scale = units.spread(scale)
 
@@ -143,9 +158,11 @@ class Sum:
     def dense_with_digest(self) -> tuple[Floats, bytes]:
         """Returns `dense` and its `copy_digest`, which is computed in the same pass."""
         result = memory.empty(len(self), np.float32)
-        target = _buffers_of(result)
-        _, digest = backend.run_hashed(result, partial(self._run, target, None, None))
-        return result, digest
+        return result, digest_of_slabs([self.write_to(result)])
+
+    def write_to(self, out: Floats) -> bytes:
+        """Writes it to fp32 [n], and returns the digests of the slabs, one after the other."""
+        return backend.run_hashed(out, partial(self._run, _buffers_of(out), None, None))[1]
 
     def encode(self, layout: Format, residual: Floats | None = None) -> memoryview:
         """Returns its scales and codes. ``residual``, fp32 [n], receives the rounding error."""
@@ -153,11 +170,15 @@ class Sum:
         self._evaluate(Coded.of(layout, len(self), data).buffers, residual)
         return data.toreadonly()
 
+    def squares(self) -> Doubles:
+        """Returns the sum of squares of each segment, fp64 [segments]."""
+        squares = np.zeros(len(self.units.ends))
+        self._evaluate(None, None, squares)
+        return squares
+
     def norms(self) -> Doubles:
         """Returns the L2 norm of each unit, fp64 [units]. It is finite if the elements are."""
-        squares = np.zeros(len(self._units.ends))
-        self._evaluate(None, None, squares)
-        return np.sqrt(self._units.gather(squares))
+        return self.units.norms(self.squares())
 
     def _evaluate(
         self, target: Buffers | None, residual: Floats | None = None, squares: Doubles | None = None
@@ -174,4 +195,4 @@ class Sum:
         digests: Digests | None = None,
     ) -> None:
         outputs = target, residual, squares, digests
-        backend.combine(self._terms, self._scale, self._units.ends, start, stop, *outputs)
+        backend.combine(self._terms, self._scale, self.units.ends, start, stop, *outputs)

@@ -10,17 +10,22 @@ from decoupled_diloco.layout.parts import (
     Strategy,
     TensorSpec,
 )
+from decoupled_diloco.layout.ranges import MAX_SHARDS, Range, Share, ranges_of
 
 __all__ = [
     "AUTO",
     "DTYPE_BYTES",
+    "MAX_SHARDS",
     "Fragment",
     "Layout",
     "Piece",
+    "Range",
     "Role",
+    "Share",
     "Strategy",
     "TensorSpec",
     "build_layout",
     "first_difference",
     "layout_in",
+    "ranges_of",
 ]

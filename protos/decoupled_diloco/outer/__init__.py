@@ -1,6 +1,6 @@
 """A fragment's state and the outer step, which leaders, standbys and exports all compute."""
 
-from decoupled_diloco.outer.state import FragmentState
+from decoupled_diloco.outer.state import FragmentState, ShardedState
 from decoupled_diloco.outer.step import OuterSettings, OuterStep
 
-__all__ = ["FragmentState", "OuterSettings", "OuterStep"]
+__all__ = ["FragmentState", "OuterSettings", "OuterStep", "ShardedState"]

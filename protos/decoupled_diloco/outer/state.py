@@ -9,7 +9,13 @@ import numpy as np
 
 from decoupled_diloco import memory
 from decoupled_diloco.kernels import Floats, bytes_of
-from decoupled_diloco.values.versions import DigestKind, Version, copy_digest
+from decoupled_diloco.values.versions import (
+    DigestKind,
+    Version,
+    copy_digest,
+    digest_of_slabs,
+    slab_digests,
+)
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)
@@ -25,6 +31,7 @@ class FragmentState:
         momentum: buffer of the outer optimizer, fp32 [n].
         is_fresh: whether residual and momentum are known to be zero, and need not be stored.
         digests: the digests of the published copy that have been computed so far.
+        slabs: the digests of its slabs, once they have been computed.
     """
 
     published: Floats
@@ -32,12 +39,31 @@ class FragmentState:
     momentum: Floats
     is_fresh: bool = False
     digests: dict[DigestKind, bytes] = field(default_factory=dict)
+    slabs: list[bytes] = field(default_factory=list)
 
     @classmethod
     def seeded(cls, parameters: Floats) -> Self:
         """Returns the state with this published copy, which is not copied, and all else zero."""
         zeros = memory.zeros(len(parameters), np.float32)
         return cls(published=parameters, residual=zeros, momentum=zeros, is_fresh=True)
+
+    @classmethod
+    def empty(cls, num_elements: int) -> Self:
+        """Returns an uninitialized state, for `put` to fill before it is used."""
+        published, residual, momentum = (memory.empty(num_elements, np.float32) for _ in range(3))
+        return cls(published=published, residual=residual, momentum=momentum)
+
+    def put(self, start: int, part: FragmentState) -> None:
+        """Copies the state of a range into an `empty` state."""
+        for whole, vector in zip(self.named().values(), part.named().values(), strict=True):
+            whole[start : start + len(vector)] = vector
+
+    def within(self, start: int, stop: int) -> FragmentState:
+        """Returns the state of a range, without a copy."""
+        published, residual, momentum = (x[start:stop] for x in self.named().values())
+        return FragmentState(
+            published=published, residual=residual, momentum=momentum, is_fresh=self.is_fresh
+        )
 
     def named(self) -> dict[str, Floats]:
         """Returns the vectors by name."""
@@ -59,9 +85,42 @@ class FragmentState:
     def digest(self, kind: DigestKind = DigestKind.XXH3) -> bytes:
         """Returns the digest of the published copy. The first call for a kind reads all of it."""
         if kind not in self.digests:
-            self.digests[kind] = copy_digest(bytes_of(self.published), kind)
+            self.digests[kind] = (
+                digest_of_slabs([self.slab_digests()])
+                if kind is DigestKind.XXH3
+                else copy_digest(bytes_of(self.published), kind)
+            )
         return self.digests[kind]
+
+    def slab_digests(self) -> bytes:
+        """Returns the digests of the published copy's slabs, one after the other."""
+        if not self.slabs:
+            self.slabs[:] = slab_digests(bytes_of(self.published))
+        return b"".join(self.slabs)
 
     def is_version(self, version: Version) -> bool:
         """Whether the published copy has the digest of a version; may take as long as `digest`."""
         return self.digest(DigestKind.of(version.digest)) == version.digest
+
+
+@dataclass(frozen=True, kw_only=True, eq=False)
+class ShardedState(FragmentState):
+    """Stands for a state that shards hold. Its vectors are empty, and only its digests are known.
+
+    Attributes:
+        num_shards: the number of shards, S.
+    """
+
+    num_shards: int
+
+    @classmethod
+    def of(cls, version: Version, num_shards: int) -> Self:
+        """Returns the stand-in for a version."""
+        none, digests = np.empty(0, np.float32), {DigestKind.XXH3: version.digest}
+        return cls(
+            published=none, residual=none, momentum=none, digests=digests, num_shards=num_shards
+        )
+
+    def digest(self, kind: DigestKind = DigestKind.XXH3) -> bytes:
+        """Returns a digest that is known already."""
+        return self.digests[kind]

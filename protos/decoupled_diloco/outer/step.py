@@ -15,7 +15,6 @@ from decoupled_diloco.kernels import Coded, Floats, Sum, backend
 from decoupled_diloco.kernels.formats import Digests
 from decoupled_diloco.outer.state import FragmentState
 from decoupled_diloco.settings import RunSettings
-from decoupled_diloco.values.versions import DigestKind
 
 _STAGGER: Final = 160
 """Elements between the starts of a state's vectors, relative to their pages.
@@ -125,12 +124,11 @@ class OuterStep:
         def work(start: int, stop: int, digests: Digests) -> bool:
             return backend.outer_step(old, gradient, numbers, start, stop, new, target, digests)
 
-        are_finite, digest = backend.run_hashed(published, work)
+        are_finite, slabs = backend.run_hashed(published, work)
         if not all(are_finite):
             return self._skip(state)
-        known = {DigestKind.XXH3: digest}
         after = FragmentState(
-            published=published, residual=residual, momentum=momentum, digests=known
+            published=published, residual=residual, momentum=momentum, slabs=[slabs]
         )
         return Stepped(after, update.toreadonly(), is_taken=True)
 

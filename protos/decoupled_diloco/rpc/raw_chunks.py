@@ -15,11 +15,12 @@ from google.protobuf.message import Message
 
 from decoupled_diloco.codecs import CHUNK_BYTES, Payload, chunk_message, iter_chunks
 from decoupled_diloco.v1.replication_pb2 import ReplicateResponse
+from decoupled_diloco.v1.shard_pb2 import ReadResponse, WriteRequest
 from decoupled_diloco.v1.synchronizer_pb2 import PushRequest, WatchResponse
 
-Bulk = TypeVar("Bulk", PushRequest, WatchResponse, ReplicateResponse)
+Bulk = TypeVar("Bulk", PushRequest, WatchResponse, ReplicateResponse, ReadResponse, WriteRequest)
 
-_KINDS: Final = (PushRequest, WatchResponse, ReplicateResponse)
+_KINDS: Final = (PushRequest, WatchResponse, ReplicateResponse, ReadResponse, WriteRequest)
 _MIN_BYTES: Final = 1 << 16
 _OFFSET_TAG: Final = b"\x08"
 _DATA_TAG: Final = b"\x12"

@@ -17,10 +17,15 @@ STORE_FORMAT: Final = 1
 LOG_FORMAT: Final = 2
 """Format of log entries, and of the record files that can name them."""
 
-RECORD_FORMATS: Final = (STORE_FORMAT, LOG_FORMAT)
+SHARDED_FORMAT: Final = 3
+"""Format of record files whose fragments lie in shards, and of the checkpoints of those shards."""
+
+RECORD_FORMATS: Final = (STORE_FORMAT, LOG_FORMAT, SHARDED_FORMAT)
 
 RUN_FILE: Final = "run.json"
 BUFFERS_FILE: Final = "buffers.bin"
+SHARDS_FOLDER: Final = "shards"
+"""Folder of a store in which the stores of its shards are looked for."""
 
 TERM_NAME: Final = re.compile(r"term-(\d{8,18})")
 RECORD_NAME: Final = re.compile(r"round-(\d{10,18})\.json")

@@ -4,6 +4,7 @@ isort:skip_file
 The API for operators and monitoring tools."""
 
 from collections import abc as _abc
+from decoupled_diloco.v1 import shard_pb2 as _shard_pb2
 from decoupled_diloco.v1 import types_pb2 as _types_pb2
 from google.protobuf import descriptor as _descriptor
 from google.protobuf import message as _message
@@ -162,6 +163,7 @@ class GetStatusResponse(_message.Message):
     PROOF_FIELD_NUMBER: _builtins.int
     NEWEST_PROTOCOL_VERSION_FIELD_NUMBER: _builtins.int
     OWNERS_FIELD_NUMBER: _builtins.int
+    SHARDS_FIELD_NUMBER: _builtins.int
     run_id: _builtins.str
     """Id of the run."""
     state: _builtins.str
@@ -226,7 +228,11 @@ class GetStatusResponse(_message.Message):
 
     @_builtins.property
     def owners(self) -> _containers.RepeatedCompositeFieldContainer[Global___OwnerStatus]:
-        """Processes that own fragments; all others are the leader's."""
+        """Deprecated: the connected shards, for clients of release 0.1.0."""
+
+    @_builtins.property
+    def shards(self) -> _containers.RepeatedCompositeFieldContainer[Global___ShardStatus]:
+        """The shards of this synchronizer, in order; empty if it holds its state itself."""
 
     def __init__(
         self,
@@ -252,10 +258,11 @@ class GetStatusResponse(_message.Message):
         proof: _builtins.bytes = ...,
         newest_protocol_version: _builtins.int = ...,
         owners: _abc.Iterable[Global___OwnerStatus] | None = ...,
+        shards: _abc.Iterable[Global___ShardStatus] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["claim", b"claim", "data", b"data", "pace", b"pace", "replication", b"replication", "snapshot", b"snapshot", "totals", b"totals"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["claim", b"claim", "data", b"data", "global_step", b"global_step", "learners", b"learners", "newest_protocol_version", b"newest_protocol_version", "owners", b"owners", "pace", b"pace", "proof", b"proof", "quorum", b"quorum", "record_term", b"record_term", "replication", b"replication", "role", b"role", "rounds", b"rounds", "run_id", b"run_id", "snapshot", b"snapshot", "state", b"state", "total_global_steps", b"total_global_steps", "totals", b"totals", "uptime_seconds", b"uptime_seconds", "versions", b"versions", "waits", b"waits"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["claim", b"claim", "data", b"data", "global_step", b"global_step", "learners", b"learners", "newest_protocol_version", b"newest_protocol_version", "owners", b"owners", "pace", b"pace", "proof", b"proof", "quorum", b"quorum", "record_term", b"record_term", "replication", b"replication", "role", b"role", "rounds", b"rounds", "run_id", b"run_id", "shards", b"shards", "snapshot", b"snapshot", "state", b"state", "total_global_steps", b"total_global_steps", "totals", b"totals", "uptime_seconds", b"uptime_seconds", "versions", b"versions", "waits", b"waits"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1083,7 +1090,7 @@ Global___PromoteResponse: _TypeAlias = PromoteResponse  # noqa: Y015
 
 @_typing.final
 class OwnerStatus(_message.Message):
-    """A process that owns a group of fragments."""
+    """A connected shard, as release 0.1.0 described an owner."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -1099,7 +1106,7 @@ class OwnerStatus(_message.Message):
     """Pushes that came to the leader instead, and were passed on."""
     @_builtins.property
     def fragments(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """Its fragments, from their next round on."""
+        """The fragments of which it holds a range."""
 
     def __init__(
         self,
@@ -1116,3 +1123,55 @@ class OwnerStatus(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___OwnerStatus: _TypeAlias = OwnerStatus  # noqa: Y015
+
+@_typing.final
+class ShardStatus(_message.Message):
+    """A process that holds one range of every fragment."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ADDRESS_FIELD_NUMBER: _builtins.int
+    CONNECTED_FIELD_NUMBER: _builtins.int
+    REASON_FIELD_NUMBER: _builtins.int
+    MESSAGE_FIELD_NUMBER: _builtins.int
+    NUM_PARAMETERS_FIELD_NUMBER: _builtins.int
+    NUM_ROUNDS_FIELD_NUMBER: _builtins.int
+    NUM_RELAYED_FIELD_NUMBER: _builtins.int
+    INFO_FIELD_NUMBER: _builtins.int
+    address: _builtins.str
+    """host:port at which its synchronizer reaches it."""
+    connected: _builtins.bool
+    """True while it answers."""
+    reason: _builtins.str
+    """Reason code of its latest failure, until it serves again."""
+    message: _builtins.str
+    """What is wrong and what to do."""
+    num_parameters: _builtins.int
+    """Parameters in its ranges; 0 until the layout is known."""
+    num_rounds: _builtins.int
+    """Rounds that it has logged for this synchronizer process."""
+    num_relayed: _builtins.int
+    """Ranges of pushes that reached it through the leader."""
+    @_builtins.property
+    def info(self) -> _shard_pb2.ShardInfo:
+        """Its latest report."""
+
+    def __init__(
+        self,
+        *,
+        address: _builtins.str = ...,
+        connected: _builtins.bool = ...,
+        reason: _builtins.str = ...,
+        message: _builtins.str = ...,
+        num_parameters: _builtins.int = ...,
+        num_rounds: _builtins.int = ...,
+        num_relayed: _builtins.int = ...,
+        info: _shard_pb2.ShardInfo | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["info", b"info"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "connected", b"connected", "info", b"info", "message", b"message", "num_parameters", b"num_parameters", "num_relayed", b"num_relayed", "num_rounds", b"num_rounds", "reason", b"reason"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ShardStatus: _TypeAlias = ShardStatus  # noqa: Y015

@@ -26,8 +26,8 @@ if _version_not_supported:
 
 
 class OwnerServiceStub(object):
-    """Served by the leader. An owner (a fragment server) receives the pushes of its fragments, merges
-    them and serves their updates. The leader decides which pushes count.
+    """Answers an owner of release 0.1.0 that it is not needed, so that it waits and its deployment
+    keeps running.
     """
 
     def __init__(self, channel):
@@ -44,8 +44,8 @@ class OwnerServiceStub(object):
 
 
 class OwnerServiceServicer(object):
-    """Served by the leader. An owner (a fragment server) receives the pushes of its fragments, merges
-    them and serves their updates. The leader decides which pushes count.
+    """Answers an owner of release 0.1.0 that it is not needed, so that it waits and its deployment
+    keeps running.
     """
 
     def Own(self, request_iterator, context):
@@ -73,8 +73,8 @@ def add_OwnerServiceServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class OwnerService(object):
-    """Served by the leader. An owner (a fragment server) receives the pushes of its fragments, merges
-    them and serves their updates. The leader decides which pushes count.
+    """Answers an owner of release 0.1.0 that it is not needed, so that it waits and its deployment
+    keeps running.
     """
 
     @staticmethod

@@ -72,6 +72,7 @@ class ReplicateHello(_message.Message):
     NEWEST_PROTOCOL_VERSION_FIELD_NUMBER: _builtins.int
     KEEPS_BUFFERS_FIELD_NUMBER: _builtins.int
     APPLIES_LOG_FIELD_NUMBER: _builtins.int
+    NUM_SHARDS_FIELD_NUMBER: _builtins.int
     run_id: _builtins.str
     """Run to follow."""
     standby_id: _builtins.str
@@ -90,6 +91,8 @@ class ReplicateHello(_message.Message):
     """True if the standby keeps the model's buffers; others are not sent any."""
     applies_log: _builtins.bool
     """True if the standby takes compact records and XXH3 digests of versions."""
+    num_shards: _builtins.int
+    """The number of its shards, if it has several. It must equal the leader's."""
     @_builtins.property
     def held(self) -> _containers.RepeatedCompositeFieldContainer[_types_pb2.FragmentVersion]:
         """The fragment versions that it holds."""
@@ -111,10 +114,11 @@ class ReplicateHello(_message.Message):
         newest_protocol_version: _builtins.int = ...,
         keeps_buffers: _builtins.bool = ...,
         applies_log: _builtins.bool = ...,
+        num_shards: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["claim", b"claim"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["applies_log", b"applies_log", "claim", b"claim", "held", b"held", "keeps_buffers", b"keeps_buffers", "newest_protocol_version", b"newest_protocol_version", "nonce", b"nonce", "proof", b"proof", "protocol_version", b"protocol_version", "run_id", b"run_id", "standby_id", b"standby_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["applies_log", b"applies_log", "claim", b"claim", "held", b"held", "keeps_buffers", b"keeps_buffers", "newest_protocol_version", b"newest_protocol_version", "nonce", b"nonce", "num_shards", b"num_shards", "proof", b"proof", "protocol_version", b"protocol_version", "run_id", b"run_id", "standby_id", b"standby_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -256,6 +260,7 @@ class ReplicateRun(_message.Message):
     PROOF_FIELD_NUMBER: _builtins.int
     PROTOCOL_VERSION_FIELD_NUMBER: _builtins.int
     TAKES_PROGRESS_FIELD_NUMBER: _builtins.int
+    SHARD_ADDRESSES_FIELD_NUMBER: _builtins.int
     description_json: _builtins.str
     """Description of the run as the store keeps it, a JSON object; empty before the first Join."""
     settings_json: _builtins.str
@@ -274,6 +279,12 @@ class ReplicateRun(_message.Message):
     def claim(self) -> _types_pb2.LeadershipClaim:
         """The sender's leadership claim."""
 
+    @_builtins.property
+    def shard_addresses(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """host:port of each of the leader's shards, if it has several. Records then come without tensors,
+        which each of the standby's shards reads from its counterpart.
+        """
+
     def __init__(
         self,
         *,
@@ -283,10 +294,11 @@ class ReplicateRun(_message.Message):
         proof: _builtins.bytes = ...,
         protocol_version: _builtins.int = ...,
         takes_progress: _builtins.bool = ...,
+        shard_addresses: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["claim", b"claim"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["claim", b"claim", "description_json", b"description_json", "proof", b"proof", "protocol_version", b"protocol_version", "settings_json", b"settings_json", "takes_progress", b"takes_progress"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["claim", b"claim", "description_json", b"description_json", "proof", b"proof", "protocol_version", b"protocol_version", "settings_json", b"settings_json", "shard_addresses", b"shard_addresses", "takes_progress", b"takes_progress"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

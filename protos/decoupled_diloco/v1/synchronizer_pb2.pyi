@@ -37,6 +37,10 @@ class _PushKindEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_PushKind.Val
     """Chunks of the push that has the same learner_id, incarnation, global_step, fragment and
     transfer_id. ACCEPTED means only that these chunks need not be sent again.
     """
+    PUSH_KIND_RANGE: _PushKind.ValueType  # 4
+    """One range of the push that has the same learner_id, incarnation, global_step and fragment. It
+    goes to its shard, or to the leader, which passes it on. ACCEPTED means only that it arrived.
+    """
 
 class PushKind(_PushKind, metaclass=_PushKindEnumTypeWrapper):
     """The content of a push."""
@@ -50,6 +54,10 @@ PUSH_KIND_SEED: PushKind.ValueType  # 2
 PUSH_KIND_STRIPE: PushKind.ValueType  # 3
 """Chunks of the push that has the same learner_id, incarnation, global_step, fragment and
 transfer_id. ACCEPTED means only that these chunks need not be sent again.
+"""
+PUSH_KIND_RANGE: PushKind.ValueType  # 4
+"""One range of the push that has the same learner_id, incarnation, global_step and fragment. It
+goes to its shard, or to the leader, which passes it on. ACCEPTED means only that it arrived.
 """
 Global___PushKind: _TypeAlias = PushKind  # noqa: Y015
 
@@ -335,6 +343,7 @@ class JoinResponse(_message.Message):
     PROTOCOL_VERSION_FIELD_NUMBER: _builtins.int
     WANTS_TRACE_FIELD_NUMBER: _builtins.int
     SHARED_FROZEN_FIELD_NUMBER: _builtins.int
+    SHARD_ADDRESSES_FIELD_NUMBER: _builtins.int
     layout_fingerprint: _builtins.str
     """Fingerprint of the run's layout."""
     seed: _builtins.bool
@@ -375,6 +384,10 @@ class JoinResponse(_message.Message):
     def shared_frozen(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Names of the learner's frozen tensors that are in the run's layout."""
 
+    @_builtins.property
+    def shard_addresses(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """For the seed: host:port of each shard, if the synchronizer has several. See Pull."""
+
     def __init__(
         self,
         *,
@@ -390,10 +403,11 @@ class JoinResponse(_message.Message):
         protocol_version: _builtins.int = ...,
         wants_trace: _builtins.bool = ...,
         shared_frozen: _abc.Iterable[_builtins.str] | None = ...,
+        shard_addresses: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["claim", b"claim", "clock", b"clock", "incarnation", b"incarnation", "settings", b"settings"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["addresses", b"addresses", "claim", b"claim", "clock", b"clock", "incarnation", b"incarnation", "layout_fingerprint", b"layout_fingerprint", "local_step", b"local_step", "protocol_version", b"protocol_version", "seed", b"seed", "settings", b"settings", "shard", b"shard", "shared_frozen", b"shared_frozen", "wants_trace", b"wants_trace"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["addresses", b"addresses", "claim", b"claim", "clock", b"clock", "incarnation", b"incarnation", "layout_fingerprint", b"layout_fingerprint", "local_step", b"local_step", "protocol_version", b"protocol_version", "seed", b"seed", "settings", b"settings", "shard", b"shard", "shard_addresses", b"shard_addresses", "shared_frozen", b"shared_frozen", "wants_trace", b"wants_trace"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -754,6 +768,7 @@ class Pull(_message.Message):
     REPORT_PREPARING_AFTER_SECONDS_FIELD_NUMBER: _builtins.int
     CHUNK_BYTES_FIELD_NUMBER: _builtins.int
     SCHEDULE_FIELD_NUMBER: _builtins.int
+    SHARD_ADDRESSES_FIELD_NUMBER: _builtins.int
     term: _builtins.int
     """Term of the round."""
     group: _builtins.int
@@ -765,7 +780,7 @@ class Pull(_message.Message):
     codec: _builtins.str
     """Codec for the push, where the run's is auto."""
     owner: _builtins.str
-    """host:port of the owner that sums this round; empty if the leader does."""
+    """Used only by release 0.1.0: host:port of the owner that sums this round."""
     report_preparing_after_seconds: _builtins.float
     """If the push takes longer than this, the learner sends PushPreparing, and repeats it well within
     push_timeout_seconds. 0 from a leader that does not know that message.
@@ -775,6 +790,12 @@ class Pull(_message.Message):
     @_builtins.property
     def schedule(self) -> Global___Schedule:
         """Stands for a Schedule message directly before this pull. Set only if the hello allows it."""
+
+    @_builtins.property
+    def shard_addresses(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """host:port of each shard, if the synchronizer has several. The learner may then send each range
+        of the fragment to its shard, and only the header to the leader.
+        """
 
     def __init__(
         self,
@@ -788,10 +809,11 @@ class Pull(_message.Message):
         report_preparing_after_seconds: _builtins.float = ...,
         chunk_bytes: _builtins.int = ...,
         schedule: Global___Schedule | None = ...,
+        shard_addresses: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["schedule", b"schedule"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["chunk_bytes", b"chunk_bytes", "codec", b"codec", "fragment", b"fragment", "global_step", b"global_step", "group", b"group", "owner", b"owner", "report_preparing_after_seconds", b"report_preparing_after_seconds", "schedule", b"schedule", "term", b"term"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["chunk_bytes", b"chunk_bytes", "codec", b"codec", "fragment", b"fragment", "global_step", b"global_step", "group", b"group", "owner", b"owner", "report_preparing_after_seconds", b"report_preparing_after_seconds", "schedule", b"schedule", "shard_addresses", b"shard_addresses", "term", b"term"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1051,6 +1073,8 @@ class PushHeader(_message.Message):
     HAS_FEEDBACK_FIELD_NUMBER: _builtins.int
     PAYLOAD_AT_OWNER_FIELD_NUMBER: _builtins.int
     TRANSFER_ID_FIELD_NUMBER: _builtins.int
+    RANGES_FIELD_NUMBER: _builtins.int
+    SHARD_FIELD_NUMBER: _builtins.int
     kind: Global___PushKind.ValueType
     """What it carries."""
     learner_id: _builtins.str
@@ -1074,11 +1098,13 @@ class PushHeader(_message.Message):
     has_feedback: _builtins.bool
     """True if it includes what the codec lost of this learner's contribution to its base."""
     payload_at_owner: _builtins.bool
-    """To the leader: no chunks follow, the same push with its chunks goes to the round's owner."""
+    """Used only by release 0.1.0: no chunks follow, because they go to the round's owner."""
     transfer_id: _builtins.int
     """Random and not 0 if stripes carry some of the chunks, which may then arrive in any order. Set
     only after a StripeOffer.
     """
+    shard: _builtins.int
+    """With PUSH_KIND_RANGE: the number of its shard."""
     @_builtins.property
     def incarnation(self) -> _types_pb2.Incarnation:
         """Its incarnation."""
@@ -1098,6 +1124,10 @@ class PushHeader(_message.Message):
     @_builtins.property
     def trace(self) -> _trace_pb2.Trace:
         """The unacknowledged entries of its trace; a push may overtake the report of its step."""
+
+    @_builtins.property
+    def ranges(self) -> _containers.RepeatedCompositeFieldContainer[_types_pb2.Encoding]:
+        """If not empty, no chunks follow: the ranges of the fragment go to their shards in these encodings."""
 
     def __init__(
         self,
@@ -1120,10 +1150,12 @@ class PushHeader(_message.Message):
         has_feedback: _builtins.bool = ...,
         payload_at_owner: _builtins.bool = ...,
         transfer_id: _builtins.int = ...,
+        ranges: _abc.Iterable[_types_pb2.Encoding] | None = ...,
+        shard: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["base", b"base", "clock", b"clock", "encoding", b"encoding", "incarnation", b"incarnation", "trace", b"trace"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["base", b"base", "clock", b"clock", "encoding", b"encoding", "fragment", b"fragment", "global_step", b"global_step", "group", b"group", "has_feedback", b"has_feedback", "incarnation", b"incarnation", "kind", b"kind", "learner_id", b"learner_id", "local_step", b"local_step", "num_steps", b"num_steps", "num_tokens", b"num_tokens", "offset_bytes", b"offset_bytes", "payload_at_owner", b"payload_at_owner", "term", b"term", "trace", b"trace", "transfer_id", b"transfer_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["base", b"base", "clock", b"clock", "encoding", b"encoding", "fragment", b"fragment", "global_step", b"global_step", "group", b"group", "has_feedback", b"has_feedback", "incarnation", b"incarnation", "kind", b"kind", "learner_id", b"learner_id", "local_step", b"local_step", "num_steps", b"num_steps", "num_tokens", b"num_tokens", "offset_bytes", b"offset_bytes", "payload_at_owner", b"payload_at_owner", "ranges", b"ranges", "shard", b"shard", "term", b"term", "trace", b"trace", "transfer_id", b"transfer_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1190,6 +1222,8 @@ class WatchRequest(_message.Message):
     STRIPE_FIELD_NUMBER: _builtins.int
     MAX_CHUNK_BYTES_FIELD_NUMBER: _builtins.int
     WANTS_ONE_CAUGHT_UP_FIELD_NUMBER: _builtins.int
+    FETCHES_RANGES_FIELD_NUMBER: _builtins.int
+    RANGE_FIELD_NUMBER: _builtins.int
     run_id: _builtins.str
     """Run to watch; empty takes whichever run is served."""
     watcher_id: _builtins.str
@@ -1197,7 +1231,7 @@ class WatchRequest(_message.Message):
     layout_fingerprint: _builtins.str
     """Fingerprint of the watcher's layout; empty if it does not know one."""
     fetches: _builtins.bool
-    """True if the watcher fetches payloads from the owners that headers name."""
+    """Used only by release 0.1.0: the watcher fetches payloads from the owners that headers name."""
     checks_xxh3: _builtins.bool
     """True if the watcher can check XXH3 digests of versions; any other watcher is sent SHA-256."""
     asks_for_stripes: _builtins.bool
@@ -1212,6 +1246,8 @@ class WatchRequest(_message.Message):
     """The largest chunk that the watcher accepts; 0 is 1 MiB. Only a fast link gets larger ones."""
     wants_one_caught_up: _builtins.bool
     """True if the watcher needs only the first CaughtUp, and none after later updates."""
+    fetches_ranges: _builtins.bool
+    """True if the watcher fetches the ranges of updates from the shards that headers name."""
     @_builtins.property
     def incarnation(self) -> _types_pb2.Incarnation:
         """Incarnation of a learner; unset for an observer, which never contributes."""
@@ -1226,8 +1262,15 @@ class WatchRequest(_message.Message):
 
     @_builtins.property
     def fetch(self) -> _types_pb2.UpdateName:
-        """Makes this call a fetch, at an owner or the leader: the chunks of this one payload, or none
-        where it is not kept; then the stream ends.
+        """Makes this call a fetch: the chunks of this one payload, or none where it is not kept; then
+        the stream ends.
+        """
+
+    @_builtins.property
+    def range(self) -> Global___RangeRequest:
+        """Makes this call the fetch of a range, from its shard or through the leader. The answer is one
+        or more deltas or the whole range, each as a header with kind and encoding, and its chunks. It
+        is STALE_BASE if the shard has moved on to a later version. Set it with an empty fetch.
         """
 
     def __init__(
@@ -1248,14 +1291,54 @@ class WatchRequest(_message.Message):
         stripe: _builtins.int = ...,
         max_chunk_bytes: _builtins.int = ...,
         wants_one_caught_up: _builtins.bool = ...,
+        fetches_ranges: _builtins.bool = ...,
+        range: Global___RangeRequest | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["clock", b"clock", "fetch", b"fetch", "incarnation", b"incarnation"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["clock", b"clock", "fetch", b"fetch", "incarnation", b"incarnation", "range", b"range"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["asks_for_stripes", b"asks_for_stripes", "checks_xxh3", b"checks_xxh3", "clock", b"clock", "fetch", b"fetch", "fetches", b"fetches", "held", b"held", "incarnation", b"incarnation", "layout_fingerprint", b"layout_fingerprint", "max_chunk_bytes", b"max_chunk_bytes", "num_stripes", b"num_stripes", "run_id", b"run_id", "stripe", b"stripe", "transfer_id", b"transfer_id", "wants_one_caught_up", b"wants_one_caught_up", "watcher_id", b"watcher_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["asks_for_stripes", b"asks_for_stripes", "checks_xxh3", b"checks_xxh3", "clock", b"clock", "fetch", b"fetch", "fetches", b"fetches", "fetches_ranges", b"fetches_ranges", "held", b"held", "incarnation", b"incarnation", "layout_fingerprint", b"layout_fingerprint", "max_chunk_bytes", b"max_chunk_bytes", "num_stripes", b"num_stripes", "range", b"range", "run_id", b"run_id", "stripe", b"stripe", "transfer_id", b"transfer_id", "wants_one_caught_up", b"wants_one_caught_up", "watcher_id", b"watcher_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___WatchRequest: _TypeAlias = WatchRequest  # noqa: Y015
+
+@_typing.final
+class RangeRequest(_message.Message):
+    """Asks for what brings one range of a fragment to a version."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SHARD_FIELD_NUMBER: _builtins.int
+    FRAGMENT_FIELD_NUMBER: _builtins.int
+    HELD_FIELD_NUMBER: _builtins.int
+    RESULT_FIELD_NUMBER: _builtins.int
+    shard: _builtins.int
+    """The number of the shard."""
+    fragment: _builtins.int
+    """The fragment."""
+    @_builtins.property
+    def held(self) -> _types_pb2.Version:
+        """The version that the watcher holds; unset if it holds none."""
+
+    @_builtins.property
+    def result(self) -> _types_pb2.Version:
+        """The version that it asks for."""
+
+    def __init__(
+        self,
+        *,
+        shard: _builtins.int = ...,
+        fragment: _builtins.int = ...,
+        held: _types_pb2.Version | None = ...,
+        result: _types_pb2.Version | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["held", b"held", "result", b"result"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["fragment", b"fragment", "held", b"held", "result", b"result", "shard", b"shard"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RangeRequest: _TypeAlias = RangeRequest  # noqa: Y015
 
 @_typing.final
 class WatchResponse(_message.Message):
@@ -1338,6 +1421,7 @@ class UpdateHeader(_message.Message):
     CLOCK_FIELD_NUMBER: _builtins.int
     OWNER_FIELD_NUMBER: _builtins.int
     STRIPES_FIELD_NUMBER: _builtins.int
+    SHARD_ADDRESSES_FIELD_NUMBER: _builtins.int
     kind: Global___UpdateKind.ValueType
     """How it is to be applied."""
     group: _builtins.int
@@ -1345,7 +1429,7 @@ class UpdateHeader(_message.Message):
     fragment: _builtins.int
     """The fragment."""
     owner: _builtins.str
-    """host:port of the owner that has the payload; no chunks follow. Set only if the watcher fetches."""
+    """Used only by release 0.1.0: host:port of the owner that has the payload."""
     @_builtins.property
     def base(self) -> _types_pb2.Version:
         """Version on which a delta builds; refused on any other digest."""
@@ -1368,6 +1452,12 @@ class UpdateHeader(_message.Message):
         in turn, and so on.
         """
 
+    @_builtins.property
+    def shard_addresses(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """host:port of each shard, if the watcher fetches ranges. The header then only announces the
+        result, and no chunks follow.
+        """
+
     def __init__(
         self,
         *,
@@ -1380,10 +1470,11 @@ class UpdateHeader(_message.Message):
         clock: _types_pb2.Clock | None = ...,
         owner: _builtins.str = ...,
         stripes: _abc.Iterable[_builtins.int] | None = ...,
+        shard_addresses: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["base", b"base", "clock", b"clock", "encoding", b"encoding", "result", b"result"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["base", b"base", "clock", b"clock", "encoding", b"encoding", "fragment", b"fragment", "group", b"group", "kind", b"kind", "owner", b"owner", "result", b"result", "stripes", b"stripes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["base", b"base", "clock", b"clock", "encoding", b"encoding", "fragment", b"fragment", "group", b"group", "kind", b"kind", "owner", b"owner", "result", b"result", "shard_addresses", b"shard_addresses", "stripes", b"stripes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

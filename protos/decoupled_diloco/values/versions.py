@@ -42,6 +42,12 @@ def slab_digest(data: memoryview) -> bytes:
     return xxhash.xxh3_128_digest(data)
 
 
+def slab_digests(data: memoryview) -> list[bytes]:
+    """Returns the digest of each slab of a published copy, given as the bytes of fp32."""
+    size = 4 * SLAB
+    return [slab_digest(data[at : at + size]) for at in range(0, len(data), size)]
+
+
 def digest_of_slabs(digests: Iterable[bytes]) -> bytes:
     """Returns the XXH3 digest of a published copy from the digests of its slabs, in order."""
     return xxhash.xxh3_128_digest(b"".join(digests)) + _XXH3_MARK
@@ -51,8 +57,7 @@ def copy_digest(data: memoryview, kind: DigestKind = DigestKind.XXH3) -> bytes:
     """Returns the digest of a published copy, given as the bytes of little-endian fp32."""
     if kind is DigestKind.SHA256:
         return digest_of(data)
-    size = 4 * SLAB
-    return digest_of_slabs(slab_digest(data[at : at + size]) for at in range(0, len(data), size))
+    return digest_of_slabs(slab_digests(data))
 
 
 class Incarnation(NamedTuple):

@@ -148,7 +148,7 @@ class Fleet:
         admin_pb2_grpc.add_AdminServiceServicer_to_server(
             AdminService(self.engine, self.joins), self._server
         )
-        add_OwnerServiceServicer_to_server(OwnerService(lambda: self.engine, KEY), self._server)
+        add_OwnerServiceServicer_to_server(OwnerService(), self._server)
         add_ProbeServiceServicer_to_server(ProbeService(identify, self.refusals), self._server)
         self.port = add_port(self._server, "127.0.0.1:0", self.security, by_token=self.by_token)
         self.address = f"127.0.0.1:{self.port}"

@@ -1,0 +1,88 @@
+"""Receives a shard's answer to the fetch of a range, on a learner or on the leader."""
+
+from __future__ import annotations
+
+from typing import Final, NamedTuple
+
+from decoupled_diloco.codecs import Codec, Stager, get_codec
+from decoupled_diloco.errors import DilocoError, Reason
+from decoupled_diloco.kernels import Coded
+from decoupled_diloco.layout import Range
+from decoupled_diloco.rpc.wire import malformed, version_to
+from decoupled_diloco.v1 import synchronizer_pb2 as pb
+from decoupled_diloco.v1 import types_pb2
+from decoupled_diloco.values.versions import Version
+
+_MAX_DELTAS: Final = 64
+
+
+def range_request(
+    watcher_id: str, fragment: int, part: Range, held: Version | None, result: Version
+) -> pb.WatchRequest:
+    """Returns the request for what brings a range from ``held`` to ``result``."""
+    wanted = pb.RangeRequest(
+        shard=part.shard,
+        fragment=fragment,
+        held=None if held is None else version_to(held),
+        result=version_to(result),
+    )
+    return pb.WatchRequest(watcher_id=watcher_id, fetch=types_pb2.UpdateName(), range=wanted)
+
+
+class _Payload(NamedTuple):
+    codec: Codec
+    stager: Stager
+
+
+class RangeUpdate:
+    """Collects one or more deltas of a range, or its whole published copy.
+
+    Attributes:
+        part: the range.
+        is_full: whether it is the whole copy.
+        num_bytes: the bytes received so far.
+    """
+
+    def __init__(self, part: Range) -> None:
+        self.part = part
+        self.is_full = False
+        self.num_bytes = 0
+        self._payloads: list[_Payload] = []
+
+    def take(self, response: pb.WatchResponse) -> None:
+        """Takes the next message. Raises DilocoError if it is invalid."""
+        kind = response.WhichOneof("kind")
+        if kind == "header":
+            self._begin(response.header)
+        elif kind == "chunk":
+            if not self._payloads:
+                raise malformed("a chunk came before the header of its range")
+            data = response.chunk.data  # every access copies
+            self._payloads[-1].stager.add(response.chunk.offset_bytes, data)
+            self.num_bytes += len(data)
+
+    def _begin(self, header: pb.UpdateHeader) -> None:
+        is_full, encoding = header.kind == pb.UPDATE_KIND_FULL, header.encoding
+        if self._payloads and (is_full or self.is_full or len(self._payloads) >= _MAX_DELTAS):
+            raise malformed("a range came with too many payloads")
+        if is_full and encoding.codec != "fp32":
+            raise malformed(f"a whole range came in codec {encoding.codec[:40]!r}")
+        codec = get_codec(encoding.codec)
+        _, most = codec.payload_bounds(self.part.num_elements)
+        self._payloads.append(
+            _Payload(codec, Stager(encoding.payload_bytes, encoding.digest, most))
+        )
+        self.is_full = is_full
+
+    def check_complete(self) -> None:
+        """Raises DilocoError TRUNCATED if the stream ended early."""
+        if not self._payloads or not all(x.stager.is_whole for x in self._payloads):
+            raise DilocoError(Reason.TRUNCATED, "the stream of a range ended early")
+
+    def vectors(self) -> list[Coded]:
+        """Verifies and returns the payloads in order. It may decompress: not for the event loop.
+
+        Raises:
+            DilocoError: a payload is invalid.
+        """
+        return [x.codec.view(x.stager.finish(), self.part.num_elements) for x in self._payloads]

@@ -1,0 +1,245 @@
+"""Gets the ranges of a push to the shards, and their verdict back to the core.
+
+A current learner sends each range itself, to its shard or through `relay_range`. A learner of
+release 0.1.0 sends the whole payload, which is cut here.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Callable, Iterator, Sequence
+from functools import partial
+
+import numpy as np
+
+from decoupled_diloco.codecs import Payload, get_codec, payload_digest
+from decoupled_diloco.errors import DilocoError, Reason
+from decoupled_diloco.layout import Range
+from decoupled_diloco.outer import ShardedState
+from decoupled_diloco.protocol import PROTOCOL_VERSION
+from decoupled_diloco.rpc.raw_chunks import raw_messages
+from decoupled_diloco.rpc.wire import incarnation_to, malformed
+from decoupled_diloco.v1 import synchronizer_pb2 as pb
+from decoupled_diloco.v1 import types_pb2
+from decoupled_diloco.values.versions import Version
+from synchronizer_server.core import events as ev
+from synchronizer_server.core.events import PushKey
+from synchronizer_server.fragments.pending_pushes import PendingPush
+from synchronizer_server.fragments.staging import check_encoding, most_pushes
+from synchronizer_server.leader.engine import Engine
+from synchronizer_server.leader.incarnations import require_current
+from synchronizer_server.leader.shards import ShardCoordinator
+from synchronizer_server.shards.group import Group, Prepared, RangedPush
+from synchronizer_server.shards.links import Link
+from synchronizer_server.shards.transfer import response_of
+
+Parts = tuple[Sequence[types_pb2.Encoding], Sequence[Payload]]
+"""The encodings and the payloads of a push's ranges."""
+
+
+def coordinator_of(engine: Engine) -> ShardCoordinator:
+    """Returns the engine's shards. Raises DilocoError MALFORMED if it has none."""
+    if engine.shards is None:
+        raise malformed("a range was sent to a synchronizer without shards")
+    return engine.shards
+
+
+def link_to(engine: Engine, shard: int) -> Link:
+    """Returns the link to the shard that a learner names. Raises MALFORMED or UNAVAILABLE."""
+    links = coordinator_of(engine).connected().links
+    if shard >= len(links):
+        raise malformed(f"a range of shard {shard}; there are {len(links)} shards")
+    return links[shard]
+
+
+def check_ranges(engine: Engine, header: pb.PushHeader, codec_name: str) -> None:
+    """Validates the encodings of a push's ranges. Raises as `check_encoding`."""
+    ranges, whole = coordinator_of(engine).connected().ranges(header.fragment), header.encoding
+    if len(header.ranges) != len(ranges):
+        raise malformed(f"a push with {len(header.ranges)} ranges; its fragment has {len(ranges)}")
+    for part, encoding in zip(ranges, header.ranges, strict=True):
+        check_encoding(encoding, codec_name, header.fragment, part.num_elements)
+    num_bytes = sum(x.payload_bytes for x in header.ranges)
+    if num_bytes != whole.payload_bytes or any(x.codec != whole.codec for x in header.ranges):
+        raise malformed("the ranges of a push do not add up to its encoding")
+
+
+# -- outer gradients ------------------------------------------------------------------------------
+
+
+async def validate_ranges(
+    engine: Engine,
+    transfer: PendingPush,
+    encodings: Sequence[types_pb2.Encoding],
+    on_progress: Callable[[int], None],
+    payloads: Sequence[Payload] = (),
+) -> bool:
+    """Has the shards receive and validate a push, and notifies the core of the result.
+
+    Args:
+        engine: the leader's engine.
+        transfer: the push.
+        encodings: the encoding of each range.
+        on_progress: called with the bytes that have arrived.
+        payloads: the payload of each range, if the leader is to send them.
+
+    Returns:
+        Whether this call found the push valid.
+    """
+    shards, key = coordinator_of(engine), transfer.key
+    if transfer.answer.done() or transfer in shards.pushes:
+        return False
+    try:
+        group = shards.connected()
+        push = shards.pushes[transfer] = group.expect(key, encodings, on_progress)
+        await _arrive(group, key, push, (encodings, payloads))
+        norm = engine.merger.check(engine.merger.norms(key.fragment, np.frombuffer(push.squares)))
+    except DilocoError as error:
+        is_refused = error.reason is not Reason.UNAVAILABLE
+        event: ev.Event = ev.PushFailed(
+            key=key, reason=error.reason, message=error.message, refused=is_refused
+        )
+    else:
+        event = ev.PushStaged(key=key, norm=norm)
+    # If the push was answered meanwhile, its key may already belong to a later push.
+    if not transfer.answer.done():
+        engine.handle(event)
+    return isinstance(event, ev.PushStaged)
+
+
+async def cut_payload(engine: Engine, fragment: int, codec: str, payload: Payload) -> Parts:
+    """Cuts a whole payload into those of its ranges. Raises DilocoError if it is invalid."""
+    ranges = coordinator_of(engine).connected().ranges(fragment)
+    return await engine.deps.tensors_runner.submit(partial(_cut, codec, payload, ranges))
+
+
+def _cut(name: str, payload: Payload, ranges: Sequence[Range]) -> Parts:
+    codec, encodings, payloads = get_codec(name), [], []
+    whole = codec.view(payload, ranges[-1].stop)
+    for part in ranges:
+        _, _, scales, codes = whole.within(part.start, part.stop).buffers
+        plain = memoryview(b"".join((scales, codes))) if len(scales) else codes
+        data = codec.pack(plain, part.num_elements, compress=False)
+        encoding = types_pb2.Encoding(
+            codec=name,
+            num_elements=part.num_elements,
+            payload_bytes=len(data),
+            digest=payload_digest(data, PROTOCOL_VERSION),
+        )
+        encodings.append(encoding)
+        payloads.append(data)
+    return encodings, payloads
+
+
+async def _arrive(group: Group, key: PushKey, push: RangedPush, parts: Parts) -> None:
+    """Sends the ranges that the leader holds, if any, and waits until all are validated."""
+    for part, encoding, payload in zip(group.ranges(key.fragment), *parts, strict=False):
+        header = pb.PushHeader(
+            kind=pb.PUSH_KIND_RANGE,
+            learner_id=key.learner_id,
+            incarnation=incarnation_to(key.incarnation),
+            global_step=key.global_step,
+            fragment=key.fragment,
+            encoding=encoding,
+            shard=part.shard,
+        )
+        requests = (pb.PushRequest(header=header), *raw_messages(pb.PushRequest, payload))
+        response = await _forward(group.links[part.shard], iter(requests))
+        if response.outcome != pb.PUSH_OUTCOME_ACCEPTED:
+            raise DilocoError(Reason.UNAVAILABLE, f"shard {part.shard} did not receive its range")
+    await group.validate(push)
+
+
+# -- the seed -------------------------------------------------------------------------------------
+
+
+async def store_seed(
+    engine: Engine,
+    key: PushKey,
+    encodings: Sequence[types_pb2.Encoding],
+    payloads: Sequence[Payload] = (),
+) -> None:
+    """Has the shards receive and store a fragment of the seed, unless another seeder took over.
+
+    Raises:
+        DilocoError: the payload is invalid or stalls; UNAVAILABLE if a shard is lost.
+    """
+    shards, limit_s = coordinator_of(engine), engine.deps.settings.push_timeout_s
+    group, loop, staged = shards.connected(), asyncio.get_running_loop(), 0
+
+    def progressed(num_bytes: int) -> None:
+        nonlocal staged
+        if num_bytes > staged and not limit.expired():
+            staged = num_bytes
+            limit.reschedule(loop.time() + limit_s)
+            name, incarnation, _, fragment = key
+            engine.handle(
+                ev.SeedProgressed(
+                    learner_id=name, incarnation=incarnation, fragment=fragment, staged_bytes=staged
+                )
+            )
+
+    push = group.expect(key, encodings, progressed)
+    try:
+        async with asyncio.timeout(limit_s) as limit:
+            await _arrive(group, key, push, (encodings, payloads))
+        if engine.core.seed_refusal(key.learner_id, key.incarnation, key.fragment) is None:
+            stored = group.prepare_seed(push)
+            # Even if this call ends first, the leader must know what the shards wrote last.
+            stored.add_done_callback(partial(_stage_seed, engine, key.fragment, len(group.links)))
+            if await asyncio.shield(stored) is None:
+                raise DilocoError(Reason.UNAVAILABLE, group.lost.result().message)
+    except TimeoutError:
+        why = f"no chunk of the push arrived within {limit_s:g} s"
+        raise DilocoError(Reason.NO_PROGRESS, why) from None
+    finally:
+        group.forget(push)
+
+
+def _stage_seed(
+    engine: Engine, fragment: int, num_shards: int, stored: asyncio.Future[Prepared | None]
+) -> None:
+    if not stored.cancelled() and (prepared := stored.result()) is not None:
+        version = Version(engine.deps.claim.term, 0, prepared.digest)
+        engine.deps.committer.stage_seed(fragment, ShardedState.of(version, num_shards))
+
+
+# -- relaying -------------------------------------------------------------------------------------
+
+
+async def relay_range(
+    engine: Engine, key: PushKey, header: pb.PushHeader, requests: AsyncIterator[pb.PushRequest]
+) -> pb.PushResponse:
+    """Passes a range on, chunk by chunk, for a learner that cannot reach its shard.
+
+    Raises:
+        DilocoError: FENCED, UNKNOWN_LEARNER, MALFORMED, TOO_MANY_STREAMS; the shard's error.
+    """
+    require_current(engine, key.learner_id, key.incarnation)
+    link, errors = link_to(engine, header.shard), []
+
+    async def passed_on() -> AsyncIterator[pb.PushRequest]:
+        yield pb.PushRequest(header=header)
+        try:
+            async for request in requests:
+                yield request
+        except Exception as error:  # gRPC would only cancel the call
+            errors.append(error)
+
+    most = most_pushes(engine.deps.settings.overlap)
+    with engine.limits.hold(f"shard {header.shard} push", key.learner_id, most):
+        response = await _forward(link, passed_on())
+    if errors:
+        raise errors[0]
+    return response
+
+
+async def _forward(
+    link: Link, requests: AsyncIterator[pb.PushRequest] | Iterator[pb.PushRequest]
+) -> pb.PushResponse:
+    link.view.num_relayed += 1
+    try:
+        return await response_of(link.payloads.Push(requests))
+    except DilocoError as error:
+        why = f"shard {link.view.number}: {error.message}"
+        raise DilocoError(Reason.UNAVAILABLE, why) from None

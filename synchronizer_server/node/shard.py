@@ -1,0 +1,113 @@
+"""The process of a shard: its volume, its threads and its ports."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import ipaddress
+import logging
+import shutil
+import time
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
+from typing import Final
+
+from decoupled_diloco.errors import Reason, UsageError
+from decoupled_diloco.rpc.channel import check_target, open_channel, parse_address
+from decoupled_diloco.settings import RunSettings
+from decoupled_diloco.v1 import shard_pb2, shard_pb2_grpc, synchronizer_pb2_grpc
+from synchronizer_server.node.ports import Ports
+from synchronizer_server.rpc.access import SHARD_RULES
+from synchronizer_server.rpc.refusals import Refusals
+from synchronizer_server.runner import ThreadRunner
+from synchronizer_server.service.shard import RangeService, ShardService
+from synchronizer_server.settings import ServerSettings
+from synchronizer_server.shards.ranges import Workers
+from synchronizer_server.shards.session import Shard
+from synchronizer_server.shards.store import RangeStore
+from synchronizer_server.shards.volume import DiskVolume
+
+logger = logging.getLogger(__name__)
+
+_PORT_SIZING: Final = RunSettings(num_learners=2000)
+"""Sizes the port's limits, because the port opens before the run's settings are known."""
+
+
+class ShardProcess:
+    """Holds the ranges that a synchronizer assigns to it. Create it in its event loop.
+
+    Attributes:
+        shard: its state.
+        port: the port that it listens on.
+
+    Raises:
+        DilocoError: CONFIG_CONFLICT, CONFIG_INVALID, PORT_IN_USE, STORE_LOCKED, STORAGE_FAILED.
+    """
+
+    def __init__(self, settings: ServerSettings) -> None:
+        security, refusals = settings.security(), Refusals()
+        check_target(settings.address, security)
+        _check_advertised(settings.advertise)
+        with contextlib.ExitStack() as stack:
+            volume = stack.enter_context(contextlib.closing(DiskVolume(settings.store)))
+            tensors, store, reads = (
+                stack.enter_context(contextlib.closing(ThreadRunner(name)))
+                for name in ("tensors", "store", "reads")
+            )
+            background = stack.enter_context(ThreadPoolExecutor(1, "checkpoints"))
+            self.shard = Shard(
+                RangeStore(volume),
+                Workers(tensors=tensors, store=store, reads=reads, background=background.submit),
+                dial=partial(open_channel, purpose="shard-copy", security=security),
+                measure=partial(_measure, settings),
+                checkpoint_every=settings.checkpoint_every,
+            )
+            self._ports = Ports(settings, _PORT_SIZING, security, refusals, SHARD_RULES)
+            self._resources = stack.pop_all()
+        server, self.port = self._ports.server, self._ports.port
+        shard_pb2_grpc.add_ShardServiceServicer_to_server(
+            ShardService(self.shard, refusals), server
+        )
+        synchronizer_pb2_grpc.add_SynchronizerServiceServicer_to_server(
+            RangeService(self.shard, refusals), server
+        )
+
+    async def run(self) -> None:
+        """Serves until cancelled.
+
+        Raises:
+            DilocoError: STORE_REMOVED.
+        """
+        with self._resources:
+            await self._ports.start()
+            try:
+                await self._ports.set_health(serving=True)
+                logger.info("waiting for a synchronizer on port %d", self.port)
+                raise await self.shard.failure
+            finally:
+                await self._ports.stop(grace_s=0.0)
+
+
+async def run_idle(settings: ServerSettings) -> None:
+    """Answers health checks until cancelled, in place of an owner of release 0.1.0."""
+    ports = Ports(settings, RunSettings(), settings.security(), Refusals())
+    await ports.start()
+    try:
+        await ports.set_health(serving=True)
+        await asyncio.Event().wait()
+    finally:
+        await ports.stop()
+
+
+def _measure(settings: ServerSettings) -> shard_pb2.ShardInfo:
+    info = shard_pb2.ShardInfo(advertise=settings.advertise, cpu_seconds=time.process_time())
+    with contextlib.suppress(OSError):
+        info.disk_free_bytes = shutil.disk_usage(settings.store).free
+    return info
+
+
+def _check_advertised(address: str) -> None:
+    with contextlib.suppress(ValueError):  # a host name
+        if address and ipaddress.ip_address(host := parse_address(address).host).is_unspecified:
+            why = f"learners cannot connect to {host}; give this shard's address with --advertise"
+            raise UsageError(Reason.CONFIG_CONFLICT, why)

@@ -1,1 +1,0 @@
-"""Owners: fragment servers that run beside the leader (docs/scale-out.md)."""

@@ -1,0 +1,175 @@
+"""The services of a shard: commands and files for synchronizers, ranges for learners."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncGenerator, AsyncIterator
+from contextlib import aclosing
+from functools import partial
+from typing import NoReturn
+
+from decoupled_diloco.errors import DilocoError, Reason
+from decoupled_diloco.fault_points import FaultPoint, crosses_half, reach
+from decoupled_diloco.rpc.raw_chunks import raw_messages
+from decoupled_diloco.rpc.wire import malformed, version_from
+from decoupled_diloco.v1 import shard_pb2, shard_pb2_grpc, types_pb2
+from decoupled_diloco.v1 import synchronizer_pb2 as pb
+from decoupled_diloco.v1 import synchronizer_pb2_grpc as rpc
+from synchronizer_server.fragments.staging import most_pushes, read_header
+from synchronizer_server.rpc.answers import Context, answer, answers, refuse
+from synchronizer_server.rpc.limits import StreamLimits
+from synchronizer_server.rpc.refusals import Refusals
+from synchronizer_server.shards.ranges import Ranges
+from synchronizer_server.shards.session import Shard
+from synchronizer_server.shards.transfer import receive_files
+
+
+class ShardService(shard_pb2_grpc.ShardServiceServicer):
+    """Serves the shard's synchronizer, and the shard of the same number in another replica."""
+
+    def __init__(self, shard: Shard, refusals: Refusals) -> None:
+        self._shard, self._limits = shard, StreamLimits(refusals)
+
+    async def Control(
+        self, request_iterator: AsyncIterator[shard_pb2.ControlRequest], context: Context
+    ) -> AsyncIterator[shard_pb2.ControlResponse]:
+        """Carries out commands."""
+        try:
+            first = await self._limits.first("control", request_iterator)
+            stream = self._shard.control(first or shard_pb2.ControlRequest(), request_iterator)
+            async with aclosing(stream) as responses:
+                async for response in responses:
+                    yield response
+        except Exception as error:
+            await refuse(context, error)
+
+    async def Read(
+        self, request: shard_pb2.ReadRequest, context: Context
+    ) -> AsyncIterator[shard_pb2.ReadResponse]:
+        """Sends a version of a range."""
+        async for message in answers(context, self._read(request)):
+            yield message
+
+    async def Write(
+        self, request_iterator: AsyncIterator[shard_pb2.WriteRequest], context: Context
+    ) -> shard_pb2.WriteResponse:
+        """Stores the checkpoint of a range."""
+        return await answer(context, self._write(request_iterator))
+
+    async def _read(
+        self, request: shard_pb2.ReadRequest
+    ) -> AsyncGenerator[shard_pb2.ReadResponse, None]:
+        ranges = _ranges_of(self._shard, request.shard)
+        if request.run_id != self._shard.run_id:
+            raise DilocoError(Reason.RUN_MISMATCH, f"this shard holds run {self._shard.run_id!r}")
+        held = version_from(request.held) if request.HasField("held") else None
+        async for file in ranges.files(request.fragment, version_from(request.version), held):
+            for message in file.messages(shard_pb2.ReadResponse):
+                yield message
+
+    async def _write(
+        self, requests: AsyncIterator[shard_pb2.WriteRequest]
+    ) -> shard_pb2.WriteResponse:
+        shard = self._shard
+        if shard.session is None or shard.session.rounds is None or shard.ranges is None:
+            raise _not_connected()
+        async for incoming in receive_files(
+            requests, shard.ranges.share, shard.ranges.num_elements
+        ):
+            if incoming.file.is_entry:
+                raise malformed("only checkpoints may be written")
+            write = partial(shard.store.write, incoming.file, [incoming.content], None)
+            await shard.workers.store.submit(write)
+        return shard_pb2.WriteResponse()
+
+
+class RangeService(rpc.SynchronizerServiceServicer):
+    """Serves the ranges of pushes and updates. Every other call belongs to the leader."""
+
+    def __init__(self, shard: Shard, refusals: Refusals) -> None:
+        self._shard, self._limits = shard, StreamLimits(refusals)
+        self._limits.num_learners = self._num_learners
+
+    async def Push(
+        self, request_iterator: AsyncIterator[pb.PushRequest], context: Context
+    ) -> pb.PushResponse:
+        """Receives the range of a push."""
+        return await answer(context, self._push(request_iterator))
+
+    async def Watch(
+        self, request: pb.WatchRequest, context: Context
+    ) -> AsyncIterator[pb.WatchResponse]:
+        """Sends the range of an update."""
+        async for message in answers(context, self._fetch(request)):
+            yield message
+
+    def _num_learners(self) -> int:
+        session = self._shard.session
+        return session.rounds.settings.num_learners if session and session.rounds else 0
+
+    async def _push(self, requests: AsyncIterator[pb.PushRequest]) -> pb.PushResponse:
+        key, header = await read_header(self._limits, requests)
+        if header.kind != pb.PUSH_KIND_RANGE:
+            raise _not_leading()
+        _ranges_of(self._shard, header.shard)
+        if self._shard.session is None or (rounds := self._shard.session.rounds) is None:
+            raise _not_connected()
+        with self._limits.hold("push", key.learner_id, most_pushes(rounds.settings.overlap)):
+            response = await rounds.push(key, header, requests)
+        if response.outcome == pb.PUSH_OUTCOME_ACCEPTED:
+            self._shard.totals.bytes_up += header.encoding.payload_bytes
+        return response
+
+    async def _fetch(self, request: pb.WatchRequest) -> AsyncGenerator[pb.WatchResponse, None]:
+        if not request.HasField("fetch"):
+            raise _not_leading()
+        if not request.HasField("range"):
+            return  # a learner is testing its route to this shard
+        wanted, ranges = request.range, _ranges_of(self._shard, request.range.shard)
+        held = version_from(wanted.held) if wanted.HasField("held") else None
+        for update in await ranges.updates(wanted.fragment, held, version_from(wanted.result)):
+            size = len(update.payload)
+            encoding = types_pb2.Encoding(
+                codec=update.codec,
+                num_elements=update.num_elements,
+                payload_bytes=size,
+                digest=update.digest(),
+            )
+            kind = pb.UPDATE_KIND_FULL if update.base is None else pb.UPDATE_KIND_DELTA
+            yield pb.WatchResponse(header=pb.UpdateHeader(kind=kind, encoding=encoding))
+            for message in raw_messages(pb.WatchResponse, update.payload):
+                if crosses_half(message.chunk.offset_bytes, len(message.chunk.data), size):
+                    reach(FaultPoint.MID_WATCH)
+                yield message
+            self._shard.totals.bytes_down += size
+
+    async def _elsewhere(self, request: object, context: Context) -> NoReturn:
+        await refuse(context, _not_leading())
+
+    async def _stream_elsewhere(
+        self, request_iterator: object, context: Context
+    ) -> AsyncIterator[NoReturn]:
+        yield await self._elsewhere(request_iterator, context)
+
+    Join = LeaseData = Leave = _elsewhere
+    Report = Recover = _stream_elsewhere
+    # Only the name of the first argument differs, and gRPC passes it by position.
+    OfferBuffers = _elsewhere  # type: ignore[assignment]
+    FetchBuffers = _stream_elsewhere  # type: ignore[assignment]
+
+
+def _ranges_of(shard: Shard, number: int) -> Ranges:
+    if shard.ranges is None:
+        raise _not_connected()
+    if shard.ranges.share.shard != number:
+        why = f"this is {shard.ranges.share}, not shard {number}; check each shard's --advertise"
+        raise DilocoError(Reason.UNAVAILABLE, why)
+    return shard.ranges
+
+
+def _not_connected() -> DilocoError:
+    return DilocoError(Reason.UNAVAILABLE, "this shard is waiting for its synchronizer")
+
+
+def _not_leading() -> DilocoError:
+    why = "this process is a shard; give the addresses of the leader and the standby"
+    return DilocoError(Reason.NOT_LEADING, why)

@@ -1,0 +1,506 @@
+"""Commands a synchronizer's shards as one.
+
+A `Group` is connected to all shards or to none. When one fails, every control stream ends, so all
+shards drop what is not durable and start again from the synchronizer's newest record.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import dataclasses
+import json
+from collections.abc import AsyncIterator, Callable, Mapping, Sequence
+from contextlib import aclosing, asynccontextmanager
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Final
+
+import grpc.aio
+
+from decoupled_diloco.errors import DilocoError, Reason
+from decoupled_diloco.layout import Layout, Range, Share, ranges_of
+from decoupled_diloco.outer import FragmentState
+from decoupled_diloco.rpc.channel import (
+    MAX_LISTING_MESSAGE_BYTES,
+    ChannelOpener,
+    parse_address,
+)
+from decoupled_diloco.rpc.wire import held_to, incarnation_to, version_to
+from decoupled_diloco.security.credentials import Security
+from decoupled_diloco.security.handshake import Examiner
+from decoupled_diloco.settings import RunSettings
+from decoupled_diloco.storage.range_files import Position, RangeFile, encode_checkpoint
+from decoupled_diloco.v1 import shard_pb2 as pb
+from decoupled_diloco.v1 import types_pb2
+from decoupled_diloco.values.versions import Version, digest_of_slabs
+from synchronizer_server.core.events import PushKey
+from synchronizer_server.runner import Runner
+from synchronizer_server.shards.links import Link, Result, ShardView, checked
+from synchronizer_server.shards.transfer import (
+    Incoming,
+    Outgoing,
+    receive_files,
+    response_of,
+    responses_of,
+)
+from synchronizer_server.store.base import RunDescription
+
+RETRY_S: Final = 0.25
+"""Seconds between two attempts to connect."""
+
+LOST: Final = frozenset({Reason.STORE_LOST, Reason.STORE_CORRUPT, Reason.RUN_MISMATCH})
+"""Failures of a shard that waiting does not cure."""
+
+_TIMEOUT_SHARE: Final = 0.6
+"""The timeout of a shard, as a share of the leader lease's. A standby cannot acknowledge a round
+while a shard of the leader is silent, and the leader must blame that shard before the standby."""
+
+_REMEDY: Final = (
+    "start that shard with its own store, in the same order of --shard-addresses; if the store is "
+    "gone, restore a snapshot or promote a standby"
+)
+
+
+class Shards:
+    """The shards of one synchronizer process.
+
+    Args:
+        addresses: ``host:port`` of each shard.
+        settings: settings of the run.
+        process_id: random id of this process.
+        security: how connections are protected.
+        opener: opens the gRPC channels.
+
+    Attributes:
+        views: the state of each shard, for the status.
+    """
+
+    def __init__(
+        self,
+        addresses: Sequence[str],
+        settings: RunSettings,
+        process_id: str,
+        security: Security,
+        opener: ChannelOpener,
+    ) -> None:
+        self.addresses = tuple(addresses)
+        self.views = [ShardView(*item) for item in enumerate(addresses)]
+        self._run_id, self._process_id = settings.run_id, process_id
+        self._timeout_s = _TIMEOUT_SHARE * settings.lease_timeout_s
+        self._security, self._opener = security, opener
+
+    def __len__(self) -> int:
+        return len(self.addresses)
+
+    @property
+    def advertised(self) -> list[str]:
+        """The addresses at which learners reach the shards."""
+        return [view.info.advertise or view.address for view in self.views]
+
+    @asynccontextmanager
+    async def connect(self) -> AsyncIterator[Group]:
+        """Connects to all shards for the duration of the block.
+
+        Raises:
+            DilocoError: naming the first shard that does not answer.
+        """
+        group = Group([Link(x, self._dial, self._timeout_s) for x in self.views], self._run_id)
+        tasks = [asyncio.ensure_future(group.serve(link)) for link in group.links]
+        try:
+            await self._greet(group)
+            yield group
+        finally:
+            group.on_lost = lambda _: None
+            group.fail(DilocoError(Reason.UNAVAILABLE, "the connection to the shards is closed"))
+            for task in tasks:
+                task.cancel()
+            await asyncio.gather(*tasks, return_exceptions=True)
+            for link in group.links:
+                await link.close_channels()
+
+    def _dial(self, address: str, purpose: str) -> grpc.aio.Channel:
+        return self._opener(
+            address, purpose, self._security, receive_bytes=MAX_LISTING_MESSAGE_BYTES
+        )
+
+    async def _greet(self, group: Group) -> None:
+        hellos = [
+            pb.ShardHello(
+                run_id=self._run_id,
+                process_id=self._process_id,
+                shard=number,
+                num_shards=len(self),
+                timeout_seconds=self._timeout_s,
+            )
+            for number in range(len(self))
+        ]
+        pairs = zip(group.links, hellos, strict=True)
+        results = [link.ask(pb.ControlRequest(hello=hello)) for link, hello in pairs]
+        await asyncio.wait(results)
+        group.has_rounds = any(x.result().info.has_rounds for x in results)
+        for view, result in zip(self.views, results, strict=True):
+            if not result.result().reason:
+                continue
+            assert view.error is not None, "its stream has ended"
+            examiner = Examiner(parse_address(view.address), self._security)
+            raise view.blame(await examiner.explain(view.error))
+        group.begin()
+
+
+@dataclass(slots=True, eq=False)
+class RangedPush:
+    """A push whose ranges the shards expect.
+
+    Attributes:
+        fragment: its fragment.
+        numbers: by shard, the number of the command that announced its range.
+        results: by shard, the result of validating its range.
+        on_progress: called with the bytes that have arrived at all shards together.
+        staged_bytes: by shard, the bytes that have arrived.
+        squares: the squares of the whole push, once it is validated.
+    """
+
+    fragment: int
+    on_progress: Callable[[int], None]
+    numbers: dict[int, int] = field(default_factory=dict)
+    results: dict[int, Result] = field(default_factory=dict)
+    staged_bytes: dict[int, int] = field(default_factory=dict)
+    squares: bytes = b""
+
+
+@dataclass(frozen=True, slots=True)
+class Prepared:
+    """A next version that all its shards have on disk.
+
+    Attributes:
+        digest: the digest of the whole published copy.
+        update_bytes: the size of its update, over all shards.
+    """
+
+    digest: bytes
+    update_bytes: int
+
+
+class Group:
+    """One connection to every shard. Its methods raise DilocoError once that is lost.
+
+    Attributes:
+        links: by shard.
+        has_rounds: whether a shard's store held merged rounds when it connected.
+        lost: completes with the error that ended the group.
+        on_lost: called with that error, before any command fails.
+        on_copied: called with the number of bytes that a shard has newly copied from another.
+    """
+
+    def __init__(self, links: list[Link], run_id: str) -> None:
+        self.links, self._run_id = links, run_id
+        self.has_rounds = False
+        self.lost: asyncio.Future[DilocoError] = asyncio.Future()
+        self.on_lost: Callable[[DilocoError], None] = lambda _: None
+        self.on_copied: Callable[[int], None] = lambda _: None
+        self._has_begun = False
+        self._layout: Layout | None = None
+        self._pushes: dict[tuple[int, int], RangedPush] = {}
+        self._fragments: dict[int, int] = {}  # by global step
+        self._squares: dict[int, dict[int, bytes]] = {}  # by global step, then by shard
+        self._copied: dict[int, int] = {}
+        self._loaded: dict[int, Version] = {}
+        self._committed: dict[int, Version] = {}
+
+    # -- the connection ---------------------------------------------------------------------------
+
+    async def serve(self, link: Link) -> None:
+        """Serves one control stream, and fails the group when it ends."""
+        error = await link.run(partial(self._on_message, link.view.number))
+        if self.lost.done():
+            return
+        link.view.is_connected, blamed = False, link.view.blame(error)
+        if self._has_begun:
+            self.fail(_with_remedy(blamed))
+        link.close(blamed.message)
+
+    def begin(self) -> None:
+        """Ends the greeting, in which every shard may answer whatever happens to the others."""
+        for link in self.links:
+            link.check()
+        self._has_begun = True
+
+    def fail(self, error: DilocoError) -> None:
+        """Ends the group, unless it has ended already."""
+        if not self.lost.done():
+            self.lost.set_result(error)
+            self.on_lost(error)
+            for link in self.links:
+                link.close(error.message)
+
+    def describe(
+        self, description: RunDescription, layout: Layout, settings: RunSettings, term: int
+    ) -> None:
+        """Describes the run to the shards, unless they know it. All that follows needs this."""
+        if self._layout is not None and self._layout.fingerprint == layout.fingerprint:
+            return
+        self._layout = layout
+        run = pb.ShardRun(
+            description_json=json.dumps(description),
+            settings_json=json.dumps({**dataclasses.asdict(settings), "trainer_json": ""}),
+            term=term,
+        )
+        for link in self.links:
+            link.view.num_parameters = Share(link.view.number, len(self.links)).num_parameters(
+                layout
+            )
+            link.send(pb.ControlRequest(run=run))
+
+    def check_unused(self) -> None:
+        """Raises STORE_LOST if shards hold rounds. Call it if the store has no record."""
+        if self.has_rounds:
+            raise DilocoError(
+                Reason.STORE_LOST,
+                "the shards hold merged rounds, but the synchronizer's store is empty: start it "
+                "with the store of that run, or give the shards empty stores for a new run",
+            )
+
+    def ranges(self, fragment: int) -> tuple[Range, ...]:
+        """Returns the ranges of a fragment."""
+        assert self._layout is not None, "the run is described"
+        return ranges_of(self._layout, fragment, len(self.links))
+
+    def _on_message(self, shard: int, message: pb.ControlResponse) -> None:
+        if message.HasField("squares"):
+            self._gather_squares(shard, message.squares)
+            return
+        for number, num_bytes in sorted(message.staged_bytes.items()):
+            if (push := self._pushes.get((shard, number))) is not None:
+                push.staged_bytes[shard] = num_bytes
+                push.on_progress(sum(push.staged_bytes.values()))
+        total = message.info.bytes_copied
+        before, self._copied[shard] = self._copied.get(shard, total), total
+        if total > before:
+            self.on_copied(total - before)
+
+    async def _results(self, results: Mapping[int, Result]) -> dict[int, pb.ControlResponse]:
+        """Waits for a result of each shard, but raises the first failure without waiting."""
+        waiting = set(results.values())
+        while True:
+            for shard, result in results.items():
+                if result.done() and result.result().reason:
+                    raise self._failure(shard, result.result())
+            if not (waiting := {x for x in waiting if not x.done()}):
+                return {shard: result.result() for shard, result in results.items()}
+            await asyncio.wait(waiting, return_when=asyncio.FIRST_COMPLETED)
+
+    def _failure(self, shard: int, response: pb.ControlResponse) -> DilocoError:
+        if self.lost.done():
+            return DilocoError(Reason.UNAVAILABLE, self.lost.result().message)
+        try:
+            checked(response)
+        except DilocoError as error:
+            return _with_remedy(self.links[shard].view.blame(error))
+        raise AssertionError("the command has failed")
+
+    # -- pushes -----------------------------------------------------------------------------------
+
+    def expect(
+        self,
+        key: PushKey,
+        encodings: Sequence[types_pb2.Encoding],
+        on_progress: Callable[[int], None],
+    ) -> RangedPush:
+        """Announces the ranges of a push. Follow it with `forget`, `add` or `prepare_seed`."""
+        push = RangedPush(key.fragment, on_progress)
+        for part, encoding in zip(self.ranges(key.fragment), encodings, strict=True):
+            order = pb.ExpectRange(
+                learner_id=key.learner_id,
+                incarnation=incarnation_to(key.incarnation),
+                global_step=key.global_step,
+                fragment=key.fragment,
+                encoding=encoding,
+            )
+            request = pb.ControlRequest(expect=order)
+            push.results[part.shard] = result = self.links[part.shard].ask(request)
+            push.numbers[part.shard], self._pushes[part.shard, request.number] = (
+                request.number,
+                push,
+            )
+            whole = {part.shard: encoding.payload_bytes}
+            result.add_done_callback(partial(lambda x, _: push.staged_bytes.update(x), whole))
+        return push
+
+    async def validate(self, push: RangedPush) -> None:
+        """Waits until all ranges have arrived and are valid, and sets the push's ``squares``."""
+        for result in asyncio.as_completed(push.results.values()):
+            checked(await result)
+        push.squares = b"".join(x.result().squares.values for x in push.results.values())
+
+    def forget(self, push: RangedPush) -> None:
+        """Frees a push, unless it has been used."""
+        for shard, number in self._release(push).items():
+            self.links[shard].send(pb.ControlRequest(forget=number))
+
+    def add(self, push: RangedPush, global_step: int, order: pb.AddRange) -> None:
+        """Adds a validated push to the sum of its round; ``order`` has its weight and base."""
+        self._fragments[global_step], order.squares.values = push.fragment, push.squares
+        for shard, number in self._release(push).items():
+            order.push = number
+            self.links[shard].send(pb.ControlRequest(add=order))
+
+    def _release(self, push: RangedPush) -> dict[int, int]:
+        numbers, push.numbers = push.numbers, {}
+        for item in numbers.items():
+            del self._pushes[item]
+        return numbers
+
+    def _gather_squares(self, shard: int, squares: pb.Squares) -> None:
+        """Once every shard of a round has sent its part of a norm, sends all parts to each."""
+        global_step = squares.global_step
+        parts = self._squares.setdefault(global_step, {})
+        parts[shard], ranges = squares.values, self.ranges(self._fragments[global_step])
+        if len(parts) == len(ranges):
+            del self._squares[global_step]
+            values = b"".join(parts[x.shard] for x in ranges)
+            answer = pb.ControlRequest(squares=pb.Squares(global_step=global_step, values=values))
+            for part in ranges:
+                self.links[part.shard].send(answer)
+
+    # -- the two phases of a commit ---------------------------------------------------------------
+
+    async def prepare(self, order: pb.PrepareRange) -> Prepared | None:
+        """Has every shard of a fragment log its next version. None if that ended the group."""
+        return await self._prepared(order, self._ask_to_prepare(order, {}))
+
+    def prepare_seed(self, push: RangedPush) -> asyncio.Future[Prepared | None]:
+        """Like `prepare` for a validated fragment of the seed. The commands go out at once."""
+        order = pb.PrepareRange(fragment=push.fragment)
+        asked = self._ask_to_prepare(order, self._release(push))
+        return asyncio.ensure_future(self._prepared(order, asked))
+
+    def _ask_to_prepare(
+        self, order: pb.PrepareRange, seeds: Mapping[int, int]
+    ) -> dict[int, Result]:
+        results = {}
+        for part in self.ranges(order.fragment):
+            if seeds:
+                order.seed = seeds[part.shard]
+            results[part.shard] = self.links[part.shard].ask(pb.ControlRequest(prepare=order))
+        return results
+
+    async def _prepared(
+        self, order: pb.PrepareRange, asked: Mapping[int, Result]
+    ) -> Prepared | None:
+        try:
+            results = await self._results(asked)
+            if len({x.is_skipped for x in results.values()}) > 1:
+                order.skip = True  # a step is skipped for the whole fragment or not at all
+                results = await self._results(self._ask_to_prepare(order, {}))
+        except DilocoError as error:
+            self.fail(error)
+            return None
+        self._fragments.pop(order.global_step, None)
+        for shard in results:
+            self.links[shard].view.num_rounds += order.global_step > 0
+        digest = digest_of_slabs(x.slab_digests[order.fragment] for x in results.values())
+        return Prepared(digest, sum(x.update_bytes for x in results.values()))
+
+    async def load(self, versions: Sequence[Version], sources: Sequence[str]) -> None:
+        """Has the shards store versions and make them current, copying them from ``sources``."""
+        await self._load(versions, self._loaded, pb.LoadVersions(), sources)
+
+    async def commit(self, versions: Sequence[Version], pinned: Sequence[Version] = ()) -> None:
+        """Makes the versions of a durable record current, and lets the shards remove older ones.
+
+        It verifies each version against the digests of its ranges, as `load` does.
+
+        Args:
+            versions: the record's versions. Only those that are new to the group are sent.
+            pinned: an earlier record's versions, which must remain readable.
+        """
+        order = pb.LoadVersions(is_committed=True, pinned=held_to(dict(enumerate(pinned))))
+        await self._load(versions, self._committed, order, ())
+
+    async def _load(
+        self,
+        versions: Sequence[Version],
+        known: dict[int, Version],
+        order: pb.LoadVersions,
+        sources: Sequence[str],
+    ) -> None:
+        wanted = {p: version for p, version in enumerate(versions) if known.get(p) != version}
+        by_shard: dict[int, dict[int, Version]] = {}
+        for fragment, version in wanted.items():
+            self._loaded.pop(fragment, None)
+            self._committed.pop(fragment, None)
+            for part in self.ranges(fragment):
+                by_shard.setdefault(part.shard, {})[fragment] = version
+        asked = {}
+        for shard, own in sorted(by_shard.items()):
+            request = pb.ControlRequest(load=order)
+            request.load.versions.extend(held_to(own))
+            request.load.source = sources[shard] if sources else ""
+            asked[shard] = self.links[shard].ask(request)
+        results = await self._results(asked)
+        for fragment, version in wanted.items():
+            slabs = (results[x.shard].slab_digests[fragment] for x in self.ranges(fragment))
+            if digest_of_slabs(slabs) != version.digest:
+                raise DilocoError(
+                    Reason.STORE_CORRUPT,
+                    f"the shards' ranges of fragment {fragment} are not version {version}: one of "
+                    "their stores belongs to another run; give that shard its own store",
+                )
+            self._loaded[fragment] = known[fragment] = version
+        for link in self.links:
+            link.view.error = None
+
+    async def check(self, fragment: int, version: Version) -> None:
+        """Raises DilocoError unless every shard can rebuild an earlier version."""
+        order = types_pb2.FragmentVersion(fragment=fragment, version=version_to(version))
+        links = (self.links[x.shard] for x in self.ranges(fragment))
+        await self._results({x.view.number: x.ask(pb.ControlRequest(check=order)) for x in links})
+
+    # -- whole states -----------------------------------------------------------------------------
+
+    async def read_state(self, fragment: int, version: Version, runner: Runner) -> FragmentState:
+        """Gathers the state of a fragment, which takes 12 bytes per element here."""
+        ranges = self.ranges(fragment)
+        whole = FragmentState.empty(ranges[-1].stop)
+
+        def put(part: Range, file: Incoming) -> None:
+            whole.put(part.start, file.apply(None).state)
+
+        for part in ranges:
+            request = pb.ReadRequest(
+                run_id=self._run_id,
+                shard=part.shard,
+                fragment=fragment,
+                version=version_to(version),
+            )
+            share, size = Share(part.shard, len(self.links)), part.num_elements
+            async with aclosing(responses_of(self.links[part.shard].files.Read(request))) as stream:
+                async for file in receive_files(stream, share, partial(lambda n, _: n, size)):
+                    await runner.submit(partial(put, part, file))
+        if not await runner.submit(partial(whole.is_version, version)):
+            why = f"the shards did not send version {version} of fragment {fragment}"
+            raise DilocoError(Reason.DIGEST_MISMATCH, why)
+        return whole
+
+    async def write_state(
+        self, fragment: int, version: Version, state: FragmentState, runner: Runner
+    ) -> None:
+        """Stores the state of a fragment in the shards, as their checkpoints of a version."""
+
+        def encode(part: Range) -> Outgoing:
+            share = Share(part.shard, len(self.links))
+            file = RangeFile(share, fragment, Position.of(version), is_entry=False)
+            return Outgoing.of(file, encode_checkpoint(file, state.within(part.start, part.stop)))
+
+        for part in self.ranges(fragment):
+            link, outgoing = self.links[part.shard], await runner.submit(partial(encode, part))
+            try:
+                await response_of(link.files.Write(outgoing.messages(pb.WriteRequest)))
+            except DilocoError as error:
+                raise link.view.blame(error) from None
+
+
+def _with_remedy(error: DilocoError) -> DilocoError:
+    if error.reason not in (Reason.STORE_LOST, Reason.STORE_CORRUPT):
+        return error
+    return DilocoError(error.reason, f"{error.message}; {_REMEDY}", **error.details)

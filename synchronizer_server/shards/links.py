@@ -1,0 +1,171 @@
+"""The synchronizer's end of the control stream to one shard."""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+from collections.abc import AsyncGenerator, Callable
+from dataclasses import dataclass, field
+from functools import cached_property
+
+import grpc.aio
+
+from decoupled_diloco.errors import DilocoError, Reason, reason_of
+from decoupled_diloco.rpc.channel import error_from_rpc
+from decoupled_diloco.rpc.raw_chunks import with_raw_chunks
+from decoupled_diloco.v1 import shard_pb2 as pb
+from decoupled_diloco.v1 import shard_pb2_grpc, synchronizer_pb2_grpc
+from synchronizer_server.shards.session import BEATS_PER_TIMEOUT
+
+Result = asyncio.Future[pb.ControlResponse]
+"""The result of a command. A failure is a response with a reason, so it may go unread."""
+
+
+@dataclass(slots=True)
+class ShardView:
+    """What a synchronizer knows about one of its shards, across connections.
+
+    Attributes:
+        number: its number.
+        address: where the synchronizer reaches it.
+        is_connected: whether it answered the latest hello and has not been lost since.
+        error: its latest failure, until all shards serve again.
+        info: its latest report.
+        num_parameters: the elements in its ranges; 0 until the layout is known.
+        num_rounds: rounds that it has logged.
+        num_relayed: ranges of pushes that reached it through this synchronizer.
+    """
+
+    number: int
+    address: str
+    is_connected: bool = False
+    error: DilocoError | None = None
+    info: pb.ShardInfo = field(default_factory=pb.ShardInfo)
+    num_parameters: int = 0
+    num_rounds: int = 0
+    num_relayed: int = 0
+
+    def blame(self, error: DilocoError) -> DilocoError:
+        """Records a failure, and returns it with the name of the shard."""
+        self.error = error
+        message = f"shard {self.number} at {self.address}: {error.message}"
+        return DilocoError(error.reason, message, shard=self.number)
+
+
+class Link:
+    """Sends commands to a shard in order, and matches its results.
+
+    Args:
+        view: the shard.
+        dial: opens a channel to it, for a purpose.
+        timeout_s: silence after which it counts as lost.
+    """
+
+    def __init__(
+        self, view: ShardView, dial: Callable[[str, str], grpc.aio.Channel], timeout_s: float
+    ) -> None:
+        self.view = view
+        self._dial, self._timeout_s = dial, timeout_s
+        self._channels = [dial(view.address, "shard")]
+        self._outbox: asyncio.Queue[pb.ControlRequest] = asyncio.Queue()
+        self._numbers = itertools.count(1)
+        self._results: dict[int, Result] = {}
+        self._closed: pb.ControlResponse | None = None
+
+    @cached_property
+    def _bulk(self) -> grpc.aio.Channel:
+        """A second connection, so that payloads never delay commands and heartbeats."""
+        self._channels.append(self._dial(self.view.address, "shard-bulk"))
+        return with_raw_chunks(self._channels[-1])
+
+    @property
+    def files(self) -> shard_pb2_grpc.ShardServiceAsyncStub:
+        """The stub for reading and writing states."""
+        self.check()
+        return shard_pb2_grpc.ShardServiceStub(self._bulk)
+
+    @property
+    def payloads(self) -> synchronizer_pb2_grpc.SynchronizerServiceAsyncStub:
+        """The stub for relaying pushes and updates."""
+        self.check()
+        return synchronizer_pb2_grpc.SynchronizerServiceStub(self._bulk)
+
+    def check(self) -> None:
+        """Raises DilocoError UNAVAILABLE if the link is closed."""
+        if self._closed is not None:
+            checked(self._closed)
+
+    def send(self, request: pb.ControlRequest) -> None:
+        """Queues a command that has no result."""
+        if self._closed is None:
+            self._outbox.put_nowait(request)
+
+    def ask(self, request: pb.ControlRequest) -> Result:
+        """Numbers and queues a command."""
+        request.number, result = next(self._numbers), Result()
+        if self._closed is None:
+            self._results[request.number] = result
+            self.send(request)
+        else:
+            result.set_result(self._closed)
+        return result
+
+    async def run(self, on_message: Callable[[pb.ControlResponse], None]) -> DilocoError:
+        """Serves the stream, and returns why it ended. ``on_message`` gets all but results."""
+        call = shard_pb2_grpc.ShardServiceStub(self._channels[0]).Control(self._requests())
+        responses = aiter(call)
+        try:
+            while True:
+                async with asyncio.timeout(self._timeout_s):
+                    response = await anext(responses)
+                self._take(response, on_message)
+        except TimeoutError:
+            return DilocoError(Reason.UNAVAILABLE, f"no answer for {self._timeout_s:g} s")
+        except StopAsyncIteration:
+            return DilocoError(Reason.UNAVAILABLE, "it ended the control stream")
+        except grpc.aio.AioRpcError as error:
+            return error_from_rpc(error)
+        finally:
+            call.cancel()
+
+    def close(self, why: str) -> None:
+        """Fails the commands that have no result yet, and all later ones."""
+        self._closed = self._closed or pb.ControlResponse(reason=Reason.UNAVAILABLE, message=why)
+        while self._results:
+            _resolve(self._results.popitem()[1], self._closed)
+
+    async def close_channels(self) -> None:
+        """Closes the connections, which ends every call on them."""
+        while self._channels:
+            await self._channels.pop().close()
+
+    def _take(
+        self, response: pb.ControlResponse, on_message: Callable[[pb.ControlResponse], None]
+    ) -> None:
+        if response.HasField("info"):
+            self.view.info, self.view.is_connected = response.info, True
+        if not response.number:
+            on_message(response)
+        elif response.number in self._results:
+            _resolve(self._results.pop(response.number), response)
+
+    async def _requests(self) -> AsyncGenerator[pb.ControlRequest, None]:
+        while self._closed is None:
+            try:
+                async with asyncio.timeout(self._timeout_s / BEATS_PER_TIMEOUT):
+                    request = await self._outbox.get()
+            except TimeoutError:
+                request = pb.ControlRequest()
+            yield request
+
+
+def checked(response: pb.ControlResponse) -> pb.ControlResponse:
+    """Returns the result of a command, or raises its failure as a DilocoError."""
+    if response.reason:
+        raise DilocoError(reason_of(response.reason), response.message)
+    return response
+
+
+def _resolve(result: Result, response: pb.ControlResponse) -> None:
+    if not result.done():  # else its reader was cancelled
+        result.set_result(response)

@@ -1,0 +1,309 @@
+"""The ranges that a shard holds: their current states, retained updates and checkpoints."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import AsyncGenerator, Callable, Mapping
+from contextlib import aclosing
+from dataclasses import dataclass, replace
+from functools import partial
+from typing import Final
+
+import numpy as np
+
+from decoupled_diloco import memory
+from decoupled_diloco.errors import DilocoError, Reason
+from decoupled_diloco.fault_points import FaultPoint, reach
+from decoupled_diloco.kernels import Coded, Vector
+from decoupled_diloco.layout import Layout, Share
+from decoupled_diloco.outer import FragmentState, ShardedState
+from decoupled_diloco.storage.range_files import Position, RangeFile, Rebuilt, encode_checkpoint
+from decoupled_diloco.values.versions import Version
+from synchronizer_server.fragments.commits import MakeShift
+from synchronizer_server.fragments.merger import Merged, difference
+from synchronizer_server.fragments.updates import Update, UpdateHistory
+from synchronizer_server.runner import Runner
+from synchronizer_server.shards.store import RangeStore
+from synchronizer_server.shards.transfer import Incoming, Outgoing
+from synchronizer_server.store.logs import Background
+
+logger = logging.getLogger(__name__)
+
+Copy = Callable[[int, Version, Version | None], AsyncGenerator[Incoming, None]]
+"""(fragment, version, held version) -> the files that another shard sends for it."""
+
+_NOT_LOADED: Final = Version(0, 0, b"")
+_MAX_SENT_ENTRIES: Final = 6
+"""More log entries in bf16 are larger than the state that they lead to."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Workers:
+    """Where a shard's blocking work runs.
+
+    Attributes:
+        tensors: validates and merges.
+        store: writes log entries, and loads versions.
+        reads: prepares files for other processes, which must not delay a round.
+        background: writes checkpoints and removes files.
+    """
+
+    tensors: Runner
+    store: Runner
+    reads: Runner
+    background: Background
+
+
+class Ranges:
+    """One shard's part of a run. It outlives the connections to the synchronizer.
+
+    Versions are those of whole fragments, as the synchronizer names them.
+
+    Args:
+        layout: the run's layout.
+        share: the shard's place.
+        store: its files.
+        workers: run blocking work.
+        num_retained: earlier versions and updates that are kept per fragment.
+        checkpoint_every: merges of a fragment between two of its checkpoints.
+
+    Attributes:
+        prepared: by fragment, a next version that is logged but not committed.
+    """
+
+    def __init__(
+        self,
+        layout: Layout,
+        share: Share,
+        store: RangeStore,
+        workers: Workers,
+        *,
+        num_retained: int,
+        checkpoint_every: int,
+    ) -> None:
+        self.layout, self.share, self.num_retained = layout, share, num_retained
+        self.prepared: dict[int, Merged] = {}
+        self._store, self._workers, self._checkpoint_every = store, workers, checkpoint_every
+        self._is_checkpointing = False
+        self._history = UpdateHistory(num_retained)
+        nothing = ShardedState.of(_NOT_LOADED, share.num_shards)
+        self._history.start([_NOT_LOADED] * layout.num_fragments, [nothing] * layout.num_fragments)
+
+    def num_elements(self, fragment: int) -> int:
+        """Returns the length of its range of a fragment. Raises UNKNOWN_FRAGMENT if it has none."""
+        if (part := self.share.range_of(self.layout, fragment)) is None:
+            why = f"{self.share} holds no range of fragment {fragment}"
+            raise DilocoError(Reason.UNKNOWN_FRAGMENT, why)
+        return part.num_elements
+
+    def version(self, fragment: int) -> Version:
+        """Returns the current version of a fragment."""
+        return self._history.version(fragment)
+
+    def state(self, fragment: int) -> FragmentState:
+        """Returns the current state of its range of a fragment."""
+        return self._history.state(fragment)
+
+    def _file(self, fragment: int, version: Version, *, is_entry: bool = False) -> RangeFile:
+        return RangeFile(self.share, fragment, Position.of(version), is_entry)
+
+    # -- the two phases of a commit ---------------------------------------------------------------
+
+    async def prepare(self, fragment: int, merged: Merged) -> None:
+        """Makes a next version durable. It has no effect until `load` names it."""
+        entry = merged.entry
+        file = self._file(fragment, merged.update.result, is_entry=entry is not None)
+
+        def write() -> None:
+            if entry is None:
+                self._store.write(file, encode_checkpoint(file, merged.state), None)
+            else:
+                parts = [entry.header(), entry.step.gradient]
+                self._store.write(file, parts, Position.of(entry.base))
+
+        self.prepared.pop(fragment, None)
+        await self._workers.store.submit(write)
+        self.prepared[fragment] = merged
+
+    async def load(self, fragment: int, version: Version, copy: Copy | None) -> FragmentState:
+        """Makes a version current: the prepared one, or from its files, or else by ``copy``.
+
+        Raises:
+            DilocoError: STORE_LOST or STORE_CORRUPT without ``copy``; what that raises.
+        """
+        self.num_elements(fragment)
+        merged, target = self.prepared.get(fragment), self._file(fragment, version)
+        if merged is not None and Position.of(merged.update.result) == target.position:
+            self._make_current(version, merged.state, self.prepared.pop(fragment).update)
+        if self.version(fragment) == version:
+            return self.state(fragment)
+        held = self._held(fragment, before=version)
+        try:
+            rebuilt = await self._workers.store.submit(partial(self._store.rebuild, target, held))
+        except DilocoError as error:
+            if copy is None or error.reason not in (Reason.STORE_LOST, Reason.STORE_CORRUPT):
+                raise
+            rebuilt = await self._copy(fragment, version, copy)
+        update = await self._workers.tensors.submit(partial(self._update_of, fragment, rebuilt))
+        self._make_current(version, rebuilt.state, update)
+        return rebuilt.state
+
+    async def commit(self, fragment: int, pinned: Mapping[int, Version]) -> None:
+        """Notes that a durable record names the current version, so that older files may go."""
+        version, state = self.version(fragment), self.state(fragment)
+        target, store = self._file(fragment, version), self._store
+        pins = [Position.of(pinned[fragment])] if fragment in pinned else []
+
+        def outdate() -> int:
+            if unneeded := store.take_unneeded(target, self.num_retained, pins):
+                self._workers.background(partial(store.remove, unneeded))
+            return store.log_length(target)
+
+        length, every = await self._workers.store.submit(outdate), self._checkpoint_every
+        # Fragments take turns, so that every full sync writes the same share of the model.
+        is_turn = (version.global_step // self.layout.num_fragments + fragment) % every == 0
+        if length and (is_turn or length > every) and not self._is_checkpointing:
+            self._is_checkpointing = True
+            self._workers.background(partial(self._checkpoint, target, state))
+
+    def _held(self, fragment: int, *, before: Version) -> Rebuilt | None:
+        """Returns the current version, if there is one and it is older than ``before``."""
+        position = Position.of(self.version(fragment))
+        is_usable = self.version(fragment) != _NOT_LOADED and position < Position.of(before)
+        return Rebuilt(position, self.state(fragment)) if is_usable else None
+
+    async def _copy(self, fragment: int, version: Version, copy: Copy) -> Rebuilt:
+        rebuilt = self._held(fragment, before=version)
+        held = None if rebuilt is None else self.version(fragment)
+        async with aclosing(copy(fragment, version, held)) as files:
+            async for incoming in files:
+                reach(FaultPoint.MID_REPLICATE)
+                rebuilt = await self._workers.tensors.submit(partial(incoming.apply, rebuilt))
+                write = partial(self._store.write, incoming.file, [incoming.content], rebuilt.base)
+                await self._workers.store.submit(write)
+        if rebuilt is None or rebuilt.position != Position.of(version):
+            raise DilocoError(Reason.TRUNCATED, f"version {version} did not arrive")
+        return rebuilt
+
+    def _update_of(self, fragment: int, rebuilt: Rebuilt) -> Update:
+        """Returns the update that led to a version, with the digests of the range."""
+        result, size = (
+            Version(*rebuilt.position, rebuilt.state.digest()),
+            len(rebuilt.state.published),
+        )
+        if rebuilt.base is None or rebuilt.step is None or rebuilt.update is None:
+            return Update.full(fragment, result, rebuilt.state.published)
+        codec = rebuilt.step.update_codec
+        return Update(
+            fragment=fragment,
+            base=Version(*rebuilt.base, b""),
+            result=result,
+            codec=codec.name,
+            num_elements=size,
+            payload=codec.pack(rebuilt.update, size, compress=False),
+        )
+
+    def _make_current(self, version: Version, state: FragmentState, update: Update) -> None:
+        current = self.version(update.fragment)
+        if update.base is not None and Position.of(update.base) == Position.of(current):
+            self._history.publish(replace(update, base=current, result=version), state)
+        else:
+            self._history.publish(Update.full(update.fragment, version, state.published), state)
+
+    def _checkpoint(self, file: RangeFile, state: FragmentState) -> None:
+        try:
+            self._store.write(file, encode_checkpoint(file, state), None)
+            reach(FaultPoint.AFTER_CHECKPOINT)
+        except DilocoError as error:
+            logger.warning("%s was not written, so the log grows: %s", file.name, error.message)
+        finally:
+            self._is_checkpointing = False
+
+    # -- earlier versions -------------------------------------------------------------------------
+
+    def state_at(self, fragment: int, version: Version) -> FragmentState:
+        """Rebuilds a retained version. It blocks, and raises as `RangeStore`."""
+        return self._store.rebuild(self._file(fragment, version)).state
+
+    def shift_from(self, fragment: int, base: Version, *, is_previous: bool) -> MakeShift:
+        """Like `Committer.shift_from`, with the same bits even if this process is new.
+
+        The shift is never None, because all shards must ask for the same norms afterwards.
+        """
+        newest, published = self._history.newest_update(fragment), self.state(fragment).published
+        target = self._file(fragment, self.version(fragment))
+
+        def make() -> Vector:
+            try:
+                if not is_previous:
+                    return difference(published, self.state_at(fragment, base).published)
+                if newest is not None:
+                    return newest.vector()
+                _, _, _, step, update = self._store.rebuild_with_update(target)
+            except DilocoError as error:
+                logger.error("a range of a push is merged without being rebased: %s", error)
+                return memory.zeros(len(published), np.float32)
+            assert step is not None, "it comes from an entry"
+            assert update is not None, "it comes from an entry"
+            return Coded.of(step.update_codec.format, len(published), update)
+
+        return make
+
+    # -- what other processes read ----------------------------------------------------------------
+
+    async def updates(self, fragment: int, held: Version | None, result: Version) -> list[Update]:
+        """Returns the deltas that lead a watcher to ``result``, or else the whole range.
+
+        Raises:
+            DilocoError: STALE_BASE if only a later version is here, UNAVAILABLE if an earlier one.
+        """
+        self.num_elements(fragment)
+        plan = self._history.plan(fragment, held) or [self._history.full(fragment)]
+        results = [update.result for update in plan]
+        if result not in results:
+            is_past = self.version(fragment).global_step > result.global_step
+            raise DilocoError(
+                Reason.STALE_BASE if is_past else Reason.UNAVAILABLE,
+                f"{self.share} does not serve version {result} of fragment {fragment}",
+            )
+        del plan[results.index(result) + 1 :]
+        for update in plan:
+            if not update.digests:
+                await self._workers.reads.submit(update.digest)
+        return plan
+
+    async def files(
+        self, fragment: int, version: Version, held: Version | None
+    ) -> AsyncGenerator[Outgoing, None]:
+        """Yields the log entries from ``held`` to a version, or else a checkpoint of it.
+
+        Raises:
+            DilocoError: as `RangeStore`, if the version is no longer retained or is damaged.
+        """
+        self.num_elements(fragment)
+        target, reads = self._file(fragment, version), self._workers.reads
+        entries: list[RangeFile] = []
+        if held is not None:
+            find = partial(self._store.entries_since, target, Position.of(held), _MAX_SENT_ENTRIES)
+            entries = await reads.submit(find)
+        for file in entries:
+            yield await reads.submit(partial(self._entry, file, self._prepared_at(target)))
+        if entries:
+            return
+        if self.version(fragment) == version:
+            state = self.state(fragment)
+        elif (merged := self._prepared_at(target)) is not None:
+            state = merged.state
+        else:
+            state = await reads.submit(partial(self.state_at, fragment, version))
+        yield await reads.submit(lambda: Outgoing.of(target, encode_checkpoint(target, state)))
+
+    def _prepared_at(self, file: RangeFile) -> Merged | None:
+        merged = self.prepared.get(file.fragment)
+        return merged if merged and Position.of(merged.update.result) == file.position else None
+
+    def _entry(self, file: RangeFile, merged: Merged | None) -> Outgoing:
+        entry = None if merged is None else merged.entry
+        if entry is not None and Position.of(entry.result) == file.position:
+            return Outgoing.of(file, [entry.header(), entry.step.gradient])
+        return Outgoing.of(file, [self._store.read(file)])

@@ -1,0 +1,282 @@
+"""A shard's side of the rounds: stages ranges of pushes, sums them, and prepares the result.
+
+The shard decides nothing. All shards get the same commands in the same order and run the same
+merge, so they also ask for the same norms in the same order.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import defaultdict
+from collections.abc import AsyncIterator, Awaitable, Callable
+from dataclasses import dataclass, field
+from functools import partial
+from typing import TypeVar
+
+import numpy as np
+
+from decoupled_diloco.codecs import Payload
+from decoupled_diloco.errors import DilocoError, Reason
+from decoupled_diloco.fault_points import FaultPoint, reach
+from decoupled_diloco.kernels import Doubles, Floats, Sum, Vector
+from decoupled_diloco.rpc.wire import incarnation_from, malformed, version_from
+from decoupled_diloco.settings import RunSettings
+from decoupled_diloco.v1 import shard_pb2 as pb
+from decoupled_diloco.v1 import synchronizer_pb2, types_pb2
+from decoupled_diloco.values.versions import Version
+from synchronizer_server.core.events import PushKey
+from synchronizer_server.fragments.merger import Merged, Merger, Staged
+from synchronizer_server.fragments.pending_pushes import PendingPush
+from synchronizer_server.fragments.staging import receive, resumption, stager_for
+from synchronizer_server.merge.measuring import Measuring
+from synchronizer_server.runner import Runner
+from synchronizer_server.shards.ranges import Ranges
+
+T = TypeVar("T")
+
+_ARRIVED = synchronizer_pb2.PushResponse(outcome=synchronizer_pb2.PUSH_OUTCOME_ACCEPTED)
+
+
+@dataclass(slots=True, eq=False)
+class _Expected:
+    """A range that the leader has announced.
+
+    Attributes:
+        transfer: its bytes so far. It is answered once they are whole, or are no longer wanted.
+        payload: completes with the payload, or with the error that makes it invalid.
+        vector: the validated payload.
+    """
+
+    transfer: PendingPush
+    payload: asyncio.Future[Payload | DilocoError] = field(default_factory=asyncio.Future)
+    vector: Vector | None = None
+
+    def end(self, payload: Payload | DilocoError) -> None:
+        self.transfer.settle(_ARRIVED)
+        if not self.payload.done():
+            self.payload.set_result(payload)
+
+
+class Rounds:
+    """The pushes and sums of one connection to a leader.
+
+    The command methods take effect at once, in the order of the commands, and return the rest of
+    their work. They raise MALFORMED for a command that does not fit the earlier ones.
+
+    Args:
+        ranges: the shard's ranges.
+        settings: settings of the run.
+        term: the leader's term.
+        runner: runs tensor work.
+        send: queues a message to the leader.
+    """
+
+    def __init__(
+        self,
+        ranges: Ranges,
+        settings: RunSettings,
+        term: int,
+        runner: Runner,
+        send: Callable[[pb.ControlResponse], None],
+    ) -> None:
+        self.settings = settings
+        self._ranges, self._runner, self._send = ranges, runner, send
+        self._merger = Merger(ranges.layout, settings, term, ranges.share)
+        self._expected: dict[int, _Expected] = {}
+        self._by_key: dict[PushKey, _Expected] = {}
+        self._announced = asyncio.Event()
+        self._turns: defaultdict[int, asyncio.Lock] = defaultdict(asyncio.Lock)
+        self._squares: dict[int, asyncio.Future[Doubles]] = {}
+
+    def close(self) -> None:
+        """Ends the pushes in flight."""
+        for number in list(self._expected):
+            self.forget(number)
+
+    def staged_bytes(self) -> dict[int, int]:
+        """Returns the bytes that have arrived of each range that is not validated yet."""
+        return {
+            number: stager.num_received if stager else x.transfer.encoding.payload_bytes
+            for number, x in self._expected.items()
+            if x.vector is None and ((stager := x.transfer.stager) or x.payload.done())
+        }
+
+    # -- pushes -----------------------------------------------------------------------------------
+
+    def expect(self, number: int, order: pb.ExpectRange) -> Awaitable[pb.ControlResponse]:
+        """Admits a range. The result, or an error that rejects the push, follows its arrival."""
+        if order.encoding.num_elements != self._ranges.num_elements(order.fragment):
+            raise malformed("the leader announced a range of another length")
+        incarnation = incarnation_from(order.incarnation)
+        key = PushKey(order.learner_id, incarnation, order.global_step, order.fragment)
+        expected = _Expected(PendingPush(key, order.encoding))
+        self._expected[number] = self._by_key[key] = expected
+        self._announced.set()
+        self._announced = asyncio.Event()
+        return self._validate(expected)
+
+    def forget(self, number: int) -> None:
+        """Frees a range that is left out."""
+        if number in self._expected:
+            self._take(number).end(DilocoError(Reason.NOT_ASKED, "the push was left out"))
+
+    async def push(
+        self,
+        key: PushKey,
+        header: synchronizer_pb2.PushHeader,
+        requests: AsyncIterator[synchronizer_pb2.PushRequest],
+    ) -> synchronizer_pb2.PushResponse:
+        """Receives the chunks of a range. Only the leader tells the learner the push's outcome.
+
+        Raises:
+            DilocoError: NOT_ASKED if the leader does not announce the range.
+        """
+        expected = await self._wait_for(key, header.encoding)
+        transfer = expected.transfer
+        if not transfer.answer.done():
+            stager = transfer.stager = transfer.stager or stager_for(transfer.encoding)
+            try:
+                if header.offset_bytes == stager.num_bytes:
+                    await receive(transfer, requests, progressed=lambda _: None)
+                if stager.is_whole:
+                    expected.end(stager.finish())
+            except DilocoError as error:
+                if error.reason is not Reason.OFFSET_MISMATCH:
+                    expected.end(error)
+        return _ARRIVED if transfer.answer.done() else resumption(transfer)
+
+    async def _wait_for(self, key: PushKey, encoding: types_pb2.Encoding) -> _Expected:
+        """The header goes to the leader first, where it may also have to wait for staging room."""
+        try:
+            async with asyncio.timeout(self.settings.push_timeout_s):
+                while (x := self._by_key.get(key)) is None or x.transfer.encoding != encoding:
+                    await self._announced.wait()
+        except TimeoutError:
+            raise DilocoError(Reason.NOT_ASKED, "the leader has announced no such push") from None
+        return x
+
+    async def _validate(self, expected: _Expected) -> pb.ControlResponse:
+        if isinstance(payload := await expected.payload, DilocoError):
+            raise payload
+        key, codec = expected.transfer.key, expected.transfer.encoding.codec
+        if not key.global_step:
+            decode = partial(self._merger.decode_seed, payload, key.fragment)
+            expected.vector = await self._runner.submit(decode)
+            return pb.ControlResponse()
+        measure = partial(self._merger.measure, codec, payload, key.fragment)
+        expected.vector, squares = await self._runner.submit(measure)
+        return pb.ControlResponse(squares=pb.Squares(values=squares.tobytes()))
+
+    def _take(self, number: int) -> _Expected:
+        expected = self._expected.pop(number)
+        if self._by_key.get(expected.transfer.key) is expected:
+            del self._by_key[expected.transfer.key]
+        return expected
+
+    def _take_valid(self, number: int) -> tuple[PushKey, Vector]:
+        if number not in self._expected or (vector := self._expected[number].vector) is None:
+            raise malformed("the leader accepted a range that this shard has not validated")
+        return self._take(number).transfer.key, vector
+
+    # -- sums -------------------------------------------------------------------------------------
+
+    def add(self, order: pb.AddRange) -> Awaitable[None]:
+        """Adds a validated range to the sum of its round."""
+        (_, _, global_step, fragment), vector = self._take_valid(order.push)
+        momentum, shift = self._ranges.state(fragment).momentum, None
+        if order.HasField("base"):
+            base = version_from(order.base)
+            shift = self._ranges.shift_from(fragment, base, is_previous=order.base_is_previous)
+
+        def adding() -> Measuring[None]:
+            staged = Staged(
+                vector, self._merger.norms(fragment, np.frombuffer(order.squares.values))
+            )
+            yield from self._merger.adding(
+                global_step,
+                fragment,
+                staged,
+                order.weight,
+                shift=shift() if shift else None,
+                momentum=momentum,
+            )
+
+        return self._compute(global_step, adding())
+
+    def on_squares(self, squares: pb.Squares) -> None:
+        """Takes the squares of all shards, for which the sum of a round is waiting."""
+        if (waiting := self._squares.pop(squares.global_step, None)) is None:
+            raise malformed("the leader sent squares that this shard did not ask for")
+        waiting.set_result(np.frombuffer(squares.values))
+
+    async def _compute(self, global_step: int, computation: Measuring[T]) -> T:
+        """Runs a computation after the earlier ones of its round, with norms from all shards."""
+
+        def resume(norms: Doubles | None) -> tuple[Sum, Doubles] | StopIteration:
+            try:
+                wanted = next(computation) if norms is None else computation.send(norms)
+            except StopIteration as end:
+                return end
+            return wanted, wanted.squares()
+
+        async with self._turns[global_step]:
+            norms = None
+            while isinstance(step := await self._runner.submit(partial(resume, norms)), tuple):
+                wanted, own = step
+                answer = self._squares[global_step] = asyncio.Future()
+                squares = pb.Squares(global_step=global_step, values=own.tobytes())
+                self._send(pb.ControlResponse(squares=squares))
+                norms = wanted.units.norms(await answer)
+        result: T = step.value
+        return result
+
+    # -- the first phase of a commit --------------------------------------------------------------
+
+    def prepare(self, order: pb.PrepareRange) -> Awaitable[pb.ControlResponse]:
+        """Computes the next version of a range, and makes it durable."""
+        self._ranges.num_elements(order.fragment)
+        seed = self._take_valid(order.seed)[1] if order.HasField("seed") else None
+        if seed is not None and not isinstance(seed, np.ndarray):
+            raise malformed("the leader named an outer gradient as the seed")
+        return self._prepare(order, seed)
+
+    async def _prepare(self, order: pb.PrepareRange, seed: Floats | None) -> pb.ControlResponse:
+        global_step, fragment = order.global_step, order.fragment
+        gradient: Floats | Sum | None = None
+        if order.WhichOneof("source") is None:
+            gradient = await self._compute(global_step, self._merger.taking_sum(global_step))
+        state, version = self._ranges.state(fragment), self._ranges.version(fragment)
+
+        def merge() -> Merged:
+            if seed is not None:
+                return self._merger.roll_back(0, fragment, seed)
+            if order.HasField("roll_back_to"):
+                earlier = self._ranges.state_at(fragment, version_from(order.roll_back_to))
+                return self._merger.roll_back(global_step, fragment, earlier.published)
+            # A gradient that is not finite is skipped, now and whenever the log is replayed.
+            logged = np.full_like(state.published, np.nan) if gradient is None else gradient
+            base = Version(version.term, version.global_step, state.digest())
+            chosen, compress = order.codec, order.compress
+            return self._merger.merge(
+                global_step,
+                fragment,
+                base,
+                state,
+                chosen=chosen,
+                compress=compress,
+                gradient=logged,
+            )
+
+        async with self._turns[global_step]:
+            merged = await self._runner.submit(merge)
+            if global_step:
+                reach(FaultPoint.BEFORE_PERSIST)
+            await self._ranges.prepare(fragment, merged)
+        if global_step:  # the fragments of the seed share one lock
+            self._turns.pop(global_step, None)
+            reach(FaultPoint.AFTER_LOG)
+        return pb.ControlResponse(
+            slab_digests={fragment: merged.state.slab_digests()},
+            is_skipped=merged.is_skipped,
+            update_bytes=len(merged.update.payload),
+        )

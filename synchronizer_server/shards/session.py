@@ -1,0 +1,326 @@
+"""A shard's end of the control stream: carries out its synchronizer's commands."""
+
+from __future__ import annotations
+
+import asyncio
+import dataclasses
+import json
+import logging
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
+from contextlib import aclosing
+from functools import partial
+from typing import Final
+
+import grpc.aio
+
+from decoupled_diloco.errors import DilocoError, Reason
+from decoupled_diloco.fault_points import FaultPoint, reach
+from decoupled_diloco.layout import MAX_SHARDS, Layout, Share
+from decoupled_diloco.rpc.raw_chunks import with_raw_chunks
+from decoupled_diloco.rpc.wire import held_from, malformed, version_from, version_to
+from decoupled_diloco.settings import RunSettings
+from decoupled_diloco.v1 import shard_pb2 as pb
+from decoupled_diloco.v1 import shard_pb2_grpc, types_pb2
+from decoupled_diloco.values.versions import Version
+from synchronizer_server.shards.ranges import Ranges, Workers
+from synchronizer_server.shards.rounds import Rounds
+from synchronizer_server.shards.store import RangeStore
+from synchronizer_server.shards.transfer import Incoming, receive_files, responses_of
+from synchronizer_server.store.run_layout import layout_from
+
+logger = logging.getLogger(__name__)
+
+BEATS_PER_TIMEOUT: Final = 4
+
+
+class Shard:
+    """The state of a shard's process.
+
+    Args:
+        store: its files.
+        workers: run blocking work.
+        dial: opens a channel to another shard.
+        measure: returns the process's address, and its use of the machine.
+        checkpoint_every: merges of a fragment between two of its checkpoints.
+
+    Attributes:
+        ranges: its part of the run; None until a synchronizer has described one.
+        run_id: the id of that run.
+        session: the connection to its synchronizer, if there is one.
+        totals: the bytes that it has moved.
+        failure: completes with an error that only a restart can clear.
+    """
+
+    def __init__(
+        self,
+        store: RangeStore,
+        workers: Workers,
+        *,
+        dial: Callable[[str], grpc.aio.Channel],
+        measure: Callable[[], pb.ShardInfo],
+        checkpoint_every: int,
+    ) -> None:
+        self.store, self.workers, self.dial = store, workers, dial
+        self._measure, self._checkpoint_every = measure, checkpoint_every
+        self.ranges: Ranges | None = None
+        self.run_id = ""
+        self.session: Session | None = None
+        self.totals = pb.ShardInfo()
+        self.failure: asyncio.Future[DilocoError] = asyncio.Future()
+
+    def info(self) -> pb.ShardInfo:
+        """Returns what the shard reports about itself."""
+        info = self._measure()
+        info.MergeFrom(self.totals)
+        return info
+
+    def ranges_for(self, layout: Layout, share: Share, settings: RunSettings) -> Ranges:
+        """Returns the ranges of a run. Those in memory are kept if they are the same."""
+        held, retained = self.ranges, settings.retained_updates
+        wanted = settings.run_id, layout.fingerprint, share, retained
+        if held and (self.run_id, held.layout.fingerprint, held.share, held.num_retained) == wanted:
+            return held
+        logger.info("this is %s, with %d parameters", share, share.num_parameters(layout))
+        self.run_id, every = settings.run_id, self._checkpoint_every
+        self.ranges = Ranges(
+            layout, share, self.store, self.workers, num_retained=retained, checkpoint_every=every
+        )
+        return self.ranges
+
+    async def control(
+        self, first: pb.ControlRequest, requests: AsyncIterator[pb.ControlRequest]
+    ) -> AsyncGenerator[pb.ControlResponse, None]:
+        """Serves a control stream that began with ``first``, until it ends or is replaced.
+
+        Raises:
+            DilocoError: CONFIG_CONFLICT while another synchronizer uses this shard; MALFORMED.
+        """
+        hello = first.hello
+        if not (hello.shard < hello.num_shards <= MAX_SHARDS and hello.timeout_seconds > 0):
+            raise malformed("a control stream does not begin with a valid hello")
+        if self.session is not None:
+            self.session.yield_to(hello)
+        session = self.session = Session(self, hello)
+        try:
+            info = self.info()
+            info.has_rounds = self.store.has_rounds
+            yield pb.ControlResponse(number=first.number, info=info)
+            async with aclosing(session.serve(requests)) as responses:
+                async for response in responses:
+                    yield response
+        finally:
+            await session.aclose()
+            if self.session is session:
+                self.session = None
+
+
+class Session:
+    """One control stream. All that is not durable ends with it.
+
+    Attributes:
+        rounds: its pushes and sums; None until the run is described.
+    """
+
+    def __init__(self, shard: Shard, hello: pb.ShardHello) -> None:
+        self._shard, self._hello = shard, hello
+        self._share = Share(hello.shard, hello.num_shards)
+        self._outbox: asyncio.Queue[pb.ControlResponse | Exception] = asyncio.Queue()
+        self._tasks: dict[asyncio.Future[None], None] = {}
+        self._loading = asyncio.Lock()
+        self._sources: dict[str, grpc.aio.Channel] = {}
+        self._last_seen_at = asyncio.get_running_loop().time()
+        self._has_committed = False
+        self.rounds: Rounds | None = None
+
+    def yield_to(self, hello: pb.ShardHello) -> None:
+        """Ends this stream for a newer one. Raises CONFIG_CONFLICT if both are in use."""
+        silent_s = asyncio.get_running_loop().time() - self._last_seen_at
+        if hello.process_id != self._hello.process_id and silent_s < self._hello.timeout_seconds:
+            why = (
+                "another synchronizer is using it; give the leader and the standby their own shards"
+            )
+            raise DilocoError(Reason.CONFIG_CONFLICT, why)
+        if (hello.process_id, hello.shard) != (self._hello.process_id, self._hello.shard):
+            logger.info("another synchronizer process has connected")
+        self._end(DilocoError(Reason.FENCED, "a later control stream is open"))
+
+    async def serve(
+        self, requests: AsyncIterator[pb.ControlRequest]
+    ) -> AsyncGenerator[pb.ControlResponse, None]:
+        """Yields results and heartbeats until the stream ends."""
+        if self._outbox.empty():
+            self._spawn(self._read(requests))
+            self._spawn(self._beat())
+        while not isinstance(response := await self._outbox.get(), Exception):
+            yield response
+        raise response
+
+    async def aclose(self) -> None:
+        """Cancels the work in progress, and closes the connections to other shards."""
+        self._end(DilocoError(Reason.UNAVAILABLE, "the control stream has ended"))
+        while self._sources:
+            await self._sources.popitem()[1].close()
+
+    def _end(self, error: Exception) -> None:
+        # At once: a task that went on could overwrite a file that the next session has prepared.
+        for task in self._tasks:
+            task.cancel()
+        if self.rounds is not None:
+            self.rounds.close()
+            self.rounds = None
+        self._outbox.put_nowait(error)
+
+    def _spawn(self, work: Awaitable[None]) -> None:
+        def finished(task: asyncio.Future[None]) -> None:
+            del self._tasks[task]
+            if not task.cancelled() and isinstance(error := task.exception(), Exception):
+                self._end(error)
+
+        task = asyncio.ensure_future(work)
+        self._tasks[task] = None
+        task.add_done_callback(finished)
+
+    def _answer(self, number: int, work: Awaitable[pb.ControlResponse]) -> None:
+        result = asyncio.ensure_future(work)
+
+        async def answer() -> None:
+            try:
+                response = await result
+            except DilocoError as error:
+                response = pb.ControlResponse(reason=error.reason, message=error.message)
+                if error.reason is Reason.STORE_REMOVED and not self._shard.failure.done():
+                    self._shard.failure.set_result(error)
+            response.number = number
+            self._outbox.put_nowait(response)
+
+        self._spawn(answer())
+        next(reversed(self._tasks)).add_done_callback(lambda _: result.cancel())
+
+    async def _beat(self) -> None:
+        while True:
+            await asyncio.sleep(self._hello.timeout_seconds / BEATS_PER_TIMEOUT)
+            staged = {} if self.rounds is None else self.rounds.staged_bytes()
+            self._outbox.put_nowait(
+                pb.ControlResponse(info=self._shard.info(), staged_bytes=staged)
+            )
+
+    async def _read(self, requests: AsyncIterator[pb.ControlRequest]) -> None:
+        async for request in requests:
+            self._last_seen_at = asyncio.get_running_loop().time()
+            if request.HasField("run"):
+                await self._describe(request.run)
+            elif request.WhichOneof("kind") is not None:
+                self._obey(request)
+        raise DilocoError(Reason.UNAVAILABLE, "the synchronizer ended the control stream")
+
+    def _obey(self, request: pb.ControlRequest) -> None:
+        rounds, ranges, number = self.rounds, self._shard.ranges, request.number
+        if rounds is None or ranges is None:
+            raise malformed("a command came before the description of the run")
+        match request.WhichOneof("kind"):
+            case "expect":
+                self._answer(number, rounds.expect(number, request.expect))
+            case "forget":
+                rounds.forget(request.forget)
+            case "add":
+                self._spawn(rounds.add(request.add))
+            case "squares":
+                rounds.on_squares(request.squares)
+            case "prepare":
+                self._answer(number, rounds.prepare(request.prepare))
+            case "load":
+                self._answer(number, self._load(ranges, request.load))
+            case "check":
+                self._answer(number, self._check(ranges, request.check))
+            case kind:
+                raise malformed(f"an unexpected {kind} command")
+
+    async def _describe(self, run: pb.ShardRun) -> None:
+        shard = self._shard
+
+        def open_run() -> tuple[Layout, RunSettings]:
+            settings = _settings_from(run.settings_json)
+            layout = layout_from(json.loads(run.description_json), settings)
+            shard.store.open_run(settings.run_id, layout.fingerprint)
+            return layout, settings
+
+        layout, settings = await shard.workers.store.submit(open_run)
+        ranges = shard.ranges_for(layout, self._share, settings)
+        ranges.prepared.clear()
+        send = self._outbox.put_nowait
+        self.rounds = Rounds(ranges, settings, run.term, shard.workers.tensors, send)
+
+    async def _load(self, ranges: Ranges, order: pb.LoadVersions) -> pb.ControlResponse:
+        store, count, digests = self._shard.store, ranges.layout.num_fragments, {}
+        copy = partial(self._copy, ranges, order.source) if order.source else None
+        versions, pinned = held_from(order.versions, count), held_from(order.pinned, count)
+        is_round = order.is_committed and self._has_committed
+        async with self._loading:
+            if is_round:
+                reach(FaultPoint.BEFORE_PUBLISH)
+            for fragment, version in versions.items():
+                try:
+                    digests[fragment] = (await ranges.load(fragment, version, copy)).slab_digests()
+                except DilocoError as error:
+                    raise self._explained(error) from error
+            for fragment in versions if order.is_committed else ():
+                await ranges.commit(fragment, pinned)
+            if is_round:
+                reach(FaultPoint.AFTER_PUBLISH)
+            elif order.is_committed:
+                others = store.take_other_shares(self._share)
+                await self._shard.workers.store.submit(partial(store.remove, others))
+                await self._shard.workers.store.submit(store.check_room)
+                self._has_committed = True
+        return pb.ControlResponse(slab_digests=digests)
+
+    def _explained(self, error: DilocoError) -> DilocoError:
+        """Says what the store holds instead, if it has nothing of this shard."""
+        shares = self._shard.store.shares()
+        if error.reason is not Reason.STORE_LOST or self._share in shares:
+            return error
+        found = " and ".join(map(str, sorted(shares)))
+        return DilocoError(
+            error.reason, f"its store holds {found}" if found else "its store is empty"
+        )
+
+    async def _check(self, ranges: Ranges, order: types_pb2.FragmentVersion) -> pb.ControlResponse:
+        rebuild = partial(ranges.state_at, order.fragment, version_from(order.version))
+        await self._shard.workers.reads.submit(rebuild)
+        return pb.ControlResponse()
+
+    async def _copy(
+        self, ranges: Ranges, source: str, fragment: int, version: Version, held: Version | None
+    ) -> AsyncGenerator[Incoming, None]:
+        """Yields the files that the leader's shard sends for a version.
+
+        Raises:
+            DilocoError: STALE_BASE if that shard lacks the version, UNAVAILABLE for anything else.
+        """
+        if source not in self._sources:
+            self._sources[source] = self._shard.dial(source)
+        request = pb.ReadRequest(
+            run_id=self._hello.run_id,
+            shard=self._share.shard,
+            fragment=fragment,
+            version=version_to(version),
+            held=None if held is None else version_to(held),
+        )
+
+        def count(num_bytes: int) -> None:
+            self._shard.totals.bytes_copied += num_bytes
+
+        call = shard_pb2_grpc.ShardServiceStub(with_raw_chunks(self._sources[source])).Read(request)
+        try:
+            async with aclosing(responses_of(call)) as messages:
+                async for file in receive_files(messages, self._share, ranges.num_elements, count):
+                    yield file
+        except DilocoError as error:
+            reason = Reason.STALE_BASE if error.reason is Reason.STORE_LOST else Reason.UNAVAILABLE
+            raise DilocoError(reason, f"cannot copy from {source}: {error.message}") from error
+
+
+def _settings_from(text: str) -> RunSettings:
+    """Reads the settings of a run. Those that only a later release knows are left out."""
+    known = {field.name for field in dataclasses.fields(RunSettings)}
+    return RunSettings(**{k: v for k, v in json.loads(text).items() if k in known})

@@ -1,0 +1,23 @@
+"""Describes a synchronizer's shards for the status, whatever its role."""
+
+from __future__ import annotations
+
+from decoupled_diloco.v1 import admin_pb2 as pb
+from synchronizer_server.shards.group import Shards
+
+
+def shard_statuses(shards: Shards | None) -> list[pb.ShardStatus]:
+    """Returns the status of every shard, in order."""
+    return [
+        pb.ShardStatus(
+            address=view.address,
+            connected=view.is_connected,
+            reason="" if view.error is None else view.error.reason,
+            message="" if view.error is None else view.error.message,
+            num_parameters=view.num_parameters,
+            num_rounds=view.num_rounds,
+            num_relayed=view.num_relayed,
+            info=view.info,
+        )
+        for view in (() if shards is None else shards.views)
+    ]

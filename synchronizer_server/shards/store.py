@@ -1,0 +1,212 @@
+"""A shard's durable state: finds, writes and removes the files of its ranges."""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import threading
+from collections import defaultdict
+from collections.abc import Iterable, Iterator, Sequence
+from io import BufferedIOBase
+from pathlib import Path
+from typing import Final
+
+import numpy as np
+
+from decoupled_diloco import memory
+from decoupled_diloco.codecs import Payload
+from decoupled_diloco.errors import DilocoError, Reason
+from decoupled_diloco.layout import Share
+from decoupled_diloco.storage.range_files import (
+    Position,
+    RangeFile,
+    Rebuilt,
+    apply_file,
+    files_leading_to,
+    read_base,
+    using,
+)
+from decoupled_diloco.storage.store_format import SHARDED_FORMAT, seal, unseal
+from synchronizer_server.shards.volume import Volume
+from synchronizer_server.store.files import storage_errors
+
+logger = logging.getLogger(__name__)
+
+_IDENTITY: Final = "shard.json"
+_ROOM_TEST: Final = "shard.room"
+
+
+class RangeStore:
+    """The files on a shard's volume. Calls block, and may come from any thread.
+
+    Methods raise what `Volume` raises, and STORE_LOST or STORE_CORRUPT for a file that they need.
+    """
+
+    def __init__(self, volume: Volume) -> None:
+        self._volume = volume
+        self._lock = threading.Lock()
+        self._files: defaultdict[tuple[Share, int], set[RangeFile]] = defaultdict(set)
+        self._bases: dict[RangeFile, Position] = {}
+        self._failed_bytes = 0
+        for file in filter(None, map(RangeFile.parse, volume.names())):
+            self._files[file.share, file.fragment].add(file)
+
+    @property
+    def has_rounds(self) -> bool:
+        """Whether it holds more than a seed."""
+        return any(file.position.global_step for file in self._all())
+
+    def shares(self) -> set[Share]:
+        """Returns the shares of which it has files."""
+        return {file.share for file in self._all()}
+
+    def open_run(self, run_id: str, fingerprint: str) -> None:
+        """Binds the store to a run and a layout. Raises RUN_MISMATCH if it has another's rounds."""
+        identity = seal({"format": SHARDED_FORMAT, "run_id": run_id, "layout": fingerprint})
+        kept = b""
+        with (
+            storage_errors(Path(_IDENTITY)),
+            contextlib.suppress(FileNotFoundError),
+            self._volume.open(_IDENTITY) as file,
+        ):
+            kept = file.read()
+        if kept == identity:
+            return
+        if kept and self.has_rounds:
+            other = unseal(kept, (SHARDED_FORMAT,))["run_id"]
+            what = "another model" if other == run_id else f"run {other!r}"
+            why = f"its store holds {what}; give this shard the run's store, or an empty directory"
+            raise DilocoError(Reason.RUN_MISMATCH, why)
+        self._volume.write(_IDENTITY, [identity])
+
+    # -- reading ----------------------------------------------------------------------------------
+
+    def files_leading_to(self, target: RangeFile, held: Position | None = None) -> list[RangeFile]:
+        """See `files_leading_to`."""
+        return files_leading_to(target, self._of(target), self._base_of, held)
+
+    def entries_since(self, target: RangeFile, held: Position, most: int) -> list[RangeFile]:
+        """Returns the entries from ``held`` to a version; none if there are more than ``most``."""
+        entries, existing = [target._replace(is_entry=True)], self._of(target)
+        while entries[-1] in existing and len(entries) <= most:
+            if (base := self._base_of(entries[-1])) == held:
+                return entries[::-1]
+            entries.append(entries[-1]._replace(position=base))
+        return []
+
+    def rebuild(self, target: RangeFile, held: Rebuilt | None = None) -> Rebuilt:
+        """Rebuilds a version, from ``held`` if that is one of its recent ancestors."""
+        for file in self.files_leading_to(target, None if held is None else held.position):
+            with self._reading(file) as content:
+                held = apply_file(file, content, held)
+        assert held is not None, "the first file is a checkpoint"
+        return held
+
+    def rebuild_with_update(self, target: RangeFile) -> Rebuilt:
+        """Rebuilds a version from its log entry, even if it has a checkpoint."""
+        entry = target._replace(is_entry=True)
+        before = self.rebuild(target._replace(position=self._base_of(entry)))
+        with self._reading(entry) as content:
+            return apply_file(entry, content, before)
+
+    def read(self, file: RangeFile) -> bytes:
+        """Returns the contents of a file, unchecked."""
+        with self._reading(file) as content:
+            return content.read()
+
+    @contextlib.contextmanager
+    def _reading(self, file: RangeFile) -> Iterator[BufferedIOBase]:
+        with storage_errors(Path(file.name)), using(file), self._volume.open(file.name) as content:
+            yield content
+
+    def _base_of(self, entry: RangeFile) -> Position:
+        if (base := self._bases.get(entry)) is None:
+            with self._reading(entry) as content:
+                base = self._bases[entry] = read_base(entry, content)
+        return base
+
+    def _of(self, file: RangeFile) -> set[RangeFile]:
+        """Returns all files of the same range."""
+        with self._lock:
+            return set(self._files[file.share, file.fragment])
+
+    def _all(self) -> list[RangeFile]:
+        with self._lock:
+            return [file for files in self._files.values() for file in files]
+
+    # -- writing ----------------------------------------------------------------------------------
+
+    def write(self, file: RangeFile, parts: Sequence[Payload], base: Position | None) -> None:
+        """Writes or replaces a file; ``base`` is that of a log entry."""
+        try:
+            self._volume.write(file.name, parts)
+        except DilocoError:
+            if file.is_entry:
+                self._failed_bytes = sum(map(len, parts))
+            raise
+        if base is not None:
+            self._bases[file] = base
+        with self._lock:
+            self._files[file.share, file.fragment].add(file)
+
+    def check_room(self) -> None:
+        """After a log entry could not be written, raises until a file of its size can be."""
+        if self._failed_bytes:
+            self._volume.write(_ROOM_TEST, [memory.zeros(self._failed_bytes, np.uint8).data])
+            self._volume.remove(_ROOM_TEST)
+            self._failed_bytes = 0
+
+    def log_length(self, target: RangeFile) -> int:
+        """Returns the number of entries after the checkpoint that a version builds on."""
+        return len(self.files_leading_to(target)) - 1
+
+    def take_unneeded(
+        self, committed: RangeFile, num_retained: int, pinned: Iterable[Position]
+    ) -> list[RangeFile]:
+        """Forgets the files that a commit has outdated, and returns them for `remove`.
+
+        Files of later versions stay, because the synchronizer may be about to commit one.
+
+        Args:
+            committed: names the version in the newest durable record.
+            num_retained: earlier versions that must remain rebuildable.
+            pinned: further versions that must.
+        """
+        existing = self._of(committed)
+        needed = set(self._ancestry(committed, existing, num_retained))
+        for position in pinned:
+            needed.update(self._ancestry(committed._replace(position=position), existing, 0))
+        return self._forget(x for x in existing - needed if x.position < committed.position)
+
+    def take_other_shares(self, share: Share) -> list[RangeFile]:
+        """Like `take_unneeded`, for the files from before the number of shards was changed."""
+        return self._forget(file for file in self._all() if file.share != share)
+
+    def remove(self, files: Iterable[RangeFile]) -> None:
+        """Removes files. A failure is only logged, and is made up for after the next start."""
+        try:
+            for file in files:
+                if file not in self._of(file):  # else it has been written again
+                    self._volume.remove(file.name)
+        except DilocoError as error:
+            logger.warning("old rounds could not be removed: %s", error.message)
+
+    def _ancestry(
+        self, checkpoint: RangeFile, existing: set[RangeFile], num_retained: int
+    ) -> Iterator[RangeFile]:
+        while True:
+            yield checkpoint
+            entry = checkpoint._replace(is_entry=True)
+            if entry not in existing or (num_retained <= 0 and checkpoint in existing):
+                return
+            yield entry
+            checkpoint = checkpoint._replace(position=self._base_of(entry))
+            num_retained -= 1
+
+    def _forget(self, files: Iterable[RangeFile]) -> list[RangeFile]:
+        forgotten = sorted(files)
+        with self._lock:
+            for file in forgotten:
+                self._files[file.share, file.fragment].discard(file)
+                self._bases.pop(file, None)
+        return forgotten
