@@ -17,6 +17,7 @@ from typing import Any, Final
 
 from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.storage.snapshots import part_name
+from decoupled_diloco.storage.store_format import SHARDS_FOLDER
 from learner_client.checkpoint.files import storage_errors, write_atomically
 
 RUNS_FOLDER: Final = Path("runs")
@@ -70,6 +71,16 @@ def is_synchronizer(process: str) -> bool:
     return process == SYNCHRONIZER or process.startswith(SYNCHRONIZER + "-")
 
 
+def shard_name(replica: int, index: int) -> str:
+    """Returns the process name of a shard: ``shard-2``, or ``shard-2-replica-1``.
+
+    Args:
+        replica: index of its synchronizer. Like its store, the first one's shards have no suffix.
+        index: its place among that synchronizer's shards.
+    """
+    return f"shard-{index}" + (f"-replica-{replica}" if replica else "")
+
+
 @dataclass(frozen=True, slots=True)
 class RunFiles:
     """Paths inside one run directory.
@@ -107,7 +118,7 @@ class RunFiles:
 
     @property
     def key(self) -> Path:
-        """The secret that signs claims of leadership; runs with a standby or owners have one."""
+        """The secret that signs claims of leadership; a run with a standby has one."""
         return self.root / "synchronizer.key"
 
     @property
@@ -162,6 +173,10 @@ class RunFiles:
     def store_of(self, index: int) -> Path:
         """Returns the store of a synchronizer; a run without a standby has the first."""
         return self.root / (f"store-{index}" if index else "store")
+
+    def shard_store_of(self, replica: int, index: int) -> Path:
+        """Returns the store of a shard, which lies inside that of its synchronizer."""
+        return self.store_of(replica) / SHARDS_FOLDER / str(index)
 
     def log_of(self, process: str) -> Path:
         """Returns the log file of a process."""

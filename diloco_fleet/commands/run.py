@@ -28,7 +28,7 @@ from diloco_fleet.local.prepare import check_stores, existing_run, new_run, with
 from diloco_fleet.local.process import Restart, RestartPolicy
 from diloco_fleet.local.restore import forget_resume, resume_from
 from diloco_fleet.local.settings import FleetSettings, Resolved, resolve, stored_fleet
-from diloco_fleet.local.standby import write_key, write_standby
+from diloco_fleet.local.standby import write_standby
 from diloco_fleet.local.supervisor import (
     ENDED_EARLY,
     Bounds,
@@ -69,7 +69,7 @@ _RUN_FLAGS = (
 )
 _FLEET_FLAGS = (
     *("pace", "slow_learner", "restart", "max_restarts", "recover", "tape"),
-    *("redis", "standby", "owners", "device", "evaluate_every", "port", "tracker"),
+    *("redis", "standby", "shards", "owners", "device", "evaluate_every", "port", "tracker"),
     "gpus_per_learner",
 )
 
@@ -86,7 +86,8 @@ _HELP_GROUPS = {
         *("sync_interval", "num_fragments", "quorum", "grace", "merge", "outer_optimizer"),
         "data_mode",
     ),
-    "Bandwidth": ("codec_up", "codec_down", "error_feedback", "owners"),
+    "Bandwidth": ("codec_up", "codec_down", "error_feedback"),
+    "Large models": ("shards", "owners"),
     "Fault tolerance": (
         *("restart", "max_restarts", "recover", "snapshot"),
         *("standby", "redis", "replication"),
@@ -191,8 +192,6 @@ def command(
         write_run(files, resolved)
         if plan.redis is not None:
             write_standby(files, plan.redis)
-        if plan.owners:
-            write_key(files.key)
         forget_resume(files)
         if snapshot is not None:
             resume_from(files, resolved.run.value.run_id, snapshot, click.echo)
@@ -252,7 +251,7 @@ def _run(files: RunFiles, resolved: Resolved, plan: Plan) -> int:
         synchronizers=plan.synchronizers,
         redis=plan.redis.process if plan.redis is not None else None,
         leader=lambda: plan.synchronizer_at(poller.snapshot().leader),
-        owners=plan.owners,
+        shards=plan.shards,
         evaluator=plan.evaluator,
         learners=plan.learners,
         policy=RestartPolicy(

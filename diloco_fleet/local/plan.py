@@ -9,7 +9,7 @@ import socket
 import sys
 from collections.abc import Mapping, Sequence
 from contextlib import ExitStack, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Final
 
 from decoupled_diloco.config.fields import Setting, settings_of
@@ -28,7 +28,7 @@ from diloco_fleet.local.user_command import (
     inherited_variables,
     num_ranks,
 )
-from diloco_fleet.run_files import EVALUATOR, SYNCHRONIZER, RunFiles
+from diloco_fleet.run_files import EVALUATOR, SYNCHRONIZER, RunFiles, shard_name
 from learner_client.integrations.trackers import check_trackers
 
 MAX_LOCAL_LEARNERS: Final = 256
@@ -48,7 +48,7 @@ class Plan:
         synchronizers: the synchronizer processes.
         evaluator: the evaluator process; None if the learners run a user's command.
         learners: the learner processes, by index.
-        owners: the fragment servers, which take fragments off the leader.
+        shards: the shard processes of each synchronizer, by its name; none with ``--shards 1``.
         redis: the Redis that holds the leader lease; None without a standby.
         pages: URL of each synchronizer's status page.
     """
@@ -57,7 +57,7 @@ class Plan:
     synchronizers: tuple[ProcessSpec, ...]
     evaluator: ProcessSpec | None
     learners: tuple[ProcessSpec, ...]
-    owners: tuple[ProcessSpec, ...] = ()
+    shards: Mapping[str, tuple[ProcessSpec, ...]] = field(default_factory=dict)
     redis: RedisPlan | None = None
     pages: tuple[str, ...] = ()
 
@@ -121,12 +121,15 @@ class _Planner:
             *run_flags(self.resolved.run.value),
         )
 
-    def owners(self, peers: str) -> tuple[ProcessSpec, ...]:
-        # Any free port will do, because the leader sends owner addresses to the learners.
-        arguments = ("--address", f"{_HOST}:0", "--peers", peers, "--key-file", str(self.files.key))
+    def shards(self, replica: int, addresses: Sequence[str]) -> tuple[ProcessSpec, ...]:
         return tuple(
-            self.spec(f"owner-{index}", _SERVER, "own", *arguments)
-            for index in range(self.resolved.fleet.value.owners)
+            self.spec(
+                shard_name(replica, index),
+                _SERVER,
+                *("shard", "--address", address),
+                *("--store", str(self.files.shard_store_of(replica, index))),
+            )
+            for index, address in enumerate(addresses)
         )
 
     def learner_variables(self, index: int, address: str) -> dict[str, str]:
@@ -239,14 +242,18 @@ def make_plan(
         log_format=log_format,
     )
     num_synchronizers = 2 if fleet.standby else 1
-    num_ports = 2 * num_synchronizers + (run.num_learners if resolved.command else 0)
+    num_shards = fleet.shards if fleet.shards > 1 else 0
+    num_served = (2 + num_shards) * num_synchronizers
+    num_ports = num_served + (run.num_learners if resolved.command else 0)
     *ports, redis_port = free_ports(fleet.port, *[0] * num_ports)
-    ports, rank_ports = ports[: 2 * num_synchronizers], ports[2 * num_synchronizers :]
+    ports, rank_ports = ports[:num_served], ports[num_served:]
     redis = None
     if fleet.standby:
         redis = plan_redis(fleet.redis, files, redis_port, planner.environment)
     local = tuple(f"{_HOST}:{port}" for port in ports)
-    addresses, pages = local[:num_synchronizers], local[num_synchronizers:]
+    addresses, pages = local[:num_synchronizers], local[num_synchronizers : 2 * num_synchronizers]
+    shards = [local[2 * num_synchronizers + i :: num_synchronizers] for i in range(len(addresses))]
+    synchronizers = _synchronizers(planner, addresses, pages, shards, redis)
     address = ",".join(addresses)
     if resolved.command:
         evaluator, learners = None, planner.commands(address, environ, rank_ports)
@@ -254,10 +261,10 @@ def make_plan(
         evaluator, learners = planner.evaluator(address), planner.trainers(address)
     return Plan(
         addresses=addresses,
-        synchronizers=_synchronizers(planner, addresses, pages, redis),
+        synchronizers=synchronizers,
         evaluator=evaluator,
         learners=learners,
-        owners=planner.owners(address),
+        shards={x.name: planner.shards(i, shards[i]) for i, x in enumerate(synchronizers)},
         redis=redis,
         pages=tuple(f"http://{page}/" for page in pages),
     )
@@ -267,6 +274,7 @@ def _synchronizers(
     planner: _Planner,
     addresses: tuple[str, ...],
     pages: tuple[str, ...],
+    shards: Sequence[Sequence[str]],
     redis: RedisPlan | None,
 ) -> tuple[ProcessSpec, ...]:
     """Plans one synchronizer, or several peers that share a Redis."""
@@ -281,8 +289,9 @@ def _synchronizers(
             name = f"{SYNCHRONIZER}-{index}"
             peers = ",".join(other for other in addresses if other != address)
             more = ("--peers", peers, "--advertise", address)
-        if redis is not None or planner.resolved.fleet.value.owners:
             more += ("--key-file", str(planner.files.key))
+        if shards[index]:
+            more += ("--shard-addresses", ",".join(shards[index]))
         spec = planner.synchronizer(name, index, address, pages[index], *more)
         environment = {**spec.environment, **secrets}
         specs.append(dataclasses.replace(spec, environment=environment))

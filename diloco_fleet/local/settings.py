@@ -13,7 +13,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 from types import MappingProxyType
-from typing import Any, Final
+from typing import Any, Final, get_args
 
 from decoupled_diloco.config.fields import settings_of
 from decoupled_diloco.config.loading import (
@@ -32,6 +32,9 @@ from learner_client.config.settings import RECOVER_MODES
 from learner_client.train.settings import TrainSettings
 from learner_client.train.sources.summary import MAX_BAD_FRACTION
 from synchronizer_server.tape.levels import TAPE_HELP, TAPE_LEVELS
+
+MAX_LOCAL_SHARDS: Final = 64
+"""Maximum number of shard processes per synchronizer on one machine."""
 
 
 def _setting(default: Any, help_text: str, *, secret: bool = False) -> Any:  # noqa: ANN401 - as field
@@ -99,9 +102,12 @@ class FleetSettings:
     standby: bool = _setting(
         False, "run a second synchronizer for failover; needs --redis, or redis-server on PATH"
     )
-    owners: int = _setting(
-        0, "number of fragment servers that take load off the leader; see docs/scale-out.md"
+    shards: int = _setting(
+        1,
+        "processes among which each synchronizer divides the global model; 1 keeps it in the "
+        "synchronizer; see docs/scale-out.md",
     )
+    owners: int | None = _setting(None, "deprecated: N stands for --shards N+1")
     device: str = _setting("auto", "auto, cpu, cuda (learner i uses cuda:(i mod n)) or cuda:0")
     evaluate_every: int = _setting(
         50, "global steps between evaluations; frequent evaluations occupy a core"
@@ -134,7 +140,8 @@ class FleetSettings:
             ("max_restarts", 0, 1_000_000),
             ("checkpoint_every_s", 0.0, 1e6),
             ("evaluate_every", 1, 1_000_000_000),
-            ("owners", 0, 32),
+            ("owners", 0, MAX_LOCAL_SHARDS - 1),
+            ("shards", 1, MAX_LOCAL_SHARDS),
             ("gpus_per_learner", 0, 1024),
             ("port", 0, 65535),
             ("restart_wait_s", 0.1, 86400.0),
@@ -142,7 +149,7 @@ class FleetSettings:
             ("finish_s", 0.1, 86400.0),
         ):
             value = getattr(self, name)
-            if not low <= value <= high:
+            if value is not None and not low <= value <= high:
                 raise UsageError(
                     Reason.CONFIG_INVALID, f"{name} is {value}; it must be between {low} and {high}"
                 )
@@ -201,7 +208,7 @@ class Resolved:
         run: the synchronizer's settings.
         trainer: the shipped trainer's settings; unused if the learners run a user's command.
         fleet: the settings of the local processes.
-        notes: messages about the corpus, and about settings that followed from others.
+        notes: messages about the corpus, and about settings that are derived or deprecated.
     """
 
     run: Loaded[RunSettings]
@@ -251,9 +258,9 @@ def resolve(
 ) -> Resolved:
     """Resolves all three sections and fills in the values that one implies for another.
 
-    By default the trainer has one shard per learner, a schedule as long as the run, and a warm-up
-    of at most a tenth of the run. If the file gives the run and the schedule the same length, a
-    flag that changes the length of the run also changes the schedule.
+    By default the trainer has one data shard per learner, a schedule as long as the run, and a
+    warm-up of at most a tenth of the run. If the file gives the run and the schedule the same
+    length, a flag that changes the length of the run also changes the schedule.
 
     Args:
         flags: parameters of the command line by name.
@@ -266,7 +273,7 @@ def resolve(
     """
     foreign = foreign_variables(environ)
     settings = {name: value for name, value in environ.items() if name not in foreign}
-    fleet = _load_fleet(flags, settings, file)
+    fleet, warnings = _owners_as_shards(_load_fleet(flags, settings, file))
     if not fleet.value.command:
         check_environ(environ, SECTIONS.values())  # only a user's command could read the others
     defaults = TrainSettings()
@@ -286,18 +293,17 @@ def resolve(
         raise UsageError(
             Reason.CONFIG_CONFLICT,
             f"num_shards is {trainer.value.num_shards} but {run.value.num_learners} learners are "
-            "planned, and each has a shard of its own; leave num_shards out of a new run, and "
-            "resume a run with its own num_learners",
+            "planned, and each has a data shard of its own; leave num_shards out of a new run, "
+            "and resume a run with its own num_learners. The synchronizer's shards are set with "
+            "--shards",
         )
     fleet.value.slow_factors(run.value.num_learners)
-    if fleet.value.owners:
-        run.value.check_owners()
 
     # Imported last, so that other errors are reported without waiting for torch.
     from decoupled_diloco.codecs import check_codecs
 
     check_codecs(run.value)
-    return Resolved(run=run, trainer=trainer, fleet=fleet, notes=notes)
+    return Resolved(run=run, trainer=trainer, fleet=fleet, notes=(*warnings, *notes))
 
 
 def stored_fleet(file: Path) -> FleetSettings:
@@ -334,6 +340,34 @@ def _load_fleet(
                 "diloco run -- python train.py",
             )
     return fleet
+
+
+def _owners_as_shards(
+    fleet: Loaded[FleetSettings],
+) -> tuple[Loaded[FleetSettings], tuple[str, ...]]:
+    """Replaces the deprecated ``owners`` by ``shards``; also returns the warning, if one is due.
+
+    If both are given, the usual order decides: flag, variable, file.
+    """
+    owners, shards, origins = fleet.value.owners, fleet.value.shards, dict(fleet.origins)
+    if owners is None:
+        return fleet, ()
+    origin = origins["owners"]
+    old, new = (_source(name, origin, "fleet") for name in ("owners", "shards"))
+    if origin == origins["shards"] and owners not in (0, shards - 1):
+        raise UsageError(
+            Reason.CONFIG_CONFLICT,
+            f"{old} {owners} stands for {owners + 1} shards, but {new} is {shards}; "
+            f"give only {new}",
+        )
+    precedence = get_args(Origin).index
+    if precedence(origin) < precedence(origins["shards"]):
+        shards, origins["shards"] = owners + 1, origin
+    value = dataclasses.replace(fleet.value, shards=shards, owners=None)
+    fleet = dataclasses.replace(fleet, value=value, origins={**origins, "owners": "default"})
+    if origin == "file" and not owners:  # every run of release 0.1.0 stored this default
+        return fleet, ()
+    return fleet, (f"warning: {old} is deprecated; use {new}, which is {shards} for this run",)
 
 
 def _refuse_trainer_settings(

@@ -11,9 +11,10 @@ import os
 import re
 import signal
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from enum import StrEnum
+from types import MappingProxyType
 from typing import Final
 
 from decoupled_diloco.errors import (
@@ -92,7 +93,8 @@ class Supervisor:
         files: the run directory.
         run_id: id of the run.
         address: where the synchronizers listen, separated by commas.
-        synchronizers: the synchronizer processes. The run fails once all have ended.
+        synchronizers: the synchronizer processes. The run fails once each of them has ended, or
+            has a shard that has ended.
         evaluator: the evaluator process, which exits after the last global step; None if the
             learners run a user's command.
         learners: the learner processes, which exit after the last global step.
@@ -100,7 +102,7 @@ class Supervisor:
         bounds: the timeouts.
         journal: records the events.
         is_complete: returns whether the last global step has been committed.
-        owners: the owner processes. The leader does the work of dead owners.
+        shards: the shard processes of each synchronizer, by its name.
         redis: the fleet's own Redis. The run continues if it dies.
         leader: returns the name of the leading synchronizer, if known.
         clock: monotonic, seconds.
@@ -120,7 +122,7 @@ class Supervisor:
         bounds: Bounds,
         journal: FleetJournal,
         is_complete: Callable[[], bool],
-        owners: Sequence[ProcessSpec] = (),
+        shards: Mapping[str, Sequence[ProcessSpec]] = MappingProxyType({}),
         redis: ProcessSpec | None = None,
         leader: Callable[[], str | None] = lambda: None,
         clock: Callable[[], float] = time.monotonic,
@@ -133,7 +135,11 @@ class Supervisor:
         self._pages = tuple(pages)
         self._redis = [Process(redis, policy, files.root)] if redis is not None else []
         self._synchronizers = [Process(spec, policy, files.root) for spec in synchronizers]
-        self._owners = [Process(spec, policy, files.root) for spec in owners]
+        self._shards_of = {
+            x.name: [Process(spec, policy, files.root) for spec in shards.get(x.name, ())]
+            for x in synchronizers
+        }
+        self._shards = [shard for group in self._shards_of.values() for shard in group]
         self._evaluators = [Process(evaluator, policy, files.root)] if evaluator else []
         self._learners = [Process(spec, policy, files.root) for spec in learners]
         self._bounds = bounds
@@ -156,7 +162,7 @@ class Supervisor:
     @property
     def processes(self) -> list[Process]:
         """Every process, in the order in which they are started."""
-        serving = [*self._redis, *self._synchronizers, *self._owners]
+        serving = [*self._redis, *self._shards, *self._synchronizers]
         return [*serving, *self._evaluators, *self._learners]
 
     def request_stop(self) -> None:
@@ -277,8 +283,12 @@ class Supervisor:
 
     def _check_progress(self) -> None:
         """Detects that the run is complete or cannot continue."""
-        if all(process.ended for process in self._synchronizers):
-            self._fail(self._synchronizers[0])
+        ended = [
+            [x for x in (process, *self._shards_of[process.name]) if x.ended]
+            for process in self._synchronizers
+        ]
+        if all(ended):
+            self._fail(ended[0][0])
         elif any(learner.state is State.DONE for learner in self._learners):
             self._finish()
         elif all(learner.ended for learner in self._learners):
@@ -334,14 +344,14 @@ class Supervisor:
         evaluator: list[Step],
         exempt: Callable[[Process], bool] = lambda _: False,
     ) -> None:
-        """Orders the shutdown: learners, evaluator, standbys, leader, then owners and Redis."""
+        """Orders the shutdown: learners, evaluator, standbys, leader, then shards and Redis."""
         self._stages = [
             Stage(lambda: self._learners, learners, exempt),
             Stage(lambda: self._evaluators, evaluator),
             Stage(self._followers, self._stop_steps()),
             Stage(lambda: self._synchronizers, self._stop_steps()),
-            # Owners outlive the leader: its rounds in flight may need their sums.
-            Stage(lambda: [*self._owners, *self._redis], self._stop_steps()),
+            # Shards outlive the leader, which needs them to commit its rounds in flight.
+            Stage(lambda: [*self._shards, *self._redis], self._stop_steps()),
         ]
 
     def _followers(self) -> list[Process]:

@@ -24,6 +24,7 @@ _ETA_WINDOW_S: Final = 60.0
 _ASKING: Final = ("collecting", "suspended", "grace")
 """Round states in which more learners may be pulled, so the target is at least the quorum."""
 _RUNNING: Final = ("", "running")
+_MAX_LISTED_SHARDS: Final = 8
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -110,7 +111,7 @@ def render(scene: Scene) -> RenderableType:
     parts: list[RenderableType] = [_headline(scene), _progress(status, scene.eta_s)]
     parts += [Text(line) for line in leadership_lines(scene.synchronizers)]
     parts += [Text(line) for line in version_lines(status, scene.synchronizers)]
-    parts += [Text(_owner_line(owner)) for owner in status.owners]
+    parts += [Text(line) for line in shard_lines(status.shards)]
     if scene.pages:
         parts.append(Text(pages_line(scene.pages)))
     parts.append(LearnerTable(status, scene.processes or {}))
@@ -120,10 +121,24 @@ def render(scene: Scene) -> RenderableType:
     return Group(*parts)
 
 
-def _owner_line(owner: admin_pb2.OwnerStatus) -> str:
+def shard_lines(shards: Sequence[admin_pb2.ShardStatus]) -> list[str]:
+    """Describes each of the leader's shards; of many, only the first that have a problem."""
+    lines = [f"shard {i} at {x.address}: {_shard_text(x)}" for i, x in enumerate(shards)]
+    if len(shards) <= _MAX_LISTED_SHARDS:
+        return lines
+    failing = [line for line, x in zip(lines, shards, strict=True) if x.reason or not x.connected]
+    summary = f"{len(shards) - len(failing)} of {len(shards)} shards are serving"
+    return [summary, *failing[:_MAX_LISTED_SHARDS]]
+
+
+def _shard_text(shard: admin_pb2.ShardStatus) -> str:
+    if shard.reason:
+        return f"{shard.reason}: {shard.message}"
+    if not shard.connected:
+        return "not connected"
     return (
-        f"owner {owner.address}: {len(owner.fragments)} fragments, "
-        f"{owner.num_rounds} rounds merged, {owner.num_relayed} pushes through the leader"
+        f"{shard.num_parameters:,} parameters, {shard.num_rounds} rounds logged, "
+        f"{shard.num_relayed} pushes through the leader"
     )
 
 
@@ -307,6 +322,8 @@ def plain_line(scene: Scene) -> str:
         f"{', '.join(_totals(status.totals))}",
     ]
     parts += leadership_lines(scene.synchronizers)[:1]
+    if status.shards:
+        parts.append(f"shards {sum(x.connected for x in status.shards)}/{len(status.shards)}")
     if scene.missed:
         parts.append(f"synchronizer unreachable for {duration(scene.away_s)}")
     parts += [wait_text(wait) for wait in status.waits if wait.seconds >= 1.0]

@@ -18,8 +18,8 @@ INFO = re.compile(r"[\d:.]+ I ")
 
 @pytest.mark.parametrize(
     "arguments",
-    [(), ("--standby", "--owners", "1", "--data-mode", "leases")],
-    ids=["plain", "standby, owner and leases"],
+    [(), ("--standby", "--shards", "2", "--data-mode", "leases")],
+    ids=["plain", "standby, shards and leases"],
 )
 def test_healthy_run_logs_no_warning(arguments: tuple[str, ...], tmp_path: Path) -> None:
     """The slow learner applies updates late, so that some of its pushes are merged already."""

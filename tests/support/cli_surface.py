@@ -18,7 +18,7 @@ SURFACE = {
         --precision --seed --pace --slow-learner --restart --max-restarts --redis --standby
         --replication --device --recover --data-mode --tape --error-feedback --owners --tracker
         --evaluate-every --port --name --run-dir --resume --snapshot --log-format
-        --inner-optimizer --gpus-per-learner """
+        --inner-optimizer --gpus-per-learner --shards """
     + CORPUS,
     "prepare": "--run-dir --key-file --config " + CORPUS,
     "status": "--run-dir --address --json --watch " + SECURITY,

@@ -18,7 +18,7 @@ from decoupled_diloco.errors import Reason
 from diloco_fleet.local.journal import FleetJournal
 from diloco_fleet.local.process import ProcessSpec, Restart, RestartPolicy
 from diloco_fleet.local.supervisor import Bounds, Outcome, Phase, Supervisor
-from diloco_fleet.run_files import RunFiles, is_synchronizer, read_fleet
+from diloco_fleet.run_files import RunFiles, is_synchronizer, read_fleet, shard_name
 
 SERVES = 'trap "echo {name} >> order; exit 143" TERM; touch {name}.up; while :; do sleep 0.02; done'
 FINISHES = "echo {name} >> order; exit 0"
@@ -41,7 +41,7 @@ class Fleet:
             command=("sh", "-c", f"cd {self.folder}; " + script.replace("{name}", name)),
             log=self.files.log_of(name),
             environment=dict(os.environ),
-            finishes=not is_synchronizer(name) and name not in ("redis", "owner-0"),
+            finishes=not is_synchronizer(name) and not name.startswith(("redis", "shard")),
         )
 
     def supervisor(
@@ -51,7 +51,7 @@ class Fleet:
         synchronizer: str = SERVES,
         synchronizers: Mapping[str, str] | None = None,
         redis: str | None = None,
-        owner: str | None = None,
+        shards: Mapping[str, str] | None = None,
         leader: Callable[[], str | None] = lambda: None,
         evaluator: str = FINISHES,
         restart: Restart = Restart.ALWAYS,
@@ -69,7 +69,10 @@ class Fleet:
                 for name, script in (synchronizers or {"synchronizer": synchronizer}).items()
             ],
             redis=self.spec("redis", redis) if redis else None,
-            owners=[self.spec("owner-0", owner)] if owner else [],
+            shards={
+                name: [self.spec(shard_name(replica, 0), script)]
+                for replica, (name, script) in enumerate((shards or {}).items())
+            },
             leader=leader,
             evaluator=self.spec("evaluator", evaluator),
             learners=[self.spec(f"learner-{i}", script) for i, script in enumerate(learners)],

@@ -1,0 +1,144 @@
+"""``diloco run --shards``: its processes, their exits, the live view and ``--owners``."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
+from pathlib import Path
+
+import grpc
+import pytest
+
+from decoupled_diloco.errors import DilocoError, UsageError
+from decoupled_diloco.v1 import admin_pb2
+from diloco_fleet.admin.status import StatusClient
+from diloco_fleet.local.plan import make_plan
+from diloco_fleet.local.settings import MAX_LOCAL_SHARDS, FleetSettings, resolve
+from diloco_fleet.run_files import RunFiles
+from diloco_fleet.view.live import shard_lines
+from synchronizer_server.cli import cli
+from synchronizer_server.settings import ServerSettings
+from tests.fleet.local.test_plan import parsed, settled
+from tests.fleet.local.test_plan_standby import servers, with_program
+from tests.fleet.local.test_supervisor import FINISHES, SERVES, Fleet, once
+
+
+@pytest.fixture
+def fleet(tmp_path: Path) -> Iterator[Fleet]:
+    fleet = Fleet(tmp_path)
+    yield fleet
+    for journal in fleet.journals:
+        journal.close()
+
+
+@pytest.mark.parametrize("standby", [False, True])
+def test_each_synchronizer_gets_shards_of_its_own(tmp_path, standby):
+    files = RunFiles(tmp_path)
+    plan = make_plan(settled(shards=2, standby=standby), files, with_program(tmp_path))
+    names = [["shard-0", "shard-1"], ["shard-0-replica-1", "shard-1-replica-1"]][: 1 + standby]
+    assert [[x.name for x in group] for group in plan.shards.values()] == names
+    addresses = list(plan.addresses)
+    for spec, server in zip(plan.synchronizers, servers(plan), strict=True):
+        specs = plan.shards[spec.name]
+        shards = [parsed(cli, x, "synchronizer_server.cli", ServerSettings) for x in specs]
+        assert not any(x.finishes for x in specs)
+        assert server.shard_addresses == ",".join(x.address for x in shards)
+        assert [x.store for x in shards] == [server.store / "shards" / n for n in "01"]
+        addresses += [server.http_address, *(x.address for x in shards)]
+    assert len(set(addresses)) == len(addresses)
+
+
+def test_one_shard_is_the_default_and_needs_no_process(tmp_path):
+    plan = make_plan(settled(), RunFiles(tmp_path), {})
+    assert plan.shards == {"synchronizer": ()}
+    assert not servers(plan)[0].shard_addresses
+
+
+@pytest.mark.parametrize("shards", [0, MAX_LOCAL_SHARDS + 1])
+def test_shard_count_is_bounded(shards):
+    with pytest.raises(UsageError, match=f"between 1 and {MAX_LOCAL_SHARDS}"):
+        FleetSettings(shards=shards)
+
+
+@pytest.mark.parametrize(
+    ("flags", "environ", "stored", "shards", "warned"),
+    [
+        ({"owners": 2}, {}, "", 3, "--owners"),
+        ({}, {"DILOCO_OWNERS": "1"}, "shards = 4", 2, "DILOCO_OWNERS"),
+        ({}, {}, "owners = 32", 33, "[fleet] owners"),
+        ({"shards": 1}, {}, "owners = 2", 1, "[fleet] owners"),
+        ({"owners": 0}, {}, "shards = 4", 1, "--owners"),
+        ({}, {}, "owners = 0", 1, None),
+        ({}, {}, "owners = 0\nshards = 2", 2, None),
+    ],
+)
+def test_owners_is_an_alias_that_warns_once(tmp_path, *, flags, environ, stored, shards, warned):
+    file = tmp_path / "config.toml"
+    file.write_text(f"[fleet]\n{stored}\n")
+    resolved = resolve(flags, environ, file, default_run_id="run")
+    assert resolved.fleet.value.shards == shards
+    said = [
+        line.partition(" is deprecated")[0]
+        for line in resolved.describe()
+        if "owners" in line.lower()
+    ]
+    assert said == ([f"warning: {warned}"] if warned else [])
+    file.write_text(resolved.to_toml())
+    resumed = resolve({}, {}, file, default_run_id="run")
+    assert (resumed.fleet.value.shards, resumed.notes) == (shards, ())
+
+
+def test_owners_that_contradict_shards_are_refused():
+    with pytest.raises(UsageError, match="stands for 3 shards, but --shards is 2"):
+        settled(owners=2, shards=2)
+
+
+def test_a_shard_that_is_given_up_fails_the_run_with_its_error(fleet):
+    shard = "echo 'error: STORE_LOCKED: in use'; exit 64"
+    outcome = fleet.run(
+        fleet.supervisor([SERVES], evaluator=SERVES, shards={"synchronizer": shard})
+    )
+    assert (outcome.name, outcome.error.message) == ("failed", "shard-0: in use")
+
+
+def test_a_run_survives_a_shard_that_is_given_up_if_the_other_replica_is_whole(fleet):
+    learner = "until grep -q failed fleet.json; do sleep 0.02; done; sleep 0.2; " + FINISHES
+    supervisor = fleet.supervisor(
+        [learner],
+        synchronizers={"synchronizer-0": SERVES, "synchronizer-1": SERVES},
+        shards={"synchronizer-0": "exit 64", "synchronizer-1": SERVES},
+    )
+    assert fleet.run(supervisor).name == "complete"
+
+
+def test_shards_outlive_their_leader(fleet):
+    order = ["learner-0", "evaluator", "synchronizer", "shard-0"]
+    supervisor = fleet.supervisor([SERVES], evaluator=SERVES, shards={"synchronizer": SERVES})
+    assert fleet.run(supervisor, once(lambda: fleet.up(*order))).name == "drained"
+    assert fleet.order() == order
+
+
+def test_live_view_lists_few_shards_and_only_the_failing_of_many():
+    well = admin_pb2.ShardStatus(address="a:1", connected=True, num_parameters=5000, num_rounds=3)
+    full = admin_pb2.ShardStatus(address="b:1", reason="DISK_FULL", message="free some space")
+    assert shard_lines([well, full, admin_pb2.ShardStatus(address="c:1")]) == [
+        "shard 0 at a:1: 5,000 parameters, 3 rounds logged, 0 pushes through the leader",
+        "shard 1 at b:1: DISK_FULL: free some space",
+        "shard 2 at c:1: not connected",
+    ]
+    assert shard_lines([*[well] * 20, full]) == [
+        "20 of 21 shards are serving",
+        "shard 20 at b:1: DISK_FULL: free some space",
+    ]
+
+
+def test_port_without_the_admin_service_gives_advice_to_use_the_leader() -> None:
+    server = grpc.server(ThreadPoolExecutor(1))
+    client = StatusClient(f"127.0.0.1:{server.add_insecure_port('127.0.0.1:0')}")
+    server.start()
+    try:
+        with closing(client), pytest.raises(DilocoError, match="give the leader's address"):
+            client.status()
+    finally:
+        server.stop(None).wait()
