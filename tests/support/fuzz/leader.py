@@ -48,7 +48,7 @@ from synchronizer_server.settings import ServerSettings
 from synchronizer_server.store.memory import MemoryStore
 from synchronizer_server.tape.recording import TapeOptions
 from tests.support.synchronizer.fake_learner import until
-from tests.support.synchronizer.node_kit import KEY, Process
+from tests.support.synchronizer.node_kit import Process
 
 HONEST = ("honest-0", "honest-1", "honest-2")
 """Their ids are in no message but their own."""
@@ -205,9 +205,7 @@ class Leader:
         replication_pb2_grpc.add_ReplicationServiceServicer_to_server(
             ReplicationService(lambda: board.replication, board.no_replication), self._server
         )
-        owner_pb2_grpc.add_OwnerServiceServicer_to_server(
-            OwnerService(self.process.node.engine, KEY), self._server
-        )
+        owner_pb2_grpc.add_OwnerServiceServicer_to_server(OwnerService(), self._server)
         probes = ProbeService(identify_by(None), self.process.node.refusals)
         add_ProbeServiceServicer_to_server(probes, self._server)
         port = add_port(self._server, LISTENS)
@@ -243,7 +241,6 @@ class Leader:
             pushes=[x.key.global_step for x in engine.pending_pushes],
             updates=[(x.fragment, x.digest()) for x in newest],
             held={
-                "owners": len(engine.owners.status()),
                 "silent streams": engine.limits.num_silent,
                 "recoveries": len(engine.relays._relays),
                 "calls of known peers": self._peer_limits._open.total(),

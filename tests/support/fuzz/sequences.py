@@ -11,7 +11,6 @@ from google.protobuf.descriptor import MethodDescriptor
 from google.protobuf.message import Message
 
 from decoupled_diloco.codecs import chunk_messages, payload_digest
-from decoupled_diloco.kernels import this_platform
 from decoupled_diloco.protocol import PROTOCOL_VERSION
 from decoupled_diloco.rpc.claims import claim_from
 from decoupled_diloco.rpc.wire import INNER_STATE_CODEC, version_to
@@ -27,7 +26,6 @@ from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from decoupled_diloco.v1.trace_pb2 import Apply, Trace
 from learner_client.model.buffer_payloads import encode_buffers
 from synchronizer_server.election.authentication import Handshake, new_nonce
-from synchronizer_server.owners.pipe import handshake_of
 from tests.support.fuzz.fleet import STRANGERS, World
 from tests.support.fuzz.mutate import decoded
 from tests.support.rpcs import RPCS
@@ -35,8 +33,10 @@ from tests.support.synchronizer.fake_learner import FakeLearner, chunk_at
 from tests.support.synchronizer.node_kit import KEY
 from tests.support.synchronizer.vectors import vector_for
 
-METHODS: Final[dict[str, MethodDescriptor]] = {x.name: x for x in RPCS}
-"""Every RPC of every service, by name."""
+METHODS: Final[dict[str, MethodDescriptor]] = {
+    x.name: x for x in RPCS if x.containing_service.name != "ShardService"
+}
+"""Every RPC that a synchronizer serves, by name."""
 
 OPERATORS: Final = frozenset(
     {"SetQuorum", "DrainLearner", "TakeSnapshot", "RollBackFragment", "Promote"}
@@ -158,8 +158,8 @@ class Sequences:
         vector = 0.1 * vector_for(pull.fragment, num_elements, self._rng.randrange(100))
         payload = learner.encode(vector)
         header = learner.header_for(pull, payload, clock=self._clock(learner), trace=self._trace())
-        if self._rng.random() < 0.05:  # as where the round's owner was lost a moment ago
-            header.payload_at_owner = True
+        if self._rng.random() < 0.05:  # as if this synchronizer had shards
+            header.ranges.append(header.encoding)
             return [pb.PushRequest(header=header)]
         return [pb.PushRequest(header=header), *_chunks(payload)]
 
@@ -311,30 +311,9 @@ class Sequences:
         return [replication_pb2.ReplicateRequest(hello=hello), *progress, *acks]
 
     def own(self) -> list[Message]:
-        """An owner is taken on, and answers orders that it was not given."""
-        rng, say = self._rng, owner_pb2.OwnRequest
-        hello = owner_pb2.OwnerHello(
-            address=f"owner-{rng.randrange(2)}:50061", nonce=new_nonce(), platform=this_platform()
-        )
-        learner = self._stranger()
-        pull = self._world.pulls[learner.learner_id]
-        payload = bytes(4 * learner.num_elements(pull.fragment))
-        attachment = owner_pb2.Attachment(
-            num_bytes=len(payload), digest=payload_digest(payload, PROTOCOL_VERSION)
-        )
-        link = owner_pb2.LinkMeasured(learner_id=learner.learner_id, num_bytes=64, seconds=0.1)
-        kinds = [
-            [say()],
-            [say(checked=owner_pb2.PushChecked(number=1, norm=1.0))],
-            [say(measured=link)],
-            [say(kept=pull.fragment)],
-            [
-                say(sum_of=pull.global_step, attachment=attachment),
-                say(chunk=types_pb2.Chunk(data=payload)),
-            ],
-        ]
-        chosen = rng.choices(kinds, k=rng.randrange(4))
-        return [say(hello=hello), *(x for kind in chosen for x in kind)]
+        """The hello of an owner of release 0.1.0, which is refused unread."""
+        hello = owner_pb2.OwnerHello(address="owner:50061", nonce=new_nonce())
+        return [owner_pb2.OwnRequest(hello=hello)]
 
 
 BUILDERS: Final[dict[str, Callable[[Sequences], list[Message]]]] = {
@@ -358,7 +337,7 @@ BUILDERS: Final[dict[str, Callable[[Sequences], list[Message]]]] = {
     "Own": Sequences.own,
     "Probe": Sequences.probe,
 }
-"""How each RPC is spoken to; there is none that is missing (test_proof_fuzz.py)."""
+"""Builds a valid sequence for each of `METHODS`."""
 
 
 def _standby_proven(data: bytes, challenge: bytes) -> bytes:
@@ -378,18 +357,7 @@ def _standby_proven(data: bytes, challenge: bytes) -> bytes:
     return message.SerializeToString()
 
 
-def _owner_proven(data: bytes, challenge: bytes) -> bytes:
-    """Signs an owner's hello in the same way."""
-    message = decoded(owner_pb2.OwnRequest, data)
-    if not isinstance(message, owner_pb2.OwnRequest) or not message.HasField("hello"):
-        return data
-    asked = owner_pb2.OwnResponse.FromString(challenge).challenge
-    handshake = handshake_of(claim_from(asked.claim), asked.nonce, message.hello)
-    message.hello.proof = handshake.standby_signature(KEY)
-    return message.SerializeToString()
-
-
-SIGNERS: Final = {"Replicate": _standby_proven, "Own": _owner_proven}
+SIGNERS: Final = {"Replicate": _standby_proven}
 """For the RPCs that begin with a challenge."""
 
 
