@@ -1,8 +1,9 @@
-"""``diloco plan``: compares learner counts, quorums, sync intervals and codecs."""
+"""``diloco plan``: compares ways to run a fleet, and sizes its synchronizer and shards."""
 
 from __future__ import annotations
 
 import json
+import textwrap
 from collections.abc import Sequence
 from dataclasses import asdict
 from pathlib import Path
@@ -13,11 +14,16 @@ from rich.console import Console
 from rich.table import Column, Table
 
 from decoupled_diloco.config.fields import with_unit
+from decoupled_diloco.config.loading import click_options, load_settings
 from decoupled_diloco.errors import Reason, UsageError
+from decoupled_diloco.layout import MAX_SHARDS
 from diloco_fleet.report.plots import new_figure, save_figure
 from diloco_fleet.simulation.scale.model import CODEC_BITS, COUNT, RATE, FleetModel
 from diloco_fleet.simulation.scale.options import fleet_options, load_fleet
 from diloco_fleet.simulation.scale.planner import GOODPUT_GIVEN_UP, Option, recommend, survey
+from diloco_fleet.simulation.scale.sizing import Hub, Sizing, size_hub
+from diloco_fleet.view.learner_table import size
+from synchronizer_server.capacity import costs
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure
@@ -27,13 +33,29 @@ _COLUMNS: Final = (
     "M", "K", "H", "codec", "goodput", "uptime", "particip.", "measured H", "link/s", "hub/s",
     "memory",
 )  # fmt: skip
+_SIZES: Final = ("processes", "cores", "memory", "disk", "written/s", "in/s", "out/s")
+_PARAMS: Final = {"k": 1e3, "M": 1e6, "B": 1e9, "T": 1e12}
+_REMEDIES: Final = {
+    "memory": "more --shard-memory",
+    "cpu": "a higher -H",
+    "link": "a faster --shard-link",
+}
+_MEASURED: Final = {
+    "params": costs.MEASURED_PARAMETERS,
+    "num_learners": costs.MEASURED_LEARNERS,
+    "cpu_ns": costs.CPU_NS,
+}
 
 
 @click.command()
-@click.option("-M", "learners", type=_POSITIVE, multiple=True, help="learners [default: 1 to 64]")
+@click.option(
+    "-M", "--num-learners", "--learners", "learners", type=_POSITIVE, multiple=True,
+    help="learners [default: 1 to 64]",
+)  # fmt: skip
 @click.option("-K", "quorums", type=_POSITIVE, multiple=True, help="quorum [default: 1, M/2, M]")
 @click.option(
     "-H",
+    "--sync-interval",
     "intervals",
     type=_POSITIVE,
     multiple=True,
@@ -46,18 +68,20 @@ _COLUMNS: Final = (
 @click.option("--all", "show_all", is_flag=True, help="show all combinations, not the best per M")
 @click.option("--json", "as_json", is_flag=True, help="print every combination as JSON")
 @click.option("--png", type=click.Path(path_type=Path, dir_okay=False), help="save a plot here")
+@click_options(Hub)
 @fleet_options()
 def command(
     *, learners: Sequence[int], quorums: Sequence[int], intervals: Sequence[int],
     codecs: Sequence[str], show_all: bool, as_json: bool, png: Path | None, config: Path | None,
     **flags: object,
 ) -> None:  # fmt: skip
-    """Compare ways to divide chips into learners, and recommend one.
+    """Compare ways to divide chips into learners, recommend one, and size its shards.
 
-    For example: diloco plan --chips 600000 --mtbi 1y --params 5e9 --link 1Gbit. Repeat -M, -K, -H
-    or --codec to choose what is compared.
+    For example: diloco plan --params 70e9 --chips 600000 --link 10Gbit. Repeat -M, -K, -H or
+    --codec to choose what is compared. Give each once to size a run that you have chosen.
     """
     model, run = load_fleet(flags, config)
+    hub = load_settings(Hub, flags=flags, environ={}).value
     tried = survey(
         model, run, learners=sorted(set(learners)), quorums=quorums,
         intervals=intervals, codecs=codecs, exhaustive=show_all or as_json,
@@ -72,13 +96,21 @@ def command(
             Reason.CONFIG_CONFLICT, "no M is as large as -K and --stragglers need; give a larger -M"
         )
     best = recommend(options)
+    sizing = size_hub(model, (best or _best_of_each(options)[0]).applied_to(run), hub)
     if as_json:
-        document = {"recommended": best and asdict(best), "options": [asdict(x) for x in options]}
+        document = {
+            "recommended": best and asdict(best),
+            "options": [asdict(x) for x in options],
+            "sizing": asdict(sizing),
+            "measured": _MEASURED,
+        }
         click.echo(json.dumps(document, indent=2))
     else:
         # A fixed width keeps a narrow terminal from truncating numbers.
         Console(width=160).print(_table(options if show_all else _best_of_each(options), best))
-        click.echo(f"\n{_advice(model, best)}")
+        click.echo(f"\n{_advice(model, best)}\n\n{_shards_text(sizing)}\n")
+        Console(width=160).print(_sizing_table(sizing))
+        click.echo(f"\n{_sources_text(sizing)}")
     if png is not None:
         save_figure(_draw(model, options, best), png)
 
@@ -115,13 +147,66 @@ def _advice(model: FleetModel, best: Option | None) -> str:
             "reason.\n"
             "Try a faster link, a higher -H, or more --num-fragments."
         )
-    hub = with_unit(best.link_bits_per_s * best.num_learners, RATE)
     return (
         f"Recommended: num_learners = {best.num_learners}, quorum = {best.quorum}, sync_interval = "
         f"{best.sync_interval}, codec {best.codec}:\nthe fewest learners within "
-        f"{100 * GOODPUT_GIVEN_UP:g} points of the best goodput, merging as often as links allow.\n"
-        f"The synchronizer must carry {hub}/s each way; its capacity is not simulated."
+        f"{100 * GOODPUT_GIVEN_UP:g} points of the best goodput, merging as often as links allow."
     )
+
+
+def _shards_text(sizing: Sizing) -> str:
+    needed, count = sizing.shards_needed, sizing.num_shards
+    answer = "no shards" if count == 1 else f"{count} shards"
+    if count > 1 and sizing.num_replicas > 1:
+        answer += " each for the leader and the standby"
+    text = (
+        f"{with_unit(sizing.params, _PARAMS)} parameters, M = {sizing.num_learners}, "
+        f"{sizing.codec}, a full sync every {sizing.sync_s:g} s: {answer}.\n"
+        f"Processes needed for memory: {needed['memory']}, for CPU: {needed['cpu']}, for the link: "
+        f"{needed['link']}."
+    )
+    remedies = [_REMEDIES[name] for name, least in needed.items() if least > count]
+    if not remedies:
+        return text
+    more = [] if max(needed.values()) > MAX_SHARDS else ["more --shards"]
+    return f"{text}\nThat is too few. Give {', or '.join([*more, ' and '.join(remedies)])}."
+
+
+def _sizing_table(sizing: Sizing) -> Table:
+    table = Table("", *(Column(x, justify="right") for x in _SIZES), box=None, pad_edge=False)
+    replicas = sizing.num_replicas
+    shards = replicas * sizing.num_shards if sizing.shard else 0
+    for name, count, x in (
+        ("each synchronizer", replicas, sizing.synchronizer),
+        ("each shard", shards, sizing.shard),
+        ("total", replicas + shards, sizing.total),
+    ):
+        if x is not None:
+            sizes = (x.memory_bytes, x.disk_bytes, x.written_bytes_per_s)
+            table.add_row(
+                *map(str, (name, count, x.cores)),
+                *(size(round(value)) if value else "-" for value in sizes),
+                *(with_unit(y, RATE) if y else "-" for y in (x.in_bits_per_s, x.out_bits_per_s)),
+            )
+    return table
+
+
+def _sources_text(sizing: Sizing) -> str:
+    unit, cpu = sizing.unit_costs, " and ".join(f"{y:g} ns in {x}" for x, y in costs.CPU_NS.items())
+    paragraphs = (
+        (
+            f"Measured with {with_unit(costs.MEASURED_PARAMETERS, _PARAMS)} parameters, "
+            f"{costs.MEASURED_LEARNERS} learners and no shards: CPU of {cpu} per parameter and "
+            "sync, and the peak memory and disk writes that the formulas are checked against."
+        ),
+        (
+            f"Computed for this run: the table, from {unit.cpu_ns:.1f} ns and "
+            f"{unit.written_bytes:.1f} bytes written per parameter and sync, and from "
+            f"{unit.memory_bytes:.1f} bytes of memory and {unit.store_bytes:.0f} of store per "
+            "parameter."
+        ),
+    )
+    return "\n".join(textwrap.fill(x, 100) for x in paragraphs)
 
 
 def _draw(model: FleetModel, options: Sequence[Option], best: Option | None) -> Figure:

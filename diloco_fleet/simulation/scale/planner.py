@@ -13,7 +13,9 @@ from diloco_fleet.simulation.scale.limits import MOST_STEPS_OF_ONE, check_run
 from diloco_fleet.simulation.scale.model import CODEC_BITS, TIME, FleetModel
 from diloco_fleet.simulation.scale.recovery import usual_recovery_s
 from diloco_fleet.simulation.scale.simulate import make_timelines, simulate
+from diloco_fleet.simulation.scale.sizing import MOST_OF_LINK, with_scavenged
 from diloco_fleet.simulation.scale.timeline import Timeline
+from synchronizer_server.capacity import costs
 
 LEARNERS: Final = (1, 2, 4, 8, 16, 32, 64)
 CODECS: Final = ("bf16", "int8", "int4")
@@ -21,12 +23,10 @@ CODECS: Final = ("bf16", "int8", "int4")
 GOODPUT_GIVEN_UP: Final = 0.02
 """Goodput that the planner gives up for fewer learners, which train better on equal tokens."""
 
-_MOST_OF_LINK: Final = 0.9
 _LEAST_PARTICIPATION: Final = 0.7  # a recommended option must meet this and _H_TOLERANCE
 _H_TOLERANCE: Final = 0.2
 _CYCLES: Final = 8
 _DOUBLINGS: Final = 6
-_GIB: Final = 2.0**30
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -42,7 +42,7 @@ class Option:
             leave for recoveries.
         uptime: see `Availability`.
         link_bits_per_s: a learner's traffic in each direction. The hub has M times as much.
-        synchronizer_bytes: memory of one synchronizer.
+        synchronizer_bytes: memory of one synchronizer without shards.
         participation: measured over the first 8 H steps. None if no round was simulated.
         measured_h: measured likewise. Also None if no fragment was merged twice.
         objection: why the option is not recommended, or empty if it is eligible.
@@ -59,6 +59,17 @@ class Option:
     participation: float | None = None
     measured_h: float | None = None
     objection: str = ""
+
+    def applied_to(self, run: RunSettings) -> RunSettings:
+        """Returns the settings of a run with this option's."""
+        return _varied(run, self.num_learners, self.quorum, self.sync_interval, self.codec)
+
+
+def _varied(run: RunSettings, count: int, quorum: int, interval: int, codec: str) -> RunSettings:
+    return replace(
+        run, num_learners=count, quorum=quorum, sync_interval=interval, codec_up=codec,
+        codec_down=codec, total_global_steps=0,
+    )  # fmt: skip
 
 
 def survey(
@@ -94,10 +105,7 @@ def survey(
         tried = sorted(x for x in set(quorums or (1, count // 2, count)) if 1 <= x <= count)
         found = -1.0  # the best goodput of a sound option so far
         for interval, quorum, codec in itertools.product(sorted(set(intervals)), tried, codecs):
-            candidate = replace(
-                run, num_learners=count, quorum=quorum, sync_interval=interval, codec_up=codec,
-                codec_down=codec, total_global_steps=0,
-            )  # fmt: skip
+            candidate = _varied(run, count, quorum, interval, codec)
             option = _size(model, candidate, _availability(model, candidate, timelines))
             if option.objection:
                 yield option
@@ -129,23 +137,12 @@ def _preferred(sound: Sequence[Option]) -> Option:
     )
 
 
-def synchronizer_bytes(model: FleetModel, run: RunSettings) -> float:
-    """Estimates a synchronizer's memory as in docs/deploy-kubernetes.md, for any codec and tau."""
-    wire_bytes = model.fragment_bits(run.codec_down, 1) / 8
-    kept = 16 * model.params + run.retained_updates * wire_bytes
-    sums = 8 * model.params / run.num_fragments * (run.overlap + 1)
-    pushes = run.overlap * (run.num_learners + model.scavenged)
-    staged = pushes * model.fragment_bits(run.codec_up, run.num_fragments) / 8
-    freed = min(12 * model.params, _GIB)
-    return 0.5 * _GIB + kept + freed + sums + max(staged, 0.5 * _GIB)
-
-
 def _rate(model: FleetModel, codec: str, interval: int) -> float:
     return model.fragment_bits(codec, 1) / (interval * model.step)
 
 
 def _fits(model: FleetModel, codec: str, interval: int) -> bool:
-    return model.transfer_s(_rate(model, codec, interval)) <= _MOST_OF_LINK
+    return model.transfer_s(_rate(model, codec, interval)) <= MOST_OF_LINK
 
 
 def _intervals(model: FleetModel, run: RunSettings) -> list[int]:
@@ -169,6 +166,7 @@ def _availability(
 
 def _size(model: FleetModel, run: RunSettings, available: Availability) -> Option:
     codec, interval = run.codec_up, run.sync_interval
+    memory = costs.memory_bytes(with_scavenged(model, run))
     option = Option(
         num_learners=run.num_learners,
         quorum=run.quorum,
@@ -177,7 +175,7 @@ def _size(model: FleetModel, run: RunSettings, available: Availability) -> Optio
         goodput=available.goodput,
         uptime=available.uptime,
         link_bits_per_s=_rate(model, codec, interval),
-        synchronizer_bytes=synchronizer_bytes(model, run),
+        synchronizer_bytes=costs.PROCESS_BYTES + model.params * memory,
     )
     if not _fits(model, codec, interval):
         return replace(option, objection="link too slow")

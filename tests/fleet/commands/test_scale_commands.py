@@ -60,6 +60,10 @@ def test_tape_matches_the_simulations_counts(diloco, tmp_path) -> None:
         ("simulate --duration 9 --tape no/where", "cannot be written"),
         ("simulate --chips 2", "between stragglers (0) and chips (2)"),
         ("plan -M 2 -K 3", "give a larger -M"),
+        ("plan --shard-memory 64", "with a unit, such as 64GiB"),
+        ("plan --shard-memory 1Gbit", "one of MB, GB"),
+        ("plan --shard-link nan", "such as 10Gbit"),
+        ("plan --shards 0", "between 1 and 256"),
     ],
 )
 def test_invalid_input_is_refused_in_one_line(diloco, line: str, words: str) -> None:
@@ -79,9 +83,59 @@ def test_the_plan_recommends_what_fits_the_link(diloco) -> None:
 def test_reliable_chips_are_not_split_into_learners(diloco, tmp_path) -> None:
     text = diloco("plan --chips 8 --params 1B --duration 1h --png plan.png")
     assert "num_learners = 1, quorum = 1, sync_interval = 24" in text
-    assert "26.0 GiB" in text, "the row of the sizing table for 8 learners"
+    assert "16.7 GiB" in text, "8 learners in bf16: 0.3 GB and 17.67 bytes per parameter"
     assert (tmp_path / "plan.png").read_bytes().startswith(b"\x89PNG")
 
 
 def test_where_nothing_fits_nothing_is_recommended(diloco) -> None:
     assert "Nothing is recommended" in diloco(f"{PLAN} -M 2 --link 1kbit")
+
+
+SIZED = "plan --duration 1h --learners 8 -K 1 -H 24 --codec bf16 --step 2 --link 1Tbit"
+
+
+@pytest.mark.parametrize("params", ["7e9", "7B", "7_000_000_000"])
+def test_the_plan_sizes_the_shards_of_a_chosen_run(diloco, params) -> None:
+    sizing = json.loads(diloco(f"{SIZED} --params {params} --shard-memory 16GB --json"))["sizing"]
+    assert (sizing["num_shards"], sizing["shards_needed"]["link"]) == (8, 3)
+    leader, shard, total = sizing["synchronizer"], sizing["shard"], sizing["total"]
+    assert 12 * 7e9 / 8 < shard["memory_bytes"] <= 16e9
+    assert shard["in_bits_per_s"] == shard["out_bits_per_s"] == pytest.approx(16 * 7e9 / 48)
+    assert leader["memory_bytes"] == 300e6 + 12 * 7e9 / 24
+    assert leader["disk_bytes"] == 3 * 12 * 7e9
+    assert total["cores"] == leader["cores"] + 8 * shard["cores"]
+
+
+@pytest.mark.parametrize(
+    ("flags", "limit"),
+    [("--shard-memory 2GB", "memory"), ("--shard-link 1Gbit", "link"), ("--step 0.2", "cpu")],
+)
+def test_the_scarcest_resource_decides_the_number_of_shards(diloco, flags, limit) -> None:
+    sizing = json.loads(diloco(f"{SIZED} --params 1B --shard-link 1Tbit {flags} --json"))["sizing"]
+    needed = sizing["shards_needed"]
+    assert sizing["num_shards"] == needed.pop(limit) > 1
+    assert set(needed.values()) == {1}
+
+
+def test_a_standby_doubles_the_machines_and_receives_the_log(diloco) -> None:
+    alone, paired = (
+        json.loads(diloco(f"{SIZED} --params 1B --shards 4 {x} --json"))["sizing"]["total"]
+        for x in ("", "--standby")
+    )
+    assert paired["memory_bytes"] == 2 * alone["memory_bytes"]
+    assert paired["out_bits_per_s"] - alone["out_bits_per_s"] == pytest.approx(16e9 / 48)
+
+
+@pytest.mark.parametrize(
+    ("flags", "words"),
+    [
+        ("--params 100M", "every 48 s: no shards.\n"),
+        ("--params 70e9 --standby", "shards each for the leader and the standby"),
+        ("--params 70e9 --shards 30", "too few. Give more --shards, or a higher -H."),
+        ("--params 70e9 --shard-memory 2GB", "too few. Give more --shard-memory."),
+    ],
+)
+def test_the_plan_names_the_shards_and_the_source_of_its_figures(diloco, flags, words) -> None:
+    text = diloco(f"{SIZED} {flags}")
+    for expected in (words, "Measured with 100M parameters", "Computed for this run"):
+        assert expected in text

@@ -1,0 +1,190 @@
+"""Sizes a synchronizer and its shards for a model, from the unit costs."""
+
+from __future__ import annotations
+
+import math
+from dataclasses import dataclass, replace
+from typing import Final
+
+from decoupled_diloco.config.fields import quantity, setting
+from decoupled_diloco.errors import Reason, UsageError
+from decoupled_diloco.layout import MAX_SHARDS
+from decoupled_diloco.settings import RunSettings
+from diloco_fleet.simulation.scale.model import RATE, FleetModel
+from synchronizer_server.capacity import costs
+
+MOST_OF_LINK: Final = 0.9
+"""The share of a link that a plan may use."""
+
+_SIZE: Final = {"MB": 1e6, "GB": 1e9, "TB": 1e12, "MiB": 2.0**20, "GiB": 2.0**30, "TiB": 2.0**40}
+_MOST_BUSY_CORES: Final = 1.0
+"""Per process, on average. One thread moves its bytes, and one merges."""
+_CORES_PER_BUSY_CORE: Final = 2
+_DISK_MARGIN: Final = 1.25
+"""A store is above its average size while several fragments wait for their checkpoints."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Hub:
+    """The machines that are available to the synchronizers.
+
+    Raises:
+        UsageError: CONFIG_INVALID, naming the setting.
+    """
+
+    shard_memory: float = quantity(64 * 2.0**30, _SIZE, "memory that one shard may have")
+    shard_link: float = quantity(10e9, RATE, "a shard's bandwidth per second and direction")
+    shards: int | None = setting(None, "number of shards [default: the fewest that suffice]")
+    standby: bool = setting(False, "add a standby, with shards of its own")
+
+    def __post_init__(self) -> None:
+        if not costs.PROCESS_BYTES < self.shard_memory < math.inf:
+            why = f"shard_memory is {self.shard_memory:g} bytes; give more than "
+            why += f"{costs.PROCESS_BYTES / 1e6:g}MB, with a unit, such as 64GiB"
+        elif not 1e3 <= self.shard_link < math.inf:
+            why = f"shard_link is {self.shard_link:g} bit/s; give at least 1kbit, such as 10Gbit"
+        elif self.shards is not None and not 1 <= self.shards <= MAX_SHARDS:
+            why = f"shards is {self.shards}; between 1 and {MAX_SHARDS}"
+        else:
+            return
+        raise UsageError(Reason.CONFIG_INVALID, why)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class UnitCosts:
+    """What a sizing multiplies the parameters by; see `synchronizer_server.capacity.costs`.
+
+    Attributes:
+        cpu_ns: CPU time of a full sync.
+        memory_bytes: peak memory, without the processes themselves.
+        store_bytes: average size of the stores.
+        written_bytes: written to disk in a full sync.
+    """
+
+    cpu_ns: float
+    memory_bytes: float
+    store_bytes: float
+    written_bytes: float
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Resources:
+    """The needs of one process, or of several together.
+
+    Attributes:
+        cores: cores to provide, twice those that are busy on average.
+        memory_bytes: peak memory.
+        disk_bytes: disk space, with the snapshots if it keeps them.
+        written_bytes_per_s: average rate of writes to the disk, without snapshots.
+        in_bits_per_s: average rate of payloads that it receives.
+        out_bits_per_s: average rate of payloads that it sends.
+    """
+
+    cores: int
+    memory_bytes: float
+    disk_bytes: float
+    written_bytes_per_s: float = 0.0
+    in_bits_per_s: float = 0.0
+    out_bits_per_s: float = 0.0
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Sizing:
+    """The processes of a hub. Every figure is computed.
+
+    Attributes:
+        params: parameters of the model.
+        num_learners: M, with the scavenged learners.
+        codec: the codec of the pushes.
+        sync_s: the time of a full sync, H inner steps.
+        unit_costs: the costs of one parameter with these settings.
+        num_shards: S. With 1, the synchronizer holds the model itself.
+        shards_needed: the fewest shards for ``memory``, ``cpu`` and ``link``, each taken alone.
+        num_replicas: 2 with a standby, else 1.
+        synchronizer: the leader, and likewise the standby.
+        shard: one shard; None if S is 1.
+        total: all processes of all replicas.
+    """
+
+    params: float
+    num_learners: int
+    codec: str
+    sync_s: float
+    unit_costs: UnitCosts
+    num_shards: int
+    shards_needed: dict[str, int]
+    num_replicas: int
+    synchronizer: Resources
+    shard: Resources | None
+    total: Resources
+
+
+def with_scavenged(model: FleetModel, run: RunSettings) -> RunSettings:
+    """Returns the settings with as many learners as take part at night."""
+    return replace(run, num_learners=run.num_learners + model.scavenged)
+
+
+def size_hub(model: FleetModel, run: RunSettings, hub: Hub) -> Sizing:
+    """Sizes the hub for equal fragments. If the most shards are too few, it uses those."""
+    run = with_scavenged(model, run)
+    params, sync_s = model.params, run.sync_interval * model.step
+    unit = UnitCosts(
+        cpu_ns=costs.cpu_ns(run, has_standby=hub.standby),
+        memory_bytes=costs.memory_bytes(run),
+        store_bytes=costs.store_bytes(run),
+        written_bytes=costs.written_bytes(run),
+    )
+    busy_cores = params * unit.cpu_ns * 1e-9 / sync_s
+    to_standby = hub.standby * costs.entry_bytes(run)
+    bits_in = 8 * params * run.num_learners * costs.wire_bytes(run.codec_up) / sync_s
+    bits_out = 8 * params * (run.num_learners * costs.wire_bytes(run.codec_down) + to_standby)
+    bits_out /= sync_s
+    loads = {
+        "memory": params * unit.memory_bytes / (hub.shard_memory - costs.PROCESS_BYTES),
+        "cpu": busy_cores / _MOST_BUSY_CORES,
+        "link": max(bits_in, bits_out) / (MOST_OF_LINK * hub.shard_link),
+    }
+    needed = {name: math.ceil(load) for name, load in loads.items()}
+    count = hub.shards or min(max(needed.values()), MAX_SHARDS)
+    snapshots = (run.keep_snapshots + 1) * params  # the oldest goes once the next is complete
+    own_snapshots = snapshots * costs.snapshot_bytes(run) if count == 1 else 0.0
+    holder = Resources(
+        cores=math.ceil(_CORES_PER_BUSY_CORE * busy_cores / count),
+        memory_bytes=costs.PROCESS_BYTES + params * unit.memory_bytes / count,
+        disk_bytes=_DISK_MARGIN * params * unit.store_bytes / count + own_snapshots,
+        written_bytes_per_s=params * unit.written_bytes / sync_s / count,
+        in_bits_per_s=bits_in / count,
+        out_bits_per_s=bits_out / count,
+    )
+    coordinator = Resources(
+        cores=1,
+        # A snapshot passes through it one fragment at a time.
+        memory_bytes=costs.PROCESS_BYTES + params * costs.STATE_BYTES / run.num_fragments,
+        disk_bytes=snapshots * costs.STATE_BYTES,
+    )
+    replica = [holder] if count == 1 else [coordinator, *[holder] * count]
+    return Sizing(
+        params=params,
+        num_learners=run.num_learners,
+        codec=run.codec_up,
+        sync_s=sync_s,
+        unit_costs=unit,
+        num_shards=count,
+        shards_needed=needed,
+        num_replicas=1 + hub.standby,
+        synchronizer=replica[0],
+        shard=None if count == 1 else holder,
+        total=_total(replica, 1 + hub.standby),
+    )
+
+
+def _total(replica: list[Resources], num_replicas: int) -> Resources:
+    return Resources(
+        cores=num_replicas * sum(x.cores for x in replica),
+        memory_bytes=num_replicas * sum(x.memory_bytes for x in replica),
+        disk_bytes=num_replicas * sum(x.disk_bytes for x in replica),
+        written_bytes_per_s=num_replicas * sum(x.written_bytes_per_s for x in replica),
+        # Only the leading replica talks to the learners.
+        in_bits_per_s=sum(x.in_bits_per_s for x in replica),
+        out_bits_per_s=sum(x.out_bits_per_s for x in replica),
+    )

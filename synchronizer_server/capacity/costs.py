@@ -1,0 +1,90 @@
+"""Unit costs of holding and merging a model, per parameter.
+
+The capacity check, ``diloco doctor`` and ``diloco plan`` all use them. Sizes follow from the data
+formats. `PROCESS_BYTES`, `SPARE_BYTES` and `CPU_NS` come from `make bench-cost`, and a test
+compares everything with its recorded results.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from decoupled_diloco.codecs import codec_in_force, get_codec
+from decoupled_diloco.settings import RunSettings
+from decoupled_diloco.values.versions import SLAB
+from synchronizer_server.fragments.merger import log_codec
+from synchronizer_server.store.logs import CHECKPOINT_EVERY
+
+FP32_BYTES: Final = 4
+STATE_BYTES: Final = 3 * FP32_BYTES
+"""The published copy, the residual and the momentum, in memory or in a checkpoint."""
+
+PROCESS_BYTES: Final = 300 * 10**6
+"""Memory of a process that does not depend on the model."""
+
+SPARE_BYTES: Final = 1.0
+"""Freed memory that a process keeps for reuse."""
+
+MEASURED_PARAMETERS: Final = 100 * 10**6
+MEASURED_LEARNERS: Final = 2
+CPU_NS: Final = {"bf16": 12.5, "int4": 7.8}
+"""CPU time of a full sync without a standby, by the codec of both directions."""
+
+
+def wire_bytes(codec: str) -> float:
+    """Returns the size in a codec, before zstd. ``auto`` counts as its largest choice."""
+    return get_codec(codec_in_force(codec)).format.num_bytes(SLAB) / SLAB
+
+
+def entry_bytes(run: RunSettings) -> float:
+    """Returns the size of a log entry, which is also what a standby receives in a full sync."""
+    return wire_bytes(log_codec(run.codec_up).name)
+
+
+def memory_bytes(run: RunSettings) -> float:
+    """Returns the usual peak memory of a process that holds state, without `PROCESS_BYTES`."""
+    update = wire_bytes(run.codec_down)
+    # Earlier updates are retained only while all together are smaller than their fragment.
+    num_smaller = -(-FP32_BYTES // update) - 1
+    retained = update * min(run.retained_updates, max(num_smaller, 1))
+    pushes = run.num_learners * wire_bytes(run.codec_up)
+    of_round = (pushes + entry_bytes(run) + STATE_BYTES + update) / run.num_fragments
+    return STATE_BYTES + retained + run.overlap * of_round + SPARE_BYTES
+
+
+def snapshot_bytes(run: RunSettings, checkpoint_every: int = CHECKPOINT_EVERY) -> float:
+    """Returns the average size of the newest checkpoints with their logs.
+
+    That is a snapshot of a synchronizer without shards. With shards, one takes `STATE_BYTES`.
+    """
+    return STATE_BYTES + entry_bytes(run) * (checkpoint_every - 1) / 2
+
+
+def store_bytes(run: RunSettings, checkpoint_every: int = CHECKPOINT_EVERY) -> float:
+    """Returns the average size of a store, without snapshots."""
+    # A replaced checkpoint and its log stay as long as a retained version is built on them.
+    replaced = written_bytes(run, checkpoint_every) * (run.retained_updates + 1)
+    return snapshot_bytes(run, checkpoint_every) + replaced
+
+
+def written_bytes(run: RunSettings, checkpoint_every: int = CHECKPOINT_EVERY) -> float:
+    """Returns the bytes written to disk in a full sync."""
+    return entry_bytes(run) + STATE_BYTES / checkpoint_every
+
+
+def cpu_ns(run: RunSettings, *, has_standby: bool = False) -> float:
+    """Returns the leading replica's CPU time for a full sync.
+
+    It lies on the line through the two measurements, as a function of the bytes that are moved.
+    """
+    (x0, y0), (x1, y1) = (
+        (_moved_bytes(RunSettings(num_learners=MEASURED_LEARNERS, codec_up=x, codec_down=x)), ns)
+        for x, ns in CPU_NS.items()
+    )
+    moved = _moved_bytes(run) + has_standby * entry_bytes(run)
+    return y0 + (y1 - y0) / (x1 - x0) * (moved - x0)
+
+
+def _moved_bytes(run: RunSettings) -> float:
+    exchanged = wire_bytes(run.codec_up) + wire_bytes(run.codec_down)
+    return run.num_learners * exchanged + entry_bytes(run)

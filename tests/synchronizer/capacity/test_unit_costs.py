@@ -1,0 +1,54 @@
+"""The unit costs agree with the recorded results of `make bench-cost`."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+
+import pytest
+
+from decoupled_diloco.settings import RunSettings
+from synchronizer_server.capacity import costs
+
+RECORD = json.loads((Path(__file__).parents[3] / "benchmarks/speed/results/cost.json").read_text())
+FIGURES = RECORD["figures"] | {goal["what"]: goal["values"] for goal in RECORD["goals"]}
+CASE = f"{costs.MEASURED_PARAMETERS // 10**6}M x {costs.MEASURED_LEARNERS}"
+
+
+def recorded(what, codec, suffix=""):
+    return max(FIGURES[f"{what}: {CASE}, {codec}{suffix}"])
+
+
+def run_in(codec, **changes):
+    changes = {"num_learners": costs.MEASURED_LEARNERS} | changes
+    return RunSettings(codec_up=codec, codec_down=codec, **changes)
+
+
+@pytest.mark.parametrize("codec", costs.CPU_NS)
+def test_cpu_is_as_recorded(codec):
+    measured = recorded("synchronizer CPU, ns per parameter and sync", codec, ", today")
+    assert costs.cpu_ns(run_in(codec)) == pytest.approx(measured, rel=0.15), "update CPU_NS"
+
+
+@pytest.mark.parametrize("codec", costs.CPU_NS)
+def test_memory_covers_the_recorded_peak_closely(codec):
+    measured = 1e6 * recorded("leader's peak memory, MB", codec)
+    usual = costs.PROCESS_BYTES + costs.MEASURED_PARAMETERS * costs.memory_bytes(run_in(codec))
+    assert costs.MEASURED_PARAMETERS * costs.STATE_BYTES < measured <= usual <= 1.3 * measured
+
+
+@pytest.mark.parametrize("codec", costs.CPU_NS)
+@pytest.mark.parametrize(
+    ("target", "cost"),
+    [("the leader's disk", costs.written_bytes), ("the standby", costs.entry_bytes)],
+)
+def test_traffic_is_as_recorded(codec, target, cost):
+    measured = recorded(f"bytes per parameter and sync to {target}", codec)
+    assert cost(run_in(codec)) == pytest.approx(measured, rel=0.02)
+
+
+@pytest.mark.parametrize("cost", [costs.cpu_ns, costs.memory_bytes])
+def test_costs_grow_with_the_codec_and_the_learners(cost):
+    by_codec = [cost(run_in(x, num_learners=16)) for x in ("int4", "int8", "auto", "fp32")]
+    assert by_codec == sorted(set(by_codec))
+    assert cost(run_in("int4+zstd", num_learners=16)) == by_codec[0] > cost(run_in("int4")) > 0
