@@ -1,57 +1,59 @@
-"""A real fleet whose owner dies with the only copy of a sum, and freezes."""
+"""A deployment that still starts ``diloco-synchronizer own`` trains, and survives its loss."""
 
 from __future__ import annotations
 
-from contextlib import closing
-from pathlib import Path
+from contextlib import ExitStack
 
 import pytest
 
-from decoupled_diloco.fault_points import FaultPoint
-from diloco_fleet.report.lineage import leaderships, lost_rounds
-from tests.support.fleet.fault_script import FaultScript
-from tests.support.fleet.harness import Fleet
-from tests.support.fleet.replaying import assert_replays, said
+from decoupled_diloco.errors import DilocoError
+from decoupled_diloco.health import check_serving
+from diloco_fleet.local.plan import free_ports
+from diloco_fleet.local.standby import write_key
+from tests.compatibility.versions import TODAY
+from tests.support.fleet.sharded import LOOP
+from tests.support.fleet.view import read_lines
 
 pytestmark = pytest.mark.integration
 
 
-def wait_for_merges(fleet: Fleet, life: int) -> None:
-    """Waits until an owner process has merged pushes that learners sent straight to it."""
-
-    def has_joined() -> bool:
-        return sum(x["what"] == "joined" for x in fleet.synchronizer_lines("owner")) >= life
-
-    def has_merged() -> bool:
-        owners = fleet.status().get("owners", ())
-        return any(x["num_rounds"] > x["num_relayed"] for x in owners)
-
-    fleet.wait_until(has_joined, f"life {life} of the owner to join")
-    fleet.wait_until(has_merged, "the owner to merge")
+def is_healthy(address):
+    try:
+        check_serving(address, timeout_s=1.0)
+    except DilocoError:
+        return False
+    return True
 
 
-def has_no_owner(fleet: Fleet) -> bool:
-    """A leader that is too busy to answer has not given its owner up."""
-    status = fleet.status()
-    return bool(status) and not status.get("owners")
+def test_a_deployment_with_an_owner_trains_and_survives_its_loss(tmp_path):
+    leader, address, health, page = (f"127.0.0.1:{port}" for port in free_ports(0, 0, 0, 0))
+    write_key(tmp_path / "key")
 
+    def steps():
+        lines = read_lines(tmp_path / "journal.jsonl")
+        return [line["global_step"] for line in lines if line["kind"] == "round"]
 
-def test_owner_faults_lose_no_round_and_the_owner_merges_again(tmp_path: Path) -> None:
-    faults = FaultScript(tmp_path)
-    dies = faults.at(FaultPoint.BEFORE_PERSIST, process="owner-0")
-    arguments = ("--learners", "2", "--owners", "1", "--global-steps", "0", "--pace", "0.2")
-    with closing(Fleet(tmp_path, *arguments, "--evaluate-every", "1000", faults=faults)) as fleet:
-        wait_for_merges(fleet, life=1)
-        faults.strike(fleet, dies)
-        wait_for_merges(fleet, life=2)
-        fleet.freeze("owner-0")
-        fleet.wait_until(lambda: has_no_owner(fleet), "the owner to be given up")
-        fleet.wait_for_rounds(4)
-        fleet.thaw("owner-0")
-        wait_for_merges(fleet, life=3)
-        assert_replays(fleet, until=fleet.global_step())
-    metrics = fleet.metrics()
-    assert not lost_rounds(metrics.rounds, leaderships(metrics), metrics.steps)
-    assert [x.global_step for x in metrics.rounds] == list(range(1, fleet.global_step() + 1))
-    assert {x.name: x.restarts for x in fleet.state().processes if x.restarts} == {"owner-0": 1}
-    assert "is lost" in said(fleet, "tape", "show", "--kind", "note")
+    with ExitStack() as stack:
+
+        def start(name, *command):
+            return stack.enter_context(TODAY.start(*command, log=tmp_path / f"{name}.log"))
+
+        start(
+            *("leader", "synchronizer_server.cli", "serve", "--address", leader),
+            *("--store", "store", "--journal", "journal.jsonl", "--key-file", "key"),
+            *("--num-learners", 1, "--num-fragments", 3, "--sync-interval", 3),
+            *("--http-address", page),
+        )
+        owner = start(
+            *("owner", "synchronizer_server.cli", "own", "--address", address),
+            *("--peers", leader, "--key-file", "key", "--health-address", health),
+        )
+        learner = start("learner", LOOP, leader, "learner-0")
+        owner.wait_until(lambda: is_healthy(health))
+        owner.wait_until(steps)
+        owner.popen.kill()
+        owner.popen.wait()
+        wanted = len(steps()) + 6
+        learner.wait_until(lambda: len(steps()) >= wanted)
+    assert steps()[:wanted] == list(range(1, wanted + 1))
+    assert owner.log.read_text().count("is deprecated") == 1
