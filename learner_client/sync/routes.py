@@ -74,7 +74,7 @@ class Routes:
         self._name, self._leader, self._dial = name, leader, dial
         self.num_chunks = 0
         self._routes: dict[str, _Route] = {}
-        self._pushing: dict[int, asyncio.Event] = {}
+        self._pushing: dict[tuple[str, int], asyncio.Event] = {}
 
     async def aclose(self) -> None:
         """Closes the connections to all shards."""
@@ -105,13 +105,14 @@ class Routes:
             )
         # A round that loses a shard pulls again. The earlier push may still be on its way to the
         # leader, which rejects both if two pushes of one round are open.
-        while header.global_step in self._pushing:
-            await self._pushing[header.global_step].wait()
-        self._pushing[header.global_step] = asyncio.Event()
+        key = header.learner_id, header.global_step
+        while key in self._pushing:
+            await self._pushing[key].wait()
+        self._pushing[key] = asyncio.Event()
         try:
             return await self._push_ranges(header, payload, upload or Upload())
         finally:
-            self._pushing.pop(header.global_step).set()
+            self._pushing.pop(key).set()
 
     async def _push_ranges(
         self, header: pb.PushHeader, ranges: Ranges, upload: Upload

@@ -1,1 +1,1 @@
-"""The roles of one process (leader, standby, fragment owner) and the changes between them."""
+"""The roles of one process (leader, standby, shard) and the changes between them."""

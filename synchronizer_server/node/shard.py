@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import ipaddress
 import logging
 import shutil
 import time
@@ -107,7 +106,6 @@ def _measure(settings: ServerSettings) -> shard_pb2.ShardInfo:
 
 
 def _check_advertised(address: str) -> None:
-    with contextlib.suppress(ValueError):  # a host name
-        if address and ipaddress.ip_address(host := parse_address(address).host).is_unspecified:
-            why = f"learners cannot connect to {host}; give this shard's address with --advertise"
-            raise UsageError(Reason.CONFIG_CONFLICT, why)
+    if address and (host := parse_address(address).host) in ("0.0.0.0", "::"):
+        why = f"learners cannot connect to {host}; give this shard's address with --advertise"
+        raise UsageError(Reason.CONFIG_CONFLICT, why)

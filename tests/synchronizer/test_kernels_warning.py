@@ -1,4 +1,4 @@
-"""A synchronizer or owner that starts without the C kernels warns about it."""
+"""A synchronizer or shard that starts without the C kernels warns about it."""
 
 from __future__ import annotations
 

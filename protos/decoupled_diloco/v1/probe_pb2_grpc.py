@@ -26,7 +26,7 @@ if _version_not_supported:
 
 
 class ProbeServiceStub(object):
-    """Served by leaders, standbys and owners alike; knows nothing of the run. Earlier releases answer
+    """Served by leaders, standbys and shards alike; knows nothing of the run. Earlier releases answer
     UNIMPLEMENTED.
     """
 
@@ -44,7 +44,7 @@ class ProbeServiceStub(object):
 
 
 class ProbeServiceServicer(object):
-    """Served by leaders, standbys and owners alike; knows nothing of the run. Earlier releases answer
+    """Served by leaders, standbys and shards alike; knows nothing of the run. Earlier releases answer
     UNIMPLEMENTED.
     """
 
@@ -72,7 +72,7 @@ def add_ProbeServiceServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class ProbeService(object):
-    """Served by leaders, standbys and owners alike; knows nothing of the run. Earlier releases answer
+    """Served by leaders, standbys and shards alike; knows nothing of the run. Earlier releases answer
     UNIMPLEMENTED.
     """
 

@@ -27,7 +27,7 @@ GRPC_GENERATED_VERSION: str
 GRPC_VERSION: str
 
 class ProbeServiceStub:
-    """Served by leaders, standbys and owners alike; knows nothing of the run. Earlier releases answer
+    """Served by leaders, standbys and shards alike; knows nothing of the run. Earlier releases answer
     UNIMPLEMENTED.
     """
 
@@ -40,7 +40,7 @@ class ProbeServiceStub:
 
 @_typing.type_check_only
 class ProbeServiceAsyncStub(ProbeServiceStub):
-    """Served by leaders, standbys and owners alike; knows nothing of the run. Earlier releases answer
+    """Served by leaders, standbys and shards alike; knows nothing of the run. Earlier releases answer
     UNIMPLEMENTED.
     """
 
@@ -49,7 +49,7 @@ class ProbeServiceAsyncStub(ProbeServiceStub):
     """Answers every message with one message, in order."""
 
 class ProbeServiceServicer(metaclass=_abc_1.ABCMeta):
-    """Served by leaders, standbys and owners alike; knows nothing of the run. Earlier releases answer
+    """Served by leaders, standbys and shards alike; knows nothing of the run. Earlier releases answer
     UNIMPLEMENTED.
     """
 

@@ -8,18 +8,37 @@ from collections.abc import AsyncIterator
 from dataclasses import replace
 from pathlib import Path
 
+import numpy as np
 import torch
 from torch import nn
 
+from decoupled_diloco.layout import TensorSpec, layout_in
+from decoupled_diloco.protocol import PROTOCOL_VERSION
+from decoupled_diloco.rpc.channel import open_channel
+from decoupled_diloco.rpc.wire import tensors_to
+from decoupled_diloco.v1 import admin_pb2_grpc, synchronizer_pb2_grpc
+from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from decoupled_diloco.values.versions import SLAB
 from diloco_fleet.local.plan import free_ports
 from learner_client import Learner
+from learner_client.sync.push_messages import encode, encode_for
+from learner_client.sync.routes import Routes
+from learner_client.transport import GrpcTransport
 from synchronizer_server.node.shard import ShardProcess
 from synchronizer_server.server import Server
 from synchronizer_server.settings import ServerSettings
-from tests.support.synchronizer.fake_learner import make_settings, until
+from tests.support.synchronizer.fake_learner import (
+    ACCEPTED,
+    PATIENCE_S,
+    FakeLearner,
+    make_settings,
+    until,
+)
 
 NUM_FRAGMENTS = 3
+SHAPES = [(3 * SLAB // 500 + 7, 500), (SLAB // 300 + 9, 300), (811, 333), (SLAB + 77,), (5,)]
+"""Fragments of 2, 3 and 4 slabs, none whole, with tensors and rows that lie across the ranges."""
+TENSORS = [TensorSpec(name=f"weights.{i}", shape=x, dtype="float32") for i, x in enumerate(SHAPES)]
 
 
 def settings_for(**changes):
@@ -32,25 +51,16 @@ def settings_for(**changes):
 
 
 class Model(nn.Module):
-    """Fragments of 2, 3 and 5 slabs, none whole, with tensors that lie across the ranges."""
-
     def __init__(self):
         super().__init__()
         generator = torch.Generator().manual_seed(0)
-        shapes = [
-            (4 * SLAB // 500 + 7, 500),
-            (SLAB // 300 + 9, 300),
-            (1111, 333),
-            (SLAB + 77,),
-            (5,),
-        ]
-        self.weights = nn.ParameterList(torch.randn(x, generator=generator) for x in shapes)
+        self.weights = nn.ParameterList(torch.randn(x, generator=generator) for x in SHAPES)
 
     @torch.no_grad()
     def train_a_step(self, seed):
         generator = torch.Generator().manual_seed(seed)
         for weight in self.weights:
-            weight += 0.01 * torch.randn(weight.shape[-1], generator=generator)
+            weight.add_(torch.randn(weight.shape[-1], generator=generator), alpha=0.01)
             weight.view(-1)[:: 3 + seed % 5] *= 1.01
 
 
@@ -100,6 +110,21 @@ class Replica:
     def engine(self):
         node = self.server.node
         return node.assembled.engine if node and node.assembled else None
+
+    async def restart_shard(self, number, **changes):
+        group = self.engine.shards.group
+        await self.stop_shard(number)
+        await until(lambda: self.engine.shards.group is not group)
+        self.start_shard(number, **changes)
+        await self.serves()
+
+    def learner(self, model, learner_id, **options):
+        defaults = {"address": self.address, "environ": {}, "join_timeout_s": PATIENCE_S}
+        return Learner(model, learner_id=learner_id, **(defaults | options))
+
+    def waits(self):
+        waits = self.engine.core.waits(self.engine.deps.clock())
+        return {x.reason: x.detail for x, _ in waits}
 
     async def serves(self):
         def is_serving():
@@ -172,15 +197,114 @@ class Lockstep:
 
 
 @contextlib.asynccontextmanager
-async def training(replica, **options) -> AsyncIterator[Lockstep]:
+async def training(replica, securities=(None, None)) -> AsyncIterator[Lockstep]:
     models = [Model(), Model()]
     async with contextlib.AsyncExitStack() as stack:
         learners = []
         for rank, model in enumerate(models):
-            learner = Learner(
-                model, address=replica.address, learner_id=f"learner-{rank}", environ={},
-                join_timeout_s=20, **options,
-            )  # fmt: skip
+            learner = replica.learner(model, f"learner-{rank}", security=securities[rank])
             learners.append(await stack.enter_async_context(learner))
         await until(lambda: len(replica.engine.streams) == len(learners))
         yield Lockstep(replica, learners, models)
+
+
+class Scripted:
+    """Two hand-made learners, whose every round waits for both and sums them in a fixed order.
+
+    With ``in_ranges`` they send to the shards, as the library does. Otherwise they send whole
+    payloads to the leader, as release 0.1.0 does.
+    """
+
+    def __init__(self, replica, channel, routes, *, in_ranges):
+        self.replica, self.routes, self.settings = replica, routes, replica.run
+        self.stub = synchronizer_pb2_grpc.SynchronizerServiceStub(channel)
+        self.admin = admin_pb2_grpc.AdminServiceStub(channel)
+        self.layout = layout_in(self.settings, TENSORS)
+        self.learners = [FakeLearner(self, name) for name in "ab"]
+        self._in_ranges = in_ranges
+
+    @property
+    def engine(self):
+        return self.replica.engine
+
+    def digests(self):
+        return [version.digest for version in self.engine.updates.versions()]
+
+    async def join(self):
+        for learner in self.learners:
+            if (await learner.join(tensors=tensors_to(TENSORS))).seed:
+                await self._seed(learner)
+            await learner.open()
+        await until(lambda: self.engine.core.state.seeded)
+
+    async def _seed(self, learner):
+        for fragment in self.layout.fragments:
+            vector, grant = 100 * gradient_for(fragment, fragment.index), learner.joined
+            encoding, payload = self._encode(fragment, vector, "fp32", grant.shard_addresses)
+            header = learner.header(b"", kind=pb.PUSH_KIND_SEED, fragment=fragment.index)
+            header.encoding.CopyFrom(encoding)
+            assert (await self.routes.push(header, payload, 0)).outcome == ACCEPTED
+
+    def _encode(self, fragment, vector, codec, addresses):
+        return encode_for(
+            addresses if self._in_ranges else (),
+            fragment,
+            lambda part: encode(vector[part], codec, PROTOCOL_VERSION),
+        )
+
+    async def pulled(self):
+        for learner in self.learners:
+            await learner.step()
+        return [await learner.expect("pull") for learner in self.learners][-1]
+
+    def encoded(self, index, pull, vector=None, **changes):
+        """Returns the header and the payload of a push."""
+        fragment = self.layout.fragments[pull.fragment]
+        if vector is None:
+            vector = gradient_for(fragment, 10 * pull.global_step + index)
+        encoding, payload = self._encode(
+            fragment, vector, self.settings.codec_up, pull.shard_addresses
+        )
+        header = self.learners[index].header_for(pull, b"", num_tokens=64 - 9 * index, **changes)
+        header.encoding.CopyFrom(encoding)
+        return header, payload
+
+    async def push(self, index, pull, vector=None, **changes):
+        """Returns the push's task once the leader has decided, so that sums follow the calls."""
+        round_ = self.engine.core.state.round(pull.global_step)
+        pushing = self.routes.push(*self.encoded(index, pull, vector, **changes), 0)
+        task = asyncio.create_task(asyncio.wait_for(pushing, PATIENCE_S))
+        await until(lambda: self.learners[index].learner_id not in round_.pending or task.done())
+        return task
+
+    async def round(self, vector=None, **changes):
+        """Runs one round; the arguments change the second learner's push."""
+        pull = await self.pulled()
+        pushes = [await self.push(0, pull), await self.push(1, pull, vector, **changes)]
+        assert [x.outcome for x in await asyncio.gather(*pushes)] == [ACCEPTED] * 2
+        await until(lambda: self.replica.committed >= pull.global_step)
+
+    async def rounds(self, count):
+        for _ in range(count):
+            await self.round()
+
+
+def gradient_for(fragment, seed):
+    """Repeats a short random vector, because drawing a long one takes most of a test."""
+    pattern = np.random.default_rng(seed).standard_normal(10_007, dtype=np.float32)
+    return np.resize(0.01 * pattern, fragment.num_elements)
+
+
+@contextlib.asynccontextmanager
+async def scripted(path, num_shards, run=None, *, in_ranges=True) -> AsyncIterator[Scripted]:
+    async with (
+        running(path, num_shards, run) as replica,
+        open_channel(replica.address, "test") as channel,
+        contextlib.aclosing(GrpcTransport(replica.address)) as leader,
+        contextlib.aclosing(Routes("any", leader, GrpcTransport)) as routes,
+    ):
+        fleet = Scripted(replica, channel, routes, in_ranges=in_ranges)
+        await fleet.join()
+        yield fleet
+        for learner in fleet.learners:
+            learner.hang_up()

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import json
 
 import pytest
@@ -11,18 +10,15 @@ from hypothesis import assume, example, given, settings
 from hypothesis import strategies as st
 
 from decoupled_diloco.codecs import get_codec
-from decoupled_diloco.errors import DilocoError, UsageError
+from decoupled_diloco.errors import UsageError
 from decoupled_diloco.kernels import Units
 from decoupled_diloco.layout import Strategy, TensorSpec, build_layout
 from decoupled_diloco.outer import FragmentState
 from decoupled_diloco.settings import OUTER_OPTIMIZERS, RunSettings
 from decoupled_diloco.values.versions import SLAB, Version
-from diloco_fleet.local.settings import resolve
 from synchronizer_server.fragments.merger import Merger, difference
 from synchronizer_server.merge.heloco import corrected
 from synchronizer_server.replication.messages import run_message
-from tests.support.synchronizer.fake_learner import PATIENCE_S
-from tests.support.synchronizer.owner_kit import spread
 from tests.support.synchronizer.replication_kit import DESCRIPTION, claim_of
 
 SCALES = st.sampled_from([0.0, 1e-12, 1e-4, 0.3, 1.0, 50.0, 1e25])
@@ -115,18 +111,3 @@ def test_protocol_1_standby_detects_an_optimizer_that_it_would_drop():
     run = RunSettings(outer_optimizer="sgd")
     told = run_message(claim_of(1), DESCRIPTION, run, proof=b"", protocol=1).run
     assert json.loads(told.settings_json)["outer_optimizer"] == "sgd"
-
-
-@pytest.mark.asyncio
-async def test_owner_of_a_heloco_run_exits_with_the_reason_and_the_run_continues():
-    async with spread(outer_optimizer="heloco") as s:
-        with pytest.raises(DilocoError, match=r"CONFIG_CONFLICT.*which owners do not hold"):
-            await asyncio.wait_for(s.tasks.pop(s.start()), PATIENCE_S)
-        await s.rounds(2)
-        assert s.groups() == {}
-
-
-def test_a_local_fleet_with_heloco_and_owners_is_refused_before_it_starts():
-    flags = {"outer_optimizer": "heloco", "owners": 1}
-    with pytest.raises(UsageError, match="run without owners"):
-        resolve(flags=flags, environ={}, file=None, default_run_id="x")

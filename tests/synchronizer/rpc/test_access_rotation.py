@@ -17,12 +17,8 @@ from torch import nn
 from decoupled_diloco.errors import Reason
 from decoupled_diloco.security.identity import Identity, Role
 from learner_client import Learner
-from learner_client.transport.tasks import cancel
-from synchronizer_server.node.owner import OwnerProcess
 from synchronizer_server.rpc.guard import identify_by
-from synchronizer_server.runner import InlineRunner
-from synchronizer_server.settings import ServerSettings
-from tests.support.synchronizer.fake_learner import KEY, Fleet, make_settings, serving, until
+from tests.support.synchronizer.fake_learner import Fleet, make_settings, serving
 from tests.support.tls_files import Authority
 
 pytestmark = pytest.mark.asyncio
@@ -177,23 +173,3 @@ async def test_everything_changes_under_load_and_no_push_or_round_is_lost(tmp_pa
         before = fleet.committed
         await assert_progress(fleet, learners)
         assert fleet.committed > before
-
-
-async def test_learners_reach_an_owner_with_the_certificates_they_show_its_leader(
-    tmp_path: Path,
-) -> None:
-    certificates = Certificates(tmp_path)
-    own = certificates.old.security(Role.SYNCHRONIZER, "owner-0")
-    files = {"tls_cert": own.cert, "tls_key": own.key, "tls_ca": certificates.old.ca}
-    run = make_settings(num_learners=3, lease_timeout_s=60.0)
-    async with (
-        serving(settings=run, security=certificates.server, identify=identify_by(None)) as fleet,
-        training(fleet, certificates, []),
-    ):
-        settings = ServerSettings(address="127.0.0.1:0", peers=fleet.address, **files)
-        owning = asyncio.create_task(OwnerProcess(settings, KEY, InlineRunner()).run())
-        try:
-            owners = fleet.engine.owners
-            await until(lambda: any(x.num_rounds > x.num_relayed for x in owners.status()))
-        finally:
-            await cancel(owning)

@@ -1,33 +1,120 @@
 """The published model does not depend on the number of shards."""
 
+import numpy as np
 import pytest
 
-from tests.support.synchronizer.shard_kit import NUM_FRAGMENTS, running, settings_for, training
+from decoupled_diloco.errors import Reason
+from decoupled_diloco.rpc.wire import version_to
+from decoupled_diloco.v1 import admin_pb2
+from tests.support.synchronizer.fake_learner import ACCEPTED, REFUSED, until
+from tests.support.synchronizer.shard_kit import (
+    NUM_FRAGMENTS,
+    gradient_for,
+    running,
+    scripted,
+    settings_for,
+    training,
+)
 
 pytestmark = pytest.mark.asyncio
 
 RUNS = {
-    "bf16": {},
-    "int4 with feedback": {
-        "codec_up": "int4+zstd", "codec_down": "int4+zstd", "error_feedback": True,
-    },
     "heloco": {"outer_optimizer": "heloco", "codec_down": "int8/32"},
     "sgd on averages": {"outer_optimizer": "sgd", "merge": "average", "codec_up": "fp32"},
     "rows": {"granularity": "row", "codec_up": "e3m0", "codec_down": "fp32"},
-}  # fmt: skip
+    "fragments": {"granularity": "fragment"},
+}
 
 
-@pytest.mark.parametrize("name", RUNS)
-async def test_one_two_and_four_shards_publish_the_same_bits(tmp_path, name):
+async def results_of(play, path, run=None, counts=(1, 3)):
+    """Plays a script with each number of shards, and returns the one result that all have."""
+    results = []
+    for num_shards in counts:
+        async with scripted(path / str(num_shards), num_shards, run) as fleet:
+            await play(fleet)
+            results.append(fleet.digests())
+    assert all(result == results[0] for result in results)
+    return results[0]
+
+
+async def test_learners_get_the_same_bits_from_one_two_and_four_shards(tmp_path):
+    run = settings_for(codec_up="int4+zstd", codec_down="int4+zstd", error_feedback=True)
     found = {}
     for num_shards in (1, 2, 4):
-        run = settings_for(**RUNS[name])
         async with running(tmp_path / str(num_shards), num_shards, run) as replica:
             async with training(replica) as fleet:
                 seed = fleet.digests()
                 await fleet.rounds(2 * NUM_FRAGMENTS)
                 found[num_shards] = fleet.digests()
-            if num_shards > 1:
-                assert not any(x.num_relayed for x in replica.engine.deps.shards.views)
+            views = replica.engine.deps.shards.views if num_shards > 1 else []
+            assert all(x.num_rounds >= 2 and not x.num_relayed for x in views)
     assert found[1] == found[2] == found[4]
     assert not set(seed) & set(found[1])
+
+
+@pytest.mark.parametrize("name", RUNS)
+async def test_every_outer_optimizer_and_merge_gives_the_same_bits(tmp_path, name):
+    await results_of(lambda x: x.rounds(NUM_FRAGMENTS + 2), tmp_path, settings_for(**RUNS[name]))
+
+
+@pytest.mark.parametrize(("age", "restarts"), [(1, False), (1, True), (2, True)])
+async def test_push_on_an_older_base_is_rebased_alike(tmp_path, age, restarts):
+    """After a restart, a shard must rebuild the very update that the others still hold."""
+
+    async def play(fleet):
+        state, base = fleet.engine.core.state, fleet.engine.updates.version(1)
+        await fleet.rounds(age * NUM_FRAGMENTS)
+        if restarts and fleet.replica.addresses:
+            await fleet.replica.restart_shard(1)
+        state.lineage._contributed[1].clear()  # as if the second learner had missed those rounds
+        await fleet.round(base=version_to(base))
+
+    run = settings_for(codec_down="int4")
+    rebased = await results_of(play, tmp_path, run)
+    async with scripted(tmp_path / "plain", 1, run) as fleet:
+        await fleet.rounds(age * NUM_FRAGMENTS + 1)
+        assert fleet.digests()[1] != rebased[1]
+
+
+async def test_push_with_nan_in_one_range_is_refused_and_leaves_no_trace(tmp_path):
+    async def play(fleet):
+        pull = await fleet.pulled()
+        vector = gradient_for(fleet.layout.fragments[pull.fragment], 0)
+        vector[-1] = np.nan
+        first, answer = await fleet.push(0, pull), await (await fleet.push(1, pull, vector))
+        assert (answer.outcome, answer.reason) == (REFUSED, Reason.NON_FINITE)
+        await fleet.learners[1].step()
+        second = await fleet.push(1, await fleet.learners[1].expect("pull"))
+        assert [(await x).outcome for x in (first, second)] == [ACCEPTED] * 2
+        await until(lambda: fleet.replica.committed == 1)
+
+    assert await results_of(play, tmp_path) == await results_of(
+        lambda x: x.round(), tmp_path / "plain", counts=[1]
+    )
+
+
+async def test_step_that_overflows_in_one_range_is_skipped_in_all(tmp_path):
+    async def play(fleet):
+        seed = fleet.digests()
+        vector = gradient_for(fleet.layout.fragments[1], 0)
+        vector[-1] = 1e20
+        await fleet.round(vector)
+        assert fleet.digests() == seed
+        if fleet.replica.addresses:  # its own range was finite, and its log must skip the step too
+            await fleet.replica.restart_shard(1)
+        await fleet.round()
+
+    limits = {"outer_learning_rate": 1e20, "max_outer_gradient_norm": 1e24, "merge": "average"}
+    await results_of(play, tmp_path, settings_for(**limits))
+
+
+async def test_rollback_restores_the_earlier_copy_and_clears_the_momentum(tmp_path):
+    async def play(fleet):
+        await fleet.rounds(NUM_FRAGMENTS)
+        earlier = fleet.digests()[1]
+        await fleet.rounds(NUM_FRAGMENTS)
+        request = admin_pb2.RollBackFragmentRequest(request_id="1", fragment=1, reason="a test")
+        assert (await fleet.admin.RollBackFragment(request)).version.digest == earlier
+        await fleet.rounds(NUM_FRAGMENTS)
+
+    await results_of(play, tmp_path)

@@ -1,0 +1,114 @@
+"""Snapshots, exports and changes of the number of shards."""
+
+import contextlib
+import shutil
+
+import pytest
+
+from decoupled_diloco.errors import DilocoError, Reason, UsageError
+from decoupled_diloco.storage.range_files import RangeFile
+from decoupled_diloco.v1 import admin_pb2
+from learner_client import load_published
+from synchronizer_server.node.restore import restore_snapshot
+from synchronizer_server.shards.group import Group
+from synchronizer_server.store.disk import DiskStore
+from tests.support.synchronizer.fake_learner import until
+from tests.support.synchronizer.shard_kit import (
+    NUM_FRAGMENTS,
+    Model,
+    running,
+    scripted,
+    settings_for,
+)
+
+pytestmark = pytest.mark.asyncio
+
+
+async def resumed(path, num_shards, num_rounds):
+    async with scripted(path, num_shards) as fleet:
+        await fleet.rounds(num_rounds)
+        return fleet.digests()
+
+
+def exported(source):
+    model = Model()
+    return load_published(model, source), [x.detach().numpy().tobytes() for x in model.weights]
+
+
+def files_in(store):
+    return [RangeFile.parse(x.name) for x in store.glob("shards/*/shard-*")]
+
+
+async def test_number_of_shards_changes_between_starts(tmp_path):
+    for num_shards in (1, 3, 2, 1, 4):
+        found = await resumed(tmp_path / "store", num_shards, 1)
+        has_own_files = any((tmp_path / "store").glob("group-000/*/fragment-*"))
+        assert has_own_files == (num_shards == 1)
+    assert {file.share.num_shards for file in files_in(tmp_path / "store")} == {4}
+    assert found == await resumed(tmp_path / "plain", 1, 5)
+    assert exported(tmp_path / "store") == exported(tmp_path / "plain")
+
+
+async def test_interrupted_move_starts_again(tmp_path, monkeypatch):
+    published, write = await resumed(tmp_path, 1, 2), Group.write_state
+
+    async def failing(group, fragment, *rest):
+        if fragment == 2:
+            raise DilocoError(Reason.DISK_FULL, "no room")
+        await write(group, fragment, *rest)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(Group, "write_state", failing)
+        with pytest.raises(DilocoError, match="no room"):
+            await resumed(tmp_path, 2, 0)
+    assert await resumed(tmp_path, 3, 0) == published
+
+
+async def test_snapshot_stands_alone_and_restores_to_any_number_of_shards(tmp_path):
+    store = tmp_path / "store"
+    async with scripted(store, 3) as fleet:
+        await fleet.rounds(NUM_FRAGMENTS)
+        taking = fleet.admin.TakeSnapshot(admin_pb2.TakeSnapshotRequest(request_id="1"))
+        await until(lambda: fleet.engine.snapshots._requests)
+        await fleet.round()
+        await taking
+        for learner in fleet.learners:
+            await learner.step(term=1, snapshot=NUM_FRAGMENTS + 1)
+        await until(lambda: fleet.engine.snapshots.complete)
+    shutil.rmtree(store / "shards")
+    with pytest.raises(UsageError, match="lacks the store of shard 0"):
+        exported(store)
+    with pytest.raises(UsageError, match=r"lies in 3 shards.*restore a snapshot"):
+        await resumed(store, 2, 0)
+    await resumed(tmp_path / "plain", 1, NUM_FRAGMENTS + 1)
+    assert exported(store / "snapshots" / "1.4") == exported(tmp_path / "plain")
+    with contextlib.closing(DiskStore(store, fleet.settings.run_id)) as disk:
+        restore_snapshot(disk, "latest")
+    assert await resumed(store, 2, 2) == await resumed(tmp_path / "plain", 1, 2)
+
+
+async def test_shards_keep_only_what_retained_and_pinned_versions_need(tmp_path):
+    async with scripted(tmp_path, 2, settings_for(retained_updates=1)) as fleet:
+        shards, seed = fleet.engine.shards, fleet.engine.updates.versions()
+
+        def oldest():
+            return min(file.position.global_step for file in files_in(tmp_path) if file)
+
+        shards._pinned = seed
+        await fleet.rounds(4 * NUM_FRAGMENTS)
+        state = await shards.group.read_state(1, seed[1], fleet.engine.deps.tensors_runner)
+        assert state.is_version(seed[1])
+        shards._pinned = ()
+        await fleet.rounds(NUM_FRAGMENTS)
+        await until(lambda: oldest() > NUM_FRAGMENTS)
+
+
+async def test_synchronizer_waits_for_its_shards_before_it_moves_the_run(tmp_path, caplog):
+    caplog.set_level("INFO")
+    published = await resumed(tmp_path, 1, 1)
+    async with running(tmp_path, 2, waits=False) as replica:
+        await replica.stop_shard(1)
+        await until(lambda: f"shard 1 at {replica.addresses[1]}" in caplog.text)
+        replica.start_shard(1)
+        await replica.serves()
+        assert [x.digest for x in replica.engine.updates.versions()] == published
