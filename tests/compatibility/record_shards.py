@@ -1,0 +1,64 @@
+"""Records a store in format 3, whose fragments lie in two shards.
+
+    .venv/bin/python -m tests.compatibility.record_shards
+
+The files must open with every later version, so run it only to add to them.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import tarfile
+import tempfile
+from pathlib import Path
+from unittest import mock
+
+import numpy as np
+
+from tests.compatibility.record_logs import vector_digests
+from tests.support.synchronizer import shard_kit
+
+SHARDED = Path(__file__).with_name("format-3")
+
+
+def _compressible(fragment, seed):
+    pattern = np.random.default_rng(seed).standard_normal(128, dtype=np.float32)
+    return np.resize(0.01 * pattern, fragment.num_elements)
+
+
+async def states_of(replica):
+    """Gathers every fragment from the shards of a running synchronizer."""
+    engine, states = replica.engine, {}
+    for fragment, version in enumerate(engine.updates.versions()):
+        runner = engine.deps.tensors_runner
+        states[fragment] = await engine.shards.group.read_state(fragment, version, runner)
+    return states
+
+
+async def _record(store: Path) -> dict[str, object]:
+    async with shard_kit.scripted(store, 2) as fleet:
+        await fleet.rounds(5)
+        return {"global_step": 5, "vectors": vector_digests(await states_of(fleet.replica))}
+
+
+def main() -> None:
+    SHARDED.mkdir(exist_ok=True)
+    with (
+        tempfile.TemporaryDirectory() as folder,
+        mock.patch.object(shard_kit, "gradient_for", _compressible),
+    ):
+        readings = asyncio.run(_record(Path(folder)))
+        with tarfile.open(SHARDED / "store.tar.xz", "w:xz") as archive:
+            for path in sorted(Path(folder).rglob("*.*")):
+                if "tape" not in path.parts:
+                    archive.add(path, path.relative_to(folder), filter=_anonymous)
+    (SHARDED / "readings.json").write_text(json.dumps(readings, indent=1) + "\n")
+
+
+def _anonymous(member: tarfile.TarInfo) -> tarfile.TarInfo:
+    return member.replace(mtime=0, uid=0, gid=0, uname="", gname="", deep=False)
+
+
+if __name__ == "__main__":
+    main()
