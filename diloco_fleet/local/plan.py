@@ -380,6 +380,7 @@ def _probe(probes: ExitStack, port: int) -> int:
     probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
     try:
         probe.bind((_HOST, port))
+        probe.listen()  # or the next probe could bind the same port
     except OSError as error:
         raise UsageError(
             Reason.PORT_IN_USE,

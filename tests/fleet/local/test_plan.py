@@ -220,6 +220,12 @@ def test_more_learners_than_a_machine_can_run_are_refused_before_anything_starts
     assert caught.value.reason is Reason.CONFIG_INVALID
 
 
+def test_free_ports_are_distinct_even_if_the_same_one_is_drawn(monkeypatch) -> None:
+    (port,) = free_ports(0)
+    monkeypatch.setattr(random.SystemRandom, "sample", lambda *_: [port])
+    assert len(set(free_ports(0, 0, 0))) == 3
+
+
 def test_free_ports_differ_between_scripts_with_the_same_seed() -> None:
     def ports_after_seeding() -> list[int]:
         random.seed(42)
