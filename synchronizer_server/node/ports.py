@@ -92,12 +92,12 @@ class Ports:
         for name in SERVICES:
             await self._health.set(name, response.SERVING if serving else response.NOT_SERVING)
 
-    async def stop(self, grace_s: float = STOP_GRACE_S) -> None:
-        """Closes the ports, giving calls in flight ``grace_s`` seconds to finish."""
+    async def stop(self) -> None:
+        """Closes the ports, giving calls in flight `STOP_GRACE_S` to finish."""
         if self._next_check is not None:
             self._next_check.cancel()
         for server in self._servers:
-            await server.stop(grace_s)
+            await server.stop(STOP_GRACE_S)
 
     def _check_certificates(self) -> None:
         """Warns of expiring certificates, even if no client connects or scrapes metrics."""

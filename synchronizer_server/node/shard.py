@@ -84,7 +84,9 @@ class ShardProcess:
                 logger.info("waiting for a synchronizer on port %d", self.port)
                 raise await self.shard.failure
             finally:
-                await self._ports.stop(grace_s=0.0)
+                if self.shard.session is not None:  # its stream would outlast the ports' grace
+                    await self.shard.session.aclose()
+                await self._ports.stop()
 
 
 async def run_idle(settings: ServerSettings) -> None:

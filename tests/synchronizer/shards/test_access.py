@@ -123,6 +123,7 @@ async def test_invalid_ranges_refuse_the_push_and_leave_the_shards_serving(
         assert fleet.engine.shards.group is group
 
 
+@pytest.mark.integration
 async def test_mutated_calls_are_answered_or_refused_and_rounds_continue(tmp_path, monkeypatch):
     monkeypatch.setattr("tests.support.fuzz.calls.WAITING", ())  # at a shard every Watch ends
     mutator, codes = Mutator(random.Random(1)), set()
@@ -136,7 +137,7 @@ async def test_mutated_calls_are_answered_or_refused_and_rounds_continue(tmp_pat
             target = next(x for x in ranges.parts if x.shard == part.shard)
             push = [range_messages(header, target)[0], chunk_at(b"x" * 64, 0)]
             rounds = fleet.replica.shard(part.shard).session.rounds
-            rounds.settings = settings_for(push_floor_s=1e-3, push_timeout_s=1e-3)
+            rounds.settings = settings_for(push_floor_s=0.01, push_timeout_s=0.01)
             async with open_channel(target.address, "test") as channel:
                 for _ in range(60):
                     codes.add(
@@ -145,6 +146,7 @@ async def test_mutated_calls_are_answered_or_refused_and_rounds_continue(tmp_pat
                     codes.add(
                         (await exchange(channel, METHODS["Watch"], [mutator.message(fetch)])).code
                     )
+                codes.add((await exchange(channel, METHODS["Watch"], [pb.WatchRequest()])).code)
             rounds.settings = fleet.settings
             pushes = [await fleet.push(index, pull) for index in range(2)]
             assert [(await x).outcome for x in pushes] == [ACCEPTED] * 2

@@ -16,7 +16,7 @@ from tests.support.synchronizer.shard_kit import (
     training,
 )
 
-pytestmark = pytest.mark.asyncio
+pytestmark = [pytest.mark.asyncio, pytest.mark.integration]
 
 
 async def undisturbed(path, num_rounds):

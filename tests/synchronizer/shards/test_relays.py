@@ -19,7 +19,7 @@ from tests.support.synchronizer.shard_kit import (
     training,
 )
 
-pytestmark = pytest.mark.asyncio
+pytestmark = [pytest.mark.asyncio, pytest.mark.integration]
 
 
 @pytest.mark.parametrize("codec", ["bf16+zstd", "int4+zstd"])

@@ -1,5 +1,7 @@
 """The published model does not depend on the number of shards."""
 
+import math
+
 import numpy as np
 import pytest
 
@@ -16,7 +18,7 @@ from tests.support.synchronizer.shard_kit import (
     training,
 )
 
-pytestmark = pytest.mark.asyncio
+pytestmark = [pytest.mark.asyncio, pytest.mark.integration]
 
 RUNS = {
     "heloco": {"outer_optimizer": "heloco", "codec_down": "int8/32"},
@@ -93,18 +95,20 @@ async def test_push_with_nan_in_one_range_is_refused_and_leaves_no_trace(tmp_pat
     )
 
 
-async def test_step_that_overflows_in_one_range_is_skipped_in_all(tmp_path):
+async def test_step_that_overflows_in_one_range_is_skipped_in_all(tmp_path, monkeypatch):
+    monkeypatch.setattr("synchronizer_server.merge.validate.MAX_NORM", math.inf)
+
     async def play(fleet):
         seed = fleet.digests()
         vector = gradient_for(fleet.layout.fragments[1], 0)
-        vector[-1] = 1e20
+        vector[-1] = 1e38
         await fleet.round(vector)
         assert fleet.digests() == seed
         if fleet.replica.addresses:  # its own range was finite, and its log must skip the step too
             await fleet.replica.restart_shard(1)
         await fleet.round()
 
-    limits = {"outer_learning_rate": 1e20, "max_outer_gradient_norm": 1e24, "merge": "average"}
+    limits = {"outer_learning_rate": 100.0, "max_outer_gradient_norm": math.inf, "merge": "average"}
     await results_of(play, tmp_path, settings_for(**limits))
 
 

@@ -21,7 +21,7 @@ from tests.support.synchronizer.shard_kit import (
     settings_for,
 )
 
-pytestmark = pytest.mark.asyncio
+pytestmark = [pytest.mark.asyncio, pytest.mark.integration]
 
 
 async def resumed(path, num_shards, num_rounds):
