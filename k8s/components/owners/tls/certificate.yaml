@@ -1,4 +1,4 @@
-# One for all: pods of a StatefulSet have the same volumes. Every replica needs its name here.
+# Kept for overlays that patch it.
 apiVersion: cert-manager.io/v1
 kind: Certificate
 metadata:
