@@ -28,7 +28,7 @@ from synchronizer_server.cli import cli as diloco_synchronizer
 from synchronizer_server.settings import ServerSettings
 
 ROOT = Path(__file__).resolve().parents[2]
-FILES = ("compose", "observability", "chaos", "small-disks", "tls")
+FILES = ("compose", "observability", "chaos", "small-disks", "tls", "shards", "shards-tls")
 TEXTS = {name: (ROOT / "compose" / f"{name}.yaml").read_text() for name in FILES}
 DOCKERFILE = (ROOT / "Dockerfile").read_text()
 PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
@@ -51,6 +51,8 @@ def services(*names: str) -> dict[str, Service]:
         for service, values in yaml.safe_load(TEXTS[name])["services"].items():
             base = found.get(values.get("extends", {}).get("service", service), {})
             found[service] = {**base, **values}
+            for key in {"environment", "depends_on"} & base.keys() & values.keys():
+                found[service][key] = base[key] | values[key]
     return found
 
 
@@ -164,6 +166,27 @@ def test_small_disks_take_the_place_of_the_stores() -> None:
     assert set(services("small-disks")) == {"synchronizer", "standby"}
 
 
+def test_each_synchronizer_has_shards_of_its_own_and_each_shard_a_volume() -> None:
+    found = services("compose", "shards")
+    shards = {name: values for name, values in found.items() if values["labels"][ROLE] == "shard"}
+    for name in ("synchronizer", "standby"):
+        own = [x for x in shards if shards[x]["labels"]["org.decoupled-diloco.shard-of"] == name]
+        addresses = found[name]["environment"]["DILOCO_SHARD_ADDRESSES"]
+        assert ServerSettings(shard_addresses=addresses).shards == tuple(f"{x}:50051" for x in own)
+        assert 2 * len(own) == len(shards)
+        assert set(own) <= set(found[name]["depends_on"]), "it stops before its shards"
+    for name, values in shards.items():
+        assert values["volumes"] == [f"{name}:{values['environment']['DILOCO_STORE']}"]
+        assert name in yaml.safe_load(TEXTS["shards"])["volumes"]
+        for reader in ("learner", "learner-b", "evaluator"):
+            assert set(found[reader]["networks"]) <= set(values["networks"])
+
+
+def test_the_certificates_of_shards_are_issued_in_addition_to_all_others() -> None:
+    without, with_shards = (services(name)["certs"]["command"] for name in ("tls", "shards-tls"))
+    assert with_shards[: len(without)] == without
+
+
 CERTS = "/var/lib/diloco/certs/"
 
 
@@ -176,16 +199,21 @@ def certs_of(environment: dict[str, str], prefix: str = "DILOCO_TLS") -> str:
     return folder.removeprefix(CERTS)
 
 
-def test_the_tls_overlay_gives_every_service_its_own_certificate(tmp_path: Path) -> None:
+@pytest.mark.parametrize(
+    ("files", "overlays"), [(["compose"], ["tls"]), (["compose", "shards"], ["tls", "shards-tls"])]
+)
+def test_the_tls_overlays_give_every_service_its_own_certificate(
+    tmp_path: Path, files: list[str], overlays: list[str]
+) -> None:
     """Every service mounts what `certs` issues, and none uses plaintext."""
-    [_, _, *words], variables = entrypoint(SERVICES["certs"]), {"MAX_LEARNERS": 2}
+    [_, _, *words], variables = entrypoint(services(*overlays)["certs"]), {"MAX_LEARNERS": 2}
     line = " ".join(words).replace(f"--dir={CERTS.rstrip('/')}", f"--dir={tmp_path}")
     line = re.sub(r"\$\{(\w+):-(\w+)\}", lambda m: str(variables.get(m[1], m[2])), line)
     done = CliRunner().invoke(diloco, ["certs", *line.split()])
     assert done.exit_code == 0, done.output
     issued = {str(x.parent.relative_to(tmp_path)) for x in tmp_path.rglob("tls.crt")}
     used = {"redis"}
-    for name, values in services("tls").items():
+    for name, values in services(*overlays).items():
         environment = values.get("environment", {})
         if name in {"certs", "redis"}:
             continue
@@ -201,16 +229,16 @@ def test_the_tls_overlay_gives_every_service_its_own_certificate(tmp_path: Path)
         # Synchronizers are dialled by the name of their service, which stands in the certificate.
         if role == "synchronizer":
             assert folder == f"synchronizer/{name}"
-            assert certs_of(environment, "DILOCO_REDIS") == folder
+            assert "shard" in name or certs_of(environment, "DILOCO_REDIS") == folder
     assert used == issued
     for volume in SERVICES["certs"]["volumes"]:
         assert volume.partition(":")[2] in DOCKERFILE, "its user writes there"
     plain = {
         name
-        for name, values in services("compose").items()
+        for name, values in services(*files).items()
         if values.get("environment", {}).get("DILOCO_INSECURE") == "true"
     }
-    assert plain == set(services("tls")) - {"certs", "redis", "operator"}
+    assert plain == set(services(*overlays)) - {"certs", "redis", "operator"}
 
 
 def test_with_the_tls_overlay_redis_knows_the_synchronizers_alone() -> None:
@@ -274,6 +302,7 @@ def test_variables_are_settings_of_the_process_that_gets_them() -> None:
         "prepare": [s for cls in SECTIONS.values() for s in settings_of(cls)],
         "synchronizer": [*settings_of(RunSettings), *settings_of(ServerSettings)],
         "standby": [*settings_of(RunSettings), *settings_of(ServerSettings)],
+        "shard": [*settings_of(ServerSettings)],
         "learner": [*settings_of(LearnerSettings)],
         "evaluator": [*settings_of(EvaluatorSettings)],
         "operator": [*settings_of(SecuritySettings)],
@@ -281,6 +310,7 @@ def test_variables_are_settings_of_the_process_that_gets_them() -> None:
     for file in FILES:
         for name, values in services(file).items():
             role = {"export": "evaluator"}.get(name, "learner" if "learner" in name else name)
+            role = "shard" if "shard" in name else role
             given = {x for x in values.get("environment", {}) if x.startswith(ENV_PREFIX)}
             assert given <= {ENV_PREFIX + s.name.upper() for s in known.get(role, [])}, name
 

@@ -6,6 +6,8 @@ import os
 import re
 import runpy
 import subprocess
+import sys
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -21,17 +23,21 @@ from decoupled_diloco.errors import (
     EXIT_RETRY,
     EXIT_TOLD_TO_LEAVE,
     EXIT_USAGE,
+    DilocoError,
 )
+from decoupled_diloco.health import check_serving
 from decoupled_diloco.health import cli as diloco_health
 from decoupled_diloco.rpc.channel import parse_address
 from decoupled_diloco.settings import RunSettings
 from diloco_fleet.cli import diloco
+from diloco_fleet.local.plan import free_ports
 from diloco_fleet.local.settings import resolve
 from learner_client.cli import cli as diloco_learner
 from learner_client.config.settings import EvaluatorSettings, LearnerSettings
 from synchronizer_server.cli import cli as diloco_synchronizer
 from synchronizer_server.membership import RedisClient
 from synchronizer_server.settings import ServerSettings
+from tests.support.chaos.bench import until
 from tests.support.deploy.manifests import (
     FOLDERS,
     K8S,
@@ -60,6 +66,7 @@ PROGRAMS: dict[str, Any] = {
 }
 SETTINGS: dict[str, tuple[type, ...]] = {
     "synchronizer": (ServerSettings, RunSettings),
+    "shard": (ServerSettings,),
     "owner": (ServerSettings,),
     "learner": (LearnerSettings, EvaluatorSettings),
     "evaluator": (EvaluatorSettings, LearnerSettings),
@@ -177,16 +184,44 @@ def test_each_synchronizer_has_the_other_as_peer(tmp_path: Path, name: str) -> N
     assert {name, other} <= services
 
 
-def test_each_owner_advertises_a_name_of_its_own_that_its_certificate_has() -> None:
-    resources = build("tests/tls-owners")
-    spec = find(resources, "StatefulSet", "owner")["spec"]
-    container = pod_container(resources, "owner")
-    variables = environment(container)
-    assert variables["DILOCO_ADVERTISE"] == f"$(POD_NAME).{spec['serviceName']}:50051"
-    names = [f"owner-{index}.{spec['serviceName']}" for index in range(spec["replicas"])]
-    assert find(resources, "Certificate", "owner")["spec"]["dnsNames"] == names
-    asked = {probe["port"] for probe in walk(container, "grpc")}
-    assert asked == {parse_address(variables["DILOCO_HEALTH_ADDRESS"]).port}
+@pytest.mark.parametrize("folder", ["tests/local-shards", "tests/local-owners", "tests/tls-owners"])
+def test_grpc_probes_ask_at_the_health_address(folder: str) -> None:
+    probed = [container for _, container in containers(folder) if [*walk(container, "grpc")]]
+    assert probed
+    for container in probed:
+        address = parse_address(environment(container)["DILOCO_HEALTH_ADDRESS"])
+        assert {probe["port"] for probe in walk(container, "grpc")} == {address.port}
+
+
+@pytest.mark.parametrize(
+    ("folder", "without"),
+    [("tests/local-owners", "overlays/local"), ("tests/tls-owners", "tests/tls")],
+)
+def test_deprecated_owners_change_nothing_that_the_run_depends_on(
+    folder: str, without: str
+) -> None:
+    assert [x for x in build(folder) if x["metadata"]["name"] != "owner"] == build(without)
+
+
+def test_deprecated_owner_becomes_healthy_with_the_settings_of_its_pod() -> None:
+    container = pod_container(build("tests/local-owners"), "owner")
+    ports = dict(zip(("DILOCO_ADDRESS", "DILOCO_HEALTH_ADDRESS"), free_ports(0, 0), strict=True))
+    variables = environment(container) | {name: f"127.0.0.1:{x}" for name, x in ports.items()}
+    command = [sys.executable, "-m", "synchronizer_server.cli", *container["command"][1:]]
+
+    def is_healthy() -> bool:
+        assert owner.poll() is None
+        with suppress(DilocoError):
+            check_serving(variables["DILOCO_HEALTH_ADDRESS"], timeout_s=3.0)
+            return True
+        return False
+
+    with subprocess.Popen(command, env=os.environ | variables) as owner:
+        try:
+            until(is_healthy, "the owner answers its probe")
+        finally:
+            owner.terminate()
+    assert owner.returncode == EXIT_DRAINED
 
 
 def test_the_remote_standby_and_the_hub_are_each_others_peers() -> None:
@@ -247,9 +282,8 @@ def test_a_stop_lasts_longer_than_what_is_to_be_finished() -> None:
             if pod.name == "StatefulSet/synchronizer":
                 assert seconds > 2 * drain_s
             component = pod.labels[0]["app.kubernetes.io/component"]
-            service = COMPOSE[component.replace("owner", "synchronizer")].get(
-                "stop_grace_period", "0s"
-            )
+            like = "synchronizer" if component in ("shard", "owner") else component
+            service = COMPOSE[like].get("stop_grace_period", "0s")
             assert seconds >= int(service.removesuffix("s"))
 
 

@@ -32,7 +32,7 @@ def test_a_build_holds_together(folder: str) -> None:
 
 
 def test_every_network_policy_peer_matches_a_pod() -> None:
-    everybody = list(pods(build("tests/local-owners")))
+    everybody = list(pods(build("tests/local-shards")))
     for folder in FOLDERS:
         for policy in of_kind(build(folder), "NetworkPolicy"):
             peers = [

@@ -68,4 +68,3 @@ roleRef:
 subjects:
   - kind: ServiceAccount
     name: diloco-chaos
-    namespace: diloco

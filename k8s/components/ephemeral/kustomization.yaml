@@ -4,7 +4,7 @@
 apiVersion: kustomize.config.k8s.io/v1alpha1
 kind: Component
 patches:
-  - target: {kind: StatefulSet, name: synchronizer}
+  - target: {kind: StatefulSet, name: "synchronizer(-[01]-shard)?"}
     patch: |-
       - {op: remove, path: /spec/volumeClaimTemplates}
       - {op: remove, path: /spec/persistentVolumeClaimRetentionPolicy}

@@ -34,7 +34,7 @@ def starting(resources: list[Resource]) -> Iterator[str]:
                 yield f"{name} looks for its image elsewhere though its node has it"
         if pod.spec.get("enableServiceLinks") is not False:
             yield f"{pod.name} gets a variable for every Service"
-        if role(pod) in OURS and pod.spec.get("shareProcessNamespace") is not True:
+        if role(pod) in (*OURS, "shard") and pod.spec.get("shareProcessNamespace") is not True:
             yield f"{pod.name}: a first process hears no SIGTERM before it has a handler"
         ranked = bool(of_kind(resources, "PriorityClass"))
         if ranked != ("priorityClassName" in pod.spec):

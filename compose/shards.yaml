@@ -1,0 +1,75 @@
+# Two shards for each synchronizer, each with a volume of its own:
+#   docker compose -f compose.yaml -f shards.yaml up
+# With tls.yaml, also add shards-tls.yaml. To change their number, see docs/deploy-compose.md.
+x-shard: &shard
+  init: true
+  read_only: true
+  tmpfs: [/tmp]
+  cap_drop: [ALL]
+  security_opt: ["no-new-privileges:true"]
+  logging:
+    driver: json-file
+    options: {max-size: 10m, max-file: "3"}
+  image: decoupled-diloco/synchronizer:${IMAGE_TAG:-dev}
+  build:
+    context: ..
+    target: synchronizer
+  command: [shard]
+  restart: unless-stopped
+  stop_grace_period: 30s
+  # Learners push to the shards directly. Shards have no use for Redis, so they are not on `hub`.
+  networks: [dc-a, dc-b]
+  environment:
+    DILOCO_ADDRESS: 0.0.0.0:50051
+    # Allows plaintext; see x-learner in compose.yaml.
+    DILOCO_INSECURE: "true"
+    DILOCO_STORE: /var/lib/diloco/store
+    OMP_NUM_THREADS: ${OMP_NUM_THREADS:-1}
+  healthcheck:
+    test: ["CMD", "diloco-health", "serving", "127.0.0.1:50051"]
+    interval: 10s
+    timeout: 10s
+    start_period: 60s
+    retries: 3
+
+services:
+  # The dependencies also stop a synchronizer before its shards, so it can finish rounds in flight.
+  synchronizer:
+    environment:
+      DILOCO_SHARD_ADDRESSES: shard-0:50051,shard-1:50051
+    depends_on:
+      shard-0: {condition: service_healthy}
+      shard-1: {condition: service_healthy}
+
+  standby:
+    environment:
+      DILOCO_SHARD_ADDRESSES: standby-shard-0:50051,standby-shard-1:50051
+    depends_on:
+      standby-shard-0: {condition: service_healthy}
+      standby-shard-1: {condition: service_healthy}
+
+  shard-0:
+    <<: *shard
+    labels: {org.decoupled-diloco.role: shard, org.decoupled-diloco.shard-of: synchronizer}
+    volumes: [shard-0:/var/lib/diloco/store]
+
+  shard-1:
+    <<: *shard
+    labels: {org.decoupled-diloco.role: shard, org.decoupled-diloco.shard-of: synchronizer}
+    volumes: [shard-1:/var/lib/diloco/store]
+
+  standby-shard-0:
+    <<: *shard
+    labels: {org.decoupled-diloco.role: shard, org.decoupled-diloco.shard-of: standby}
+    volumes: [standby-shard-0:/var/lib/diloco/store]
+
+  standby-shard-1:
+    <<: *shard
+    labels: {org.decoupled-diloco.role: shard, org.decoupled-diloco.shard-of: standby}
+    volumes: [standby-shard-1:/var/lib/diloco/store]
+
+volumes:
+  shard-0:
+  shard-1:
+  standby-shard-0:
+  standby-shard-1:
