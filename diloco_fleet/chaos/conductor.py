@@ -314,7 +314,7 @@ class Conductor:
     ) -> str:
         """Returns why an injection must wait; empty if it can begin.
 
-        The fleet guarantees to survive only one synchronizer or Redis fault at a time.
+        The fleet guarantees to survive only one synchronizer, shard or Redis fault at a time.
         """
         if not all(groups):
             return f"no target available: {target_text}"

@@ -116,11 +116,11 @@ def refuse_impossible(injector: Injector, scenario: Scenario) -> None:
             raise UsageError(
                 Reason.FAULT_IMPOSSIBLE, f"{where}: injector {injector.name} cannot do it: {why}"
             )
-        wanted = [fault.who, *(target for group in fault.groups for target in group)]
+        wanted = list(fault.targets)
         if fault.fault in _OF_REDIS:
             wanted.append(REDIS)
         for target in wanted:
-            if target and target != REST:
+            if target != REST:
                 check_exists(target, names, where)
 
 

@@ -1,19 +1,21 @@
 """Gives the processes of an existing fleet the names that scenarios use.
 
 Learners become ``learner-0``, ``learner-1`` and so on, regardless of their ids in the run.
-Synchronizers are numbered in the same way.
+Synchronizers are numbered in the same way, and shards are named as in ``diloco run``.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
 from typing import Final, NamedTuple
 
 from diloco_fleet.chaos.sample import Sample
+from diloco_fleet.chaos.targets import SHARD
 from diloco_fleet.report.records import RunMetrics, parse_metrics
+from diloco_fleet.run_files import SYNCHRONIZER, shard_name
 
-ROLES: Final = ("learner", "synchronizer", "redis", "evaluator")
+ROLES: Final = ("learner", "synchronizer", "redis", "evaluator", SHARD)
 """Roles that a fault can target."""
 
 
@@ -24,11 +26,13 @@ class Place(NamedTuple):
         role: one of `ROLES`. Other roles are ignored.
         service: the Compose service or Kubernetes workload that starts the process.
         number: the replica index within that service.
+        shard_of: for a shard, the Compose service or the pod of its synchronizer.
     """
 
     role: str
     service: str
     number: int
+    shard_of: str = ""
 
 
 def name_places(places: Iterable[Place]) -> dict[str, Place]:
@@ -37,12 +41,24 @@ def name_places(places: Iterable[Place]) -> dict[str, Place]:
     for place in sorted(places, key=_order):
         if place.role in by_role:
             by_role[place.role].append(place)
-    named: dict[str, Place] = {}
+    named = _name_shards(by_role.pop(SHARD), by_role[SYNCHRONIZER])
     for role, of_role in by_role.items():
         alone = len(of_role) == 1 and role != "learner"
         named |= {
             (role if alone else f"{role}-{index}"): place for index, place in enumerate(of_role)
         }
+    return named
+
+
+def _name_shards(shards: Sequence[Place], synchronizers: Sequence[Place]) -> dict[str, Place]:
+    """Names the shards of each synchronizer. A shard of no known synchronizer is ignored."""
+    named: dict[str, Place] = {}
+    for replica, place in enumerate(synchronizers):
+        own = [
+            x for x in shards if x.shard_of in {place.service, f"{place.service}-{place.number}"}
+        ]
+        own.sort(key=lambda x: len(x.service))  # the service shard-10 follows shard-9
+        named |= {shard_name(replica, index): shard for index, shard in enumerate(own)}
     return named
 
 

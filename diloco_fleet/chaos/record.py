@@ -9,7 +9,7 @@ from typing import Final
 from diloco_fleet.chaos.sample import Progress
 from diloco_fleet.chaos.scenario import TERMINATING, Fault
 from diloco_fleet.chaos.schedule import Injection
-from diloco_fleet.chaos.targets import is_learner
+from diloco_fleet.chaos.targets import is_learner, is_shard, is_shard_of
 
 STALE_S: Final = 1.5
 """The maximum age of the status in a sample."""
@@ -20,7 +20,11 @@ _FOR_GOOD: Final = frozenset({"left", "drained"})
 
 @dataclass(slots=True, kw_only=True)
 class _Baseline:
-    """The state before a fault, which the fleet must regain or exceed."""
+    """The state before a fault, which the fleet must regain or exceed.
+
+    Attributes:
+        is_stale: whether rounds from before the fault may still be missing from the counts.
+    """
 
     at_work: frozenset[str]
     incarnations: Mapping[str, tuple[int, int]]
@@ -31,7 +35,13 @@ class _Baseline:
     led: bool
     in_sync: bool
     lease_held: bool
+    num_shards: int
+    is_stale: bool
     renewed: set[str] = field(default_factory=set)
+
+    def count_from(self, seen: Progress) -> None:
+        """Leaves the progress so far out of the recovery."""
+        self.contributions, self.merges = dict(seen.contributions), seen.merges
 
 
 @dataclass(slots=True, kw_only=True)
@@ -49,8 +59,9 @@ class Record:
         healed_s: time of healing.
         recovered_s: time of recovery. The global step is advancing, in a new term if the leader was
             killed. Every target runs and contributes again, as does every learner that was
-            partitioned from the leader. If the leader was a target, all learners contribute. A
-            standby is in sync and the leader lease is held.
+            partitioned from the leader. If the leader or one of its shards was a target, all
+            learners contribute. A standby is in sync, all shards are connected and the leader lease
+            is held.
         merging_s: time at which the global step advanced again.
         held: why the injection was postponed; empty if it was not.
         problem: why injecting or healing failed.
@@ -131,6 +142,9 @@ class Record:
             led=self._terminates and sample.leader in self.affected,
             in_sync=sample.in_sync,
             lease_held=sample.lease_held,
+            num_shards=sample.num_shards,
+            # The loss of a shard need not end the term, so no new term marks the later rounds.
+            is_stale=any(map(is_shard, self.affected)),
         )
         if self.fault.at_once:
             self.healed_s = now_s
@@ -139,8 +153,7 @@ class Record:
         """Records the healing. Earlier progress does not count as recovery."""
         self.healed_s = now_s
         assert self._baseline is not None, "it has begun"
-        self._baseline.contributions = dict(seen.contributions)
-        self._baseline.merges = seen.merges
+        self._baseline.count_from(seen)
 
     def watch(self, now_s: float, seen: Progress, targeted: Set[str]) -> None:
         """Checks whether the fleet has recovered.
@@ -154,22 +167,26 @@ class Record:
             return
         base = self._baseline
         assert base is not None, "it has begun"
+        if base.is_stale:
+            base.count_from(seen)
+            base.is_stale = seen.sample.leader is None
         led_anew = not base.led or seen.sample.term > base.term
         if self.merging_s is None and seen.merges > base.merges and led_anew:
             self.merging_s = now_s
         named = self.affected | self.cut_off_from_leader
-        if base.leader in self.affected:
+        if any(x == base.leader or is_shard_of(x, base.leader) for x in self.affected):
             named |= base.at_work - targeted - _left_for_good(seen)
         learners = [name for name in named if is_learner(name) and name in base.at_work]
         back = [self._contributes(name, base, seen) for name in learners]
         in_sync = seen.sample.in_sync or not base.in_sync
         whole = in_sync and (seen.sample.lease_held or not base.lease_held)
-        there = self.affected <= seen.sample.running
+        there = self.affected <= seen.sample.running and seen.sample.num_shards >= base.num_shards
         if self.merging_s is not None and all(back) and whole and there:
             self.recovered_s = now_s
 
     def _contributes(self, name: str, base: _Baseline, seen: Progress) -> bool:
-        if self._terminates and name not in base.renewed:
+        must_rejoin = base.led or (self._terminates and name in self.affected)
+        if must_rejoin and name not in base.renewed:
             learner = seen.sample.learners.get(name)
             if learner is None or learner.incarnation <= base.incarnations[name]:
                 return False

@@ -12,7 +12,14 @@ from typing import Any, Final
 
 from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.fault_points import FaultPoint
-from diloco_fleet.chaos.targets import DONOR, REDIS, REST, check_target, targets_synchronizers
+from diloco_fleet.chaos.targets import (
+    DONOR,
+    REDIS,
+    REST,
+    check_target,
+    is_random,
+    targets_synchronizers,
+)
 
 _LONGEST_S: Final = 7 * 86400.0
 _MAX_INJECTIONS: Final = 10_000
@@ -162,6 +169,11 @@ class Fault:
             for group in self.between
         )
 
+    @property
+    def targets(self) -> tuple[str, ...]:
+        """Every target that the fault names."""
+        return tuple(filter(None, (self.who, *(x for group in self.groups for x in group))))
+
     def _check_targets(self, where: str) -> None:
         if self.fault is FaultKind.PARTITION:
             if len(self.between) != 2 or not all(self.groups):
@@ -175,16 +187,18 @@ class Fault:
         elif not self.who:
             raise _wrong(where, "who is missing: the leader, random learner, learner-0, ...")
         elif self.fault is FaultKind.DISK_FULL and not targets_synchronizers(self.who):
-            raise _wrong(where, f"who is {self.who!r}, but only synchronizers have a store")
+            raise _wrong(
+                where, f"who is {self.who!r}, but only a synchronizer's disk can be filled"
+            )
         elif self.fault is FaultKind.CLOCK_SKEW and self.who == REDIS:
             raise _wrong(where, "the clock of Redis cannot be skewed")
-        named = [self.who, *(target for group in self.groups for target in group)]
-        if DONOR in named and (self.who != DONOR or self.on != str(FaultPoint.MID_RECOVERY)):
+        is_recovery = self.who == DONOR and self.on == str(FaultPoint.MID_RECOVERY)
+        if DONOR in self.targets and not is_recovery:
             raise _wrong(where, 'the donor exists only during a recovery; set on = "mid_recovery"')
         if self.at_point and self.who.startswith("every "):
             raise _wrong(where, "a fault point takes one target; name one, or use a random one")
-        for target in named:
-            if target and (target != REST or not self.between):
+        for target in self.targets:
+            if target != REST or not self.between:
                 check_target(target, where)
 
     def _check_groups(self, where: str) -> None:
@@ -195,7 +209,7 @@ class Fault:
             if REST in group and group != (REST,):
                 raise _wrong(where, "rest means all other processes and must be alone in its group")
         # Only random targets may repeat, because they resolve to different processes.
-        named = [target for target in (*one, *other) if not target.startswith("random ")]
+        named = [target for target in (*one, *other) if not is_random(target)]
         twice = [target for target, count in Counter(named).items() if count > 1]
         if twice:
             raise _wrong(where, f"{twice[0]} is named twice; a process can be in only one group")
@@ -320,15 +334,18 @@ class FleetShape:
     Attributes:
         learners: the number of learners.
         standby: whether to start a second synchronizer and Redis.
+        shards: the number of shards of each synchronizer; 1 starts no shard process.
         settings: the ``[run]``, ``[trainer]`` and ``[fleet]`` tables of a ``diloco run`` file.
     """
 
     learners: int = 3
     standby: bool = True
+    shards: int = 1
     settings: Mapping[str, Mapping[str, Any]] = field(default_factory=dict)
 
     def __post_init__(self) -> None:
         _check_range("fleet", "learners", self.learners, 1, 256)
+        _check_range("fleet", "shards", self.shards, 1, 64)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

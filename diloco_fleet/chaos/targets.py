@@ -1,15 +1,17 @@
 """Resolves the targets that a scenario names to processes.
 
-=======================  ===================================================
-``learner-1``            the process of that name
-``random learner``       one of a role, chosen by the seed
-``every learner``        all of a role
-``the leader``           the current leader
-``the follower``         a synchronizer other than the leader
-``the donor``            the learner that sends its inner state in a recovery
-=======================  ===================================================
+===========================  ===================================================
+``learner-1``                the process of that name
+``random learner``           one of a role, chosen by the seed
+``every learner``            all of a role
+``the leader``               the current leader
+``the follower``             a synchronizer other than the leader
+``a shard of the leader``    one of the current leader's shards, chosen by the seed
+``a shard of the follower``  a shard of another synchronizer
+``the donor``                the learner that sends its inner state in a recovery
+===========================  ===================================================
 
-Roles are ``learner`` and ``synchronizer``.
+Roles are ``learner``, ``synchronizer`` and ``shard``.
 """
 
 from __future__ import annotations
@@ -20,23 +22,32 @@ from collections.abc import Collection, Sequence
 from typing import Final
 
 from decoupled_diloco.errors import Reason, UsageError
-from diloco_fleet.run_files import is_synchronizer
+from diloco_fleet.run_files import SYNCHRONIZER, is_synchronizer
 
 LEARNER: Final = "learner"
+SHARD: Final = "shard"
 LEADER: Final = "the leader"
 FOLLOWER: Final = "the follower"
+LEADER_SHARD: Final = f"a shard of {LEADER}"
+FOLLOWER_SHARD: Final = f"a shard of {FOLLOWER}"
 DONOR: Final = "the donor"
 REDIS: Final = "redis"
 REST: Final = "rest"
 """In a partition, all processes that are not in the other group."""
 
-_ROLES: Final = (LEARNER, "synchronizer")
+_ROLES: Final = (LEARNER, SYNCHRONIZER, SHARD)
 _HOWS: Final = ("random", "every")
-_NAMED: Final = re.compile(r"(learner-\d+|synchronizer(-\d+)?|redis)")
+_SHARD_NAME: Final = re.compile(r"shard-\d+(?:-replica-(\d+))?")
+_NAMED: Final = re.compile(rf"learner-\d+|synchronizer(-\d+)?|redis|{_SHARD_NAME.pattern}")
 _KNOWN_TARGETS: Final = (
-    LEADER, FOLLOWER, DONOR, REDIS, "learner-0", "synchronizer-0",
+    LEADER, FOLLOWER, LEADER_SHARD, FOLLOWER_SHARD, DONOR, REDIS,
+    "learner-0", "synchronizer-0", "shard-0",
     *(f"{how} {role}" for how in _HOWS for role in _ROLES),
 )  # fmt: skip
+_ADD_SHARDS: Final = (
+    "start it with shards: `diloco run --shards 2`, compose/shards.yaml or k8s/components/shards; "
+    "for a new fleet, set shards = 2 in the scenario's [fleet]"
+)
 
 
 def check_target(target: str, where: str) -> None:
@@ -54,13 +65,46 @@ def check_target(target: str, where: str) -> None:
 
 def targets_synchronizers(target: str) -> bool:
     """Returns whether a target can only resolve to synchronizers."""
-    role = target.rpartition(" ")[2]
-    return target in {LEADER, FOLLOWER} or is_synchronizer(role)
+    return _role_of(target) == SYNCHRONIZER
+
+
+def targets_shards(target: str) -> bool:
+    """Returns whether a target can only resolve to shards."""
+    return _role_of(target) == SHARD
+
+
+def _role_of(target: str) -> str:
+    """Returns the role of the processes that a target or a name stands for."""
+    if target in {LEADER_SHARD, FOLLOWER_SHARD}:
+        return SHARD
+    if target in {LEADER, FOLLOWER}:
+        return SYNCHRONIZER
+    return LEARNER if target == DONOR else target.rpartition(" ")[2].partition("-")[0]
 
 
 def is_learner(name: str) -> bool:
     """Whether a process of this name is a learner."""
     return name.startswith(f"{LEARNER}-")
+
+
+def is_shard(name: str) -> bool:
+    """Whether a process of this name is a shard."""
+    return _SHARD_NAME.fullmatch(name) is not None
+
+
+def is_shard_of(name: str, synchronizer: str | None) -> bool:
+    """Whether a process is a shard of the given synchronizer."""
+    found = _SHARD_NAME.fullmatch(name)
+    if found is None or synchronizer is None:
+        return False
+    return int(found[1] or 0) == _number(synchronizer)
+
+
+def possible_targets(target: str, names: Collection[str]) -> list[str]:
+    """Returns every process that a target may resolve to at some time, in order."""
+    if _NAMED.fullmatch(target):
+        return [target] if target in names else []
+    return sorted((x for x in names if _role_of(x) == _role_of(target)), key=_by_number)
 
 
 def check_exists(target: str, names: Collection[str], where: str) -> None:
@@ -69,32 +113,28 @@ def check_exists(target: str, names: Collection[str], where: str) -> None:
     Raises:
         UsageError: TARGET_NOT_FOUND.
     """
-    if target == FOLLOWER:
-        found = sum(is_synchronizer(name) for name in names) > 1
-    elif target == LEADER:
-        found = any(is_synchronizer(name) for name in names)
-    elif target == DONOR:
-        found = sum(is_learner(name) for name in names) > 1
-    else:
-        found = bool(_of_role(target, names)) or target in names
-    if not found:
+    found = possible_targets(target, names)
+    if targets_shards(target) and not any(map(is_shard, names)):
+        raise UsageError(
+            Reason.TARGET_NOT_FOUND, f"{where}: this fleet has no shards; {_ADD_SHARDS}"
+        )
+    if target == FOLLOWER_SHARD:
+        target, found = FOLLOWER, possible_targets(FOLLOWER, names)
+    if len(found) < (2 if target in {FOLLOWER, DONOR} else 1):
         raise UsageError(
             Reason.TARGET_NOT_FOUND,
             f"{where}: this fleet has no {target}; it has {', '.join(sorted(names)) or 'none'}",
         )
 
 
-def _of_role(target: str, names: Collection[str]) -> list[str]:
-    """Returns all processes of the target's role, in order; empty if it names no role."""
-    role = target.rpartition(" ")[2]
-    if role == LEARNER:
-        return sorted(filter(is_learner, names), key=_by_number)
-    return sorted(filter(is_synchronizer, names)) if role == "synchronizer" else []
+def _number(name: str) -> int:
+    """Returns the number at the end of a name; 0 if it has none."""
+    number = name.rpartition("-")[2]
+    return int(number) if number.isdigit() else 0
 
 
 def _by_number(name: str) -> tuple[int, str]:
-    number = name.rpartition("-")[2]
-    return (int(number) if number.isdigit() else 0, name)
+    return (_number(name), name)
 
 
 def resolve_target(
@@ -115,9 +155,13 @@ def resolve_target(
         return (leader,) if target == LEADER else _one_of(others, pick)
     if target in names:
         return (target,)
+    found = possible_targets(target, names)
+    if target in {LEADER_SHARD, FOLLOWER_SHARD} and leader is not None:
+        of_leader = target == LEADER_SHARD
+        return _one_of([x for x in found if is_shard_of(x, leader) == of_leader], pick)
     if target.startswith("every "):
-        return tuple(_of_role(target, names))
-    return _one_of(_of_role(target, names), pick) if target.startswith("random ") else ()
+        return tuple(found)
+    return _one_of(found, pick) if target.startswith("random ") else ()
 
 
 def resolve_groups(
@@ -150,10 +194,14 @@ def resolve_groups(
     )
 
 
+def is_random(target: str) -> bool:
+    """Whether the seed chooses one of several processes for this target."""
+    return target.startswith("random ") or target in {LEADER_SHARD, FOLLOWER_SHARD}
+
+
 def _breadth(target: str) -> int:
     """Ranks a target: 0 for a named process, 1 for a random one, 2 for a whole role."""
-    how = target.partition(" ")[0]
-    return _HOWS.index(how) + 1 if how in _HOWS else 0
+    return 2 if target.startswith("every ") else int(is_random(target))
 
 
 def _one_of(names: Sequence[str], pick: float) -> tuple[str, ...]:

@@ -133,6 +133,7 @@ def make_sample(
     if leading is None or leading.status is None or name is None:
         return leaderless
     status = leading.status
+    statuses = [seen.status for seen in answers.values() if seen.status is not None]
     return replace(
         leaderless,
         leader=name,
@@ -140,6 +141,7 @@ def make_sample(
         global_step=status.global_step,
         in_sync=any(replica.in_sync for replica in status.replication.replicas),
         lease_held=status.replication.lease_held,
+        num_shards=sum(shard.connected for x in statuses for shard in x.shards),
         learners={learner.learner_id: _learner(learner) for learner in status.learners},
     )
 

@@ -20,6 +20,7 @@ from diloco_fleet.chaos.exclusive import lock_fleet
 from diloco_fleet.chaos.scenario import Scenario
 from diloco_fleet.chaos.scenario_file import SHIPPED, load_scenario
 from diloco_fleet.chaos.schedule import Injection, draw_schedule
+from diloco_fleet.chaos.targets import is_shard
 from diloco_fleet.local.command_argument import TakesCommand
 from diloco_fleet.run_files import RUNS_FOLDER, RunFiles
 
@@ -140,7 +141,7 @@ def run_command(
         security=security_of(flags, is_run_dir=injector == "process"),
         command=command,
     )
-    return _run_all(loaded, fleet, seed, out)
+    return _run_all(loaded, fleet, seed, out, is_all=scenarios == (_ALL,))
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -162,8 +163,13 @@ class _Fleet:
         return self.injector == "process" and self.attach is None
 
 
-def _run_all(loaded: list[Scenario], fleet: _Fleet, seed: int, out: Path | None) -> int:
-    """Runs scenarios, one after the other; returns the exit code."""
+def _run_all(
+    loaded: list[Scenario], fleet: _Fleet, seed: int, out: Path | None, *, is_all: bool
+) -> int:
+    """Runs scenarios, one after the other; returns the exit code.
+
+    With ``is_all``, those that need shards are skipped if the running fleet has none.
+    """
     interruption = _not_interrupted()
     with _alone(fleet, interruption) as cluster, _interruptible(interruption):
         runtime = _make_runtime(interruption)
@@ -175,6 +181,10 @@ def _run_all(loaded: list[Scenario], fleet: _Fleet, seed: int, out: Path | None)
             injector = _make_injector(fleet, cluster, scenario, schedule, folder, runtime)
             return _Experiment(scenario, seed, schedule, injector, folder)
 
+        if is_all and not fleet.is_new and not _has_shards(begin(loaded[0], 0).injector):
+            for scenario in (x for x in loaded if x.fleet.shards > 1):
+                runtime.echo(f"{scenario.name}: skipped, because the fleet has no shards")
+            loaded = [x for x in loaded if x.fleet.shards == 1]
         # Validate every scenario before the first one begins.
         for scenario in loaded:
             _refuse(begin(scenario, 0))
@@ -230,6 +240,14 @@ class _Experiment:
     schedule: tuple[Injection, ...]
     injector: Injector
     folder: Path
+
+
+def _has_shards(injector: Injector) -> bool:
+    """Returns whether the fleet has shards. Closes the injector, which has started nothing."""
+    try:
+        return any(map(is_shard, injector.names()))
+    finally:
+        injector.__exit__()
 
 
 def _refuse(experiment: _Experiment) -> None:

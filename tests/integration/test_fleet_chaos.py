@@ -94,3 +94,21 @@ def test_a_scenario_injects_heals_and_judges(
     assert result["window_s"] < 300, "and nothing depended on it"
     assert (out / "chaos.png").stat().st_size > 10_000
     assert not set(pids_naming(str(out)))
+
+
+def test_shard_kill_passes_and_every_global_step_is_merged_once(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("PATH", str(Path(sys.executable).parent), prepend=os.pathsep)
+    out = tmp_path / "out"
+    arguments = ("chaos", "run", "shard-kill", "--short", "--out", str(out))
+    done = run_command("diloco_fleet.cli", *arguments, timeout_s=280)
+    assert done.returncode == 0, done.stdout + done.stderr
+    result = json.loads((out / "chaos.json").read_text())
+    assert (result["restarts"], result["leader_changes"]) == (1, 1)
+    journals = (out / "metrics").glob("synchronizer-*.jsonl")
+    steps = [
+        x["global_step"] for path in journals for x in read_lines(path) if x["kind"] == "round"
+    ]
+    assert len(steps) == len(set(steps)) >= result["rounds"] > 0
+    assert not set(pids_naming(str(out)))

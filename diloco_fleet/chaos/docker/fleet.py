@@ -23,6 +23,7 @@ _SERVICE: Final = "com.docker.compose.service"
 _NUMBER: Final = "com.docker.compose.container-number"
 _ONE_OFF: Final = "com.docker.compose.oneoff"
 _ROLE: Final = "org.decoupled-diloco.role"
+_SHARD_OF: Final = "org.decoupled-diloco.shard-of"
 _EVERYWHERE: Final = MappingProxyType({"": "127.0.0.1", "0.0.0.0": "127.0.0.1", "::": "::1"})
 _MAX_BYTES: Final = 1 << 30
 
@@ -260,6 +261,7 @@ def _place(container: Container) -> Place:
         role=labels.get(_ROLE, ""),
         service=labels.get(_SERVICE, ""),
         number=int(number) if number.isdigit() else 0,
+        shard_of=labels.get(_SHARD_OF, ""),
     )
 
 

@@ -24,7 +24,7 @@ from diloco_fleet.chaos.injector import Injector
 from diloco_fleet.chaos.naming import with_names
 from diloco_fleet.chaos.sample import Sample
 from diloco_fleet.chaos.scenario import OF_NODES, Fault, FaultKind
-from diloco_fleet.chaos.targets import LEARNER, REDIS, is_learner
+from diloco_fleet.chaos.targets import REDIS, is_learner, possible_targets
 from diloco_fleet.chaos.undo import Undo
 from diloco_fleet.chaos.watch import Watch, ask_sync_interval, make_sample
 from diloco_fleet.report.records import RunMetrics
@@ -158,10 +158,7 @@ class DockerInjector(Injector):
 
     def _stays_down(self, who: str) -> str:
         """Returns a message if a possible target would not be restarted; otherwise empty."""
-        role = who.rpartition(" ")[2]
-        names = self._fleet.names()
-        of_role = is_learner if role == LEARNER else is_synchronizer
-        for name in sorted({who} & names or set(filter(of_role, names))):
+        for name in possible_targets(who, self._fleet.names()):
             policy = self._fleet.container(name).attrs["HostConfig"].get("RestartPolicy") or {}
             if policy.get("Name") in {None, "", "no"}:
                 return f"{name} has no restart policy, so it would stay down"

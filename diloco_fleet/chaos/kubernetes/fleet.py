@@ -15,6 +15,7 @@ from diloco_fleet.chaos.targets import is_learner
 from diloco_fleet.run_files import is_synchronizer
 
 _ROLE: Final = "app.kubernetes.io/component"
+_SHARD_OF: Final = "decoupled-diloco/shard-of"
 _INDEX: Final = "batch.kubernetes.io/job-completion-index"
 _GRPC: Final = "grpc"
 _OVER: Final = frozenset({"Succeeded", "Failed"})
@@ -245,9 +246,9 @@ def _places(workloads: Iterable[Object]) -> list[Place]:
             first, number = 0, spec.get("completions") or spec.get("parallelism") or 1
         else:
             first, number = (spec.get("ordinals") or {}).get("start", 0), spec.get("replicas", 1)
-        role = labels_of_pods(found).get(_ROLE, "")
-        name = _meta(found, "name")
-        places += [Place(role, name, index) for index in range(first, first + number)]
+        labels, name = labels_of_pods(found), _meta(found, "name")
+        role, shard_of = labels.get(_ROLE, ""), labels.get(_SHARD_OF, "")
+        places += [Place(role, name, index, shard_of) for index in range(first, first + number)]
     return places
 
 
@@ -259,7 +260,7 @@ def _place(pod: Object) -> Place:
     if owner.get("kind") == "StatefulSet":
         index = _meta(pod, "name").rpartition("-")[2]
     number = int(index) if index.isdigit() else 0
-    return Place(role_of(pod), owner.get("name", ""), number)
+    return Place(role_of(pod), owner.get("name", ""), number, labels.get(_SHARD_OF, ""))
 
 
 def _written(name: str, pod: Object) -> str:

@@ -26,7 +26,7 @@ from diloco_fleet.chaos.kubernetes.pods import empty_redis, freeze, scale_away, 
 from diloco_fleet.chaos.naming import parse_named, with_names
 from diloco_fleet.chaos.sample import Sample
 from diloco_fleet.chaos.scenario import TERMINATING, Fault, FaultKind
-from diloco_fleet.chaos.targets import LEARNER, REDIS, is_learner
+from diloco_fleet.chaos.targets import REDIS, possible_targets
 from diloco_fleet.chaos.undo import Undo
 from diloco_fleet.chaos.watch import Watch, ask_sync_interval, make_sample
 from diloco_fleet.report.records import RunMetrics
@@ -142,21 +142,14 @@ class KubernetesInjector(Injector):
 
     def _freeze_refusal(self, fault: Fault) -> str:
         """Returns a message if a possible target cannot be frozen; otherwise empty."""
-        for name, pod in self._fleet.pods(self._possible_targets(fault)).items():
+        names = possible_targets(fault.who, self._fleet.names())
+        for name, pod in self._fleet.pods(names).items():
             if not shares_processes(pod):
                 return (
                     f"the process of {name} is PID 1 of its container, which ignores "
                     "signals from within; set shareProcessNamespace (k8s/components/chaos)"
                 )
         return ""
-
-    def _possible_targets(self, fault: Fault) -> list[str]:
-        """Returns all processes that a fault may target."""
-        names, who = self._fleet.names(), fault.who
-        if who in names:
-            return [who]
-        of_role = is_learner if who.rpartition(" ")[2] == LEARNER else is_synchronizer
-        return sorted(filter(of_role, names))
 
     def _redis(self) -> str:
         """Returns the name of the Redis workload; empty if the fleet has none."""

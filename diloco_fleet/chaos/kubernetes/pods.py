@@ -20,6 +20,7 @@ _PROGRAMS: Final = {
     "learner": "diloco-learner",
     "evaluator": "diloco-learner",
     "synchronizer": "diloco-synchronizer",
+    "shard": "diloco-synchronizer",
     "redis": "redis-server",
 }
 _NAME_LENGTH: Final = 15

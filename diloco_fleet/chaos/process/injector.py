@@ -13,7 +13,7 @@ from abc import abstractmethod
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack, suppress
 from pathlib import Path
-from typing import ClassVar
+from typing import ClassVar, Final
 
 from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.fault_points import FaultPoint
@@ -48,7 +48,10 @@ from diloco_fleet.run_files import (
     is_running,
     is_synchronizer,
     read_fleet,
+    shard_name,
 )
+
+_OF_PAYLOAD_LINKS: Final = frozenset({FaultKind.PARTITION, FaultKind.LATENCY, FaultKind.BANDWIDTH})
 
 
 class _Processes(Injector):
@@ -162,6 +165,8 @@ class ProcessInjector(_Processes):
         in_snapshot = fault.on == FaultPoint.MID_SNAPSHOT and not targets_synchronizers(fault.who)
         if in_snapshot and self._resolved.command:
             return "only the shipped trainer writes a learner checkpoint for a snapshot"
+        if fault.fault in _OF_PAYLOAD_LINKS and self._scenario.fleet.shards > 1:
+            return "the links to shards have no proxy; set shards = 1, or use injector docker"
         return no_such_fault_because(fault, attached=False)
 
     def check_machine(self) -> None:
@@ -181,8 +186,10 @@ class ProcessInjector(_Processes):
             synchronizers = [f"{SYNCHRONIZER}-0", f"{SYNCHRONIZER}-1", REDIS]
         else:
             synchronizers = [SYNCHRONIZER]
+        indices = range(shape.shards if shape.shards > 1 else 0)
+        shards = [shard_name(r, i) for r in range(2 if shape.standby else 1) for i in indices]
         evaluator = [] if self._resolved.command else [EVALUATOR]
-        return frozenset([*learners, *synchronizers, *evaluator])
+        return frozenset([*learners, *synchronizers, *shards, *evaluator])
 
     def __enter__(self) -> ProcessInjector:
         try:

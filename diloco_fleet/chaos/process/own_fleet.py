@@ -1,4 +1,4 @@
-"""Starts a ``diloco run`` fleet for a scenario, with a proxy on every link."""
+"""Starts a ``diloco run`` fleet for a scenario, with a proxy on every link but the shards'."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ from diloco_fleet.run_files import FLEET, RunFiles, hold_run
 
 _OWN: Final = {
     "run": frozenset({"num_learners", "total_global_steps", "run_id"}),
-    "fleet": frozenset({"standby", "owners", "command", "directory"}),
+    "fleet": frozenset({"standby", "shards", "owners", "command", "directory"}),
 }
 """Settings that a scenario may not set, by section."""
 
@@ -57,7 +57,7 @@ def resolve_shape(
     flags: dict[str, object] = {
         "num_learners": shape.learners,
         "standby": shape.standby,
-        "owners": 0,  # their links would bypass the proxies
+        "shards": shape.shards,
         "total_global_steps": _COMMAND_GLOBAL_STEPS if command else 0,
         "command": tuple(command),
         "run_id": run_id,
@@ -66,7 +66,8 @@ def resolve_shape(
         for name in own.intersection(shape.settings.get(section, ())):
             raise UsageError(
                 Reason.CONFIG_CONFLICT,
-                f"[fleet.{section}]: {name} is set by the scenario; see learners and standby",
+                f"[fleet.{section}]: {name} is set by the scenario; see learners, standby and "
+                "shards in [fleet]",
             )
     settings = dict(shape.settings)
     if command:
@@ -171,6 +172,7 @@ class OwnFleet:
             run_id=self.resolved.run.value.run_id,
             address=plan.address,
             synchronizers=[wired(spec) for spec in plan.synchronizers],
+            shards=plan.shards,
             evaluator=wired(plan.evaluator) if plan.evaluator is not None else None,
             learners=[wired(spec) for spec in plan.learners],
             # Every target must come back, also a script that handles SIGTERM by exiting with 0.

@@ -22,6 +22,8 @@ T = TypeVar("T")
 
 ROOT = Path(__file__).resolve().parents[3]
 COMPOSE = ROOT / "compose"
+CERTS = "/var/lib/diloco/certs"
+OPERATOR = {"CERT": "tls.crt", "KEY": "tls.key", "CA": "ca.crt"}
 PATIENCE_S = 180.0
 CHAOS = (sys.executable, "-m", "diloco_fleet.cli", "chaos", "run", "--injector", "docker")
 SERVICES = {"redis": 1, "synchronizer": 2, "learner": 3, "evaluator": 1}
@@ -84,10 +86,18 @@ class ComposeFleet:
         return self.environ["COMPOSE_PROJECT_NAME"]
 
     def compose(self, *arguments: str, overlay: str = "", check: bool = True) -> str:
-        """A command of compose, with an overlay of compose/ where it is named."""
-        files = [COMPOSE / f"{name}.yaml" for name in ("compose", overlay) if overlay and name]
+        """A command of compose, with the overlays of compose/ that ``overlay`` lists by spaces."""
+        files = [COMPOSE / f"{name}.yaml" for name in ("compose", *overlay.split()) if overlay]
         flags = [part for file in files for part in ("--file", str(file))]
         return run("docker", "compose", *flags, *arguments, check=check, environ=self.environ)
+
+    def act_as_operator(self, folder: Path) -> None:
+        """Copies the operator's certificate into a folder, as in docs/deploy-compose.md."""
+        self.compose("--profile", "tools", "create", "--no-build", "operator")
+        self.compose(
+            "--profile", "tools", "cp", f"operator:{CERTS}/operator/operator/.", str(folder)
+        )
+        self.shown = {f"DILOCO_TLS_{part}": str(folder / file) for part, file in OPERATOR.items()}
 
     def diloco(self, *arguments: str, check: bool = True) -> str:
         """The `diloco` command on this machine, against the published ports."""

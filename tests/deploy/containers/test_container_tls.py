@@ -11,6 +11,7 @@ from click.testing import CliRunner
 
 from diloco_fleet.cli import diloco
 from tests.deploy.containers.compose_fleet import (
+    CERTS,
     ComposeFleet,
     health,
     inspect,
@@ -21,9 +22,6 @@ from tests.deploy.containers.compose_fleet import (
 from tests.deploy.containers.conftest import SETTINGS
 
 require_containers()
-
-CERTS = "/var/lib/diloco/certs"
-OPERATOR = {"CERT": "tls.crt", "KEY": "tls.key", "CA": "ca.crt"}
 
 STRIKES = """
 about = "A learner is killed where everybody has a certificate."
@@ -73,11 +71,7 @@ def secured(tmp_path_factory: pytest.TempPathFactory) -> TlsFleet:
     fleet = TlsFleet(**SETTINGS, MAX_LEARNERS=3)
     fleet.compose("down", "--volumes", "--remove-orphans", "--timeout", "5")
     fleet.compose("up", "--detach", "--no-build", "--quiet-pull")
-    folder = tmp_path_factory.mktemp("operator")
-    # As described in docs/deploy-compose.md.
-    fleet.compose("--profile", "tools", "create", "--no-build", "operator")
-    fleet.compose("--profile", "tools", "cp", f"operator:{CERTS}/operator/operator/.", str(folder))
-    fleet.shown = {f"DILOCO_TLS_{part}": str(folder / file) for part, file in OPERATOR.items()}
+    fleet.act_as_operator(tmp_path_factory.mktemp("operator"))
     return fleet
 
 

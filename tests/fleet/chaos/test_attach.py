@@ -99,7 +99,7 @@ def test_a_run_that_is_not_running_is_refused(files: RunFiles) -> None:
     assert caught.value.exit_code == EXIT_USAGE
 
 
-def test_attached_fleet_refuses_only_link_faults(files: RunFiles) -> None:
+def test_attached_fleet_refuses_only_link_faults_and_missing_shards(files: RunFiles) -> None:
     with hold_run(files):
         injector = AttachedInjector(files)
         refused = {}
@@ -108,6 +108,7 @@ def test_attached_fleet_refuses_only_link_faults(files: RunFiles) -> None:
                 refuse_impossible(injector, load_scenario(name))
             except UsageError as error:
                 refused[name] = error.message
+    assert "diloco run --shards 2" in refused.pop("shard-kill")
     assert set(refused) == {"redis-kill", "datacenter-partition", "slow-link", "everything"}
     assert all("run without --attach" in message for message in refused.values())
 

@@ -18,9 +18,10 @@ from decoupled_diloco.errors import DilocoError, Reason, UsageError
 from diloco_fleet.chaos import timeline
 from diloco_fleet.chaos.exclusive import lock_fleet
 from diloco_fleet.chaos.runner import Interruption, Runtime
+from diloco_fleet.chaos.scenario_file import SHIPPED
 from diloco_fleet.cli import main
 from diloco_fleet.commands import chaos
-from tests.support.chaos.fake_fleet import FakeFleet, FakeInjector
+from tests.support.chaos.fake_fleet import SHARDS, FakeFleet, FakeInjector
 
 
 @pytest.fixture
@@ -199,6 +200,19 @@ def test_closed_terminal_does_not_interrupt_the_run(
 def test_all_selects_every_shipped_scenario(tmp_path: Path) -> None:
     with pytest.raises(UsageError, match="--out takes the result of one scenario"):
         invoke("run", "all", "--out", str(tmp_path))
+
+
+@pytest.mark.parametrize("shards", [frozenset(), SHARDS], ids=["without", "with"])
+def test_all_skips_shard_kill_only_on_a_running_fleet_without_shards(
+    faked: FakeInjector, monkeypatch: pytest.MonkeyPatch, tmp_path: Path, shards: frozenset[str]
+) -> None:
+    ran = []
+    faked.fleet.shards = shards
+    monkeypatch.setattr(chaos, "_run_one", lambda x, *_, **__: ran.append(x.scenario) or "passed")
+    code, output = invoke("run", "all", "--attach", str(tmp_path))
+    assert code == 0, output
+    assert [x.name for x in ran] == [x for x in SHIPPED if shards or x != "shard-kill"]
+    assert ("shard-kill: skipped, because the fleet has no shards" in output) == (not shards)
 
 
 def test_a_fleet_takes_one_experiment_at_a_time(faked: FakeInjector, tmp_path: Path) -> None:

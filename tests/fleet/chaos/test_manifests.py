@@ -9,6 +9,8 @@ from typing import Any, Final
 import pytest
 import yaml
 
+from diloco_fleet.chaos.conductor import Begin
+from diloco_fleet.chaos.injector import refuse_impossible
 from diloco_fleet.chaos.kubernetes import injector as kubernetes_injector
 from diloco_fleet.chaos.kubernetes.cluster import Cluster
 from diloco_fleet.chaos.kubernetes.fleet import KubernetesFleet, shares_processes
@@ -17,6 +19,7 @@ from diloco_fleet.chaos.kubernetes.lease import LEASE
 from diloco_fleet.chaos.kubernetes.partition import CUT
 from diloco_fleet.chaos.scenario import FaultKind
 from diloco_fleet.chaos.scenario_file import SHIPPED, load_scenario
+from diloco_fleet.chaos.targets import is_shard
 from tests.support.chaos.bench import CUT as CUT_OFF
 from tests.support.chaos.bench import FREEZE, NO_REDIS
 from tests.support.chaos.fake_cluster import NOWHERE, FakeCluster
@@ -114,8 +117,29 @@ def test_the_shipped_fleet_is_known_by_its_names_and_what_it_writes_is_found(
     assert len(fake.executed) == len(fleet.names()) - 1, "of all but Redis"
 
 
+def test_shards_of_the_component_have_the_names_of_diloco_run_and_can_be_killed(
+    fake: FakeCluster, cluster: Cluster, builds: Callable[[str], list[dict[str, Any]]]
+) -> None:
+    lay_out(fake, builds("tests/local-shards"))
+    fleet = KubernetesFleet(cluster)
+    assert {x: fleet.pod(x)["metadata"]["name"] for x in fleet.names() if is_shard(x)} == {
+        "shard-0": "synchronizer-0-shard-0",
+        "shard-1": "synchronizer-0-shard-1",
+        "shard-0-replica-1": "synchronizer-1-shard-0",
+        "shard-1-replica-1": "synchronizer-1-shard-1",
+    }
+    scenario, pod_injector = load_scenario("shard-kill"), KubernetesInjector(cluster, NOWHERE)
+    refuse_impossible(pod_injector, scenario)
+    pod_injector.begin(Begin(number=0, fault=scenario.faults[0], groups=(("shard-0-replica-1",),)))
+    [(pod, command)] = fake.executed
+    assert (pod, command[-2:]) == ("synchronizer-1-shard-0", ["KILL", "diloco-synchron"])
+    fleet.refresh()
+    assert {name for name, count in fleet.restarts().items() if count} == {"shard-0-replica-1"}
+
+
 @pytest.mark.parametrize(
-    ("folder", "refused"), [("overlays/local", True), ("tests/local-chaos", False)]
+    ("folder", "refused"),
+    [("overlays/local", True), ("tests/local-chaos", False), ("tests/local-shards", False)],
 )
 def test_the_component_lets_the_shipped_fleet_be_cut(
     fake: FakeCluster,

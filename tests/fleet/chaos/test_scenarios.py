@@ -120,7 +120,7 @@ DEEP = ".".join("a" * 3000)
         (changed("at_s = [10, 20]", 'on = "leader-chang"'), ["leader-change"]),
         (changed('"kill"', '"freeze"'), ["duration_s is missing"]),
         (changed('"kill"', '"partition"'), ["two groups"]),
-        (changed('"kill"', '"disk-full"\nduration_s = 3'), ["only synchronizers have a store"]),
+        (changed('"kill"', '"disk-full"\nduration_s = 3'), ["only a synchronizer's disk"]),
         (changed('"kill"', '"latency"\nduration_s = 3'), ["delay_s is missing"]),
         (changed('"kill"', '"kill"\nmbit_per_s = 3'), ["mbit_per_s", "no effect"]),
         (changed("rounds_lost = 0\n", ""), ["no query"]),

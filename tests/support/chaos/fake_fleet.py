@@ -15,6 +15,7 @@ UNKNOWN = "unknown"
 """The state of a learner that the leader has never seen."""
 LEARNERS = ("learner-0", "learner-1", "learner-2")
 NAMES = frozenset([*LEARNERS, "synchronizer-0", "synchronizer-1", "redis", "evaluator"])
+SHARDS = frozenset({"shard-0", "shard-1", "shard-0-replica-1", "shard-1-replica-1"})
 
 
 @dataclass
@@ -23,8 +24,9 @@ class FakeFleet:
 
     Attributes:
         now_s: the clock.
-        away: the time until which each learner does not contribute.
+        away: the time until which each learner does not contribute, or a shard is not connected.
         dead: the time until which each process is down.
+        shards: the names of the shards.
         joined: the term in which each learner has last joined.
     """
 
@@ -34,6 +36,7 @@ class FakeFleet:
     global_step: int = 0
     in_sync: bool = True
     merging: bool = True
+    shards: frozenset[str] = frozenset()
     away: dict[str, float] = field(default_factory=dict)
     dead: dict[str, float] = field(default_factory=dict)
     lives: dict[str, int] = field(default_factory=lambda: dict.fromkeys(LEARNERS, 1))
@@ -98,7 +101,7 @@ class FakeFleet:
         leader = None if self.leader in self.dead else self.leader
         sample = Sample(
             at_s=self.now_s,
-            running=NAMES - set(self.dead),
+            running=(NAMES | self.shards) - set(self.dead),
             restarts=dict(self.restarts),
             triggered=dict(self.triggered),
             ended=self.ended,
@@ -113,6 +116,7 @@ class FakeFleet:
             global_step=self.global_step,
             in_sync=self.in_sync,
             lease_held=True,
+            num_shards=len(self.shards - {*self.dead, *self.away}),
             learners=learners,
         )
 
@@ -142,7 +146,7 @@ class FakeInjector(Injector):
         return "a fake fleet loses no packets" if fault.fault is FaultKind.LOSS else ""
 
     def names(self) -> frozenset[str]:
-        return NAMES
+        return NAMES | self.fleet.shards
 
     def __enter__(self) -> FakeInjector:
         return self

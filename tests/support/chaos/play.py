@@ -19,7 +19,7 @@ def scenario(*faults: Fault, **more: object) -> Scenario:
 
 def conducted(fleet: FakeFleet, *faults: Fault, **more: object) -> Conductor:
     chosen = scenario(*faults, **more)
-    return Conductor(scenario=chosen, schedule=draw_schedule(chosen, 0), names=NAMES)
+    return Conductor(scenario=chosen, schedule=draw_schedule(chosen, 0), names=NAMES | fleet.shards)
 
 
 def play(
