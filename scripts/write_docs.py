@@ -34,6 +34,7 @@ SECTIONS = {
 _READERS: dict[str, tuple[click.Command, set[str]]] = {
     "diloco run": (run.command, set(fleet_settings.SECTIONS)),
     "diloco-synchronizer serve": (synchronizer.serve, set(synchronizer.SECTIONS)),
+    "diloco-synchronizer shard": (synchronizer.shard, {"synchronizer"}),
     "diloco-learner train": (learner.train_command, {"learner"}),
     "diloco-learner evaluate": (learner.evaluate_command, {"evaluator"}),
     "diloco simulate": (simulate.command, {"model"}),

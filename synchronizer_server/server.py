@@ -13,6 +13,7 @@ import secrets
 import signal
 import time
 from collections.abc import Awaitable
+from functools import partial
 from pathlib import Path
 from typing import Final
 
@@ -33,6 +34,7 @@ from decoupled_diloco.v1 import (
     replication_pb2_grpc,
     synchronizer_pb2_grpc,
 )
+from synchronizer_server.capacity.check import check_capacity
 from synchronizer_server.election.leadership import Candidate
 from synchronizer_server.http.facts import Sources
 from synchronizer_server.http.history import History
@@ -135,7 +137,8 @@ class Server:
             security=security,
             on_event=None if settings.http_address is None else self._history.record,
             refusals=self._refusals,
-            shards=self._shards(),
+            shards=(shards := self._shards()),
+            check_capacity=partial(check_capacity, settings, shards.views if shards else ()),
             tape=_tape_options(settings),
             record_settings=lambda: record_settings(settings.store, self._run),
             collect_garbage=gc.collect,

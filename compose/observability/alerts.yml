@@ -128,6 +128,14 @@ groups:
           summary: Writes to the store are failing, so merging is paused.
           runbook_url: docs/operations.md#dilocostorefailing
 
+      - alert: DilocoShardMissing
+        expr: diloco_shard_up == 0
+        for: 30s
+        labels: {severity: critical}
+        annotations:
+          summary: "Shard {{ $labels.shard }} at {{ $labels.address }} is down or failing, so {{ $labels.instance }} cannot merge."
+          runbook_url: docs/operations.md#dilocoshardmissing
+
       - alert: DilocoRedisUnreachable
         expr: diloco_membership_up == 0 or diloco_lease_keeper_up == 0
         for: 30s

@@ -27,6 +27,7 @@ if TYPE_CHECKING:
 
     from diloco_fleet.doctor.examination import Candidate
 
+_SHARD: Final = "shard"
 _COLOURS: Final = {Status.OK: "green", Status.WARN: "yellow", Status.FAIL: "red"}
 
 
@@ -45,7 +46,7 @@ _COLOURS: Final = {Status.OK: "green", Status.WARN: "yellow", Status.FAIL: "red"
 )
 @click.option(
     "--role",
-    type=click.Choice([Role.LEARNER.value, Role.SYNCHRONIZER.value]),
+    type=click.Choice([Role.LEARNER.value, Role.SYNCHRONIZER.value, _SHARD]),
     default=Role.LEARNER.value,
     show_default=True,
     help="role of the process that will run on this machine",
@@ -87,7 +88,9 @@ def command(probe_seconds: float, as_json: bool, **flags: object) -> int:
 def _candidate(flags: dict[str, Any]) -> Candidate:
     from diloco_fleet.doctor.examination import Candidate
 
-    address, role = flags["address"], Role(flags["role"])
+    address, is_shard = flags["address"], flags["role"] == _SHARD
+    role = Role.SYNCHRONIZER if is_shard else Role(flags["role"])
+    footprint = machine.shard_footprint if is_shard else machine.synchronizer_footprint
     run_dir = flags["run_dir"] or (Path() if address else _running_fleet())
     learner = _learner_footprint(flags["device"]) if role is Role.LEARNER else None
     return Candidate(
@@ -95,7 +98,7 @@ def _candidate(flags: dict[str, Any]) -> Candidate:
         security=partial(security_of, flags, is_run_dir=not address),
         run_dir=run_dir,
         role=role,
-        footprint=lambda run: learner or machine.synchronizer_footprint(run),
+        footprint=lambda run, num_shards: learner or footprint(run, num_shards),
         factory=partial(_build, flags["model"]) if flags["model"] else None,
         embedding_names=flags["embedding"],
         step_s=flags["step_seconds"],

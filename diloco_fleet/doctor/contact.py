@@ -6,14 +6,15 @@ import importlib.metadata
 import socket
 from collections.abc import Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import dataclass
+from contextlib import suppress
+from dataclasses import dataclass, replace
 from datetime import datetime
 from typing import Final
 
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.kernels import NUMPY_REMEDY, this_platform
 from decoupled_diloco.protocol import UNNEGOTIATED, ours
-from decoupled_diloco.rpc.channel import Address, is_loopback, parse_address
+from decoupled_diloco.rpc.channel import is_loopback, parse_address
 from decoupled_diloco.security.credentials import Security
 from decoupled_diloco.security.handshake import TIMEOUT_S
 from decoupled_diloco.security.identity import Role
@@ -30,10 +31,11 @@ _ISSUE: Final = "get a certificate or token that the fleet accepts: see `diloco 
 
 @dataclass(frozen=True, slots=True)
 class Leader:
-    """The leader's client and its description of the run."""
+    """The leader's client, its description of the run, and the others that answered."""
 
     client: Client
     run: GetRunResponse
+    standbys: tuple[Client, ...] = ()
 
 
 def find_leader(
@@ -46,7 +48,10 @@ def find_leader(
     findings = [finding for _, finding in asked]
     leader = max((x for x, _ in asked if x), key=lambda x: x.run.claim.term, default=None)
     if leader is not None:
-        return leader, [x.warn(x.remedy) if x.reason else x for x in findings]
+        pairs = zip(clients, asked, strict=True)
+        standbys = tuple(x for x, (leads, found) in pairs if not leads and not found.reason)
+        findings = [x.warn(x.remedy) if x.reason else x for x in findings]
+        return replace(leader, standbys=standbys), findings
     if not any(x.reason for x in findings):
         remedy = "give the addresses of all synchronizers; during a failover, try again"
         findings.append(Finding(Check.ADDRESS, "no leader found").fail(Reason.NOT_LEADING, remedy))
@@ -57,12 +62,24 @@ def _ask(client: Client) -> tuple[Leader | None, Finding]:
     try:
         run = client.run()
     except DilocoError as error:
-        return None, _explain(client.address, error)
+        if error.reason is Reason.UNIMPLEMENTED and _is_shard(client):
+            found = Finding(Check.ADDRESS, f"{client.address} is a shard, not a synchronizer")
+            remedy = "give the addresses of the leader and the standby, which name their shards"
+            return None, found.fail(Reason.CONFIG_INVALID, remedy)
+        return None, explain(client, error, expected="a synchronizer")
     detail = f"{client.address} leads run {run.settings.run_id} in term {run.claim.term}"
     return Leader(client, run), Finding(Check.ADDRESS, detail)
 
 
-def _explain(address: Address, error: DilocoError) -> Finding:
+def _is_shard(client: Client) -> bool:
+    with suppress(DilocoError):
+        return client.pings().answer.is_shard
+    return False
+
+
+def explain(client: Client, error: DilocoError, *, expected: str) -> Finding:
+    """Finds the cause of a failed call; ``expected`` names the process that should answer."""
+    address = client.address
     if error.reason in _NOT_LEADING:
         return Finding(Check.ADDRESS, f"{address} answers but is not the leader")
     if error.reason is Reason.PROTOCOL_MISMATCH:
@@ -80,21 +97,9 @@ def _explain(address: Address, error: DilocoError) -> Finding:
     except OSError as cause:
         what, remedy = f"no connection ({cause})", "check routes, firewalls and network policies"
     else:
-        what = f"accepts connections but does not answer as a synchronizer ({error.message})"
+        what = f"accepts connections but does not answer as {expected} ({error.message})"
         remedy = "give the gRPC port, not that of the status page; a proxy must pass HTTP/2"
     return Finding(Check.ADDRESS, f"{address}: {what}").fail(Reason.UNAVAILABLE, remedy)
-
-
-def check_owner(client: Client) -> Finding:
-    """Whether pushes can go to an owner directly."""
-    try:
-        client.pings()
-    except DilocoError as error:
-        if error.reason is not Reason.UNIMPLEMENTED:  # an older owner answers with this
-            found = _explain(client.address, error)
-            remedy = f"{found.remedy}; until then pushes go through the leader"
-            return Finding(found.check, f"owner: {found.detail}").warn(remedy)
-    return Finding(Check.ADDRESS, f"owner {client.address} answers")
 
 
 def check_certificates(security: Security, now: datetime) -> Iterator[Finding]:

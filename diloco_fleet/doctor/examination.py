@@ -11,7 +11,6 @@ from typing import TYPE_CHECKING
 
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.layout import Layout, layout_in
-from decoupled_diloco.rpc.channel import parse_address
 from decoupled_diloco.rpc.settings_proto import settings_from_proto
 from decoupled_diloco.rpc.wire import tensors_from
 from decoupled_diloco.security.credentials import Security
@@ -19,9 +18,10 @@ from decoupled_diloco.security.identity import Role
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.v1.admin_pb2 import GetStatusResponse
 from decoupled_diloco.v1.probe_pb2 import ProbeResponse
-from diloco_fleet.doctor import contact, link, machine
+from diloco_fleet.doctor import contact, link, machine, shards
 from diloco_fleet.doctor.client import Client
 from diloco_fleet.doctor.findings import Check, Finding, failed, skipped
+from synchronizer_server.capacity.machine import free_memory
 
 if TYPE_CHECKING:
     from diloco_fleet.doctor.model import Factory
@@ -35,8 +35,8 @@ class Candidate:
         addresses: addresses of the synchronizers.
         security: loads its credentials. An error becomes a finding.
         run_dir: holds ``data/`` and receives the process's output.
-        role: LEARNER or SYNCHRONIZER.
-        footprint: gives its memory and disk needs from the run's settings.
+        role: LEARNER, or SYNCHRONIZER, which is also the role of a shard.
+        footprint: gives its memory and disk needs from the run's settings and number of shards.
         factory: builds its model; None for the shipped trainer's model.
         embedding_names: as passed to `Learner`; empty for the default.
         step_s: duration of an inner step; None uses the fleet's.
@@ -46,7 +46,7 @@ class Candidate:
     security: Callable[[], Security]
     run_dir: Path
     role: Role
-    footprint: Callable[[RunSettings], machine.Footprint]
+    footprint: Callable[[RunSettings, int], machine.Footprint]
     factory: Factory | None
     embedding_names: tuple[str, ...]
     step_s: float | None
@@ -74,6 +74,7 @@ class _Examination:
         layout: the fleet's if known, else the candidate's.
         run: the fleet's settings if known.
         answer: the leader's answer to a ping, if there was one.
+        num_shards: the leader's shards; 1 if it has none or is not known.
     """
 
     candidate: Candidate
@@ -81,13 +82,14 @@ class _Examination:
     layout: Layout | None = None
     run: RunSettings | None = None
     answer: ProbeResponse | None = None
+    num_shards: int = 1
 
     def findings(self) -> Iterator[Finding]:
         yield from self._of_fleet()
         yield contact.check_kernels(self.answer)
-        footprint = self.candidate.footprint(self.run or RunSettings())
+        footprint = self.candidate.footprint(self.run or RunSettings(), self.num_shards)
         num_parameters = self.layout.num_parameters if self.layout else 0
-        yield machine.check_memory(machine.free_memory(), footprint, num_parameters)
+        yield machine.check_memory(free_memory(), footprint, num_parameters)
         yield machine.check_disk(self.candidate.run_dir, footprint, num_parameters)
 
     def _of_fleet(self) -> Iterator[Finding]:
@@ -112,8 +114,8 @@ class _Examination:
         status = GetStatusResponse()
         with suppress(DilocoError):  # the learner role may not read the status
             status = leader.client.status()
-        for owner in status.owners:
-            yield contact.check_owner(Client(parse_address(owner.address), security))
+        self.num_shards = len(leader.run.shard_addresses) or 1
+        yield from shards.check_shards(leader, status, run)
         step_s = self.candidate.step_s or status.pace.step_seconds or None
         yield from self._of_model(leader, run)
         yield from self._of_pings(leader, run, step_s)

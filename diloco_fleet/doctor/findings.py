@@ -13,6 +13,7 @@ class Check(StrEnum):
     """The checks, in the order in which they are shown."""
 
     ADDRESS = "address"
+    SHARDS = "shards"
     TLS = "tls"
     VERSIONS = "versions"
     KERNELS = "kernels"

@@ -15,7 +15,7 @@ from rich.text import Text
 from decoupled_diloco.protocol import UNNEGOTIATED
 from decoupled_diloco.v1 import admin_pb2
 from diloco_fleet.admin.formatting import duration, wait_text
-from diloco_fleet.admin.status import Seen, find_leader
+from diloco_fleet.admin.status import LEADING, Seen, find_leader
 from diloco_fleet.report.records import Evaluation
 from diloco_fleet.view.data_view import data_lines
 from diloco_fleet.view.learner_table import LearnerTable, natural, size
@@ -112,6 +112,7 @@ def render(scene: Scene) -> RenderableType:
     parts += [Text(line) for line in leadership_lines(scene.synchronizers)]
     parts += [Text(line) for line in version_lines(status, scene.synchronizers)]
     parts += [Text(line) for line in shard_lines(status.shards)]
+    parts += [Text(line) for line in _other_shard_lines(status, scene.synchronizers)]
     if scene.pages:
         parts.append(Text(pages_line(scene.pages)))
     parts.append(LearnerTable(status, scene.processes or {}))
@@ -122,8 +123,8 @@ def render(scene: Scene) -> RenderableType:
 
 
 def shard_lines(shards: Sequence[admin_pb2.ShardStatus]) -> list[str]:
-    """Describes each of the leader's shards; of many, only the first that have a problem."""
-    lines = [f"shard {i} at {x.address}: {_shard_text(x)}" for i, x in enumerate(shards)]
+    """Describes each of a synchronizer's shards; of many, only the first that have a problem."""
+    lines = [f"shard {i} at {x.address}: {shard_text(x)}" for i, x in enumerate(shards)]
     if len(shards) <= _MAX_LISTED_SHARDS:
         return lines
     failing = [line for line, x in zip(lines, shards, strict=True) if x.reason or not x.connected]
@@ -131,15 +132,39 @@ def shard_lines(shards: Sequence[admin_pb2.ShardStatus]) -> list[str]:
     return [summary, *failing[:_MAX_LISTED_SHARDS]]
 
 
-def _shard_text(shard: admin_pb2.ShardStatus) -> str:
+def _other_shard_lines(
+    status: admin_pb2.GetStatusResponse, synchronizers: Sequence[Seen]
+) -> list[str]:
+    """Describes the shards of every synchronizer but the one whose status is shown."""
+    shown = [x.address for x in status.shards]
+    return [
+        f"{'standby' if x.role != LEADING else 'leader'} {x.address}: {line}"
+        for x in synchronizers
+        if x.status is not None and [shard.address for shard in x.status.shards] != shown
+        for line in shard_lines(x.status.shards)
+    ]
+
+
+def shard_text(shard: admin_pb2.ShardStatus) -> str:
+    """Describes a shard's failure, or else its work and its use of its machine."""
     if shard.reason:
         return f"{shard.reason}: {shard.message}"
     if not shard.connected:
         return "not connected"
-    return (
-        f"{shard.num_parameters:,} parameters, {shard.num_rounds} rounds logged, "
-        f"{shard.num_relayed} pushes through the leader"
-    )
+    info, parts = shard.info, [f"{shard.num_parameters:,} parameters"]
+    if shard.num_rounds or not info.bytes_copied:
+        parts += [
+            f"{shard.num_rounds} rounds logged",
+            f"{shard.num_relayed} pushes through the leader",
+        ]
+    if info.bytes_copied:
+        parts.append(f"{size(info.bytes_copied)} copied")
+    if info.memory_bytes:
+        limit = f" of {size(info.memory_limit_bytes)}" if info.memory_limit_bytes else ""
+        parts.append(f"memory {size(info.memory_bytes)}{limit}")
+    if info.HasField("disk_free_bytes"):
+        parts.append(f"{size(info.disk_free_bytes)} of disk free")
+    return ", ".join(parts)
 
 
 def _headline(scene: Scene) -> Text:

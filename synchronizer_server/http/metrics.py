@@ -161,6 +161,7 @@ class Metrics:
 
         def finish() -> Exposition:
             _put_process(sheet, status)
+            _put_shards(sheet, status.shards)
             if status.role == "leading":
                 _put_rounds(sheet, status, before)
                 _put_learners(sheet, status, before)
@@ -225,6 +226,28 @@ def _put_process(sheet: Sheet, status: pb.GetStatusResponse) -> None:
     for (subject, reason), seconds in longest.items():
         sheet.put("diloco_waits", number[subject, reason], subject=subject, reason=reason)
         sheet.put("diloco_wait_seconds", seconds, subject=subject, reason=reason)
+
+
+def _put_shards(sheet: Sheet, shards: Sequence[pb.ShardStatus]) -> None:
+    sheet.put("diloco_shards", len(shards))
+    for number, shard in enumerate(shards):
+        name, info, is_up = str(number), shard.info, shard.connected and not shard.reason
+        sheet.put("diloco_shard_up", is_up, shard=name, address=shard.address)
+        sheet.put("diloco_shard_parameters", shard.num_parameters, shard=name)
+        sheet.put("diloco_shard_rounds_total", shard.num_rounds, shard=name)
+        sheet.put("diloco_shard_relayed_total", shard.num_relayed, shard=name)
+        if not shard.connected:
+            continue  # its last report is out of date
+        sheet.put("diloco_shard_cpu_seconds_total", info.cpu_seconds, shard=name)
+        if info.memory_bytes:
+            sheet.put("diloco_shard_memory_bytes", info.memory_bytes, shard=name)
+        if info.memory_limit_bytes:
+            sheet.put("diloco_shard_memory_limit_bytes", info.memory_limit_bytes, shard=name)
+        if info.HasField("disk_free_bytes"):
+            sheet.put("diloco_shard_disk_free_bytes", info.disk_free_bytes, shard=name)
+        legs = {"push": info.bytes_up, "update": info.bytes_down, "copy": info.bytes_copied}
+        for leg, num_bytes in legs.items():
+            sheet.put("diloco_shard_transfer_bytes_total", num_bytes, shard=name, leg=leg)
 
 
 def _put_rounds(sheet: Sheet, status: pb.GetStatusResponse, before: Baseline) -> None:

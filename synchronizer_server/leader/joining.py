@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import OrderedDict
+from collections.abc import Callable
 from typing import Final
 
 from decoupled_diloco.errors import DilocoError, Reason
@@ -14,6 +15,7 @@ from decoupled_diloco.rpc.claims import Claim, claim_from
 from decoupled_diloco.rpc.frozen import FrozenTensor, frozen_from
 from decoupled_diloco.rpc.settings_proto import settings_to_proto
 from decoupled_diloco.rpc.wire import incarnation_from, incarnation_to, malformed, tensors_from
+from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from decoupled_diloco.values.versions import Incarnation
 from synchronizer_server.core import events as ev
@@ -41,6 +43,8 @@ _MAX_LABELS: Final = 32
 MAX_LEARNERS: Final = 10_000
 """Limit on a run's learner ids. Each adds about 200 bytes to every later round record."""
 
+CapacityCheck = Callable[[Layout, RunSettings], None]
+
 
 class JoinHandler:
     """Handles Join and Leave.
@@ -48,11 +52,13 @@ class JoinHandler:
     Args:
         engine: the leader's engine.
         store: stores the layout at the first join.
+        check_capacity: raises DilocoError if the first learner's model does not fit.
     """
 
-    def __init__(self, engine: Engine, store: RoundStore) -> None:
+    def __init__(self, engine: Engine, store: RoundStore, check_capacity: CapacityCheck) -> None:
         self._engine = engine
         self._store = store
+        self._check_capacity = check_capacity
         self._lock = asyncio.Lock()
         self._frozen: FrozenWeights | None = None
         self._granted: OrderedDict[tuple[str, str], Incarnation] = OrderedDict()
@@ -249,6 +255,7 @@ class JoinHandler:
         if engine.shards is not None:
             engine.shards.connected()  # no learner can upload the initial weights without them
         store_runner = engine.deps.committer.store_runner
+        await store_runner.submit(lambda: self._check_capacity(layout, engine.deps.settings))
         await store_runner.submit(lambda: self._store.open_run(description))
         if engine.deps.replicas is not None:
             engine.deps.replicas.leader.describe(description)

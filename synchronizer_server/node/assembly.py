@@ -29,7 +29,7 @@ from synchronizer_server.fragments.merger import Merger
 from synchronizer_server.fragments.updates import UpdateHistory
 from synchronizer_server.leader.dependencies import Dependencies
 from synchronizer_server.leader.engine import Engine
-from synchronizer_server.leader.joining import JoinHandler
+from synchronizer_server.leader.joining import CapacityCheck, JoinHandler
 from synchronizer_server.membership.base import Membership, MembershipState
 from synchronizer_server.replication.replicas import Replicas
 from synchronizer_server.rpc.refusals import Refusals
@@ -66,6 +66,7 @@ class Resources:
         tape: how the tape is recorded; None for no tape.
         record_settings: writes the run's settings into the store. Called once the store has
             loaded, so that a damaged one is left as it is.
+        check_capacity: raises DilocoError if a new run's model does not fit. It may block.
         opener: opens the gRPC channels to other synchronizers.
         rng: draws the term of a forced promotion.
         collect_garbage: frees what a past term or stream holds in reference cycles. That can be a
@@ -86,6 +87,7 @@ class Resources:
     shards: Shards | None = None
     tape: TapeOptions | None = None
     record_settings: Callable[[], None] = lambda: None
+    check_capacity: CapacityCheck = lambda _layout, _settings: None
     opener: ChannelOpener = open_channel
     rng: random.Random = field(default_factory=random.SystemRandom)
     collect_garbage: Callable[[], object] = lambda: None
@@ -159,7 +161,7 @@ async def assemble(
         await before_serving()
     if loaded is not None:
         await engine.rounds.mark_seeded()  # Redis may have been down when the run was seeded
-    return Assembled(engine=engine, joins=JoinHandler(engine, store))
+    return Assembled(engine=engine, joins=JoinHandler(engine, store, resources.check_capacity))
 
 
 async def _load(

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Mapping
 from typing import Final
 
 import grpc
@@ -15,7 +14,7 @@ from decoupled_diloco.security.credentials import Security
 from decoupled_diloco.security.tokens import KnownTokens
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.v1.probe_pb2_grpc import add_ProbeServiceServicer_to_server
-from synchronizer_server.rpc.access import RULES, Rule
+from synchronizer_server.rpc.access import RULES, SHARD_RULES
 from synchronizer_server.rpc.decoding import DecodingInterceptor
 from synchronizer_server.rpc.deny_list import DenyList
 from synchronizer_server.rpc.guard import Guard, identify_by
@@ -44,7 +43,7 @@ class Ports:
         run: determines the number of concurrent calls to allow.
         security: how connections are protected.
         refusals: counts refused calls.
-        rules: the access rule of each method.
+        is_shard: whether the process is a shard, which has access rules of its own.
 
     Attributes:
         server: the main server, behind authentication and per-peer limits.
@@ -60,15 +59,18 @@ class Ports:
         run: RunSettings,
         security: Security,
         refusals: Refusals,
-        rules: Mapping[str, Rule] = RULES,
+        *,
+        is_shard: bool = False,
     ) -> None:
         limits = PeerLimits(settings.peer_bounds(run.overlap), time.monotonic)
         tokens = None if settings.known_tokens is None else KnownTokens(settings.known_tokens)
         denied = None if settings.denied_file is None else DenyList(settings.denied_file).check
+        rules = SHARD_RULES if is_shard else RULES
         guard = Guard(identify_by(tokens), limits, refusals, denied, rules=rules)
         options = server_options() + backlog_options(run.num_learners, run.overlap)
         self.server = grpc.aio.server(options=options, interceptors=(guard, DecodingInterceptor()))
-        add_ProbeServiceServicer_to_server(ProbeService(identify_by(tokens), refusals), self.server)
+        probes = ProbeService(identify_by(tokens), refusals, is_shard=is_shard)
+        add_ProbeServiceServicer_to_server(probes, self.server)
         self.port = add_port(self.server, settings.address, security, by_token=tokens is not None)
         self._servers = [self.server]
         if settings.health_address is not None:

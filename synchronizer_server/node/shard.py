@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
-import shutil
 import time
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
@@ -15,8 +14,8 @@ from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.rpc.channel import check_target, open_channel, parse_address
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.v1 import shard_pb2, shard_pb2_grpc, synchronizer_pb2_grpc
+from synchronizer_server.capacity import machine
 from synchronizer_server.node.ports import Ports
-from synchronizer_server.rpc.access import SHARD_RULES
 from synchronizer_server.rpc.refusals import Refusals
 from synchronizer_server.runner import ThreadRunner
 from synchronizer_server.service.shard import RangeService, ShardService
@@ -61,7 +60,7 @@ class ShardProcess:
                 measure=partial(_measure, settings),
                 checkpoint_every=settings.checkpoint_every,
             )
-            self._ports = Ports(settings, _PORT_SIZING, security, refusals, SHARD_RULES)
+            self._ports = Ports(settings, _PORT_SIZING, security, refusals, is_shard=True)
             self._resources = stack.pop_all()
         server, self.port = self._ports.server, self._ports.port
         shard_pb2_grpc.add_ShardServiceServicer_to_server(
@@ -101,10 +100,13 @@ async def run_idle(settings: ServerSettings) -> None:
 
 
 def _measure(settings: ServerSettings) -> shard_pb2.ShardInfo:
-    info = shard_pb2.ShardInfo(advertise=settings.advertise, cpu_seconds=time.process_time())
-    with contextlib.suppress(OSError):
-        info.disk_free_bytes = shutil.disk_usage(settings.store).free
-    return info
+    return shard_pb2.ShardInfo(
+        advertise=settings.advertise,
+        memory_limit_bytes=machine.memory_limit(),
+        memory_bytes=machine.resident_memory(),
+        disk_free_bytes=machine.free_disk(settings.store),
+        cpu_seconds=time.process_time(),
+    )
 
 
 def _check_advertised(address: str) -> None:

@@ -97,6 +97,7 @@ class AdminService(rpc.AdminServiceServicer):
             claim=engine.claim(),
             protocol_version=protocol,
             unshared_parameters=unshared_parameters(description or {}),
+            shard_addresses=() if engine.deps.shards is None else engine.deps.shards.advertised,
         )
 
 

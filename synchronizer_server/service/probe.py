@@ -32,12 +32,18 @@ class ProbeService(rpc.ProbeServiceServicer):
         identify: identifies the caller. In plaintext, each host counts as one peer.
         refusals: records refused calls.
         clock: monotonic seconds.
+        is_shard: whether this process is a shard.
     """
 
     def __init__(
-        self, identify: Identify, refusals: Refusals, clock: Callable[[], float] = time.monotonic
+        self,
+        identify: Identify,
+        refusals: Refusals,
+        clock: Callable[[], float] = time.monotonic,
+        *,
+        is_shard: bool = False,
     ) -> None:
-        self._identify = identify
+        self._identify, self._is_shard = identify, is_shard
         self._streams = StreamLimits(refusals)
         self._budget = ProbeBudget(refusals, clock)
 
@@ -55,7 +61,8 @@ class ProbeService(rpc.ProbeServiceServicer):
             ):
                 # A probe never pauses, so every message gets the timeout of a first message.
                 while (request := await streams.first("probe", request_iterator)) is not None:
-                    yield self._pad(request, peer) if request.WhichOneof("kind") else _pong(caller)
+                    is_ping = request.WhichOneof("kind") is None
+                    yield self._pong(caller) if is_ping else self._pad(request, peer)
         except Exception as error:
             await refuse(context, error)
 
@@ -72,8 +79,11 @@ class ProbeService(rpc.ProbeServiceServicer):
         self._budget.spend(peer, wanted + request.ByteSize())
         return pb.ProbeResponse(padding=self._padding[:wanted])
 
-
-def _pong(caller: str) -> pb.ProbeResponse:
-    return pb.ProbeResponse(
-        unix_seconds=wall(), release=version(), platform=this_platform(), caller=caller
-    )
+    def _pong(self, caller: str) -> pb.ProbeResponse:
+        return pb.ProbeResponse(
+            unix_seconds=wall(),
+            release=version(),
+            platform=this_platform(),
+            caller=caller,
+            is_shard=self._is_shard,
+        )

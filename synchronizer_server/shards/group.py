@@ -259,6 +259,11 @@ class Group:
                 "the shards hold merged rounds, but the synchronizer's store is empty: start it "
                 "with the store of that run, or give the shards empty stores for a new run",
             )
+        self._clear_errors()
+
+    def _clear_errors(self) -> None:
+        for link in self.links:
+            link.view.error = None
 
     def ranges(self, fragment: int) -> tuple[Range, ...]:
         """Returns the ranges of a fragment."""
@@ -447,8 +452,7 @@ class Group:
                     "their stores belongs to another run; give that shard its own store",
                 )
             self._loaded[fragment] = known[fragment] = version
-        for link in self.links:
-            link.view.error = None
+        self._clear_errors()
 
     async def check(self, fragment: int, version: Version) -> None:
         """Raises DilocoError unless every shard can rebuild an earlier version."""

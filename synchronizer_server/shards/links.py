@@ -29,7 +29,7 @@ class ShardView:
         number: its number.
         address: where the synchronizer reaches it.
         is_connected: whether it answered the latest hello and has not been lost since.
-        error: its latest failure, until all shards serve again.
+        error: its latest failure, until it is reachable again or all shards serve.
         info: its latest report.
         num_parameters: the elements in its ranges; 0 until the layout is known.
         num_rounds: rounds that it has logged.
@@ -143,7 +143,10 @@ class Link:
         self, response: pb.ControlResponse, on_message: Callable[[pb.ControlResponse], None]
     ) -> None:
         if response.HasField("info"):
-            self.view.info, self.view.is_connected = response.info, True
+            view = self.view
+            if not view.is_connected and view.error is not None and view.error.entry.retry:
+                view.error = None  # it is back, even if another shard is still missing
+            view.info, view.is_connected = response.info, True
         if not response.number:
             on_message(response)
         elif response.number in self._results:

@@ -126,7 +126,7 @@ _TRAFFIC: Final = (
         "leg",
         "codec",
     ),
-    gauge("diloco_owners", "Deprecated: the connected shards."),
+    gauge("diloco_owners", "Deprecated: the connected shards; use `diloco_shard_up`."),
     counter("diloco_sums_lost_total", "Rounds that were collected again after losing a shard."),
     gauge("diloco_inflight_bytes", "Memory reserved for pushes in flight."),
     gauge(
@@ -188,4 +188,31 @@ _SAFETY: Final = (
     counter("diloco_data_returned_total", "Samples reclaimed from dead learners."),
 )
 
-TABLE: Final[tuple[MetricSpec, ...]] = (*_PROCESS, *_ROUNDS, *_TRAFFIC, *_LEARNERS, *_SAFETY)
+_SHARDS: Final = (
+    gauge("diloco_shards", "Shards of this synchronizer; 0 if it holds the model itself."),
+    gauge("diloco_shard_up", "1 while a shard answers and has not failed.", "shard", "address"),
+    gauge("diloco_shard_parameters", "Parameters in a shard's ranges.", "shard"),
+    counter("diloco_shard_rounds_total", "Rounds that a shard logged for this leader.", "shard"),
+    counter(
+        "diloco_shard_relayed_total", "Pushes that reached a shard through the leader.", "shard"
+    ),
+    gauge("diloco_shard_memory_bytes", "Resident memory of a shard.", "shard"),
+    gauge("diloco_shard_memory_limit_bytes", "Memory that a shard may use, with swap.", "shard"),
+    gauge("diloco_shard_disk_free_bytes", "Free space on a shard's volume.", "shard"),
+    counter("diloco_shard_cpu_seconds_total", "CPU time of a shard's process.", "shard"),
+    counter(
+        "diloco_shard_transfer_bytes_total",
+        "Payload bytes of a shard: push, update, and copy from the leader's shard.",
+        "shard",
+        "leg",
+    ),
+)
+
+TABLE: Final[tuple[MetricSpec, ...]] = (
+    *_PROCESS,
+    *_ROUNDS,
+    *_TRAFFIC,
+    *_LEARNERS,
+    *_SAFETY,
+    *_SHARDS,
+)

@@ -21,6 +21,7 @@ tests:
       - {series: 'diloco_pushes_total{job="synchronizer", instance="a", outcome="dropped", reason="TOO_LATE"}', values: "0+2x120"}
       - {series: 'diloco_standbys_in_sync{job="synchronizer", instance="a"}', values: "1x120"}
       - {series: 'diloco_store_up{job="synchronizer", instance="a"}', values: "1x120"}
+      - {series: 'diloco_shard_up{job="synchronizer", instance="a", shard="0", address="s:1"}', values: "1x112 0x1 1x6"}
       - {series: 'diloco_membership_up{job="synchronizer", instance="a"}', values: "1x120"}
       - {series: 'diloco_lease_keeper_up{job="synchronizer", instance="b"}', values: "1x120"}
       - {series: 'diloco_heartbeat_age_seconds{job="synchronizer", instance="a", learner="x"}', values: "1x120"}
@@ -37,9 +38,24 @@ tests:
       - {eval_time: 19m, alertname: DilocoPushesLate, exp_alerts: []}
       - {eval_time: 19m, alertname: DilocoLearnerSilent, exp_alerts: []}
       - {eval_time: 19m, alertname: DilocoStoreFailing, exp_alerts: []}
+      - {eval_time: 19m, alertname: DilocoShardMissing, exp_alerts: []}
       - {eval_time: 19m, alertname: DilocoRedisUnreachable, exp_alerts: []}
       - {eval_time: 19m, alertname: DilocoNoStandbyInSync, exp_alerts: []}
       - {eval_time: 19m, alertname: DilocoLearnerOffline, exp_alerts: []}
+
+  - name: a shard of the standby is missing
+    interval: 10s
+    input_series:
+      - {series: 'diloco_shard_up{job="synchronizer", instance="b", shard="0", address="s:1"}', values: "1x30"}
+      - {series: 'diloco_shard_up{job="synchronizer", instance="b", shard="1", address="s:2"}', values: "0x30"}
+    alert_rule_test:
+      - eval_time: 1m
+        alertname: DilocoShardMissing
+        exp_alerts:
+          - exp_labels: {severity: critical, job: synchronizer, instance: b, shard: "1", address: "s:2"}
+            exp_annotations:
+              summary: Shard 1 at s:2 is down or failing, so b cannot merge.
+              runbook_url: docs/operations.md#dilocoshardmissing
 
   - name: nobody leads
     interval: 10s

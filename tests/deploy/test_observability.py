@@ -66,7 +66,7 @@ def labels_of(name: str) -> set[str]:
 WAIT_REASONS = """
     startup quorum grace pulling merging earlier_round persist replica lease pace in_flight draining
     learners seeder store_lost snapshot claims donor donor_copy transfer delivery following
-    beginning by_word
+    beginning by_word shards
 """
 LABEL_VALUES = {
     "state": {*STATES, *map(str, LearnerState), *map(str, State), "free", "leased"},
@@ -75,7 +75,7 @@ LABEL_VALUES = {
     "subject": {"round", "seed", "snapshot", "data", "recovery", "leadership"},
     "part": {"step", "quorum", "sync", "grace", "opening"},
     "result": {"complete", "failed"},
-    "leg": {"push", "update", "observer"},
+    "leg": {"push", "update", "observer", "copy"},
     "job": {job["job_name"] for job in CONFIG["scrape_configs"]},
 }
 

@@ -63,6 +63,7 @@ class GetRunResponse(_message.Message):
     CLAIM_FIELD_NUMBER: _builtins.int
     PROTOCOL_VERSION_FIELD_NUMBER: _builtins.int
     UNSHARED_PARAMETERS_FIELD_NUMBER: _builtins.int
+    SHARD_ADDRESSES_FIELD_NUMBER: _builtins.int
     layout_fingerprint: _builtins.str
     """Fingerprint of the layout; empty before the first learner has joined."""
     seeded: _builtins.bool
@@ -85,6 +86,10 @@ class GetRunResponse(_message.Message):
     def unshared_parameters(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Names of the frozen parameters whose values the run does not hold; only on request."""
 
+    @_builtins.property
+    def shard_addresses(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """host:port at which learners reach each of the leader's shards; empty without shards."""
+
     def __init__(
         self,
         *,
@@ -95,10 +100,11 @@ class GetRunResponse(_message.Message):
         claim: _types_pb2.LeadershipClaim | None = ...,
         protocol_version: _builtins.int = ...,
         unshared_parameters: _abc.Iterable[_builtins.str] | None = ...,
+        shard_addresses: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["claim", b"claim", "settings", b"settings"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["claim", b"claim", "layout_fingerprint", b"layout_fingerprint", "protocol_version", b"protocol_version", "seeded", b"seeded", "settings", b"settings", "tensors", b"tensors", "unshared_parameters", b"unshared_parameters"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["claim", b"claim", "layout_fingerprint", b"layout_fingerprint", "protocol_version", b"protocol_version", "seeded", b"seeded", "settings", b"settings", "shard_addresses", b"shard_addresses", "tensors", b"tensors", "unshared_parameters", b"unshared_parameters"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -59,6 +59,7 @@ class ProbeResponse(_message.Message):
     RELEASE_FIELD_NUMBER: _builtins.int
     PLATFORM_FIELD_NUMBER: _builtins.int
     CALLER_FIELD_NUMBER: _builtins.int
+    IS_SHARD_FIELD_NUMBER: _builtins.int
     padding: _builtins.bytes
     """The bytes that were wanted; random, so that nothing on the way compresses them."""
     unix_seconds: _builtins.float
@@ -67,6 +68,8 @@ class ProbeResponse(_message.Message):
     """Its release of decoupled-diloco."""
     caller: _builtins.str
     """The caller's authenticated identity, as role/name; empty in plaintext."""
+    is_shard: _builtins.bool
+    """True if the server is a shard."""
     @_builtins.property
     def platform(self) -> _trace_pb2.Platform:
         """Its PyTorch."""
@@ -79,10 +82,11 @@ class ProbeResponse(_message.Message):
         release: _builtins.str = ...,
         platform: _trace_pb2.Platform | None = ...,
         caller: _builtins.str = ...,
+        is_shard: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["platform", b"platform"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["caller", b"caller", "padding", b"padding", "platform", b"platform", "release", b"release", "unix_seconds", b"unix_seconds"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["caller", b"caller", "is_shard", b"is_shard", "padding", b"padding", "platform", b"platform", "release", b"release", "unix_seconds", b"unix_seconds"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -255,11 +255,11 @@ class ShardInfo(_message.Message):
     has_rounds: _builtins.bool
     """True if its store holds merged rounds."""
     memory_limit_bytes: _builtins.int
-    """Memory that it may use in all; 0 if that is unknown."""
+    """Memory that it may use in all, with swap; 0 if that is unknown."""
     memory_bytes: _builtins.int
-    """Memory that it uses."""
+    """Its resident memory; 0 if that is unknown."""
     disk_free_bytes: _builtins.int
-    """Free space on the volume of its store."""
+    """Free space on the volume of its store; unset if that is unknown."""
     cpu_seconds: _builtins.float
     """CPU time since it started."""
     bytes_up: _builtins.int
@@ -275,17 +275,19 @@ class ShardInfo(_message.Message):
         has_rounds: _builtins.bool = ...,
         memory_limit_bytes: _builtins.int = ...,
         memory_bytes: _builtins.int = ...,
-        disk_free_bytes: _builtins.int = ...,
+        disk_free_bytes: _builtins.int | None = ...,
         cpu_seconds: _builtins.float = ...,
         bytes_up: _builtins.int = ...,
         bytes_down: _builtins.int = ...,
         bytes_copied: _builtins.int = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_disk_free_bytes", b"_disk_free_bytes", "disk_free_bytes", b"disk_free_bytes"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["advertise", b"advertise", "bytes_copied", b"bytes_copied", "bytes_down", b"bytes_down", "bytes_up", b"bytes_up", "cpu_seconds", b"cpu_seconds", "disk_free_bytes", b"disk_free_bytes", "has_rounds", b"has_rounds", "memory_bytes", b"memory_bytes", "memory_limit_bytes", b"memory_limit_bytes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_disk_free_bytes", b"_disk_free_bytes", "advertise", b"advertise", "bytes_copied", b"bytes_copied", "bytes_down", b"bytes_down", "bytes_up", b"bytes_up", "cpu_seconds", b"cpu_seconds", "disk_free_bytes", b"disk_free_bytes", "has_rounds", b"has_rounds", "memory_bytes", b"memory_bytes", "memory_limit_bytes", b"memory_limit_bytes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    _WhichOneofReturnType__disk_free_bytes: _TypeAlias = _typing.Literal["disk_free_bytes"]  # noqa: Y015
+    _WhichOneofArgType__disk_free_bytes: _TypeAlias = _typing.Literal["_disk_free_bytes", b"_disk_free_bytes"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__disk_free_bytes) -> _WhichOneofReturnType__disk_free_bytes | None: ...
 
 Global___ShardInfo: _TypeAlias = ShardInfo  # noqa: Y015
 

@@ -2,6 +2,7 @@
 
 import { byId, fill, make, setText, setTone } from "./dom.js";
 import { count } from "./format.js";
+import { isUp } from "./shards.js";
 
 // An active run needs a quorum of live learners.
 export const isActive = (status) => ["seeding", "running"].includes(status.state);
@@ -32,6 +33,13 @@ function standby(seen, status) {
   return ["standby", "none in sync", "bad"];
 }
 
+function shards(status) {
+  if (!status.shards.length) return null;
+  const number = status.shards.filter(isUp).length;
+  const tone = number < status.shards.length ? "bad" : "good";
+  return ["shards", `${count(number)} of ${count(status.shards.length)} up`, tone];
+}
+
 function store({ store }) {
   if (store.state === "unknown") return null; // a standby does not report its store's state
   return ["store", store.reason ? `failing: ${store.reason}` : store.state,
@@ -44,7 +52,7 @@ function redis({ redis }) {
 }
 
 // Wait reasons that block merging, unlike the normal wait for the next step.
-const HOLDS = ["quorum", "replica", "lease", "persist", "store_lost"];
+const HOLDS = ["quorum", "replica", "lease", "persist", "store_lost", "shards"];
 const PATIENCE_S = 10;
 
 function held(status) {
@@ -60,6 +68,7 @@ export function showHealth(seen, status) {
   const signs = [
     leader(seen, status),
     ...(leads ? [learners(status), held(status), standby(seen, status)] : []),
+    shards(status),
     store(seen),
     redis(seen),
   ];

@@ -4,6 +4,7 @@ import { draw } from "./curve.js";
 import { byId, figures, fill, make, setText, setTitle, setTone, table } from "./dom.js";
 import { isActive, showHealth, tooFew, live } from "./health.js";
 import { showLearners } from "./learners.js";
+import { showShards } from "./shards.js";
 import {
   count, cut, dash, duration, loss, names, percent, plural, size, step, tally,
 } from "./format.js";
@@ -28,7 +29,7 @@ export function show(seen) {
   }
   const parts = [
     showHead, showHealth, showProgress, showWaits, showLosses, showLearners, showRounds,
-    showFragments, showSynchronizers, showStorage, showData, showEvents,
+    showFragments, showShards, showSynchronizers, showStorage, showData, showEvents,
   ];
   const failures = [];
   for (const part of parts) {

@@ -37,6 +37,8 @@ QUIET = {
     # The fleet takes no snapshots.
     *("Newest snapshot, A", "Rounds since, A"),
     "Calls refused, A",
+    # The fleet has no shards.
+    *("Shards up, A", "Memory of shards, A", "Free disk of shards, A", "CPU of shards, A"),
 }
 """Queries that may find nothing in a fleet of which nothing is amiss."""
 

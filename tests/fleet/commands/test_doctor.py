@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import re
 import socket
 import time
 
@@ -18,17 +19,18 @@ from decoupled_diloco.protocol import Spoken
 from decoupled_diloco.security.identity import Role
 from diloco_fleet.chaos.network.proxy import Proxies, Way
 from diloco_fleet.commands.doctor import command
-from diloco_fleet.doctor import client, machine
+from diloco_fleet.doctor import client, examination
 from diloco_fleet.doctor.findings import Check
 from learner_client.train.corpus import TRAIN_FILE, write_corpus
 from learner_client.train.settings import TrainSettings
 from learner_client.train.tokenizer import build_tokenizer
+from synchronizer_server.capacity import machine
 from synchronizer_server.rpc import probe_budget
 from synchronizer_server.service import probe
 from synchronizer_server.service.admin import AdminService
 from tests.support.synchronizer import fake_learner
-from tests.support.synchronizer.fake_learner import make_settings, serving
-from tests.support.synchronizer.owner_kit import alone, spread
+from tests.support.synchronizer.fake_learner import make_settings, serving, until
+from tests.support.synchronizer.shard_kit import Model, running, training
 from tests.support.tls_files import Authority
 
 pytestmark = pytest.mark.asyncio
@@ -39,7 +41,7 @@ NOWHERE = "127.0.0.1:1"
 @pytest.fixture(autouse=True)
 def small(monkeypatch, tmp_path):
     monkeypatch.setattr(client, "MOST_BYTES", 2 * client.MESSAGE_BYTES)
-    monkeypatch.setattr(machine, "free_memory", lambda: 8 << 30)
+    monkeypatch.setattr(examination, "free_memory", lambda: 8 << 30)
     monkeypatch.setattr(backend, "IMPLEMENTATION", "C")  # also where there is no compiler
     monkeypatch.chdir(tmp_path)
 
@@ -88,16 +90,70 @@ def having(status, found):
     return {check for check, finding in found.items() if finding["status"] == status}
 
 
-async def test_healthy_fleet_passes_and_is_not_disturbed():
-    async with spread() as s:
-        await s.add()
-        model = ("--model", f"{__name__}:fitting", "--step-seconds", 60)
-        found, _ = await asyncio.gather(doctor(s.fleet.address, *model), s.rounds(4))
+async def of_shards(address, *more):
+    """The status, detail and remedy of each shard's finding."""
+    result = await invoke("--json", "--address", address, "--probe-seconds", 0, *more)
+    assert result.return_value == 0, result.stdout
+    findings = json.loads(result.stdout)["findings"]
+    return [(x["status"], x["detail"], x["remedy"]) for x in findings if x["check"] == "shards"]
+
+
+async def test_healthy_fleet_passes_and_is_not_disturbed(tmp_path):
+    async with running(tmp_path / "alone", 1) as replica, training(replica) as fleet:
+        await fleet.rounds(3)
+        undisturbed = fleet.digests()
+    async with running(tmp_path / "store", 2) as replica, training(replica) as fleet:
+        model = ("--model", f"{Model.__module__}:Model", "--step-seconds", 60)
+        found, _ = await asyncio.gather(doctor(replica.address, *model), fleet.rounds(3))
         assert having("ok", found) == set(Check) - {"data"}
-        assert found["address"]["detail"].startswith("owner")
-        assert found["layout"]["values"]["fingerprint"] == s.fleet.layout.fingerprint
-        assert [x.learner_id for x in (await s.fleet.status()).learners] == ["a", "b"]
-        assert s.fleet.published() == await alone(4)
+        shard = found["shards"]["detail"]
+        assert shard.startswith(f"shard 1 of the leader answers at {replica.addresses[1]}: 1,")
+        assert re.search(r"memory \S+ \w+ of .* of disk free", shard)
+        assert found["layout"]["values"]["fingerprint"] == replica.engine.layout.fingerprint
+        assert len(replica.engine.core.state.roster) == 2
+        assert fleet.digests() == undisturbed
+
+
+async def test_each_problem_of_a_shard_is_a_warning_with_its_remedy(tmp_path, monkeypatch):
+    monkeypatch.setattr(machine, "memory_limit", lambda: 10**8)
+    async with running(tmp_path, 4) as replica:
+        for number, advertise in ((1, NOWHERE), (2, replica.address)):
+            await replica.stop_shard(number)
+            replica.start_shard(number, advertise=advertise)
+        await replica.stop_shard(3)
+        shards = replica.engine.deps.shards
+        await until(lambda: shards.advertised[1:3] == [NOWHERE, replica.address])
+        await until(lambda: not shards.views[3].is_connected)
+        small, unreachable, foreign, missing = await of_shards(replica.address)
+    assert {x[0] for x in (small, unreachable, foreign, missing)} == {"warn"}
+    assert small[2].startswith("it usually needs 300.0 MB")
+    assert unreachable[1] == f"shard 1 of the leader: {NOWHERE}: nothing listens there"
+    assert unreachable[2].endswith("through the leader")
+    assert foreign[2].startswith("correct that shard's --advertise")
+    assert missing[1].startswith(f"shard 3 of the leader at {replica.addresses[3]}: UNAVAILABLE")
+
+
+async def test_routes_to_shards_are_checked_without_the_right_to_the_status(tmp_path, monkeypatch):
+    async def denied(*_):
+        raise DilocoError(Reason.PERMISSION_DENIED, "not for learners")
+
+    monkeypatch.setattr(AdminService, "_get_status", denied)
+    async with running(tmp_path, 2) as replica:
+        await replica.stop_shard(0)
+        found = await of_shards(replica.address, "--role", "shard")
+    assert [x[:2] for x in found] == [
+        ("warn", f"shard 0 of the leader: {replica.addresses[0]}: nothing listens there"),
+        ("ok", f"shard 1 of the leader answers at {replica.addresses[1]}"),
+    ]
+
+
+async def test_the_address_of_a_shard_is_recognised(tmp_path):
+    async with running(tmp_path, 2) as replica:
+        shard = replica.addresses[0]
+        found = await doctor(shard, code=64)
+        assert found["address"]["detail"] == f"{shard} is a shard, not a synchronizer"
+        found = await doctor(f"{shard},{replica.address}", "--probe-seconds", 0)
+        assert having("warn", found) == {"address"}
 
 
 async def test_a_model_of_terabytes_is_sized_without_being_built_or_fixing_the_layout():
@@ -193,10 +249,8 @@ async def test_an_address_that_is_dead_fails_alone_and_warns_beside_a_leader():
     lines = (await invoke("--address", NOWHERE)).stdout.splitlines()
     assert lines[0] == f"fail  address     {NOWHERE}: nothing listens there"
     assert "-> check the port" in lines[1]
-    async with spread() as s:
-        assert having("warn", await doctor(f"{NOWHERE},{s.fleet.address}")) == {"address"}
-        await s.add(advertise=NOWHERE)
-        assert "through the leader" in (await doctor(s.fleet.address))["address"]["remedy"]
+    async with serving() as fleet:
+        assert having("warn", await doctor(f"{NOWHERE},{fleet.address}")) == {"address"}
 
 
 @pytest.mark.parametrize(("error", "word"), [(socket.gaierror, "DNS"), (TimeoutError, "firewall")])

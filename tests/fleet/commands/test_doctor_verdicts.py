@@ -44,25 +44,6 @@ def test_bandwidth_is_compared_with_the_runs_traffic(way, changes, shortest_s, s
     assert found.status == status
 
 
-V1 = {"memory.limit_in_bytes": 900, "memory.usage_in_bytes": 500}
-V2 = {"memory.max": 800, "memory.current": 500, "own/memory.max": "max"}
-
-
-@pytest.mark.parametrize(
-    ("line", "folder", "files", "free"),
-    [("0::/pod/own", "pod", V2, 310), ("4:memory:/x", "memory", V1, 420), ("0::/", "", {}, 4096)],
-)
-def test_free_memory_is_the_least_of_machine_and_cgroups(tmp_path, line, folder, files, free):
-    assert machine.free_memory(tmp_path) is None
-    group = files | {"memory.stat": "inactive_file 10\ntotal_inactive_file 20"}
-    tree = {f"sys/fs/cgroup/{folder}/{name}": text for name, text in group.items()}
-    tree |= {"proc/meminfo": "MemFree: 1 kB\nMemAvailable: 4 kB", "proc/self/cgroup": line}
-    for name, text in tree.items():
-        (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
-        (tmp_path / name).write_text(f"{text}\n")
-    assert machine.free_memory(tmp_path) == free
-
-
 @pytest.mark.parametrize(
     ("memory_gb", "disk_gb", "status"),
     [(17.2, 41, "fail"), (17.4, 42, "warn"), (25.9, 95, "warn"), (26, 96, "ok")],
@@ -89,6 +70,14 @@ def test_free_space_is_compared_with_the_model_size(
 def test_a_synchronizers_disk_follows_the_runs_settings(changes, disk, with_snapshots):
     found = machine.synchronizer_footprint(RunSettings(**changes))
     assert (found.disk, found.disk_with_snapshots) == (disk, with_snapshots)
+
+
+def test_shards_divide_the_needs_and_leave_their_synchronizer_the_snapshots():
+    shard, leader = (
+        x(RunSettings(), 4) for x in (machine.shard_footprint, machine.synchronizer_footprint)
+    )
+    assert (shard.memory, shard.disk, shard.disk_with_snapshots) == (17 / 4, 41 / 4, 41 / 4)
+    assert (leader.memory, leader.disk, leader.disk_with_snapshots) == (0, 0, 2 * 12)
 
 
 @pytest.mark.parametrize(

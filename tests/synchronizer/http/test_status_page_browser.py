@@ -11,6 +11,7 @@ import pytest
 import pytest_asyncio
 
 from decoupled_diloco.v1 import admin_pb2, types_pb2
+from decoupled_diloco.v1.shard_pb2 import ShardInfo
 from synchronizer_server.http import facts
 from synchronizer_server.http.history import History, HistoryView
 from tests.support.synchronizer.browser import NAMES, Tab, browsing, find_chromium
@@ -224,4 +225,31 @@ async def test_a_standby_shows_the_leader_and_hides_leader_only_sections(
         )
         assert await tab.text("#state") == "following"
         assert await tab.ask("document.querySelector('#learner-section').hidden")
+        assert tab.problems == []
+
+
+async def test_the_page_shows_each_shard_and_why_one_fails(tmp_path: Path, tab: Tab) -> None:
+    info = ShardInfo(memory_bytes=3 * 10**9, memory_limit_bytes=5 * 10**9)
+    shards = [
+        admin_pb2.ShardStatus(address="a:1", connected=True, num_parameters=5000, info=info),
+        admin_pb2.ShardStatus(address="b:1", reason="UNAVAILABLE", message=HOSTILE, info=info),
+    ]
+    async with shown(tmp_path, **fleet_of(1)) as (_, viewer):
+        await tab.open(viewer.page.url)
+        await tab.until(shows("#connection", "live"))
+        assert await tab.ask("document.querySelector('#shard-section').hidden")
+        viewer.board.follower_status = lambda: admin_pb2.GetStatusResponse(
+            role="following", state="following", shards=shards
+        )
+        viewer.board.follow()
+        await tab.until(shows("#signs", "1 of 2 up"))
+        cells = "[...document.querySelectorAll('#shards td[data-name=memory]')]"
+        assert await tab.ask(f"{cells}.map(x => x.textContent)") == ["3.0 GBof 5.0 GB", "-"]
+        assert await tab.text("#shards-note") == f"shard 1: {HOSTILE}"
+        for width in (1280, 900, 320):
+            await tab.set_screen(width, 900, dark=False)
+            await tab.until(f"innerWidth === {width}")
+            over = "document.documentElement.scrollWidth - document.documentElement.clientWidth"
+            assert await tab.ask(over) == 0, width
+            keep(f"shards-{width}", await tab.picture())
         assert tab.problems == []

@@ -1,0 +1,159 @@
+"""Refuses a model that a synchronizer or one of its shards cannot hold, before it is uploaded.
+
+Only a model that cannot fit is refused. Between the least and the usual need there is a warning.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from typing import Final, NamedTuple
+
+from decoupled_diloco.config.fields import with_unit
+from decoupled_diloco.errors import Reason, UsageError
+from decoupled_diloco.layout import MAX_SHARDS, Layout, ranges_of
+from decoupled_diloco.settings import RunSettings
+from synchronizer_server.capacity import costs, machine
+from synchronizer_server.settings import ServerSettings
+from synchronizer_server.shards.links import ShardView
+
+logger = logging.getLogger(__name__)
+
+_BYTES: Final = {" B": 1.0, " kB": 1e3, " MB": 1e6, " GB": 1e9, " TB": 1e12}
+_ITSELF: Final = "the synchronizer"
+
+
+class Space(NamedTuple):
+    """Bytes that a process has or needs. What it has is infinite where that is unknown."""
+
+    memory: float
+    disk: float
+
+    def holds(self, needed: Space) -> bool:
+        """Whether there is enough of both."""
+        return self.memory >= needed.memory and self.disk >= needed.disk
+
+
+class _Need(NamedTuple):
+    least: Space
+    usual: Space
+
+
+def check_capacity(
+    settings: ServerSettings, shards: Sequence[ShardView], layout: Layout, run: RunSettings
+) -> None:
+    """Compares a model with this machine, or with the latest reports of the shards. It blocks.
+
+    Raises:
+        UsageError: CONFIG_CONFLICT, with the figures and the number of shards that would do. A
+            learner of release 0.1.0 stops for this code, but would retry after a new one.
+    """
+    # The synchronizer of shards keeps nothing large but snapshots.
+    folder = (settings.snapshots if shards else None) or settings.store
+    own = _known(machine.memory_limit(), machine.free_disk(folder))
+    holders = {f"shard {x.number} at {x.address}": _space_of(x) for x in shards} or {_ITSELF: own}
+    model = _Model(layout, run, settings.checkpoint_every)
+    pairs = list(zip(holders.items(), model.needs(len(holders)), strict=True))
+    for is_fatal in (True, False):
+        short = [
+            (name, space, need)
+            for (name, space), need in pairs
+            if not space.holds(need.least if is_fatal else need.usual)
+        ]
+        if not short:
+            continue
+        name, space, need = short[0]
+        others = f" (and {len(short) - 1} more)" if len(short) > 1 else ""
+        text = (
+            f"{layout.num_parameters:,} parameters {'do' if is_fatal else 'may'} not fit: "
+            f"{name}{others} {' and '.join(_shortages(space, need))}; "
+            f"{model.remedy(list(holders.values()))}"
+        )
+        if is_fatal:
+            logger.error("the run cannot begin: %s", text)
+            raise UsageError(Reason.CONFIG_CONFLICT, text)
+        logger.warning("%s", text)
+    if shards and not own.holds(snapshot := model.snapshot_of_shards()):
+        logger.warning(
+            "a snapshot needs %s of memory in the synchronizer and %s in %s, which is more than "
+            "there is; give it more before you take one",
+            _size(snapshot.memory),
+            _size(snapshot.disk),
+            folder,
+        )
+
+
+@dataclass(frozen=True, slots=True)
+class _Model:
+    """The needs of one layout in one run."""
+
+    layout: Layout
+    run: RunSettings
+    checkpoint_every: int
+
+    def needs(self, num_shards: int) -> list[_Need]:
+        """Returns the need of each shard, or for 1 that of a synchronizer without shards."""
+        ranges: list[list[int]] = [[] for _ in range(num_shards)]
+        for fragment in range(self.layout.num_fragments):
+            for part in ranges_of(self.layout, fragment, num_shards):
+                ranges[part.shard].append(part.num_elements)
+        return [self._need(sum(x), max(x, default=0)) for x in ranges]
+
+    def _need(self, num_parameters: int, largest_range: int) -> _Need:
+        run, on_disk = self.run, float(costs.STATE_BYTES)
+        if run.total_global_steps:  # a short run gets by with its seed and its log
+            num_syncs = run.total_global_steps // self.layout.num_fragments
+            on_disk = min(on_disk, costs.FP32_BYTES + num_syncs * costs.entry_bytes(run))
+        # A round computes the next state of its range while the current one is still served.
+        least = Space(
+            costs.STATE_BYTES * (num_parameters + largest_range), on_disk * num_parameters
+        )
+        usual = Space(
+            costs.PROCESS_BYTES + max(least.memory, costs.memory_bytes(run) * num_parameters),
+            costs.store_bytes(run, self.checkpoint_every) * num_parameters,
+        )
+        return _Need(least, usual)
+
+    def remedy(self, spaces: Sequence[Space]) -> str:
+        """Names the fewest shards that usually fit if each is as small as the smallest here."""
+        smallest = Space(min(x.memory for x in spaces), min(x.disk for x in spaces))
+        whole = self._need(self.layout.num_parameters, 0).usual
+        ratios = (
+            (whole.memory - costs.PROCESS_BYTES) / max(smallest.memory - costs.PROCESS_BYTES, 1),
+            whole.disk / max(smallest.disk, 1),
+        )
+        for count in range(max(math.ceil(max(ratios)), len(spaces) + 1), MAX_SHARDS + 1):
+            if all(smallest.holds(x.usual) for x in self.needs(count)):
+                return f"give it more, or use {count} shards that each have as much as it has now"
+        return "give it more, because no number of shards of that size would do"
+
+    def snapshot_of_shards(self) -> Space:
+        """Returns what a synchronizer needs to gather one snapshot, a fragment at a time."""
+        largest = max(x.num_elements for x in self.layout.fragments)
+        return Space(
+            costs.PROCESS_BYTES + costs.STATE_BYTES * largest,
+            costs.STATE_BYTES * self.layout.num_parameters,
+        )
+
+
+def _space_of(shard: ShardView) -> Space:
+    info = shard.info
+    disk = info.disk_free_bytes if info.HasField("disk_free_bytes") else None
+    return _known(info.memory_limit_bytes or None, disk)
+
+
+def _known(memory: int | None, disk: int | None) -> Space:
+    return Space(*(math.inf if x is None else x for x in (memory, disk)))
+
+
+def _shortages(space: Space, need: _Need) -> Iterator[str]:
+    for what, has, least, usual in zip(("memory", "free disk"), space, *need, strict=True):
+        if has < usual:
+            needs = f"at least {_size(least)}, usually {_size(usual)}"
+            yield f"has {_size(has)} of {what} (it needs {needs})"
+
+
+def _size(num_bytes: float) -> str:
+    return with_unit(num_bytes, _BYTES) if num_bytes else "0 B"
