@@ -60,6 +60,12 @@ class Seeding:
         state.seeder = None
         state.seeded_fragments.clear()
 
+    def on_shards_changed(self, problem: str) -> None:
+        """Discards the partial seed when a shard is lost, because it may return empty."""
+        state = self.state
+        if problem and not state.shards_problem and state.seeder is not None:
+            self.on_lost(*state.seeder)
+
     def advance(self, now: float) -> None:
         """Replaces a stalled seeder, and retries a failed write of the seed.
 

@@ -235,6 +235,7 @@ class SynchronizerCore:
             case ev.SumLost():
                 self._scheduler.on_sum_lost(event.global_step)
             case ev.ShardsChanged():
+                self._seeding.on_shards_changed(event.problem)
                 self.state.shards_problem = event.problem
             case ev.RoundHeld():
                 self.state.held = (event.reason, event.detail)

@@ -156,7 +156,7 @@ class ShardCoordinator:
                 self._settle(round_.global_step, is_logged=False)
                 self._handle(ev.SumLost(global_step=round_.global_step))
         replicas = self._deps.replicas
-        if replicas is not None and (replicas.core.has_successor or error.reason in LOST):
+        if replicas is not None and (replicas.can_hand_over or error.reason in LOST):
             self.must_step_down.set()
 
     def _log_change(self, reason: str, detail: str, level: int) -> None:

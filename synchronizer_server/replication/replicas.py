@@ -76,6 +76,11 @@ class Replicas:
             shard_addresses=shard_addresses,
         )
 
+    @property
+    def can_hand_over(self) -> bool:
+        """Whether a standby would be elected if this leader stepped down, which needs Redis."""
+        return self.core.has_successor and self._leadership.holds()
+
     def start(self, description: RunDescription, first: Persisted) -> None:
         """Initializes from the first record of the term, with all its fragments."""
         self.leader.describe(description)

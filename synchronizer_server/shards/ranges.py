@@ -116,6 +116,8 @@ class Ranges:
 
         def write() -> None:
             if entry is None:
+                # A round whose sum was lost may have logged an entry before it became a rollback.
+                self._store.discard(file._replace(is_entry=True))
                 self._store.write(file, encode_checkpoint(file, merged.state), None)
             else:
                 parts = [entry.header(), entry.step.gradient]
@@ -137,13 +139,11 @@ class Ranges:
             self._make_current(version, merged.state, self.prepared.pop(fragment).update)
         if self.version(fragment) == version:
             return self.state(fragment)
-        held = self._held(fragment, before=version)
-        try:
-            rebuilt = await self._workers.store.submit(partial(self._store.rebuild, target, held))
-        except DilocoError as error:
-            if copy is None or error.reason not in (Reason.STORE_LOST, Reason.STORE_CORRUPT):
-                raise
-            rebuilt = await self._copy(fragment, version, copy)
+        if copy is not None and not version.global_step:
+            # Its own file may be the seed of an abandoned run, which has the same name.
+            rebuilt = await self._copy(fragment, version, copy, None)
+        else:
+            rebuilt = await self._rebuild(fragment, version, copy)
         update = await self._workers.tensors.submit(partial(self._update_of, fragment, rebuilt))
         self._make_current(version, rebuilt.state, update)
         return rebuilt.state
@@ -172,8 +172,26 @@ class Ranges:
         is_usable = self.version(fragment) != _NOT_LOADED and position < Position.of(before)
         return Rebuilt(position, self.state(fragment)) if is_usable else None
 
-    async def _copy(self, fragment: int, version: Version, copy: Copy) -> Rebuilt:
-        rebuilt = self._held(fragment, before=version)
+    async def _rebuild(self, fragment: int, version: Version, copy: Copy | None) -> Rebuilt:
+        """Rebuilds a version from the cheapest source that is intact."""
+        target, held = self._file(fragment, version), self._held(fragment, before=version)
+        try:
+            return await self._workers.store.submit(partial(self._store.rebuild, target, held))
+        except DilocoError as error:
+            if copy is None or error.reason not in (Reason.STORE_LOST, Reason.STORE_CORRUPT):
+                raise
+        try:
+            return await self._copy(fragment, version, copy, held)
+        except DilocoError as error:
+            if held is None or error.reason is not Reason.STORE_CORRUPT:
+                raise
+            logger.warning("copying a whole range instead of its log: %s", error.message)
+        return await self._copy(fragment, version, copy, None)
+
+    async def _copy(
+        self, fragment: int, version: Version, copy: Copy, rebuilt: Rebuilt | None
+    ) -> Rebuilt:
+        """Copies the log entries after the current version ``rebuilt``, or else the whole range."""
         held = None if rebuilt is None else self.version(fragment)
         async with aclosing(copy(fragment, version, held)) as files:
             async for incoming in files:

@@ -149,6 +149,12 @@ class RangeStore:
         with self._lock:
             self._files[file.share, file.fragment].add(file)
 
+    def discard(self, file: RangeFile) -> None:
+        """Removes a file, if it exists. The next `write` makes that durable."""
+        if file in self._of(file):
+            self._volume.remove(file.name)
+            self._forget([file])
+
     def check_room(self) -> None:
         """After a log entry could not be written, raises until a file of its size can be."""
         if self._failed_bytes:
