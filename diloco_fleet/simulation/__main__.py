@@ -1,4 +1,4 @@
-"""Runs fault simulations: ``python -m diloco_fleet.simulation [--lost-hub] SEED [SEED ...]``."""
+"""Runs fault simulations: ``python -m diloco_fleet.simulation [OPTIONS] SEED [SEED ...]``."""
 
 from __future__ import annotations
 
@@ -9,11 +9,12 @@ from diloco_fleet.simulation.run import run_seed
 
 @click.command()
 @click.option("--lost-hub", is_flag=True, help="partition the hub and force a promotion")
+@click.option("--shards", is_flag=True, help="give each synchronizer shards, with their faults")
 @click.argument("seeds", nargs=-1, required=True, type=int)
-def main(seeds: tuple[int, ...], *, lost_hub: bool) -> None:
+def main(seeds: tuple[int, ...], *, lost_hub: bool, shards: bool) -> None:
     """Simulates the fleet of each seed and prints its outcome; stops at a broken invariant."""
     for seed in seeds:
-        click.echo(run_seed(seed, is_hub_lost=lost_hub))
+        click.echo(run_seed(seed, is_hub_lost=lost_hub, has_shards=shards))
 
 
 if __name__ == "__main__":

@@ -5,16 +5,24 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final
 
+from decoupled_diloco.errors import Reason
 from decoupled_diloco.values.versions import Version
 from diloco_fleet.simulation.fleet import Fleet
+from diloco_fleet.simulation.lineages import bits_of
+from diloco_fleet.simulation.synchronizer import SimulatedSynchronizer
 
 _RECOVERY_S: Final = 60.0
 _ROUNDS_AFTER_RECOVERY: Final = 3
 _QUIET_S: Final = 20.0
 _STAYS_QUIET_S: Final = 2.0
+_NOTICED_S: Final = 10.0
 _MAX_SETTLINGS: Final = 4
 _POLL_S: Final = 0.1
 _IDLE_ROUND_STATES: Final = frozenset({"collecting", "grace", "suspended", "merged"})
+
+
+class StoreLostError(Exception):
+    """Every synchronizer that may lead has a shard without its rounds, and reports that."""
 
 
 def run_until(fleet: Fleet, limit_s: float, is_done: Callable[[], bool]) -> bool:
@@ -33,13 +41,20 @@ def check_convergence(fleet: Fleet) -> set[tuple[int, Version]]:
 
     Returns:
         Every (fragment, version) that a learner has held and that is not on the final lineage.
+
+    Raises:
+        StoreLostError: the fleet has rightly stopped merging.
     """
     oracle = fleet.oracle
     target = oracle.num_rounds_published + _ROUNDS_AFTER_RECOVERY
-    has_recovered = run_until(
-        fleet, _RECOVERY_S, lambda: oracle.num_rounds_published >= target and fleet.is_healthy()
+
+    def has_recovered() -> bool:
+        _check_store_lost(fleet)
+        return oracle.num_rounds_published >= target and fleet.is_healthy()
+
+    assert run_until(fleet, _RECOVERY_S, has_recovered), (
+        "the fleet makes no progress after the faults"
     )
-    assert has_recovered, "the fleet makes no progress after the faults"
     fleet.environment.is_training = False
     for _ in range(_MAX_SETTLINGS):  # a grace window may still be open
         run_until(fleet, _QUIET_S, lambda: _is_quiet(fleet))
@@ -47,6 +62,40 @@ def check_convergence(fleet: Fleet) -> set[tuple[int, Version]]:
         if _is_quiet(fleet):
             return _check_end_state(fleet)
     raise AssertionError("the published copies do not become equal")
+
+
+def _is_store_lost(fleet: Fleet) -> bool:
+    """Returns whether only a restore or a forced promotion can bring a leader back."""
+    oracle, in_sync = fleet.oracle, fleet.lease_store.data.in_sync
+    if oracle.has_standby and any(x.is_leader for x in fleet.synchronizers):
+        return False
+    tips = {x.identity.store_id: fleet.tip_of(x) or (0, 0) for x in fleet.synchronizers}
+    if in_sync is None:
+        in_sync = frozenset(x for x, tip in tips.items() if tip == max(tips.values()))
+    eligible = [x for x in tips if x in in_sync]
+    return bool(eligible) and all(oracle.shards.lacking(x) for x in eligible)
+
+
+def _check_store_lost(fleet: Fleet) -> None:
+    """Checks that a lost store is reported with its remedy, and stops nothing but merging."""
+    if not _is_store_lost(fleet):
+        return
+    oracle, scheduler = fleet.oracle, fleet.scheduler
+    scheduler.run(scheduler.now + _NOTICED_S)
+    num_rounds, num_steps = oracle.num_rounds_published, [x.num_steps for x in fleet.learners]
+    were_training = [x.is_training for x in fleet.learners]
+    scheduler.run(scheduler.now + _STAYS_QUIET_S)
+    if not _is_store_lost(fleet):
+        return  # a write of the in-sync set was still on its way
+    assert oracle.num_rounds_published == num_rounds, "rounds are published without their shards"
+    for synchronizer in fleet.synchronizers:
+        if oracle.shards.lacking(synchronizer.identity.store_id):
+            why = str(synchronizer.exit_error or synchronizer.why_not_ready)
+            assert Reason.STORE_LOST in why, f"{synchronizer.name} reports only: {why}"
+            assert "restore a snapshot" in why, f"{synchronizer.name} gives no remedy: {why}"
+    for learner, before, was_training in zip(fleet.learners, num_steps, were_training, strict=True):
+        assert learner.num_steps > before or not was_training, f"{learner.name} waits"
+    raise StoreLostError
 
 
 def _is_quiet(fleet: Fleet) -> bool:
@@ -58,6 +107,7 @@ def _is_quiet(fleet: Fleet) -> bool:
     return (
         (replicas is None or not replicas.core.lag)
         and all(round_.state in _IDLE_ROUND_STATES for round_ in engine.core.state.rounds)
+        and all(x.has_all_shards for x in fleet.synchronizers)
         and all(fleet.tip_of(x) == fleet.tip_of(leader) for x in fleet.synchronizers)
         and all({p: x.version for p, x in y.held.items()} == versions for y in fleet.learners)
     )
@@ -75,13 +125,15 @@ def _check_end_state(fleet: Fleet) -> set[tuple[int, Version]]:
     }
     assert not lost or not oracle.is_strict, f"published and lost: {lost}"
     assert oracle.lineages.count_merged_steps(tip) > 0, "nothing was merged"
+    versions = engine.updates.versions()
+    oracle.lineages.check_states(
+        versions, {p: engine.updates.state(p) for p in range(len(versions))}
+    )
     for learner in fleet.learners:
         for fragment, update in learner.held.items():
-            is_equal = (
-                update.vector.numpy().tobytes() == engine.updates.published(fragment).tobytes()
-            )
-            assert is_equal, f"{learner.name} holds a different {update.version}"
+            oracle.on_update_received(fragment, update.version, update.vector.numpy())
     for synchronizer in fleet.synchronizers:
+        _check_shards(fleet, synchronizer, versions)
         has_reason = synchronizer is leader or synchronizer.leadership.core.why_waiting
         assert has_reason, f"{synchronizer.name} waits without a reason"
         # Loading makes the oracle compare every tensor, bit for bit.
@@ -91,3 +143,21 @@ def _check_end_state(fleet: Fleet) -> set[tuple[int, Version]]:
         errors = loop.unretrieved_errors() if loop.is_alive else []
         assert not errors, f"tasks of {loop.process.name} failed unnoticed: {errors}"
     return lost
+
+
+def _check_shards(
+    fleet: Fleet, synchronizer: SimulatedSynchronizer, versions: tuple[Version, ...]
+) -> None:
+    """Checks that each shard has its ranges of the newest record, on its volume and in memory."""
+    lacking = fleet.oracle.shards.lacking(synchronizer.identity.store_id)
+    assert not lacking, f"{lacking[0].name} was never refilled"
+    for shard in synchronizer.shards:
+        ranges = shard.ranges
+        assert ranges is not None, f"{shard.name} holds nothing"
+        for fragment, version in enumerate(versions):
+            if (part := ranges.share.range_of(ranges.layout, fragment)) is not None:
+                state = fleet.oracle.lineages.states[fragment, version].within(
+                    part.start, part.stop
+                )
+                is_equal = bits_of(ranges.state(fragment)) == bits_of(state)
+                assert is_equal, f"{shard.name} holds a different {version}"

@@ -31,6 +31,7 @@ class Environment:
         oracle: checks the invariants.
         rng: draws durations and the seeds of processes.
         counts: faults and outcomes, by name.
+        has_shards: whether the synchronizers have shards.
         is_faulty: whether jobs may be slow and hostile learners lie.
         is_training: whether learners take inner steps.
     """
@@ -44,6 +45,7 @@ class Environment:
     oracle: Oracle
     rng: random.Random
     counts: Counter[str]
+    has_shards: bool = False
     is_faulty: bool = False
     is_training: bool = True
 

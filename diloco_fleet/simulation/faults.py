@@ -17,9 +17,10 @@ from typing import Final
 from decoupled_diloco.errors import DilocoError
 from decoupled_diloco.values.versions import Version
 from diloco_fleet.simulation.fleet import Fleet
-from diloco_fleet.simulation.learner import Push, SimulatedLearner, stream_of
+from diloco_fleet.simulation.learner import Push, SimulatedLearner
 from diloco_fleet.simulation.loop import Process
 from diloco_fleet.simulation.redis_replicas import Snapshot
+from diloco_fleet.simulation.rpc import stream_of
 from diloco_fleet.simulation.synchronizer import SimulatedSynchronizer
 from learner_client.transport.grpc import GrpcTransport
 
@@ -120,7 +121,7 @@ class Faults(Process):
             fleet.environment.is_faulty = True
             fleet.network.slow_transfers = rng.choice((0.01, 0.03, 0.1))
             fleet.network.push_loss = rng.choice((0.0, 0.01, 0.05))
-        if profile is Profile.MULTI:
+        if profile is Profile.MULTI and fleet.oracle.has_standby:
             fleet.lease_store.extra_delay_s = self._delay_lease_store_call
         if profile is Profile.REDIS_FAILOVER:
             fleet.lease_store.primary.add_replicas(2)
@@ -131,7 +132,7 @@ class Faults(Process):
         if profile is Profile.CALM:
             return
         if profile is not Profile.LEARNERS and rng.random() < 0.15:
-            self.arm(rng.choice(SEEDING_POINTS), 1)
+            self._arm_for_seeding()
             await self._wait_for_armed_fault(2 * _ARMED_S)
         else:
             await asyncio.sleep(rng.uniform(0.5, 4.0))
@@ -154,8 +155,8 @@ class Faults(Process):
         fleet.environment.is_faulty = False
         fleet.lease_store.heal()
         fleet.network.heal()
-        for synchronizer in fleet.synchronizers:
-            synchronizer.disk_full_until = 0.0
+        for server in (*fleet.synchronizers, *fleet.shards):
+            server.disk_full_until, server.on_point = 0.0, None
         for learner in fleet.learners:
             learner.slow_until, learner.on_point = 0.0, None
         for learner in self._replaced:
@@ -167,9 +168,12 @@ class Faults(Process):
 
     def _supervise(self) -> None:
         """Repeats, because a delayed Join of a dead process may still fence a learner."""
-        for process in (self.fleet.lease_store, *self.fleet.synchronizers, *self.fleet.learners):
+        for process in self.fleet.processes:
             process.start()
         self.scheduler.call_later(0.5, self._supervise)
+
+    def _arm_for_seeding(self) -> None:
+        self.arm(self.rng.choice(SEEDING_POINTS), 1)
 
     async def _inject(self) -> None:
         rng = self.rng
@@ -187,7 +191,7 @@ class Faults(Process):
             fault()
             if rng.random() < 0.3:
                 self._hit_learner()
-        if rng.random() < 0.04:
+        if rng.random() < 0.04 and self.fleet.oracle.has_standby:
             self._lose_standby_disk()
 
     def _timed_faults(self) -> list[Callable[[], None]]:
@@ -406,6 +410,7 @@ class Faults(Process):
         successor = SimulatedLearner(
             self.fleet.environment, learner.learner_id, learner.step_s, name=name
         )
+        successor.knows_shards = learner.knows_shards
         if is_frozen:
             learner.freeze(self._duration_s())
         self.fleet.learners[self.fleet.learners.index(learner)] = successor

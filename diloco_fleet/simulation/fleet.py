@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import random
 from collections import Counter
 
@@ -11,10 +12,11 @@ from diloco_fleet.simulation.environment import Environment
 from diloco_fleet.simulation.learner import SimulatedLearner
 from diloco_fleet.simulation.lease_store import LeaseStore
 from diloco_fleet.simulation.lineages import Key
-from diloco_fleet.simulation.loop import Scheduler
+from diloco_fleet.simulation.loop import Process, Scheduler
 from diloco_fleet.simulation.network import Network
 from diloco_fleet.simulation.oracle import Oracle
 from diloco_fleet.simulation.rpc import Rpc
+from diloco_fleet.simulation.slabs import SMALL_SLAB
 from diloco_fleet.simulation.synchronizer import SimulatedSynchronizer
 
 
@@ -25,16 +27,23 @@ class Fleet:
         settings: settings of the run.
         num_synchronizers: how many may lead.
         rng: decides speeds, latencies and whether the last learner is hostile.
+        num_shards: shards per synchronizer; 0 for none. They need `small_slabs`.
+
+    Attributes:
+        shards: the shards of all synchronizers.
     """
 
-    def __init__(self, settings: RunSettings, num_synchronizers: int, rng: random.Random) -> None:
+    def __init__(
+        self, settings: RunSettings, num_synchronizers: int, rng: random.Random, num_shards: int = 0
+    ) -> None:
         self.settings = settings
         self.scheduler = Scheduler()
         self.counts: Counter[str] = Counter()
         self.network = Network(self.scheduler, random.Random(rng.random()))
         self.lease_store = LeaseStore(self.network, settings.lease_timeout_s / 2)
-        layout = layout_in(settings, _tensors(settings.num_fragments))
+        layout = layout_in(settings, _tensors(settings.num_fragments, has_shards=num_shards > 0))
         self.oracle = Oracle(settings, layout, self.lease_store, self.counts)
+        self.oracle.has_standby = num_synchronizers > 1
         self.environment = environment = Environment(
             settings=settings,
             layout=layout,
@@ -45,23 +54,41 @@ class Fleet:
             oracle=self.oracle,
             rng=random.Random(rng.random()),
             counts=self.counts,
+            has_shards=num_shards > 0,
         )
-        self.synchronizers = [SimulatedSynchronizer(environment, x) for x in environment.addresses]
+        self.synchronizers = [
+            SimulatedSynchronizer(environment, x, num_shards) for x in environment.addresses
+        ]
+        self.shards = [shard for x in self.synchronizers for shard in x.shards]
         step_s = rng.uniform(0.15, 0.4)
         self.learners = [
             SimulatedLearner(environment, f"l{i}", step_s * rng.choice((1.0, 1.0, 1.3, 2.0)))
             for i in range(settings.num_learners)
         ]
         self.learners[-1].is_hostile = len(self.learners) > 2 and rng.random() < 0.2
+        self.learners[0].knows_shards = not num_shards or rng.random() < 0.7
+
+    @property
+    def processes(self) -> tuple[Process, ...]:
+        """All processes that should be running."""
+        return (self.lease_store, *self.synchronizers, *self.shards, *self.learners)
 
     def start(self) -> None:
         """Starts all processes within the next 0.6 virtual seconds."""
         rng = self.environment.rng
         self.lease_store.start()
-        for synchronizer in self.synchronizers:
-            self.scheduler.call_later(rng.uniform(0.0, 0.3), synchronizer.start)
+        for server in (*self.synchronizers, *self.shards):
+            self.scheduler.call_later(rng.uniform(0.0, 0.3), server.start)
         for learner in self.learners:
             self.scheduler.call_later(rng.uniform(0.0, 0.6), learner.start)
+
+    def cut(self, here: Process, there: Process, seconds: float) -> None:
+        """Like `Network.cut`; a synchronizer's shards are on its side."""
+        sides = (
+            (x, *x.shards) if isinstance(x, SimulatedSynchronizer) else (x,) for x in (here, there)
+        )
+        for a, b in itertools.product(*sides):
+            self.network.cut(a.name, b.name, seconds)
 
     def leader(self) -> SimulatedSynchronizer | None:
         """Returns the synchronizer that serves as leader; None if none or several do."""
@@ -75,19 +102,22 @@ class Fleet:
     def is_healthy(self) -> bool:
         """Returns whether all processes run, one synchronizer leads and the others are in sync."""
         leader = self.leader()
-        if leader is None or leader.engine is None or not leader.leadership.holds():
+        if leader is None or leader.engine is None or not all(x.is_running for x in self.processes):
             return False
-        if not all(x.is_running for x in (self.lease_store, *self.synchronizers, *self.learners)):
-            return False
-        state, in_sync = leader.engine.core.state, self.lease_store.data.in_sync or ()
+        state = leader.engine.core.state
         live = {learner.learner_id for learner in state.roster.live()}
         return (
             state.committed > 0
-            and all(x.identity.store_id in in_sync for x in self.synchronizers)
-            and all(
-                x.leadership.leader_address() in {leader.address, ""} for x in self.synchronizers
-            )
+            and (not self.oracle.has_standby or self._is_replicated(leader))
+            and all(x.has_all_shards for x in self.synchronizers)
             and all(learner.learner_id in live for learner in self.learners)
+        )
+
+    def _is_replicated(self, leader: SimulatedSynchronizer) -> bool:
+        in_sync = self.lease_store.data.in_sync or ()
+        return leader.leadership.holds() and all(
+            x.identity.store_id in in_sync and x.leadership.leader_address() in {leader.address, ""}
+            for x in self.synchronizers
         )
 
     def describe(self) -> str:
@@ -95,7 +125,7 @@ class Fleet:
         now, data = self.scheduler.now, self.lease_store.data
         lines = [f"t={now:.2f}, replication {self.settings.replication}"]
         for synchronizer in self.synchronizers:
-            state = "dead"
+            state = synchronizer.why_not_ready if synchronizer.is_alive else "dead"
             if synchronizer.is_alive and hasattr(synchronizer, "leadership"):
                 core = synchronizer.leadership.core
                 state = f"{core.role} term {core.term}, {core.why_waiting}"
@@ -103,6 +133,14 @@ class Fleet:
                 f"{synchronizer.name}: {state}; newest record {self.tip_of(synchronizer)}; "
                 f"in sync {synchronizer.identity.in_sync}"
             )
+            if synchronizer.shards:
+                down = [x.name for x in synchronizer.shards if not x.is_running]
+                lacking = [
+                    x.name for x in self.oracle.shards.lacking(synchronizer.identity.store_id)
+                ]
+                lines.append(
+                    f"  shards down {down}, lacking {lacking}; {synchronizer.why_not_ready}"
+                )
             if (engine := synchronizer.engine) is not None:
                 lines += [f"  waits: {wait}" for wait, _ in engine.core.waits(now)]
                 roster = engine.core.state.roster
@@ -118,9 +156,14 @@ class Fleet:
         return "\n".join(lines)
 
 
-def _tensors(num_fragments: int) -> list[TensorSpec]:
-    embedding = TensorSpec(name="embedding", shape=(2, 2), dtype="float32", role=Role.EMBEDDING)
+def _tensors(num_fragments: int, *, has_shards: bool) -> list[TensorSpec]:
+    """With shards, fragments have one to four slabs, and tensors and rows cross their bounds."""
+    shapes: list[tuple[int, ...]] = [(2, 2)] + [(3,)] * num_fragments
+    if has_shards:
+        rows = itertools.islice(itertools.cycle((7, 4, 7, 2)), len(shapes))
+        shapes = [(count, SMALL_SLAB // 3) for count in rows]
+    embedding = TensorSpec(name="embedding", shape=shapes[0], dtype="float32", role=Role.EMBEDDING)
     return [embedding] + [
-        TensorSpec(name=f"layer{i}", shape=(3,), dtype="float32", role=Role.BODY)
-        for i in range(num_fragments)
+        TensorSpec(name=f"layer{i}", shape=shape, dtype="float32", role=Role.BODY)
+        for i, shape in enumerate(shapes[1:])
     ]

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import random
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Sequence
+from contextlib import aclosing
 from typing import Final
 
 import torch
@@ -18,6 +19,7 @@ from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from diloco_fleet.simulation.environment import Environment, observe
 from diloco_fleet.simulation.lineages import Span
 from diloco_fleet.simulation.loop import Process
+from diloco_fleet.simulation.rpc import stream_of
 from learner_client import Learner, Runtime
 from learner_client.core.learner_core import PullRequest, Stamp
 from learner_client.model.captures import PushWork
@@ -42,6 +44,8 @@ class SimulatedLearner(Process):
         is_hostile: whether it falsifies its pushes.
 
     Attributes:
+        knows_shards: if False, it sends and receives whole fragments, as release 0.1.0 does.
+        num_steps: the inner steps of all its runs.
         slow_until, slowdown: until that virtual time, steps take that many times longer.
         held: the newest published copy of each fragment that its latest run received.
         sent: the outer gradients that its latest run pushed.
@@ -62,6 +66,9 @@ class SimulatedLearner(Process):
         self.learner_id = learner_id
         self.step_s = step_s
         self.is_hostile = is_hostile
+        self.knows_shards = True
+        self.num_steps = 0
+        self._has_entered = False
         self.slow_until, self.slowdown = 0.0, 1.0
         self.held: dict[int, Update] = {}
         self.sent: list[Push] = []
@@ -69,10 +76,16 @@ class SimulatedLearner(Process):
         self._pulled: dict[tuple[int, int, int], tuple[Span, Floats]] = {}
         self._accepted_at: dict[int, int] = {}
 
+    @property
+    def is_training(self) -> bool:
+        """Whether it runs and has received its first parameters."""
+        return self.is_running and self._has_entered
+
     async def main(self) -> None:
         """Trains until the process is killed or the library raises."""
         environment, loop = self.environment, self.loop
         self.held, self.sent, self._pulled, self._accepted_at = {}, [], {}, {}
+        self._has_entered = False
         self._rng = rng = random.Random(environment.rng.random())
         self._model = model = _Model(environment.layout, next(self.scheduler.serial), rng)
         learner = Learner(
@@ -91,12 +104,14 @@ class SimulatedLearner(Process):
         num_tokens = rng.choice((16, 24, 32))
         try:
             await learner.__aenter__()  # never left: a simulated learner does not say goodbye
+            self._has_entered = True
             while exchange.failure is None:
                 slowdown = self.slowdown if self.scheduler.now < self.slow_until else 1.0
                 await asyncio.sleep(self.step_s * rng.uniform(0.9, 1.1) * slowdown)
                 if environment.is_training:
                     model.train()
                     learner.step(num_tokens=num_tokens)
+                    self.num_steps += 1
             raise exchange.failure
         except DilocoError as error:
             if loop.is_alive:
@@ -107,26 +122,34 @@ class SimulatedLearner(Process):
 
     def check_watch(self, request: pb.WatchRequest) -> None:
         """Checks that the watcher dropped no fragment, as it does if an update does not fit."""
+        if request.HasField("fetch"):
+            return
         dropped = self.held.keys() - {entry.fragment for entry in request.held}
         assert not dropped, f"{self.name} got updates that do not fit fragments {dropped}"
 
     def prepare_push(self, push: Push) -> Push:
         """Shows a push to the oracle, and returns what is really sent."""
-        header = push[0].header
+        header, environment = push[0].header, self.environment
         if header.kind == pb.PUSH_KIND_SEED:
             merged = [x.version for x in self.held.values() if x.version.global_step]
             assert not merged, f"{self.name} seeds a run of which it holds {merged}"
-            return push
-        span, local = self._pulled[header.term, header.global_step, header.local_step]
-        self.environment.oracle.on_push_sent(header, span, local)
-        if self.is_hostile and self.environment.is_faulty and len(push) > 1:
-            push = _falsify(push, self._rng)
-        self.sent.append(push)
+        elif header.kind == pb.PUSH_KIND_OUTER_GRADIENT:
+            span, local = self._pulled[header.term, header.global_step, header.local_step]
+            environment.oracle.on_push_sent(header, span, local)
+        if header.global_step:
+            if self.is_hostile and environment.is_faulty and (len(push) > 1 or header.ranges):
+                push = _falsify(push, self._rng)
+            self.sent.append(push)
+        if environment.has_shards:
+            payload = b"".join(request.chunk.data for request in push[1:])
+            environment.oracle.on_payload_sent(push[0].header, payload)
         return push
 
     def _on_update(self, _: None, update: Update) -> None:
         self.held[update.fragment] = update
-        self.environment.oracle.on_update_received(update.fragment, update.version)
+        self.environment.oracle.on_update_received(
+            update.fragment, update.version, update.vector.numpy()
+        )
 
     def _on_pull(self, work: object, pull: PullRequest) -> None:
         if not isinstance(work, PushWork):
@@ -189,22 +212,46 @@ class _Transport(GrpcTransport):
         self._learner = learner
         self._loop = learner.loop
 
+    async def join(self, request: pb.JoinRequest) -> pb.JoinResponse:
+        response = await super().join(request)
+        if not self._learner.knows_shards:
+            response.ClearField("shard_addresses")
+        return response
+
+    def report(
+        self, requests: AsyncIterator[pb.ReportRequest]
+    ) -> AsyncGenerator[pb.ReportResponse, None]:
+        responses = super().report(requests)
+        return responses if self._learner.knows_shards else _without_shards(responses)
+
     async def push(self, requests: AsyncIterator[pb.PushRequest]) -> pb.PushResponse:
         push: Push = [request async for request in requests]
         if self._loop.is_alive:
             push = self._learner.prepare_push(push)
-        return await super().push(stream_of(push))
+        response, header = await super().push(stream_of(push)), push[0].header
+        environment, is_gradient = (
+            self._learner.environment,
+            header.kind == pb.PUSH_KIND_OUTER_GRADIENT,
+        )
+        if environment.has_shards and is_gradient and response.outcome == pb.PUSH_OUTCOME_ACCEPTED:
+            environment.oracle.on_accepted_by_shards(header)
+        return response
 
     def watch(self, request: pb.WatchRequest) -> AsyncGenerator[pb.WatchResponse, None]:
         if self._loop.is_alive:
             self._learner.check_watch(request)
+        request.fetches_ranges &= self._learner.knows_shards
         return super().watch(request)
 
 
-async def stream_of(push: Push) -> AsyncIterator[pb.PushRequest]:
-    """Yields the messages of a push."""
-    for request in push:
-        yield request
+async def _without_shards(
+    responses: AsyncGenerator[pb.ReportResponse, None],
+) -> AsyncGenerator[pb.ReportResponse, None]:
+    async with aclosing(responses):
+        async for response in responses:
+            if response.HasField("pull"):
+                response.pull.ClearField("shard_addresses")
+            yield response
 
 
 def _falsify(push: Push, rng: random.Random) -> Push:

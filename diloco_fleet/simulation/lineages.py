@@ -6,7 +6,7 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from decoupled_diloco.outer import FragmentState
+from decoupled_diloco.outer import FragmentState, ShardedState
 from decoupled_diloco.values.versions import Version
 from synchronizer_server.core.records import RoundRecord
 
@@ -90,8 +90,12 @@ class Lineages:
         """Checks that the states of some fragments equal those of their versions, bit for bit."""
         for fragment, state in states.items():
             version = versions[fragment]
-            expected = bits_of(self.states[fragment, version])
-            assert bits_of(state) == expected, f"fragment {fragment} is not {version}"
+            expected = self.states[fragment, version]
+            if isinstance(state, ShardedState):  # it has only the digest
+                is_equal = state.digest() == expected.digest()
+            else:
+                is_equal = bits_of(state) == bits_of(expected)
+            assert is_equal, f"fragment {fragment} is not {version}"
 
     def count_merged_steps(self, tip: Key | None) -> int:
         """Counts the inner steps merged up to ``tip``, and checks that none was merged twice."""

@@ -123,7 +123,7 @@ class LostHub(Faults):
     def _partition(self, side: Sequence[Process], other_side: Sequence[Process]) -> None:
         for here in side:
             for there in other_side:
-                self.fleet.network.cut(here.name, there.name, _FOREVER_S)
+                self.fleet.cut(here, there, _FOREVER_S)
 
     async def _promote(self, standby: SimulatedSynchronizer) -> None:
         """Calls Promote until the standby leads; it may die at any point on the way."""
@@ -167,7 +167,7 @@ class LostHub(Faults):
         """Lets one learner reach exactly one of the leaders."""
         learner, reachable = self.rng.choice(self.fleet.learners), self.rng.choice(leaders)
         self._partition([learner], leaders)
-        self.fleet.network.cut(learner.name, reachable.name, 0.0)
+        self.fleet.cut(learner, reachable, 0.0)
         self.fleet.counts["learner_changed_sides"] += 1
 
     async def _heal(self, hub: list[Process], outside: Sequence[Process], num_kinds: int) -> None:
@@ -186,5 +186,5 @@ class LostHub(Faults):
             for here in hub:
                 for there in outside:
                     if kind_of(here, there) == kind:
-                        fleet.network.cut(here.name, there.name, 0.0)
+                        fleet.cut(here, there, 0.0)
             await asyncio.sleep(rng.choice((0.0, rng.uniform(0.5, 6.0))))

@@ -6,19 +6,22 @@ from collections import Counter
 from collections.abc import Container, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 
+import numpy as np
+
 from decoupled_diloco.codecs import get_codec
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.kernels import Floats, Sum
 from decoupled_diloco.layout import Layout, Role
-from decoupled_diloco.outer import FragmentState, OuterSettings, OuterStep
-from decoupled_diloco.rpc.claims import Claim
+from decoupled_diloco.outer import FragmentState, OuterSettings, OuterStep, ShardedState
 from decoupled_diloco.rpc.wire import incarnation_from, version_from
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.storage.fragment_log import FileId, FragmentLog
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
+from decoupled_diloco.v1 import types_pb2
 from decoupled_diloco.values.versions import Incarnation, Version
 from diloco_fleet.simulation.lease_store import LeaseStore
-from diloco_fleet.simulation.lineages import Key, Lineages, Span, bits_of
+from diloco_fleet.simulation.lineages import Key, Lineages, Span
+from diloco_fleet.simulation.shard_oracle import ShardOracle
 from synchronizer_server.core import effects as fx
 from synchronizer_server.core import events as ev
 from synchronizer_server.core.records import RoundRecord
@@ -61,6 +64,8 @@ class Oracle:
 
     Attributes:
         lineages: all persisted records.
+        shards: checks the shards.
+        has_standby: False if there is only one synchronizer.
         has_overlapping_faults: whether a fault may begin before the fleet has recovered.
         has_forced_promotion: whether an operator may force a promotion.
         num_rounds_published: rounds published by all leaders.
@@ -72,6 +77,8 @@ class Oracle:
         self, settings: RunSettings, layout: Layout, lease_store: LeaseStore, counts: Counter[str]
     ) -> None:
         self.lineages = Lineages()
+        self.shards = ShardOracle(layout, self.lineages)
+        self.has_standby = True
         self.has_overlapping_faults = self.has_forced_promotion = False
         self.num_rounds_published = 0
         self.longest_gap_s = 0.0
@@ -86,6 +93,10 @@ class Oracle:
         self._copies: dict[tuple[int, bytes], Floats] = {}
         self._updates: dict[tuple[int, Version], tuple[Version, Floats]] = {}
         self._sent: dict[tuple[object, ...], tuple[Span, Floats]] = {}
+        self._payloads: dict[bytes, bytes] = {}
+        self._ranges: dict[bytes, Sequence[types_pb2.Encoding]] = {}
+        self._seeds_sent: dict[bytes, types_pb2.Encoding] = {}
+        self._merged: set[tuple[int, int, str]] = set()
         self._accepted: dict[Key, list[_Accepted]] = {}
         self._granted: dict[tuple[int, str], Incarnation] = {}
         self._highest_granted: dict[str, Incarnation] = {}
@@ -101,6 +112,8 @@ class Oracle:
     def is_strict(self) -> bool:
         """Whether the faults so far are within the guarantee that no published round is lost."""
         store = self._lease_store
+        if not self.has_standby:
+            return True
         if self._settings.replication != "one" or store.num_restored or self.has_forced_promotion:
             return False
         return not (self.has_overlapping_faults and store.num_erased)
@@ -131,11 +144,11 @@ class Oracle:
             self._traceless_terms.discard(term)
             self.lineages.add(store_id, record, ())
 
-    def on_term_served(self, store_id: str, claim: Claim) -> None:
+    def on_term_served(self, store_id: str, leader_id: str, term: int) -> None:
         """Checks a leader that starts to serve, which publishes the record it took over."""
         self._counts["terms_served"] += 1
-        self._traceless_terms.discard(claim.term)
-        self._check_only_leader(claim.term, claim.leader_id)
+        self._traceless_terms.discard(term)
+        self._check_only_leader(term, leader_id)
         if (tip := self.lineages.tips.get(store_id)) is not None:
             self._check_publication(store_id, tip)
 
@@ -152,9 +165,21 @@ class Oracle:
             assert not self.is_strict, f"{known} and {leader_id} both lead term {term}"
             raise BeyondGuaranteesError
 
+    def on_exit(self, store_id: str, error: DilocoError) -> None:
+        """Checks why a synchronizer without peers exits."""
+        self._counts[f"exit_{error.reason}"] += 1
+        if error.reason in {Reason.STORE_LOST, Reason.STORE_CORRUPT}:
+            is_replaced = bool(self._destroyed_stores)
+            assert is_replaced or self.shards.lacking(store_id), f"nothing is lost, but: {error}"
+        else:  # it could not begin its term
+            assert error.reason in {Reason.DISK_FULL, Reason.MEMBERSHIP_UNAVAILABLE}, error
+
     def on_store_destroyed(self, store_id: str) -> None:
         """Notes that a store is gone and can never take over."""
         self._destroyed_stores.add(store_id)
+        if not self.has_standby:
+            self._leaders.clear()  # only that store knew the terms and incarnations
+            self._highest_granted.clear()
 
     def on_loaded(
         self, store_id: str, record: RoundRecord, states: Mapping[int, FragmentState]
@@ -172,6 +197,7 @@ class Oracle:
         """Checks that a standby has persisted a leader's record, and computed the same states."""
         self.lineages.install(store_id, record)
         self.lineages.check_states(record.versions, states)
+        self.shards.check_record(store_id)
 
     def on_pruned(self, files: Container[FileId], cuts: Iterable[Cut]) -> None:
         """Checks that a store has every file of its newest record and of the cuts in use."""
@@ -203,30 +229,55 @@ class Oracle:
         for fragment, state in states.items():
             version = record.versions[fragment]
             if parent is None:
-                copy = FragmentState.seeded(state.published.copy())
+                copy = FragmentState.seeded(self._seed_of(version, state))
+            elif record.rolled_back:
+                copy = FragmentState.seeded(self._copies[fragment, version.digest])
             else:
                 base = lineages.entries[parent].record.versions[fragment]
-                copy = self._check_entry(cut, fragment, base, accepted)
-            assert bits_of(state) == bits_of(copy), f"{key} is not the step from its log entry"
+                copy = self._check_step(cut, fragment, base, accepted)
             lineages.states[fragment, version] = copy
+            lineages.check_states(record.versions, {fragment: state})
             self._copies[fragment, version.digest] = copy.published
+        self.shards.check_record(store_id)
 
-    def _check_entry(
+    def _seed_of(self, version: Version, state: FragmentState) -> Floats:
+        if not isinstance(state, ShardedState):
+            return state.published.copy()
+        for encoding in self._seeds_sent.values():
+            sent = self._decode(encoding)
+            if sent is not None and FragmentState.seeded(sent).is_version(version):
+                return sent
+        raise AssertionError(f"no learner has sent the seed {version}")
+
+    def _decode(self, whole: types_pb2.Encoding) -> Floats | None:
+        """Returns the vector of a push to shards; None if not all of its ranges were sent."""
+        parts = self._ranges[whole.digest]
+        if any(x.digest not in self._payloads for x in parts):
+            return None
+        codec = get_codec(whole.codec)
+        return np.concatenate(
+            [codec.decode(self._payloads[x.digest], x.num_elements) for x in parts]
+        )
+
+    def _check_step(
         self, cut: Cut, fragment: int, base: Version, accepted: list[_Accepted]
     ) -> FragmentState:
         """Checks the gradient that a round has logged, and returns the state after its step."""
         settings, before = self._settings, self.lineages.states[fragment, base]
-        version, entries = cut.record.versions[fragment], cut.logs[fragment].entries
-        assert entries, f"{version} is not logged"
-        entry, codec = cut.entry(entries[-1]), log_codec(settings.codec_up)
-        assert (entry.base, entry.result) == (base, version), f"{version} is not logged last"
+        version, codec = cut.record.versions[fragment], log_codec(settings.codec_up)
         step = OuterStep(
             gradient=codec.encode(self._merge(fragment, before, accepted)),
             gradient_codec=codec,
             optimizer=OuterSettings.of(settings),
             update_codec=get_codec(settings.codec_down),
         )
-        assert bytes(entry.step.gradient) == bytes(step.gradient), f"{version} logs another merge"
+        if cut.num_shards == 1:  # otherwise `ShardOracle` replays the shards' logs
+            entries = cut.logs[fragment].entries
+            assert entries, f"{version} is not logged"
+            entry = cut.entry(entries[-1])
+            assert (entry.base, entry.result) == (base, version), f"{version} is not logged last"
+            is_same = bytes(entry.step.gradient) == bytes(step.gradient)
+            assert is_same, f"{version} logs another merge"
         after, update, _ = step.apply(before)
         change = step.update_codec.decode(update, len(after.published))
         self._updates[fragment, version] = (base, change)
@@ -255,6 +306,12 @@ class Oracle:
             self._reported_step[key] = max(self._reported_step.get(key, 0), event.local_step)
         elif isinstance(event, ev.LearnerJoined):
             self._check_grant(state.term, event.learner_id, event.incarnation)
+        elif isinstance(event, ev.SumLost):
+            self._counts["sums_lost"] += 1
+            self._accepted.pop((state.term, event.global_step), None)
+        elif isinstance(event, ev.RoundMerged):
+            step = state.term, event.global_step
+            self._merged.update((*step, x.learner_id) for x in self._accepted.get(step, ()))
         assert len(state.rounds) <= state.settings.overlap, "too many rounds are in flight"
         for expected_step, round_ in enumerate(state.rounds, state.committed + 1):
             assert round_.global_step == expected_step, f"round {expected_step} is skipped"
@@ -318,7 +375,11 @@ class Oracle:
         """Returns the newest published copy minus the learner's copy, and the steps behind it."""
         staged = engine.pending_pushes.find(key)
         assert staged is not None, f"{key} is accepted and was never opened"
-        assert staged.vector is not None, f"{key} is accepted and was never decoded"
+        if engine.shards is not None:
+            decoded = self._decode(staged.encoding)
+        else:
+            decoded = None if staged.vector is None else Sum(staged.vector.vector).dense()
+        assert decoded is not None, f"{key} is accepted before it has arrived"
         base_copy = self._copies[key.fragment, base.digest]
         sent = self._sent.get(
             (key.learner_id, key.incarnation, key.global_step, base, staged.encoding.digest)
@@ -326,7 +387,7 @@ class Oracle:
         if sent is not None and staged.encoding.codec == "fp32":
             vector = base_copy - sent[1]
         else:  # only the bytes of a falsified or rounded push say what it holds
-            vector = Sum(staged.vector.vector).dense()
+            vector = decoded
         newest = engine.updates.version(key.fragment)
         if base.digest != newest.digest:
             # The newest update and the difference of the two copies may differ in the last bit.
@@ -342,6 +403,7 @@ class Oracle:
             return  # it has no watchers any more
         key = (engine.core.state.term, global_step)
         assert key in self.lineages.entries, f"{key} is published and was not persisted"
+        self.shards.on_published(store_id, self.lineages.entries[key].record.versions)
         if global_step == 0:
             self._seeds.add(key)
             assert len(self._seeds) == 1 or not self.is_strict, f"two seeds: {self._seeds}"
@@ -395,7 +457,24 @@ class Oracle:
         content = (version_from(header.base), header.encoding.digest)
         self._sent[*sender, header.global_step, *content] = (span, local)
 
-    def on_update_received(self, fragment: int, version: Version) -> None:
-        """Notes a version that a learner has received and verified."""
+    def on_payload_sent(self, header: pb.PushHeader, payload: bytes) -> None:
+        """Notes a push or one of its ranges, whose bytes only the shards will see."""
+        encoding = header.encoding
+        if not header.offset_bytes and len(payload) == encoding.payload_bytes:
+            self._payloads[encoding.digest] = payload
+        if header.kind != pb.PUSH_KIND_RANGE:
+            self._ranges[encoding.digest] = header.ranges or [encoding]
+        if header.kind == pb.PUSH_KIND_SEED:
+            self._seeds_sent[encoding.digest] = encoding
+
+    def on_accepted_by_shards(self, header: pb.PushHeader) -> None:
+        """Checks that a learner receives an acceptance only once its round is logged."""
+        key = (header.term, header.global_step, header.learner_id)
+        assert key in self._merged, f"{key} is answered as accepted before it is logged"
+
+    def on_update_received(self, fragment: int, version: Version, vector: Floats) -> None:
+        """Checks that a learner has received exactly one version, not parts of several."""
         assert self._newest_published is not None, "a learner holds what was never published"
+        expected = self.lineages.states[fragment, version].published
+        assert vector.tobytes() == expected.tobytes(), f"a learner holds a different {version}"
         self.received_versions.add((fragment, version))

@@ -10,20 +10,23 @@ from __future__ import annotations
 import asyncio
 import functools
 from collections import deque
-from collections.abc import AsyncIterator, Callable, Generator, Mapping
+from collections.abc import AsyncIterator, Callable, Generator, Iterable, Iterator, Mapping
 from contextvars import ContextVar
 from dataclasses import dataclass
 from enum import Enum, auto
-from typing import Any, Final, Self, cast
+from typing import Any, Final, Self, TypeVar, cast
 
 import grpc
 import grpc.aio
 from google.protobuf.message import Message
 
+from decoupled_diloco.v1.shard_pb2 import ReadResponse
 from decoupled_diloco.v1.synchronizer_pb2 import PushRequest, WatchResponse
 from diloco_fleet.simulation.loop import Handle, ProcessLoop
 from diloco_fleet.simulation.network import Network
 from learner_client.transport.memory import MemoryContext, Metadata
+
+M = TypeVar("M", bound=Message)
 
 CALLER: Final[ContextVar[ProcessLoop]] = ContextVar("caller")
 """Within a handler, the process run that made the call."""
@@ -46,7 +49,7 @@ _RESET: Final = _Status(grpc.StatusCode.UNAVAILABLE, "the simulated connection w
 _EXPIRED: Final = _Status(grpc.StatusCode.DEADLINE_EXCEEDED, "Deadline Exceeded")
 _CANCELLED: Final = _Status(grpc.StatusCode.CANCELLED)
 
-_TRANSFERS: Final = (PushRequest, WatchResponse)
+_TRANSFERS: Final = (PushRequest, WatchResponse, ReadResponse)
 
 _Frame = bytes | _Signal | _Status
 
@@ -153,6 +156,11 @@ class _Direction:
         self._arrives_at = max(self._arrives_at, leaves_at + delay_s)
         network.scheduler.call_at(self._arrives_at, self._arrive, self._packet)
 
+    def delay(self, seconds: float) -> None:
+        """Makes the next frame, and so all later ones, take at least this long."""
+        self._arrives_at = max(self._arrives_at, self._call.network.scheduler.now + seconds)
+        self._packet_leaves_at = -1.0
+
     def _arrive(self, packet: list[_Frame]) -> None:
         if self._call.passes_packet():
             for frame in packet:
@@ -175,7 +183,7 @@ class Call:
         channel: Channel,
         method: str,
         parse: Callable[[bytes], Message],
-        request: Message | AsyncIterator[Message] | None = None,
+        request: Message | AsyncIterator[Message] | Iterator[Message] | None = None,
         *,
         timeout: float | None = None,
     ) -> None:
@@ -205,6 +213,7 @@ class Call:
         if isinstance(request, Message):
             self._send(client, self._up, request)
         elif request is not None:
+            request = stream_of(request) if isinstance(request, Iterator) else request
             self._sender = client.create_task(self._send_all(request))
 
     # -- the network -----------------------------------------------------------------------------
@@ -216,6 +225,14 @@ class Call:
         if is_lost or (self._is_push and network.happens(network.push_loss)):
             self.break_off()
         return not self._is_broken
+
+    def is_to(self, host: str, method: str) -> bool:
+        """Returns whether it calls a host's method of this short name."""
+        return self._channel.host == host and self._method.endswith(f"/{method}")
+
+    def delay_requests(self, seconds: float) -> None:
+        """Stalls the client's direction, behind the frames that are on their way."""
+        self._up.delay(seconds)
 
     def break_off(self) -> None:
         """Breaks the connection; frames in flight are lost."""
@@ -391,6 +408,12 @@ class _Requests:
         request = self._parse(frame)
         _pass_point(self._loop, request, "received")
         return request
+
+
+async def stream_of(messages: Iterable[M]) -> AsyncIterator[M]:
+    """Yields messages asynchronously."""
+    for message in messages:
+        yield message
 
 
 def _pass_point(loop: ProcessLoop, message: Message, moment: str) -> None:

@@ -13,12 +13,14 @@ from dataclasses import dataclass, replace
 from typing import Any, Final
 
 from decoupled_diloco.settings import RunSettings
-from diloco_fleet.simulation.convergence import check_convergence, run_until
+from diloco_fleet.simulation.convergence import StoreLostError, check_convergence, run_until
 from diloco_fleet.simulation.faults import Faults, Profile
 from diloco_fleet.simulation.fleet import Fleet
 from diloco_fleet.simulation.loop import Scheduler
 from diloco_fleet.simulation.lost_hub import LostHub
 from diloco_fleet.simulation.oracle import BeyondGuaranteesError
+from diloco_fleet.simulation.shard_faults import ShardFaults
+from diloco_fleet.simulation.slabs import small_slabs
 
 _PROFILE_WEIGHTS: Final = {
     Profile.CALM: 3,
@@ -59,12 +61,19 @@ class Outcome:
     counts: Counter[str]
 
 
-def run_seed(seed: int, *, is_hub_lost: bool = False, **settings: Any) -> Outcome:  # noqa: ANN401
+def run_seed(
+    seed: int,
+    *,
+    is_hub_lost: bool = False,
+    has_shards: bool = False,
+    **settings: Any,  # noqa: ANN401
+) -> Outcome:
     """Runs one simulation; the same arguments give the same outcome.
 
     Args:
         seed: decides the fleet, its faults and all timing.
         is_hub_lost: plays the lost-hub scenario instead of drawn faults.
+        has_shards: gives each synchronizer two or three shards.
         **settings: run settings that replace the drawn ones.
 
     Raises:
@@ -74,8 +83,14 @@ def run_seed(seed: int, *, is_hub_lost: bool = False, **settings: Any) -> Outcom
     rng = random.Random(seed)
     profile = Profile.LOST_HUB if is_hub_lost else profile_of(seed)
     num_synchronizers = 3 if rng.random() < (0.5 if is_hub_lost else 0.2) else 2
-    fleet = Fleet(replace(draw_settings(rng, profile), **settings), num_synchronizers, rng)
-    faults = LostHub(fleet, rng) if is_hub_lost else Faults(fleet, rng, profile)
+    drawn, num_shards = draw_settings(rng, profile), 0
+    if has_shards:
+        drawn, num_shards = draw_sharded_settings(rng, drawn), rng.choice((2, 2, 3))
+        if not is_hub_lost and rng.random() < 0.3:
+            num_synchronizers = 1
+    fleet = Fleet(replace(drawn, **settings), num_synchronizers, rng, num_shards)
+    kind = ShardFaults if has_shards else Faults
+    faults = LostHub(fleet, rng) if is_hub_lost else kind(fleet, rng, profile)
     with running(fleet):
         try:
             faults.start()
@@ -86,8 +101,12 @@ def run_seed(seed: int, *, is_hub_lost: bool = False, **settings: Any) -> Outcom
         except BeyondGuaranteesError:
             fleet.counts["beyond_guarantees"] += 1
             lost = set()
+        except StoreLostError:
+            fleet.counts["store_lost"] += 1
+            lost = set()
         except Exception as error:
-            command = f"python -m diloco_fleet.simulation {'--lost-hub ' * is_hub_lost}{seed}"
+            options = "--lost-hub " * is_hub_lost + "--shards " * has_shards
+            command = f"python -m diloco_fleet.simulation {options}{seed}"
             error.add_note(f"seed {seed} ({profile}): repeat with `{command}`\n{fleet.describe()}")
             raise
         return _outcome(seed, profile, fleet, len(lost))
@@ -125,6 +144,16 @@ def draw_settings(rng: random.Random, profile: Profile) -> RunSettings:
     )
 
 
+def draw_sharded_settings(rng: random.Random, settings: RunSettings) -> RunSettings:
+    """Redraws the settings that decide which norms the shards exchange, and how often they beat."""
+    return replace(
+        settings,
+        granularity=rng.choice(("tensor", "fragment", "row")),
+        outer_optimizer=rng.choice((settings.outer_optimizer,) * 3 + ("heloco",)),
+        lease_timeout_s=rng.choice((1.5, 2.5)),
+    )
+
+
 @contextlib.contextmanager
 def running(fleet: Fleet) -> Iterator[None]:
     """Starts a fleet, and unwinds all its tasks afterwards.
@@ -138,7 +167,7 @@ def running(fleet: Fleet) -> Iterator[None]:
     logging.disable(logging.WARNING)
     logging.root.addHandler(handler)
     gc.disable()
-    with warnings.catch_warnings():
+    with warnings.catch_warnings(), small_slabs() if fleet.shards else contextlib.nullcontext():
         # A task that is cancelled before its first step never awaits its arguments.
         warnings.filterwarnings("ignore", "coroutine .* was never awaited")
         try:

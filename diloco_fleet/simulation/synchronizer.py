@@ -6,20 +6,21 @@ import asyncio
 import io
 import random
 import weakref
-from collections import deque
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any, Final, TypeVar, cast
+from typing import Any, Final, cast
 
 from decoupled_diloco.codecs import Payload
-from decoupled_diloco.errors import DilocoError, Reason
+from decoupled_diloco.errors import DilocoError
 from decoupled_diloco.outer import FragmentState
+from decoupled_diloco.security.credentials import PLAINTEXT
 from decoupled_diloco.storage.fragment_log import FileId, FragmentLog
 from decoupled_diloco.v1 import admin_pb2_grpc, replication_pb2_grpc, synchronizer_pb2_grpc
 from decoupled_diloco.values.versions import Incarnation
 from diloco_fleet.simulation.environment import Environment, observe
 from diloco_fleet.simulation.lease_store import LeaseStoreClient
-from diloco_fleet.simulation.loop import Process, ProcessLoop, complete
+from diloco_fleet.simulation.machine import CHECKPOINT_EVERY, Machine, SimulatedRunner
 from diloco_fleet.simulation.rpc import CALLER, Server
+from diloco_fleet.simulation.shard import SimulatedShard
 from synchronizer_server.core import effects as fx
 from synchronizer_server.core import election as lease_values
 from synchronizer_server.core import events as ev
@@ -30,51 +31,58 @@ from synchronizer_server.membership import LeaseStore, Membership
 from synchronizer_server.membership.memory import MemoryMembership
 from synchronizer_server.membership.memory_lease import MemoryLease
 from synchronizer_server.node.assembly import Resources
-from synchronizer_server.node.election_setup import new_election
+from synchronizer_server.node.election_setup import Election, new_election
 from synchronizer_server.node.node import Node
 from synchronizer_server.rpc.refusals import Refusals
 from synchronizer_server.service.replicate import ReplicationService
 from synchronizer_server.service.switchboard import Switchboard, SwitchedAdmin, SwitchedSynchronizer
 from synchronizer_server.settings import ServerSettings
+from synchronizer_server.shards.group import Shards
 from synchronizer_server.store.base import NO_ENTRIES, Entries, RunDescription
 from synchronizer_server.store.identity import StoreIdentity
 from synchronizer_server.store.logs import Cut, Logs
 from synchronizer_server.store.memory import MemoryFiles, MemoryStore
 
-T = TypeVar("T")
-
 _KEY: Final = b"the key of the simulated synchronizers"
 _SERVER_SETTINGS: Final = ServerSettings()
-_CHECKPOINT_EVERY: Final = (1, 2, 2, 3, 5)
-"""Small, because a simulation merges each fragment only a few times."""
+_RESTART_S: Final = 1.0
 
 
-class SimulatedSynchronizer(Process):
+class SimulatedSynchronizer(Machine):
     """One synchronizer process; its store survives it.
 
     Args:
         environment: its surroundings.
         address: its ``host:port``.
+        num_shards: how many shards hold its fragments; 0 if it holds them itself.
 
     Attributes:
         store: its round store.
         identity: the identity file of that store.
-        disk_full_until: virtual time until which records, log entries and checkpoints fail.
-        leadership: the election state of its latest run.
+        shards: its shards.
+        leadership: the election state of its latest run; unset without peers.
+        exit_error: why it last exited by itself, which it may do only without peers.
     """
 
     store: _Store
     identity: _Identity
     leadership: Leadership
 
-    def __init__(self, environment: Environment, address: str) -> None:
-        super().__init__(environment.scheduler, address.partition(":")[0])
-        self.environment = environment
-        self.address = address
-        self.disk_full_until = 0.0
+    def __init__(self, environment: Environment, address: str, num_shards: int = 0) -> None:
+        super().__init__(environment, address)
+        self.exit_error: DilocoError | None = None
+        self._peers = [x for x in environment.addresses if x != address]
         self._node: Node | None = None
         self._num_disks = 0
+        self.shards = [
+            SimulatedShard(environment, f"{self.name}-shard{i}:50061") for i in range(num_shards)
+        ]
         self.replace_disk()
+
+    @property
+    def process_id(self) -> str:
+        """Identifies its latest run."""
+        return f"{self.name}-{self.num_starts}"
 
     @property
     def engine(self) -> Engine | None:
@@ -85,8 +93,25 @@ class SimulatedSynchronizer(Process):
     @property
     def is_leader(self) -> bool:
         """Whether it has won a term and not stepped down, even if it does not serve yet."""
-        has_started = self._node is not None and self.is_alive
-        return has_started and self.leadership.core.role is lease_values.Role.LEADING
+        if self._node is None or not self.is_alive:
+            return False
+        return not self._peers or self.leadership.core.role is lease_values.Role.LEADING
+
+    @property
+    def why_not_ready(self) -> str:
+        """Why it can neither serve nor take over, as its status would say; empty if it can."""
+        return "it is down" if self._node is None else self._node.why_not_ready()
+
+    @property
+    def has_all_shards(self) -> bool:
+        """Whether its shards run and serve it, if it has any."""
+        if not self.shards:
+            return True
+        if self.engine is not None and self.engine.shards is not None:
+            is_served = self.engine.shards.group is not None
+        else:
+            is_served = bool(self._peers) and not self.why_not_ready
+        return is_served and all(x.is_running for x in self.shards)
 
     def replace_disk(self) -> None:
         """Gives the dead process an empty store with a new id."""
@@ -94,6 +119,8 @@ class SimulatedSynchronizer(Process):
         self._num_disks += 1
         self.store = _Store(self)
         self.identity = _Identity(self, f"{self.name}-store-{self._num_disks}")
+        volumes = [x.volumes for x in self.shards]
+        self.environment.oracle.shards.on_store_created(self.identity.store_id, volumes)
 
     def start(self) -> None:
         """Starts a new run on the same store, unless the process is alive."""
@@ -105,43 +132,13 @@ class SimulatedSynchronizer(Process):
     async def main(self) -> None:
         """Wires and runs a node, as `synchronizer_server.server.Server` does."""
         environment, loop = self.environment, self.loop
-        settings, lease_store = environment.settings, environment.lease_store
-        membership = LeaseStoreClient(lease_store, MemoryMembership, loop)
-        resources = Resources(
-            store=self.store,
-            membership=cast("Membership", membership),
-            tensors_runner=_Runner(loop, environment),
-            store_runner=_Runner(loop, environment),
-            clock=loop.time,
-            refusals=Refusals(loop.time),
-            opener=environment.rpc.open_channel,
-            rng=random.Random(environment.rng.random()),
-        )
-        peers = [address for address in environment.addresses if address != self.address]
-        election = new_election(
-            Candidate(
-                run_id=settings.run_id,
-                leader_id=f"{self.name}-{self.num_starts}",
-                store_id=self.identity.store_id,
-                address=self.address,
-                key=_KEY,
-                timeout_s=settings.lease_timeout_s,
-                num_peers=len(peers),
-            ),
-            lease_store=cast("LeaseStore", LeaseStoreClient(lease_store, MemoryLease, loop)),
-            identity=self.identity,
-            peers=peers,
-            resources=resources,
-            runner=_Runner(loop, environment, is_instant=True),
-        )
-        board = Switchboard()
-        self._node = node = Node(settings, _SERVER_SETTINGS, resources, board, election)
-        self.leadership = election.leadership
+        resources, board = self._resources(), _Switchboard()
+        election = self._election(resources) if self._peers else None
+        self._node = node = Node(environment.settings, _SERVER_SETTINGS, resources, board, election)
         observe(loop, resources.membership.grant_incarnation, self._on_incarnation_proposed)
-        observe(loop, election.leadership._do, self._on_election_effects)
-        assert node._promotion is not None, "an election has a promotion handler"
-        observe(loop, node._promotion.on_serving, self._on_term_served)
-        observe(loop, node._promotion.on_term_failed, self._on_term_failed)
+        observe(loop, board.lead, self._on_term_served)
+        if node._promotion is not None:
+            observe(loop, node._promotion.on_term_failed, self._on_term_failed)
 
         async def listen() -> None:
             server: Any = Server(loop)
@@ -154,7 +151,57 @@ class SimulatedSynchronizer(Process):
             )
             environment.rpc.servers[self.name] = server
 
-        await node.run(asyncio.Event(), listen)
+        try:
+            await node.run(asyncio.Event(), listen)
+        except DilocoError as error:
+            if self._peers:
+                raise
+            if loop.is_alive:
+                environment.oracle.on_exit(self.identity.store_id, error)
+                self.exit_error = error
+                self.kill()
+                self.scheduler.call_later(_RESTART_S, self.start)
+
+    def _resources(self) -> Resources:
+        environment, loop, shards = self.environment, self.loop, None
+        opener = environment.rpc.open_channel
+        if addresses := [x.address for x in self.shards]:
+            shards = Shards(addresses, environment.settings, self.process_id, PLAINTEXT, opener)
+        membership = LeaseStoreClient(environment.lease_store, MemoryMembership, loop)
+        return Resources(
+            store=self.store,
+            membership=cast("Membership", membership),
+            tensors_runner=SimulatedRunner(loop, environment),
+            store_runner=SimulatedRunner(loop, environment),
+            clock=loop.time,
+            refusals=Refusals(loop.time),
+            shards=shards,
+            opener=opener,
+            rng=random.Random(environment.rng.random()),
+        )
+
+    def _election(self, resources: Resources) -> Election:
+        environment, loop = self.environment, self.loop
+        lease_store = LeaseStoreClient(environment.lease_store, MemoryLease, loop)
+        election = new_election(
+            Candidate(
+                run_id=environment.settings.run_id,
+                leader_id=self.process_id,
+                store_id=self.identity.store_id,
+                address=self.address,
+                key=_KEY,
+                timeout_s=environment.settings.lease_timeout_s,
+                num_peers=len(self._peers),
+            ),
+            lease_store=cast("LeaseStore", lease_store),
+            identity=self.identity,
+            peers=self._peers,
+            resources=resources,
+            runner=SimulatedRunner(loop, environment, is_instant=True),
+        )
+        self.leadership = election.leadership
+        observe(loop, election.leadership._do, self._on_election_effects)
+        return election
 
     def _on_incarnation_proposed(self, _: object, learner_id: str, proposed: Incarnation) -> None:
         self.environment.oracle.on_incarnation_proposed(learner_id, CALLER.get(), proposed)
@@ -162,15 +209,19 @@ class SimulatedSynchronizer(Process):
     def _on_election_effects(self, _: None, effects: list[lease_values.Effect]) -> None:
         for effect in effects:
             if isinstance(effect, lease_values.Lead):
-                self.environment.oracle.on_term_won(effect.term, self.store.highest_term())
+                oracle = self.environment.oracle
+                oracle.on_term_won(effect.term, self.store.highest_term())
+                oracle.shards.on_elected(self.identity.store_id, self.process_id)
             self.loop.point(type(effect).__name__)
 
     def _on_term_failed(self, _: None, term: int, error: DilocoError) -> None:
         self.environment.counts[f"cannot_lead_{error.reason}"] += 1
 
-    def _on_term_served(self, _: None, engine: Engine) -> None:
+    def _on_term_served(self, *_: object) -> None:
+        engine = self.engine
+        assert engine is not None, "a term is served by an engine"
         loop, oracle, store_id = self.loop, self.environment.oracle, self.identity.store_id
-        oracle.on_term_served(store_id, engine.deps.claim)
+        oracle.on_term_served(store_id, self.process_id, engine.deps.claim.term)
         oracle.on_states_taken_over(store_id, engine.updates)
 
         def on_event(effects: list[fx.Effect], event: ev.Event, now: float) -> None:
@@ -186,83 +237,8 @@ class SimulatedSynchronizer(Process):
         observe(loop, engine.core.handle, on_event)
 
 
-class _Runner:
-    """Replaces a worker thread: runs jobs in order, each after a drawn duration.
-
-    As in a thread pool, a job that is cancelled while it is queued never runs, and a job that has
-    started runs to its end.
-    """
-
-    def __init__(
-        self, loop: ProcessLoop, environment: Environment, *, is_instant: bool = False
-    ) -> None:
-        self._loop = loop
-        self._environment = environment
-        self._is_instant = is_instant
-        self._jobs: deque[tuple[asyncio.Future[Any], Callable[[], object]]] = deque()
-
-    def submit(self, job: Callable[[], T]) -> asyncio.Future[T]:
-        future = self._loop.create_future()
-        self._jobs.append((future, job))
-        if len(self._jobs) == 1:
-            self._start_next()
-        return future
-
-    def close(self) -> None:
-        """Has no thread to wait for."""
-
-    def _start_next(self) -> None:
-        environment, draw = self._environment, self._environment.rng.random()
-        if environment.is_faulty and draw < (0.005 if self._is_instant else 0.02):
-            self._loop.call_later(environment.rng.uniform(0.05, 0.6), self._finish)
-        elif self._is_instant:
-            self._loop.call_soon(self._finish)
-        else:
-            self._loop.call_later(0.0005 + 0.005 * draw, self._finish)
-
-    def _finish(self) -> None:
-        complete(*self._jobs[0])
-        self._jobs.popleft()
-        while self._jobs and self._jobs[0][0].cancelled():
-            self._jobs.popleft()
-        if self._jobs:
-            self._start_next()
-
-
-def _access_disk(process: SimulatedSynchronizer, name: str, access: Callable[[], T]) -> T:
-    """Accesses the disk between two fault points.
-
-    Raises:
-        DilocoError: STORAGE_FAILED if the process died before the access; what the access raises.
-    """
-    loop = process.loop
-    loop.point(f"{name}:before")
-    if not loop.is_alive:
-        raise DilocoError(Reason.STORAGE_FAILED, "the process is dead")
-    try:
-        result = access()
-    except DilocoError:
-        raise
-    except Exception as error:  # the job may have been cancelled, and then has no reader
-        loop.scheduler.fail(error)
-        raise
-    loop.point(f"{name}:after")
-    return result
-
-
-def _check_room(process: SimulatedSynchronizer) -> None:
-    if process.scheduler.now < process.disk_full_until:
-        raise DilocoError(Reason.DISK_FULL, "the simulated disk is full")
-
-
-def _write_file(process: SimulatedSynchronizer, name: str, write: Callable[[], None]) -> None:
-    """Like `_access_disk`, for a write that needs room."""
-
-    def access() -> None:
-        _check_room(process)
-        write()
-
-    _access_disk(process, name, access)
+class _Switchboard(Switchboard):
+    """Has no slots, so that its methods can be observed."""
 
 
 class _Files(MemoryFiles):
@@ -280,7 +256,7 @@ class _Files(MemoryFiles):
 
     def write(self, file: FileId, parts: Sequence[Payload], *, sync: bool) -> None:
         name = "write_entry" if file.is_entry else "write_checkpoint"
-        _write_file(self._process, name, lambda: MemoryFiles.write(self, file, parts, sync=sync))
+        self._process.write_file(name, lambda: MemoryFiles.write(self, file, parts, sync=sync))
 
 
 class _Store(MemoryStore):
@@ -299,7 +275,7 @@ class _Store(MemoryStore):
     def reopen(self) -> None:
         """Drops all that a process holds in memory, including an unfinished checkpoint."""
         num_retained = self._process.environment.settings.retained_updates
-        checkpoint_every = self._rng.choice(_CHECKPOINT_EVERY)
+        checkpoint_every = self._rng.choice(CHECKPOINT_EVERY)
         self._logs = Logs(self._files, self._begin_checkpoint, checkpoint_every, num_retained)
         self._checkpoints: list[Callable[[], None]] = []
         self._cuts_in_use: weakref.WeakSet[Cut] = weakref.WeakSet()
@@ -311,7 +287,7 @@ class _Store(MemoryStore):
                 self._oracle.on_loaded(self._process.identity.store_id, *loaded)
             return loaded
 
-        return _access_disk(self._process, "load", load)
+        return self._process.access_disk("load", load)
 
     def cut(self) -> Cut:
         cut = super().cut()
@@ -319,19 +295,19 @@ class _Store(MemoryStore):
         return cut
 
     def open_run(self, description: RunDescription) -> RunDescription:
-        return _access_disk(
-            self._process, "open_run", lambda: MemoryStore.open_run(self, description)
+        return self._process.access_disk(
+            "open_run", lambda: MemoryStore.open_run(self, description)
         )
 
     def begin_term(self, term: int, record: RoundRecord | None = None) -> None:
         def begin() -> None:
             if record is not None:
-                _check_room(self._process)
+                self._process.check_room()
             MemoryStore.begin_term(self, term, record)
             if record is None:
                 self._on_term_begun(term, None)
 
-        _access_disk(self._process, "begin_term", begin)
+        self._process.access_disk("begin_term", begin)
 
     def commit(
         self,
@@ -347,7 +323,7 @@ class _Store(MemoryStore):
         if not fragments:  # the first record of a term, written by `begin_term`
             commit()
         else:
-            _access_disk(self._process, "commit" if record.global_step else "commit_seed", commit)
+            self._process.access_disk("commit" if record.global_step else "commit_seed", commit)
 
     def install(
         self,
@@ -355,8 +331,8 @@ class _Store(MemoryStore):
         fragments: Mapping[int, FragmentState],
         entries: Entries = NO_ENTRIES,
     ) -> None:
-        _access_disk(
-            self._process, "install", lambda: MemoryStore.install(self, record, fragments, entries)
+        self._process.access_disk(
+            "install", lambda: MemoryStore.install(self, record, fragments, entries)
         )
 
     def _add_record(
@@ -381,12 +357,11 @@ class _Store(MemoryStore):
 
         if self._checkpoints and self._rng.random() < 0.3:
             self._finish_checkpoint(self._checkpoints[0])
-        _write_file(self._process, "write_record", add)
+        self._process.write_file("write_record", add)
 
     def _on_term_begun(self, term: int, record: RoundRecord | None) -> None:
         process = self._process
-        leader_id = process.leadership.core.leader_id
-        self._oracle.on_term_begun(process.identity.store_id, leader_id, term, record)
+        self._oracle.on_term_begun(process.identity.store_id, process.process_id, term, record)
 
     def _begin_checkpoint(self, job: Callable[[], None]) -> None:
         self._checkpoints.append(job)
@@ -408,4 +383,4 @@ class _Identity(StoreIdentity):
 
     def _write(self, *, in_sync: bool, forced_term: int) -> None:
         name = "write_identity" if forced_term == self._forced_term else "write_promotion"
-        _access_disk(self._process, name, lambda: None)
+        self._process.access_disk(name, lambda: None)

@@ -97,6 +97,39 @@ CAUGHT_BY = {
     "no_call_waits_for_a_redis_replica":
         "the_leader_is_partitioned_together_with_the_redis_primary",
     "a_restarted_standby_asks_no_peer": "a_standby_restarts_while_the_lease_store_is_down",
+    "a_shard_answers_before_it_has_logged": "a_shard_dies_before_it_logs_a_round",
+    "a_failed_log_entry_counts_as_logged": "a_round_that_one_shard_has_logged_becomes_a_rollback",
+    "publish_before_the_shards_commit": "a_shard_dies_before_it_logs_a_round",
+    "publish_although_a_shard_failed_to_commit": "a_shard_dies_in_the_second_phase",
+    "a_push_is_answered_before_it_is_logged": "a_shard_dies_before_it_logs_a_round",
+    "a_lost_sum_counts_as_logged": "a_shard_dies_before_it_logs_a_round",
+    "a_lost_sum_is_not_collected_again": "a_shard_dies_before_it_logs_a_round",
+    "a_lost_sum_keeps_its_contributors": "a_shard_dies_before_it_logs_a_round",
+    "a_push_is_accepted_after_its_first_range": "a_shard_dies_before_it_logs_a_round",
+    "squares_are_joined_in_order_of_arrival": "a_restarted_shard_rebases_a_push",
+    "a_step_is_skipped_on_one_shard_only": "an_outer_step_overflows_on_one_shard",
+    "a_shard_does_not_rebase": "a_restarted_shard_rebases_a_push",
+    "a_shard_prunes_retained_versions": "a_restarted_shard_rebases_a_push",
+    "a_shard_prunes_a_log_without_a_checkpoint": "a_shard_dies_in_the_second_phase",
+    "a_shard_prunes_a_logged_round": "a_shard_dies_while_the_leader_cannot_write_a_record",
+    "a_standby_stores_a_record_before_its_shards": "each_replica_loses_a_volume_in_turn",
+    "a_standby_shard_keeps_a_copy_only_in_memory": "each_replica_loses_a_volume_in_turn",
+    "elected_with_a_lacking_shard": "the_standby_loses_a_volume_and_the_leader_dies",
+    "the_leader_stays_without_its_shard": "a_shard_freezes_for_good",
+    "the_leader_steps_down_while_redis_is_down": "a_shard_restarts_while_the_lease_store_is_down",
+    "a_silent_shard_is_waited_for": "a_shard_freezes_for_good",
+    "a_lost_volume_is_waited_for": "the_only_replica_loses_a_volume",
+    "a_run_is_seeded_over_the_rounds_of_its_shards": "the_only_synchronizer_loses_its_store",
+    "a_partial_seed_outlives_its_shard": "a_volume_is_lost_while_the_run_is_seeded",
+    "the_digests_of_ranges_are_not_verified": "a_shard_returns_with_the_volume_of_another_run",
+    "a_standby_shard_trusts_an_old_seed": "the_volumes_hold_the_seed_of_an_abandoned_run",
+    "a_damaged_log_entry_is_copied_for_ever": "a_log_entry_is_damaged_before_the_standby_copies_it",
+    "a_rollback_leaves_the_log_entry_of_its_round":
+        "a_round_that_one_shard_has_logged_becomes_a_rollback",
+    "a_replaced_control_stream_goes_on": "a_command_of_an_ended_stream_arrives_late",
+    "a_learner_applies_ranges_of_two_versions":
+        "a_learner_fetches_a_version_that_one_shard_has_left",
+    "a_range_never_goes_through_the_leader": "no_learner_reaches_a_shard",
 }  # fmt: skip
 """The seed or the directed scenario that catches each mutant.
 
@@ -107,7 +140,7 @@ them the first `MOST_SEEDS` seeds; this script prints what to enter here.
 SERVER = "synchronizer_server"
 CORE, MEMBERSHIP = f"{SERVER}.core", f"{SERVER}.membership"
 LOGS, MERGER = f"{SERVER}.store.logs", f"{SERVER}.fragments.merger"
-MUTANTS = (
+UNSHARDED_MUTANTS = (
     Mutant("a_report_is_consumed_twice", f"{CORE}.scheduler",
            "            learner.asked_step = learner.local_step\n", ""),
     Mutant("watch_by_number", "synchronizer_server.fragments.updates",
@@ -245,6 +278,98 @@ MUTANTS = (
            "if self.replica.leader_seen_at is None else []", "if self.highest.term else []"),
 )  # fmt: skip
 
+SHARDS, COORDINATOR = f"{SERVER}.shards", f"{SERVER}.leader.shards"
+GROUP, RANGES, SESSION = f"{SHARDS}.group", f"{SHARDS}.ranges", f"{SHARDS}.session"
+SHARD_MUTANTS = (
+    Mutant("a_shard_answers_before_it_has_logged", RANGES,
+           "        await self._workers.store.submit(write)\n        self.prepared[",
+           "        asyncio.get_running_loop().call_later(0.1, self._workers.store.submit, write)\n"
+           "        self.prepared[",
+           also=((RANGES, "import logging\n", "import asyncio\nimport logging\n"),)),
+    Mutant("a_failed_log_entry_counts_as_logged", RANGES,
+           "                self._store.write(file, parts, Position.of(entry.base))\n",
+           "                with suppress(DilocoError):\n"
+           "                    self._store.write(file, parts, Position.of(entry.base))\n",
+           also=((RANGES, "import aclosing\n", "import aclosing, suppress\n"),)),
+    Mutant("publish_before_the_shards_commit", f"{SERVER}.leader.round_work",
+           "await self._shards.commit(persisted.record)",
+           "__import__('asyncio').ensure_future(self._shards.commit(persisted.record))"),
+    Mutant("publish_although_a_shard_failed_to_commit", COORDINATOR,
+           "                group.fail(error)\n", "                return group.fail(error)\n"),
+    Mutant("a_push_is_answered_before_it_is_logged", f"{SERVER}.leader.pushes",
+           "if not is_accepted or await asyncio.shield(is_logged):", "if True:"),
+    Mutant("a_lost_sum_counts_as_logged", COORDINATOR,
+           "self._settle(round_.global_step, is_logged=False)",
+           "self._settle(round_.global_step, is_logged=True)"),
+    Mutant("a_lost_sum_is_not_collected_again", COORDINATOR,
+           "if is_open and (round_.accepted or round_.pending):", "if False:"),
+    Mutant("a_lost_sum_keeps_its_contributors", f"{CORE}.pushes",
+           "        round_.accepted.clear()\n", ""),
+    Mutant("a_push_is_accepted_after_its_first_range", GROUP,
+           "            checked(await result)\n"
+           "        push.squares = b\"\".join(x.result().squares.values for x in",
+           "            first = checked(await result)\n"
+           "            break\n"
+           "        push.squares = b\"\".join(first.squares.values * 9 for x in",
+           also=((MERGER, "[0].norms(squares)", "[0].norms(np.resize(squares, "
+                  "len(self._merging(fragment)[0]._unit_of)))"),)),
+    Mutant("squares_are_joined_in_order_of_arrival", GROUP,
+           "parts[x.shard] for x in ranges)", "parts.values())"),
+    Mutant("a_step_is_skipped_on_one_shard_only", GROUP,
+           "if len({x.is_skipped for x in results.values()}) > 1:", "if False:"),
+    Mutant("a_shard_does_not_rebase", f"{SHARDS}.rounds",
+           "shift=shift() if shift else None", "shift=0 * momentum if shift else None"),
+    Mutant("a_shard_prunes_retained_versions", RANGES,
+           "take_unneeded(target, self.num_retained, pins)", "take_unneeded(target, 0, pins)"),
+    Mutant("a_shard_prunes_a_log_without_a_checkpoint", f"{SHARDS}.store",
+           "(num_retained <= 0 and checkpoint in existing)", "num_retained <= 0"),
+    Mutant("a_shard_prunes_a_logged_round", f"{SHARDS}.store",
+           "existing - needed if x.position < committed.position)", "existing - needed)"),
+    Mutant("a_standby_stores_a_record_before_its_shards", f"{SHARDS}.standby",
+           "await self.group.load(record.versions, self.sources)",
+           "asyncio.ensure_future(self.group.load(record.versions, self.sources))"),
+    Mutant("a_standby_shard_keeps_a_copy_only_in_memory", RANGES,
+           "rebuilt.base)\n                await self._workers.store.submit(write)\n",
+           "rebuilt.base)\n"),
+    Mutant("elected_with_a_lacking_shard", f"{SERVER}.node.standby",
+           "replica.shards_problem = problem", "replica.shards_problem = ''"),
+    Mutant("the_leader_stays_without_its_shard", COORDINATOR,
+           "replicas.can_hand_over or error.reason in LOST", "error.reason in LOST"),
+    Mutant("the_leader_steps_down_while_redis_is_down", f"{SERVER}.replication.replicas",
+           "has_successor and self._leadership.holds()", "has_successor"),
+    Mutant("a_silent_shard_is_waited_for", f"{SHARDS}.links",
+           "asyncio.timeout(self._timeout_s):", "asyncio.timeout(None):"),
+    Mutant("a_lost_volume_is_waited_for", COORDINATOR,
+           "if error.reason in LOST and self._deps.replicas is None:", "if False:"),
+    Mutant("a_run_is_seeded_over_the_rounds_of_its_shards", GROUP,
+           "        if self.has_rounds:\n", "        if False:\n"),
+    Mutant("a_partial_seed_outlives_its_shard", f"{CORE}.seeding",
+           "if problem and not state.shards_problem and", "if False and"),
+    Mutant("the_digests_of_ranges_are_not_verified", GROUP,
+           "if digest_of_slabs(slabs) != version.digest:", "if False:"),
+    Mutant("a_standby_shard_trusts_an_old_seed", RANGES,
+           "if copy is not None and not version.global_step:", "if False:"),
+    Mutant("a_damaged_log_entry_is_copied_for_ever", RANGES,
+           "if held is None or error.reason is not Reason.STORE_CORRUPT:", "if True:"),
+    Mutant("a_rollback_leaves_the_log_entry_of_its_round", RANGES,
+           "                self._store.discard(file._replace(is_entry=True))\n", ""),
+    Mutant("a_replaced_control_stream_goes_on", SESSION,
+           '        self._end(DilocoError(Reason.FENCED, "a later control stream is open"))\n', "",
+           also=((SESSION, "            task.cancel()\n", "            pass\n"),)),
+    Mutant("a_learner_applies_ranges_of_two_versions", RANGES,
+           "        if result not in results:\n",
+           "        if result not in results and self.version(fragment) != _NOT_LOADED:\n"
+           "            return plan\n"
+           "        if result not in results:\n",
+           also=(("learner_client.sync.updates",
+                  "    _check_digest(fragment, digest_of_slabs(slabs), result)\n", ""),)),
+    Mutant("a_range_never_goes_through_the_leader", "learner_client.sync.routes",
+           "calls = direct or self._leader", "calls = direct or self._dial(part.address)"),
+)  # fmt: skip
+"""The mutants that only a fleet with shards can catch."""
+
+MUTANTS = UNSHARDED_MUTANTS + SHARD_MUTANTS
+
 
 class _Mutated(importlib.abc.MetaPathFinder, importlib.machinery.SourceFileLoader):
     """Finds one module, and loads its mutated source."""
@@ -291,12 +416,18 @@ def _first_failure(mutant: Mutant) -> str:
         sys.meta_path.insert(0, _Mutated(module, mutant))
     from diloco_fleet.simulation.oracle import BeyondGuaranteesError
     from diloco_fleet.simulation.run import run_seed
+    from tests.simulation.shard_scenarios import SHARD_SCENARIOS
     from tests.simulation.simulation_scenarios import SCENARIOS
 
-    first, by_name = CAUGHT_BY[mutant.name], {x.__name__: x for x in SCENARIOS}
-    attempts = [(run_seed, first) if isinstance(first, int) else (by_name[first], 0)]
-    attempts += [(scenario, 0) for scenario in SCENARIOS]
-    attempts += [(run_seed, seed) for seed in range(MOST_SEEDS)]
+    def seed_with_shards(seed: int) -> None:
+        run_seed(seed, has_shards=True)
+
+    has_shards = mutant in SHARD_MUTANTS
+    drawn, scenarios = (seed_with_shards, SHARD_SCENARIOS) if has_shards else (run_seed, SCENARIOS)
+    first, by_name = CAUGHT_BY[mutant.name], {x.__name__: x for x in scenarios}
+    attempts = [(drawn, first) if isinstance(first, int) else (by_name[first], 0)]
+    attempts += [(scenario, 0) for scenario in scenarios]
+    attempts += [(drawn, seed) for seed in range(MOST_SEEDS)]
     for simulate, seed in attempts:
         signal.setitimer(signal.ITIMER_PROF, MOST_CPU_S)  # the signal ends the process
         try:

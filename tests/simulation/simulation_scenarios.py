@@ -54,25 +54,31 @@ class DirectedFleet(Fleet):
             self.network.cut(here.name, there.name, seconds)
 
     def promote(self, standby):
-        """Promotes a standby that is partitioned from the hub; returns why it refuses, or None."""
+        """Promotes a standby that cannot be elected; returns why it refuses, or None."""
+        self.oracle.has_forced_promotion = True
+        request = PromoteRequest(lost_hub=True, request_id="promote")
+        answers = self.call_admin(standby, "Promote", request, 2 * self.settings.lease_timeout_s)
+        self.until(lambda: bool(answers))
+        return answers[0]
+
+    def call_admin(self, synchronizer, method, request, after_s=0.0):
+        """Starts a call. Returns a list that receives why it was refused, or None."""
         answers = []
 
-        async def request():
-            await asyncio.sleep(2 * self.settings.lease_timeout_s)
-            admin = AdminServiceStub(self.environment.rpc.open_channel(standby.address))
+        async def call():
+            await asyncio.sleep(after_s)
+            admin = AdminServiceStub(self.environment.rpc.open_channel(synchronizer.address))
             try:
-                await admin.Promote(PromoteRequest(lost_hub=True, request_id="promote"))
+                await getattr(admin, method)(request)
             except AioRpcError as error:
                 answers.append(error_from_rpc(error).reason)
             else:
                 answers.append(None)
 
-        self.oracle.has_forced_promotion = True
         operator = Process(self.scheduler, "operator")
         operator.start()
-        operator.spawn(request())
-        self.until(lambda: bool(answers))
-        return answers[0]
+        operator.spawn(call())
+        return answers
 
     def converge(self):
         """Ends all faults and returns the versions that were lost."""
@@ -81,10 +87,10 @@ class DirectedFleet(Fleet):
 
 
 @contextlib.contextmanager
-def directed_fleet(seed, num_synchronizers=2, **settings):
+def directed_fleet(seed, num_synchronizers=2, num_shards=0, **settings):
     rng = random.Random(seed)
     drawn = replace(draw_settings(rng, Profile.CALM), **{"replication": "one", **settings})
-    fleet = DirectedFleet(drawn, num_synchronizers, rng)
+    fleet = DirectedFleet(drawn, num_synchronizers, rng, num_shards)
     with running(fleet):
         yield fleet
 

@@ -23,13 +23,17 @@ def test_no_invariant_is_broken_in_even_blocks(block: int) -> None:
     check_block(block)
 
 
-def test_the_command_repeats_a_seed_exactly_in_another_process() -> None:
+@pytest.mark.parametrize("has_shards", [False, pytest.param(True, marks=pytest.mark.release)])
+def test_the_command_repeats_a_seed_exactly_in_another_process(has_shards: bool) -> None:
     """Neither memory addresses nor the hashes of strings may affect the order of events."""
     seeds = [seed for seed in range(20) if profile_of(seed) is Profile.MULTI][:4]
     command = [sys.executable, "-m", "diloco_fleet.simulation", *map(str, seeds)]
+    command += ["--shards"] * has_shards
     environment = {**os.environ, "PYTHONHASHSEED": "7"}
     result = subprocess.run(command, capture_output=True, text=True, check=True, env=environment)
-    assert result.stdout.splitlines() == [str(run_seed(seed)) for seed in seeds]
+    assert result.stdout.splitlines() == [
+        str(run_seed(seed, has_shards=has_shards)) for seed in seeds
+    ]
     assert result.stderr == ""
 
 

@@ -1,0 +1,113 @@
+"""The disk and the worker threads of a simulated server."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import Callable
+from typing import Any, Final, TypeVar
+
+from decoupled_diloco.errors import DilocoError, Reason
+from diloco_fleet.simulation.environment import Environment
+from diloco_fleet.simulation.loop import Process, ProcessLoop, complete
+
+T = TypeVar("T")
+
+CHECKPOINT_EVERY: Final = (1, 2, 2, 3, 5)
+"""Small, because a simulation merges each fragment only a few times."""
+
+
+class Machine(Process):
+    """A server process with a disk, which survives it.
+
+    Args:
+        environment: its surroundings.
+        address: its ``host:port``.
+
+    Attributes:
+        disk_full_until: virtual time until which every write that needs room fails.
+    """
+
+    def __init__(self, environment: Environment, address: str) -> None:
+        super().__init__(environment.scheduler, address.partition(":")[0])
+        self.environment = environment
+        self.address = address
+        self.disk_full_until = 0.0
+
+    def access_disk(self, name: str, access: Callable[[], T]) -> T:
+        """Accesses the disk between the fault points ``name:before`` and ``name:after``.
+
+        Raises:
+            DilocoError: STORAGE_FAILED if the process died before the access; what that raises.
+        """
+        loop = self.loop
+        loop.point(f"{name}:before")
+        if not loop.is_alive:
+            raise DilocoError(Reason.STORAGE_FAILED, "the process is dead")
+        try:
+            result = access()
+        except DilocoError:
+            raise
+        except Exception as error:  # the job may have been cancelled, and then has no reader
+            loop.scheduler.fail(error)
+            raise
+        loop.point(f"{name}:after")
+        return result
+
+    def check_room(self) -> None:
+        """Raises DilocoError DISK_FULL while the disk is full."""
+        if self.scheduler.now < self.disk_full_until:
+            raise DilocoError(Reason.DISK_FULL, "the simulated disk is full")
+
+    def write_file(self, name: str, write: Callable[[], None]) -> None:
+        """Like `access_disk`, for a write that needs room."""
+
+        def access() -> None:
+            self.check_room()
+            write()
+
+        self.access_disk(name, access)
+
+
+class SimulatedRunner:
+    """Replaces a worker thread: runs jobs in order, each after a drawn duration.
+
+    As in a thread pool, a job that is cancelled while it is queued never runs, and a job that has
+    started runs to its end.
+    """
+
+    def __init__(
+        self, loop: ProcessLoop, environment: Environment, *, is_instant: bool = False
+    ) -> None:
+        self._loop = loop
+        self._environment = environment
+        self._is_instant = is_instant
+        self._jobs: deque[tuple[asyncio.Future[Any], Callable[[], object]]] = deque()
+
+    def submit(self, job: Callable[[], T]) -> asyncio.Future[T]:
+        """See `Runner`."""
+        future = self._loop.create_future()
+        self._jobs.append((future, job))
+        if len(self._jobs) == 1:
+            self._start_next()
+        return future
+
+    def close(self) -> None:
+        """Has no thread to wait for."""
+
+    def _start_next(self) -> None:
+        environment, draw = self._environment, self._environment.rng.random()
+        if environment.is_faulty and draw < (0.005 if self._is_instant else 0.02):
+            self._loop.call_later(environment.rng.uniform(0.05, 0.6), self._finish)
+        elif self._is_instant:
+            self._loop.call_soon(self._finish)
+        else:
+            self._loop.call_later(0.0005 + 0.005 * draw, self._finish)
+
+    def _finish(self) -> None:
+        complete(*self._jobs[0])
+        self._jobs.popleft()
+        while self._jobs and self._jobs[0][0].cancelled():
+            self._jobs.popleft()
+        if self._jobs:
+            self._start_next()

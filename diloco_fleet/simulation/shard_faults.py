@@ -1,0 +1,191 @@
+"""Adds faults of shards, at each point of the two-phase commit, to those of `Faults`."""
+
+from __future__ import annotations
+
+import functools
+import random
+from collections.abc import Callable, Sequence
+from enum import StrEnum, auto
+from typing import Final
+
+from diloco_fleet.simulation.faults import Faults, Profile, around, poll
+from diloco_fleet.simulation.fleet import Fleet
+from diloco_fleet.simulation.loop import Process
+from diloco_fleet.simulation.shard import SimulatedShard
+from diloco_fleet.simulation.synchronizer import SimulatedSynchronizer
+
+
+class Place(StrEnum):
+    """The kind of process that passes a fault point."""
+
+    LEADER = auto()
+    LEADER_SHARD = auto()
+    STANDBY = auto()
+    STANDBY_SHARD = auto()
+
+
+Point = tuple[Place, str]
+
+
+def _at(place: Place, *names: str) -> tuple[Point, ...]:
+    return tuple((place, name) for name in names)
+
+
+COMMIT_POINTS: Final = (
+    # The sum.
+    *_at(Place.LEADER_SHARD, "ControlRequest.expect:received", "PushRequest.chunk:received"),
+    *_at(Place.LEADER_SHARD, "ControlRequest.add:received", "ControlRequest.squares:received"),
+    # The first phase.
+    *_at(Place.LEADER_SHARD, "ControlRequest.prepare:received", *around("write_entry", "prepared")),
+    *_at(Place.LEADER, *around("write_record")),
+    # Replication.
+    *_at(Place.LEADER_SHARD, "ReadResponse.file:after"),
+    *_at(Place.STANDBY_SHARD, "ControlRequest.load:received", *around("write_entry", "loaded")),
+    *_at(Place.STANDBY, *around("write_record")),
+    *_at(Place.LEADER, "ReplicateRequest.ack:received"),
+    # The second phase, and what follows it.
+    *_at(Place.LEADER_SHARD, "ControlRequest.load:received", *around("loaded")),
+    *_at(Place.LEADER, "PublishRound"),
+    *_at(Place.LEADER_SHARD, "WatchResponse.header:after"),
+    *_at(Place.LEADER_SHARD, *around("write_checkpoint"), "remove_file:after"),
+)
+"""The points of a round, in order."""
+
+SEED_POINTS: Final = (
+    *_at(Place.LEADER_SHARD, "write_file:before", "PushRequest.chunk:received"),
+    *_at(Place.LEADER_SHARD, *around("write_checkpoint"), "prepared:after", "loaded:before"),
+    *_at(Place.LEADER, *around("commit_seed")),
+    *_at(Place.STANDBY_SHARD, *around("write_checkpoint")),
+)
+"""The points of the seed."""
+
+_ARMED_S: Final = 3.0
+
+
+class ShardFault(StrEnum):
+    """What happens to a shard."""
+
+    KILL = auto()
+    FREEZE = auto()
+    CUT_FROM_SYNCHRONIZER = auto()
+    CUT_FROM_LEARNERS = auto()
+    CUT_FROM_REPLICA = auto()
+    ISOLATE = auto()
+    FILL_DISK = auto()
+    EMPTY_VOLUME = auto()
+
+
+def hit(fleet: Fleet, shard: SimulatedShard, fault: ShardFault, seconds: float) -> None:
+    """Injects a fault that lasts for some virtual seconds."""
+    peers: dict[ShardFault, Sequence[Process]] = {
+        ShardFault.CUT_FROM_SYNCHRONIZER: [x for x in fleet.synchronizers if shard in x.shards],
+        ShardFault.CUT_FROM_LEARNERS: fleet.learners,
+        ShardFault.CUT_FROM_REPLICA: fleet.shards,
+        ShardFault.ISOLATE: fleet.processes,
+    }
+    if fault in peers:
+        for peer in peers[fault]:
+            fleet.network.cut(shard.name, peer.name, seconds)
+    elif fault is ShardFault.FREEZE:
+        shard.freeze(seconds)
+    elif fault is ShardFault.FILL_DISK:
+        shard.disk_full_until = fleet.scheduler.now + seconds
+    else:
+        shard.kill()
+        if fault is ShardFault.EMPTY_VOLUME:
+            shard.replace_volume()
+        fleet.scheduler.call_later(seconds, shard.start)
+
+
+def at_point(
+    fleet: Fleet,
+    point: Point,
+    action: Callable[[SimulatedSynchronizer, SimulatedShard | None], None],
+    nth: int = 1,
+) -> None:
+    """Calls ``action`` once, when a point is passed for the nth time from now.
+
+    Its arguments are the synchronizer of the replica, and the shard if that passed the point.
+    """
+
+    def on_point(owner: SimulatedSynchronizer, shard: SimulatedShard | None, name: str) -> None:
+        nonlocal nth
+        if owner.is_leader:
+            place = Place.LEADER if shard is None else Place.LEADER_SHARD
+        else:
+            place = Place.STANDBY if shard is None else Place.STANDBY_SHARD
+        nth -= (place, name) == point
+        if nth <= 0:
+            for server in (*fleet.synchronizers, *fleet.shards):
+                server.on_point = None
+            action(owner, shard)
+
+    for synchronizer in fleet.synchronizers:
+        for shard in (None, *synchronizer.shards):
+            (shard or synchronizer).on_point = functools.partial(on_point, synchronizer, shard)
+
+
+def without_standby(points: Sequence[Point]) -> list[Point]:
+    """Returns the points that a fleet passes even if it has no standby."""
+    return [
+        (place, name)
+        for place, name in points
+        if place in {Place.LEADER, Place.LEADER_SHARD}
+        and not name.startswith(("Read", "Replicate"))
+    ]
+
+
+class ShardFaults(Faults):
+    """Like `Faults`, but most faults hit a shard."""
+
+    def __init__(self, fleet: Fleet, rng: random.Random, profile: Profile) -> None:
+        super().__init__(fleet, rng, profile)
+        self.limit_s *= 2  # every round takes more messages
+
+    def disarm(self) -> None:
+        """See `Faults.disarm`."""
+        super().disarm()
+        for shard in self.fleet.shards:
+            shard.on_point = None
+
+    def _arm_for_seeding(self) -> None:
+        if self.rng.random() < 0.3:
+            super()._arm_for_seeding()
+        else:
+            self._arm_shard(SEED_POINTS)
+
+    async def _inject(self) -> None:
+        draw = self.rng.random()
+        if draw > 0.1:  # or most faults would end before the first round
+            await poll(lambda: self.fleet.oracle.num_rounds_published > 0)
+        if self.profile is Profile.LEARNERS or draw < 0.35:
+            await super()._inject()
+        elif draw < 0.5:
+            self._hit_shard("any_time", self.rng.choice(self.fleet.synchronizers), None)
+        else:
+            self._arm_shard(COMMIT_POINTS)
+            await self._wait_for_armed_fault(_ARMED_S)
+
+    def _arm_shard(self, points: Sequence[Point]) -> None:
+        point = self.rng.choice(
+            points if self.fleet.oracle.has_standby else without_standby(points)
+        )
+        action = functools.partial(self._hit_shard, "_".join(point))
+        at_point(self.fleet, point, action, self.rng.choice((1, 1, 2, 3)))
+
+    def _hit_shard(
+        self, where: str, owner: SimulatedSynchronizer, shard: SimulatedShard | None
+    ) -> None:
+        fleet, rng = self.fleet, self.rng
+        if shard is None or rng.random() < 0.25:
+            shard = rng.choice(owner.shards)
+        # Without a standby, an empty volume ends the run.
+        weights = {
+            ShardFault.KILL: 3.0,
+            ShardFault.EMPTY_VOLUME: 0.4 + 2 * fleet.oracle.has_standby,
+        }
+        (fault,) = rng.choices(list(ShardFault), [weights.get(x, 1.0) for x in ShardFault])
+        fleet.counts[f"{fault}_shard_at_{where}"] += 1
+        hit(fleet, shard, fault, self._duration_s())
+        if self.profile is not Profile.SINGLE and rng.random() < 0.15:
+            self.kill_for_a_while(owner)  # the whole machine fails
