@@ -30,7 +30,6 @@ from decoupled_diloco.rpc.channel import (
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.v1 import (
     admin_pb2_grpc,
-    owner_pb2_grpc,
     replication_pb2_grpc,
     synchronizer_pb2_grpc,
 )
@@ -56,7 +55,7 @@ from synchronizer_server.node.ports import Ports
 from synchronizer_server.node.shard import ShardProcess, run_idle
 from synchronizer_server.rpc.refusals import Refusals
 from synchronizer_server.runner import ThreadRunner
-from synchronizer_server.service.own import OwnerService
+from synchronizer_server.service.misdirected import add_misdirected
 from synchronizer_server.service.replicate import ReplicationService
 from synchronizer_server.service.switchboard import Switchboard, SwitchedAdmin, SwitchedSynchronizer
 from synchronizer_server.settings import ServerSettings
@@ -265,7 +264,7 @@ class Server:
         replication_pb2_grpc.add_ReplicationServiceServicer_to_server(
             ReplicationService(lambda: board.replication, board.no_replication), server
         )
-        owner_pb2_grpc.add_OwnerServiceServicer_to_server(OwnerService(), server)
+        add_misdirected(server, self._refusals)
         logger.info("serving run %s on port %d", self._run.run_id, ports.port)
         return ports
 

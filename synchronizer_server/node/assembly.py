@@ -152,7 +152,6 @@ async def assemble(
     if resources.tape is not None:
         deps.tape = TapeSession(resources.tape, deps.core.state, restored, runner)
     engine = Engine(deps, layout)
-    deps.committer.make_record = _record_maker(engine)
     await runner.submit(lambda: _begin_term(engine, store, loaded, restored))
     _start(engine, store, loaded)
     engine.snapshots.start(await runner.submit(store.snapshots))
@@ -250,6 +249,7 @@ def _start(
 ) -> None:
     """Initializes the fragments, the update history and replication from the loaded state."""
     deps = engine.deps
+    deps.committer.make_record = _record_maker(engine)
     if loaded is None or engine.layout is None:
         return
     record, states = loaded

@@ -11,7 +11,7 @@ from collections import defaultdict
 from collections.abc import AsyncIterator, Awaitable, Callable
 from dataclasses import dataclass, field
 from functools import partial
-from typing import TypeVar
+from typing import Final, TypeVar
 
 import numpy as np
 
@@ -34,7 +34,7 @@ from synchronizer_server.shards.ranges import Ranges
 
 T = TypeVar("T")
 
-_ARRIVED = synchronizer_pb2.PushResponse(outcome=synchronizer_pb2.PUSH_OUTCOME_ACCEPTED)
+_ARRIVED: Final = synchronizer_pb2.PushResponse(outcome=synchronizer_pb2.PUSH_OUTCOME_ACCEPTED)
 
 
 @dataclass(slots=True, eq=False)

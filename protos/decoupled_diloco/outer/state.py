@@ -39,7 +39,7 @@ class FragmentState:
     momentum: Floats
     is_fresh: bool = False
     digests: dict[DigestKind, bytes] = field(default_factory=dict)
-    slabs: list[bytes] = field(default_factory=list)
+    slabs: list[bytes] = field(default_factory=list, init=False)
 
     @classmethod
     def seeded(cls, parameters: Floats) -> Self:

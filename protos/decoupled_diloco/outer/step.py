@@ -127,9 +127,8 @@ class OuterStep:
         are_finite, slabs = backend.run_hashed(published, work)
         if not all(are_finite):
             return self._skip(state)
-        after = FragmentState(
-            published=published, residual=residual, momentum=momentum, slabs=[slabs]
-        )
+        after = FragmentState(published=published, residual=residual, momentum=momentum)
+        after.slabs.append(slabs)
         return Stepped(after, update.toreadonly(), is_taken=True)
 
     def _skip(self, state: FragmentState) -> Stepped:

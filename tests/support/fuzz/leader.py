@@ -26,7 +26,6 @@ from decoupled_diloco.security.credentials import Security
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.v1 import (
     admin_pb2_grpc,
-    owner_pb2_grpc,
     replication_pb2_grpc,
     synchronizer_pb2_grpc,
     types_pb2,
@@ -40,7 +39,8 @@ from synchronizer_server.membership import MemoryLease, MemoryLeaseServer
 from synchronizer_server.rpc.decoding import DecodingInterceptor
 from synchronizer_server.rpc.guard import Guard, identify_by
 from synchronizer_server.rpc.limits import PeerLimits
-from synchronizer_server.service.own import OwnerService
+from synchronizer_server.rpc.refusals import Refusals
+from synchronizer_server.service.misdirected import add_misdirected
 from synchronizer_server.service.probe import ProbeService
 from synchronizer_server.service.replicate import ReplicationService
 from synchronizer_server.service.switchboard import SwitchedAdmin, SwitchedSynchronizer
@@ -205,7 +205,7 @@ class Leader:
         replication_pb2_grpc.add_ReplicationServiceServicer_to_server(
             ReplicationService(lambda: board.replication, board.no_replication), self._server
         )
-        owner_pb2_grpc.add_OwnerServiceServicer_to_server(OwnerService(), self._server)
+        add_misdirected(self._server, Refusals())
         probes = ProbeService(identify_by(None), self.process.node.refusals)
         add_ProbeServiceServicer_to_server(probes, self._server)
         port = add_port(self._server, LISTENS)

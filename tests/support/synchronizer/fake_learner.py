@@ -23,7 +23,6 @@ from decoupled_diloco.security.identity import Identity
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.v1 import admin_pb2, admin_pb2_grpc, synchronizer_pb2_grpc, types_pb2
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
-from decoupled_diloco.v1.owner_pb2_grpc import add_OwnerServiceServicer_to_server
 from decoupled_diloco.v1.probe_pb2_grpc import add_ProbeServiceServicer_to_server
 from decoupled_diloco.values.versions import Version
 from synchronizer_server.core import events as ev
@@ -35,7 +34,7 @@ from synchronizer_server.rpc.limits import PeerBounds, PeerLimits
 from synchronizer_server.rpc.refusals import Refusals
 from synchronizer_server.runner import Runner, ThreadRunner
 from synchronizer_server.service.admin import AdminService
-from synchronizer_server.service.own import OwnerService
+from synchronizer_server.service.misdirected import add_misdirected
 from synchronizer_server.service.probe import ProbeService
 from synchronizer_server.service.synchronizer import SynchronizerService
 from synchronizer_server.store.memory import MemoryStore
@@ -148,7 +147,7 @@ class Fleet:
         admin_pb2_grpc.add_AdminServiceServicer_to_server(
             AdminService(self.engine, self.joins), self._server
         )
-        add_OwnerServiceServicer_to_server(OwnerService(), self._server)
+        add_misdirected(self._server, self.refusals)
         add_ProbeServiceServicer_to_server(ProbeService(identify, self.refusals), self._server)
         self.port = add_port(self._server, "127.0.0.1:0", self.security, by_token=self.by_token)
         self.address = f"127.0.0.1:{self.port}"

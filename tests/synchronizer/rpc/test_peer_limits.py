@@ -262,7 +262,7 @@ def transfer(
 ) -> PendingPush:
     key = PushKey(learner_id, Incarnation(term=1, number=1), global_step, 0)
     taken = pending.take(key, types_pb2.Encoding(payload_bytes=num_bytes))
-    pending.stage(taken, object())  # type: ignore[arg-type]
+    pending.reserve(taken)
     return taken
 
 

@@ -5,15 +5,23 @@ import random
 
 import pytest
 
-from decoupled_diloco.errors import Reason, UsageError
+from decoupled_diloco.errors import DilocoError, Reason, UsageError
 from decoupled_diloco.rpc.channel import open_channel
 from decoupled_diloco.rpc.range_updates import range_request
+from decoupled_diloco.security.credentials import PLAINTEXT
 from decoupled_diloco.security.identity import Role
-from decoupled_diloco.v1 import owner_pb2_grpc, shard_pb2, shard_pb2_grpc, synchronizer_pb2_grpc
+from decoupled_diloco.v1 import (
+    owner_pb2,
+    owner_pb2_grpc,
+    shard_pb2,
+    shard_pb2_grpc,
+    synchronizer_pb2_grpc,
+)
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from diloco_fleet.local.plan import free_ports
 from synchronizer_server.node.shard import ShardProcess
 from synchronizer_server.settings import ServerSettings
+from synchronizer_server.shards.group import Shards
 from tests.support.fuzz.calls import OK, exchange
 from tests.support.fuzz.leader import errors_logged
 from tests.support.fuzz.mutate import Mutator
@@ -146,7 +154,7 @@ async def test_mutated_calls_are_answered_or_refused_and_rounds_continue(tmp_pat
                     codes.add(
                         (await exchange(channel, METHODS["Watch"], [mutator.message(fetch)])).code
                     )
-                codes.add((await exchange(channel, METHODS["Watch"], [pb.WatchRequest()])).code)
+                codes.add((await exchange(channel, METHODS["Watch"], [b""])).code)
             rounds.settings = fleet.settings
             pushes = [await fleet.push(index, pull) for index in range(2)]
             assert [(await x).outcome for x in pushes] == [ACCEPTED] * 2
@@ -158,8 +166,17 @@ async def test_mutated_calls_are_answered_or_refused_and_rounds_continue(tmp_pat
 
 async def test_owner_of_release_0_1_0_is_told_to_wait():
     async with serving() as fleet, fleet.channel("owner") as channel:
-        error = await refusal(owner_pb2_grpc.OwnerServiceStub(channel).Own().read())
+        call = owner_pb2_grpc.OwnerServiceStub(channel).Own(iter([owner_pb2.OwnRequest()]))
+        assert (await call.read()).HasField("challenge")
+        error = await refusal(call.read())
     assert (error.reason, error.entry.retry) == (Reason.NOT_LEADING, True)
+
+
+async def test_synchronizer_that_is_listed_as_a_shard_says_so():
+    async with serving() as fleet:
+        shards = Shards([fleet.address], settings_for(), "any", PLAINTEXT, open_channel)
+        with pytest.raises(DilocoError, match=r"shard 0 at .* is a synchronizer"):
+            await shards.connect().__aenter__()
 
 
 @pytest.mark.parametrize(
