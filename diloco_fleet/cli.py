@@ -10,6 +10,7 @@ from typing import Final
 
 import click
 
+from decoupled_diloco.config.flags import CONTEXT_SETTINGS
 from decoupled_diloco.config.loading import cli_errors
 from diloco_fleet.run_files import RUNS_FOLDER, RunFiles, refuse_running
 
@@ -42,10 +43,10 @@ _RUN_LOCATION: Final = click.Command(
     "run",
     params=[
         click.Option(["--resume"], is_flag=True),
-        click.Option(["--name"]),
+        click.Option(["--name", "--run-id"]),
         click.Option(["--run-dir"], type=click.Path(path_type=Path)),
     ],
-    context_settings={"ignore_unknown_options": True, "allow_extra_args": True},
+    context_settings={**CONTEXT_SETTINGS, "ignore_unknown_options": True, "allow_extra_args": True},
     add_help_option=False,
 )
 """Parses only the options of ``diloco run`` that locate the run."""
@@ -91,7 +92,21 @@ class _Commands(click.Group):
             formatter.write_dl(list(COMMANDS.items()))
 
 
-@click.group(cls=_Commands, context_settings={"help_option_names": ["-h", "--help"]})
+def _print_versions(ctx: click.Context, _: click.Parameter, is_given: bool) -> None:
+    if is_given:
+        ctx.invoke(importlib.import_module("diloco_fleet.commands.version").command)
+        ctx.exit()
+
+
+@click.group(cls=_Commands, context_settings=CONTEXT_SETTINGS)
+@click.option(
+    "--version",
+    is_flag=True,
+    expose_value=False,
+    is_eager=True,
+    callback=_print_versions,
+    help=COMMANDS["version"],
+)
 def diloco() -> None:
     """Run, monitor and operate fault-tolerant Decoupled DiLoCo training."""
 

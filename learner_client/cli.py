@@ -10,6 +10,7 @@ from typing import Any, TypeVar
 import click
 
 from decoupled_diloco import fault_points
+from decoupled_diloco.config.flags import CONTEXT_SETTINGS
 from decoupled_diloco.config.loading import cli_errors, click_options, load_settings
 from decoupled_diloco.rpc.channel import tune_allocator
 from decoupled_diloco.telemetry.logs import configure_logging
@@ -21,7 +22,7 @@ T = TypeVar("T")
 SECTIONS: dict[str, type[Any]] = {"learner": LearnerSettings, "evaluator": EvaluatorSettings}
 
 
-@click.group(context_settings={"help_option_names": ["-h", "--help"]})
+@click.group(context_settings=CONTEXT_SETTINGS)
 def cli() -> None:
     """Run the shipped trainer or evaluator of Decoupled DiLoCo."""
 

@@ -16,8 +16,10 @@ from typing import Any, Final, TypeVar
 import click
 
 from decoupled_diloco import fault_points
+from decoupled_diloco.config.flags import CONTEXT_SETTINGS
 from decoupled_diloco.config.help import GroupedCommand
 from decoupled_diloco.config.loading import cli_errors, click_options, load_settings
+from decoupled_diloco.config.text_files import read_text
 from decoupled_diloco.errors import EXIT_OK, Reason, UsageError
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.telemetry.logs import configure_logging
@@ -76,7 +78,7 @@ _config_option = click.option(
 )
 
 
-@click.group(context_settings={"help_option_names": ["-h", "--help"]})
+@click.group(context_settings=CONTEXT_SETTINGS)
 def cli() -> None:
     """The synchronizer of Decoupled DiLoCo."""
 
@@ -101,10 +103,11 @@ def serve(config_file: Path | None, trainer_json_file: Path | None, **flags: obj
 
     if trainer_json_file is not None:
         try:
-            flags["trainer_json"] = trainer_json_file.read_text(encoding="utf-8")
-        except (OSError, UnicodeDecodeError) as error:
+            flags["trainer_json"] = read_text(trainer_json_file)
+        except ValueError as error:
             raise UsageError(
-                Reason.CONFIG_INVALID, f"--trainer-json-file cannot be read: {error}"
+                Reason.CONFIG_INVALID,
+                f"--trainer-json-file {trainer_json_file} cannot be read: {error}",
             ) from error
     settings = _load(ServerSettings, "synchronizer", flags, config_file)
     stored = stored_settings(settings.store, settings.tape_dir)

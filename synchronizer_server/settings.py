@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from pathlib import Path
 
-from decoupled_diloco.config.fields import setting
+from decoupled_diloco.config.fields import choice, setting
 from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.rpc.channel import parse_address
 from decoupled_diloco.security.settings import SecuritySettings
@@ -28,7 +28,7 @@ class ServerSettings(SecuritySettings):
         "directory of the fleet's snapshots, shared by all synchronizers of a run "
         "[default: in the store]",
     )
-    durability: str = setting(
+    durability: str = choice(
         "disk",
         "when a round is published. disk: after fsync; standby: after a standby acknowledges it, "
         "or else after fsync; async: without fsync, so a power cut may lose rounds",
@@ -71,7 +71,7 @@ class ServerSettings(SecuritySettings):
         None, "file with the secret that signs leadership claims; the same for all synchronizers"
     )
     journal: Path | None = setting(None, "file to write events to as JSON lines [default: none]")
-    tape: str = setting("on", TAPE_HELP)
+    tape: str = choice("on", TAPE_HELP)
     tape_dir: Path | None = setting(None, "directory of the tape [default: in the store]")
     tape_max_mb: int = setting(
         256,
@@ -118,7 +118,7 @@ class ServerSettings(SecuritySettings):
         "when it changes",
     )
     threads: int = setting(1, "threads for merging; no result depends on their number")
-    log_format: str = setting("text", "text or json")
+    log_format: str = choice("text", "text or json")
 
     @property
     def peer_addresses(self) -> tuple[str, ...]:

@@ -13,9 +13,9 @@ from typing import TYPE_CHECKING, Final
 
 from benchmarks.harness.output import SEEDS, publish, spread
 from benchmarks.paper.training import MODELS, Trained, Trial, train_once
+from decoupled_diloco.config.spellings import TIME
 from diloco_fleet.report.plots import new_figure
 from diloco_fleet.report.text import markdown_table
-from diloco_fleet.simulation.scale.model import TIME
 from learner_client.train.corpus import open_corpus, write_corpus
 from learner_client.train.tokenizer import build_tokenizer
 

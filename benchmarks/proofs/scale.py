@@ -6,8 +6,9 @@ import platform
 import resource
 from dataclasses import replace
 
+from decoupled_diloco.config.spellings import DAY_S
 from decoupled_diloco.settings import RunSettings
-from diloco_fleet.simulation.scale.model import DAY_S, FleetModel
+from diloco_fleet.simulation.scale.model import FleetModel
 from diloco_fleet.simulation.scale.simulate import Mode, Outcome, simulate
 
 MODEL = FleetModel(chips=2.4e6)

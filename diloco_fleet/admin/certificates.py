@@ -30,7 +30,7 @@ from decoupled_diloco.security.certificates import (
     load_certificate,
     new_authority,
 )
-from decoupled_diloco.security.identity import Role, parse_principal
+from decoupled_diloco.security.identity import Role, parse_typed_principal
 from decoupled_diloco.security.tokens import new_token, table_line
 from learner_client.checkpoint.files import storage_errors
 
@@ -66,7 +66,7 @@ class Principal:
         Raises:
             UsageError: CONFIG_INVALID.
         """
-        found = parse_principal(text)
+        found = parse_typed_principal(text)
         if found is None:
             roles = ", ".join(Role)
             raise UsageError(

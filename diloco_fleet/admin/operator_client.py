@@ -12,6 +12,7 @@ from typing import Any, Final, TypeVar
 import click
 import grpc
 
+from decoupled_diloco.config.flags import ADDRESSES
 from decoupled_diloco.errors import EXIT_USAGE, DilocoError, Reason, UsageError
 from decoupled_diloco.rpc.channel import (
     Address,
@@ -47,6 +48,7 @@ def fleet_options(command: F) -> F:
         ),
         click.option(
             "--address",
+            type=ADDRESSES,
             help="comma-separated host:port of the synchronizers, instead of --run-dir",
         ),
     )

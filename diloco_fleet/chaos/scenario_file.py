@@ -20,18 +20,28 @@
 
 from __future__ import annotations
 
-import tomllib
 import typing
 from collections.abc import Mapping
+from contextlib import suppress
 from dataclasses import MISSING, fields
 from enum import StrEnum
 from importlib import resources
 from pathlib import Path
 from typing import Any, Final, TypeVar
 
+from decoupled_diloco.config import spellings
 from decoupled_diloco.config.loading import refuse_unknown
+from decoupled_diloco.config.text_files import parse_toml, read_text
 from decoupled_diloco.errors import Reason, UsageError
-from diloco_fleet.chaos.scenario import AbortWhen, Fault, FleetShape, Hypothesis, Scenario
+from diloco_fleet.chaos.scenario import (
+    POINTS,
+    AbortWhen,
+    Event,
+    Fault,
+    FleetShape,
+    Hypothesis,
+    Scenario,
+)
 
 T = TypeVar("T")
 Table = dict[str, Any]
@@ -45,9 +55,8 @@ SHIPPED: Final = (
 SECTIONS: Final = ("run", "trainer", "fleet")
 """The sections of a fleet's settings. Importing their definitions would take seconds."""
 
-_MAX_BYTES: Final = 1 << 20
-_DEEPEST: Final = 16
-"""Maximum nesting of tables and lists. The parser does not limit dotted keys."""
+_KEYWORDS: Final = ("who", "between", "on")
+_TRIGGERS: Final = {spellings.keyword(x): str(x) for x in (*Event, *POINTS)}
 _LARGEST: Final = (1 << 63) - 1
 _SHORT: Final = "short"
 _TOP: Final = ("about", "duration_s", "ready_s", "settle_s")
@@ -65,18 +74,16 @@ def load_scenario(name: str, *, short: bool = False) -> Scenario:
         UsageError: CONFIG_UNKNOWN_KEY for an unknown name or key, with the closest match.
             CONFIG_INVALID for invalid content.
     """
-    if name.endswith(".toml"):
+    if name.lower().endswith(".toml"):
         path = Path(name)
         try:
-            if path.stat().st_size > _MAX_BYTES or not path.is_file():
-                raise OSError(f"not a regular file of at most {_MAX_BYTES} bytes")
-            text = path.read_text(encoding="utf-8")
-        except (OSError, ValueError) as error:
-            what = getattr(error, "strerror", None) or str(error)
+            text = read_text(path)
+        except ValueError as error:
             raise UsageError(
-                Reason.CONFIG_INVALID, f"scenario {path} cannot be read: {what}", path=path
+                Reason.CONFIG_INVALID, f"scenario {path} cannot be read: {error}", path=path
             ) from error
         return parse_scenario(text, path.stem, where=str(path), short=short)
+    name = spellings.keyword(name)
     refuse_unknown([name], SHIPPED, "diloco chaos (a file ends in .toml)", "scenario")
     shipped = resources.files("diloco_fleet.chaos") / "scenarios" / f"{name}.toml"
     text = shipped.read_text(encoding="utf-8")
@@ -93,10 +100,8 @@ def parse_scenario(text: str, name: str, *, where: str, short: bool = False) -> 
         short: whether to use the short form.
     """
     try:
-        document = tomllib.loads(text)
-        if _is_deep(document):
-            raise ValueError(f"tables and lists are nested more than {_DEEPEST} deep")
-    except (ValueError, RecursionError) as error:
+        document = parse_toml(text)
+    except ValueError as error:
         raise UsageError(Reason.CONFIG_INVALID, f"scenario {where}: {error}") from error
     where = f"scenario {where}"
     refuse_unknown(document, [*_TOP, *_TABLES, "faults", _SHORT], where, "key")
@@ -110,6 +115,7 @@ def parse_scenario(text: str, name: str, *, where: str, short: bool = False) -> 
             f"{where}: it has no end: give duration_s, the seconds within which faults begin",
         )
     faults = document.pop("faults", [])
+    faults = [faults] if isinstance(faults, dict) else faults
     if not isinstance(faults, list) or not faults:
         raise UsageError(
             Reason.CONFIG_INVALID, f"{where}: it has no fault; faults are tables: [[faults]]"
@@ -126,15 +132,6 @@ def parse_scenario(text: str, name: str, *, where: str, short: bool = False) -> 
         for number, entry in enumerate(faults, 1)
     )
     return _build(Scenario, {"name": name, **values}, where)
-
-
-def _is_deep(document: Table) -> bool:
-    """Returns whether tables and lists are nested more than `_DEEPEST` levels deep."""
-    values: list[Any] = [document]
-    for _ in range(_DEEPEST):
-        found = [value for value in values if isinstance(value, dict | list)]
-        values = [x for y in found for x in (y.values() if isinstance(y, dict) else y)]
-    return any(isinstance(value, dict | list) for value in values)
 
 
 def _fault(entry: object, where: str, *, short: bool) -> Fault:
@@ -172,7 +169,7 @@ def _build(cls: type[T], table: Mapping[str, Any], where: str) -> T:
     entries = fields(cls)  # type: ignore[arg-type]
     refuse_unknown(table, [entry.name for entry in entries], where, "key")
     hints = typing.get_type_hints(cls)
-    values = {key: _convert(hints[key], value, f"{where}: {key}") for key, value in table.items()}
+    values = {key: _convert(hints[key], value, where, key) for key, value in table.items()}
     for entry in entries:
         if entry.name not in table and entry.default is entry.default_factory is MISSING:
             raise UsageError(Reason.CONFIG_INVALID, f"{where}: {entry.name} is missing")
@@ -182,34 +179,34 @@ def _build(cls: type[T], table: Mapping[str, Any], where: str) -> T:
         raise UsageError(error.reason, f"{where}: {error.message}") from error
 
 
-def _convert(hint: Any, value: object, where: str) -> object:  # noqa: ANN401 - a type hint
-    """Checks a TOML value against its field's type hint."""
+def _convert(hint: Any, value: object, where: str, key: str) -> object:  # noqa: ANN401 - a type hint
+    """Reads a TOML value, in any of the usual spellings, as its field's type."""
     kinds = [kind for kind in typing.get_args(hint) if kind is not type(None)] or [hint]
     if typing.get_origin(hint) is tuple:
-        inner = kinds[0]
-        if isinstance(value, list):
-            return tuple(_convert(inner, entry, where) for entry in value)
         if isinstance(value, tuple):
             return value
-        raise UsageError(Reason.CONFIG_INVALID, f"{where} is {value!r}; expected a list")
+        items = value if isinstance(value, list) else [value]
+        return tuple(_convert(kinds[0], item, where, key) for item in items)
     if typing.get_origin(hint) is not None and len(kinds) > 1:
         return value  # a mapping: checked where it is read
     [kind] = kinds
     if isinstance(value, int) and abs(value) > _LARGEST:
-        raise UsageError(Reason.CONFIG_INVALID, f"{where} is a number of more than 64 bits")
+        raise UsageError(Reason.CONFIG_INVALID, f"{where}: {key} is a number of more than 64 bits")
     if isinstance(kind, type) and issubclass(kind, StrEnum):
-        return _member(kind, value, where)
-    if kind is float and isinstance(value, int) and not isinstance(value, bool):
-        return float(value)
-    if isinstance(value, kind) and isinstance(value, bool) == (kind is bool):
-        return value
+        members = {spellings.keyword(member): member for member in kind}
+        name = spellings.keyword(str(value))
+        refuse_unknown([] if name in members else [str(value)], list(kind), where, key)
+        return members[name]
+    with suppress(ValueError):
+        if kind is float:
+            return spellings.number(value, spellings.TIME if key.endswith("_s") else None)
+        if kind in {int, bool}:
+            return spellings.whole_number(value) if kind is int else spellings.switch(value)
+        if isinstance(value, str) and key in _KEYWORDS:
+            return _TRIGGERS.get(spellings.keyword(value), spellings.keyword(value))
+        if isinstance(value, kind):
+            return value
     words = {float: "a number", int: "a whole number", str: "a string", bool: "true or false"}
     raise UsageError(
-        Reason.CONFIG_INVALID, f"{where} is {value!r}; expected {words.get(kind, 'a table')}"
+        Reason.CONFIG_INVALID, f"{where}: {key} is {value!r}; expected {words.get(kind, 'a table')}"
     )
-
-
-def _member(kind: type[StrEnum], value: object, where: str) -> StrEnum:
-    place, _, noun = where.rpartition(": ")
-    refuse_unknown([str(value)], list(kind), place, noun)
-    return kind(str(value))

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Final
 
 import click
 
+from decoupled_diloco.config.flags import ADDRESSES, INTEGER
 from decoupled_diloco.errors import EXIT_DRAINED, EXIT_OK, DilocoError, Reason, UsageError
 from decoupled_diloco.security.credentials import Security
 from diloco_fleet.admin.security_options import security_of, security_options
@@ -58,7 +59,9 @@ def list_command() -> None:
     show_default=True,
     help="where to inject faults: local processes, containers or pods",
 )
-@click.option("--seed", type=int, default=0, show_default=True, help="seed of the fault schedule")
+@click.option(
+    "--seed", type=INTEGER, default=0, show_default=True, help="seed of the fault schedule"
+)
 @click.option(
     "--attach",
     type=click.Path(path_type=Path),
@@ -77,6 +80,7 @@ def list_command() -> None:
 @click.option("--context", help="kubernetes: kubeconfig context [default: the current one]")
 @click.option(
     "--address",
+    type=ADDRESSES,
     help="kubernetes: comma-separated host:port of each synchronizer, in pod order [default: "
     "connect through the cluster]",
 )

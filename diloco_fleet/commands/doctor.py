@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import click
 
+from decoupled_diloco.config.flags import ADDRESSES, KEYWORD, SecondsRange
 from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.security.identity import Role
 from diloco_fleet.admin.operator_client import fleet_address
@@ -33,6 +34,7 @@ _COLOURS: Final = {Status.OK: "green", Status.WARN: "yellow", Status.FAIL: "red"
 @click.command()
 @click.option(
     "--address",
+    type=ADDRESSES,
     envvar="DILOCO_ADDRESS",
     help="comma-separated host:port of the synchronizers [default: from the run directory]",
 )
@@ -50,19 +52,25 @@ _COLOURS: Final = {Status.OK: "green", Status.WARN: "yellow", Status.FAIL: "red"
     show_default=True,
     help="role of the process that will run on this machine",
 )
-@click.option("--device", envvar="DILOCO_DEVICE", default="auto", help="auto, cpu, cuda or cuda:0")
+@click.option(
+    "--device",
+    type=KEYWORD,
+    envvar="DILOCO_DEVICE",
+    default="auto",
+    help="auto, cpu, cuda or cuda:0",
+)
 @click.option("--model", metavar="MODULE:FUNCTION", help="function that builds your model")
 @click.option(
     "--embedding", multiple=True, help="one of your Learner's embedding_names; repeatable"
 )
 @click.option(
     "--step-seconds",
-    type=click.FloatRange(0, min_open=True),
+    type=SecondsRange(0, min_open=True),
     help="duration of an inner step [default: the fleet's, if its status is readable]",
 )
 @click.option(
     "--probe-seconds",
-    type=click.FloatRange(0, 60),
+    type=SecondsRange(0, 60),
     default=2.0,
     show_default=True,
     help="duration of the bandwidth test in each direction; 0 skips it",

@@ -8,6 +8,7 @@ from typing import Final
 
 import click
 
+from decoupled_diloco.config.flags import SecondsRange
 from decoupled_diloco.errors import Reason, UsageError
 from diloco_fleet.admin.security_options import security_of, security_options
 from learner_client.errors import some_of
@@ -47,7 +48,7 @@ def _parse_size(text: str) -> int:
 )
 @click.option(
     "--timeout",
-    type=click.FloatRange(min=0),
+    type=SecondsRange(min=0),
     default=10.0,
     show_default=True,
     help="how long to retry an address that fails, in seconds",

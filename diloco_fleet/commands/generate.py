@@ -6,6 +6,7 @@ from pathlib import Path
 
 import click
 
+from decoupled_diloco.config.flags import INTEGER
 from decoupled_diloco.errors import Reason, UsageError
 from diloco_fleet.local.settings import stored_fleet
 from diloco_fleet.report.sample import sample_text
@@ -18,7 +19,7 @@ from diloco_fleet.run_files import RUNS_FOLDER, RunFiles, find_run
 )
 @click.option("--model", type=click.Path(path_type=Path), help="folder of an exported model")
 @click.option("--prompt", default="The ", show_default=True, help="beginning of the text")
-@click.option("--tokens", type=int, default=200, show_default=True, help="tokens to generate")
+@click.option("--tokens", type=INTEGER, default=200, show_default=True, help="tokens to generate")
 @click.option(
     "--temperature",
     type=float,
@@ -28,12 +29,12 @@ from diloco_fleet.run_files import RUNS_FOLDER, RunFiles, find_run
 )
 @click.option(
     "--top-k",
-    type=int,
+    type=INTEGER,
     default=0,
     show_default=True,
     help="sample from the k most likely tokens; 0 for all",
 )
-@click.option("--seed", type=int, default=0, show_default=True, help="random seed")
+@click.option("--seed", type=INTEGER, default=0, show_default=True, help="random seed")
 def command(
     *,
     run_dir: Path | None,

@@ -13,6 +13,7 @@ from rich.console import Console
 from rich.table import Column, Table
 
 from decoupled_diloco.config.fields import with_unit
+from decoupled_diloco.config.flags import IntegerRange
 from decoupled_diloco.errors import Reason, UsageError
 from diloco_fleet.report.plots import new_figure, save_figure
 from diloco_fleet.simulation.scale.model import CODEC_BITS, COUNT, RATE, FleetModel
@@ -22,7 +23,7 @@ from diloco_fleet.simulation.scale.planner import GOODPUT_GIVEN_UP, Option, reco
 if TYPE_CHECKING:
     from matplotlib.figure import Figure
 
-_POSITIVE: Final = click.IntRange(min=1)
+_POSITIVE: Final = IntegerRange(min=1)
 _COLUMNS: Final = (
     "M", "K", "H", "codec", "goodput", "uptime", "particip.", "measured H", "link/s", "hub/s",
     "memory",

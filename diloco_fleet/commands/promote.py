@@ -9,6 +9,7 @@ from typing import Any
 
 import click
 
+from decoupled_diloco.config.flags import SecondsRange
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
 from decoupled_diloco.security.credentials import Security
 from decoupled_diloco.v1 import admin_pb2
@@ -21,7 +22,7 @@ from diloco_fleet.admin.status import LEADING, StatusClient
 @click.option("--lost-hub", is_flag=True, help="confirm that the leader and Redis are down")
 @click.option("--yes", is_flag=True, help="do not ask for confirmation")
 @click.option(
-    "--timeout", "timeout_s", type=click.FloatRange(min=0.0), default=60.0, show_default=True,
+    "--timeout", "timeout_s", type=SecondsRange(min=0.0), default=60.0, show_default=True,
     help="seconds to wait for the standby to become the leader",
 )  # fmt: skip
 @fleet_options

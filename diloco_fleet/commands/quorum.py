@@ -44,7 +44,7 @@ def describe(status: admin_pb2.GetStatusResponse) -> str:
 def _wanted(what: tuple[str, ...]) -> int | None:
     if not what:
         return None
-    if what[0] != "set" or len(what) != _NUM_SET_ARGUMENTS or not what[1].isdecimal():
+    if what[0].lower() != "set" or len(what) != _NUM_SET_ARGUMENTS or not what[1].isdecimal():
         raise UsageError(
             Reason.CONFIG_INVALID,
             f"{' '.join(what)!r} is not understood; `diloco quorum` shows the quorum, `diloco "

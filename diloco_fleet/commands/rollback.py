@@ -4,15 +4,16 @@ from __future__ import annotations
 
 import click
 
+from decoupled_diloco.config.flags import IntegerRange, SecondsRange
 from decoupled_diloco.errors import Reason, UsageError
 from diloco_fleet.admin.operator_client import fleet_options, open_operator
 
 
 @click.command()
-@click.argument("fragment", type=click.IntRange(min=0, max=2**32 - 1))
+@click.argument("fragment", type=IntegerRange(min=0, max=2**32 - 1))
 @click.option("--reason", required=True, help="reason to store in the round record")
 @click.option(
-    "--timeout", "timeout_s", type=click.FloatRange(min=0.0), default=600.0, show_default=True,
+    "--timeout", "timeout_s", type=SecondsRange(min=0.0), default=600.0, show_default=True,
     help="seconds to wait for the fragment's next round",
 )  # fmt: skip
 @fleet_options

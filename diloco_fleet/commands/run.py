@@ -14,6 +14,7 @@ from typing import cast
 import click
 from rich.console import Console
 
+from decoupled_diloco.config.flags import INTEGER
 from decoupled_diloco.config.help import GroupedCommand
 from decoupled_diloco.config.loading import click_options
 from decoupled_diloco.errors import EXIT_OK, DilocoError, Reason, UsageError
@@ -67,6 +68,7 @@ _RUN_FLAGS = (
     "replication",
     "data_mode",
 )
+_DECLARED_HERE = ("run_id", "num_learners", "total_global_steps", "trainer_json")
 _FLEET_FLAGS = (
     *("pace", "slow_learner", "restart", "max_restarts", "recover", "tape"),
     *("redis", "standby", "owners", "device", "evaluate_every", "port", "tracker"),
@@ -107,22 +109,30 @@ class _RunCommand(GroupedCommand, TakesCommand, TakesFiles):
     type=click.Path(path_type=Path),
     help="TOML file with sections [run], [trainer] and [fleet]",
 )
-@click.option("--learners", "num_learners", type=int, help="number of learners, M [default: 4]")
+@click.option(
+    "--learners",
+    "--num-learners",
+    "num_learners",
+    type=INTEGER,
+    help="number of learners, M [default: 4]",
+)
 @click.option(
     "--global-steps",
+    "--total-global-steps",
     "total_global_steps",
-    type=int,
+    type=INTEGER,
     help="length of the run, T; 0 runs until stopped [default: 800]",
 )
 @click_options(RunSettings, include=_RUN_FLAGS)
+@click_options(RunSettings, exclude=(*_RUN_FLAGS, *_DECLARED_HERE), hidden=True)
 @click.option("--preset", help=f"model: {', '.join(PRESETS)} [default: {_TRAINER.preset}]")
 @corpus_options
 @click.option(
-    "--batch-size", type=int, help=f"sequences per inner step [default: {_TRAINER.batch_size}]"
+    "--batch-size", type=INTEGER, help=f"sequences per inner step [default: {_TRAINER.batch_size}]"
 )
 @click.option(
     "--sequence-length",
-    type=int,
+    type=INTEGER,
     help=f"tokens per sequence [default: {_TRAINER.sequence_length}]",
 )
 @click.option(
@@ -133,10 +143,14 @@ class _RunCommand(GroupedCommand, TakesCommand, TakesFiles):
 @click.option("--inner-optimizer", help=f"adamw or muon [default: {_TRAINER.inner_optimizer}]")
 @click.option("--precision", help=f"fp32 or bf16 [default: {_TRAINER.precision}]")
 @click.option(
-    "--seed", type=int, help=f"seed of the weights and the data order [default: {_TRAINER.seed}]"
+    "--seed",
+    type=INTEGER,
+    help=f"seed of the weights and the data order [default: {_TRAINER.seed}]",
 )
 @click_options(FleetSettings, include=_FLEET_FLAGS)
-@click.option("--name", "run_id", help="id of the run [default: the date and a random word]")
+@click.option(
+    "--name", "--run-id", "run_id", help="id of the run [default: the date and a random word]"
+)
 @click.option(
     "--run-dir",
     type=click.Path(path_type=Path),
@@ -171,8 +185,8 @@ def command(
     Starts a synchronizer and the learners, restarts processes that die, shows progress, and writes
     logs and a report to the run directory. Press Ctrl-C once to stop cleanly, twice to kill.
 
-    Flags override DILOCO_* environment variables, which override the --config file. Put settings
-    that have no flag in the file.
+    Flags override DILOCO_* environment variables, which override the --config file. Each setting
+    of [run] also has the flag that `diloco-synchronizer serve` shows. Put others in the file.
     """
     if snapshot is not None and not resume:
         raise UsageError(

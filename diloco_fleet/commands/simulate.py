@@ -14,11 +14,12 @@ import click
 from rich.console import Console
 
 from decoupled_diloco.config.fields import with_unit
+from decoupled_diloco.config.spellings import TIME
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
 from decoupled_diloco.settings import RunSettings
 from diloco_fleet.simulation.scale.availability import Availability
 from diloco_fleet.simulation.scale.baselines import BASELINES
-from diloco_fleet.simulation.scale.model import COUNT, RATE, TIME, FleetModel
+from diloco_fleet.simulation.scale.model import COUNT, RATE, FleetModel
 from diloco_fleet.simulation.scale.options import fleet_options, load_fleet
 from diloco_fleet.simulation.scale.simulate import Mode, Outcome, simulate
 from synchronizer_server.tape.levels import TAPE_LEVELS

@@ -8,6 +8,7 @@ from typing import Final
 
 import click
 
+from decoupled_diloco.config.flags import SecondsRange
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
 from decoupled_diloco.storage.snapshots import SnapshotName
 from decoupled_diloco.v1 import admin_pb2
@@ -27,7 +28,7 @@ _POLL_S: Final = 0.2
 @click.argument("what", nargs=-1, metavar="[list]")
 @click.option("--wait/--no-wait", default=True, show_default=True, help="wait for completion")
 @click.option(
-    "--timeout", "timeout_s", type=click.FloatRange(min=0.0), default=600.0, show_default=True,
+    "--timeout", "timeout_s", type=SecondsRange(min=0.0), default=600.0, show_default=True,
     help="seconds to wait for the next round, and again for the learner checkpoints",
 )  # fmt: skip
 @fleet_options

@@ -11,6 +11,7 @@ from pathlib import Path
 import click
 from rich.console import Console
 
+from decoupled_diloco.config.flags import ADDRESSES
 from decoupled_diloco.errors import CATALOGUE, EXIT_OK, DilocoError, Reason, UsageError
 from decoupled_diloco.rpc.plain import to_plain
 from decoupled_diloco.security.credentials import Security
@@ -62,6 +63,7 @@ class _Target:
 )
 @click.option(
     "--address",
+    type=ADDRESSES,
     help="comma-separated host:port of the synchronizers, instead of --run-dir",
 )
 @click.option("--json", "as_json", is_flag=True, help="print the full status as one JSON object")

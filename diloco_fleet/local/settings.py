@@ -15,12 +15,13 @@ from pathlib import Path
 from types import MappingProxyType
 from typing import Any, Final
 
-from decoupled_diloco.config.fields import settings_of
+from decoupled_diloco.config.fields import choice, settings_of
 from decoupled_diloco.config.loading import (
     ENV_PREFIX,
     Loaded,
     Origin,
     check_environ,
+    given_variables,
     load_settings,
     read_section,
 )
@@ -70,7 +71,7 @@ class FleetSettings:
     slow_learner: tuple[str, ...] = _setting(
         (), "I:FACTOR runs learner I at that fraction of its speed, as in 2:0.5"
     )
-    restart: str = _setting(
+    restart: str = choice(
         Restart.ALWAYS.value, "when to restart a process that exits: always, on-failure or never"
     )
     max_restarts: int = _setting(
@@ -79,7 +80,7 @@ class FleetSettings:
     restart_wait_s: float = _setting(
         15.0, "maximum delay before a restart, in seconds; the delay doubles up to this"
     )
-    recover: str = _setting(
+    recover: str = choice(
         "peer",
         "state that a restarted learner recovers: params (only the parameters), peer (also "
         "another learner's optimizer state) or checkpoint (its own checkpoint)",
@@ -87,7 +88,7 @@ class FleetSettings:
     checkpoint_every_s: float = _setting(
         60.0, "seconds between two checkpoints of a learner, with recover = checkpoint"
     )
-    tracker: tuple[str, ...] = _setting(
+    tracker: tuple[str, ...] = choice(
         (), "tensorboard or wandb (offline); logs every learner's curves to the run directory"
     )
     redis: str | None = _setting(
@@ -102,11 +103,11 @@ class FleetSettings:
     owners: int = _setting(
         0, "number of fragment servers that take load off the leader; see docs/scale-out.md"
     )
-    device: str = _setting("auto", "auto, cpu, cuda (learner i uses cuda:(i mod n)) or cuda:0")
+    device: str = choice("auto", "auto, cpu, cuda (learner i uses cuda:(i mod n)) or cuda:0")
     evaluate_every: int = _setting(
         50, "global steps between evaluations; frequent evaluations occupy a core"
     )
-    tape: str = _setting("on", TAPE_HELP)
+    tape: str = choice("on", TAPE_HELP)
     port: int = _setting(0, "port of the (first) synchronizer on 127.0.0.1; 0 picks a free one")
     drain_s: float = _setting(30.0, "seconds between SIGTERM and SIGKILL when stopping a process")
     finish_s: float = _setting(
@@ -265,7 +266,9 @@ def resolve(
         UsageError: CONFIG_UNKNOWN_KEY, CONFIG_INVALID, CONFIG_CONFLICT, QUORUM_ABOVE_LEARNERS.
     """
     foreign = foreign_variables(environ)
-    settings = {name: value for name, value in environ.items() if name not in foreign}
+    settings = {
+        name: value for name, value in given_variables(environ).items() if name not in foreign
+    }
     fleet = _load_fleet(flags, settings, file)
     if not fleet.value.command:
         check_environ(environ, SECTIONS.values())  # only a user's command could read the others

@@ -6,6 +6,7 @@ from collections.abc import Iterable, Sequence
 from itertools import islice
 from typing import Final
 
+from decoupled_diloco.config import spellings
 from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.rpc.channel import is_loopback, parse_address
 from decoupled_diloco.security.credentials import Security
@@ -31,7 +32,7 @@ def read_addresses(addresses: str | Sequence[str]) -> tuple[str, ...]:
             Reason.CONFIG_INVALID,
             f"address lists {len(parts)} synchronizers; give between 1 and {MAX_ADDRESSES}",
         )
-    return tuple(dict.fromkeys(str(parse_address(part.strip())) for part in parts))
+    return tuple(dict.fromkeys(str(parse_address(spellings.addresses(part))) for part in parts))
 
 
 def usable_addresses(named: Iterable[str], security: Security) -> tuple[str, ...]:

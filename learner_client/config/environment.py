@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass
 
-from decoupled_diloco.config.fields import setting, settings_of
+from decoupled_diloco.config.fields import choice, setting, settings_of
 from decoupled_diloco.config.loading import ENV_PREFIX, load_settings
 from decoupled_diloco.errors import Reason, UsageError
 from learner_client.config.settings import ClientSettings
@@ -16,8 +16,8 @@ class ScriptSettings(ClientSettings):
     """Settings that ``Learner`` reads from the environment when an argument is omitted."""
 
     address: str = setting("", "host:port of the synchronizer, or several separated by commas")
-    recover: str = setting("params", "params, or peer to take another learner's optimizer state")
-    frozen_weights: str = setting("", "auto, shared, fixed or local: see Learner")
+    recover: str = choice("params", "params, or peer to take another learner's optimizer state")
+    frozen_weights: str = choice("", "auto, shared, fixed or local: see Learner")
 
     def frozen_mode(self, learner_id: str | None) -> str | None:
         """Returns the default of ``frozen_weights``, given the script's ``learner_id`` argument.
@@ -53,5 +53,5 @@ def read_environment(environ: Mapping[str, str]) -> ScriptSettings:
         UsageError: ``CONFIG_INVALID``, naming the variable.
     """
     names = (ENV_PREFIX + field.name.upper() for field in settings_of(ScriptSettings))
-    given = {name: value for name in names if (value := environ.get(name, "").strip())}
+    given = {name: environ[name] for name in names if name in environ}
     return load_settings(ScriptSettings, flags={}, environ=given).value

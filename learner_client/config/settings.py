@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
-from decoupled_diloco.config.fields import setting
+from decoupled_diloco.config.fields import choice, setting
 from decoupled_diloco.errors import EXIT_TOLD_TO_LEAVE, Reason, UsageError
 from decoupled_diloco.rpc.channel import parse_address
 from decoupled_diloco.rpc.stripes import MAX_CONNECTIONS
@@ -41,7 +41,7 @@ class ClientSettings(SecuritySettings):
     http_insecure: bool = setting(
         False, "allow plaintext metrics beyond loopback while gRPC still requires TLS"
     )
-    recover: str = setting(
+    recover: str = choice(
         "peer",
         "source of the optimizer state at start: params (none), peer (another learner) or "
         "checkpoint (this learner's own periodic checkpoint)",
@@ -93,7 +93,7 @@ class LearnerSettings(ClientSettings):
         "one and takes its id from that certificate",
     )
     run_dir: Path = setting(Path(), "run directory: data/ is read, metrics/ is written")
-    device: str = setting("auto", "auto, cpu, cuda or cuda:0")
+    device: str = choice("auto", "auto, cpu, cuda or cuda:0")
     snapshots: Path | None = setting(
         None, "directory for this learner's checkpoints in fleet snapshots; off if unset"
     )
@@ -101,7 +101,7 @@ class LearnerSettings(ClientSettings):
         None, "learner checkpoint of a snapshot to resume from, if it exists; deleted after use"
     )
     threads: int = setting(0, "torch threads; 0 leaves it to PyTorch and OMP_NUM_THREADS")
-    tracker: tuple[str, ...] = setting(
+    tracker: tuple[str, ...] = choice(
         (), "log every step to tensorboard or wandb (offline), in the run directory"
     )
     join_timeout_s: float = setting(300.0, "seconds that joining may go without progress")
@@ -113,7 +113,7 @@ class LearnerSettings(ClientSettings):
         "exit code after an operator drains this learner; use 0 under a supervisor such as "
         "Docker, which restarts on any non-zero code",
     )
-    log_format: str = setting("text", "text or json")
+    log_format: str = choice("text", "text or json")
 
     def __post_init__(self) -> None:
         check_process(self.address, self.log_format)
@@ -139,8 +139,8 @@ class EvaluatorSettings(SecuritySettings):
     every: int = setting(50, "global steps between evaluations")
     once: bool = setting(False, "export the newest published model and exit")
     max_tokens: int = setting(65536, "maximum held-out tokens per evaluation")
-    device: str = setting("cpu", "auto, cpu, cuda or cuda:0")
-    log_format: str = setting("text", "text or json")
+    device: str = choice("cpu", "auto, cpu, cuda or cuda:0")
+    log_format: str = choice("text", "text or json")
 
     def __post_init__(self) -> None:
         check_process(self.address, self.log_format)

@@ -7,6 +7,7 @@ import secrets
 from pathlib import Path
 from typing import Final
 
+from decoupled_diloco.config.text_files import without_mark
 from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.security.identity import Role, named_by
 from learner_client.checkpoint.files import storage_errors, write_atomically
@@ -85,7 +86,7 @@ def _checked(settings: LearnerSettings, certified: str | None) -> LearnerSetting
 def _read(path: Path) -> str:
     with storage_errors(path, "reading"), path.open("rb") as file:
         content = file.read(_MAX_BYTES + 1)
-    text = content.decode("ascii", errors="replace").strip()
+    text = without_mark(content).decode("ascii", errors="replace").strip()
     if len(content) > _MAX_BYTES or not text or not all(c.isalnum() or c in "-_." for c in text):
         raise UsageError(
             Reason.CONFIG_INVALID,

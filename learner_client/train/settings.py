@@ -9,6 +9,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any, Final
 
+from decoupled_diloco.config.fields import choice
 from decoupled_diloco.errors import Reason, UsageError
 from learner_client.train.presets import preset_named
 from learner_client.train.tokenizer import BYTES
@@ -49,10 +50,10 @@ class TrainSettings:
         UsageError: CONFIG_INVALID for an invalid value, CONFIG_CONFLICT for conflicting values.
     """
 
-    preset: str = "tiny"
+    preset: str = choice("tiny")
     sequence_length: int = 128
     batch_size: int = 6
-    inner_optimizer: str = "adamw"
+    inner_optimizer: str = choice("adamw")
     learning_rate: float = 3e-3
     warmup_steps: int = 40
     min_learning_rate_ratio: float = 0.05
@@ -61,7 +62,7 @@ class TrainSettings:
     beta2: float = 0.95
     gradient_clip: float = 1.0
     load_balancing_weight: float = 0.01
-    precision: str = "fp32"
+    precision: str = choice("fp32")
     seed: int = 0
     tokenizer: str = BYTES
     total_global_steps: int = 800

@@ -10,18 +10,20 @@ from pathlib import Path
 
 import click
 
+from decoupled_diloco.config.flags import ADDRESSES, CONTEXT_SETTINGS, SECONDS
 from decoupled_diloco.config.loading import cli_errors
+from decoupled_diloco.config.text_files import read_text
 from decoupled_diloco.errors import EXIT_OK, DilocoError, Reason, UsageError
 
 
-@click.group(context_settings={"help_option_names": ["-h", "--help"]})
+@click.group(context_settings=CONTEXT_SETTINGS)
 def cli() -> None:
     """Check the health of a Decoupled DiLoCo process: exit with 0, or print the problem."""
 
 
 @cli.command()
-@click.argument("address")
-@click.option("--timeout", type=float, default=3.0, show_default=True, help="seconds to wait")
+@click.argument("address", type=ADDRESSES)
+@click.option("--timeout", type=SECONDS, default=3.0, show_default=True, help="seconds to wait")
 def serving(address: str, timeout: float) -> int:
     """Query the health service of the synchronizer at ADDRESS (host:port)."""
     check_serving(address, timeout_s=timeout)
@@ -35,7 +37,7 @@ def serving(address: str, timeout: float) -> int:
     "--name-file", type=click.Path(path_type=Path), help="file with the id (--learner-id-file)"
 )
 @click.option(
-    "--max-age", type=float, default=0.0, show_default=True, help="seconds; 0 accepts any age"
+    "--max-age", type=SECONDS, default=0.0, show_default=True, help="seconds; 0 accepts any age"
 )
 def writing(run_dir: Path, name: str | None, name_file: Path | None, max_age: float) -> int:
     """Check that a process writes metrics under RUN_DIR, as a learner does at every step."""
@@ -43,8 +45,8 @@ def writing(run_dir: Path, name: str | None, name_file: Path | None, max_age: fl
         raise UsageError(Reason.CONFIG_CONFLICT, "give exactly one of --name and --name-file")
     if name_file is not None:
         try:
-            name = name_file.read_text(encoding="utf-8").strip()
-        except (OSError, UnicodeDecodeError) as error:
+            name = read_text(name_file).strip()
+        except ValueError as error:
             raise _unhealthy(f"{name_file} cannot be read yet ({error})") from error
     check_writing(run_dir / "metrics" / f"{name}.jsonl", max_age_s=max_age, now=time.time())
     return EXIT_OK

@@ -6,7 +6,7 @@ import math
 from dataclasses import dataclass, replace
 from typing import Final
 
-from decoupled_diloco.config.fields import setting
+from decoupled_diloco.config.fields import choice, setting
 from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.layout.parts import AUTO, Strategy
 
@@ -28,9 +28,11 @@ class RunSettings:
         UsageError: CONFIG_INVALID, CONFIG_CONFLICT or QUORUM_ABOVE_LEARNERS, naming the setting.
     """
 
-    run_id: str = setting("run", "name of the run; a store holds one run")
+    run_id: str = setting("run", "name of the run; a store holds one run", alias="--name")
     num_learners: int = setting(
-        4, "planned learners (M) and number of data shards; more can join only with data leases"
+        4,
+        "planned learners (M) and number of data shards; more can join only with data leases",
+        alias="--learners",
     )
     quorum: int = setting(
         1,
@@ -46,7 +48,7 @@ class RunSettings:
     overlap: int = setting(
         2, "rounds in flight, and inner steps a round may take without delaying learners (tau)"
     )
-    strategy: str = setting(
+    strategy: str = choice(
         AUTO,
         "how tensors are assigned to fragments: layer, tensor, balanced, sub-tensor, or auto, "
         "which cuts tensors that are larger than a fragment and keeps the layout of a stored run",
@@ -60,11 +62,11 @@ class RunSettings:
     grace_min: float = setting(0.25, "minimum grace window, as a fraction of one inner step")
     startup_wait_s: float = setting(60.0, "how long the first round waits for all planned learners")
     smoothing: float = setting(0.2, "weight of the newest sample in moving averages of timings")
-    merge: str = setting("rda", "rda or average; embeddings are always averaged")
-    granularity: str = setting(
+    merge: str = choice("rda", "rda or average; embeddings are always averaged")
+    granularity: str = choice(
         "tensor", "unit over which RDA computes norms: tensor, fragment or row"
     )
-    outer_optimizer: str = setting(
+    outer_optimizer: str = choice(
         "nesterov",
         "nesterov; sgd, which ignores outer_momentum; or heloco, which corrects stale outer "
         "gradients against the momentum and cannot be used with owners",
@@ -77,11 +79,11 @@ class RunSettings:
     outer_momentum: float = setting(
         0.7, "Nesterov momentum of the outer SGD; 0 is plain SGD, 0.9 is far too high with rda"
     )
-    codec_up: str = setting(
+    codec_up: str = choice(
         "bf16",
         "codec of outer gradients: fp32, bf16, int8, int4, e3m0, each also with +zstd; or auto",
     )
-    codec_down: str = setting("bf16", "codec of updates; same choices as codec_up")
+    codec_down: str = choice("bf16", "codec of updates; same choices as codec_up")
     error_feedback: bool = setting(
         False, "learners add codec_up's rounding error to their next push; uses 4 bytes/parameter"
     )
@@ -91,7 +93,9 @@ class RunSettings:
     max_outer_gradient_norm: float = setting(
         1e4, "maximum L2 norm of a fragment's outer gradient; larger ones are refused"
     )
-    total_global_steps: int = setting(0, "global steps of the run, T; 0 runs until it is stopped")
+    total_global_steps: int = setting(
+        0, "global steps of the run, T; 0 runs until it is stopped", alias="--global-steps"
+    )
     heartbeat_interval_s: float = setting(1.0, "interval between a learner's heartbeats")
     heartbeat_timeout_s: float = setting(
         5.0, "silence after which a learner no longer counts as live; use several intervals"
@@ -101,7 +105,7 @@ class RunSettings:
         "duration of the leader lease, after which a silent leader is replaced; learners try "
         "other addresses after three times this long without an update",
     )
-    replication: str = setting(
+    replication: str = choice(
         "one",
         "one: publish a round once every in-sync standby has it, and pause if neither the standby "
         "nor Redis is reachable; one-or-degrade: the same, but resume after lease_timeout_s; "
@@ -113,7 +117,7 @@ class RunSettings:
     norm_bound_factor: float = setting(
         50.0, "refuse an outer gradient whose norm is this many times the fragment's usual norm"
     )
-    data_mode: str = setting(
+    data_mode: str = choice(
         "shards",
         "shards: one fixed data shard per planned learner; leases: learners lease ranges of the "
         "data, any number may join, and a dead learner's unmerged ranges are reassigned",

@@ -7,7 +7,7 @@ from typing import Final
 
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
 from decoupled_diloco.security.files import WatchedFiles
-from decoupled_diloco.security.identity import Identity, Role, parse_principal
+from decoupled_diloco.security.identity import Identity, Role, parse_typed_principal
 
 _COMMENT: Final = "#"
 
@@ -48,7 +48,7 @@ def _read(content: bytes, path: Path) -> frozenset[tuple[Role, str]]:
         entry = line.partition(_COMMENT)[0].strip()
         if not entry:
             continue
-        named = parse_principal(entry)
+        named = parse_typed_principal(entry)
         if named is None:
             raise UsageError(
                 Reason.CONFIG_INVALID,

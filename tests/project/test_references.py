@@ -9,14 +9,16 @@ from dataclasses import make_dataclass
 import pytest
 
 import learner_client
-from decoupled_diloco.config.fields import check_native, settings_of
+from decoupled_diloco.config.fields import parse_value, settings_of
 from decoupled_diloco.errors import Reason
 from scripts.write_docs import (
     CONFIGURATION,
+    NAMES,
     REFERENCE,
     SECTIONS,
     configuration,
     meaning,
+    names,
     reference,
     write_api,
 )
@@ -24,6 +26,10 @@ from scripts.write_docs import (
 
 def test_the_configuration_reference_is_current():
     assert CONFIGURATION.read_text(encoding="utf-8") == configuration(), "run make docs"
+
+
+def test_the_names_of_all_settings_are_current():
+    assert NAMES.read_text(encoding="utf-8") == names(), "run make docs"
 
 
 def test_the_metric_tables_are_current():
@@ -44,7 +50,7 @@ def test_every_setting_is_listed_with_a_default_that_reads_back_from_a_file(sect
             assert shown[setting.name] == "unset"
         else:
             value = tomllib.loads(f"x = {shown[setting.name]}")["x"]
-            assert check_native(setting, value, section) == setting.default
+            assert parse_value(setting, value, section) == setting.default
 
 
 def test_a_setting_without_a_description_is_refused():

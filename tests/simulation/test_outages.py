@@ -11,9 +11,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from decoupled_diloco.config.spellings import DAY_S
 from decoupled_diloco.errors import Reason, UsageError
 from diloco_fleet.simulation.scale.availability import Availability, measure_availability
-from diloco_fleet.simulation.scale.model import DAY_S, FleetModel
+from diloco_fleet.simulation.scale.model import FleetModel
 from diloco_fleet.simulation.scale.outages import Stretch, draw_away_s, stretches
 from diloco_fleet.simulation.scale.simulate import make_timelines
 from diloco_fleet.simulation.scale.timeline import StepClock, StepTimes

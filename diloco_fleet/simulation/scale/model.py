@@ -7,11 +7,10 @@ from dataclasses import dataclass
 from typing import Final
 
 from decoupled_diloco.config.fields import quantity, setting
+from decoupled_diloco.config.spellings import DAY_S, TIME
 from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.settings import RunSettings
 
-DAY_S: Final = 86400.0
-TIME: Final = {"ms": 1e-3, "s": 1.0, "min": 60.0, "h": 3600.0, "d": DAY_S, "y": 365 * DAY_S}
 COUNT: Final = {"k": 1e3, "m": 1e6, "M": 1e6, "B": 1e9, "T": 1e12}
 RATE: Final = {"kbit": 1e3, "Mbit": 1e6, "Gbit": 1e9, "Tbit": 1e12}
 

@@ -7,10 +7,11 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 from typing import Final
 
+from decoupled_diloco.config.spellings import TIME
 from decoupled_diloco.settings import RunSettings
 from diloco_fleet.simulation.scale.availability import Availability, measure_availability
 from diloco_fleet.simulation.scale.limits import MOST_STEPS_OF_ONE, check_run
-from diloco_fleet.simulation.scale.model import CODEC_BITS, TIME, FleetModel
+from diloco_fleet.simulation.scale.model import CODEC_BITS, FleetModel
 from diloco_fleet.simulation.scale.recovery import usual_recovery_s
 from diloco_fleet.simulation.scale.simulate import make_timelines, simulate
 from diloco_fleet.simulation.scale.timeline import Timeline

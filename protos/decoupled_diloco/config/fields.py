@@ -5,6 +5,7 @@ from __future__ import annotations
 import dataclasses
 import json
 import math
+import re
 import types
 import typing
 from collections.abc import Mapping
@@ -12,10 +13,12 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
 
+from decoupled_diloco.config import spellings
 from decoupled_diloco.errors import Reason, UsageError
 
-_TRUE: Final = frozenset({"1", "true", "yes", "on"})
-_FALSE: Final = frozenset({"0", "false", "no", "off"})
+_DURATIONS: Final = re.compile(r"\w+_s|pace")
+_ADDRESSES: Final = re.compile(r"(\w+_)?address|advertise|peers")
+"""Settings are named by these conventions, which decide the spellings that they accept."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -30,6 +33,8 @@ class Setting:
         help: the text for ``--help``.
         secret: True where the value must not be shown or written.
         units: factor of each unit suffix, for a number that accepts units.
+        is_choice: True where the value is a keyword, whose letter case does not matter.
+        alias: a second, shorter flag; empty if there is none.
     """
 
     name: str
@@ -39,6 +44,13 @@ class Setting:
     help: str
     secret: bool
     units: Mapping[str, float] | None = None
+    is_choice: bool = False
+    alias: str = ""
+
+    @property
+    def is_duration(self) -> bool:
+        """Whether the value is in seconds, and may be written as ``200ms`` or ``5min``."""
+        return self.kind is float and bool(_DURATIONS.fullmatch(self.name))
 
     @property
     def flag(self) -> str:
@@ -50,6 +62,8 @@ class Setting:
         """Describes the accepted values, for error messages."""
         if self.units:
             return f"a number, alone or with one of {', '.join(self.units)}"
+        if self.is_duration:
+            return "a number of seconds, or a duration such as 200ms or 5min"
         words = {
             str: "a string",
             int: "a whole number",
@@ -61,9 +75,15 @@ class Setting:
         return words[self.kind]
 
 
-def setting(default: Any, help_text: str, *, secret: bool = False) -> Any:  # noqa: ANN401 - as field
+def setting(default: Any, help_text: str, *, secret: bool = False, alias: str = "") -> Any:  # noqa: ANN401 - as field
     """Declares a field of a settings dataclass with its default and its ``--help`` text."""
-    return dataclasses.field(default=default, metadata={"help": help_text, "secret": secret})
+    metadata = {"help": help_text, "secret": secret, "alias": alias}
+    return dataclasses.field(default=default, metadata=metadata)
+
+
+def choice(default: Any, help_text: str = "") -> Any:  # noqa: ANN401
+    """A `setting` whose values are keywords in lower case, such as ``int8`` or ``on-failure``."""
+    return dataclasses.field(default=default, metadata={"help": help_text, "is_choice": True})
 
 
 def quantity(default: float, units: Mapping[str, float], help_text: str) -> Any:  # noqa: ANN401
@@ -94,6 +114,8 @@ def settings_of(cls: type) -> tuple[Setting, ...]:
                 help=str(field.metadata.get("help", "")),
                 secret=bool(field.metadata.get("secret", False)),
                 units=field.metadata.get("units"),
+                is_choice=field.metadata.get("is_choice", False),
+                alias=field.metadata.get("alias", ""),
             )
         )
     return tuple(found)
@@ -126,10 +148,8 @@ def _wrong(setting: Setting, value: object, where: str) -> UsageError:
 
 
 def check_native(setting: Setting, value: object, where: str) -> object:
-    """Checks a value that has a type already (TOML or click) and brings it to the field's type."""
+    """Checks a value that a program wrote, and brings it to the field's type."""
     kind = setting.kind
-    if setting.units and isinstance(value, str):
-        return parse_text(setting, value, where)
     if kind is float and isinstance(value, int) and not isinstance(value, bool):
         return float(value)
     if kind is Path and isinstance(value, str | Path) and str(value):
@@ -142,24 +162,40 @@ def check_native(setting: Setting, value: object, where: str) -> object:
     raise _wrong(setting, value, where)
 
 
+def parse_value(setting: Setting, value: object, where: str) -> object:
+    """Reads the value of a flag or a file, in any of the usual spellings, as the field's type."""
+    try:
+        return check_native(setting, _respelled(setting, value), where)
+    except (ValueError, UsageError) as error:
+        raise _wrong(setting, value, where) from error
+
+
+def _respelled(setting: Setting, value: Any) -> object:  # noqa: ANN401 - any TOML value
+    if setting.kind is bool:
+        return spellings.switch(value)
+    if setting.kind is int:
+        return spellings.whole_number(value)
+    if setting.kind is float:
+        return spellings.number(value, spellings.TIME if setting.is_duration else setting.units)
+    items = value if isinstance(value, list | tuple) else [value]
+    if setting.kind is tuple:
+        return [spellings.keyword(item) for item in items] if setting.is_choice else items
+    if setting.is_choice:
+        return spellings.keyword(value)
+    if _ADDRESSES.fullmatch(setting.name) and all(isinstance(item, str) for item in items):
+        return spellings.addresses(",".join(items))
+    if setting.kind is Path and isinstance(value, str | Path) and str(value).startswith("~/"):
+        return Path(value).expanduser()
+    return value
+
+
 def parse_text(setting: Setting, text: str, where: str) -> object:
     """Reads the text of an environment variable as the field's type."""
     if setting.optional and text.lower() in {"", "none"}:
         return None
-    if setting.kind is bool:
-        if text.lower() in _TRUE | _FALSE:
-            return text.lower() in _TRUE
-        raise _wrong(setting, text, where)
     if setting.kind is tuple:
-        return tuple(part.strip() for part in text.split(",") if part.strip())
-    if setting.kind in (int, float):
-        units = setting.units or {}
-        unit = max((x for x in units if text.endswith(x)), key=len, default="")
-        try:
-            return setting.kind(text.removesuffix(unit)) * units.get(unit, 1)
-        except ValueError as error:
-            raise _wrong(setting, text, where) from error
-    return check_native(setting, text, where)
+        return parse_value(setting, [x.strip() for x in text.split(",") if x.strip()], where)
+    return parse_value(setting, text, where)
 
 
 def with_unit(value: float, units: Mapping[str, float]) -> str:

@@ -5,7 +5,8 @@ Settings are frozen dataclasses. A field's type is one of str, int, float, bool,
 not be shown or written, ``secret=True``.
 
 One file serves several dataclasses, with one section (table) each. An unknown name is refused with
-the closest known name, so a typo is never silently ignored.
+the closest known name, so a typo is never silently ignored. The sections and variables of our other
+programs are passed over, so that one file or one environment can serve a whole fleet.
 """
 
 from __future__ import annotations
@@ -17,8 +18,8 @@ import functools
 import logging
 import re
 import sys
-import tomllib
 from collections.abc import Callable, Collection, Iterable, Mapping
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from types import MappingProxyType
@@ -28,12 +29,15 @@ import click
 
 from decoupled_diloco.config.fields import (
     Setting,
-    check_native,
     parse_text,
+    parse_value,
     settings_of,
     toml_value,
     with_unit,
 )
+from decoupled_diloco.config.flags import INTEGER, SECONDS
+from decoupled_diloco.config.names import NAMES
+from decoupled_diloco.config.text_files import parse_toml, read_text
 from decoupled_diloco.errors import CATALOGUE, EXIT_USAGE, DilocoError, Reason, UsageError
 from decoupled_diloco.fault_points import VARIABLE as FAULTS
 
@@ -42,7 +46,10 @@ P = ParamSpec("P")
 CommandT = TypeVar("CommandT", bound=Callable[..., Any])
 Origin = Literal["flag", "env", "file", "default"]
 
-_MAX_FILE_BYTES: Final = 1 << 20
+_SERVICE_LINK: Final = re.compile(r"\w+_(SERVICE_(HOST|PORT)\w*|PORT_\d+_(TCP|UDP|SCTP)\w*)")
+_SERVICE_URL: Final = re.compile(r"(tcp|udp|sctp)://.*")
+"""Kubernetes sets such variables for every Service, whose name may well begin with ``diloco``."""
+
 ENV_PREFIX: Final = "DILOCO_"
 """Prefix of the environment variables that carry settings: ``DILOCO_QUORUM`` sets ``quorum``."""
 
@@ -111,8 +118,8 @@ def load_settings(
         environ: the environment, usually ``os.environ``.
         file: TOML file, or None.
         section: table of the file that holds these settings; None for its top level.
-        others: the other sections of the same file with their dataclasses. Their sections in the
-            file and their variables in the environment are known, all the rest is refused.
+        others: the other sections of the same file with their dataclasses. Their keys are checked
+            too.
         prefix: prefix of the environment variables.
         defaults: values by name that replace the defaults of ``cls``.
 
@@ -122,6 +129,7 @@ def load_settings(
             any error that ``cls`` raises.
     """
     in_file = read_section(file, section, cls, others) if file is not None else {}
+    environ = given_variables(environ, prefix)
     check_environ(environ, [cls, *others.values()], prefix=prefix)
     values: dict[str, object] = {}
     origins: dict[str, Origin] = {}
@@ -130,13 +138,13 @@ def load_settings(
         flag = flags.get(name)
         if flag is not None and flag != ():
             where = f"flag {setting.flag}"
-            origins[name], values[name] = "flag", check_native(setting, flag, where)
+            origins[name], values[name] = "flag", parse_value(setting, flag, where)
         elif variable in environ:
             text = environ[variable]
             origins[name], values[name] = "env", parse_text(setting, text, f"variable {variable}")
         elif name in in_file:
             where = f"{file}, {_key(section, name)}"
-            origins[name], values[name] = "file", check_native(setting, in_file[name], where)
+            origins[name], values[name] = "file", parse_value(setting, in_file[name], where)
         elif setting.default is dataclasses.MISSING:
             raise UsageError(
                 Reason.CONFIG_INVALID,
@@ -189,42 +197,78 @@ def read_section(
             an unknown section or key.
     """
     try:
-        size = file.stat().st_size
-        if not file.is_file() or size > _MAX_FILE_BYTES:
-            raise ValueError(f"it is not a regular file of at most {_MAX_FILE_BYTES} bytes")
-        document = tomllib.loads(file.read_text(encoding="utf-8"))
-    except (OSError, ValueError) as error:
-        what = getattr(error, "strerror", None) or str(error)
+        document = parse_toml(read_text(file))
+    except ValueError as error:
         raise UsageError(
-            Reason.CONFIG_INVALID, f"configuration file {file} cannot be read: {what}", path=file
+            Reason.CONFIG_INVALID, f"configuration file {file} cannot be read: {error}", path=file
         ) from error
     classes = dict(others) if section is None else {section: cls, **others}
-    tables = {key: value for key, value in document.items() if key in classes}
+    names = {name: _names_of(x) for name, x in classes.items()}
+    names |= {name: keys for name, keys in NAMES.items() if name not in names}
+    tables = {key: x for key, x in document.items() if key in names and isinstance(x, dict)}
+    top = {key: value for key, value in document.items() if key not in tables}
     if section is None:
-        top = {key: value for key, value in document.items() if key not in classes}
-        refuse_unknown(top, [s.name for s in settings_of(cls)] + [*classes], str(file), "key")
+        refuse_unknown(top, [*_names_of(cls), *classes], str(file), "key")
     else:
-        top = {}
-        refuse_unknown(document, classes, str(file), "section")
-    for name, table in tables.items():
-        if not isinstance(table, dict):
-            raise UsageError(Reason.CONFIG_INVALID, f"{file}: {name} must be a section: [{name}]")
-        known = [setting.name for setting in settings_of(classes[name])]
-        refuse_unknown(table, known, f"{file}, section [{name}]", "key")
-    return top if section is None else tables.get(section, {})
+        _refuse_misplaced(top, names, str(file))
+        refuse_unknown(top, names, str(file), "section")
+    for name in top.keys() & names.keys():
+        raise UsageError(Reason.CONFIG_INVALID, f"{file}: {name} must be a section: [{name}]")
+    for name in (name for name in tables if name in classes):
+        where = f"{file}, section [{name}]"
+        _refuse_misplaced([key for key in tables[name] if key not in names[name]], names, where)
+        refuse_unknown(tables[name], names[name], where, "key")
+    values = top if section is None else tables.get(section, {})
+    for setting in (x for x in settings_of(cls) if x.name in values):
+        # An invalid value is reported only if no flag or variable overrides it.
+        with suppress(UsageError):
+            values[setting.name] = parse_value(setting, values[setting.name], "")
+    return values
+
+
+def _names_of(cls: type[Any]) -> Collection[str]:
+    return [setting.name for setting in settings_of(cls)]
+
+
+def _refuse_misplaced(
+    keys: Iterable[str], names: Mapping[str, Collection[str]], where: str
+) -> None:
+    """Refuses a key that is a setting of some section, and names that section."""
+    for key in keys:
+        if sections := [f"[{section}]" for section in names if key in names[section]]:
+            raise UsageError(
+                Reason.CONFIG_UNKNOWN_KEY,
+                f"{where}: {key} belongs under {' or '.join(sections)}",
+                key=key,
+            )
+
+
+def given_variables(environ: Mapping[str, str], prefix: str = ENV_PREFIX) -> dict[str, str]:
+    """Returns the variables with the prefix, stripped, except empty ones and service links."""
+    given = {name: text.strip() for name, text in environ.items() if name.startswith(prefix)}
+    return {
+        name: text
+        for name, text in given.items()
+        if text
+        and not _SERVICE_LINK.fullmatch(name)
+        and not (name.endswith("_PORT") and _SERVICE_URL.fullmatch(text))
+    }
 
 
 def check_environ(
     environ: Mapping[str, str], classes: Iterable[type[Any]], *, prefix: str = ENV_PREFIX
 ) -> None:
-    """Refuses variables with our prefix that are no setting of any of the classes.
+    """Refuses variables with our prefix that are no setting of the classes or of another program.
 
     Raises:
         UsageError: CONFIG_UNKNOWN_KEY with the nearest name.
     """
-    known = [prefix + setting.name.upper() for cls in classes for setting in settings_of(cls)]
-    ours = [name for name in environ if name.startswith(prefix) and name != FAULTS]
-    refuse_unknown(ours, known, "the environment", "variable")
+    names = [name for cls in classes for name in _names_of(cls)]
+    if prefix == ENV_PREFIX:
+        # The simulator's section has a prefix of its own.
+        names += [name for section in NAMES.keys() - {"model"} for name in NAMES[section]]
+    ours = [name for name in given_variables(environ, prefix) if name != FAULTS]
+    refuse_unknown(ours, sorted({prefix + x.upper() for x in names}), "the environment", "variable")
 
 
 def refuse_unknown(given: Iterable[str], known: Iterable[str], where: str, noun: str) -> None:
@@ -242,8 +286,9 @@ def refuse_unknown(given: Iterable[str], known: Iterable[str], where: str, noun:
     names = list(known)
     for name in given:
         if name not in names:
-            near = difflib.get_close_matches(name, names, n=1, cutoff=0.5)
-            hint = f"did you mean {near[0]}?" if near else f"known: {', '.join(names)}"
+            lowered = {x.lower(): x for x in names}
+            near = difflib.get_close_matches(name.lower(), lowered, n=1, cutoff=0.5)
+            hint = f"did you mean {lowered[near[0]]}?" if near else f"known: {', '.join(names)}"
             raise UsageError(
                 Reason.CONFIG_UNKNOWN_KEY, f"{where}: unknown {noun} {name}; {hint}", key=name
             )
@@ -254,7 +299,11 @@ def _key(section: str | None, name: str) -> str:
 
 
 def click_options(
-    cls: type[Any], *, include: Collection[str] | None = None, exclude: Collection[str] = ()
+    cls: type[Any],
+    *,
+    include: Collection[str] | None = None,
+    exclude: Collection[str] = (),
+    hidden: bool = False,
 ) -> Callable[[CommandT], CommandT]:
     """Decorates a click command with one option per setting.
 
@@ -265,6 +314,7 @@ def click_options(
         cls: the settings dataclass.
         include: names of the settings to offer; all where None.
         exclude: names of the settings to leave out.
+        hidden: leave the options out of ``--help``.
     """
     chosen = [
         setting
@@ -274,31 +324,28 @@ def click_options(
 
     def decorate(command: CommandT) -> CommandT:
         for setting in reversed(chosen):
-            command = _option(setting)(command)
+            command = _option(setting, hidden)(command)
         return command
 
     return decorate
 
 
-def _option(setting: Setting) -> Callable[[CommandT], CommandT]:
-    click_types = {int: click.INT, float: click.FLOAT, Path: click.Path(path_type=Path)}
+def _option(setting: Setting, hidden: bool) -> Callable[[CommandT], CommandT]:
+    click_types = {int: INTEGER, float: click.FLOAT, Path: click.Path(path_type=Path)}
+    option = functools.partial(click.option, default=None, hidden=hidden)
     help_text = setting.help
     if setting.units and isinstance(setting.default, float):
         help_text += f" [default: {with_unit(setting.default, setting.units)}]"
-        return click.option(setting.flag, setting.name, metavar="QUANTITY", help=help_text)
+        return option(setting.flag, setting.name, metavar="QUANTITY", help=help_text)
     if setting.default is not dataclasses.MISSING and setting.default not in (None, "", ()):
         help_text += f" [default: {toml_value(setting.default).strip(chr(34))}]"
     negative = setting.flag.replace("--", "--no-", 1)
     if setting.kind is bool:
-        return click.option(
-            f"{setting.flag}/{negative}", setting.name, default=None, help=help_text
-        )
-    return click.option(
-        setting.flag,
-        setting.name,
-        type=click_types.get(setting.kind, click.STRING),
+        return option(f"{setting.flag}/{negative}", setting.name, help=help_text)
+    return option(
+        *filter(None, (setting.flag, setting.alias, setting.name)),
+        type=SECONDS if setting.is_duration else click_types.get(setting.kind, click.STRING),
         multiple=setting.kind is tuple,
-        default=None,
         help=help_text,
     )
 

@@ -12,6 +12,7 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Final, Generic, TypeVar
 
+from decoupled_diloco.config.text_files import without_mark
 from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.telemetry.logs import ChangeLogger
 
@@ -102,7 +103,7 @@ class WatchedFiles(Generic[T]):
 
 
 def _content(path: Path) -> bytes:
-    """Reads a regular file, without blocking if the path is a pipe.
+    """Reads a regular text file as UTF-8, without blocking if the path is a pipe.
 
     Raises:
         UsageError: CONFIG_INVALID.
@@ -116,7 +117,7 @@ def _content(path: Path) -> bytes:
         raise _unreadable(error, path) from error
     if len(content) > _MAX_BYTES:
         raise UsageError(Reason.CONFIG_INVALID, f"{path} holds more than {_MAX_BYTES} bytes")
-    return content
+    return without_mark(content)
 
 
 def _open_at_once(path: str, flags: int) -> int:

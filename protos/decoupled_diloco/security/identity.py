@@ -126,6 +126,12 @@ def parse_principal(text: str) -> tuple[Role, str] | None:
         return None
 
 
+def parse_typed_principal(text: str) -> tuple[Role, str] | None:
+    """Like `parse_principal`, for what an operator types: the role may have any letter case."""
+    word, slash, name = text.partition("/")
+    return parse_principal(word.strip().lower() + slash + name.strip())
+
+
 def parse_spiffe_id(uri: str) -> tuple[Role, str] | None:
     """Reads role and name from a URI of ours; None for any other."""
     return parse_principal(uri.removeprefix(_PREFIX)) if uri.startswith(_PREFIX) else None

@@ -13,7 +13,7 @@ from typing import Final
 
 from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.security.files import WatchedFiles
-from decoupled_diloco.security.identity import Role, parse_principal, spiffe_id
+from decoupled_diloco.security.identity import Role, parse_typed_principal, spiffe_id
 
 _MIN_CHARACTERS: Final = 32
 _MAX_CHARACTERS: Final = 512
@@ -86,13 +86,13 @@ def _read_table(content: bytes, path: Path) -> Table:
         words = line.partition("#")[0].split()
         if not words:
             continue
-        owner = parse_principal(words[0])
+        owner = parse_typed_principal(words[0])
         kind, _, digest = (words[1] if len(words) == 2 else "").partition(":")
         try:
             key = bytes.fromhex(digest)
         except ValueError:
             key = b""
-        if owner is None or kind != "sha256" or len(key) != hashlib.sha256().digest_size:
+        if owner is None or kind.lower() != "sha256" or len(key) != hashlib.sha256().digest_size:
             raise UsageError(
                 Reason.CONFIG_INVALID,
                 f"known_tokens {path}, line {number}: expected `role/name sha256:DIGEST`, as "

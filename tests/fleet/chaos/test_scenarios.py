@@ -116,7 +116,7 @@ DEEP = ".".join("a" * 3000)
         (cut('["rest", "rest"]'), ["only one group"]),
         (cut('["the donor", "rest"]'), ["donor", "mid_recovery"]),
         (cut('["learner-0", " , "]'), ["two groups"]),
-        (changed("at_s = [10, 20]", "at_s = 10"), ["at_s is 10; expected a list"]),
+        (changed("at_s = [10, 20]", 'at_s = "soon"'), ["at_s is 'soon'; expected a number"]),
         (changed("at_s = [10, 20]", 'on = "leader-chang"'), ["leader-change"]),
         (changed('"kill"', '"freeze"'), ["duration_s is missing"]),
         (changed('"kill"', '"partition"'), ["two groups"]),

@@ -74,7 +74,11 @@ def commands_of(group: click.Group, prefix: str = "") -> Iterator[tuple[str, cli
 def test_the_surface_is_pinned() -> None:
     """A new command or flag is a decision: it changes this table."""
     found = {
-        name: {option.opts[0] for option in command.params if isinstance(option, click.Option)}
+        name: {
+            option.opts[0]
+            for option in command.params
+            if isinstance(option, click.Option) and not option.hidden
+        }
         for name, command in commands_of(cli.diloco)
     }
     assert found == {name: set(flags.split()) for name, flags in SURFACE.items()}
