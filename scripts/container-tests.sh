@@ -16,6 +16,7 @@ export IMAGE_TAG=test-$$
 export COMPOSE_PROJECT_NAME=diloco-test-$$
 export COMPOSE_FILE=compose/compose.yaml
 overlays=compose/observability.yaml:compose/chaos.yaml:compose/small-disks.yaml:compose/tls.yaml
+overlays+=:compose/three-nodes.yaml
 label=com.docker.compose.project=$COMPOSE_PROJECT_NAME
 
 extra_images=(prometheus)

@@ -235,6 +235,29 @@ def test_with_the_tls_overlay_redis_knows_the_synchronizers_alone() -> None:
         assert environment["DILOCO_REDIS_PASSWORD_FILE"] == f"{CERTS}synchronizer/redis-password"
 
 
+def test_no_node_of_three_holds_two_of_a_kind_and_all_keep_their_state() -> None:
+    overlay = yaml.safe_load((ROOT / "compose/three-nodes.yaml").read_text())["services"]
+    nodes: dict[str, list[str]] = {}
+    sentinels = []
+    for name, values in overlay.items():
+        base = services("compose").get(name, {})
+        merged, labels = base | values, base.get("labels", {}) | values["labels"]
+        kind = labels[ROLE].removesuffix("-replica")
+        nodes.setdefault(kind, []).append(labels["org.decoupled-diloco.node"])
+        if kind != "synchronizer":
+            assert merged["volumes"] == [f"{name}:/data"]
+            assert list(merged["networks"]) == ["hub"]
+            for key in ("image", "user", "read_only", "cap_drop", "security_opt", "restart"):
+                assert merged[key] == services("compose")["redis"][key], (name, key)
+        if kind == "sentinel":
+            sentinels.append(merged["networks"]["hub"]["ipv4_address"])
+    three = ["0", "1", "2"]
+    assert nodes == {"synchronizer": ["0", "1"], "redis": three, "sentinel": three}
+    for name in ("synchronizer", "standby"):
+        address = overlay[name]["environment"]["DILOCO_REDIS"]
+        assert address == f"redis+sentinel://{','.join(sentinels)}/diloco"
+
+
 def test_ports_are_published_on_loopback_alone() -> None:
     ports = [port for values in SERVICES.values() for port in values.get("ports", [])]
     assert ports

@@ -18,8 +18,8 @@ SETTINGS = {
 }
 """Small steps at an even pace, so that two cores carry the fleet; the run has no end."""
 
-ORDER = ("images", "fleet", "metrics", "chaos", "end", "disks", "tls")
-"""Order: images, basic operation, metrics, faults, permanent changes, then a replacement fleet."""
+ORDER = ("images", "fleet", "metrics", "chaos", "end", "disks", "tls", "nodes")
+"""Order: images, basic operation, metrics, faults, permanent changes, then replacement fleets."""
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
