@@ -29,7 +29,8 @@ from synchronizer_server.settings import ServerSettings
 
 ROOT = Path(__file__).resolve().parents[2]
 FILES = ("compose", "observability", "chaos", "small-disks", "tls")
-TEXTS = {name: (ROOT / "compose" / f"{name}.yaml").read_text() for name in FILES}
+"""The files that can be combined. three-nodes.yaml excludes tls.yaml."""
+TEXTS = {path.stem: path.read_text() for path in (ROOT / "compose").glob("*.yaml")}
 DOCKERFILE = (ROOT / "Dockerfile").read_text()
 PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
 ROLE = "org.decoupled-diloco.role"
@@ -236,7 +237,7 @@ def test_with_the_tls_overlay_redis_knows_the_synchronizers_alone() -> None:
 
 
 def test_no_node_of_three_holds_two_of_a_kind_and_all_keep_their_state() -> None:
-    overlay = yaml.safe_load((ROOT / "compose/three-nodes.yaml").read_text())["services"]
+    overlay = yaml.safe_load(TEXTS["three-nodes"])["services"]
     nodes: dict[str, list[str]] = {}
     sentinels = []
     for name, values in overlay.items():
