@@ -97,6 +97,7 @@ class Connection:
         self._online = False
         self._reason = "joining"
         self._detail = "not connected yet"
+        self._last_failure = ""
 
     @property
     def state(self) -> State:
@@ -118,6 +119,11 @@ class Connection:
         """A human-readable explanation of the reason."""
         return self._detail
 
+    @property
+    def last_failure(self) -> str:
+        """The most recent error with its reason, even after a reconnection; empty for none."""
+        return self._last_failure
+
     def on_event(self, event: Event, reason: str = "", detail: str = "") -> Change | None:
         """Applies an event."""
         target = TRANSITIONS.get((self._state, event))
@@ -137,6 +143,7 @@ class Connection:
 
     def down(self, reason: Reason, detail: str) -> Change | None:
         """Records that the synchronizer is unreachable or returned a transient error."""
+        self._last_failure = f"{reason}: {detail}"
         if not self._online and self._reason == reason:
             self._detail = detail
             return None

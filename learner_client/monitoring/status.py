@@ -80,8 +80,12 @@ def status_of(exchange: Exchange, address: str) -> LearnerStatus:
 def not_joined(exchange: Exchange, timeout_s: float | None) -> DilocoError:
     """Returns the error for a learner that did not receive the published parameters in time."""
     connection = exchange.connection
+    why = f"{connection.state}"
+    if connection.reason:
+        why += f", {connection.reason}: {connection.detail}"
+    if connection.last_failure not in why:  # each attempt to join clears the current reason
+        why += f"; the last error was {connection.last_failure}"
     return DilocoError(
         Reason.UNAVAILABLE,
-        f"no published parameters within {timeout_s} s: {connection.state}, "
-        f"{connection.reason}: {connection.detail}; check address and synchronizer",
+        f"no published parameters within {timeout_s} s: {why}; check address and synchronizer",
     )

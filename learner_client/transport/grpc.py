@@ -51,10 +51,10 @@ class GrpcTransport:
     ) -> None:
         self._address = address
         self._control = RotatingConnection(address, "control", security, opener)
-        self._bulk = RotatingConnection(address, "bulk", security, opener)
+        self._bulk = RotatingConnection(address, "bulk", security, opener, control=self._control)
         self.extras = ExtraConnections(
             self._control,
-            lambda: RotatingConnection(address, "bulk", security, opener),
+            lambda: RotatingConnection(address, "bulk", security, opener, control=self._control),
             connections,
         )
 

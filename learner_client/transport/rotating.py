@@ -13,6 +13,7 @@ import grpc.aio
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.rpc.channel import ChannelOpener, error_from_rpc, open_channel, parse_address
 from decoupled_diloco.rpc.raw_chunks import with_raw_chunks
+from decoupled_diloco.rpc.transport_errors import DEAD_CONNECTION
 from decoupled_diloco.security.credentials import Security
 from decoupled_diloco.security.handshake import Examiner
 from decoupled_diloco.v1 import admin_pb2_grpc, synchronizer_pb2_grpc
@@ -34,6 +35,7 @@ class Link:
         channel: the channel.
         synchronizer: stub of the synchronizer's service.
         admin: stub of the admin service.
+        num_control_dead: the control connection's `num_dead` when the channel was opened.
         num_calls: calls in flight.
     """
 
@@ -41,6 +43,7 @@ class Link:
     channel: grpc.aio.Channel
     synchronizer: synchronizer_pb2_grpc.SynchronizerServiceAsyncStub
     admin: admin_pb2_grpc.AdminServiceAsyncStub
+    num_control_dead: int
     num_calls: int = 0
 
 
@@ -58,14 +61,27 @@ class RotatingConnection:
         purpose: see ``channel_options``.
         security: TLS and authentication settings.
         opener: opens the gRPC channels.
+        control: the control connection to the same address, which notices a dead path sooner. The
+            next call after that opens a new channel here too.
+
+    Attributes:
+        num_dead: how often a call has found this connection dead.
 
     Raises:
         UsageError: as ``open_channel``.
     """
 
     def __init__(
-        self, address: str, purpose: str, security: Security, opener: ChannelOpener = open_channel
+        self,
+        address: str,
+        purpose: str,
+        security: Security,
+        opener: ChannelOpener = open_channel,
+        *,
+        control: RotatingConnection | None = None,
     ) -> None:
+        self.num_dead = 0
+        self._control = control
         self._opener = opener
         self._address = address
         self._purpose = purpose
@@ -88,7 +104,7 @@ class RotatingConnection:
         except asyncio.CancelledError:
             _raise_closed()
             raise
-        raise await self._examiner.explain(failed)
+        raise await self._on_failed(failed)
 
     async def stream(self, call: Callable[[Link], Stream[T]]) -> AsyncGenerator[T, None]:
         """Makes a call with a stream of responses.
@@ -113,13 +129,20 @@ class RotatingConnection:
             _raise_closed()
             raise
         if failed is not None:
-            raise await self._examiner.explain(failed)
+            raise await self._on_failed(failed)
 
     async def aclose(self) -> None:
         """Closes all channels. Calls in flight end with UNAVAILABLE."""
         for link in (*self._left, self._link):
             await link.channel.close()
         self._left.clear()
+
+    async def _on_failed(self, error: DilocoError) -> DilocoError:
+        self.num_dead += error.details.get("cause") == DEAD_CONNECTION
+        return await self._examiner.explain(error)
+
+    def _num_control_dead(self) -> int:
+        return 0 if self._control is None else self._control.num_dead
 
     def _opened(self) -> Link:
         # Read the credentials first. If the files change in between, the next call reopens.
@@ -130,6 +153,7 @@ class RotatingConnection:
             channel=channel,
             synchronizer=synchronizer_pb2_grpc.SynchronizerServiceStub(with_raw_chunks(channel)),
             admin=admin_pb2_grpc.AdminServiceStub(channel),
+            num_control_dead=self._num_control_dead(),
         )
 
     @asynccontextmanager
@@ -145,7 +169,8 @@ class RotatingConnection:
     def _begun(self) -> Link:
         self._security.look()
         link = self._link
-        if self._security.channel_credentials() is not link.credentials:
+        may_be_dead = link.num_control_dead != self._num_control_dead()
+        if may_be_dead or self._security.channel_credentials() is not link.credentials:
             self._left.add(link)
             link = self._link = self._opened()
         link.num_calls += 1

@@ -19,6 +19,8 @@ from decoupled_diloco.outer import FragmentState
 from decoupled_diloco.protocol import UNNEGOTIATED, Spoken, agree, answered, ours, spoken_from
 from decoupled_diloco.rpc.channel import (
     ADMIN_DEADLINE_S,
+    KEEPALIVE_INTERVAL_S,
+    KEEPALIVE_TIMEOUT_S,
     MAX_LISTING_MESSAGE_BYTES,
     ChannelOpener,
     error_from_rpc,
@@ -53,6 +55,7 @@ from synchronizer_server.store.run_layout import layout_from
 logger = logging.getLogger(__name__)
 
 FIRST_MESSAGE_TIMEOUT_S: Final = ADMIN_DEADLINE_S
+SILENCE_TIMEOUT_S: Final = KEEPALIVE_INTERVAL_S + KEEPALIVE_TIMEOUT_S
 
 Call = grpc.aio.StreamStreamCall[Any, Any]
 
@@ -218,7 +221,7 @@ class Follower:
 
     async def _receive(self, call: Call, due: asyncio.Queue[Transfer | BufferSet]) -> None:
         while True:
-            if (transfer := await self._take(await self._read(call))) is not None:
+            if (transfer := await self._take(await self._read_next(call))) is not None:
                 if isinstance(transfer, Transfer):
                     self._progress.completed()
                 await due.put(transfer)
@@ -232,6 +235,22 @@ class Follower:
             else:
                 await self._persist(call, item)
             del item
+
+    async def _read_next(self, call: Call) -> pb.ReplicateResponse:
+        """Reads with a limit between records, when the leader's periodic notice is due.
+
+        The connection's own pings allow a minute, because they queue behind records.
+        """
+        is_busy = self._buffers is not None or (self._stager is not None and not self._stager.idle)
+        if is_busy or not self.in_sync:
+            return await self._read(call)
+        limit_s = max(SILENCE_TIMEOUT_S, self._settings.lease_timeout_s)
+        try:
+            async with asyncio.timeout(limit_s):
+                return await self._read(call)
+        except TimeoutError:
+            why = f"the leader has sent nothing for {limit_s:g} s"
+            raise DilocoError(Reason.UNAVAILABLE, why) from None
 
     async def _read(self, call: Call) -> pb.ReplicateResponse:
         response = await call.read()

@@ -241,6 +241,30 @@ def test_without_readable_details_the_status_decides(code, reason, metadata):
     assert (heard.reason, heard.message) == (reason, "text")
 
 
+@pytest.mark.parametrize(
+    ("code", "text", "reason", "words"),
+    [
+        ("UNKNOWN", "Received http2 header with status: 413", "OVERSIZED", "client_max_body_size"),
+        ("UNAVAILABLE", "Received http2 header with status: 502", "UNAVAILABLE", "cannot reach"),
+        ("UNAVAILABLE", "Received http2 header with status: 504", "UNAVAILABLE", "read_timeout"),
+        ("UNIMPLEMENTED", "Received http2 header with status: 404", "UNIMPLEMENTED", "no route"),
+        ("UNKNOWN", "Received http2 header with status: 418", "INTERNAL", "status 418: its log"),
+        ("INTERNAL", "Stream removed (RST_STREAM (Received RST_STREAM with error code 2))",
+         "UNAVAILABLE", "size or idle time"),
+        ("INTERNAL", "Internal error from Core", "UNAVAILABLE", "broke while sending"),
+        ("UNAVAILABLE", "Failed parsing HTTP/2 (Trying to connect an http1.x server)",
+         "UNAVAILABLE", "enable HTTP/2"),
+    ],
+)  # fmt: skip
+def test_a_failure_at_a_proxy_names_its_cause(code, text, reason, words):
+    """The texts are gRPC's, behind nginx."""
+    error = ch.error_from_rpc(rpc_error(grpc.StatusCode[code], text, []))
+    assert error.reason is Reason(reason)
+    assert words in error.message
+    assert "proxy" in error.message
+    assert text not in error.message
+
+
 def test_unknown_reason_is_kept_in_the_message():
     status = ch.to_status(DilocoError(Reason.UNAVAILABLE, "why"))
     ((key, value),) = status.trailing_metadata

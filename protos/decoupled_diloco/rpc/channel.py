@@ -22,6 +22,7 @@ from google.rpc import error_details_pb2, status_pb2
 from grpc_status import rpc_status
 
 from decoupled_diloco.errors import DOMAIN, DilocoError, Reason, UsageError
+from decoupled_diloco.rpc.transport_errors import explain_transport_error
 from decoupled_diloco.security.credentials import PLAINTEXT, Security
 
 MAX_MESSAGE_BYTES: Final = 4 * 1024 * 1024
@@ -33,6 +34,15 @@ list every learner."""
 
 KEEPALIVE_INTERVAL_S: Final = 10.0
 KEEPALIVE_TIMEOUT_S: Final = 5.0
+"""Limit for TCP's acknowledgements on any connection, and for a ping's reply on a control one."""
+
+BULK_PING_TIMEOUT_S: Final = 60.0
+"""Limit for a ping's reply on other connections, and at servers, which cannot tell them apart.
+
+There a ping queues behind megabytes of payload, and gRPC does not count arriving data as a reply. A
+short limit would break healthy connections on a saturated link.
+"""
+
 MIN_PING_INTERVAL_S: Final = 5.0
 """Shortest ping interval that a server accepts; below the client's keepalive interval."""
 
@@ -159,12 +169,16 @@ def _milliseconds(seconds: float) -> int:
     return round(seconds * 1000)
 
 
-def _common_options(*, receive_bytes: int = MAX_MESSAGE_BYTES, send_bytes: int) -> Options:
+def _common_options(
+    *, receive_bytes: int = MAX_MESSAGE_BYTES, send_bytes: int, is_control: bool = False
+) -> Options:
+    ping_timeout_s = KEEPALIVE_TIMEOUT_S if is_control else BULK_PING_TIMEOUT_S
     return [
         ("grpc.max_receive_message_length", receive_bytes),
         ("grpc.max_send_message_length", send_bytes),
         ("grpc.keepalive_time_ms", _milliseconds(KEEPALIVE_INTERVAL_S)),
         ("grpc.keepalive_timeout_ms", _milliseconds(KEEPALIVE_TIMEOUT_S)),
+        ("grpc.http2.ping_timeout_ms", _milliseconds(ping_timeout_s)),
         ("grpc.keepalive_permit_without_calls", 1),
         ("grpc.http2.max_pings_without_data", 0),
     ]
@@ -181,12 +195,17 @@ def channel_options(
 
     Args:
         address: the server's address; a loopback address never goes through an HTTP proxy.
-        purpose: short label such as "control" or "bulk"; part of the user agent.
+        purpose: short label such as "control" or "bulk"; part of the user agent. A "control"
+            channel must carry only small messages, because it has the short ping timeout.
         own_connection: True for a TCP connection that no other channel of this process shares.
         receive_bytes: largest message that is accepted.
     """
     options = [
-        *_common_options(receive_bytes=receive_bytes, send_bytes=MAX_MESSAGE_BYTES),
+        *_common_options(
+            receive_bytes=receive_bytes,
+            send_bytes=MAX_MESSAGE_BYTES,
+            is_control=purpose == "control",
+        ),
         ("grpc.primary_user_agent", f"decoupled-diloco-{purpose}"),
         ("grpc.initial_reconnect_backoff_ms", _milliseconds(RECONNECT_INITIAL_S)),
         ("grpc.max_reconnect_backoff_ms", _milliseconds(RECONNECT_MAX_S)),
@@ -382,7 +401,10 @@ def error_from_rpc(error: grpc.aio.AioRpcError) -> DilocoError:
     reason = _STATUS_REASONS.get(error.code(), Reason.INTERNAL)
     if error.code() is grpc.StatusCode.RESOURCE_EXHAUSTED and "larger than max" in text:
         reason = Reason.OVERSIZED
-    return _build(reason, text, {"status": error.code().name})
+    facts = {"status": error.code().name}
+    if error_info is None and (known := explain_transport_error(text)) is not None:
+        return _build(known.reason or reason, known.message, {**facts, "cause": known.cause})
+    return _build(reason, text, facts)
 
 
 def _build(reason: Reason, message: str, facts: dict[str, str]) -> DilocoError:

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import asyncio
 import threading
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -307,3 +309,19 @@ async def test_a_standby_counts_as_behind_again_with_every_new_stream() -> None:
         old.close(DilocoError(Reason.NOT_LEADING, "another leads"))
         await until(lambda: not standby.follower.in_sync)
         assert standby.follower.streaming
+
+
+async def test_an_in_sync_standby_leaves_a_leader_that_falls_silent(monkeypatch) -> None:
+    """Before it is in sync, the leader may be loading a large state, and silence is no fault."""
+    monkeypatch.setattr("synchronizer_server.replication.follower.SILENCE_TIMEOUT_S", 0.0)
+    lineage, settings = lineage_of(), replace(SETTINGS, lease_timeout_s=0.2)
+    async with (
+        leading(lineage, settings=settings) as led,
+        Standby(settings=settings).following(led.address) as standby,
+    ):
+        await standby.has(lineage)
+        await asyncio.sleep(2 * settings.lease_timeout_s)  # the limit would have passed
+        assert not standby.errors
+        led.leader.notify_state(standby.standby_id, True)
+        await until(lambda: standby.errors)
+    assert standby.errors[0].message == "the leader has sent nothing for 0.2 s"

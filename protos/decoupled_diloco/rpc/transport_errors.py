@@ -1,0 +1,71 @@
+"""Explains failures that come from gRPC's transport or from a proxy, not from the peer."""
+
+from __future__ import annotations
+
+import re
+from typing import Final, NamedTuple
+
+from decoupled_diloco.errors import Reason
+
+DEAD_CONNECTION: Final = "dead_connection"
+"""The detail ``cause`` of an error whose connection stopped answering pings."""
+
+_GUIDE: Final = "see docs/proxies.md"
+_SIZE: Final = "client_max_body_size 0"
+_HTTP_STATUS: Final = re.compile(r"Received http2 header with status: (\d{3})")
+_PING_TIMEOUT: Final = re.compile(r"ping timeout|keepalive (watchdog )?timeout", re.IGNORECASE)
+_RESET: Final = re.compile(r"RST_STREAM with error code 2\b")
+
+_BY_HTTP_STATUS: Final = {
+    "404": "it has no route for gRPC calls",
+    "408": "it gave up on a silent request; raise its timeouts (nginx: client_body_timeout)",
+    "413": f"it limits the size of requests; lift that limit (nginx: {_SIZE})",
+    "502": "it cannot reach the synchronizer",
+    "503": "it cannot reach the synchronizer",
+    "504": "it gave up on the synchronizer; check that it runs, and raise the proxy's timeouts "
+    "(nginx: grpc_read_timeout)",
+}
+
+
+class Explanation(NamedTuple):
+    """The cause of a transport failure.
+
+    Attributes:
+        cause: a short code.
+        message: the cause and its remedy.
+        reason: replaces the reason that the gRPC status implies; None keeps it.
+    """
+
+    cause: str
+    message: str
+    reason: Reason | None = None
+
+
+def explain_transport_error(text: str) -> Explanation | None:
+    """Returns the cause behind gRPC's error text, or None if the text is not recognized."""
+    if found := _HTTP_STATUS.search(text):
+        why = _BY_HTTP_STATUS.get(found[1], "its log gives the reason")
+        message = f"a proxy answered with HTTP status {found[1]}: {why}; {_GUIDE}"
+        return Explanation("proxy", message, Reason.OVERSIZED if found[1] == "413" else None)
+    if "http1.x server" in text:
+        return Explanation(
+            "proxy",
+            "the server answers in HTTP/1; give the synchronizer's gRPC port rather than its "
+            f"status page, or enable HTTP/2 in the proxy and use TLS if it does; {_GUIDE}",
+        )
+    if _RESET.search(text):
+        return Explanation(
+            "reset",
+            "the stream was reset, as a proxy does if it limits the size or idle time of streams "
+            f"(nginx: {_SIZE}, grpc_read_timeout); {_GUIDE}",
+        )
+    if "Internal error from Core" in text:  # grpc.aio hides the status of a failed write
+        return Explanation(
+            "reset",
+            "the stream broke while sending: the peer went away, or a proxy limits the size of "
+            f"requests (nginx: {_SIZE})",
+        )
+    if _PING_TIMEOUT.search(text):
+        message = "the connection is dead: the peer did not answer a keepalive ping"
+        return Explanation(DEAD_CONNECTION, message, Reason.UNAVAILABLE)
+    return None

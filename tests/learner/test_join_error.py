@@ -1,0 +1,24 @@
+"""The error of a join that times out names its cause, wherever the last attempt had got to."""
+
+from __future__ import annotations
+
+from types import SimpleNamespace
+
+from decoupled_diloco.errors import Reason
+from learner_client.core.connection import Connection, Event
+from learner_client.monitoring.status import not_joined
+
+
+def test_the_last_error_is_named_once_even_after_a_reconnection():
+    connection = Connection()
+
+    def why():
+        message = not_joined(SimpleNamespace(connection=connection), 8).message
+        return message.partition("8 s: ")[2].removesuffix("; check address and synchronizer")
+
+    assert why() == "joining, joining: not connected yet"
+    connection.down(Reason.UNAVAILABLE, "the stream was reset")
+    assert why() == "joining, UNAVAILABLE: the stream was reset"
+    connection.on_event(Event.SEED_GRANTED)
+    connection.up()
+    assert why() == "seeding; the last error was UNAVAILABLE: the stream was reset"
