@@ -3,14 +3,18 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import logging
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
+from functools import partial
+from typing import Final
 
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.kernels import Floats, Vector
 from decoupled_diloco.layout import Layout
 from decoupled_diloco.outer import FragmentState
+from decoupled_diloco.storage.fragment_files import LogEntry
 from decoupled_diloco.values.versions import Version
 from synchronizer_server.core.effects import RoundSummary
 from synchronizer_server.core.records import RoundRecord
@@ -21,6 +25,9 @@ from synchronizer_server.store.base import NO_ENTRIES, Entries, RoundStore
 from synchronizer_server.store.logs import Cut
 
 logger = logging.getLogger(__name__)
+
+_MIN_AHEAD_BYTES: Final = 1 << 20
+"""A smaller gradient is written in less time than the extra sync of a write ahead takes."""
 
 RecordMaker = Callable[[int, tuple[Version, ...], RoundSummary | None], RoundRecord]
 """(global step, version vector after it, round) -> its record."""
@@ -142,6 +149,7 @@ class Committer:
     ) -> Update:
         """Computes a round's outer step (`Merger.merge`) and returns its update."""
         base, state = self.updates.version(fragment), self.updates.state(fragment)
+        write_ahead = partial(self._write_ahead, asyncio.get_running_loop(), fragment)
         merged = self._merged[global_step] = await self.tensors_runner.submit(
             lambda: self.merger.merge(
                 global_step,
@@ -151,9 +159,20 @@ class Committer:
                 chosen=chosen,
                 compress=compress,
                 gradient=gradient,
+                on_gradient=write_ahead,
             )
         )
         return merged.update
+
+    def _write_ahead(self, loop: asyncio.AbstractEventLoop, fragment: int, entry: LogEntry) -> None:
+        """Lets the store write a large gradient during the outer step. Runs in the tensor job."""
+
+        def submit() -> None:
+            with contextlib.suppress(RuntimeError):  # the term has ended
+                self.store_runner.submit(lambda: self.store.write_ahead(fragment, entry))
+
+        if len(entry.step.gradient) >= _MIN_AHEAD_BYTES:
+            loop.call_soon_threadsafe(submit)
 
     async def roll_back(self, global_step: int, fragment: int, target: Version) -> Version:
         """Makes the content of a retained version the result of a round; returns its version."""

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import logging
 import math
+from collections.abc import Callable
 from dataclasses import dataclass
 from typing import NamedTuple
 
@@ -19,7 +20,7 @@ from decoupled_diloco.layout import Layout, Role
 from decoupled_diloco.outer import FragmentState, OuterSettings, OuterStep
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.storage.fragment_files import LogEntry, checksum_of
-from decoupled_diloco.values.versions import Version
+from decoupled_diloco.values.versions import DIGEST_BYTES, Version
 from synchronizer_server.fragments.updates import FULL_CODEC, Update
 from synchronizer_server.merge.accumulate import Accumulator, MergeMethod
 from synchronizer_server.merge.heloco import corrected
@@ -155,6 +156,7 @@ class Merger:
         chosen: str = "",
         compress: bool = True,
         gradient: Floats | None = None,
+        on_gradient: Callable[[LogEntry], None] = lambda _: None,
     ) -> Merged:
         """Rounds the merged gradient to its log format, and takes the outer step from those bytes.
 
@@ -166,6 +168,7 @@ class Merger:
             chosen: the codec of the update if the setting is ``auto``.
             compress: see `Codec.pack`.
             gradient: fp32 [n] that replaces `take_sum` if an owner summed the round.
+            on_gradient: receives the log entry before the step, without the digest of its result.
         """
         logged = log_codec(self._settings.codec_up)
         down = get_codec(codec_in_force(self._settings.codec_down, chosen))
@@ -176,6 +179,8 @@ class Merger:
             update_codec=down,
         )
         checksum = checksum_of([step.gradient])
+        unknown = Version(self._term, global_step, bytes(DIGEST_BYTES))
+        on_gradient(LogEntry(base=base, result=unknown, step=step, checksum=checksum))
         after, change, is_taken = step.apply(state)
         if not is_taken:
             logger.error(

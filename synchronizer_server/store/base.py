@@ -77,6 +77,13 @@ class RoundStore(Protocol):
             DilocoError: ``STALE_TERM`` when the term is not new; as ``commit``.
         """
 
+    def write_ahead(self, fragment: int, entry: LogEntry) -> None:
+        """Starts on a log entry of the current term, so that its ``commit`` takes less time.
+
+        The digest of the entry's result may still change. Nothing counts before the commit, which
+        does not depend on this call. It never raises.
+        """
+
     def commit(
         self,
         record: RoundRecord,

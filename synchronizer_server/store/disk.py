@@ -46,6 +46,7 @@ from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.fault_points import FaultPoint, reach
 from decoupled_diloco.outer import FragmentState
 from decoupled_diloco.storage.buffer_sets import BufferSet
+from decoupled_diloco.storage.fragment_files import LogEntry
 from decoupled_diloco.storage.fragment_log import FileId
 from decoupled_diloco.storage.snapshots import SnapshotName
 from decoupled_diloco.values.versions import Version
@@ -60,6 +61,7 @@ from synchronizer_server.store.base import (
 )
 from synchronizer_server.store.envelope import Durability, Envelope, encode_record, encode_run
 from synchronizer_server.store.files import (
+    Draft,
     WriterLock,
     make_directory,
     read_if_exists,
@@ -85,15 +87,25 @@ class _DiskFiles:
 
     def __init__(self, paths: StorePaths) -> None:
         self._paths = paths
+        self.drafts: dict[FileId, Draft] = {}
 
     def open(self, file: FileId) -> BufferedIOBase:
         return self._paths.file(file).open("rb")
 
     def write(self, file: FileId, parts: Sequence[Payload], *, sync: bool) -> None:
         path = self._paths.file(file)
-        write_atomic(path, *parts, sync=sync)
+        if (draft := self.drafts.pop(file, None)) is not None and draft.fits(*parts):
+            draft.finish(parts[0])
+        else:
+            write_atomic(path, *parts, sync=sync)
         if sync:
             sync_path(path.parent)
+
+    def discard_drafts(self, record: RoundRecord) -> None:
+        """Removes the drafts that no commit after this record can use."""
+        for file in list(self.drafts):
+            if (file.term, file.global_step) <= (record.term, record.global_step):
+                self.drafts.pop(file).discard()
 
 
 class DiskStore:
@@ -146,8 +158,9 @@ class DiskStore:
         self._num_retained = num_retained
         self._thread = ThreadPoolExecutor(1, thread_name_prefix="checkpoints")
         self._background = background or self._thread.submit
+        self._files = _DiskFiles(self._paths)
         self._logs = Logs(
-            _DiskFiles(self._paths),
+            self._files,
             self._background,
             checkpoint_every,
             num_retained,
@@ -247,6 +260,15 @@ class DiskStore:
         if self._gone_back:
             self._restore_buffers()
 
+    def write_ahead(self, fragment: int, entry: LogEntry) -> None:
+        """See ``RoundStore.write_ahead``."""
+        file = FileId(entry.result.term, fragment, entry.result.global_step, is_entry=True)
+        is_open = self._tip is not None and self._tip.record.global_step < file.global_step
+        if self._durability == "disk" and file.term == self._term and is_open:
+            with contextlib.suppress(DilocoError):  # the commit tries again, and reports it
+                draft = Draft(self._paths.file(file), len(entry.header()), entry.step.gradient)
+                self._files.drafts[file] = draft
+
     def commit(
         self,
         record: RoundRecord,
@@ -328,6 +350,7 @@ class DiskStore:
         if self._tip is None or self._tip.record.term < record.term:
             self._term_began_at = record.global_step
         self._kept.append(envelope)
+        self._files.discard_drafts(record)
         self._logs.committed(record, logs, fragments)
         # Each commit looks for all checkpoints, and for the log of the fragment that is next.
         watched = (

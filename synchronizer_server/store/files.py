@@ -14,11 +14,10 @@ import numpy as np
 
 from decoupled_diloco import memory
 from decoupled_diloco.errors import DilocoError, Reason
+from decoupled_diloco.storage.fragment_files import BLOCK_BYTES, MIN_DIRECT_BYTES
 
 TEMPORARY_SUFFIX: Final = ".tmp"
-_MIN_DIRECT_BYTES: Final = 1 << 20
 _DIRECT_BUFFER_BYTES: Final = 1 << 22
-_DIRECT_BLOCK_BYTES: Final = 1 << 12
 _NO_ROOM: Final = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EFBIG})
 
 
@@ -70,22 +69,75 @@ def write_blocks(
     path: Path, parts: Iterable[bytes | memoryview], *, sync: bool, num_bytes: int = 0
 ) -> None:
     """Like `write_atomic`, for parts that come one at a time. ``num_bytes`` is their sum."""
+    with _temporary(path, num_bytes) as temporary:
+        _write_file(temporary, parts, sync=sync, num_bytes=num_bytes)
+        os.replace(temporary, path)
+
+
+class Draft:
+    """A file whose body is forced to the disk before its header is known.
+
+    It has a temporary name until `finish`. A method that fails removes it.
+
+    Args:
+        path: the final name.
+        header_bytes: size of the header.
+        body: the rest of the file.
+
+    Raises:
+        DilocoError: as ``storage_errors``.
+    """
+
+    def __init__(self, path: Path, header_bytes: int, body: bytes | memoryview) -> None:
+        self._path, self._header_bytes, self._body = path, header_bytes, body
+        num_bytes = header_bytes + len(body)
+        with _temporary(path, num_bytes) as temporary:
+            _write_file(temporary, (bytes(header_bytes), body), sync=True, num_bytes=num_bytes)
+
+    def fits(self, header: bytes | memoryview, body: bytes | memoryview) -> bool:
+        """Whether it was drafted with this very body, and with room for exactly this header."""
+        return len(header) == self._header_bytes and body is self._body
+
+    def finish(self, header: bytes | memoryview) -> None:
+        """Adds a header that `fits`. The result is that of `write_atomic` with ``sync``."""
+        with _temporary(self._path, 0) as temporary:
+            with temporary.open("r+b") as file:
+                # Whole blocks, or the kernel would first read the rest of the last one.
+                file.write(bytes(header) + self._body[: -len(header) % BLOCK_BYTES])
+                file.flush()
+                os.fsync(file.fileno())
+            os.replace(temporary, self._path)
+
+    def discard(self) -> None:
+        """Removes it, if the disk allows."""
+        with contextlib.suppress(DilocoError), _temporary(self._path, 0) as temporary:
+            temporary.unlink()
+
+
+@contextlib.contextmanager
+def _temporary(path: Path, num_bytes: int) -> Iterator[Path]:
+    """Provides a file's temporary name, and removes that file after an error."""
     temporary = path.with_name(path.name + TEMPORARY_SUFFIX)
     with storage_errors(path, num_bytes=num_bytes):
         try:
-            with temporary.open("wb") as file:
-                if sync and num_bytes >= _MIN_DIRECT_BYTES and _bypass_cache(file.fileno()):
-                    _write_direct(file.fileno(), parts)
-                else:
-                    file.writelines(parts)
-                    file.flush()
-                if sync:
-                    os.fsync(file.fileno())
-            os.replace(temporary, path)
+            yield temporary
         except OSError:
             with contextlib.suppress(OSError):
                 temporary.unlink(missing_ok=True)
             raise
+
+
+def _write_file(
+    path: Path, parts: Iterable[bytes | memoryview], *, sync: bool, num_bytes: int
+) -> None:
+    with path.open("wb") as file:
+        if sync and num_bytes >= MIN_DIRECT_BYTES and _bypass_cache(file.fileno()):
+            _write_direct(file.fileno(), parts)
+        else:
+            file.writelines(parts)
+            file.flush()
+        if sync:
+            os.fsync(file.fileno())
 
 
 def _bypass_cache(descriptor: int) -> bool:
@@ -102,19 +154,24 @@ def _bypass_cache(descriptor: int) -> bool:
 
 
 def _write_direct(descriptor: int, parts: Iterable[bytes | memoryview]) -> None:
-    """Writes through a page-aligned buffer in whole blocks, as direct I/O requires."""
+    """Writes whole blocks. Bytes that are not aligned for direct I/O pass through a buffer."""
     buffer = memory.empty(_DIRECT_BUFFER_BYTES, np.uint8)
     filled = total = 0
     for part in parts:
         rest = np.frombuffer(part, dtype=np.uint8)
         total += len(rest)
+        if len(rest) >= MIN_DIRECT_BYTES and not (filled | rest.ctypes.data) % BLOCK_BYTES:
+            count = len(rest) - len(rest) % BLOCK_BYTES
+            _write_all(descriptor, buffer.data[:filled])
+            _write_all(descriptor, rest[:count].data)
+            filled, rest = 0, rest[count:]
         while len(rest):
             count = min(len(rest), len(buffer) - filled)
             buffer[filled : filled + count], rest = rest[:count], rest[count:]
             filled = (filled + count) % len(buffer)
             if not filled:
                 _write_all(descriptor, buffer.data)
-    padded = filled + -filled % _DIRECT_BLOCK_BYTES
+    padded = filled + -filled % BLOCK_BYTES
     buffer[filled:padded] = 0
     _write_all(descriptor, buffer.data[:padded])
     os.ftruncate(descriptor, total)

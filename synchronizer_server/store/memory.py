@@ -9,6 +9,7 @@ from collections.abc import Mapping, Sequence
 from decoupled_diloco.codecs import Payload
 from decoupled_diloco.outer import FragmentState
 from decoupled_diloco.storage.buffer_sets import BufferSet
+from decoupled_diloco.storage.fragment_files import LogEntry
 from decoupled_diloco.storage.fragment_log import FileId, FragmentLog
 from decoupled_diloco.storage.snapshots import SnapshotName
 from decoupled_diloco.values.versions import Version
@@ -124,6 +125,9 @@ class MemoryStore:
         self._highest_term = max(self._highest_term, term)
         if record is not None:
             self.commit(record, {})
+
+    def write_ahead(self, fragment: int, entry: LogEntry) -> None:
+        """See ``RoundStore.write_ahead``; there is no time to save."""
 
     def commit(
         self,

@@ -25,6 +25,11 @@ from decoupled_diloco.outer import FragmentState, OuterSettings, OuterStep
 from decoupled_diloco.storage.store_format import LOG_FORMAT, seal, unseal
 from decoupled_diloco.values.versions import Version
 
+BLOCK_BYTES: Final = 1 << 12
+"""Direct I/O needs addresses, offsets and sizes that are multiples of this."""
+MIN_DIRECT_BYTES: Final = 1 << 20
+"""Smaller files are written through the page cache."""
+
 _MAX_LINE_BYTES: Final = 4096
 _SHA256_DIGITS: Final = 64
 
@@ -125,20 +130,24 @@ class LogEntry:
     checksum: str
 
     def header(self) -> bytes:
-        """Returns the sealed line that describes the entry."""
+        """Returns the sealed line that describes the entry.
+
+        Before a large gradient it fills a disk block, so that direct I/O needs no copy of that.
+        """
         step = self.step
-        return seal(
-            {
-                "format": LOG_FORMAT,
-                "base": _version_to(self.base),
-                "result": _version_to(self.result),
-                "optimizer": dataclasses.asdict(step.optimizer),
-                "update_codec": step.update_codec.name,
-                "gradient_codec": step.gradient_codec.name,
-                "gradient_bytes": len(step.gradient),
-                "gradient_checksum": self.checksum,
-            }
-        )
+        facts = {
+            "format": LOG_FORMAT,
+            "base": _version_to(self.base),
+            "result": _version_to(self.result),
+            "optimizer": dataclasses.asdict(step.optimizer),
+            "update_codec": step.update_codec.name,
+            "gradient_codec": step.gradient_codec.name,
+            "gradient_bytes": len(step.gradient),
+            "gradient_checksum": self.checksum,
+        }
+        if len(step.gradient) >= MIN_DIRECT_BYTES:
+            facts["padding"] = " " * (BLOCK_BYTES - len(seal({**facts, "padding": ""})))
+        return seal(facts)
 
     @classmethod
     def parse(cls, header: bytes, gradient: Payload) -> Self:

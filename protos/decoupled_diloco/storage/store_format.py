@@ -55,12 +55,18 @@ def entry_name(fragment: int, global_step: int) -> str:
 
 def seal(content: Mapping[str, object]) -> bytes:
     """Returns one line of canonical JSON: the content, and its SHA-256 under ``checksum``."""
-    checksum = hashlib.sha256(_canonical(content)).hexdigest()
-    return _canonical({**content, "checksum": checksum}) + b"\n"
+    members = {key: _member(key, value) for key, value in content.items()}
+    checksum = _member("checksum", hashlib.sha256(_joined(members)).hexdigest())
+    return _joined({**members, "checksum": checksum}) + b"\n"
 
 
-def _canonical(content: Mapping[str, object]) -> bytes:
-    return json.dumps(content, sort_keys=True, separators=(",", ":"), allow_nan=False).encode()
+def _member(key: str, value: object) -> bytes:
+    text = json.dumps({key: value}, sort_keys=True, separators=(",", ":"), allow_nan=False)
+    return text[1:-1].encode()
+
+
+def _joined(members: Mapping[str, bytes]) -> bytes:
+    return b"{" + b",".join(members[key] for key in sorted(members)) + b"}"
 
 
 def unseal(data: bytes, formats: tuple[int, ...] = (STORE_FORMAT,)) -> dict[str, Any]:
