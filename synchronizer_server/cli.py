@@ -9,7 +9,6 @@ import asyncio
 import contextlib
 import gc
 import os
-from collections.abc import Callable
 from pathlib import Path
 from typing import Any, Final, TypeVar
 
@@ -21,6 +20,7 @@ from decoupled_diloco.config.help import GroupedCommand
 from decoupled_diloco.config.loading import cli_errors, click_options, load_settings
 from decoupled_diloco.config.text_files import read_text
 from decoupled_diloco.errors import EXIT_OK, Reason, UsageError
+from decoupled_diloco.rpc.event_loop import loop_factory
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.telemetry.logs import configure_logging
 from synchronizer_server.settings import ServerSettings
@@ -120,7 +120,7 @@ def serve(config_file: Path | None, trainer_json_file: Path | None, **flags: obj
     async def run_server() -> int:
         return await Server(run, settings).serve()
 
-    with asyncio.Runner(loop_factory=_loop_factory()) as runner:
+    with asyncio.Runner(loop_factory=loop_factory()) as runner:
         return runner.run(run_server())
 
 
@@ -154,7 +154,7 @@ def own(config_file: Path | None, **flags: object) -> int:
         log_format="json" if settings.log_format == "json" else "text", process="owner"
     )
     gc.freeze()
-    with asyncio.Runner(loop_factory=_loop_factory()) as runner:
+    with asyncio.Runner(loop_factory=loop_factory()) as runner:
         return runner.run(serve_owner(settings))
 
 
@@ -205,16 +205,6 @@ def _tune_collector(num_learners: int) -> None:
     """
     gc.freeze()
     gc.set_threshold(max(gc.get_threshold()[0], 50 * min(num_learners, 2000)))
-
-
-def _loop_factory() -> Callable[[], asyncio.AbstractEventLoop] | None:
-    """Returns uvloop's factory if it is installed, or None for asyncio's default loop."""
-    try:
-        import uvloop
-    except ImportError:
-        return None
-    factory: Callable[[], asyncio.AbstractEventLoop] = uvloop.new_event_loop
-    return factory
 
 
 @cli_errors

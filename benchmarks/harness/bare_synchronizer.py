@@ -11,8 +11,8 @@ import sys
 import grpc
 
 from decoupled_diloco.rpc.channel import add_port, server_options, tune_allocator
+from decoupled_diloco.rpc.event_loop import loop_factory
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
-from synchronizer_server.cli import _loop_factory
 
 
 async def _join(*_: object) -> bytes:
@@ -45,5 +45,5 @@ async def _serve(address: str) -> None:
 
 if __name__ == "__main__":
     tune_allocator(one_heap=True)
-    with asyncio.Runner(loop_factory=_loop_factory()) as runner:
+    with asyncio.Runner(loop_factory=loop_factory()) as runner:
         runner.run(_serve(sys.argv[sys.argv.index("--address") + 1]))

@@ -22,8 +22,8 @@ from benchmarks.proofs.load import Measured
 from benchmarks.speed.measuring import Goal, bars, goals_table, ratios, summary
 from benchmarks.speed.wire_stubs import PATIENT, Crowd, until
 from decoupled_diloco.rpc.channel import tune_allocator
+from decoupled_diloco.rpc.event_loop import loop_factory
 from diloco_fleet.report.text import markdown_table
-from synchronizer_server.cli import _loop_factory
 
 PACE_S: Final = 1.0
 REPEATS: Final = 3
@@ -180,7 +180,7 @@ def main(learners: int) -> None:
     gc.freeze()
     _allow_files(5 * learners)
     sizes = (learners // 100, learners // 10, learners)
-    with asyncio.Runner(loop_factory=_loop_factory()) as runner:
+    with asyncio.Runner(loop_factory=loop_factory()) as runner:
         reports = runner.run(measure_reports(sizes))
         small = runner.run(measure_rounds(sizes, SMALL))
         rounds = small | runner.run(measure_rounds(sizes[:1], LARGE))

@@ -27,6 +27,8 @@ LINKS: Final = "0,1000,100"
 SECONDS, STILL, BYTES = "seconds", "standstill, s", "MB sent"
 DISCARDED: Final = "tries that did not average"
 ATTEMPTS: Final = 4
+WARM_UPS: Final = 4
+"""Syncs of every system that are not measured. Our synchronizer's retained updates grow so long."""
 MOST_RATIO: Final = {0: 1.0, 1000: 0.7, 100: 1.0}
 """Our seconds over a peer's, by link: torchft's without a limit, else the faster peer's."""
 OUTPACED_FACTOR: Final = 2
@@ -110,9 +112,10 @@ def is_outpaced(system: str, systems: Mapping[str, Repeats]) -> bool:
 
 
 def measure(cell: Cell, fleets: Mapping[str, Fleet], repeats: int, found: Found) -> None:
-    """Adds the systems to ``found``, in turns on each link, after a sync that warms up."""
+    """Adds the systems to ``found``, in turns on each link, after syncs that warm up."""
     for fleet in fleets.values():
-        synchronise(fleet)
+        for _ in range(WARM_UPS):
+            synchronise(fleet)
         fleet.settle()
     for mbit in cell.links:
         name = cell.name_on(mbit)

@@ -20,11 +20,11 @@ import grpc
 from decoupled_diloco.codecs import Stager, iter_chunks, payload_digest
 from decoupled_diloco.protocol import PROTOCOL_VERSION
 from decoupled_diloco.rpc.channel import add_port, open_channel, server_options, tune_allocator
+from decoupled_diloco.rpc.event_loop import loop_factory
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from decoupled_diloco.v1 import synchronizer_pb2_grpc, types_pb2
 from learner_client.sync.push_messages import send
 from learner_client.transport import GrpcTransport
-from synchronizer_server.cli import _loop_factory
 
 _HOST: Final = "127.0.0.1"
 
@@ -125,7 +125,7 @@ class _Staging(synchronizer_pb2_grpc.SynchronizerServiceServicer):
 
 def _receive(pipe: Connection, num_bytes: int) -> None:
     tune_allocator()
-    with asyncio.Runner(loop_factory=_loop_factory()) as runner:
+    with asyncio.Runner(loop_factory=loop_factory()) as runner:
         runner.run(_serve(pipe, memoryview(bytearray(num_bytes))))
 
 

@@ -16,6 +16,7 @@ from concurrent.futures import ThreadPoolExecutor
 from typing import Any, Final
 
 from decoupled_diloco.errors import DilocoError, Reason
+from decoupled_diloco.rpc.event_loop import loop_factory
 from decoupled_diloco.rpc.wire import incarnation_to
 from decoupled_diloco.v1 import synchronizer_pb2
 from decoupled_diloco.values.versions import Incarnation
@@ -98,9 +99,13 @@ class Worker:
 
     def start_thread(self) -> None:
         """Starts the background thread."""
-        self._thread = threading.Thread(
-            target=lambda: asyncio.run(self._run_in_thread()), name="diloco-learner", daemon=True
-        )
+        runner = asyncio.Runner(loop_factory=loop_factory())
+
+        def run() -> None:
+            with runner:
+                runner.run(self._run_in_thread())
+
+        self._thread = threading.Thread(target=run, name="diloco-learner", daemon=True)
         self._thread.start()
 
     def wake(self) -> None:

@@ -1,10 +1,18 @@
 """Raw chunks are protobuf's wire format, byte for byte."""
 
+import weakref
+
 import pytest
 from google.protobuf.message import DecodeError
 
 from decoupled_diloco.codecs import CHUNK_BYTES, chunk_message
-from decoupled_diloco.rpc.raw_chunks import RawChunk, deserializer, raw_message, raw_messages
+from decoupled_diloco.rpc.raw_chunks import (
+    RawChunk,
+    deserializer,
+    raw_message,
+    raw_messages,
+    serialize,
+)
 from decoupled_diloco.v1.replication_pb2 import ReplicateResponse
 from decoupled_diloco.v1.synchronizer_pb2 import PushRequest, WatchResponse
 
@@ -46,3 +54,17 @@ def test_a_changed_message_means_what_it_means_to_protobuf(kind):
                 decode(data)
         else:
             assert decode(data).SerializeToString() == expected
+
+
+def test_streams_share_a_serialized_chunk_only_while_one_holds_it(kind):
+    first, second = (next(raw_messages(kind, DATA)) for _ in range(2))
+    assert serialize(first) is serialize(second)
+    others = (
+        raw_messages(kind, DATA[::-1]),
+        raw_messages(kind, DATA, CHUNK_BYTES // 2),
+        raw_messages(WatchResponse if kind is PushRequest else PushRequest, DATA),
+    )
+    assert all(next(other) is not first for other in others)
+    held = weakref.ref(first)
+    del first, second
+    assert held() is None

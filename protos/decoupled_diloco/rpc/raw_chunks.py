@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from typing import Any, Final, NamedTuple, TypeVar, cast
+from weakref import WeakValueDictionary
 
 import grpc.aio
 from google.protobuf.message import Message
@@ -34,10 +35,14 @@ class _Chunk(NamedTuple):
 class RawChunk:
     """Stands for a message of type ``kind`` in which only ``chunk`` is set."""
 
-    __slots__ = ("chunk", "kind")
+    __slots__ = ("__weakref__", "_serialized", "_source", "chunk", "kind")
 
-    def __init__(self, kind: type[Message], offset: int, data: Payload) -> None:
+    def __init__(
+        self, kind: type[Message], offset: int, data: Payload, source: object = None
+    ) -> None:
         self.kind, self.chunk = kind, _Chunk(offset, data)
+        self._serialized = b""
+        self._source = source  # kept alive, so that its id is not reused while this is in flight
 
     def WhichOneof(self, _: str) -> str:  # noqa: N802
         """As in protobuf."""
@@ -49,14 +54,19 @@ class RawChunk:
 
     def SerializeToString(self) -> bytes:  # noqa: N802
         """As in protobuf."""
-        offset, data = self.chunk
-        return b"".join((_prefix(self.kind, offset, len(data)), data))
+        if not self._serialized:
+            offset, data = self.chunk
+            self._serialized = b"".join((_prefix(self.kind, offset, len(data)), data))
+        return self._serialized
 
     def __getattr__(self, name: str) -> Any:  # noqa: ANN401
         """Returns the default of every other field."""
         if name not in self.kind.DESCRIPTOR.fields_by_name:
             raise AttributeError(name)
         return getattr(self.kind(), name)
+
+
+_IN_FLIGHT: Final[WeakValueDictionary[object, RawChunk]] = WeakValueDictionary()
 
 
 def raw_message(kind: type[Bulk], offset: int, data: Payload) -> Bulk:
@@ -69,9 +79,17 @@ def raw_message(kind: type[Bulk], offset: int, data: Payload) -> Bulk:
 def raw_messages(
     kind: type[Bulk], payload: Payload, chunk_bytes: int = CHUNK_BYTES
 ) -> Iterator[Bulk]:
-    """Returns the `raw_message` of each chunk of a payload, in order."""
+    """Returns the `raw_message` of each chunk of a payload, in order.
+
+    Streams that are sending the same chunk at the same time share one serialized copy of it.
+    """
     for number, data in enumerate(iter_chunks(payload, 0, chunk_bytes)):
-        yield raw_message(kind, number * chunk_bytes, data)
+        offset = number * chunk_bytes
+        if len(data) < _MIN_BYTES:
+            yield chunk_message(kind, offset, data)
+        else:
+            key = kind, id(payload), offset, len(data)
+            yield cast("Bulk", _IN_FLIGHT.setdefault(key, RawChunk(kind, offset, data, payload)))
 
 
 def serialize(message: Message | RawChunk) -> bytes:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import sys
 
 import grpc.aio
 import pytest
@@ -52,6 +53,18 @@ def test_wait_synced_wakes_as_soon_as_an_update_arrives(monkeypatch):
 
         monkeypatch.setattr(exchange, "wait_for_updates", publish_and_wait)
         assert learner.wait_synced(60, global_step=1)
+
+
+@pytest.mark.parametrize("package", ["uvloop", "asyncio"])
+def test_background_thread_uses_uvloop_only_if_it_is_installed(package, monkeypatch):
+    if package == "asyncio":
+        monkeypatch.setitem(sys.modules, "uvloop", None)
+    with (
+        served() as running,
+        Learner(make_model(), address=running.address, learner_id=NAME) as learner,
+    ):
+        assert learner.wait_synced(60)
+        assert type(learner._worker._loop).__module__.startswith(package)
 
 
 def test_wait_synced_raises_permanent_errors():
