@@ -16,9 +16,12 @@ from typing import Any, Final, TypeVar
 import click
 
 from decoupled_diloco import fault_points
+from decoupled_diloco.config.flags import CONTEXT_SETTINGS
 from decoupled_diloco.config.help import GroupedCommand
 from decoupled_diloco.config.loading import cli_errors, click_options, load_settings
+from decoupled_diloco.config.text_files import read_text
 from decoupled_diloco.errors import EXIT_OK, Reason, UsageError
+from decoupled_diloco.rpc.event_loop import loop_factory
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.telemetry.logs import configure_logging
 from synchronizer_server.settings import ServerSettings
@@ -79,7 +82,7 @@ _config_option = click.option(
 )
 
 
-@click.group(context_settings={"help_option_names": ["-h", "--help"]})
+@click.group(context_settings=CONTEXT_SETTINGS)
 def cli() -> None:
     """The synchronizer of Decoupled DiLoCo."""
 
@@ -104,10 +107,11 @@ def serve(config_file: Path | None, trainer_json_file: Path | None, **flags: obj
 
     if trainer_json_file is not None:
         try:
-            flags["trainer_json"] = trainer_json_file.read_text(encoding="utf-8")
-        except (OSError, UnicodeDecodeError) as error:
+            flags["trainer_json"] = read_text(trainer_json_file)
+        except ValueError as error:
             raise UsageError(
-                Reason.CONFIG_INVALID, f"--trainer-json-file cannot be read: {error}"
+                Reason.CONFIG_INVALID,
+                f"--trainer-json-file {trainer_json_file} cannot be read: {error}",
             ) from error
     settings = _load(ServerSettings, "synchronizer", flags, config_file)
     stored = stored_settings(settings.store, settings.tape_dir)
@@ -120,7 +124,7 @@ def serve(config_file: Path | None, trainer_json_file: Path | None, **flags: obj
     async def run_server() -> int:
         return await Server(run, settings).serve()
 
-    with asyncio.Runner(loop_factory=_loop_factory()) as runner:
+    with asyncio.Runner(loop_factory=loop_factory()) as runner:
         return runner.run(run_server())
 
 
@@ -164,7 +168,7 @@ def _run_process(
     settings = _load(ServerSettings, "synchronizer", flags, config_file)
     configure_logging(log_format="json" if settings.log_format == "json" else "text", process=name)
     gc.freeze()
-    with asyncio.Runner(loop_factory=_loop_factory()) as runner:
+    with asyncio.Runner(loop_factory=loop_factory()) as runner:
         return runner.run(serve(settings))
 
 
@@ -215,16 +219,6 @@ def _tune_collector(num_learners: int) -> None:
     """
     gc.freeze()
     gc.set_threshold(max(gc.get_threshold()[0], 50 * min(num_learners, 2000)))
-
-
-def _loop_factory() -> Callable[[], asyncio.AbstractEventLoop] | None:
-    """Returns uvloop's factory if it is installed, or None for asyncio's default loop."""
-    try:
-        import uvloop
-    except ImportError:
-        return None
-    factory: Callable[[], asyncio.AbstractEventLoop] = uvloop.new_event_loop
-    return factory
 
 
 @cli_errors

@@ -14,6 +14,7 @@ from rich.console import Console
 from rich.table import Column, Table
 
 from decoupled_diloco.config.fields import with_unit
+from decoupled_diloco.config.flags import IntegerRange
 from decoupled_diloco.config.loading import click_options, load_settings
 from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.layout import MAX_SHARDS
@@ -28,7 +29,7 @@ from synchronizer_server.capacity import costs
 if TYPE_CHECKING:
     from matplotlib.figure import Figure
 
-_POSITIVE: Final = click.IntRange(min=1)
+_POSITIVE: Final = IntegerRange(min=1)
 _COLUMNS: Final = (
     "M", "K", "H", "codec", "goodput", "uptime", "particip.", "measured H", "link/s", "hub/s",
     "memory",

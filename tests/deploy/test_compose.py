@@ -29,7 +29,8 @@ from synchronizer_server.settings import ServerSettings
 
 ROOT = Path(__file__).resolve().parents[2]
 FILES = ("compose", "observability", "chaos", "small-disks", "tls", "shards", "shards-tls")
-TEXTS = {name: (ROOT / "compose" / f"{name}.yaml").read_text() for name in FILES}
+"""The files that can be combined. three-nodes.yaml excludes tls.yaml."""
+TEXTS = {path.stem: path.read_text() for path in (ROOT / "compose").glob("*.yaml")}
 DOCKERFILE = (ROOT / "Dockerfile").read_text()
 PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
 ROLE = "org.decoupled-diloco.role"
@@ -261,6 +262,29 @@ def test_with_the_tls_overlay_redis_knows_the_synchronizers_alone() -> None:
         environment = overlay[name]["environment"]
         assert environment["DILOCO_REDIS"] == "rediss://synchronizer@redis:6379"
         assert environment["DILOCO_REDIS_PASSWORD_FILE"] == f"{CERTS}synchronizer/redis-password"
+
+
+def test_no_node_of_three_holds_two_of_a_kind_and_all_keep_their_state() -> None:
+    overlay = yaml.safe_load(TEXTS["three-nodes"])["services"]
+    nodes: dict[str, list[str]] = {}
+    sentinels = []
+    for name, values in overlay.items():
+        base = services("compose").get(name, {})
+        merged, labels = base | values, base.get("labels", {}) | values["labels"]
+        kind = labels[ROLE].removesuffix("-replica")
+        nodes.setdefault(kind, []).append(labels["org.decoupled-diloco.node"])
+        if kind != "synchronizer":
+            assert merged["volumes"] == [f"{name}:/data"]
+            assert list(merged["networks"]) == ["hub"]
+            for key in ("image", "user", "read_only", "cap_drop", "security_opt", "restart"):
+                assert merged[key] == services("compose")["redis"][key], (name, key)
+        if kind == "sentinel":
+            sentinels.append(merged["networks"]["hub"]["ipv4_address"])
+    three = ["0", "1", "2"]
+    assert nodes == {"synchronizer": ["0", "1"], "redis": three, "sentinel": three}
+    for name in ("synchronizer", "standby"):
+        address = overlay[name]["environment"]["DILOCO_REDIS"]
+        assert address == f"redis+sentinel://{','.join(sentinels)}/diloco"
 
 
 def test_ports_are_published_on_loopback_alone() -> None:
