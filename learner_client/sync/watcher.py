@@ -164,6 +164,7 @@ class Watcher:
         ]
         for _, request in requests:
             request.incarnation.CopyFrom(watch.incarnation)
+            request.max_chunk_bytes = header.chunk_bytes
         if (ranges := await self._link.routes.fetch(header.shard_addresses, requests)) is None:
             return False
         apply = partial(apply_ranges, fragment, result, ranges, vector)

@@ -168,8 +168,7 @@ class _Watcher:
                     async for message in self._stripes.deal(update.payload, numbers):
                         yield message
                 else:
-                    size = min(engine.rounds.codecs.chunk_bytes(name), self._max_chunk_bytes)
-                    for message in _messages(header, update, size):
+                    for message in _messages(header, update, self._chunk_bytes()):
                         yield message
                 self._held[fragment] = result
                 engine.totals.record_update(self._learner_id, len(update.payload), update.codec)
@@ -189,7 +188,12 @@ class _Watcher:
             result=version_to(version),
             clock=engine.clock_message(),
             shard_addresses=shards.shards.advertised,
+            chunk_bytes=self._chunk_bytes(),
         )
+
+    def _chunk_bytes(self) -> int:
+        carried = self._engine.rounds.codecs.chunk_bytes(self._learner_id or "")
+        return min(carried, self._max_chunk_bytes)
 
     def _resolved(self, fragment: int) -> Version | None:
         held = self._held.get(fragment)

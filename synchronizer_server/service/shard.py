@@ -7,6 +7,7 @@ from contextlib import aclosing
 from functools import partial
 from typing import NoReturn
 
+from decoupled_diloco.codecs import agreed_chunk_bytes
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.fault_points import FaultPoint, crosses_half, reach
 from decoupled_diloco.rpc.raw_chunks import raw_messages
@@ -126,6 +127,7 @@ class RangeService(rpc.SynchronizerServiceServicer):
             return  # a learner is testing its route to this shard
         wanted, ranges = request.range, _ranges_of(self._shard, request.range.shard)
         held = version_from(wanted.held) if wanted.HasField("held") else None
+        chunk_bytes = agreed_chunk_bytes(request.max_chunk_bytes)
         for update in await ranges.updates(wanted.fragment, held, version_from(wanted.result)):
             size = len(update.payload)
             encoding = types_pb2.Encoding(
@@ -136,7 +138,7 @@ class RangeService(rpc.SynchronizerServiceServicer):
             )
             kind = pb.UPDATE_KIND_FULL if update.base is None else pb.UPDATE_KIND_DELTA
             yield pb.WatchResponse(header=pb.UpdateHeader(kind=kind, encoding=encoding))
-            for message in raw_messages(pb.WatchResponse, update.payload):
+            for message in raw_messages(pb.WatchResponse, update.payload, chunk_bytes):
                 if crosses_half(message.chunk.offset_bytes, len(message.chunk.data), size):
                     reach(FaultPoint.MID_WATCH)
                 yield message

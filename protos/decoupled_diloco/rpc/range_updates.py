@@ -69,9 +69,8 @@ class RangeUpdate:
             raise malformed(f"a whole range came in codec {encoding.codec[:40]!r}")
         codec = get_codec(encoding.codec)
         _, most = codec.payload_bounds(self.part.num_elements)
-        self._payloads.append(
-            _Payload(codec, Stager(encoding.payload_bytes, encoding.digest, most))
-        )
+        stager = Stager(encoding.payload_bytes, encoding.digest, most, adopts=True)
+        self._payloads.append(_Payload(codec, stager))
         self.is_full = is_full
 
     def check_complete(self) -> None:

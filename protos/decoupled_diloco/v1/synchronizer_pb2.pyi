@@ -1422,6 +1422,7 @@ class UpdateHeader(_message.Message):
     OWNER_FIELD_NUMBER: _builtins.int
     STRIPES_FIELD_NUMBER: _builtins.int
     SHARD_ADDRESSES_FIELD_NUMBER: _builtins.int
+    CHUNK_BYTES_FIELD_NUMBER: _builtins.int
     kind: Global___UpdateKind.ValueType
     """How it is to be applied."""
     group: _builtins.int
@@ -1430,6 +1431,10 @@ class UpdateHeader(_message.Message):
     """The fragment."""
     owner: _builtins.str
     """Used only by release 0.1.0: host:port of the owner that has the payload."""
+    chunk_bytes: _builtins.int
+    """With shard_addresses: the max_chunk_bytes for the fetches. Only the leader knows the speed of
+    the watcher's link.
+    """
     @_builtins.property
     def base(self) -> _types_pb2.Version:
         """Version on which a delta builds; refused on any other digest."""
@@ -1471,10 +1476,11 @@ class UpdateHeader(_message.Message):
         owner: _builtins.str = ...,
         stripes: _abc.Iterable[_builtins.int] | None = ...,
         shard_addresses: _abc.Iterable[_builtins.str] | None = ...,
+        chunk_bytes: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["base", b"base", "clock", b"clock", "encoding", b"encoding", "result", b"result"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["base", b"base", "clock", b"clock", "encoding", b"encoding", "fragment", b"fragment", "group", b"group", "kind", b"kind", "owner", b"owner", "result", b"result", "shard_addresses", b"shard_addresses", "stripes", b"stripes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["base", b"base", "chunk_bytes", b"chunk_bytes", "clock", b"clock", "encoding", b"encoding", "fragment", b"fragment", "group", b"group", "kind", b"kind", "owner", b"owner", "result", b"result", "shard_addresses", b"shard_addresses", "stripes", b"stripes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
