@@ -19,18 +19,27 @@ def written_to_disk(pid: int) -> int:
 
 def received_by_connection(pid: int) -> dict[str, int]:
     """Bytes received on each open TCP connection."""
-    command = ["ss", "--tcp", "--info", "--numeric", "--processes", "--oneline", "--no-header"]
-    listing = subprocess.run(command, capture_output=True, text=True, check=True).stdout
-    return parse_connections(listing, pid)
+    return parse_connections(_list_connections(), pid)
 
 
-def parse_connections(listing: str, pid: int) -> dict[str, int]:
-    """Maps the two addresses of each connection of a process in ss's output to bytes received."""
+def network_bytes(pid: int) -> int:
+    """Bytes received and sent on all open TCP connections."""
+    listing, counters = _list_connections(), ("bytes_received", "bytes_acked")
+    return sum(sum(parse_connections(listing, pid, x).values()) for x in counters)
+
+
+def parse_connections(listing: str, pid: int, counter: str = "bytes_received") -> dict[str, int]:
+    """Maps the two addresses of each connection of a process in ss's output to a counter."""
     return {
         " ".join(line.split()[3:5]): int(match[1])
         for line in listing.splitlines()
-        if f",pid={pid}," in line and (match := re.search(r"\bbytes_received:(\d+)", line))
+        if f",pid={pid}," in line and (match := re.search(rf"\b{counter}:(\d+)", line))
     }
+
+
+def _list_connections() -> str:
+    command = ["ss", "--tcp", "--info", "--numeric", "--processes", "--oneline", "--no-header"]
+    return subprocess.run(command, capture_output=True, text=True, check=True).stdout
 
 
 def _field(pid: int, file: str, name: str) -> int:

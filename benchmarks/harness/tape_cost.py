@@ -50,8 +50,8 @@ def install(result: Path) -> None:
         return wrapper
 
     ways = [(TapeSession, x) for x in ("observe", "reported", "on_trace", "cut", "_gather")]
-    for owner, name in (*ways, (TapeWriter, "write")):
-        setattr(owner, name, timed(name, getattr(owner, name)))
+    for cls, name in (*ways, (TapeWriter, "write")):
+        setattr(cls, name, timed(name, getattr(cls, name)))
     atexit.register(
         lambda: result.write_text(
             json.dumps({"tape_s": seconds, "calls": calls, "all_s": span[1] - span[0]})

@@ -13,6 +13,11 @@ HUB: Final = "10.77.0.1"
 _QUEUE: Final = ("burst", "128kb", "latency", "100ms")
 
 
+def address_of(index: int) -> str:
+    """Returns the IP address of a host. The hub is number 0, and the workers follow."""
+    return f"{HUB.rpartition('.')[0]}.{index + 1}"
+
+
 def refusal() -> str:
     """Why there can be no such network here; empty where there can."""
     why = Host().refusal("tbf", "rate", "1mbit", *_QUEUE) or Host().missing("hostname")
@@ -52,7 +57,7 @@ class Network:
         self.hub, *self.workers = self._hosts
         self._mbit = 0
         for index, host in enumerate(self._hosts):
-            address = f"{HUB.rpartition('.')[0]}.{index + 1}"
+            address = address_of(index)
             self._switch.run(
                 f"ip link add name port{index} type veth peer name eth0 netns {host.pid}",
                 f"ip link set port{index} master switch up",
@@ -64,14 +69,14 @@ class Network:
                 "ip link set lo up",
             )
 
-    def shape(self, mbit: int) -> None:
-        """Gives every host so many Mbit/s in each direction; 0 for no limit."""
+    def shape(self, mbit: int, num_hosts: int | None = None) -> None:
+        """Gives every host, or the first ones, so many Mbit/s in each direction; 0 for no limit."""
         if mbit == self._mbit:
             return
         self._mbit = mbit
         limit = f"replace dev {{}} root tbf rate {mbit}mbit {' '.join(_QUEUE)}"
         command = "tc qdisc " + (limit if mbit else "delete dev {} root")
-        for index, host in enumerate(self._hosts):
+        for index, host in enumerate(self._hosts[:num_hosts]):
             host.run(command.format("eth0"))
             self._switch.run(command.format(f"port{index}"))
 

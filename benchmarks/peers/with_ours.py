@@ -52,6 +52,10 @@ class Stepper:
         """Opens the default transport, with its pulls counted. Pass this to the `Learner`."""
         return _CountingTransport(address, self._pulls)
 
+    def wait_for_pull(self, timeout_s: float) -> bool:
+        """Waits for the next pull that no step has followed; returns False after the timeout."""
+        return self._pulls.acquire(timeout=timeout_s)
+
     def merge_every_fragment(self, learner: Learner) -> float:
         """Merges each fragment exactly once; returns the seconds of standstill.
 
@@ -62,7 +66,7 @@ class Stepper:
         last, still_s = learner.global_step + fragments, 0.0
         for _ in range(fragments):
             still_s += seconds_of(lambda: learner.step(num_tokens=1))
-            if not self._pulls.acquire(timeout=LIMIT_S):
+            if not self.wait_for_pull(LIMIT_S):
                 raise TimeoutError(f"a step was not pulled: {learner.status}")
         # Only the writing of the last updates is standstill, not the wait for them.
         before_s = time.thread_time()

@@ -20,7 +20,7 @@ from benchmarks.harness.output import publish
 from benchmarks.load.processes import Synchronizer
 from benchmarks.proofs.load import Measured
 from benchmarks.speed.measuring import Goal, bars, goals_table, ratios, summary
-from benchmarks.speed.wire_stubs import PATIENT, Crowd, until
+from benchmarks.speed.wire_stubs import PATIENT, Crowd, equal_tensors, until
 from decoupled_diloco.rpc.channel import tune_allocator
 from diloco_fleet.report.text import markdown_table
 from synchronizer_server.cli import _loop_factory
@@ -57,10 +57,11 @@ async def start(
     """A server with its first stub, past the rounds that do not know the pace yet."""
     folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
     flags = ("--num-fragments", str(shape[0]), "--sync-interval", str(sync_interval))
-    command = (f"benchmarks.{program}_synchronizer", str(folder / "delays"))
+    command = (f"benchmarks.harness.{program}_synchronizer", str(folder / "delays"))
     server = Synchronizer(folder, most, *flags, *PATIENT, "--startup-wait-s", "1", program=command)
     stack.callback(server.stop)
-    crowd = await stack.enter_async_context(Crowd(server.address, shape, PACE_S).running())
+    crowd = Crowd(server.address, equal_tensors(*shape), PACE_S)
+    await stack.enter_async_context(crowd.running())
     await crowd.grow(1)
     await until(lambda: crowd.stubs[0].local_step > 4)
     return Served(server, crowd, folder / "delays")
@@ -70,7 +71,7 @@ async def measure_reports(sizes: Sequence[int]) -> dict[str, Repeats]:
     """No rounds; synchronizer and bare server side by side. By number of stubs."""
     found = {}
     async with AsyncExitStack() as stack:
-        both = [await start(stack, x, max(sizes), (24, SMALL), 10**6) for x in ("heard", "bare")]
+        both = [await start(stack, x, max(sizes), (24, SMALL), 10**6) for x in ("latency", "bare")]
         ours, bare = both
         ours_mb, bare_mb = (x.server.memory_mb() for x in both)
         for size in sizes:
@@ -102,7 +103,7 @@ async def measure_rounds(sizes: Sequence[int], parameters: int) -> dict[str, Rep
     """Every stub is asked for every round, and gets every update. By stubs and bytes of a push."""
     found = {}
     async with AsyncExitStack() as stack:
-        served = await start(stack, "heard", max(sizes), (FRAGMENTS, parameters), FRAGMENTS)
+        served = await start(stack, "latency", max(sizes), (FRAGMENTS, parameters), FRAGMENTS)
         for size in sizes:
             await served.crowd.grow(size)
             await served.crowd.rounds(FRAGMENTS)

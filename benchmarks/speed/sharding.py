@@ -1,154 +1,161 @@
-"""Processor time of each of 1, 2 and 4 synchronizer processes; then one of them is killed."""
+"""Results and costs with 1, 2 and 4 shards, and a full sync over one slow link per shard."""
 
 from __future__ import annotations
 
-import asyncio
-import json
-import subprocess
+import signal
 import sys
 import tempfile
-from contextlib import AsyncExitStack
-from dataclasses import dataclass
-from itertools import pairwise
+from dataclasses import asdict, dataclass, field
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 import click
 
 from benchmarks.harness.output import publish
-from benchmarks.harness.process import cpu_s_of
-from benchmarks.load.processes import ROOT, Synchronizer
-from benchmarks.proofs.load import Measured
+from benchmarks.peers.fleet import write_option
+from benchmarks.peers.network import refusal
+from benchmarks.sharded.limits import check_room, prefer_for_oom_kill
+from benchmarks.sharded.llama import llama, num_parameters
+from benchmarks.sharded.measurements import LEARNERS, MBIT, Case, Costs, costs, shaped_seconds
 from benchmarks.speed.measuring import Goal, bars, goals_table, ratios, summary
-from benchmarks.speed.wire_stubs import PATIENT, Crowd, until
-from decoupled_diloco.rpc.channel import tune_allocator
-from diloco_fleet.local.standby import write_key
+from decoupled_diloco.settings import RunSettings
 from diloco_fleet.report.text import markdown_table
 
-PROCESSES: Final = (1, 2, 4)
-FRAGMENTS: Final = 4
-REPEATS: Final = 3
-PACE_S_PER_MILLION: Final = 0.04
-"""An inner step, by the parameters that all learners push in a round: more than the round takes."""
-LEADER: Final = "leader, CPU ms per round"
+SHARDS: Final = (1, 2, 4)
+SPARE: Final = 1.25
+"""The factor by which a shard may exceed its share, and the leader its cost in a small model."""
+SMALLER: Final = 10
+"""The leader is compared with one whose model is about this many times smaller."""
+USUAL_FRAGMENTS: Final = RunSettings().num_fragments
+FEW_FRAGMENTS: Final = 6
+"""Makes the rounds of 250M parameters as large as those of a billion are by default."""
+_MILLIONS: Final = click.FloatRange(1, 10_000)
 
 
 @dataclass(slots=True)
-class Fleet:
-    """A leader with its journal, its owners, and stubs that step only on request."""
+class Report:
+    """The tables, the goals and the raw figures."""
 
-    leader: Synchronizer
-    journal: Path
-    owners: list[subprocess.Popen[bytes]]
-    crowd: Crowd
+    parts: list[str] = field(default_factory=list)
+    goals: list[Goal] = field(default_factory=list)
+    data: dict[str, Any] = field(default_factory=dict)
 
-    def step(self, *, on: bool) -> None:
-        """Lets the stubs step, or rest."""
-        for stub in self.crowd.stubs:
-            stub.is_stepping = on
+    def add_costs(self, size: int, fragments: int, found: dict[int, Costs]) -> None:
+        """Compares the busiest shard of each fleet with the single process."""
+        shares, case = {x: _shares(found[x]) for x in found}, f"{fragments} fragments"
+        rows = [[name, *(summary(x[name]) for x in shares.values())] for name in shares[1]]
+        rows += [
+            ["all processes, CPU s per sync", *(summary(x.total_cpu_s) for x in found.values())],
+            ["leader, peak MB", *(summary([x.leader_peak_bytes / 1e6]) for x in found.values())],
+        ]
+        self.parts += [
+            f"The busiest shard, at {size / 1e6:.0f}M parameters in {case}, with {LEARNERS} light "
+            "clients, int4, on loopback:",
+            markdown_table(["", *(f"S = {x}" for x in found)], rows),
+        ]
+        for shards in sorted(found.keys() - {1}):
+            pairs = zip(found[1].digests, found[shards].digests, strict=True)
+            what = f"{case}, S = {shards} against 1"
+            differing = f"{what}: rounds of {len(found[1].digests)} with other bits"
+            self.goals.append(Goal(differing, [sum(a != b for a, b in pairs)], 0))
+            self.goals += [
+                Goal(f"{what}: {name}", ratios(x, shares[1][name]), SPARE / shards)
+                for name, x in shares[shards].items()
+            ]
+        self.data |= {"parameters": size, case: {k: _raw(v) for k, v in found.items()}}
 
-    def events(self, kind: str) -> list[dict[str, object]]:
-        """The journal's lines of one kind."""
-        lines = map(json.loads, self.journal.read_text().split("\n")[:-1])
-        return [x for x in lines if x["kind"] == kind]
+    def add_leader(self, sizes: tuple[int, int], small: Costs, large: Costs) -> None:
+        """Compares the leader's CPU time at two sizes."""
+        names = [f"{x / 1e6:.0f}M" for x in sizes]
+        row = ["leader, CPU ms per round", summary(small.leader_ms), summary(large.leader_ms)]
+        self.parts.append(markdown_table([f"S = {SHARDS[-1]}", *names], [row]))
+        what = f"leader's CPU per round, {names[1]} over {names[0]}"
+        self.goals.append(Goal(what, ratios(large.leader_ms, small.leader_ms), SPARE))
+        self.data |= {"small": {"parameters": sizes[0], **_raw(small)}}
 
-    async def measure(self) -> dict[str, float]:
-        """One round of every fragment, with a flying start."""
-        processes = [self.leader.process, *self.owners]
-        self.step(on=True)
-        await self.crowd.rounds(1)
-        before = [cpu_s_of(x.pid) for x in processes]
-        await self.crowd.rounds(FRAGMENTS)
-        pairs = zip(processes, before, strict=True)
-        ms = [1e3 * (cpu_s_of(x.pid) - s) / FRAGMENTS for x, s in pairs]
-        self.step(on=False)
-        return {LEADER: ms[0], "busiest owner": max(ms[1:], default=0), "all together": sum(ms)}
+    def add_links(self, millions: float, seconds: dict[int, list[list[float]]]) -> None:
+        """Compares full syncs over limited links, given by fragments for 1 and 4 shards."""
+        rows = [[f"{x} fragments, seconds per sync", *map(summary, y)] for x, y in seconds.items()]
+        self.parts += [
+            f"Each server behind its own {MBIT} Mbit/s link, at {millions:g}M parameters with "
+            f"{LEARNERS} real learners, int4:",
+            markdown_table(["", "S = 1", "S = 4"], rows),
+        ]
+        for fragments, (single, sharded) in seconds.items():
+            what = f"{fragments} fragments, S = 4 against 1: seconds at {MBIT} Mbit/s"
+            self.goals.append(Goal(what, ratios(sharded, single), 0.35))
+        self.data |= {"links": {"millions": millions, "seconds": seconds}}
 
-    async def kill_one(self) -> dict[str, float]:
-        """SIGKILL for the only owner, as the first push of a round sets out for it."""
-        crowd, clock = self.crowd, asyncio.get_running_loop().time
-        self.step(on=True)
-        await crowd.rounds(1)
-        crowd.on_pull = lambda pull: self.owners[0].kill() if pull.owner else None
-        times = [clock()]
-        for _ in range(FRAGMENTS + 1):
-            await crowd.rounds(1)
-            times.append(clock())
-        self.step(on=False)
-        seen = set(crowd.versions)
-        metrics = await asyncio.to_thread(self.leader.scrape)
-        lineage = {x["global_step"]: x["digest"] for x in self.events("round")}
-        return {
-            "rounds lost": sum(t > 0 and lineage.get(t) != digest.hex() for t, digest in seen),
-            "rounds that collected again": metrics["diloco_sums_lost_total", ()],
-            "longest gap, inner steps": max(b - a for a, b in pairwise(times)) / crowd.pace_s,
-        }
-
-
-async def start(stack: AsyncExitStack, processes: int, learners: int, millions: float) -> Fleet:
-    """Starts a fleet and waits until all have joined. It ends with the stack."""
-    folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
-    write_key(folder / "key")
-    key, journal = ("--key-file", str(folder / "key")), folder / "journal"
-    flags = ("--num-fragments", str(FRAGMENTS), "--sync-interval", str(FRAGMENTS), *PATIENT)
-    flags += ("--quorum", str(learners), "--journal", str(journal))
-    leader = Synchronizer(folder, learners, *key, *flags)
-    stack.callback(leader.stop)
-    command = [sys.executable, "-m", "synchronizer_server.cli", "own", *key]
-    command += ["--peers", leader.address, "--address", "127.0.0.1:0"]
-    owners = [_spawn(stack, command) for _ in range(processes - 1)]
-    shape = FRAGMENTS, round(millions * 1e6)
-    crowd = Crowd(leader.address, shape, max(PACE_S_PER_MILLION * millions * learners, 0.1))
-    await stack.enter_async_context(crowd.running())
-    await crowd.grow(learners)
-    fleet = Fleet(leader, journal, owners, crowd)
-    fleet.step(on=False)
-    await until(lambda: len(fleet.events("owner")) >= len(owners))
-    return fleet
+    def markdown(self) -> str:
+        """Returns all tables."""
+        return "\n\n".join(x.strip() for x in (*self.parts, goals_table(self.goals))) + "\n"
 
 
-def _spawn(stack: AsyncExitStack, command: list[str]) -> subprocess.Popen[bytes]:
-    process = stack.enter_context(subprocess.Popen(command, cwd=ROOT, stderr=subprocess.DEVNULL))
-    stack.callback(process.kill)
-    return process
+def _shares(found: Costs) -> dict[str, list[float]]:
+    """Returns the figures that shards divide among themselves."""
+    return {
+        "CPU s per sync": found.cpu_s,
+        "peak MB": [found.peak_bytes / 1e6],
+        "network MB per sync": [found.network_bytes / 1e6],
+        "disk MB per sync": [found.disk_bytes / 1e6],
+    }
 
 
-async def measure(
-    learners: int, millions: float
-) -> tuple[dict[int, dict[str, list[float]]], dict[str, float]]:
-    """The repeats of every figure by the number of processes, and what the kill did."""
-    async with AsyncExitStack() as stack:
-        fleets = {n: await start(stack, n, learners, millions) for n in PROCESSES}
-        turns = [{n: await x.measure() for n, x in fleets.items()} for _ in range(1 + REPEATS)]
-        found = {n: {key: [x[n][key] for x in turns[1:]] for key in turns[0][n]} for n in fleets}
-        for n, fleet in fleets.items():
-            seen = Measured(after=await asyncio.to_thread(fleet.leader.scrape)).figures()
-            found[n] |= {
-                "leader, of one alone": ratios(found[n][LEADER], found[1][LEADER]),
-                "participation": [seen["participation"]],
-                f"measured H (set: {FRAGMENTS})": [seen["measured_h"]],
-            }
-        return found, await fleets[2].kill_one()
+def _raw(found: Costs) -> dict[str, Any]:
+    return {**asdict(found), "digests": found.digests[-1:]}
 
 
-@click.command(help=__doc__)
-@click.option("--millions", type=click.FloatRange(0.01), default=1.0, help="Parameters a fragment.")
-@click.option("--learners", type=click.IntRange(1), default=32, help="Stubs.")
-def main(millions: float, learners: int) -> None:
+def measure_costs(report: Report, millions: float, syncs: int) -> None:
+    """Measures the shards with large and with small rounds, and the leader with two models."""
+    sizes = num_parameters(llama(millions / SMALLER)), num_parameters(llama(millions))
+    held = len(SHARDS) * sizes[1]
+    check_room(3e9 + 19 * held, 20 * held, Path(tempfile.gettempdir()))
+    found = costs([Case(x, millions, FEW_FRAGMENTS) for x in SHARDS], syncs)
+    report.add_costs(sizes[1], FEW_FRAGMENTS, dict(zip(SHARDS, found, strict=True)))
+    most = SHARDS[-1]
+    cases = [(1, millions), (most, millions), (most, millions / SMALLER)]
+    single, large, small = costs([Case(*x, USUAL_FRAGMENTS) for x in cases], syncs)
+    report.add_costs(sizes[1], USUAL_FRAGMENTS, {1: single, most: large})
+    report.add_leader(sizes, small, large)
+
+
+def measure_links(report: Report, millions: float, syncs: int) -> None:
+    """Measures one and four shards over limited links, with large and with small rounds."""
+    check_room(3e9 + 100e6 * millions, 40e6 * millions, Path(tempfile.gettempdir()))
+    seconds = {
+        fragments: shaped_seconds([Case(x, millions, fragments) for x in (1, 4)], syncs)
+        for fragments in (FEW_FRAGMENTS, USUAL_FRAGMENTS)
+    }
+    report.add_links(millions, seconds)
+
+
+@click.command(help=__doc__, context_settings={"show_default": True})
+@click.option("--part", type=click.Choice(["costs", "links"]), help="Only this; writes nothing.")
+@click.option("--millions", type=_MILLIONS, default=250, help="Model of the costs.")
+@click.option("--link-millions", type=_MILLIONS, default=100, help="Model over the slow links.")
+@click.option("--syncs", type=click.IntRange(1), default=3, help="Full syncs of each fleet.")
+@write_option
+def main(
+    part: str | None, millions: float, link_millions: float, syncs: int, *, write: bool
+) -> None:
     """Measures and publishes."""
-    tune_allocator()
-    found, kill = asyncio.run(measure(learners, millions))
-    rows = [[key, *(summary(x[key]) for x in found.values())] for key in found[1]]
-    parts = [
-        f"{learners} learners, fragments of {millions:g}M parameters, bf16.",
-        markdown_table(["processes", *map(str, found)], rows),
-        markdown_table(["one of two is killed", ""], [[k, summary([x])] for k, x in kill.items()]),
-        goals_table([Goal("rounds lost", [kill["rounds lost"]], 0)]),
-    ]
-    markdown = "\n\n".join(x.strip() for x in parts) + "\n"
-    figure = bars(LEADER, {f"processes: {n}": x[LEADER] for n, x in found.items()})
-    data = {"millions": millions, "learners": learners, "processes": found, "kill": kill}
-    publish("sharding", data, markdown, figure, kind="bench")
+    prefer_for_oom_kill()
+    # SIGTERM must unwind the stacks too, because they remove gigabytes of stores.
+    signal.signal(signal.SIGTERM, signal.default_int_handler)
+    report = Report()
+    if part != "links":
+        measure_costs(report, millions, syncs)
+    if part != "costs" and (why := refusal()):
+        print(f"the links are skipped, so nothing is written: {why}", file=sys.stderr)
+        write = False
+    elif part != "costs":
+        measure_links(report, link_millions, syncs)
+    if write and part is None:
+        shares = {x.what: [y / x.bound for y in x.values] for x in report.goals if x.bound}
+        figure = bars("share of the bound", shares)
+        publish("sharding", report.data, report.markdown(), figure, kind="bench")
+    else:
+        print(report.markdown())
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""Learners that are only their messages: no model, one payload for every push, updates unread.
+"""Learners that are only their messages: no model, prepared payloads, updates unread.
 
 Those of `benchmarks.load.stubs` run the whole library, which a machine cannot do a thousand times,
 or for 100M parameters, beside the synchronizer that is measured.
@@ -10,23 +10,32 @@ import asyncio
 import math
 import time
 from collections import Counter
-from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Sequence
 from contextlib import aclosing, asynccontextmanager
+from functools import cache, partial
 from typing import Final, TypeVar
 
 import numpy as np
 
 from benchmarks.load.stubs import TOKENS_PER_STEP
+from decoupled_diloco.codecs import MAX_CHUNK_BYTES, Payload, agreed_chunk_bytes
 from decoupled_diloco.errors import DilocoError, Reason
+from decoupled_diloco.layout import Fragment, Layout, TensorSpec, layout_in
 from decoupled_diloco.protocol import PROTOCOL_VERSION
+from decoupled_diloco.rpc.range_updates import range_request
+from decoupled_diloco.rpc.settings_proto import settings_from_proto
+from decoupled_diloco.rpc.wire import tensors_to, version_from
+from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from decoupled_diloco.v1 import types_pb2
-from learner_client.sync.push_messages import encode, send
+from learner_client.sync.push_messages import Ranges, encode, encode_for, ranges_at
 from learner_client.sync.routes import Routes
+from learner_client.sync.uplink import Upload
 from learner_client.transport import GrpcTransport
 from learner_client.transport.tasks import cancel
 
 T = TypeVar("T")
+Encoded = tuple[types_pb2.Encoding, Payload | Ranges]
 
 LIMIT_S: Final = 120.0
 PATIENT: Final = ("--push-floor-s", "30", "--heartbeat-timeout-s", "30")
@@ -56,36 +65,59 @@ async def _insisting(call: Callable[[], Awaitable[T]]) -> T:
         await asyncio.sleep(0.1)
 
 
+def equal_tensors(count: int, size: int) -> list[TensorSpec]:
+    """Returns a model of ``count`` vectors with ``size`` elements each."""
+    return [TensorSpec(name=f"w{i}", shape=(size,), dtype="float32") for i in range(count)]
+
+
+def prepare(layout: Layout, shards: Sequence[str], codec: str, seed: int) -> list[Encoded]:
+    """Encodes noise for each fragment. Its values do not depend on the number of shards.
+
+    Every fragment is a prefix of one vector, so ranges with equal bounds share their payload.
+    """
+    largest = max(x.num_elements for x in layout.fragments)
+    noise = np.random.default_rng(seed).standard_normal(largest, dtype=np.float32)
+    noise *= 1e-3
+
+    @cache
+    def encoded(start: int, stop: int) -> tuple[types_pb2.Encoding, Payload]:
+        return encode(noise[start:stop], codec, PROTOCOL_VERSION)
+
+    def of(fragment: Fragment) -> Encoded:
+        return encode_for(
+            shards, fragment, lambda x: encoded(*x.indices(fragment.num_elements)[:2])
+        )
+
+    return [of(x) for x in layout.fragments]
+
+
 class Crowd:
     """The stubs of one server.
 
     Args:
         address: of the server.
-        shape: of the model: fragments, and parameters of each.
+        tensors: of the model.
         pace_s: between two reports of a stub.
+        num_gradients: different outer gradients, which the stubs share in turn.
 
     Attributes:
         answers: pushes by the reason of their answer; the empty one for those accepted.
         global_step: the newest round that any stub has received.
-        versions: global step and digest of every update that any has received.
-        on_pull: called for every pull.
+        layout: the run's layout, once a stub has joined.
+        gradients: the payloads of each outer gradient by fragment, from then on.
     """
 
-    def __init__(self, address: str, shape: tuple[int, int], pace_s: float) -> None:
-        self.address, self.pace_s = address, pace_s
-        fragments, size = shape
-        role = types_pb2.TENSOR_ROLE_BODY
-        self.tensors = [
-            types_pb2.TensorSpec(name=f"w{i}", shape=[size], dtype="float32", role=role)
-            for i in range(fragments)
-        ]
-        vector = 1e-3 * np.random.default_rng(0).standard_normal(size, dtype=np.float32)
-        self.seed, self.good = (encode(vector, x, PROTOCOL_VERSION) for x in ("fp32", "bf16"))
+    layout: Layout
+
+    def __init__(
+        self, address: str, tensors: Sequence[TensorSpec], pace_s: float, num_gradients: int = 1
+    ) -> None:
+        self.address, self.tensors, self.pace_s = address, tensors, pace_s
+        self._num_gradients = num_gradients
+        self.gradients: list[list[Encoded]] = []
         self.stubs: list[Stub] = []
         self.answers: Counter[str] = Counter()
         self.global_step = 0
-        self.versions: set[tuple[int, bytes]] = set()
-        self.on_pull: Callable[[pb.Pull], None] = lambda _: None
         self._group = asyncio.TaskGroup()
         self._tasks: set[asyncio.Task[None]] = set()
 
@@ -107,8 +139,19 @@ class Crowd:
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
 
-    async def grow(self, number: int) -> None:
-        """Adds stubs until there are so many. They step once all are there."""
+    def on_joined(self, granted: pb.JoinResponse) -> None:
+        """Prepares the payloads, unless an earlier join has. A bare server grants no settings."""
+        if self.gradients:
+            return
+        settings = settings_from_proto(granted.settings) if granted.ByteSize() else RunSettings()
+        self.layout = layout_in(settings, self.tensors)
+        self.gradients = [
+            prepare(self.layout, granted.shard_addresses, settings.codec_up, 1 + number)
+            for number in range(self._num_gradients)
+        ]
+
+    async def grow(self, number: int, *, is_paced: bool = True) -> None:
+        """Adds stubs until there are so many. If paced, they step once all are there."""
         for stub in self.stubs:
             stub.is_stepping = False
         while len(self.stubs) < number:
@@ -117,7 +160,7 @@ class Crowd:
             self.stubs += [Stub(self, i) for i in range(first, last)]
             await asyncio.gather(*(x.join() for x in self.stubs[first:]))
         for stub in self.stubs:
-            stub.is_stepping = True
+            stub.is_stepping = is_paced
 
     async def rounds(self, number: int) -> None:
         """Waits for so many more rounds."""
@@ -132,15 +175,26 @@ class Stub:
         self.calls = GrpcTransport(crowd.address)
         self.is_stepping = False
         self.local_step = 0
-        self._crowd = crowd
+        self._crowd, self._index = crowd, index
+        self._steps_after_pulls = 0
         self._id = f"stub-{index:04}"
         self.routes = Routes(self._id, self.calls, GrpcTransport)
         self._phase_s = index * _GOLDEN % 1 * crowd.pace_s
         self._life = types_pb2.Incarnation()
         self._held: dict[int, types_pb2.Version] = dict(crowd.stubs[0]._held) if index else {}
-        self._known = [0] * len(crowd.tensors)
+        self._known: list[int] = []
         self._outbox: asyncio.Queue[pb.ReportRequest] = asyncio.Queue()
         self._caught_up = asyncio.Event()
+
+    @property
+    def global_step(self) -> int:
+        """The newest round that it has received."""
+        return max(self._known)
+
+    def step_when_pulled(self, num_steps: int) -> None:
+        """Takes so many inner steps: one now, and each of the others after a pull."""
+        self._steps_after_pulls = num_steps - 1
+        self._report_step()
 
     async def join(self) -> None:
         """Joins, seeds where it is asked to, and opens its streams."""
@@ -149,17 +203,18 @@ class Stub:
             protocol_version=PROTOCOL_VERSION,
             learner_id=self._id,
             request_id=self._id,
-            tensors=crowd.tensors,
+            tensors=tensors_to(crowd.tensors),
         )
         granted = await _insisting(lambda: self.calls.join(request))
-        self._life = granted.incarnation
+        crowd.on_joined(granted)
+        self._life, self._known = granted.incarnation, [0] * crowd.layout.num_fragments
         for work in (self._step(), self._listen(), self._watch()):
             crowd.spawn(work)
         if granted.seed:
-            encoding, payload = crowd.seed
-            for fragment in range(len(crowd.tensors)):
+            initial = prepare(crowd.layout, granted.shard_addresses, "fp32", 0)
+            for fragment, (encoding, payload) in enumerate(initial):
                 header = self._header(pb.PUSH_KIND_SEED, fragment, encoding)
-                await send(self.calls, header, payload, 0)
+                await _insisting(partial(self.routes.push, header, payload, 0))
         await asyncio.wait_for(self._caught_up.wait(), LIMIT_S)
 
     async def _step(self) -> None:
@@ -168,42 +223,65 @@ class Stub:
         while True:
             due += pace_s * max(1, math.ceil((time.monotonic() - due) / pace_s))
             await asyncio.sleep(due - time.monotonic())
-            request = pb.ReportRequest(heartbeat=pb.Heartbeat())
             if self.is_stepping:
-                self.local_step += 1
-                clock = types_pb2.Clock(own_step=self.local_step, known_global_steps=self._known)
-                step = pb.InnerStep(clock=clock, num_tokens=TOKENS_PER_STEP, num_steps=1, loss=1)
-                request = pb.ReportRequest(inner_step=step)
-            self._outbox.put_nowait(request)
+                self._report_step()
+            else:
+                self._outbox.put_nowait(pb.ReportRequest(heartbeat=pb.Heartbeat()))
+
+    def _report_step(self) -> None:
+        self.local_step += 1
+        clock = types_pb2.Clock(own_step=self.local_step, known_global_steps=self._known)
+        step = pb.InnerStep(clock=clock, num_tokens=TOKENS_PER_STEP, num_steps=1, loss=1)
+        self._outbox.put_nowait(pb.ReportRequest(inner_step=step))
 
     async def _reports(self) -> AsyncIterator[pb.ReportRequest]:
         yield pb.ReportRequest(hello=pb.ReportHello(learner_id=self._id, incarnation=self._life))
         while True:
             request = await self._outbox.get()
             if request.HasField("inner_step"):
-                request.inner_step.clock.process = time.monotonic_ns()  # for `heard_synchronizer`
+                request.inner_step.clock.process = time.monotonic_ns()  # for `latency_synchronizer`
             yield request
 
     async def _listen(self) -> None:
         async with aclosing(self.calls.report(self._reports())) as messages:
             async for message in messages:
                 if message.HasField("pull"):
-                    self._crowd.spawn(self._push(message.pull))
+                    self._crowd.spawn(self._push(message.pull, self.local_step))
+                    if self._steps_after_pulls:
+                        self.step_when_pulled(self._steps_after_pulls)
 
     async def _watch(self) -> None:
         held = [types_pb2.FragmentVersion(fragment=i, version=x) for i, x in self._held.items()]
         request = pb.WatchRequest(
-            watcher_id=self._id, incarnation=self._life, held=held, checks_xxh3=True
+            watcher_id=self._id,
+            incarnation=self._life,
+            held=held,
+            checks_xxh3=True,
+            max_chunk_bytes=MAX_CHUNK_BYTES,
         )
         async with aclosing(self.routes.watch(request)) as messages:
             async for message in messages:
-                if message.HasField("header"):
+                if message.HasField("header") and await self._fetch(message.header):
                     fragment, version = message.header.fragment, message.header.result
                     self._held[fragment], self._known[fragment] = version, version.global_step
                     self._crowd.global_step = max(self._crowd.global_step, version.global_step)
-                    self._crowd.versions.add((version.global_step, version.digest))
                 elif message.HasField("caught_up"):
                     self._caught_up.set()
+
+    async def _fetch(self, header: pb.UpdateHeader) -> bool:
+        """Fetches an update's ranges, if it has any. Returns False if they are outdated."""
+        if not (shards := header.shard_addresses):
+            return True
+        fragment, result = header.fragment, version_from(header.result)
+        held = version_from(self._held[fragment]) if fragment in self._held else None
+        requests = [
+            (x, range_request(self._id, fragment, x, held, result))
+            for x in ranges_at(self._crowd.layout.fragments[fragment], shards)
+        ]
+        for _, request in requests:
+            request.incarnation.CopyFrom(self._life)
+            request.max_chunk_bytes = header.chunk_bytes
+        return await self.routes.fetch(shards, requests) is not None
 
     def _header(
         self, kind: pb.PushKind, fragment: int, encoding: types_pb2.Encoding
@@ -221,14 +299,14 @@ class Stub:
             num_steps=1,
         )
 
-    async def _push(self, pull: pb.Pull) -> None:
-        """Answers a pull with the crowd's payload."""
+    async def _push(self, pull: pb.Pull, local_step: int) -> None:
+        """Answers a pull with a prepared payload."""
         crowd = self._crowd
-        crowd.on_pull(pull)
-        encoding, payload = crowd.good
+        encoding, payload = crowd.gradients[self._index % len(crowd.gradients)][pull.fragment]
         header = self._header(pb.PUSH_KIND_OUTER_GRADIENT, pull.fragment, encoding)
-        header.global_step = pull.global_step
-        answer = await _insisting(lambda: self.routes.push(pull.owner, header, payload, 0))
+        header.global_step, header.local_step = pull.global_step, local_step
+        upload = Upload(agreed_chunk_bytes(pull.chunk_bytes))
+        answer = await _insisting(lambda: self.routes.push(header, payload, 0, upload=upload))
         crowd.answers[answer.reason] += 1
         if answer.outcome == pb.PUSH_OUTCOME_RESUME:
             declined = pb.PullDeclined(

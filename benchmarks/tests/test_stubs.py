@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 
 from benchmarks.harness.latency_synchronizer import p99_ms
-from benchmarks.speed.wire_stubs import Crowd
+from benchmarks.speed.wire_stubs import Crowd, equal_tensors
 from tests.support.synchronizer.fake_learner import make_settings, serving
 
 
@@ -18,7 +18,7 @@ async def test_stubs_are_merged() -> None:
     )  # fmt: skip
     async with (
         serving(settings=settings) as fleet,
-        Crowd(fleet.address, (4, 64), pace_s=0.02).running() as crowd,
+        Crowd(fleet.address, equal_tensors(4, 64), pace_s=0.02).running() as crowd,
     ):
         await crowd.grow(3)
         await crowd.rounds(5)

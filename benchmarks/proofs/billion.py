@@ -1,0 +1,231 @@
+"""Trains a billion parameters on four shards with limited memory, kills one, and exports."""
+
+from __future__ import annotations
+
+import os
+import signal
+import subprocess
+import sys
+import tempfile
+import time
+from collections.abc import Mapping
+from contextlib import ExitStack
+from itertools import pairwise
+from pathlib import Path
+from typing import Any, Final
+
+import click
+
+from benchmarks.cost.counters import peak_memory
+from benchmarks.harness.released import ROOT
+from benchmarks.sharded.fleet import LEADER, Fleet, on_loopback
+from benchmarks.sharded.limits import check_room, memory_limit, prefer_for_oom_kill
+from benchmarks.sharded.llama import llama, num_parameters
+from diloco_fleet.local.launch import launch_command
+from diloco_fleet.report.text import markdown_table
+
+SHARDS: Final = 4
+SYNCS: Final = 3
+SHARD_BYTES: Final = 5 * 10**9
+LEADER_BYTES: Final = 5 * 10**8
+VICTIM: Final = "shard-2"
+LEARNER: Final = "learner"
+LIGHT: Final = "light-client"
+_DISK_BYTES_PER_PARAMETER: Final = 20.0
+"""The stores, the export, and the export's temporary file."""
+
+
+def run_flags(fragments: int) -> list[str]:
+    """Returns the run's settings. Rounds are not paced, so a sync is as fast as this machine."""
+    return [
+        *("--num-learners=2", "--quorum=2", "--codec-up=int4", "--codec-down=int4"),
+        *(f"--num-fragments={fragments}", f"--total-global-steps={SYNCS * fragments}"),
+        *("--sync-interval=1", "--retained-updates=1"),
+    ]
+
+
+def memory_needed(size: int, fragments: int) -> float:
+    """Estimates the bytes of all processes together.
+
+    The shards hold 12.5 bytes per parameter and the learner 6. The rounds in flight add buffers.
+    """
+    return 1.2e9 + size * (18.5 + 85 / fragments)
+
+
+class Proof:
+    """Starts the fleet. Its other methods are the stages of the proof, in order.
+
+    Attributes:
+        peaks: the peak resident bytes of each process that has been measured.
+    """
+
+    def __init__(self, stack: ExitStack, millions: float, fragments: int) -> None:
+        self._fragments = fragments
+        limits = [memory_limit(stack, LEADER, LEADER_BYTES)]
+        limits += [memory_limit(stack, f"shard-{x}", SHARD_BYTES) for x in range(SHARDS)]
+        print(
+            f"The leader is limited to {LEADER_BYTES / 1e9:g} GB and each of {SHARDS} shards to "
+            f"{SHARD_BYTES / 1e9:g} GB, by {' or '.join(sorted({x.mechanism for x in limits}))}."
+        )
+        pairs = zip(on_loopback(len(limits)), limits, strict=True)
+        places = [place._replace(prefix=limit.prefix) for place, limit in pairs]
+        self._fleet = fleet = Fleet(stack, places, run_flags(fragments))
+        self._learner, self._light = (
+            fleet.start(name, [module, fleet.answers_of(name), fleet.address, str(millions), *more])
+            for name, module, *more in (
+                (LEARNER, "benchmarks.sharded.learner"),
+                (LIGHT, "benchmarks.sharded.light_clients", "1"),
+            )
+        )
+        self.peaks: dict[str, int] = {}
+        self._cpu_s_before_kill = 0.0
+
+    def join(self) -> None:
+        """Joins the learner, which uploads the model, and then the light client."""
+        for what, client in (
+            ("Starting, and the learner's upload and first download,", self._learner),
+            ("The light client's first download", self._light),
+        ):
+            began = time.monotonic()
+            self._fleet.ask([client], "join")
+            print(f"{what} took {time.monotonic() - began:.1f} s.")
+
+    def train(self) -> tuple[list[dict[str, Any]], dict[str, Any]]:
+        """Runs the syncs; returns the journal's rounds and the learner's answer."""
+        fleet, marks = self._fleet, [self._mark()]
+        total = SYNCS * self._fragments
+        killed_after = total // 2
+        self._learner.order("train")
+        self._light.order(f"{10 * total} {total}")  # a round that pulls again uses another step
+        for last in range(self._fragments, total + 1, self._fragments):
+            if last - self._fragments < killed_after <= last:
+                self._wait_for_round(killed_after)
+                self._restart_victim()
+            self._wait_for_round(last)
+            marks.append(self._mark())
+        fleet.wait(lambda: bool(self._learner.answers() and self._light.answers()))
+        fleet.settle()
+        self.peaks |= {name: peak_memory(x.pid) for name, x in fleet.processes.items()}
+        rounds = fleet.rounds()
+        pause_s = max(b["time"] - a["time"] for a, b in pairwise(rounds[killed_after - 1 :]))
+        print(
+            f"{VICTIM} was killed after round {killed_after} of {total}, and started again at "
+            f"once. The longest pause between two rounds from then on was {pause_s:.1f} s.\n"
+        )
+        rows = [
+            [name, *(f"{b[name] - a[name]:.2f}" for a, b in pairwise(marks))] for name in marks[0]
+        ]
+        print(markdown_table(["", *(f"sync {1 + x}" for x in range(SYNCS))], rows))
+        return rounds, self._learner.answers()[0]
+
+    def export(self) -> int:
+        """Ends the servers and exports their store; returns the elements that the learner holds."""
+        fleet, began = self._fleet, time.monotonic()
+        for name in (LIGHT, LEADER, *fleet.shards):
+            fleet.kill(name)
+        stored = sum(x.stat().st_size for x in fleet.store.rglob("*") if x.is_file())
+        out = fleet.folder / "export"
+        command = [sys.executable, "-m", "diloco_fleet.cli", "export", str(fleet.store)]
+        command += [f"--out={out}", "--dtype=float32"]
+        with subprocess.Popen(launch_command(command), cwd=ROOT, stdout=subprocess.DEVNULL) as run:
+            _, status, usage = os.wait4(run.pid, 0)
+        if status:
+            raise click.ClickException("diloco export failed")
+        self.peaks["diloco export"] = 1024 * usage.ru_maxrss
+        seconds = time.monotonic() - began
+        print(f"The stores hold {stored / 1e9:.1f} GB. Exporting them took {seconds:.1f} s.\n")
+        return int(fleet.ask([self._learner], str(out))[0]["num_equal"])
+
+    def _wait_for_round(self, global_step: int) -> None:
+        self._fleet.wait(lambda: len(self._fleet.rounds()) >= global_step)
+
+    def _restart_victim(self) -> None:
+        victim = self._fleet.processes[VICTIM]
+        self.peaks[f"{VICTIM}, until it was killed"] = peak_memory(victim.pid)
+        self._cpu_s_before_kill = victim.cpu_s()
+        self._fleet.kill(VICTIM)
+        self._fleet.start_shard(VICTIM)
+
+    def _mark(self) -> dict[str, float]:
+        cpu_s = self._fleet.cpu_s()
+        cpu_s[VICTIM] += self._cpu_s_before_kill
+        by_process = {f"CPU seconds, {name}": cpu_s[name] for name in sorted(cpu_s)}
+        return {"seconds": time.monotonic(), **by_process}
+
+
+def judge(
+    size: int,
+    total: int,
+    *,
+    peaks: Mapping[str, int],
+    rounds: list[dict[str, Any]],
+    trained: Mapping[str, Any],
+    num_equal: int,
+) -> dict[str, bool]:
+    """Returns each claim about ``size`` parameters and ``total`` rounds, and whether it holds."""
+    leader, shard = peaks[LEADER], max(v for k, v in peaks.items() if k.startswith("shard"))
+    steps = [x["global_step"] for x in rounds]
+    participation = sum(len(x["contributors"]) for x in rounds) / (2 * len(rounds))
+    return {
+        f"the largest shard took {shard / 1e9:.2f} GB": shard < SHARD_BYTES,
+        f"the leader took {leader / 1e9:.2f} GB": leader < LEADER_BYTES,
+        f"rounds 1 to {total} were each published once": steps == list(range(1, total + 1)),
+        f"participation was {participation:.3f}": participation == 1,
+        f"the learner applied round {trained['global_step']}": trained["global_step"] == total,
+        f"every matrix followed the learner's work, with a cosine of {trained['cosine']:.2f} or "
+        "more": trained["cosine"] > 0.5,
+        f"{num_equal:,} of {size:,} exported parameters have the bits of the learner's published "
+        "copy": num_equal == size,
+    }
+
+
+@click.command(help=__doc__)
+@click.option(
+    "--millions",
+    type=click.FloatRange(1, 10_000),
+    default=1000,
+    show_default=True,
+    help="The least number of parameters.",
+)
+@click.option(
+    "--fragments",
+    type=click.IntRange(8, 96),
+    default=24,
+    show_default=True,
+    help="More fragments make smaller rounds, which need less memory.",
+)
+def main(millions: float, fragments: int) -> None:
+    """Runs the proof. Exits with 1 if a claim does not hold."""
+    tensors = llama(millions)
+    size, folder = num_parameters(tensors), Path(tempfile.gettempdir())
+    check_room(memory_needed(size, fragments), _DISK_BYTES_PER_PARAMETER * size, folder)
+    prefer_for_oom_kill()
+    # SIGTERM must unwind the stack too, because it removes gigabytes of stores.
+    signal.signal(signal.SIGTERM, signal.default_int_handler)
+    print(
+        f"{size:,} parameters in Llama's shapes, with an embedding of "
+        f"{' x '.join(f'{x:,}' for x in tensors[0].shape)}, on {os.cpu_count()} cores.\n"
+        f"One learner with a bf16 model and one light client; {' '.join(run_flags(fragments))}"
+    )
+    with ExitStack() as stack:
+        proof = Proof(stack, millions, fragments)
+        proof.join()
+        rounds, trained = proof.train()
+        num_equal = proof.export()
+    rows = [[name, f"{peak / 1e9:.2f}"] for name, peak in sorted(proof.peaks.items())]
+    print(markdown_table(["process", "peak resident memory, GB"], rows))
+    claims = judge(
+        size,
+        SYNCS * fragments,
+        peaks=proof.peaks,
+        rounds=rounds,
+        trained=trained,
+        num_equal=num_equal,
+    )
+    for claim, holds in claims.items():
+        print("holds: " if holds else "MISSED:", claim)
+    sys.exit(not all(claims.values()))
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,165 @@
+"""The measurements of `make bench-sharding`. Fleets that are compared take turns."""
+
+from __future__ import annotations
+
+import json
+from collections import defaultdict
+from collections.abc import Callable
+from contextlib import ExitStack
+from dataclasses import asdict, dataclass, replace
+from typing import Final, NamedTuple
+
+import click
+
+from benchmarks.cost.counters import network_bytes, peak_memory, written_to_disk
+from benchmarks.cost.learner import JOIN, NEXT
+from benchmarks.peers.fleet import OURS, run_flags
+from benchmarks.peers.job import PORT, Job
+from benchmarks.peers.network import Network, address_of
+from benchmarks.peers.worker import LEAST_COSINE, least_cosine
+from benchmarks.sharded.fleet import LEADER, Fleet, Place, num_servers, on_loopback
+
+LEARNERS: Final = 2
+MBIT: Final = 100
+
+
+class Case(NamedTuple):
+    """A fleet: its number of shards, and its model's million parameters and fragments."""
+
+    num_shards: int
+    millions: float
+    num_fragments: int
+
+    def job(self) -> Job:
+        """Returns the description of its learners."""
+        return Job(system=OURS, millions=self.millions, workers=LEARNERS, heartbeat_timeout_s=60)
+
+    def flags(self) -> list[str]:
+        """Returns the settings of its run."""
+        return [*run_flags(self.job()), f"--num-fragments={self.num_fragments}"]
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Costs:
+    """The costs of one fleet. A shard's are the highest among the shards, figure by figure.
+
+    Attributes:
+        cpu_s: CPU time in each full sync.
+        total_cpu_s: the same for the leader and all shards together.
+        leader_ms: the leader's CPU time per round, in each full sync.
+        peak_bytes: peak resident memory.
+        leader_peak_bytes: the same for the leader.
+        network_bytes: TCP payload received and sent, per full sync.
+        disk_bytes: written per full sync.
+        digests: the digest of the published copy after each round.
+    """
+
+    cpu_s: list[float]
+    total_cpu_s: list[float]
+    leader_ms: list[float]
+    peak_bytes: int
+    leader_peak_bytes: int
+    network_bytes: float
+    disk_bytes: float
+    digests: list[str]
+
+
+class LightFleet:
+    """A fleet on loopback whose light clients have joined and taken one full sync."""
+
+    def __init__(self, stack: ExitStack, case: Case) -> None:
+        num_shards, millions, self._num_fragments = case
+        self._fleet = fleet = Fleet(stack, on_loopback(num_servers(num_shards)), case.flags())
+        arguments = [fleet.answers_of("clients"), fleet.address, str(millions), str(LEARNERS)]
+        self._clients = fleet.start("clients", ["benchmarks.sharded.light_clients", *arguments])
+        self._global_step = 0
+        self._cpu_s: defaultdict[str, list[float]] = defaultdict(list)
+        fleet.ask([self._clients], JOIN)
+        self._merge_every_fragment()
+        self._before = {x: self._by_shard(x) for x in (network_bytes, written_to_disk)}
+
+    def synchronise(self) -> None:
+        """Measures one full sync, with the background work that it causes."""
+        before = self._fleet.cpu_s()
+        self._merge_every_fragment()
+        for name, cpu_s in self._fleet.cpu_s().items():
+            self._cpu_s[name].append(cpu_s - before[name])
+
+    def costs(self) -> Costs:
+        """Returns the costs of the measured syncs."""
+        fleet, leader = self._fleet, self._cpu_s[LEADER]
+
+        def per_sync(counter: Callable[[int], int]) -> float:
+            pairs = zip(self._before[counter], self._by_shard(counter), strict=True)
+            return max(after - before for before, after in pairs) / len(leader)
+
+        if not per_sync(written_to_disk):
+            raise click.ClickException("no write reached a disk; set TMPDIR to a folder on one")
+        servers = (self._cpu_s[x] for x in {LEADER, *fleet.shards})
+        return Costs(
+            cpu_s=max((self._cpu_s[x] for x in fleet.shards), key=sum),
+            total_cpu_s=[sum(x) for x in zip(*servers, strict=True)],
+            leader_ms=[1e3 * x / self._num_fragments for x in leader],
+            peak_bytes=max(self._by_shard(peak_memory)),
+            leader_peak_bytes=peak_memory(fleet.processes[LEADER].pid),
+            network_bytes=per_sync(network_bytes),
+            disk_bytes=per_sync(written_to_disk),
+            digests=[x["digest"] for x in fleet.rounds()],
+        )
+
+    def _merge_every_fragment(self) -> None:
+        self._global_step += self._num_fragments
+        self._fleet.ask([self._clients], f"{self._num_fragments} {self._global_step}")
+        self._fleet.settle()
+
+    def _by_shard(self, counter: Callable[[int], int]) -> list[int]:
+        return [counter(self._fleet.processes[x].pid) for x in self._fleet.shards]
+
+
+def costs(cases: list[Case], syncs: int) -> list[Costs]:
+    """Measures a fleet for each case."""
+    with ExitStack() as stack:
+        fleets = [LightFleet(stack, case) for case in cases]
+        for _ in range(syncs):
+            for fleet in fleets:
+                fleet.synchronise()
+        return [fleet.costs() for fleet in fleets]
+
+
+class ShapedFleet:
+    """Real learners on unlimited links, and servers that each have a link of `MBIT` Mbit/s.
+
+    The links are limited only after the learners have joined and taken one full sync.
+    """
+
+    def __init__(self, stack: ExitStack, case: Case) -> None:
+        count = num_servers(case.num_shards)
+        network = Network(stack, count + LEARNERS - 1)
+        hosts = [network.hub, *network.workers]
+        places = [Place(f"{address_of(i)}:{PORT}", x.enter) for i, x in enumerate(hosts[:count])]
+        self._fleet = fleet = Fleet(stack, places, case.flags())
+        self._learners = []
+        for rank, host in enumerate(hosts[count:]):
+            job = replace(case.job(), rank=rank, life=rank, folder=str(fleet.folder))
+            arguments = ["benchmarks.cost.learner", json.dumps(asdict(job)), fleet.address]
+            self._learners.append(fleet.start(str(rank), arguments, host.enter))
+        for learner in self._learners:
+            fleet.ask([learner], JOIN)
+        self.synchronise()
+        network.shape(MBIT, count)
+
+    def synchronise(self) -> float:
+        """Returns the seconds of a full sync. Raises ClickException unless it averaged."""
+        _, times, probes = (self._fleet.ask(self._learners, NEXT) for _ in range(3))
+        if not (cosine := least_cosine(probes)) >= LEAST_COSINE:
+            raise click.ClickException(f"the fleet did not average: cosine {cosine:.3f}")
+        self._fleet.settle()
+        return float(max(x["ended"] for x in times) - min(x["began"] for x in times))
+
+
+def shaped_seconds(cases: list[Case], syncs: int) -> list[list[float]]:
+    """Returns, for each case, the seconds of each full sync over limited links."""
+    with ExitStack() as stack:
+        fleets = [ShapedFleet(stack, case) for case in cases]
+        turns = [[fleet.synchronise() for fleet in fleets] for _ in range(syncs)]
+    return [list(x) for x in zip(*turns, strict=True)]

@@ -1,0 +1,126 @@
+"""The model, limits and verdicts of `make proof-billion` and `make bench-sharding`."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+from contextlib import ExitStack
+from dataclasses import replace
+
+import click
+import pytest
+import torch
+from safetensors.torch import save_file
+
+from benchmarks.harness.released import ROOT
+from benchmarks.proofs.billion import judge
+from benchmarks.sharded.learner import build_model, count_equal
+from benchmarks.sharded.limits import check_room, memory_limit, resource_limit
+from benchmarks.sharded.llama import llama, num_parameters
+from benchmarks.sharded.measurements import Case, Costs, costs
+from benchmarks.speed.sharding import Report
+from benchmarks.speed.wire_stubs import prepare
+from decoupled_diloco.codecs import get_codec
+from decoupled_diloco.layout import layout_in
+from decoupled_diloco.settings import RunSettings
+from learner_client.model.parameters import ModuleParameters
+
+
+def test_default_model_has_a_billion_parameters_and_llamas_embedding():
+    tensors = llama(1000)
+    assert num_parameters(tensors) == 1_011_910_656
+    assert tensors[0].shape == (128_256, 2048)
+
+
+def test_one_changed_bit_of_an_export_is_counted(tmp_path):
+    tensors = llama(0.1)
+    model, layout = build_model(tensors), layout_in(RunSettings(strategy="sub-tensor"), tensors)
+    published = [torch.empty(x.num_elements) for x in layout.fragments]
+    for fragment, vector in zip(layout.fragments, published, strict=True):
+        ModuleParameters(model).read_fragment(fragment, vector)
+    save_file(model.float().state_dict(), tmp_path / "model.safetensors")
+    assert count_equal(tmp_path, layout, published) == num_parameters(tensors)
+    published[1].view(torch.int32)[-1] ^= 1
+    assert count_equal(tmp_path, layout, published) == num_parameters(tensors) - 1
+
+
+def test_prepared_ranges_hold_the_values_of_the_whole_payload():
+    layout, codec = layout_in(RunSettings(num_fragments=3), llama(2)), get_codec("bf16")
+    whole, cut = (prepare(layout, shards, codec.name, 1) for shards in ([], ["a", "b"]))
+    for (_, payload), (_, ranges) in zip(whole, cut, strict=True):
+        assert len(ranges.parts) == 2
+        assert b"".join(x.payload for x in ranges.parts) == bytes(payload)
+
+
+@pytest.mark.parametrize("is_preferred", [True, False])
+def test_process_above_its_limit_fails(is_preferred):
+    with ExitStack() as stack:
+        limit = memory_limit(stack, "test", 50 << 20) if is_preferred else resource_limit(50 << 20)
+        small, large = (
+            subprocess.run(
+                [*limit.prefix, sys.executable, "-S", "-c", f"b'x' * ({mib} << 20)"],
+                capture_output=True,
+                check=False,
+            ).returncode
+            for mib in (5, 100)
+        )
+    assert small == 0
+    assert large != 0
+
+
+@pytest.mark.parametrize(("needs", "what"), [((1e18, 0), "memory"), ((0, 1e18), "disk")])
+def test_machine_without_room_is_refused(tmp_path, needs, what):
+    check_room(0, 0, tmp_path)
+    with pytest.raises(click.ClickException, match=f"needs 1000000000.0 GB of {what}"):
+        check_room(*needs, tmp_path)
+
+
+@pytest.mark.parametrize(
+    "change",
+    [
+        {"peaks": {"leader": 5e8, "shard-0": 1}},
+        {"peaks": {"leader": 1, "shard-0": 1, "shard-2, until it was killed": 5e9}},
+        {"rounds": [{"global_step": 1, "contributors": "ab"}] * 2},
+        {"rounds": [{"global_step": x, "contributors": "ab"[:x]} for x in (1, 2)]},
+        {"trained": {"global_step": 1, "cosine": 1.0}},
+        {"trained": {"global_step": 2, "cosine": float("nan")}},
+        {"num_equal": 9},
+    ],
+)
+def test_each_fault_breaks_one_claim_of_the_proof(change):
+    sound = {
+        "peaks": {"leader": 1, "shard-0": 1},
+        "rounds": [{"global_step": x, "contributors": "ab"} for x in (1, 2)],
+        "trained": {"global_step": 2, "cosine": 1.0},
+        "num_equal": 10,
+    }
+    assert all(judge(10, 2, **sound).values())
+    assert list(judge(10, 2, **(sound | change)).values()).count(False) == 1
+
+
+def test_shard_above_its_share_or_with_other_bits_misses_its_goal():
+    single = Costs(
+        cpu_s=[16], total_cpu_s=[16], leader_ms=[1], peak_bytes=16, leader_peak_bytes=16,
+        network_bytes=16, disk_bytes=16, digests=["a", "b"],
+    )  # fmt: skip
+    shard = replace(single, cpu_s=[5], peak_bytes=6, network_bytes=4, disk_bytes=4, digests="ac")
+    report = Report()
+    report.add_costs(10**6, 6, {1: single, 4: shard})
+    missed = [x.what.partition(": ")[2] for x in report.goals if "missed" in x.row()[-1]]
+    assert missed == ["rounds of 2 with other bits", "peak MB"]
+
+
+@pytest.mark.release
+def test_light_clients_get_the_same_bits_from_shards():
+    single, sharded = costs([Case(x, 4, 3) for x in (1, 2)], syncs=1)
+    assert len(set(single.digests)) == 6
+    assert sharded.digests == single.digests
+    assert sharded.network_bytes < 0.7 * single.network_bytes
+
+
+@pytest.mark.release
+def test_proof_holds_with_a_small_model():
+    command = [sys.executable, "-m", "benchmarks.proofs.billion", "--millions=10", "--fragments=8"]
+    result = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
+    assert result.returncode == 0, result.stdout + result.stderr
+    assert result.stdout.count("holds:") == 7
