@@ -102,8 +102,8 @@ async def run_idle(settings: ServerSettings) -> None:
 def _measure(settings: ServerSettings) -> shard_pb2.ShardInfo:
     return shard_pb2.ShardInfo(
         advertise=settings.advertise,
-        memory_limit_bytes=machine.memory_limit(),
-        memory_bytes=machine.resident_memory(),
+        memory_limit_bytes=machine.memory_limit() or 0,
+        memory_bytes=machine.resident_memory() or 0,
         disk_free_bytes=machine.free_disk(settings.store),
         cpu_seconds=time.process_time(),
     )

@@ -17,6 +17,7 @@ from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.kernels import backend
 from decoupled_diloco.protocol import Spoken
 from decoupled_diloco.security.identity import Role
+from decoupled_diloco.v1.admin_pb2 import GetStatusResponse, OwnerStatus
 from diloco_fleet.chaos.network.proxy import Proxies, Way
 from diloco_fleet.commands.doctor import command
 from diloco_fleet.doctor import client, examination
@@ -144,6 +145,34 @@ async def test_routes_to_shards_are_checked_without_the_right_to_the_status(tmp_
     assert [x[:2] for x in found] == [
         ("warn", f"shard 0 of the leader: {replica.addresses[0]}: nothing listens there"),
         ("ok", f"shard 1 of the leader answers at {replica.addresses[1]}"),
+    ]
+
+
+async def test_the_shards_of_a_standby_are_checked_too(tmp_path, monkeypatch):
+    get_run = AdminService._get_run
+    async with running(tmp_path / "a", 2) as leader, running(tmp_path / "b", 2) as standby:
+
+        async def leads_or_follows(service, request):
+            if service._engine is standby.engine:
+                raise DilocoError(Reason.NOT_LEADING, "follows")
+            return await get_run(service, request)
+
+        monkeypatch.setattr(AdminService, "_get_run", leads_or_follows)
+        await standby.stop_shard(1)
+        await until(lambda: not standby.engine.deps.shards.views[1].is_connected)
+        found = await of_shards(f"{standby.address},{leader.address}", "--role", "synchronizer")
+    assert [x[0] for x in found] == ["ok", "ok", "ok", "warn"]
+    assert found[3][1].startswith(f"shard 1 of standby {standby.address} at")
+
+
+async def test_the_owners_of_a_released_leader_are_still_checked(monkeypatch):
+    async with serving() as fleet:
+        owners = [OwnerStatus(address=x) for x in (fleet.address, NOWHERE)]
+        monkeypatch.setattr(AdminService, "status", lambda _: GetStatusResponse(owners=owners))
+        found = await of_shards(fleet.address, "--role", "synchronizer")
+    assert [x[:2] for x in found] == [
+        ("ok", f"owner answers at {fleet.address}"),
+        ("warn", f"owner: {NOWHERE}: nothing listens there"),
     ]
 
 
