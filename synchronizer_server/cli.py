@@ -15,7 +15,7 @@ from typing import Any, Final, TypeVar
 import click
 
 from decoupled_diloco import fault_points
-from decoupled_diloco.config.flags import CONTEXT_SETTINGS
+from decoupled_diloco.config.flags import CONTEXT_SETTINGS, KEYWORD
 from decoupled_diloco.config.help import GroupedCommand
 from decoupled_diloco.config.loading import cli_errors, click_options, load_settings
 from decoupled_diloco.config.text_files import read_text
@@ -166,7 +166,13 @@ def own(config_file: Path | None, **flags: object) -> int:
     type=click.Path(path_type=Path),
     help="Snapshot directory [default: in the store].",
 )
-@click.option("--snapshot", default="latest", show_default=True, help="TERM.STEP, STEP or latest.")
+@click.option(
+    "--snapshot",
+    type=KEYWORD,
+    default="latest",
+    show_default=True,
+    help="TERM.STEP, STEP or latest.",
+)
 def restore(store: Path, run_id: str, snapshots: Path | None, snapshot: str) -> int:
     """Restores a snapshot. The synchronizer resumes from it at its next start."""
     from synchronizer_server.node.restore import restore_snapshot

@@ -116,9 +116,10 @@ def run_command(
 
     With a COMMAND, such as `python train.py`, the learners of the new fleet are copies of it.
     """
-    if _ALL in scenarios and len(scenarios) > 1:
+    has_all = _ALL in map(str.lower, scenarios)
+    if has_all and len(scenarios) > 1:
         raise UsageError(Reason.CONFIG_CONFLICT, "`all` runs every scenario; give it alone")
-    names = list(SHIPPED) if scenarios == (_ALL,) else list(scenarios)
+    names = list(SHIPPED) if has_all else list(scenarios)
     if attach is not None and injector != "process":
         raise UsageError(Reason.CONFIG_CONFLICT, "--attach requires --injector process")
     if command and (attach is not None or injector != "process"):

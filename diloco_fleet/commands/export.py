@@ -11,6 +11,7 @@ import click
 from decoupled_diloco.config.flags import SecondsRange
 from decoupled_diloco.errors import Reason, UsageError
 from diloco_fleet.admin.security_options import security_of, security_options
+from diloco_fleet.run_files import RunFiles
 from learner_client.errors import some_of
 
 _SIZE: Final = re.compile(r"(\d{1,18}(?:\.\d+)?) ?(?:([KMGT])(I?))?B?")
@@ -29,6 +30,28 @@ def _parse_size(text: str) -> int:
             f"--max-shard-size is {text!r}; give a positive size, such as 500MB or 2GiB",
         )
     return num_bytes
+
+
+def _describe_shipped_model(source: Path, out: Path) -> None:
+    """Adds configuration and tokenizer if the source is part of a run of the shipped trainer."""
+    from learner_client.train.architecture import CONFIG_FILE
+    from learner_client.train.corpus import INFO_FILE, read_info
+    from learner_client.train.export import describe_model
+    from learner_client.train.hub import read_object
+    from learner_client.train.model_config import model_for
+    from learner_client.train.settings import TrainSettings
+    from learner_client.train.tokenizer import load_tokenizer
+
+    # The source is the run directory, its store/, its snapshots/ or one of those snapshots.
+    source = source.resolve()
+    runs = map(RunFiles, (source, *source.parents[:2]))
+    run = next((x for x in runs if x.trainer.is_file() and (x.data / INFO_FILE).is_file()), None)
+    if run is None or (out / CONFIG_FILE).exists():
+        return
+    info, trainer = read_info(run.data), TrainSettings.from_mapping(read_object(run.trainer))
+    if not info.images:
+        tokenizer = load_tokenizer(info.tokenizer, run.data)
+        describe_model(out, model_for(trainer, info, run.data), tokenizer)
 
 
 @click.command()
@@ -63,6 +86,7 @@ def command(
     synchronizer (several separated by commas). The run is not disturbed, and the model's code is
     not needed. Tensors have the model's own names; tied weights and persistent buffers are
     included. Earlier weights in the directory are replaced; other files, such as config.json, stay.
+    For a run of the shipped trainer, a missing config.json is written with the tokenizer's files.
     """
     max_shard_bytes = _parse_size(max_shard_size)
     # Imported late, so that --help does not import torch.
@@ -74,6 +98,8 @@ def command(
         files = write_export(
             model, out, as_float32=dtype == "float32", max_shard_bytes=max_shard_bytes
         )
+    if not is_address(source):
+        _describe_shipped_model(Path(source), out)
     where = files[0] if len(files) == 1 else f"{len(files) - 1} shards in {out}"
     click.echo(
         f"exported run {model.run_id} at global step {model.global_step} to {where}: "

@@ -14,7 +14,7 @@ from typing import cast
 import click
 from rich.console import Console
 
-from decoupled_diloco.config.flags import INTEGER
+from decoupled_diloco.config.flags import INTEGER, KEYWORD
 from decoupled_diloco.config.help import GroupedCommand
 from decoupled_diloco.config.loading import click_options
 from decoupled_diloco.errors import EXIT_OK, DilocoError, Reason, UsageError
@@ -159,6 +159,7 @@ class _RunCommand(GroupedCommand, TakesCommand, TakesFiles):
 @click.option("--resume", is_flag=True, help="resume the run given by --name or --run-dir")
 @click.option(
     "--snapshot",
+    type=KEYWORD,
     help="with --resume, restore this snapshot of the fleet: latest, TERM.STEP or STEP",
 )
 @click.option(

@@ -12,8 +12,11 @@ from decoupled_diloco.errors import Reason, UsageError
 from diloco_fleet.local.settings import FleetSettings
 
 _OF_TRAINER: Final = {
+    "model": "Hugging Face architecture to train instead of a preset: a name on the hub, a folder "
+    "or a config.json",
+    "init_from": "Hugging Face model whose weights the run starts from; the default of --model",
     "tokenizer": "bytes, or a Hugging Face tokenizer: a name on the hub, a folder or a "
-    "tokenizer.json [default: bytes]",
+    "tokenizer.json [default: bytes, or the model's own]",
 }
 _OF_FLEET: Final = ("data", "text_field", "max_bad_fraction")
 CORPUS_FLAGS: Final = (*_OF_TRAINER, *_OF_FLEET)

@@ -15,7 +15,7 @@ from diloco_fleet.run_files import RunFiles
 from learner_client.checkpoint.files import storage_errors
 from learner_client.train.corpus import describe_sources, open_corpus
 from learner_client.train.image_corpus import write_corpus_for
-from learner_client.train.model_config import config_for
+from learner_client.train.model_config import model_for
 
 
 @contextmanager
@@ -87,7 +87,7 @@ def with_corpus(files: RunFiles, resolved: Resolved) -> Resolved:
                 max_bad_fraction=fleet.max_bad_fraction,
                 on_progress=on_progress,
             )
-    config_for(trainer, info)  # rejects a model that does not fit its data
+    model_for(trainer, info, files.data)  # rejects a model that does not fit its data
     notes += describe_sources(files.data, info)
     resolved = dataclasses.replace(
         resolved, notes=(*resolved.notes, *(f"data: {x}" for x in notes))

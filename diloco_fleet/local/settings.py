@@ -15,7 +15,7 @@ from pathlib import Path
 from types import MappingProxyType
 from typing import Any, Final
 
-from decoupled_diloco.config.fields import choice, settings_of
+from decoupled_diloco.config.fields import choice, settings_of, toml_value
 from decoupled_diloco.config.loading import (
     ENV_PREFIX,
     Loaded,
@@ -382,19 +382,21 @@ def _load_trainer(
     """Loads the trainer's section; also returns notes for the user."""
     num_steps = run.total_global_steps or TrainSettings().total_global_steps
     followed = _followed(file, run)
-    trainer = _load(
-        TrainSettings,
-        "trainer",
-        (_without(flags, "total_global_steps"), _without_variable(environ), file),
-        {
-            "total_global_steps": num_steps,
-            "warmup_steps": _warmup(num_steps),
-            "num_shards": run.num_learners,
-        },
-        followed=followed,
+    sources = (_without(flags, "total_global_steps"), _without_variable(environ), file)
+    implied = {
+        "total_global_steps": num_steps,
+        "warmup_steps": _warmup(num_steps),
+        "num_shards": run.num_learners,
+    }
+    trainer = _load(TrainSettings, "trainer", sources, implied, followed)
+    notes = (
+        [f"the learning rate schedule now also has {num_steps} global steps"] if followed else []
     )
-    note = f"the learning rate schedule now also has {num_steps} global steps"
-    return trainer, (note,) if followed else ()
+    if of_model := trainer.value.implied_defaults():
+        trainer = _load(TrainSettings, "trainer", sources, implied | of_model, followed)
+        used = [name for name in of_model if trainer.origins[name] == "default"]
+        notes += [f"trainer.{x} = {toml_value(of_model[x])}  (for this model)" for x in used]
+    return trainer, tuple(notes)
 
 
 def _warmup(num_steps: int) -> int:

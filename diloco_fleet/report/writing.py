@@ -19,6 +19,7 @@ from learner_client.train.settings import TrainSettings
 
 _PROMPT: Final = "The "
 _SAMPLE_TOKENS: Final = 300
+_SAMPLE_TOKENS_OF_LARGE_MODELS: Final = 40
 
 
 def make_report(files: RunFiles) -> Report:
@@ -74,7 +75,8 @@ def _sample(files: RunFiles, trainer: TrainSettings) -> str:
     """Text from the model; empty for a run that has none, and for a vision model."""
     if not files.model.is_dir() or preset_named(trainer.preset).patches_per_side:
         return ""
+    num_tokens = _SAMPLE_TOKENS_OF_LARGE_MODELS if trainer.architecture else _SAMPLE_TOKENS
     try:
-        return sample_text(files.model, _PROMPT, num_tokens=_SAMPLE_TOKENS, seed=trainer.seed)
+        return sample_text(files.model, _PROMPT, num_tokens=num_tokens, seed=trainer.seed)
     except UsageError as error:
         return f"(no sample: {error.message})"

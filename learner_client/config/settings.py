@@ -138,7 +138,9 @@ class EvaluatorSettings(SecuritySettings):
     run_dir: Path = setting(Path(), "run directory: data/ is read, metrics/ and model/ are written")
     every: int = setting(50, "global steps between evaluations")
     once: bool = setting(False, "export the newest published model and exit")
-    max_tokens: int = setting(65536, "maximum held-out tokens per evaluation")
+    max_tokens: int = setting(
+        65536, "maximum held-out tokens per evaluation; fewer by default for a large model on a CPU"
+    )
     device: str = choice("cpu", "auto, cpu, cuda or cuda:0")
     log_format: str = choice("text", "text or json")
 

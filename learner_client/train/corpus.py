@@ -2,7 +2,8 @@
 
 A corpus folder holds ``train.bin`` and ``held_out.bin`` (little-endian token ids),
 ``corpus.json`` (see ``CorpusInfo``), ``sources.json`` (see ``Summary``) and the tokenizer's files.
-It appears whole or not at all. The hash covers tokens, tokenizer and format, not the paths.
+A Hugging Face model adds ``model/`` (see ``architecture``). The folder appears whole or not at all.
+The hash covers tokens, tokenizer and format, not the paths.
 """
 
 from __future__ import annotations
@@ -14,7 +15,7 @@ import os
 import platform
 import shutil
 import tempfile
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
@@ -133,6 +134,7 @@ def write_corpus(
     text_field: str = "text",
     max_bad_fraction: float = MAX_BAD_FRACTION,
     on_progress: OnProgress | None = None,
+    add_files: Callable[[Path, CorpusInfo, Tokenizer | None], None] | None = None,
 ) -> CorpusInfo:
     """Reads all sources and writes the corpus folder of a run.
 
@@ -147,6 +149,7 @@ def write_corpus(
         text_field: the field of a record that holds the text.
         max_bad_fraction: share of the records that may be skipped.
         on_progress: called as the files are read.
+        add_files: writes more into the folder before it appears.
 
     Raises:
         UsageError: DATA_MISSING, DATA_EMPTY, DATA_BINARY (see ``list_sources`` and
@@ -171,6 +174,8 @@ def write_corpus(
         reader.summary.save(building)
         if used:
             used.save(building)
+        if add_files:
+            add_files(building, info, used)
     return info
 
 
@@ -302,7 +307,7 @@ def _hash(folder: Path, info: CorpusInfo) -> str:
 
 
 def _publish(building: Path, destination: Path) -> None:
-    for path in building.iterdir():
+    for path in building.rglob("*"):
         fsync_path(path)
     fsync_path(building)
     building.chmod(0o755)

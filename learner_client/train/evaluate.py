@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
+from typing import Final
 
 import numpy as np
 import torch
@@ -14,6 +15,8 @@ from learner_client.train.corpus import Tokens
 from learner_client.train.data import images_of
 from learner_client.train.images import ImageShape
 from learner_client.train.model import Model
+
+_MAX_LOGITS: Final = 1 << 27
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -50,7 +53,7 @@ def evaluate(
         tokens: ``[n]`` token ids; for a vision model, the records of its images.
         sequence_length: tokens per window, T; at most that of the model.
         max_tokens: maximum tokens to predict, but at least one window. None predicts all.
-        batch_size: windows per forward pass.
+        batch_size: windows per forward pass; fewer if their logits would exceed 512 MiB.
 
     Raises:
         UsageError: DATA_EMPTY with fewer than 2 tokens, DATA_MISMATCH when a token is not in
@@ -62,6 +65,9 @@ def evaluate(
     else:
         _check_text(model, tokens)
         inputs, targets = _windows(tokens, sequence_length, max_tokens)
+        batch_size = max(
+            1, min(batch_size, _MAX_LOGITS // (sequence_length * model.config.vocab_size))
+        )
     device = next(model.parameters()).device
     was_training = model.training
     model.eval()

@@ -18,7 +18,7 @@ from learner_client.model.parameters import ModuleParameters
 from learner_client.sync.observer import Observer, Published
 from learner_client.train.device import resolve_device
 from learner_client.train.evaluate import EvaluationResult, evaluate
-from learner_client.train.export import export_model
+from learner_client.train.export import export_trained
 from learner_client.train.setup import Setup, load_setup
 from learner_client.train.stopping import StopRequest
 from learner_client.transport.leaders import search_for
@@ -26,6 +26,11 @@ from learner_client.transport.leaders import search_for
 logger = logging.getLogger(__name__)
 
 _JOIN_TIMEOUT_S = 300.0
+_CPU_BUDGET = 10**12
+"""Parameters times tokens of one evaluation: about a minute of one core.
+
+A longer one would delay the export beyond the time that ``diloco run`` waits for it.
+"""
 
 
 class Evaluator:
@@ -45,6 +50,14 @@ class Evaluator:
         self._parameters = ModuleParameters(self._model)
         run = self.run = setup.run
         self.layout: Layout = layout_in(run, self._parameters.tensors)
+        self._max_tokens = settings.max_tokens
+        on_cpu = resolve_device(settings.device).type == "cpu"
+        if (
+            setup.trainer.architecture
+            and on_cpu
+            and self._max_tokens == EvaluatorSettings().max_tokens
+        ):
+            self._max_tokens = min(self._max_tokens, _CPU_BUDGET // self.layout.num_parameters)
         self._measured: int | None = None
         self._first: EvaluationResult | None = None
         self._last: EvaluationResult | None = None
@@ -89,7 +102,7 @@ class Evaluator:
             self._model,
             self._setup.corpus.held_out,
             sequence_length=self._setup.trainer.sequence_length,
-            max_tokens=self._settings.max_tokens,
+            max_tokens=self._max_tokens,
         )
 
     def _record(self, global_step: int, result: EvaluationResult) -> None:
@@ -115,17 +128,9 @@ class Evaluator:
             self.measure(published)
         assert self._first is not None, "measured"
         assert self._last is not None, "measured"
-        aliases = {name for tensor in self.layout.tensors for name in tensor.aliases}
-        names = {t.name for t in self.layout.tensors}
-        state = {
-            name: tensor
-            for name, tensor in self._model.state_dict().items()
-            if name in names and name not in aliases
-        }
         folder = self._settings.run_dir / "model"
-        export_model(
-            state,
-            self._setup.config,
+        export_trained(
+            self._model,
             folder,
             tokenizer=self._setup.corpus.tokenizer(),
             metadata={

@@ -1,13 +1,15 @@
-"""The trained model on disk: ``model.safetensors`` and ``config.json``.
+"""The trained model on disk: ``model.safetensors``, ``config.json`` and the tokenizer's files.
 
-``config.json`` is that of a Llama checkpoint, or of a Mixtral checkpoint for a model with experts.
-Only ``load_model`` can read a vision model. The extra key ``decoupled_diloco`` holds the model
-configuration, the tokenizer, the tensors' checksum and the run's metadata.
+A preset is a Llama checkpoint, or a Mixtral checkpoint if it has experts. A Hugging Face model
+keeps its architecture. Only ``load_model`` can read a vision model. The extra key
+``decoupled_diloco`` in ``config.json`` holds the shape, the tokenizer, the tensors' checksum and
+the run's metadata.
 """
 
 from __future__ import annotations
 
 import json
+import shutil
 from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
@@ -20,13 +22,16 @@ from torch import Tensor
 
 from decoupled_diloco.errors import Reason, UsageError
 from learner_client.checkpoint.files import sha256_of, storage_errors, write_atomically
+from learner_client.train.architecture import CONFIG_FILE, GENERATION_FILE, Architecture
+from learner_client.train.hf_model import HFModel, build_hf_model
+from learner_client.train.hub import read_object
 from learner_client.train.model import Model, ModelConfig, empty_model
-from learner_client.train.tokenizer import TOKENIZER_FILE, Tokenizer, load_tokenizer
+from learner_client.train.tokenizer import Tokenizer, load_tokenizer
 
 FORMAT_VERSION: Final = 1
 MODEL_FILE: Final = "model.safetensors"
-CONFIG_FILE: Final = "config.json"
 _SECTION: Final = "decoupled_diloco"
+_BUILT_BY_TRANSFORMERS: Final = {"library": "transformers"}
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -41,7 +46,7 @@ class LoadedModel:
     """
 
     model: Model
-    config: ModelConfig
+    config: ModelConfig | Architecture
     tokenizer: Tokenizer | None
     metadata: dict[str, Any]
 
@@ -84,18 +89,68 @@ def export_model(
         directory / MODEL_FILE,
         lambda path: safetensors.torch.save_file(tensors, path, metadata={"format": "pt"}),
     )
-    if tokenizer:
-        with storage_errors(directory / TOKENIZER_FILE, "writing"):
-            tokenizer.save(directory)
-    section = {
+    dtype = str(next(iter(tensors.values())).dtype).removeprefix("torch.")
+    section = _section(directory, json.loads(config.to_json()), tokenizer, metadata)
+    describe_model(directory, config, tokenizer, dtype=dtype, extra=section)
+
+
+def export_trained(
+    model: Model, directory: Path, *, tokenizer: Tokenizer | None, metadata: Mapping[str, Any]
+) -> None:
+    """Like `export_model`, for a preset or a Hugging Face model."""
+    if not isinstance(model, HFModel):
+        state, config = model.state_dict(), model.config
+        export_model(state, config, directory, tokenizer=tokenizer, metadata=metadata)
+        return
+    with storage_errors(directory, "creating"):
+        directory.mkdir(parents=True, exist_ok=True)
+    write_atomically(directory / MODEL_FILE, model.save_weights)
+    sizes = {"vocab_size": model.config.vocab_size, "sequence_length": model.config.sequence_length}
+    section = _section(directory, _BUILT_BY_TRANSFORMERS | sizes, tokenizer, metadata)
+    describe_model(directory, model.config, tokenizer, extra=section)
+
+
+def _section(
+    directory: Path,
+    shape: Mapping[str, Any],
+    tokenizer: Tokenizer | None,
+    metadata: Mapping[str, Any],
+) -> dict[str, Any]:
+    values = {
         "format_version": FORMAT_VERSION,
-        "model": json.loads(config.to_json()),
+        "model": shape,
         "model_sha256": sha256_of(directory / MODEL_FILE),
         "tokenizer": tokenizer.name if tokenizer else "",
         "metadata": dict(metadata),
     }
-    dtype = str(next(iter(tensors.values())).dtype).removeprefix("torch.")
-    content = json.dumps({**_for_transformers(config, dtype), _SECTION: section}, indent=2) + "\n"
+    return {_SECTION: values}
+
+
+def describe_model(
+    directory: Path,
+    config: ModelConfig | Architecture,
+    tokenizer: Tokenizer | None,
+    *,
+    dtype: str = "float32",
+    extra: Mapping[str, Any] | None = None,
+) -> None:
+    """Writes the files that ``from_pretrained`` needs beside the weights, ``config.json`` last.
+
+    Raises:
+        DilocoError: DISK_FULL, STORAGE_FAILED.
+    """
+    with storage_errors(directory, "writing"):
+        if tokenizer:
+            tokenizer.save(directory)
+        if isinstance(config, Architecture):
+            values = read_object(config.folder / CONFIG_FILE)
+            if (config.folder / GENERATION_FILE).is_file():
+                shutil.copyfile(config.folder / GENERATION_FILE, directory / GENERATION_FILE)
+        else:
+            values = _for_transformers(config, dtype)
+            if tokenizer:
+                values["eos_token_id"] = tokenizer.end_of_text
+    content = json.dumps({**values, **(extra or {})}, indent=2) + "\n"
     write_atomically(directory / CONFIG_FILE, lambda path: _write_text(path, content))
 
 
@@ -172,8 +227,23 @@ def load_model(directory: Path) -> LoadedModel:
                 path=directory,
             )
     section = _read_section(directory / CONFIG_FILE)
-    config = ModelConfig.from_json(json.dumps(section["model"]))
-    state = _read_tensors(directory / MODEL_FILE, section["model_sha256"])
+    _check_checksum(directory / MODEL_FILE, section["model_sha256"])
+    is_preset = not _BUILT_BY_TRANSFORMERS.items() <= section["model"].items()
+    model = (_load_preset if is_preset else _load_hf_model)(directory, section["model"])
+    return LoadedModel(
+        model=model.eval(),
+        config=model.config,
+        tokenizer=load_tokenizer(section["tokenizer"], directory),
+        metadata=section["metadata"],
+    )
+
+
+def _load_preset(directory: Path, shape: Mapping[str, Any]) -> Model:
+    config = ModelConfig.from_json(json.dumps(shape))
+    try:
+        state = safetensors.torch.load_file(directory / MODEL_FILE)
+    except (safetensors.SafetensorError, OSError) as error:
+        raise _damaged(directory / MODEL_FILE) from error
     problem = _first_difference(state, config)
     if problem:
         raise UsageError(
@@ -183,12 +253,14 @@ def load_model(directory: Path) -> LoadedModel:
         )
     model = empty_model(config)
     model.load_state_dict(state, strict=True)
-    return LoadedModel(
-        model=model.eval(),
-        config=config,
-        tokenizer=load_tokenizer(section["tokenizer"], directory),
-        metadata=section["metadata"],
-    )
+    return model
+
+
+def _load_hf_model(directory: Path, shape: Mapping[str, Any]) -> Model:
+    sizes: dict[str, Any] = {name: shape.get(name) for name in ("vocab_size", "sequence_length")}
+    if not all(type(size) is int and size > 0 for size in sizes.values()):
+        raise _foreign(directory / CONFIG_FILE)
+    return build_hf_model(Architecture(folder=directory, has_weights=True, **sizes), seed=0)
 
 
 def _read_section(path: Path) -> dict[str, Any]:
@@ -217,17 +289,14 @@ def _foreign(path: Path) -> UsageError:
     )
 
 
-def _read_tensors(path: Path, sha256: str) -> dict[str, Tensor]:
+def _check_checksum(path: Path, sha256: str) -> None:
     with storage_errors(path, "reading"):
-        intact = sha256_of(path) == sha256
-    if intact:
-        try:
-            state: dict[str, Tensor] = safetensors.torch.load_file(path)
-        except (safetensors.SafetensorError, OSError):
-            intact = False
-        else:
-            return state
-    raise UsageError(
+        if sha256_of(path) != sha256:
+            raise _damaged(path)
+
+
+def _damaged(path: Path) -> UsageError:
+    return UsageError(
         Reason.STORE_CORRUPT,
         f"{path} is damaged: its bytes are not those that {CONFIG_FILE} records; "
         "copy or export the model again",

@@ -13,6 +13,7 @@ from typing import Any, Final
 import numpy as np
 
 from decoupled_diloco.errors import Reason, UsageError
+from learner_client.train.architecture import ModelSource
 from learner_client.train.corpus import (
     DTYPES,
     HELD_OUT_FILE,
@@ -39,10 +40,18 @@ def write_corpus_for(
     destination: Path,
     **options: Any,  # noqa: ANN401 - those of write_corpus
 ) -> CorpusInfo:
-    """Writes the preset's kind of corpus. Raises like `write_corpus` and `write_image_corpus`."""
+    """Writes a run's data folder.
+
+    Raises like `write_corpus`, `write_image_corpus` and `ModelSource`.
+    """
     if preset_named(trainer.preset).patches_per_side:
         return write_image_corpus(sources, destination)
+    model = ModelSource(trainer) if trainer.architecture else None
     tokenizer = build_tokenizer(trainer.tokenizer)
+    if model:
+        if not model.has_own_tokenizer:
+            model.check_vocabulary(tokenizer.vocab_size)
+        options["add_files"] = model.save
     length = trainer.sequence_length
     return write_corpus(sources, destination, tokenizer, sequence_length=length, **options)
 

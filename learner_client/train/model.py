@@ -14,6 +14,8 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 
+from learner_client.train.architecture import Architecture
+from learner_client.train.hf_model import HFModel, build_hf_model
 from learner_client.train.layers import Block, Embedding, Linear
 from learner_client.train.model_config import ModelConfig
 
@@ -126,7 +128,7 @@ class VisionTransformer(nn.Module):
         return logits
 
 
-Model = Transformer | VisionTransformer
+Model = Transformer | VisionTransformer | HFModel
 
 
 def token_loss(
@@ -142,13 +144,16 @@ def empty_model(config: ModelConfig) -> Model:
     return VisionTransformer(config) if config.images else Transformer(config)
 
 
-def build_model(config: ModelConfig, seed: int) -> Model:
+def build_model(config: ModelConfig | Architecture, seed: int) -> Model:
     """Builds the model on the CPU in fp32; equal arguments give equal parameters, bit for bit.
 
     Matrices are normal with deviation 1/sqrt(inputs), those that write into the residual
     stream divided by sqrt(2 * num_layers) more, so that its size does not grow with depth; the
-    embedding has deviation 0.02, which makes the first loss ln(vocab_size).
+    embedding has deviation 0.02, which makes the first loss ln(vocab_size). A Hugging Face model
+    has its own initialization.
     """
+    if isinstance(config, Architecture):
+        return build_hf_model(config, seed)
     model = empty_model(config)
     generator = torch.Generator().manual_seed(seed)
     residual_scale = (2 * config.num_layers) ** -0.5

@@ -5,9 +5,11 @@ from __future__ import annotations
 import dataclasses
 import json
 from dataclasses import dataclass
+from pathlib import Path
 from typing import Any, Final
 
 from decoupled_diloco.errors import Reason, UsageError
+from learner_client.train.architecture import Architecture, architecture_for
 from learner_client.train.corpus import CorpusInfo
 from learner_client.train.images import ImageShape
 from learner_client.train.presets import preset_named
@@ -141,13 +143,18 @@ class ModelConfig:
 
 
 def config_for(trainer: TrainSettings, corpus: CorpusInfo) -> ModelConfig:
-    """Returns the shape of a run's model; raises as `ModelConfig.from_preset`."""
+    """Returns the shape of a run's preset; raises as `ModelConfig.from_preset`."""
     return ModelConfig.from_preset(
         trainer.preset,
         vocab_size=corpus.vocab_size,
         sequence_length=trainer.sequence_length,
         images=corpus.images,
     )
+
+
+def model_for(trainer: TrainSettings, corpus: CorpusInfo, data: Path) -> ModelConfig | Architecture:
+    """Like `config_for`, or `architecture_for` if the settings name a Hugging Face model."""
+    return architecture_for(trainer, data) if trainer.architecture else config_for(trainer, corpus)
 
 
 def _invalid(why: str) -> UsageError:

@@ -12,6 +12,7 @@ from torch.optim import AdamW, Optimizer
 
 from decoupled_diloco.errors import Reason, UsageError
 from learner_client.train.device import compute_precision
+from learner_client.train.hf_model import HFModel
 from learner_client.train.layers import Attention, Expert, SwiGLU
 from learner_client.train.model import Model, token_loss
 from learner_client.train.settings import TrainSettings
@@ -78,6 +79,8 @@ def _muon_parameters(model: nn.Module) -> list[nn.Parameter]:
             f"inner_optimizer is 'muon', which PyTorch {torch.__version__} does not have; "
             "install 2.9 or later, or use 'adamw'",
         )
+    if isinstance(model, HFModel):
+        return model.hidden_matrices()
     layers = [x for x in model.modules() if isinstance(x, Attention | SwiGLU | Expert)]
     return [x for layer in layers for x in layer.parameters() if x.requires_grad]
 

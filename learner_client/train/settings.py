@@ -7,6 +7,7 @@ import difflib
 import json
 from collections.abc import Mapping
 from dataclasses import dataclass
+from pathlib import Path
 from typing import Any, Final
 
 from decoupled_diloco.config.fields import choice
@@ -16,7 +17,7 @@ from learner_client.train.tokenizer import BYTES
 
 PRECISIONS: Final = ("fp32", "bf16")
 INNER_OPTIMIZERS: Final = ("adamw", "muon")
-_ADDED_LATER: Final = ("inner_optimizer", "load_balancing_weight")
+_ADDED_LATER: Final = ("inner_optimizer", "load_balancing_weight", "model", "init_from")
 """Trainers of protocol 1 reject these names, so they are served only if not at their defaults."""
 
 
@@ -26,11 +27,15 @@ class TrainSettings:
 
     Attributes:
         preset: kind and size of the model, see ``presets.PRESETS``.
+        model: a Hugging Face architecture to train instead of a preset: a name on the hub, a
+            folder or a config.json.
+        init_from: a Hugging Face model whose weights the run starts from; the default of ``model``.
         sequence_length: tokens per sequence. Ignored for images.
         batch_size: sequences, or images, per inner step.
         inner_optimizer: ``adamw``, or ``muon`` for the matrices of the blocks and AdamW for the
             rest.
-        learning_rate: peak of the inner learning rate.
+        learning_rate: peak of the inner learning rate. Its default is 6e-4 with ``model``, and 1e-4
+            with ``init_from``.
         warmup_steps: global steps of linear warm-up.
         min_learning_rate_ratio: learning rate at the end, as a share of the peak.
         weight_decay: decoupled, for matrices.
@@ -41,7 +46,7 @@ class TrainSettings:
         precision: ``fp32``, or ``bf16`` for autocast over fp32 parameters.
         seed: seed for the initialization and the data order.
         tokenizer: ``bytes``, or a Hugging Face tokenizer: a name on the hub, a folder or a
-            tokenizer.json.
+            tokenizer.json. A Hugging Face model defaults to its own.
         total_global_steps: length of the schedule.
         num_shards: planned learners; each trains on a shard of its own.
         corpus_hash: hash of the run's corpus; empty until it is written.
@@ -51,6 +56,8 @@ class TrainSettings:
     """
 
     preset: str = choice("tiny")
+    model: str = ""
+    init_from: str = ""
     sequence_length: int = 128
     batch_size: int = 6
     inner_optimizer: str = choice("adamw")
@@ -84,12 +91,37 @@ class TrainSettings:
                 raise _invalid(name, getattr(self, name), f"one of {', '.join(allowed)}")
         if not self.tokenizer:
             raise _invalid("tokenizer", self.tokenizer, f"'{BYTES}', a name on the hub or a path")
+        if self.architecture and self.preset != TrainSettings().preset:
+            raise UsageError(
+                Reason.CONFIG_CONFLICT,
+                f"preset {self.preset} and {self.architecture} are both given; choose one",
+            )
         if self.warmup_steps >= self.total_global_steps:
             raise UsageError(
                 Reason.CONFIG_CONFLICT,
                 f"warmup_steps {self.warmup_steps} must be below total_global_steps "
                 f"{self.total_global_steps}: shorten the warm-up or lengthen the run",
             )
+
+    @property
+    def architecture(self) -> str:
+        """The source of the Hugging Face configuration; empty for a preset."""
+        return self.model or self.init_from
+
+    @property
+    def own_tokenizer(self) -> str:
+        """The source of the tokenizer that comes with the Hugging Face model."""
+        source = self.init_from or self.model
+        return str(Path(source).parent) if source.endswith(".json") else source
+
+    def implied_defaults(self) -> dict[str, object]:
+        """Returns the defaults that a Hugging Face model changes.
+
+        The presets' learning rate would make a larger model diverge, and erase pre-trained weights.
+        """
+        if not self.architecture:
+            return {}
+        return {"tokenizer": self.own_tokenizer, "learning_rate": 1e-4 if self.init_from else 6e-4}
 
     def _check_type(self, name: str, kind: str) -> None:
         value = getattr(self, name)

@@ -8,10 +8,11 @@ from pathlib import Path
 from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.security.credentials import Security
 from decoupled_diloco.settings import RunSettings
+from learner_client.train.architecture import Architecture
 from learner_client.train.corpus import Corpus, open_corpus
 from learner_client.train.data import ShardedBatches
 from learner_client.train.model import Model, ModelConfig, build_model
-from learner_client.train.model_config import config_for
+from learner_client.train.model_config import model_for
 from learner_client.train.settings import TrainSettings
 from learner_client.transport.run_info import wait_for_settings
 
@@ -30,7 +31,7 @@ class Setup:
     run: RunSettings
     trainer: TrainSettings
     corpus: Corpus
-    config: ModelConfig
+    config: ModelConfig | Architecture
 
     def build_model(self) -> Model:
         """Builds the model; the seed of the run gives every process the same one."""
@@ -76,4 +77,6 @@ def setup_of(run: RunSettings, data: Path) -> Setup:
         )
     trainer = TrainSettings.from_json(run.trainer_json)
     corpus = open_corpus(data, trainer.corpus_hash or None)
-    return Setup(run=run, trainer=trainer, corpus=corpus, config=config_for(trainer, corpus.info))
+    return Setup(
+        run=run, trainer=trainer, corpus=corpus, config=model_for(trainer, corpus.info, data)
+    )

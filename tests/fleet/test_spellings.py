@@ -61,7 +61,7 @@ def test_a_configuration_file_accepts_the_usual_forms(file, encoding):
         codec_up = " BFloat16 + zstd"
         [fleet]
         data = "Some File.jsonl"
-        tracker = "TensorBoard"
+        tracker = "TensorBoard, WandB"
         [synchronizer]
         address = "127.0.0.1:0"
     """
@@ -73,7 +73,7 @@ def test_a_configuration_file_accepts_the_usual_forms(file, encoding):
         "replication": "off",
         "codec_up": "bf16+zstd",
         "data": ("Some File.jsonl",),
-        "tracker": ("tensorboard",),
+        "tracker": ("tensorboard", "wandb"),
     }
 
 

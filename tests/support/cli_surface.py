@@ -10,7 +10,7 @@ MODEL = """--json --config --chips --params --duration --seed --mtbi --slice-chi
     --latency --loss --commit --scavenged --day --night --failover-every
     --redis-loss-every --redis-loss-for --num-fragments --overlap --grace --grace-gamma
     --grace-min --lease-timeout-s --push-timeout-s"""
-CORPUS = "--data --text-field --max-bad-fraction --tokenizer"
+CORPUS = "--data --text-field --max-bad-fraction --tokenizer --model --init-from"
 SURFACE = {
     "run": """--config --learners --global-steps --quorum --num-fragments --sync-interval --grace
         --outer-optimizer

@@ -60,20 +60,25 @@ class DataFile:
 
     @contextmanager
     def open(
-        self, on_bytes: OnBytes | None = None, *, seekable: bool = False
+        self,
+        on_bytes: OnBytes | None = None,
+        *,
+        seekable: bool = False,
+        block_bytes: int | None = None,
     ) -> Iterator[IO[bytes]]:
         """Yields the decompressed content.
 
         Args:
             on_bytes: reports progress.
             seekable: copy a remote or compressed file to a temporary file, for random access.
+            block_bytes: size of a request to an object store; by default, many megabytes.
 
         Raises:
             UsageError: DATA_MISSING if a read fails, DATA_BINARY if the compression is damaged.
         """
         with ExitStack() as stack:
             with read_errors(self.name):
-                stored = stack.enter_context(self._open_stored())
+                stored = stack.enter_context(self._open_stored(block_bytes))
             counted = _Reader(stored, lambda: read_errors(self.name), on_bytes)
             stream: IO[bytes] = io.BufferedReader(counted, _BUFFER_BYTES)
             decompressed = _decompressor(stream)
@@ -90,15 +95,15 @@ class DataFile:
 
     def head(self) -> bytes:
         """Returns the first 64 KiB of the decompressed content."""
-        with self.open() as stream:
+        with self.open(block_bytes=_HEAD_BYTES) as stream:
             return stream.read(_HEAD_BYTES)
 
-    def _open_stored(self) -> Any:  # noqa: ANN401 - a file object of fsspec
+    def _open_stored(self, block_bytes: int | None) -> Any:  # noqa: ANN401 - a file object of fsspec
         if self.filesystem is None:
             return open(self.path, "rb", buffering=0)
         # Block size 0 streams one response, so the server need not support range requests.
-        options = {"block_size": 0} if is_http(self.path) else {}
-        return self.filesystem.open(self.path, "rb", **options)
+        block_size = 0 if is_http(self.path) else block_bytes
+        return self.filesystem.open(self.path, "rb", block_size=block_size)
 
 
 def is_http(url: str) -> bool:

@@ -178,8 +178,10 @@ def _respelled(setting: Setting, value: Any) -> object:  # noqa: ANN401 - any TO
     if setting.kind is float:
         return spellings.number(value, spellings.TIME if setting.is_duration else setting.units)
     items = value if isinstance(value, list | tuple) else [value]
+    if setting.kind is tuple and setting.is_choice:
+        return [part.strip() for item in items for part in spellings.keyword(item).split(",")]
     if setting.kind is tuple:
-        return [spellings.keyword(item) for item in items] if setting.is_choice else items
+        return items
     if setting.is_choice:
         return spellings.keyword(value)
     if _ADDRESSES.fullmatch(setting.name) and all(isinstance(item, str) for item in items):

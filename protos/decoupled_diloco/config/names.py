@@ -18,10 +18,10 @@ NAMES: Final[dict[str, tuple[str, ...]]] = {
         "total_global_steps", "trainer_json",
     ),
     "trainer": (
-        "batch_size", "beta1", "beta2", "corpus_hash", "gradient_clip", "inner_optimizer",
-        "learning_rate", "load_balancing_weight", "min_learning_rate_ratio", "num_shards",
-        "precision", "preset", "seed", "sequence_length", "tokenizer", "total_global_steps",
-        "warmup_steps", "weight_decay",
+        "batch_size", "beta1", "beta2", "corpus_hash", "gradient_clip", "init_from",
+        "inner_optimizer", "learning_rate", "load_balancing_weight", "min_learning_rate_ratio",
+        "model", "num_shards", "precision", "preset", "seed", "sequence_length", "tokenizer",
+        "total_global_steps", "warmup_steps", "weight_decay",
     ),
     "fleet": (
         "checkpoint_every_s", "command", "data", "device", "directory", "drain_s", "evaluate_every",

@@ -55,7 +55,12 @@ def test_a_trainer_of_the_version_before_knows_every_setting_that_is_served_to_i
 
 def test_json_holds_every_setting_by_its_name() -> None:
     names = {field.name for field in dataclasses.fields(TrainSettings)}
-    newer = {"inner_optimizer": "muon", "load_balancing_weight": 0.0}
+    newer = {
+        "inner_optimizer": "muon",
+        "load_balancing_weight": 0.0,
+        "model": "a",
+        "init_from": "b",
+    }
     assert set(json.loads(TrainSettings(**newer).to_json())) == names
     assert set(json.loads(TrainSettings().to_json())) == names - set(newer)
 
