@@ -28,7 +28,7 @@ SECONDS, STILL, BYTES = "seconds", "standstill, s", "MB sent"
 DISCARDED: Final = "tries that did not average"
 ATTEMPTS: Final = 4
 WARM_UPS: Final = 4
-"""Syncs of every system that are not measured. Our synchronizer's retained updates grow so long."""
+"""Unmeasured syncs of every system. After so many, our retained updates have stopped growing."""
 MOST_RATIO: Final = {0: 1.0, 1000: 0.7, 100: 1.0}
 """Our seconds over a peer's, by link: torchft's without a limit, else the faster peer's."""
 OUTPACED_FACTOR: Final = 2
