@@ -229,10 +229,8 @@ class _Transport(GrpcTransport):
         if self._loop.is_alive:
             push = self._learner.prepare_push(push)
         response, header = await super().push(stream_of(push)), push[0].header
-        environment, is_gradient = (
-            self._learner.environment,
-            header.kind == pb.PUSH_KIND_OUTER_GRADIENT,
-        )
+        environment = self._learner.environment
+        is_gradient = header.kind == pb.PUSH_KIND_OUTER_GRADIENT
         if environment.has_shards and is_gradient and response.outcome == pb.PUSH_OUTCOME_ACCEPTED:
             environment.oracle.on_accepted_by_shards(header)
         return response

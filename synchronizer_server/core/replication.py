@@ -137,6 +137,7 @@ class ReplicationCore:
     _waiting: int | None = None
     _waiting_since: float = 0.0
     _hold: str = ""
+    _lacks_shards: bool = False
 
     @property
     def why_not_begun(self) -> str:
@@ -188,6 +189,18 @@ class ReplicationCore:
         standby = self.standbys.get(standby_id)
         if standby is not None:
             standby.connected = False
+        return self.advance(lease_held=lease_held, now=now)
+
+    def on_shards_changed(self, *, are_serving: bool, lease_held: bool, now: float) -> list[Effect]:
+        """Records that our shards began or ceased to serve.
+
+        No standby leaves the in-sync set while one of them is lost. It cannot copy the waiting
+        round from that shard, and may be the only store that can still lead.
+        """
+        if are_serving and self._lacks_shards:
+            for standby in self.standbys.values():
+                standby.owes_since = None  # its time starts again
+        self._lacks_shards = not are_serving
         return self.advance(lease_held=lease_held, now=now)
 
     def on_persisted(self, global_step: int, *, lease_held: bool, now: float) -> list[Effect]:
@@ -302,6 +315,9 @@ class ReplicationCore:
         )
 
     def _fits(self, standby: Standby, now: float) -> bool:
+        is_in = standby.standby_id in self.may_be_in_sync
+        if is_in and self._lacks_shards:
+            return True
         if not standby.connected:
             return False
         if self.mode == "off":
@@ -309,7 +325,6 @@ class ReplicationCore:
         if standby.owes_since is None:
             return True
         # A member gets time to acknowledge. Any other standby must catch up completely first.
-        is_in = standby.standby_id in self.may_be_in_sync
         return is_in and now < self._due_at(standby)
 
     def _should_write(self, wanted: frozenset[str], now: float) -> bool:

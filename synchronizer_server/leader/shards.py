@@ -138,6 +138,8 @@ class ShardCoordinator:
         self._serving.set()
         self._log_change("", f"all {len(self.shards)} shards serve", logging.INFO)
         self._handle(ev.ShardsChanged(problem=""))
+        if self._deps.replicas is not None:
+            self._deps.replicas.barrier.shards_changed(are_serving=True)
 
     def _describe(self, group: Group) -> None:
         if self._run is not None:
@@ -155,9 +157,10 @@ class ShardCoordinator:
                 self.num_sums_lost += 1
                 self._settle(round_.global_step, is_logged=False)
                 self._handle(ev.SumLost(global_step=round_.global_step))
-        replicas = self._deps.replicas
-        if replicas is not None and (replicas.can_hand_over or error.reason in LOST):
-            self.must_step_down.set()
+        if (replicas := self._deps.replicas) is not None:
+            replicas.barrier.shards_changed(are_serving=False)
+            if replicas.can_hand_over or error.reason in LOST:
+                self.must_step_down.set()
 
     def _log_change(self, reason: str, detail: str, level: int) -> None:
         if self._changes.log("shards", reason or "serving", detail, level=level):

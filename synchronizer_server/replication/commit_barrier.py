@@ -124,6 +124,11 @@ class CommitBarrier:
         finally:
             self._released = None
 
+    def shards_changed(self, *, are_serving: bool) -> None:
+        """Records that the leader's shards began or ceased to serve."""
+        held, now = self._held(), self._clock()
+        self._do(self.core.on_shards_changed(are_serving=are_serving, lease_held=held, now=now))
+
     # -- from the replication streams ------------------------------------------------------------
 
     def connected(self, standby_id: str) -> None:

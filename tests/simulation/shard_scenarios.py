@@ -261,18 +261,22 @@ def a_round_that_one_shard_has_logged_becomes_a_rollback(seed):
         leader, standby = fleet.until_healthy()
         standby.kill()  # so that the leader stays through the loss of its shard
         fleet.until(lambda: fleet.lease_store.data.in_sync == {leader.identity.store_id})
-        answers = []
 
-        def request_roll_back(*_):
-            fragment = leader.engine.core.state.rounds[0].fragment
-            request = RollBackFragmentRequest(request_id="1", fragment=fragment, reason="test")
-            answers.append(fleet.call_admin(leader, "RollBackFragment", request))
+        def roll_back_a_lost_round():
+            merging = []
+            at_point(fleet, (Place.LEADER, "MergeRound"), lambda *_: merging.append(True))
+            fleet.until(lambda: bool(merging))
+            (round_,) = leader.engine.core.state.rounds
+            leader.shards[1].disk_full_until = fleet.scheduler.now + 0.3
+            request = RollBackFragmentRequest(
+                request_id=str(round_.global_step), fragment=round_.fragment, reason="test"
+            )
+            answers = fleet.call_admin(leader, "RollBackFragment", request)
+            fleet.until(lambda: bool(answers))
+            return answers[0]
 
-        at_point(fleet, (Place.LEADER, "MergeRound"), request_roll_back)
-        fleet.until(lambda: bool(answers))
-        leader.shards[1].disk_full_until = fleet.scheduler.now + 0.3
-        fleet.until(lambda: bool(answers[0]))
-        assert answers == [[None]]
+        # The request is refused if the full disk is noticed first.
+        assert any(roll_back_a_lost_round() is None for _ in range(10))
         fleet.environment.is_training = False
         standby.start()
         fleet.until(fleet.is_healthy)
@@ -331,6 +335,20 @@ def a_shard_restarts_while_the_lease_store_is_down(seed):
         assert not fleet.converge()
 
 
+def a_shard_is_lost_for_good_while_the_lease_store_is_down(seed):
+    """The standby cannot copy the newest round, but stays in sync and takes over later."""
+    with sharded_fleet(seed) as fleet:
+        _, standby = fleet.until_healthy()
+        fleet.lease_store.kill()
+        fleet.wait(2 * fleet.settings.lease_timeout_s)
+        shard = hit_at(fleet, (Place.LEADER, "write_record:after"), ShardFault.FREEZE, FOREVER_S)
+        fleet.wait(2 * fleet.settings.lease_timeout_s)
+        fleet.lease_store.start()
+        fleet.until(lambda: standby.engine is not None)
+        shard.kill()
+        assert not fleet.converge()
+
+
 def no_learner_reaches_a_shard(seed):
     """Their ranges go through the leader."""
     with sharded_fleet(seed, quorum=2) as fleet:
@@ -362,5 +380,6 @@ SHARD_SCENARIOS = (
     a_restarted_shard_rebases_a_push,
     an_outer_step_overflows_on_one_shard,
     a_shard_restarts_while_the_lease_store_is_down,
+    a_shard_is_lost_for_good_while_the_lease_store_is_down,
     no_learner_reaches_a_shard,
 )

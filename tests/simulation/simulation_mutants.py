@@ -117,6 +117,8 @@ CAUGHT_BY = {
     "elected_with_a_lacking_shard": "the_standby_loses_a_volume_and_the_leader_dies",
     "the_leader_stays_without_its_shard": "a_shard_freezes_for_good",
     "the_leader_steps_down_while_redis_is_down": "a_shard_restarts_while_the_lease_store_is_down",
+    "a_standby_is_blamed_for_a_lost_shard":
+        "a_shard_is_lost_for_good_while_the_lease_store_is_down",
     "a_silent_shard_is_waited_for": "a_shard_freezes_for_good",
     "a_lost_volume_is_waited_for": "the_only_replica_loses_a_volume",
     "a_run_is_seeded_over_the_rounds_of_its_shards": "the_only_synchronizer_loses_its_store",
@@ -337,6 +339,8 @@ SHARD_MUTANTS = (
            "replicas.can_hand_over or error.reason in LOST", "error.reason in LOST"),
     Mutant("the_leader_steps_down_while_redis_is_down", f"{SERVER}.replication.replicas",
            "has_successor and self._leadership.holds()", "has_successor"),
+    Mutant("a_standby_is_blamed_for_a_lost_shard", f"{CORE}.replication",
+           "if is_in and self._lacks_shards:", "if False:"),
     Mutant("a_silent_shard_is_waited_for", f"{SHARDS}.links",
            "asyncio.timeout(self._timeout_s):", "asyncio.timeout(None):"),
     Mutant("a_lost_volume_is_waited_for", COORDINATOR,

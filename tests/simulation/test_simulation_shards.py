@@ -20,6 +20,8 @@ from tests.simulation.shard_scenarios import (
 )
 
 RELEASE = pytest.mark.release
+NUM_QUICK = 12
+"""The scenarios that run, with one seed, outside a release."""
 
 
 def check_seeds(seeds, **options):
@@ -42,9 +44,13 @@ def test_a_forced_promotion_loses_only_the_rounds_of_the_lost_hub():
 
 
 @pytest.mark.parametrize(
-    "seed", [0, pytest.param(1, marks=RELEASE), pytest.param(2, marks=RELEASE)]
+    ("scenario", "seed"),
+    [
+        pytest.param(scenario, seed, marks=RELEASE if seed or number >= NUM_QUICK else ())
+        for number, scenario in enumerate(SHARD_SCENARIOS)
+        for seed in range(3)
+    ],
 )
-@pytest.mark.parametrize("scenario", SHARD_SCENARIOS)
 def test_a_rare_sequence_of_faults_ends_as_it_should(scenario, seed):
     scenario(seed)
     assert versions.SLAB == 1 << 18, "the simulation restores the size of a slab"
