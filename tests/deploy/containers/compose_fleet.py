@@ -147,7 +147,7 @@ class ComposeFleet:
     def in_sync(self) -> bool:
         """Whether a standby would lose nothing."""
         seen = self.status()
-        replicas = seen["status"]["replication"]["replicas"] if seen else []
+        replicas = seen["status"]["replication"]["replicas"] if seen and self.leads(seen) else []
         return any(x["connected"] and x["in_sync"] for x in replicas)
 
     def rises(self, steps: int = 5) -> None:
