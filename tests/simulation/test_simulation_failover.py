@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import pytest
 
-from decoupled_diloco.rpc.claims import Claim
 from diloco_fleet.simulation.faults import WRITES, around
 from tests.simulation.simulation_scenarios import FOREVER_S, SCENARIOS, directed_fleet
 
@@ -152,7 +151,7 @@ def test_the_oracle_lets_a_term_begin_again_only_if_it_left_no_trace():
         oracle = fleet.oracle
         oracle.on_term_begun("store-a", "a", 1, None)
         oracle.on_term_begun("store-b", "b", 1, None)
-        oracle.on_term_served("store-b", Claim(run_id="simulated", term=1, leader_id="b"))
+        oracle.on_term_served("store-b", "b", 1)
         with pytest.raises(AssertionError, match="b and a both lead term 1"):
             oracle.on_term_begun("store-a", "a", 1, None)
 
