@@ -74,7 +74,7 @@ CAUGHT_BY = {
         "a_delayed_write_names_a_standby_that_has_died_since",
     "warm_states_are_not_checked_against_the_record":
         "a_standby_takes_over_after_it_failed_to_write_a_round",
-    "acceptance_is_undone_by_fencing": 27,
+    "acceptance_is_undone_by_fencing": "a_learner_is_replaced_after_its_push_was_accepted",
     "acknowledged_before_persisted": 0,
     "a_delayed_write_undoes_a_later_one": "a_delayed_write_names_a_standby_that_has_died_since",
     "serves_before_in_sync_is_written": "the_winner_loses_the_lease_store_before_it_writes_in_sync",

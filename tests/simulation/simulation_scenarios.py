@@ -221,6 +221,33 @@ def a_learner_is_replaced_during_its_push(seed):
         assert not fleet.converge()
 
 
+def a_learner_is_replaced_after_its_push_was_accepted(seed):
+    """Its round still waits for another learner, and must keep that contribution."""
+    with directed_fleet(seed, num_learners=2, quorum=2, push_floor_s=2.0) as fleet:
+        leader, _ = fleet.until_healthy()
+        learner, slow = fleet.learners
+        successor = SimulatedLearner(
+            fleet.environment, learner.learner_id, learner.step_s, name="successor"
+        )
+
+        def delay_push(name):
+            if name == "PushRequest.header:before":
+                slow.on_point = None
+                slow.freeze(1.0)
+
+        def is_only_one_accepted():
+            rounds = leader.engine.core.state.rounds
+            return any(list(x.accepted) == [learner.learner_id] and x.pending for x in rounds)
+
+        slow.on_point = delay_push
+        fleet.until(lambda: not slow.is_running)
+        fleet.until(is_only_one_accepted)
+        successor.start()
+        fleet.until(lambda: not learner.is_alive)
+        fleet.learners[0] = successor
+        assert not fleet.converge()
+
+
 def a_forced_promotion_fails_on_a_full_disk_and_is_repeated(seed):
     """The standby must go on following after it has sent the error to the operator."""
     with directed_fleet(seed) as fleet:
@@ -421,6 +448,7 @@ SCENARIOS = (
     a_forced_promotion_fails_on_a_full_disk_and_is_repeated,
     all_synchronizers_restart_on_an_erased_lease_store,
     a_learner_is_replaced_during_its_push,
+    a_learner_is_replaced_after_its_push_was_accepted,
     a_delayed_write_names_a_standby_that_has_died_since,
     the_winner_loses_the_lease_store_before_it_writes_in_sync,
     an_empty_store_wins_and_its_request_to_clear_in_sync_is_lost,
