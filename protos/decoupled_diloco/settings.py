@@ -185,6 +185,9 @@ class RunSettings:
         """Seconds between the messages that show a peer recovery alive while no state flows."""
         return min(self.heartbeat_interval_s, self.push_timeout_s / 4)
 
+    def check_owners(self) -> None:
+        """Deprecated, and never raises: shards replace owners and run every outer optimizer."""
+
     def _check_numbers(self) -> None:
         at_least = {
             "num_learners": 1, "quorum": 1, "num_fragments": 1, "sync_interval": 1, "overlap": 1,
