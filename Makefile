@@ -36,7 +36,7 @@ PROOFS := $(sort determinism failover fuzz $(subst _,-,$(patsubst benchmarks/pro
 	$(filter-out %/__init__.py,$(wildcard benchmarks/proofs/*.py)))))
 EXPERIMENTS = $(subst _,-,$(basename $(notdir $(shell grep -l __main__ benchmarks/paper/*.py))))
 BENCHMARKS = $(basename $(notdir $(shell grep -l __main__ benchmarks/speed/*.py)))
-RELEASE_PARTS := test-release-suite storm load fuzz test-containers
+RELEASE_PARTS := test-release-suite test-services test-lowest storm load fuzz test-containers
 PROTOS := $(wildcard protos/decoupled_diloco/v1/*.proto)
 KERNELS := setup.py $(wildcard protos/decoupled_diloco/kernels/*.[ch])
 
@@ -55,6 +55,8 @@ help:
 	@echo 'make test-fleets  the tests with fleets of real processes, and other slow ones'
 	@echo 'make test-release the tests that .ci/run leaves out: $(RELEASE_PARTS)'
 	@echo 'make test-integrations   examples/ and their tests, with the real libraries in $(LAYER)'
+	@echo 'make test-services   the Redis tests against Valkey, and a learner behind nginx'
+	@echo 'make test-lowest  tests with every dependency but torch at its lowest declared version'
 	@echo 'make chaos        inject faults into fleets and check recovery (diloco chaos run all --short)'
 	@echo 'make storm        kill learners at random for a minute, and compare with an undisturbed fleet'
 	@echo 'make load         200 learners for a minute, a tenth of them leaving and rejoining every 10 s'
@@ -107,6 +109,32 @@ test test-fleets test-release-suite: $(STAMP)
 test-integrations: $(LAYER)/.installed
 	@$(PYTEST_ENV) $(LAYER)/bin/python $(PYTEST) \
 		tests/extras tests/compatibility/test_released_surface.py $(ARGS)
+
+.PHONY: test-services
+test-services: $(STAMP)
+	@scripts/service-tests.sh $(ARGS)
+
+# At least one file for each dependency, and one real fleet.
+LOWEST_TESTS := \
+	$(addprefix tests/shared/test_,channel.py codecs.py config_cli.py health.py security.py versions.py) \
+	$(addprefix tests/synchronizer/,membership http/test_metrics.py http/test_status_page.py \
+		rpc/test_tls_server.py node/test_process.py) \
+	$(addprefix tests/learner/,test_metrics.py test_published_export.py train/test_sources.py \
+		train/test_tokenizer.py transport/test_dead_connections.py transport/test_tls.py) \
+	$(addprefix tests/fleet/,chaos/test_docker.py chaos/test_kubernetes.py commands/test_certs.py \
+		commands/test_vision.py report/test_plots.py report/test_view.py) \
+	tests/integration/test_fleet_single.py
+LOWEST_EXTRAS := $(addprefix tests/extras/test_extras_,callbacks.py export.py schedules.py state.py \
+	examples.py::test_an_example_needs_no_arguments examples.py::test_both_trackers_get_the_curves)
+# Old libraries warn about each other's newer versions, which is not a failure of ours.
+LOWEST_PYTEST := $(PYTEST) -m 'not release' -W ignore::DeprecationWarning -W ignore::UserWarning
+
+.PHONY: test-lowest
+test-lowest: $(STAMP)
+	@$(BIN)/python scripts/lowest_environment.py --venv .make/lowest
+	@$(PYTEST_ENV) .make/lowest/bin/python $(LOWEST_PYTEST) $(LOWEST_TESTS) $(ARGS)
+	@$(BIN)/python scripts/lowest_environment.py --venv .make/lowest --integrations
+	@$(PYTEST_ENV) .make/lowest/bin/python $(LOWEST_PYTEST) $(LOWEST_EXTRAS) $(ARGS)
 
 # The parts run in sequence, even with -j, because each needs the whole machine. A failure does not
 # stop later parts, so one long run shows every failure.

@@ -13,7 +13,7 @@ from typing import Final
 
 from prometheus_client import ProcessCollector
 from prometheus_client.core import Metric
-from prometheus_client.exposition import CONTENT_TYPE_PLAIN_0_0_4, generate_latest
+from prometheus_client.exposition import generate_latest
 from prometheus_client.registry import Collector
 
 from decoupled_diloco.errors import Reason
@@ -38,6 +38,7 @@ from synchronizer_server.stats.metric_table import (
 )
 from synchronizer_server.stats.timings import Baseline
 
+_CONTENT_TYPE: Final = "text/plain; version=0.0.4; charset=utf-8"
 STATES: Final = ("starting", "seeding", "running", "draining", "complete", "following")
 """The states of a synchronizer; see ``GetStatusResponse.state``."""
 
@@ -167,7 +168,7 @@ class Metrics:
                 _put_replication(sheet, status)
                 _put_data(sheet, status.data, before)
             families = [*sheet.families(), *self._process.collect()]
-            return generate_latest(_Collected(families)), CONTENT_TYPE_PLAIN_0_0_4
+            return generate_latest(_Collected(families)), _CONTENT_TYPE
 
         return finish
 

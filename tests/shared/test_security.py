@@ -246,7 +246,7 @@ def test_unknown_key_type_is_refused_and_the_previous_key_is_kept(
     unknown = base64.encodebytes(der.replace(P256, P256[:-1] + b"\x7f")).decode()
     put(path, f"{lines[0]}\n{unknown}{lines[-1]}\n".encode())
     assert security.material is before
-    with pytest.raises(UsageError, match="not supported") as caught:
+    with pytest.raises(UsageError, match=r"not supported|unsupported key type") as caught:
         Security(cert=security.cert, key=security.key, ca=tmp_path / CA)
     assert caught.value.reason is Reason.CONFIG_INVALID
 

@@ -109,6 +109,8 @@ def _unpack_part(mark: int, packed: memoryview, num_bytes: int, codec: str) -> m
         )
     except zstandard.ZstdError as error:
         raise _corrupt(codec, f"zstd failed: {error}") from error
+    if len(part) != num_bytes:  # zstandard 0.23 returns nothing for a skippable frame
+        raise _corrupt(codec, f"a frame that holds {len(part)} bytes instead of {num_bytes}")
     return memoryview(part)
 
 

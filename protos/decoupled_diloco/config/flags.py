@@ -23,7 +23,7 @@ CONTEXT_SETTINGS: Final[dict[str, Any]] = {
 """For the group of every program. Commands, flags and choices then ignore case and underscores."""
 
 
-class _Spelled(click.ParamType[Any]):
+class _Spelled(click.ParamType):  # type: ignore[type-arg]  # not generic in click 8.2
     """Reads the usual spellings first, and leaves ranges and error messages to click's type."""
 
     read: Callable[[Any], object]

@@ -153,7 +153,11 @@ async def test_no_redis_gives_one_clear_error(call: Call) -> None:
 
 
 @pytest.mark.asyncio
-async def test_an_unknown_host_gives_one_clear_error() -> None:
+async def test_an_unknown_host_gives_one_clear_error(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def look_up(*_: object, **__: object) -> None:
+        raise socket.gaierror(socket.EAI_NONAME, "Name or service not known")
+
+    monkeypatch.setattr(asyncio.get_running_loop(), "getaddrinfo", look_up)
     async with process_at("no-such-host.invalid:6379") as process:
         with pytest.raises(DilocoError, match="no-such-host") as caught:
             await process.membership.members()
