@@ -145,6 +145,8 @@ def main(
     report = Report()
     if part != "links":
         measure_costs(report, millions, syncs)
+        if part is None:  # an interruption of the links must not lose these figures
+            print(report.markdown(), file=sys.stderr)
     if part != "costs" and (why := refusal()):
         print(f"the links are skipped, so nothing is written: {why}", file=sys.stderr)
         write = False
