@@ -158,7 +158,10 @@ class Server:
     def _shards(self) -> Shards | None:
         if not (addresses := self._settings.shards):
             return None
-        return Shards(addresses, self._run, secrets.token_hex(8), self._security, open_channel)
+        process_id, store_id = secrets.token_hex(8), StoreIdentity(self._settings.store).store_id
+        return Shards(
+            addresses, self._run, process_id, self._security, open_channel, store_id=store_id
+        )
 
     def _open_membership(self) -> tuple[Membership, LeaseStore | None]:
         """Returns the membership and the lease store, which is None without peers."""

@@ -174,7 +174,14 @@ class ServerSettings(SecuritySettings):
                 )
 
     def _check_shards(self) -> None:
-        shards = [str(parse_address(address)) for address in self.shards]
+        try:
+            shards = [str(parse_address(address)) for address in self.shards]
+        except UsageError:
+            raise UsageError(
+                Reason.CONFIG_INVALID,
+                f"shard_addresses is {self.shard_addresses!r}; expected host:port for each shard, "
+                "separated by commas",
+            ) from None
         if len(shards) == 1 or len(shards) > MAX_SHARDS:
             raise UsageError(
                 Reason.CONFIG_INVALID,

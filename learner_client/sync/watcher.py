@@ -141,6 +141,7 @@ class Watcher:
                 elif kind == "chunk" and (staged := stager.chunk(response.chunk)) is not None:
                     apply = partial(apply_update, staged, self._held.get(staged.fragment))
                     await self._take(staged.fragment, staged.result, len(staged.payload), apply)
+                    del apply  # it holds the replaced copy of the fragment
                 elif kind == "caught_up":
                     link.exchange.snapshots.observe(response.caught_up.clock)
                     is_caught_up = True

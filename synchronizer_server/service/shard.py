@@ -73,6 +73,7 @@ class ShardService(shard_pb2_grpc.ShardServiceServicer):
         shard = self._shard
         if shard.session is None or shard.session.rounds is None or shard.ranges is None:
             raise _not_connected()
+        await shard.session.bind()
         async for incoming in receive_files(
             requests, shard.ranges.share, shard.ranges.num_elements
         ):

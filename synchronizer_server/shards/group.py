@@ -70,6 +70,7 @@ class Shards:
         process_id: random id of this process.
         security: how connections are protected.
         opener: opens the gRPC channels.
+        store_id: the id of this process's store, from its `StoreIdentity`.
 
     Attributes:
         views: the state of each shard, for the status.
@@ -82,10 +83,12 @@ class Shards:
         process_id: str,
         security: Security,
         opener: ChannelOpener,
+        *,
+        store_id: str = "",
     ) -> None:
         self.addresses = tuple(addresses)
         self.views = [ShardView(*item) for item in enumerate(addresses)]
-        self._run_id, self._process_id = settings.run_id, process_id
+        self._run_id, self._process_id, self._store_id = settings.run_id, process_id, store_id
         self._timeout_s = _TIMEOUT_SHARE * settings.lease_timeout_s
         self._security, self._opener = security, opener
 
@@ -131,6 +134,7 @@ class Shards:
                 shard=number,
                 num_shards=len(self),
                 timeout_seconds=self._timeout_s,
+                store_id=self._store_id,
             )
             for number in range(len(self))
         ]
@@ -139,6 +143,9 @@ class Shards:
         await asyncio.wait(results)
         group.has_rounds = any(x.result().info.has_rounds for x in results)
         for view, result in zip(self.views, results, strict=True):
+            info = result.result().info
+            if info.has_rounds and info.store_id not in ("", self._store_id):
+                group.foreign.append(view)
             if not result.result().reason:
                 continue
             assert view.error is not None, "its stream has ended"
@@ -187,6 +194,7 @@ class Group:
     Attributes:
         links: by shard.
         has_rounds: whether a shard's store held merged rounds when it connected.
+        foreign: the shards whose rounds then belonged to another synchronizer's store.
         lost: completes with the error that ended the group.
         on_lost: called with that error, before any command fails.
         on_copied: called with the number of bytes that a shard has newly copied from another.
@@ -195,6 +203,7 @@ class Group:
     def __init__(self, links: list[Link], run_id: str) -> None:
         self.links, self._run_id = links, run_id
         self.has_rounds = False
+        self.foreign: list[ShardView] = []
         self.lost: asyncio.Future[DilocoError] = asyncio.Future()
         self.on_lost: Callable[[DilocoError], None] = lambda _: None
         self.on_copied: Callable[[int], None] = lambda _: None

@@ -42,7 +42,7 @@ async def reshard(
 
     Raises:
         UsageError: CONFIG_CONFLICT if the stores of the earlier shards are not in reach.
-        DilocoError: a store is damaged or full.
+        DilocoError: a store is damaged or full; RUN_MISMATCH if a shard holds another run.
     """
     wanted = 1 if shards is None else len(shards)
     if await runner.submit(store.num_shards) in (None, wanted):
@@ -87,6 +87,12 @@ def _gather(store: DiskStore, path: Path, cut: Cut, wanted: int, settings: RunSe
 async def _distribute(
     store: DiskStore, group: Group, settings: RunSettings, runner: Runner
 ) -> None:
+    if group.foreign:  # even with the same run id and model, each run would prune the other's files
+        why = (
+            "it holds the rounds of another synchronizer's store, so this run was not moved; "
+            "start that shard with an empty directory as its store"
+        )
+        raise group.foreign[0].blame(DilocoError(Reason.RUN_MISMATCH, why))
     cut, description = store.cut(), await runner.submit(store.read_run)
     assert description is not None, "a record belongs to a run"
     group.describe(description, layout_from(description, settings), settings, term=0)

@@ -103,7 +103,7 @@ class Shard:
         session = self.session = Session(self, hello)
         try:
             info = self.info()
-            info.has_rounds = self.store.has_rounds
+            info.has_rounds, info.store_id = self.store.has_rounds, self.store.store_id
             yield pb.ControlResponse(number=first.number, info=info)
             async with aclosing(session.serve(requests)) as responses:
                 async for response in responses:
@@ -135,14 +135,24 @@ class Session:
     def yield_to(self, hello: pb.ShardHello) -> None:
         """Ends this stream for a newer one. Raises CONFIG_CONFLICT if both are in use."""
         silent_s = asyncio.get_running_loop().time() - self._last_seen_at
-        if hello.process_id != self._hello.process_id and silent_s < self._hello.timeout_seconds:
+        is_live = silent_s < self._hello.timeout_seconds
+        if is_live and hello.process_id != self._hello.process_id:
             why = (
                 "another synchronizer is using it; give the leader and the standby their own shards"
             )
             raise DilocoError(Reason.CONFIG_CONFLICT, why)
-        if (hello.process_id, hello.shard) != (self._hello.process_id, self._hello.shard):
+        if is_live and hello.shard != self._hello.shard:
+            why = f"it is also shard {self._hello.shard}; name each shard once in --shard-addresses"
+            raise DilocoError(Reason.CONFIG_CONFLICT, why)
+        if hello.process_id != self._hello.process_id:
             logger.info("another synchronizer process has connected")
         self._end(DilocoError(Reason.FENCED, "a later control stream is open"))
+
+    async def bind(self) -> None:
+        """Records that the shard's files belong to this synchronizer's store."""
+        store, store_id = self._shard.store, self._hello.store_id
+        if store.store_id != store_id:
+            await self._shard.workers.store.submit(partial(store.bind, store_id))
 
     async def serve(
         self, requests: AsyncIterator[pb.ControlRequest]
@@ -268,6 +278,7 @@ class Session:
             if is_round:
                 reach(FaultPoint.AFTER_PUBLISH)
             elif order.is_committed:
+                await self.bind()
                 others = store.take_other_shares(self._share)
                 await self._shard.workers.store.submit(partial(store.remove, others))
                 await self._shard.workers.store.submit(store.check_room)

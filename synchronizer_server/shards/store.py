@@ -33,6 +33,7 @@ from synchronizer_server.store.files import storage_errors
 logger = logging.getLogger(__name__)
 
 _IDENTITY: Final = "shard.json"
+_STORE_ID: Final = "shard.store-id"
 _ROOM_TEST: Final = "shard.room"
 
 
@@ -40,6 +41,9 @@ class RangeStore:
     """The files on a shard's volume. Calls block, and may come from any thread.
 
     Methods raise what `Volume` raises, and STORE_LOST or STORE_CORRUPT for a file that they need.
+
+    Attributes:
+        store_id: the id of the synchronizer's store whose run it holds; empty if that is unknown.
     """
 
     def __init__(self, volume: Volume) -> None:
@@ -50,6 +54,7 @@ class RangeStore:
         self._failed_bytes = 0
         for file in filter(None, map(RangeFile.parse, volume.names())):
             self._files[file.share, file.fragment].add(file)
+        self.store_id = self._read_if_exists(_STORE_ID).decode(errors="replace")
 
     @property
     def has_rounds(self) -> bool:
@@ -63,13 +68,7 @@ class RangeStore:
     def open_run(self, run_id: str, fingerprint: str) -> None:
         """Binds the store to a run and a layout. Raises RUN_MISMATCH if it has another's rounds."""
         identity = seal({"format": SHARDED_FORMAT, "run_id": run_id, "layout": fingerprint})
-        kept = b""
-        with (
-            storage_errors(Path(_IDENTITY)),
-            contextlib.suppress(FileNotFoundError),
-            self._volume.open(_IDENTITY) as file,
-        ):
-            kept = file.read()
+        kept = self._read_if_exists(_IDENTITY)
         if kept == identity:
             return
         if kept and self.has_rounds:
@@ -78,6 +77,21 @@ class RangeStore:
             why = f"its store holds {what}; give this shard the run's store, or an empty directory"
             raise DilocoError(Reason.RUN_MISMATCH, why)
         self._volume.write(_IDENTITY, [identity])
+
+    def bind(self, store_id: str) -> None:
+        """Records that its files belong to the run in a synchronizer's store."""
+        if store_id != self.store_id:
+            self._volume.write(_STORE_ID, [store_id.encode()])
+            self.store_id = store_id
+
+    def _read_if_exists(self, name: str) -> bytes:
+        with (
+            storage_errors(Path(name)),
+            contextlib.suppress(FileNotFoundError),
+            self._volume.open(name) as file,
+        ):
+            return file.read()
+        return b""
 
     # -- reading ----------------------------------------------------------------------------------
 

@@ -38,7 +38,7 @@ SURFACE = {
     "--address " + SECURITY,
     "simulate": f"""{MODEL} --mode --baselines --tape --num-learners --quorum --sync-interval
         --codec-up --codec-down --total-global-steps""",
-    "plan": f"{MODEL} -M -K -H --codec --all --png",
+    "plan": f"{MODEL} -M -K -H --codec --all --png --shards --standby --shard-link --shard-memory",
     "tape show": "--kind --learner --since --until --json",
     "tape verify": "",
     "tape stats": "--json",

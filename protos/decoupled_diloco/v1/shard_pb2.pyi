@@ -208,6 +208,7 @@ class ShardHello(_message.Message):
     SHARD_FIELD_NUMBER: _builtins.int
     NUM_SHARDS_FIELD_NUMBER: _builtins.int
     TIMEOUT_SECONDS_FIELD_NUMBER: _builtins.int
+    STORE_ID_FIELD_NUMBER: _builtins.int
     run_id: _builtins.str
     """Id of the run."""
     process_id: _builtins.str
@@ -218,6 +219,8 @@ class ShardHello(_message.Message):
     """Number of shards, S."""
     timeout_seconds: _builtins.float
     """Silence after which either end counts as lost."""
+    store_id: _builtins.str
+    """Random id of the synchronizer's store. Unlike the run's id, no two runs share it."""
     def __init__(
         self,
         *,
@@ -226,10 +229,11 @@ class ShardHello(_message.Message):
         shard: _builtins.int = ...,
         num_shards: _builtins.int = ...,
         timeout_seconds: _builtins.float = ...,
+        store_id: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["num_shards", b"num_shards", "process_id", b"process_id", "run_id", b"run_id", "shard", b"shard", "timeout_seconds", b"timeout_seconds"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["num_shards", b"num_shards", "process_id", b"process_id", "run_id", b"run_id", "shard", b"shard", "store_id", b"store_id", "timeout_seconds", b"timeout_seconds"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -250,6 +254,7 @@ class ShardInfo(_message.Message):
     BYTES_UP_FIELD_NUMBER: _builtins.int
     BYTES_DOWN_FIELD_NUMBER: _builtins.int
     BYTES_COPIED_FIELD_NUMBER: _builtins.int
+    STORE_ID_FIELD_NUMBER: _builtins.int
     advertise: _builtins.str
     """host:port that learners connect to; empty for the address that the synchronizer uses."""
     has_rounds: _builtins.bool
@@ -268,6 +273,8 @@ class ShardInfo(_message.Message):
     """Bytes of updates sent since it started."""
     bytes_copied: _builtins.int
     """Bytes copied from the leader's shard since it started."""
+    store_id: _builtins.str
+    """The store_id of the synchronizer whose run it holds; empty if that is unknown."""
     def __init__(
         self,
         *,
@@ -280,10 +287,11 @@ class ShardInfo(_message.Message):
         bytes_up: _builtins.int = ...,
         bytes_down: _builtins.int = ...,
         bytes_copied: _builtins.int = ...,
+        store_id: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_disk_free_bytes", b"_disk_free_bytes", "disk_free_bytes", b"disk_free_bytes"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_disk_free_bytes", b"_disk_free_bytes", "advertise", b"advertise", "bytes_copied", b"bytes_copied", "bytes_down", b"bytes_down", "bytes_up", b"bytes_up", "cpu_seconds", b"cpu_seconds", "disk_free_bytes", b"disk_free_bytes", "has_rounds", b"has_rounds", "memory_bytes", b"memory_bytes", "memory_limit_bytes", b"memory_limit_bytes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_disk_free_bytes", b"_disk_free_bytes", "advertise", b"advertise", "bytes_copied", b"bytes_copied", "bytes_down", b"bytes_down", "bytes_up", b"bytes_up", "cpu_seconds", b"cpu_seconds", "disk_free_bytes", b"disk_free_bytes", "has_rounds", b"has_rounds", "memory_bytes", b"memory_bytes", "memory_limit_bytes", b"memory_limit_bytes", "store_id", b"store_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__disk_free_bytes: _TypeAlias = _typing.Literal["disk_free_bytes"]  # noqa: Y015
     _WhichOneofArgType__disk_free_bytes: _TypeAlias = _typing.Literal["_disk_free_bytes", b"_disk_free_bytes"]  # noqa: Y015

@@ -15,6 +15,7 @@ from torch import nn
 
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.kernels import backend
+from decoupled_diloco.layout import Share
 from decoupled_diloco.protocol import Spoken
 from decoupled_diloco.security.identity import Role
 from decoupled_diloco.v1.admin_pb2 import GetStatusResponse, OwnerStatus
@@ -108,7 +109,9 @@ async def test_healthy_fleet_passes_and_is_not_disturbed(tmp_path):
         found, _ = await asyncio.gather(doctor(replica.address, *model), fleet.rounds(3))
         assert having("ok", found) == set(Check) - {"data"}
         shard = found["shards"]["detail"]
-        assert shard.startswith(f"shard 1 of the leader answers at {replica.addresses[1]}: 1,")
+        held = Share(1, 2).num_parameters(replica.engine.layout)
+        answers = f"shard 1 of the leader answers at {replica.addresses[1]}: {held:,} parameters"
+        assert shard.startswith(answers)
         assert re.search(r"memory \S+ \w+ of .* of disk free", shard)
         assert found["layout"]["values"]["fingerprint"] == replica.engine.layout.fingerprint
         assert len(replica.engine.core.state.roster) == 2

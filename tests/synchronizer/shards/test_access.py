@@ -80,7 +80,7 @@ async def test_roles_hold_at_a_shard_under_tls(tmp_path):
             commands = shard_pb2_grpc.ShardServiceStub(channel)
             payloads = synchronizer_pb2_grpc.SynchronizerServiceStub(channel)
             errors = [
-                await refusal(commands.Control(iter([shard_pb2.ControlRequest()])).read()),
+                await refusal(commands.Control(iter([])).read()),
                 await refusal(commands.Read(shard_pb2.ReadRequest()).read()),
                 await refusal(commands.Write(iter([]))),
                 await refusal(payloads.Push(iter([pb.PushRequest(header=forged)]))),

@@ -10,12 +10,14 @@ from decoupled_diloco.storage.range_files import RangeFile
 from decoupled_diloco.v1 import admin_pb2
 from learner_client import load_published
 from synchronizer_server.node.restore import restore_snapshot
+from synchronizer_server.settings import ServerSettings
 from synchronizer_server.shards.group import Group
 from synchronizer_server.store.disk import DiskStore
 from tests.support.synchronizer.fake_learner import until
 from tests.support.synchronizer.shard_kit import (
     NUM_FRAGMENTS,
     Model,
+    Replica,
     running,
     scripted,
     settings_for,
@@ -112,3 +114,36 @@ async def test_synchronizer_waits_for_its_shards_before_it_moves_the_run(tmp_pat
         replica.start_shard(1)
         await replica.serves()
         assert [x.digest for x in replica.engine.updates.versions()] == published
+
+
+@pytest.mark.parametrize(("rounds_there", "rounds_moved"), [(1, 4), (4, 1)])
+async def test_run_is_not_moved_into_the_shards_of_another_with_the_same_id(
+    tmp_path, rounds_there, rounds_moved
+):
+    there = await resumed(tmp_path / "there", 2, rounds_there)
+    moved = await resumed(tmp_path / "moved", 1, rounds_moved)
+    (tmp_path / "moved" / "shards").symlink_to(tmp_path / "there" / "shards")
+    with pytest.raises(DilocoError, match=r"shard 0 .* another .* empty directory") as caught:
+        await resumed(tmp_path / "moved", 2, 0)
+    assert caught.value.reason is Reason.RUN_MISMATCH
+    (tmp_path / "moved" / "shards").unlink()
+    assert await resumed(tmp_path / "there", 2, 0) == there
+    assert await resumed(tmp_path / "moved", 2, 0) == moved
+
+
+async def test_shard_that_is_named_twice_is_refused_with_the_remedy(tmp_path, caplog):
+    caplog.set_level("INFO")
+    replica = Replica(tmp_path, 2)
+    replica.addresses[1] = replica.addresses[0].replace("127.0.0.1", "localhost")
+    replica.start_shard(0)
+    replica.start_synchronizer()
+    try:
+        await until(lambda: "name each shard once in --shard-addresses" in caplog.text)
+    finally:
+        await replica.stop_synchronizer()
+        await replica.stop_shard(0)
+
+
+async def test_malformed_shard_addresses_are_named_in_the_error():
+    with pytest.raises(UsageError, match=r"shard_addresses is 'a:1 b:2'; .* separated by commas"):
+        ServerSettings(shard_addresses="a:1 b:2")
