@@ -95,14 +95,14 @@ def test_a_learner_gone_mad_is_refused_and_never_merged(fleet: Fleet) -> None:
     )  # fmt: skip
     address = fleet.state().address
     setup = load_setup(address, fleet.files.root, timeout_s=60.0, security=PLAINTEXT)
-    model = setup.build_model()
     joined = time.time()
 
     def refused() -> bool:
         dropped = [line["dropped"].get("learner-1") for line in fleet.rounds()]
         return dropped.count("NON_FINITE") >= 3
 
-    with Learner(model, address=address, learner_id="learner-1") as learner:
+    def mad_life() -> bool:
+        model = setup.build_model()
 
         def mad_step() -> bool:
             with torch.no_grad():
@@ -111,7 +111,16 @@ def test_a_learner_gone_mad_is_refused_and_never_merged(fleet: Fleet) -> None:
             learner.step(num_tokens=64, loss=None)
             return refused()
 
-        fleet.wait_until(mad_step, "its pushes to be refused")
+        try:
+            with Learner(model, address=address, learner_id="learner-1") as learner:
+                fleet.wait_until(mad_step, "its pushes to be refused")
+        except DilocoError as error:
+            # It gives up after six pushes, and those that miss the grace window count as late.
+            if error.reason is not Reason.NON_FINITE:
+                raise
+        return refused()
+
+    fleet.wait_until(mad_life, "three rounds that name the reason")
     merged = [line for line in fleet.rounds() if line["time"] > joined]
     assert not [line for line in merged if "learner-1" in line["contributors"]]
     assert all(math.isfinite(step["loss"]) for step in fleet.steps(0))
@@ -137,7 +146,8 @@ def test_a_learning_rate_that_blows_up_is_survived(tmp_path: Path) -> None:
     fleet = Fleet(
         tmp_path,
         *("--learners", "1", "--global-steps", "60", "--pace", "0.05", "--learning-rate", "10"),
-        settings=small(trainer="gradient_clip = 0.0\nwarmup_steps = 0"),
+        # At this rate a decay of 0.1 zeroes the weights in every step, which undoes each update.
+        settings=small(trainer="gradient_clip = 0.0\nwarmup_steps = 0\nweight_decay = 0.0"),
     )
     try:
         assert fleet.wait() == 0, fleet.text()
