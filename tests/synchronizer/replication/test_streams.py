@@ -114,6 +114,8 @@ async def test_a_standby_follows_the_next_leader() -> None:
     standby = Standby()
     async with leading(lineage) as led, standby.following(led.address):
         await standby.has(lineage)
+        # grpc.aio loses the status of a call that ends during a write.
+        await until(lambda: led.heard.has_acked("standby-1", lineage.record))
         old, led.leader = led.leader, None
         assert old is not None
         old.close(DilocoError(Reason.NOT_LEADING, "another leads"))
