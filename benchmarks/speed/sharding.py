@@ -120,13 +120,10 @@ def measure_costs(report: Report, millions: float, syncs: int) -> None:
 
 
 def measure_links(report: Report, millions: float, syncs: int) -> None:
-    """Measures one and four shards over limited links, with large and with small rounds."""
+    """Measures one and four shards over limited links."""
     check_room(3e9 + 100e6 * millions, 40e6 * millions, Path(tempfile.gettempdir()))
-    seconds = {
-        fragments: shaped_seconds([Case(x, millions, fragments) for x in (1, 4)], syncs)
-        for fragments in (FEW_FRAGMENTS, USUAL_FRAGMENTS)
-    }
-    report.add_links(millions, seconds)
+    cases = [Case(x, millions, USUAL_FRAGMENTS) for x in (1, 4)]
+    report.add_links(millions, {USUAL_FRAGMENTS: shaped_seconds(cases, syncs)})
 
 
 @click.command(help=__doc__, context_settings={"show_default": True})
