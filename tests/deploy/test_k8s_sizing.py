@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import re
 
 import pytest
@@ -10,6 +11,7 @@ import yaml
 from decoupled_diloco.config.fields import settings_of
 from decoupled_diloco.settings import RunSettings
 from diloco_fleet.doctor.machine import synchronizer_footprint
+from synchronizer_server.capacity import costs
 from tests.support.deploy.manifests import (
     FOLDERS,
     ROOT,
@@ -25,24 +27,17 @@ pytestmark = pytest.mark.integration
 require_builder()
 
 DEPLOY = (ROOT / "docs/deploy-kubernetes.md").read_text(encoding="utf-8")
-GIB = 2.0**30
+SIZING = " ".join(DEPLOY.partition("## Sizing")[2].partition("\n## ")[0].split())
 PROCESS = 300e6
 """Python and gRPC."""
 DEFAULTS = {x.name: x.default for x in settings_of(RunSettings)}
-UNITS = {"M": 1e6, "B": 1e9, "MiB": 2.0**20, "GiB": GIB, "Mbit/s": 1e6, "Gbit/s": 1e9, "": 1.0}
 
 
-def number(cell: str) -> float:
-    """A cell of the table in parameters, learners, bytes or bits per second."""
-    found = re.fullmatch(r"([\d.]+) ?([A-Za-z/]*)", cell.strip())
-    assert found is not None, cell
-    return float(found[1]) * UNITS[found[2]]
-
-
-def rows() -> list[list[str]]:
-    section = DEPLOY.partition("## Sizing")[2].partition("\n## ")[0]
-    lines = [x for x in section.splitlines() if x.startswith("| ") and x[2].isdigit()]
-    return [[cell.strip() for cell in line.strip("| ").split("|")] for line in lines]
+def figures(pattern: str) -> list[float]:
+    """Returns the numbers that the section has in the place of each ``#``."""
+    found = re.search(re.escape(pattern).replace(r"\#", r"([\d.]+)"), SIZING)
+    assert found is not None, pattern
+    return [float(x) for x in found.groups()]
 
 
 def memory(parameters: float, num_learners: float) -> float:
@@ -52,22 +47,15 @@ def memory(parameters: float, num_learners: float) -> float:
     return PROCESS + 17 * parameters + staged
 
 
-def test_the_table_has_small_and_large_models_and_fleets() -> None:
-    found = rows()
-    assert len(found) >= 4
-    assert len({row[0] for row in found}) >= 3
-    assert len({row[1] for row in found}) >= 2
-
-
-@pytest.mark.parametrize("row", rows(), ids=lambda x: " x ".join(x[:2]))
-def test_the_table_follows_from_its_formulas(row: list[str]) -> None:
-    parameters, num_learners, said_memory, store, link, hub = map(number, row)
-    assert said_memory == pytest.approx(memory(parameters, num_learners), rel=0.05)
-    least = parameters * (41 + 27 * DEFAULTS["keep_snapshots"])
-    assert max(least, GIB / 2) <= store <= max(1.3 * least, GIB)
-    bits = 8 * 2 * parameters / DEFAULTS["sync_interval"]
-    assert link == pytest.approx(bits, rel=0.06)
-    assert hub == pytest.approx(bits * num_learners, rel=0.07)
+def test_the_formulas_follow_from_the_unit_costs() -> None:
+    run = RunSettings(codec_up="bf16", codec_down="bf16")
+    process_gb, memory_bytes = figures("**Memory:** # GB, plus # N bytes")
+    assert process_gb * 1e9 == costs.PROCESS_BYTES
+    assert memory_bytes == pytest.approx(costs.memory_bytes(run), abs=1)
+    store, snapshot = figures("**Store:** # N bytes with the default settings, plus # N")
+    assert store == math.ceil(costs.store_bytes(run))
+    assert snapshot == math.ceil(costs.snapshot_bytes(run))
+    assert figures("**Link:** # N bytes each way") == [costs.wire_bytes("bf16")]
 
 
 @pytest.mark.parametrize("folder", FOLDERS)
