@@ -221,7 +221,7 @@ proof-%: FORCE
 		echo "error: no proof is called $*; there are: $(or $(PROOFS),none yet)" >&2; exit 64; fi
 	@$(MAKE) --silent --no-print-directory $(STAMP)
 	@$(BIN)/python -u -m $(or $(PROOF_$*),benchmarks.proofs.$(subst -,_,$*)) $(ARGS) \
-		| tee benchmarks/proofs/$*.txt
+		| tee benchmarks/proofs/$*$(if $(filter --shards,$(ARGS)),-shards).txt
 
 paper-%: FORCE
 	@if [[ -z "$(filter $*,$(EXPERIMENTS))" ]]; then \

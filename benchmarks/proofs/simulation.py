@@ -4,11 +4,12 @@ Each seed is a fleet of shipped synchronizers and learners in virtual time, whos
 oracle checks (docs/simulation.md). Prints the faults by kind and what became of
 the rounds. If any seed fails, prints it and exits with code 1.
 
-Progress is written to simulation.json beside this file. A second call with the same code, Python
-and torch continues from there; any other starts again.
+Progress is written to simulation.json beside this file, or with --shards to simulation-shards.json.
+A second call with the same code, Python and torch continues from there; any other starts again.
 
     make proof-simulation                                # 20,000 seeds, about 0.3 s each
     make proof-simulation ARGS="--seeds 2000 --first 7"
+    make proof-simulation ARGS="--shards --seeds 2000"   # with shards and their faults
 """
 
 from __future__ import annotations
@@ -117,26 +118,31 @@ def code_digest() -> str:
     return digest.hexdigest()
 
 
-def run_chunk(first: int, number: int) -> tuple[list[Outcome], list[str], float]:
+def state_path(*, has_shards: bool) -> Path:
+    """Returns the file with a proof's progress. A seed is a different fleet with shards."""
+    return STATE.with_stem(f"{STATE.stem}-shards") if has_shards else STATE
+
+
+def run_chunk(first: int, number: int, has_shards: bool) -> tuple[list[Outcome], list[str], float]:
     """Runs some seeds; returns what became of them, what failed, and the seconds it took."""
     began, outcomes, failures = time.monotonic(), [], []
     for seed in range(first, first + number):
         try:
-            outcomes.append(run_seed(seed))
+            outcomes.append(run_seed(seed, has_shards=has_shards))
         except Exception as error:
             notes = "\n".join(getattr(error, "__notes__", ()))
             failures.append(f"{type(error).__name__}: {error}\n{notes}")
     return outcomes, failures, time.monotonic() - began
 
 
-def run_all(sums: Sums, first: int, seeds: int, code: str) -> Iterator[str]:
+def run_all(sums: Sums, first: int, seeds: int, code: str, *, has_shards: bool) -> Iterator[str]:
     """Runs what is missing, and yields what fails; ``sums`` and the state grow meanwhile."""
     numbers = {at: min(CHUNK, first + seeds - at) for at in range(first, first + seeds, CHUNK)}
     due = {at: number for at, number in numbers.items() if sums.chunks.get(str(at)) != number}
     began, total, done, num_failed = time.monotonic(), sum(due.values()), 0, 0
     with ProcessPoolExecutor(os.cpu_count()) as pool:
         # Last first: what a proof that was cut short has not come to.
-        work = {at: pool.submit(run_chunk, at, due[at]) for at in reversed(due)}
+        work = {at: pool.submit(run_chunk, at, due[at], has_shards) for at in reversed(due)}
         for at, chunk in work.items():
             outcomes, failures, seconds = chunk.result()
             yield from failures
@@ -148,7 +154,7 @@ def run_all(sums: Sums, first: int, seeds: int, code: str) -> Iterator[str]:
                 for outcome in outcomes:
                     sums.add(outcome)
                 sums.chunks[str(at)], sums.seconds = due[at], sums.seconds + seconds
-                STATE.write_text(sums.to_json(code))
+                state_path(has_shards=has_shards).write_text(sums.to_json(code))
             done += due[at]
             rest_s = (time.monotonic() - began) * (total - done) / done
             print(f"{done} of {total}, {num_failed} failed, {rest_s:.0f} s to go", file=sys.stderr)
@@ -184,15 +190,16 @@ def show(sums: Sums) -> None:
 @click.command()
 @click.option("--seeds", default=20_000, show_default=True, help="how many")
 @click.option("--first", default=1_000_000, show_default=True, help="the first one")
-def main(seeds: int, first: int) -> None:
-    """Runs them, and fails loudly."""
-    code = code_digest()
-    sums = Sums.from_json(STATE.read_text() if STATE.exists() else "", code)
+@click.option("--shards", is_flag=True, help="give each synchronizer shards, with their faults")
+def main(seeds: int, first: int, *, shards: bool) -> None:
+    """Simulates the fleet of each seed. Exits with code 1 if any breaks an invariant."""
+    code, state = code_digest(), state_path(has_shards=shards)
+    sums = Sums.from_json(state.read_text() if state.exists() else "", code)
     kept = {str(at) for at in range(first, first + seeds, CHUNK)}
     if not set(sums.chunks) <= kept:
         sums = Sums()  # of other seeds
     num_failed = 0
-    for failure in run_all(sums, first, seeds, code):
+    for failure in run_all(sums, first, seeds, code, has_shards=shards):
         num_failed += 1
         print(f"\n{failure}", flush=True)
     show(sums)

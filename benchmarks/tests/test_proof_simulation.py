@@ -34,9 +34,9 @@ def test_it_goes_on_where_it_stopped_and_says_the_same(
     state.unlink()
     prove("--seeds", "4", "--first", "40")
 
-    def is_new(first: int, number: int) -> object:
+    def is_new(first: int, number: int, has_shards: bool) -> object:
         assert first == 44, "the others have held"
-        return run_chunk(first, number)
+        return run_chunk(first, number, has_shards)
 
     run_chunk = simulation.run_chunk
     monkeypatch.setattr(simulation, "ProcessPoolExecutor", InThisProcess)
@@ -46,6 +46,17 @@ def test_it_goes_on_where_it_stopped_and_says_the_same(
             for lines in (whole[1], rest[1])]  # fmt: skip
     assert told[0] == told[1]
     assert any(line.startswith("6 fleets") for line in rest[1])
+
+
+def test_sharded_fleets_have_shard_faults_and_their_own_progress(state: Path) -> None:
+    _, plain = prove("--seeds", "2", "--first", "0")
+    kept = state.read_text()
+    code, sharded = prove("--seeds", "2", "--first", "0", "--shards")
+    assert (code, sharded[-1]) == (0, "no invariant was broken")
+    assert any("_shard_at_" in line for line in sharded)
+    assert not any("_shard_at_" in line for line in plain)
+    assert state.read_text() == kept
+    assert "_shard_at_" in state.with_name("simulation-shards.json").read_text()
 
 
 def test_other_code_starts_anew(state: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -69,7 +80,7 @@ def test_a_failing_seed_is_reported_and_never_counts_as_passed(
     assert not state.exists()
 
 
-def fails(seed: int) -> object:
+def fails(seed: int, **_: object) -> object:
     raise AssertionError(f"seed {seed} is broken")
 
 
