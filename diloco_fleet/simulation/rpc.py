@@ -270,6 +270,9 @@ class Call:
             raise StopAsyncIteration
         return response
 
+    async def wait_for_connection(self) -> None:
+        """Returns at once, because handshakes are not simulated."""
+
     async def read(self) -> Message | None:
         """Returns the next response, or None after the last.
 

@@ -7,6 +7,7 @@ import itertools
 from collections.abc import AsyncGenerator, Callable
 from dataclasses import dataclass, field
 from functools import cached_property
+from typing import Final
 
 import grpc.aio
 
@@ -19,6 +20,11 @@ from synchronizer_server.shards.session import BEATS_PER_TIMEOUT
 
 Result = asyncio.Future[pb.ControlResponse]
 """The result of a command. A failure is a response with a reason, so it may go unread."""
+
+_CONNECT_S: Final = 30.0
+"""Limit for connecting, which in effect bounds the DNS look-up. gRPC ends the TCP and TLS
+handshakes sooner, after `CONNECT_TIMEOUT_S`. Each attempt starts afresh, so a limit as short as the
+shard's timeout would never let a slow handshake finish."""
 
 
 @dataclass(slots=True)
@@ -58,7 +64,7 @@ class Link:
     Args:
         view: the shard.
         dial: opens a channel to it, for a purpose.
-        timeout_s: silence after which it counts as lost.
+        timeout_s: silence after which it counts as lost, once it is connected.
     """
 
     def __init__(
@@ -113,14 +119,17 @@ class Link:
     async def run(self, on_message: Callable[[pb.ControlResponse], None]) -> DilocoError:
         """Serves the stream, and returns why it ended. ``on_message`` gets all but results."""
         call = shard_pb2_grpc.ShardServiceStub(self._channels[0]).Control(self._requests())
-        responses = aiter(call)
+        responses, limit_s = aiter(call), _CONNECT_S
         try:
+            async with asyncio.timeout(limit_s):
+                await call.wait_for_connection()
+            limit_s = self._timeout_s
             while True:
-                async with asyncio.timeout(self._timeout_s):
+                async with asyncio.timeout(limit_s):
                     response = await anext(responses)
                 self._take(response, on_message)
         except TimeoutError:
-            return DilocoError(Reason.UNAVAILABLE, f"no answer for {self._timeout_s:g} s")
+            return DilocoError(Reason.UNAVAILABLE, f"no answer for {limit_s:g} s")
         except StopAsyncIteration:
             return DilocoError(Reason.UNAVAILABLE, "it ended the control stream")
         except grpc.aio.AioRpcError as error:

@@ -342,7 +342,7 @@ SHARD_MUTANTS = (
     Mutant("a_standby_is_blamed_for_a_lost_shard", f"{CORE}.replication",
            "if is_in and self._lacks_shards:", "if False:"),
     Mutant("a_silent_shard_is_waited_for", f"{SHARDS}.links",
-           "asyncio.timeout(self._timeout_s):", "asyncio.timeout(None):"),
+           "limit_s = self._timeout_s\n", "limit_s = None\n"),
     Mutant("a_lost_volume_is_waited_for", COORDINATOR,
            "if error.reason in LOST and self._deps.replicas is None:", "if False:"),
     Mutant("a_run_is_seeded_over_the_rounds_of_its_shards", GROUP,
