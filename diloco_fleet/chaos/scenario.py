@@ -12,6 +12,7 @@ from typing import Any, Final
 
 from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.fault_points import FaultPoint
+from decoupled_diloco.layout import MAX_SHARDS
 from diloco_fleet.chaos.targets import (
     DONOR,
     REDIS,
@@ -345,7 +346,7 @@ class FleetShape:
 
     def __post_init__(self) -> None:
         _check_range("fleet", "learners", self.learners, 1, 256)
-        _check_range("fleet", "shards", self.shards, 1, 64)
+        _check_range("fleet", "shards", self.shards, 1, MAX_SHARDS)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -134,7 +134,7 @@ def _table(options: Sequence[Option], best: Option | None) -> Table:
             "-" if x.measured_h is None else f"{x.measured_h:.1f}",
             with_unit(x.link_bits_per_s, RATE),
             with_unit(x.link_bits_per_s * x.num_learners, RATE),
-            f"{x.synchronizer_bytes / 2**30:,.1f} GiB",
+            size(round(x.synchronizer_bytes)),
             "recommended" if x is best else x.objection,
             style="bold" if x is best else None,
         )
@@ -224,14 +224,14 @@ def _draw(model: FleetModel, options: Sequence[Option], best: Option | None) -> 
     intervals = sorted({x.sync_interval for x in options})
     for codec in dict.fromkeys(x.codec for x in options):
         rates = {x.sync_interval: x.link_bits_per_s / 1e9 for x in options if x.codec == codec}
-        sizes = {x.num_learners: x.synchronizer_bytes / 2**30 for x in options if x.codec == codec}
+        sizes = {x.num_learners: x.synchronizer_bytes / 1e9 for x in options if x.codec == codec}
         link.semilogy(intervals, [rates[x] for x in intervals], "o-", label=codec)
         memory.plot(counts, [sizes[x] for x in counts], "o-", label=codec)
     link.axhline(model.link / 1e9, color="black", linestyle=":", label="your link")
     for axes, ticks, x_label, y_label in (
         (time, counts, "learners, M", "%"),
         (link, intervals, "inner steps between merges, H", "Gbit/s per learner, each way"),
-        (memory, counts, "learners, M", "memory of a synchronizer, GiB"),
+        (memory, counts, "learners, M", "memory of a synchronizer, GB"),
     ):
         axes.set_xscale("log", base=2)
         axes.set(xlabel=x_label, ylabel=y_label, xticks=ticks, xticklabels=ticks)

@@ -27,15 +27,13 @@ from decoupled_diloco.config.loading import (
 )
 from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.fault_points import VARIABLE as FAULTS
+from decoupled_diloco.layout import MAX_SHARDS
 from decoupled_diloco.settings import RunSettings
 from diloco_fleet.local.process import Restart
 from learner_client.config.settings import RECOVER_MODES
 from learner_client.train.settings import TrainSettings
 from learner_client.train.sources.summary import MAX_BAD_FRACTION
 from synchronizer_server.tape.levels import TAPE_HELP, TAPE_LEVELS
-
-MAX_LOCAL_SHARDS: Final = 64
-"""Maximum number of shard processes per synchronizer on one machine."""
 
 
 def _setting(default: Any, help_text: str, *, secret: bool = False) -> Any:  # noqa: ANN401 - as field
@@ -141,8 +139,8 @@ class FleetSettings:
             ("max_restarts", 0, 1_000_000),
             ("checkpoint_every_s", 0.0, 1e6),
             ("evaluate_every", 1, 1_000_000_000),
-            ("owners", 0, MAX_LOCAL_SHARDS - 1),
-            ("shards", 1, MAX_LOCAL_SHARDS),
+            ("owners", 0, MAX_SHARDS - 1),
+            ("shards", 1, MAX_SHARDS),
             ("gpus_per_learner", 0, 1024),
             ("port", 0, 65535),
             ("restart_wait_s", 0.1, 86400.0),

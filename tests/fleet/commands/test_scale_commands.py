@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import json
+import re
 from collections.abc import Callable
+from pathlib import Path
 
 import pytest
 
@@ -83,7 +85,8 @@ def test_the_plan_recommends_what_fits_the_link(diloco) -> None:
 def test_reliable_chips_are_not_split_into_learners(diloco, tmp_path) -> None:
     text = diloco("plan --chips 8 --params 1B --duration 1h --png plan.png")
     assert "num_learners = 1, quorum = 1, sync_interval = 24" in text
-    assert "16.7 GiB" in text, "8 learners in bf16: 0.3 GB and 17.67 bytes per parameter"
+    assert "18.0 GB" in text, "8 learners in bf16: 0.3 GB and 17.67 bytes per parameter"
+    assert "iB" not in text, "both tables use decimal units"
     assert (tmp_path / "plan.png").read_bytes().startswith(b"\x89PNG")
 
 
@@ -139,3 +142,36 @@ def test_the_plan_names_the_shards_and_the_source_of_its_figures(diloco, flags, 
     text = diloco(f"{SIZED} {flags}")
     for expected in (words, "Measured with 100M parameters", "Computed for this run"):
         assert expected in text
+
+
+@pytest.mark.parametrize(("params", "flags"), [("1B", "--shards 4"), ("7B", ""), ("70B", "")])
+def test_the_sizing_table_of_the_manual_is_what_the_plan_computes(diloco, params, flags) -> None:
+    page = Path(__file__).parents[3] / "docs" / "scale-out.md"
+    section = page.read_text().partition("## Sizing")[2]
+    [command] = re.findall(r"^diloco (plan .*)", section, re.MULTILINE)
+    line = re.sub(r"--params \S+", f"--params {params} {flags} --json", command)
+    sizing = json.loads(diloco(line))["sizing"]
+    shard, leader = sizing["shard"], sizing["synchronizer"]
+    computed = {
+        f"Learners, all in {sizing['codec']}": sizing["num_learners"],
+        "Seconds per full sync": sizing["sync_s"],
+        "Shards": sizing["num_shards"],
+        "Cores per shard": shard["cores"],
+        "Memory per shard": shard["memory_bytes"],
+        "Disk per shard": shard["disk_bytes"],
+        "Link per shard, each way": max(shard["in_bits_per_s"], shard["out_bits_per_s"]),
+        "Leader's memory": leader["memory_bytes"],
+        "Leader's disk": leader["disk_bytes"],
+    }
+    lines = re.findall(r"^\|(.*)\|$", section, re.MULTILINE)
+    header, _, *rows = ([cell.strip() for cell in x.split("|")] for x in lines)
+    stated = {row[0]: row[header.index(f"{params}, computed")] for row in rows}
+    assert stated.keys() == computed.keys()
+    assert stated == {name: rounded_like(stated[name], x) for name, x in computed.items()}
+
+
+def rounded_like(cell: str, value: float) -> str:
+    """Formats a value with the unit and the decimals of a table's cell."""
+    number, _, unit = cell.partition(" ")
+    factor = {"": 1, "GB": 1e9, "TB": 1e12, "Gbit/s": 1e9}[unit]
+    return f"{value / factor:.{len(number.partition('.')[2])}f} {unit}".strip()

@@ -11,10 +11,11 @@ import grpc
 import pytest
 
 from decoupled_diloco.errors import DilocoError, UsageError
+from decoupled_diloco.layout import MAX_SHARDS
 from decoupled_diloco.v1 import admin_pb2
 from diloco_fleet.admin.status import StatusClient
 from diloco_fleet.local.plan import make_plan
-from diloco_fleet.local.settings import MAX_LOCAL_SHARDS, FleetSettings, resolve
+from diloco_fleet.local.settings import FleetSettings, resolve
 from diloco_fleet.run_files import RunFiles
 from diloco_fleet.view.live import shard_lines
 from synchronizer_server.cli import cli
@@ -55,9 +56,9 @@ def test_one_shard_is_the_default_and_needs_no_process(tmp_path):
     assert not servers(plan)[0].shard_addresses
 
 
-@pytest.mark.parametrize("shards", [0, MAX_LOCAL_SHARDS + 1])
+@pytest.mark.parametrize("shards", [0, MAX_SHARDS + 1])
 def test_shard_count_is_bounded(shards):
-    with pytest.raises(UsageError, match=f"between 1 and {MAX_LOCAL_SHARDS}"):
+    with pytest.raises(UsageError, match=f"between 1 and {MAX_SHARDS}"):
         FleetSettings(shards=shards)
 
 
