@@ -21,7 +21,7 @@ from synchronizer_server.rpc.limits import StreamLimits
 from synchronizer_server.rpc.refusals import Refusals
 from synchronizer_server.shards.ranges import Ranges
 from synchronizer_server.shards.session import Shard
-from synchronizer_server.shards.transfer import receive_files
+from synchronizer_server.shards.transfer import Incoming, receive_files
 
 
 class ShardService(shard_pb2_grpc.ShardServiceServicer):
@@ -73,12 +73,12 @@ class ShardService(shard_pb2_grpc.ShardServiceServicer):
         shard = self._shard
         if shard.session is None or shard.session.rounds is None or shard.ranges is None:
             raise _not_connected()
-        await shard.session.bind()
-        async for incoming in receive_files(
-            requests, shard.ranges.share, shard.ranges.num_elements
-        ):
-            if incoming.file.is_entry:
-                raise malformed("only checkpoints may be written")
+        session, ranges = shard.session, shard.ranges
+        if session.has_committed:
+            raise malformed("checkpoints may be written only while a run is moved into this shard")
+        await session.bind()
+        async for incoming in receive_files(requests, ranges.share, ranges.num_elements):
+            await shard.workers.tensors.submit(partial(_check_checkpoint, ranges, incoming))
             write = partial(shard.store.write, incoming.file, [incoming.content], None)
             await shard.workers.store.submit(write)
         return shard_pb2.WriteResponse()
@@ -158,6 +158,18 @@ class RangeService(rpc.SynchronizerServiceServicer):
     # Only the name of the first argument differs, and gRPC passes it by position.
     OfferBuffers = _elsewhere  # type: ignore[assignment]
     FetchBuffers = _stream_elsewhere  # type: ignore[assignment]
+
+
+def _check_checkpoint(ranges: Ranges, incoming: Incoming) -> None:
+    """Raises MALFORMED for a file that would replace or hide an intact one with damaged bytes."""
+    if incoming.file.is_entry:
+        raise malformed("only checkpoints may be written")
+    try:
+        num_elements = len(incoming.apply(None).state.published)
+    except DilocoError as error:
+        raise malformed(error.message) from None
+    if num_elements != ranges.num_elements(incoming.file.fragment):
+        raise malformed(f"{incoming.file.name} holds a range of another length")
 
 
 def _ranges_of(shard: Shard, number: int) -> Ranges:

@@ -104,6 +104,11 @@ class Ranges:
         """Returns the current state of its range of a fragment."""
         return self._history.state(fragment)
 
+    def precedes(self, fragment: int, position: Position) -> bool:
+        """Returns whether a fragment has a current version, and that is older than ``position``."""
+        version = self.version(fragment)
+        return version != _NOT_LOADED and Position.of(version) < position
+
     def _file(self, fragment: int, version: Version, *, is_entry: bool = False) -> RangeFile:
         return RangeFile(self.share, fragment, Position.of(version), is_entry)
 
@@ -168,9 +173,9 @@ class Ranges:
 
     def _held(self, fragment: int, *, before: Version) -> Rebuilt | None:
         """Returns the current version, if there is one and it is older than ``before``."""
-        position = Position.of(self.version(fragment))
-        is_usable = self.version(fragment) != _NOT_LOADED and position < Position.of(before)
-        return Rebuilt(position, self.state(fragment)) if is_usable else None
+        if not self.precedes(fragment, Position.of(before)):
+            return None
+        return Rebuilt(Position.of(self.version(fragment)), self.state(fragment))
 
     async def _rebuild(self, fragment: int, version: Version, copy: Copy | None) -> Rebuilt:
         """Rebuilds a version from the cheapest source that is intact."""

@@ -7,6 +7,7 @@ merge, so they also ask for the same norms in the same order.
 from __future__ import annotations
 
 import asyncio
+import math
 from collections import defaultdict
 from collections.abc import AsyncIterator, Awaitable, Callable
 from dataclasses import dataclass, field
@@ -19,15 +20,17 @@ from decoupled_diloco.codecs import Payload
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.fault_points import FaultPoint, reach
 from decoupled_diloco.kernels import Doubles, Floats, Sum, Vector
-from decoupled_diloco.rpc.wire import incarnation_from, malformed, version_from
+from decoupled_diloco.rpc.wire import check_count, incarnation_from, malformed, version_from
 from decoupled_diloco.settings import RunSettings
+from decoupled_diloco.storage.range_files import Position
 from decoupled_diloco.v1 import shard_pb2 as pb
 from decoupled_diloco.v1 import synchronizer_pb2, types_pb2
 from decoupled_diloco.values.versions import Version
 from synchronizer_server.core.events import PushKey
 from synchronizer_server.fragments.merger import Merged, Merger, Staged
 from synchronizer_server.fragments.pending_pushes import PendingPush
-from synchronizer_server.fragments.staging import receive, resumption, stager_for
+from synchronizer_server.fragments.staging import check_encoding, receive, resumption, stager_for
+from synchronizer_server.fragments.updates import FULL_CODEC
 from synchronizer_server.merge.measuring import Measuring
 from synchronizer_server.runner import Runner
 from synchronizer_server.shards.ranges import Ranges
@@ -79,14 +82,15 @@ class Rounds:
         runner: Runner,
         send: Callable[[pb.ControlResponse], None],
     ) -> None:
-        self.settings = settings
+        self.settings, self._term = settings, term
         self._ranges, self._runner, self._send = ranges, runner, send
         self._merger = Merger(ranges.layout, settings, term, ranges.share)
         self._expected: dict[int, _Expected] = {}
         self._by_key: dict[PushKey, _Expected] = {}
         self._announced = asyncio.Event()
         self._turns: defaultdict[int, asyncio.Lock] = defaultdict(asyncio.Lock)
-        self._squares: dict[int, asyncio.Future[Doubles]] = {}
+        self._squares: dict[int, asyncio.Future[bytes]] = {}
+        self._summed: dict[int, int] = {}  # the fragment of each sum, by global step
 
     def close(self) -> None:
         """Ends the pushes in flight."""
@@ -105,8 +109,13 @@ class Rounds:
 
     def expect(self, number: int, order: pb.ExpectRange) -> Awaitable[pb.ControlResponse]:
         """Admits a range. The result, or an error that rejects the push, follows its arrival."""
-        if order.encoding.num_elements != self._ranges.num_elements(order.fragment):
-            raise malformed("the leader announced a range of another length")
+        if number in self._expected:
+            raise malformed("the leader announced two ranges with the same number")
+        codec, fragment = (
+            self.settings.codec_up if order.global_step else FULL_CODEC,
+            order.fragment,
+        )
+        check_encoding(order.encoding, codec, fragment, self._ranges.num_elements(fragment))
         incarnation = incarnation_from(order.incarnation)
         key = PushKey(order.learner_id, incarnation, order.global_step, order.fragment)
         expected = _Expected(PendingPush(key, order.encoding))
@@ -183,19 +192,21 @@ class Rounds:
     def add(self, order: pb.AddRange) -> Awaitable[None]:
         """Adds a validated range to the sum of its round."""
         (_, _, global_step, fragment), vector = self._take_valid(order.push)
+        self._check_round(global_step, fragment)
+        is_its_round = self._summed.setdefault(global_step, fragment) == fragment
+        if not (is_its_round and 0 <= order.weight < math.inf):
+            raise malformed("the leader added a range of another fragment, or of an invalid weight")
         momentum, shift = self._ranges.state(fragment).momentum, None
         if order.HasField("base"):
             base = version_from(order.base)
             shift = self._ranges.shift_from(fragment, base, is_previous=order.base_is_previous)
 
         def adding() -> Measuring[None]:
-            staged = Staged(
-                vector, self._merger.norms(fragment, np.frombuffer(order.squares.values))
-            )
+            norms = _norms(partial(self._merger.norms, fragment), order.squares.values)
             yield from self._merger.adding(
                 global_step,
                 fragment,
-                staged,
+                Staged(vector, norms),
                 order.weight,
                 shift=shift() if shift else None,
                 momentum=momentum,
@@ -207,7 +218,13 @@ class Rounds:
         """Takes the squares of all shards, for which the sum of a round is waiting."""
         if (waiting := self._squares.pop(squares.global_step, None)) is None:
             raise malformed("the leader sent squares that this shard did not ask for")
-        waiting.set_result(np.frombuffer(squares.values))
+        waiting.set_result(squares.values)
+
+    def _check_round(self, global_step: int, fragment: int) -> None:
+        """Refuses a round that would overwrite the files of the current or an earlier version."""
+        position = Position(self._term, check_count(global_step, "a global step"))
+        if not (global_step and self._ranges.precedes(fragment, position)):
+            raise malformed(f"round {global_step} follows no version of fragment {fragment} here")
 
     async def _compute(self, global_step: int, computation: Measuring[T]) -> T:
         """Runs a computation after the earlier ones of its round, with norms from all shards."""
@@ -226,7 +243,7 @@ class Rounds:
                 answer = self._squares[global_step] = asyncio.Future()
                 squares = pb.Squares(global_step=global_step, values=own.tobytes())
                 self._send(pb.ControlResponse(squares=squares))
-                norms = wanted.units.norms(await answer)
+                norms = _norms(wanted.units.norms, await answer)
         result: T = step.value
         return result
 
@@ -234,11 +251,19 @@ class Rounds:
 
     def prepare(self, order: pb.PrepareRange) -> Awaitable[pb.ControlResponse]:
         """Computes the next version of a range, and makes it durable."""
-        self._ranges.num_elements(order.fragment)
-        seed = self._take_valid(order.seed)[1] if order.HasField("seed") else None
-        if seed is not None and not isinstance(seed, np.ndarray):
-            raise malformed("the leader named an outer gradient as the seed")
-        return self._prepare(order, seed)
+        global_step, fragment = order.global_step, order.fragment
+        self._ranges.num_elements(fragment)
+        if order.HasField("seed"):
+            key, seed = self._take_valid(order.seed)
+            if key.fragment != fragment or not isinstance(seed, np.ndarray):
+                raise malformed(
+                    f"the leader named another range as the seed of fragment {fragment}"
+                )
+            return self._prepare(order, seed)
+        self._check_round(global_step, fragment)
+        if order.WhichOneof("source") is None and self._summed.pop(global_step, None) != fragment:
+            raise malformed(f"round {global_step} has no sum of fragment {fragment}")
+        return self._prepare(order, None)
 
     async def _prepare(self, order: pb.PrepareRange, seed: Floats | None) -> pb.ControlResponse:
         global_step, fragment = order.global_step, order.fragment
@@ -280,3 +305,11 @@ class Rounds:
             is_skipped=merged.is_skipped,
             update_bytes=len(merged.update.payload),
         )
+
+
+def _norms(from_squares: Callable[[Doubles], Doubles], values: bytes) -> Doubles:
+    """Returns the norms for the squares that the leader sent. Raises DilocoError MALFORMED."""
+    try:
+        return from_squares(np.frombuffer(values))
+    except ValueError:
+        raise malformed("the leader sent the wrong number of squares") from None

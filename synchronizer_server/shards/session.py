@@ -6,6 +6,7 @@ import asyncio
 import dataclasses
 import json
 import logging
+import math
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
 from contextlib import aclosing
 from functools import partial
@@ -17,7 +18,7 @@ from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.fault_points import FaultPoint, reach
 from decoupled_diloco.layout import MAX_SHARDS, Layout, Share
 from decoupled_diloco.rpc.raw_chunks import with_raw_chunks
-from decoupled_diloco.rpc.wire import held_from, malformed, version_from, version_to
+from decoupled_diloco.rpc.wire import check_count, held_from, malformed, version_from, version_to
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.v1 import shard_pb2 as pb
 from decoupled_diloco.v1 import shard_pb2_grpc, types_pb2
@@ -31,6 +32,7 @@ from synchronizer_server.store.run_layout import layout_from
 logger = logging.getLogger(__name__)
 
 BEATS_PER_TIMEOUT: Final = 4
+_MIN_TIMEOUT_S: Final = 0.01
 
 
 class Shard:
@@ -96,7 +98,8 @@ class Shard:
             DilocoError: CONFIG_CONFLICT while another synchronizer uses this shard; MALFORMED.
         """
         hello = first.hello
-        if not (hello.shard < hello.num_shards <= MAX_SHARDS and hello.timeout_seconds > 0):
+        has_timeout = _MIN_TIMEOUT_S <= hello.timeout_seconds < math.inf
+        if not (hello.shard < hello.num_shards <= MAX_SHARDS and has_timeout):
             raise malformed("a control stream does not begin with a valid hello")
         if self.session is not None:
             self.session.yield_to(hello)
@@ -119,6 +122,7 @@ class Session:
 
     Attributes:
         rounds: its pushes and sums; None until the run is described.
+        has_committed: whether the synchronizer has named the versions of a durable record.
     """
 
     def __init__(self, shard: Shard, hello: pb.ShardHello) -> None:
@@ -129,7 +133,7 @@ class Session:
         self._loading = asyncio.Lock()
         self._sources: dict[str, grpc.aio.Channel] = {}
         self._last_seen_at = asyncio.get_running_loop().time()
-        self._has_committed = False
+        self.has_committed = False
         self.rounds: Rounds | None = None
 
     def yield_to(self, hello: pb.ShardHello) -> None:
@@ -249,22 +253,27 @@ class Session:
         shard = self._shard
 
         def open_run() -> tuple[Layout, RunSettings]:
-            settings = _settings_from(run.settings_json)
-            layout = layout_from(json.loads(run.description_json), settings)
+            try:
+                settings = _settings_from(run.settings_json)
+                layout = layout_from(json.loads(run.description_json), settings)
+            except (ValueError, TypeError, AttributeError) as error:
+                raise malformed(f"the description of the run cannot be read: {error}") from None
             shard.store.open_run(settings.run_id, layout.fingerprint)
             return layout, settings
 
         layout, settings = await shard.workers.store.submit(open_run)
         ranges = shard.ranges_for(layout, self._share, settings)
         ranges.prepared.clear()
-        send = self._outbox.put_nowait
-        self.rounds = Rounds(ranges, settings, run.term, shard.workers.tensors, send)
+        if self.rounds is not None:  # a new seeder has brought another model
+            self.rounds.close()
+        send, term = self._outbox.put_nowait, check_count(run.term, "a term")
+        self.rounds = Rounds(ranges, settings, term, shard.workers.tensors, send)
 
     async def _load(self, ranges: Ranges, order: pb.LoadVersions) -> pb.ControlResponse:
         store, count, digests = self._shard.store, ranges.layout.num_fragments, {}
         copy = partial(self._copy, ranges, order.source) if order.source else None
         versions, pinned = held_from(order.versions, count), held_from(order.pinned, count)
-        is_round = order.is_committed and self._has_committed
+        is_round = order.is_committed and self.has_committed
         async with self._loading:
             if is_round:
                 reach(FaultPoint.BEFORE_PUBLISH)
@@ -282,7 +291,7 @@ class Session:
                 others = store.take_other_shares(self._share)
                 await self._shard.workers.store.submit(partial(store.remove, others))
                 await self._shard.workers.store.submit(store.check_room)
-                self._has_committed = True
+                self.has_committed = True
         return pb.ControlResponse(slab_digests=digests)
 
     def _explained(self, error: DilocoError) -> DilocoError:

@@ -14,7 +14,8 @@ unauthorized change, a missing refusal, a stalled round, resources held for depa
 growing memory in the synchronizer's process. The message names the seed and the batches; reproduce
 it with --seed and --first.
 
-Run `make proof-fuzz` for 1,000,000 messages, or add ARGS="--messages 2000 --seed 7".
+Run `make proof-fuzz` for 1,000,000 messages, or add ARGS="--messages 2000 --seed 7". With --shards,
+it fuzzes shards and the leader's relays to them instead, in one process.
 """
 
 from __future__ import annotations
@@ -35,11 +36,11 @@ from statistics import linear_regression
 import click
 import grpc.aio
 
+from tests.simulation.fuzz_shards import fuzz_shards
 from tests.support.fuzz.batches import BATCHES_PER_WORLD, Aim, Counts, FaultError, fuzz_world
 from tests.support.fuzz.callers import Certificates
 from tests.support.fuzz.calls import OK, WENT
-from tests.support.fuzz.leader import HONEST, AnyLeader, LeaderApart, errors_logged
-from tests.support.fuzz.sequences import BUILDERS
+from tests.support.fuzz.leader import AnyLeader, LeaderApart, errors_logged
 
 MAX_GROWTH_WITHIN_MB = 24.0
 """In one world, after its first batches: it is sent some megabytes, and keeps names of learners."""
@@ -163,16 +164,16 @@ def show(tallies: list[Counts]) -> None:
         counts.add(one)
     print(
         f"{counts.messages.total()} messages in {counts.answers.total()} calls, {counts.batches} "
-        f"batches, {counts.rounds} rounds of {len(HONEST)} honest learners between them"
+        f"batches, {counts.rounds} rounds of honest learners between them"
     )
-    for rpc in BUILDERS:
+    for rpc in sorted(counts.messages):
         words = {w: n for (name, w), n in counts.answers.items() if name == rpc}
         order = sorted(words, key=lambda w: (w not in {OK, WENT}, -words[w]))
         told = ", ".join(f"{w} {words[w]}" for w in order)
         print(f"{rpc:18}{counts.messages[rpc]:>9}  {told}")
-    roles = ", ".join(f"{who} {n}" for who, n in counts.callers.most_common())
-    print(f"calls by role: {roles}")
-    for one in tallies:
+    if roles := ", ".join(f"{who} {n}" for who, n in counts.callers.most_common()):
+        print(f"calls by role: {roles}")
+    for one in (x for x in tallies if x.memory_mb):
         print(_memory("a synchronizer's process", one.memory_mb))
         print("  grown within each: " + " ".join(f"{x:.1f}" for x in one.grown_mb))
         print(_memory("the process that calls it", one.callers_mb))
@@ -195,17 +196,21 @@ def _memory(whose: str, memory_mb: list[float]) -> str:
 @click.option("--seed", default=0, show_default=True, help="Random seed.")
 @click.option("--first", default=0, show_default=True, help="First batch.")
 @click.option("--processes", default=2, show_default=True, help="Number of sending processes.")
-def main(messages: int, seed: int, first: int, processes: int) -> None:
+@click.option("--shards", is_flag=True, help="Fuzz shards and a leader that has them.")
+def main(messages: int, seed: int, first: int, processes: int, *, shards: bool) -> None:
     whole = Share(messages=messages, seed=seed, first=first)
     began = time.monotonic()
     try:
-        tallies = fuzz_in_processes(whole, processes)
+        if shards:
+            tallies = [asyncio.run(fuzz_shards(messages, seed, first))]
+        else:
+            tallies = fuzz_in_processes(whole, processes)
     except FaultError as fault:
         print(fault)
         sys.exit(1)
     show(tallies)
     print(
-        f"seed {seed}, {processes} processes, {time.monotonic() - began:.0f} s, "
+        f"seed {seed}, {len(tallies)} processes, {time.monotonic() - began:.0f} s, "
         f"Python {platform.python_version()}, grpcio {grpc.__version__}"
     )
     print("no fault")

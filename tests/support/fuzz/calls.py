@@ -6,13 +6,15 @@ import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Sequence
 from dataclasses import dataclass
-from typing import Any, Final
+from typing import Any, Final, TypeVar
 
 import grpc.aio
 from google.protobuf.descriptor import MethodDescriptor
 
 from decoupled_diloco.rpc.channel import error_from_rpc
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
+
+T = TypeVar("T")
 
 TICKS: Final = 40
 TICK_S: Final = 0.5
@@ -55,6 +57,7 @@ async def exchange(
     *,
     first: Callable[[bytes], Sequence[bytes]] | None = None,
     goes: bool = False,
+    ends: bool = False,
 ) -> Answer:
     """Sends messages, closes, and reads all answers.
 
@@ -64,15 +67,16 @@ async def exchange(
         messages: serialized, or what stands for that; a unary call sends the first one.
         first: builds the messages from the first response, if the server sends first.
         goes: whether to cancel the call midway.
+        ends: whether the call must end by itself, even if its RPC is among `WAITING`.
     """
-    waits = method.name in WAITING or goes
+    waits = (method.name in WAITING and not ends) or goes
     talk = _talk(channel, method, messages, first)
     try:
         if waits:
             async with asyncio.timeout(LINGER_S):
                 answer = await talk
         else:
-            answer = await _patiently(talk)
+            answer = await patiently(talk)
     except TimeoutError:
         return Answer(code=WENT if waits else HUNG)
     except grpc.aio.AioRpcError as error:
@@ -105,7 +109,7 @@ async def _talk(
         call.cancel()
 
 
-async def _patiently(work: Coroutine[Any, Any, bytes]) -> bytes:
+async def patiently(work: Coroutine[Any, Any, T]) -> T:
     """Waits for something; raises TimeoutError where it does not come."""
     task = asyncio.ensure_future(work)
     try:
