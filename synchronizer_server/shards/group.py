@@ -507,6 +507,8 @@ class Group:
 
         for part in self.ranges(fragment):
             link, outgoing = self.links[part.shard], await runner.submit(partial(encode, part))
+            # Write uses another connection, and could overtake `describe`, which has no result.
+            await self._results({part.shard: link.ask(pb.ControlRequest(load=pb.LoadVersions()))})
             try:
                 await response_of(link.files.Write(outgoing.messages(pb.WriteRequest)))
             except DilocoError as error:

@@ -111,10 +111,8 @@ class Rounds:
         """Admits a range. The result, or an error that rejects the push, follows its arrival."""
         if number in self._expected:
             raise malformed("the leader announced two ranges with the same number")
-        codec, fragment = (
-            self.settings.codec_up if order.global_step else FULL_CODEC,
-            order.fragment,
-        )
+        fragment = order.fragment
+        codec = self.settings.codec_up if order.global_step else FULL_CODEC
         check_encoding(order.encoding, codec, fragment, self._ranges.num_elements(fragment))
         incarnation = incarnation_from(order.incarnation)
         key = PushKey(order.learner_id, incarnation, order.global_step, order.fragment)

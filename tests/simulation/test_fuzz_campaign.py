@@ -24,6 +24,7 @@ from synchronizer_server.service.admin import AdminService
 from synchronizer_server.service.synchronizer import SynchronizerService
 from tests.simulation import fuzz_campaign as proof
 from tests.simulation.fuzz_campaign import Share, check_memory, fuzz, fuzz_in_processes
+from tests.simulation.fuzz_shards import fuzz_shards
 from tests.support.fuzz import batches as fuzz_batches
 from tests.support.fuzz import fleet as fuzz_world
 from tests.support.fuzz.batches import Counts, FaultError, differs
@@ -92,6 +93,14 @@ async def test_aimed_draw_targets_one_rpc_until_it_is_covered() -> None:
     counts = await fuzz(Share(messages=MOST_MESSAGES, seed=1), Leader(), aim)
     assert set(counts.messages) == {"SetQuorum", "Push"}, "pushes seed the run"
     assert counts.messages["SetQuorum"] == 2 * fuzz_batches.AIMED_SEQUENCES
+
+
+@pytest.mark.asyncio
+async def test_mutated_messages_to_shards_change_nothing_and_block_no_round() -> None:
+    counts = await fuzz_shards(messages=600, seed=1)
+    assert counts.rounds == counts.batches > 0
+    assert set(counts.messages) >= {"Control", "Push", "Read", "Watch", "Write"}
+    assert {("Control", "OK"), ("Control", "MALFORMED")} <= set(counts.answers)
 
 
 # -- faults that are planted are found -----------------------------------------------------------

@@ -1,5 +1,6 @@
 """Snapshots, exports and changes of the number of shards."""
 
+import asyncio
 import contextlib
 import shutil
 
@@ -12,6 +13,7 @@ from learner_client import load_published
 from synchronizer_server.node.restore import restore_snapshot
 from synchronizer_server.settings import ServerSettings
 from synchronizer_server.shards.group import Group
+from synchronizer_server.shards.session import Session
 from synchronizer_server.store.disk import DiskStore
 from tests.support.synchronizer.fake_learner import until
 from tests.support.synchronizer.shard_kit import (
@@ -64,6 +66,27 @@ async def test_interrupted_move_starts_again(tmp_path, monkeypatch):
         with pytest.raises(DilocoError, match="no room"):
             await resumed(tmp_path, 2, 0)
     assert await resumed(tmp_path, 3, 0) == published
+
+
+async def test_move_waits_for_a_shard_that_is_slow_to_open_the_run(tmp_path, monkeypatch):
+    published, describe, write = await resumed(tmp_path, 1, 1), Session._describe, Group.write_state
+    is_writing, attempts = asyncio.Event(), []
+
+    async def slow(session, run):
+        if not attempts[1:]:
+            await is_writing.wait()
+            await asyncio.sleep(0.3)  # long enough for a Write to overtake the description
+        await describe(session, run)
+
+    async def counted(group, fragment, *rest):
+        attempts.append(fragment)
+        is_writing.set()
+        await write(group, fragment, *rest)
+
+    monkeypatch.setattr(Session, "_describe", slow)
+    monkeypatch.setattr(Group, "write_state", counted)
+    assert await resumed(tmp_path, 2, 0) == published
+    assert attempts == list(range(NUM_FRAGMENTS))
 
 
 async def test_snapshot_stands_alone_and_restores_to_any_number_of_shards(tmp_path):
