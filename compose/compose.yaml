@@ -31,7 +31,7 @@ x-synchronizer: &synchronizer
   labels: {org.decoupled-diloco.role: synchronizer}
   environment:
     DILOCO_ADDRESS: 0.0.0.0:50051
-    # Allows plaintext; see x-learner.
+    # Allows plaintext; see x-dials.
     DILOCO_INSECURE: "true"
     # The status page and metrics are read-only.
     DILOCO_HTTP_ADDRESS: 0.0.0.0:8080
@@ -60,8 +60,19 @@ x-trainer: &trainer
   environment:
     OMP_NUM_THREADS: ${OMP_NUM_THREADS:-1}
 
+x-dials: &dials
+  # Allows plaintext: gradients and settings cross dc-a and dc-b unencrypted and unauthenticated.
+  # Use this only on a private network, such as within one machine. Otherwise use tls.yaml.
+  DILOCO_INSECURE: "true"
+  OMP_NUM_THREADS: ${OMP_NUM_THREADS:-1}
+
 x-learner: &learner
-  <<: *trainer
+  <<: *hardened
+  # It has no `build`, which would overwrite the user's image. `prepare` builds the default one.
+  image: ${LEARNER_IMAGE:-decoupled-diloco/learner:${IMAGE_TAG:-dev}}
+  user: "10001:10001"
+  entrypoint: [diloco-learner]
+  shm_size: 1gb # DataLoader workers pass their batches through it
   # Under --scale, each container keeps its learner id in its own volume (`self`). With leased data,
   # any number of them may join and leave. A drained learner exits with 0, so it is not restarted.
   command:
@@ -73,11 +84,12 @@ x-learner: &learner
     - --drained-exit-code=0
     - --metrics-address=0.0.0.0:8080
     - --pace=${PACE:-0}
-  environment: &dials
-    # Allows plaintext: gradients and settings cross dc-a and dc-b unencrypted and unauthenticated.
-    # Use this only on a private network, such as within one machine. Otherwise use tls.yaml.
-    DILOCO_INSECURE: "true"
-    OMP_NUM_THREADS: ${OMP_NUM_THREADS:-1}
+  environment:
+    <<: *dials
+    DILOCO_COMMAND: ${LEARNER_COMMAND:-}
+    # The user's image has no account for this user, and PyTorch asks for its name.
+    USER: diloco
+    HOME: /tmp
   restart: on-failure
   # Enough to finish the current inner step and notify the synchronizer.
   stop_grace_period: 30s
@@ -125,16 +137,21 @@ services:
   # Writes the settings, the corpus and the synchronizers' key unless they exist, then exits.
   prepare:
     <<: *trainer
-    entrypoint: [diloco, prepare]
-    command:
+    entrypoint:
+      - diloco
+      - prepare
       - --run-dir=/var/lib/diloco/run
       - --key-file=/var/lib/diloco/key/synchronizer.key
+    # A script takes fixed data shards unless it is written for leases.
+    command: ${LEARNER_COMMAND:+--data-mode=${DILOCO_DATA_MODE:-shards}}
     environment:
+      DILOCO_COMMAND: ${LEARNER_COMMAND:-}
       DILOCO_DATA: ${DATA_DIR:+/data}
       DILOCO_DATA_MODE: leases
       DILOCO_NUM_LEARNERS: ${DILOCO_NUM_LEARNERS:-3}
       # A variable without a value comes from the shell or .env, or stays unset.
       DILOCO_TOTAL_GLOBAL_STEPS:
+      DILOCO_DATA_LENGTH:
       DILOCO_QUORUM:
       DILOCO_SYNC_INTERVAL:
       DILOCO_NUM_FRAGMENTS:
@@ -191,7 +208,8 @@ services:
     networks: [dc-b]
     labels: {org.decoupled-diloco.role: learner, org.decoupled-diloco.datacenter: b}
 
-  # Evaluates the published copy periodically and writes the model at the end of the run.
+  # Evaluates the published copy periodically and writes the model at the end of the run. It only
+  # writes the model of a LEARNER_COMMAND.
   evaluator:
     <<: *trainer
     command:

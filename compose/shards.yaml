@@ -21,7 +21,7 @@ x-shard: &shard
   networks: [dc-a, dc-b]
   environment:
     DILOCO_ADDRESS: 0.0.0.0:50051
-    # Allows plaintext; see x-learner in compose.yaml.
+    # Allows plaintext; see x-dials in compose.yaml.
     DILOCO_INSECURE: "true"
     DILOCO_STORE: /var/lib/diloco/store
     OMP_NUM_THREADS: ${OMP_NUM_THREADS:-1}

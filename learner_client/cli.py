@@ -3,18 +3,26 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any, TypeVar
 
 import click
 
 from decoupled_diloco import fault_points
+from decoupled_diloco.config.fields import settings_of
 from decoupled_diloco.config.flags import CONTEXT_SETTINGS
-from decoupled_diloco.config.loading import cli_errors, click_options, load_settings
+from decoupled_diloco.config.loading import (
+    ENV_PREFIX,
+    Loaded,
+    cli_errors,
+    click_options,
+    load_settings,
+)
 from decoupled_diloco.rpc.channel import tune_allocator
 from decoupled_diloco.telemetry.logs import configure_logging
 from learner_client.config.settings import EvaluatorSettings, LearnerSettings
+from learner_client.train.own_command import run_command
 from learner_client.train.stopping import stop_on_signals
 
 T = TypeVar("T")
@@ -38,25 +46,44 @@ def _config_option(command: Callable[..., int]) -> Callable[..., int]:
 @_config_option
 @click_options(LearnerSettings)
 def train_command(config_file: Path | None, **flags: object) -> int:
-    """Train one learner until the run is complete."""
+    """Train one learner until the run is complete.
+
+    With --command, run your own script instead. It gets the other settings as DILOCO_* variables.
+    """
     stop = stop_on_signals()
     with stop.held_back():  # importing torch takes seconds, and aborts if it is interrupted
         from learner_client.train.identity import identified
 
-        settings = identified(_load(LearnerSettings, "learner", flags, config_file))
+        loaded = _load(LearnerSettings, "learner", flags, config_file, _learner_variables(flags))
+        settings = identified(loaded.value)
         _begin(settings.log_format, settings.learner_id)
-        from learner_client.train.loop import train
+        if not settings.command.strip():
+            from learner_client.train.loop import train
 
+    if settings.command.strip():
+        given = frozenset(name for name, origin in loaded.origins.items() if origin != "default")
+        return run_command(settings, given)
     return train(settings, stop)
+
+
+def _learner_variables(flags: dict[str, object]) -> Mapping[str, str]:
+    """Returns the environment. A user's command may define further ``DILOCO_*`` variables."""
+    if not (flags.get("command") or os.environ.get(f"{ENV_PREFIX}COMMAND", "").strip()):
+        return os.environ
+    known = {ENV_PREFIX + setting.name.upper() for setting in settings_of(LearnerSettings)}
+    return {name: value for name, value in os.environ.items() if name in known}
 
 
 @cli.command("evaluate")
 @_config_option
 @click_options(EvaluatorSettings)
 def evaluate_command(config_file: Path | None, **flags: object) -> int:
-    """Evaluate a run's published model as it trains, and export it at the end."""
+    """Evaluate a run's published model as it trains, and export it at the end.
+
+    The model of your own script is only exported.
+    """
     stop = stop_on_signals()
-    settings = _load(EvaluatorSettings, "evaluator", flags, config_file)
+    settings = _load(EvaluatorSettings, "evaluator", flags, config_file, os.environ).value
     _begin(settings.log_format, "evaluator")
     with stop.held_back():
         from learner_client.train.evaluator import run_evaluator
@@ -64,11 +91,17 @@ def evaluate_command(config_file: Path | None, **flags: object) -> int:
     return run_evaluator(settings, stop)
 
 
-def _load(cls: type[T], section: str, flags: dict[str, object], file: Path | None) -> T:
+def _load(
+    cls: type[T],
+    section: str,
+    flags: dict[str, object],
+    file: Path | None,
+    environ: Mapping[str, str],
+) -> Loaded[T]:
     others = {name: other for name, other in SECTIONS.items() if name != section}
     return load_settings(
-        cls, flags=flags, environ=os.environ, file=file, section=section, others=others
-    ).value
+        cls, flags=flags, environ=environ, file=file, section=section, others=others
+    )
 
 
 def _begin(log_format: str, process: str) -> None:

@@ -150,7 +150,7 @@ class CertificateFolder:
         with self._locked():
             return self._issue(self._root / principal.role / principal.name, hosts, new)
 
-    def issue_redis(self, *, days: float) -> bool:
+    def issue_redis(self, extra_hosts: tuple[str, ...] = (), *, days: float) -> bool:
         """Creates the Redis certificate and password; returns False if both are kept.
 
         The Redis files are group-readable, because Redis runs as a separate user.
@@ -159,7 +159,7 @@ class CertificateFolder:
             UsageError: as ``issue``.
             DilocoError: DISK_FULL or STORAGE_FAILED.
         """
-        hosts = ("redis", *LOCAL_HOSTS)
+        hosts = tuple(dict.fromkeys(("redis", *extra_hosts, *LOCAL_HOSTS)))
 
         def new(authority: KeyPair) -> KeyPair:
             return issue_server(authority, "redis", hosts=hosts, now=self._now, days=days)

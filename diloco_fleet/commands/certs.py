@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import math
 from collections.abc import Callable
 from datetime import UTC, datetime
@@ -13,6 +14,7 @@ import click
 from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.security.identity import Role
 from diloco_fleet.admin.certificates import CertificateFolder, Existing, Principal
+from diloco_fleet.admin.kubernetes_secrets import hub_secrets, learners_secret
 
 F = TypeVar("F", bound=Callable[..., Any])
 
@@ -61,9 +63,9 @@ def _days_option(default: float) -> Callable[[F], F]:
 def command() -> None:
     """Create certificates and tokens for the processes of a fleet.
 
-    Use this with Docker Compose or your own machines; on Kubernetes, use cert-manager. Keep the key
-    of the certificate authority (authority/ca.key) off the fleet's machines, because it can issue a
-    certificate for any identity.
+    Use this with Docker Compose, your own machines, or Kubernetes without cert-manager. Keep the
+    key of the certificate authority (authority/ca.key) off the fleet's machines, because it can
+    issue a certificate for any identity.
     """
 
 
@@ -138,6 +140,7 @@ def issue_command(
     help="N learners PREFIX-0, PREFIX-1, ...; repeatable",
 )
 @click.option("--host", "hosts", multiple=True, help="extra host of every synchronizer; repeatable")
+@click.option("--redis-host", "redis_hosts", multiple=True, help="extra host of Redis; repeatable")
 @click.option(
     "--renew", is_flag=True,
     help="also reissue valid certificates, except the CA, and change the Redis password, which "
@@ -156,6 +159,8 @@ def fleet_command(
     synchronizers: tuple[str, ...],
     learners: tuple[str, ...],
     hosts: tuple[str, ...],
+    *,
+    redis_hosts: tuple[str, ...],
     days: float,
     root: Path,
     **existing: bool,
@@ -177,7 +182,7 @@ def fleet_command(
         str(x) for x in principals
         if folder.issue(x, hosts if x.role is Role.SYNCHRONIZER else (), days=days)
     ]  # fmt: skip
-    made += ["redis"] if folder.issue_redis(days=days) else []
+    made += ["redis"] if folder.issue_redis(redis_hosts, days=days) else []
     folder.make_denied_file()
     click.echo(f"issued {', '.join(made) or 'nothing'}; {len(principals) + 1 - len(made)} kept")
 
@@ -192,6 +197,25 @@ def _learners(text: str) -> list[Principal]:
             "learner=3",
         )
     return [Principal.parse(f"{Role.LEARNER}/{prefix}-{index}") for index in range(int(number))]
+
+
+@command.command("secrets")
+@click.option(
+    "--learners", "datacenter", metavar="PREFIX",
+    help="print the Secret of the learners PREFIX-0, PREFIX-1, ... instead of the hub's",
+)  # fmt: skip
+@click.option(
+    "--dir", "root", type=click.Path(path_type=Path), default=Path("certs"), show_default=True,
+    help="folder of the certificates",
+)  # fmt: skip
+def secrets_command(datacenter: str | None, root: Path) -> None:
+    """Print issued certificates and their keys as Kubernetes Secrets for the Helm chart.
+
+    Pipe the output into `kubectl apply --server-side -f -`. The keys of the CA and of operators are
+    never included.
+    """
+    items = hub_secrets(root) if datacenter is None else [learners_secret(root, datacenter)]
+    click.echo(json.dumps({"apiVersion": "v1", "kind": "List", "items": items}, indent=2))
 
 
 @command.command("token")

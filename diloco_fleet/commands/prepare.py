@@ -7,6 +7,8 @@ from pathlib import Path
 
 import click
 
+from decoupled_diloco.config.loading import click_options
+from decoupled_diloco.settings import RunSettings
 from diloco_fleet.local.command_argument import TakesFiles
 from diloco_fleet.local.corpus_options import corpus_options
 from diloco_fleet.local.prepare import with_corpus, write_run
@@ -34,6 +36,7 @@ from learner_client.train.stopping import stop_on_signals
     type=click.Path(path_type=Path),
     help="TOML file with sections [run], [trainer] and [fleet] [default: the run's config.toml]",
 )
+@click_options(RunSettings, include=("data_mode",))
 @corpus_options
 def command(run_dir: Path, key_file: Path | None, config: Path | None, **flags: object) -> None:
     """Prepare a run directory for a fleet that `diloco run` does not start.
@@ -41,6 +44,9 @@ def command(run_dir: Path, key_file: Path | None, config: Path | None, **flags: 
     Writes the corpus, config.toml (all settings), and synchronizer.toml and trainer.json for
     `diloco-synchronizer serve --config ... --trainer-json-file ...`. Pass the directory to the
     learners and the evaluator as --run-dir.
+
+    If the learners run your own script, set DILOCO_COMMAND to its command line. No corpus is
+    written then, and trainer.json is empty.
 
     Flags override DILOCO_* environment variables, which override the file.
     """
@@ -58,6 +64,8 @@ def command(run_dir: Path, key_file: Path | None, config: Path | None, **flags: 
             # A standby of release 0.1.0 may read this file, and would refuse today's default.
             text = resolved.run.to_toml().replace('strategy = "auto"\n', "")
             files.synchronizer_config.write_text(text, encoding="utf-8")
+            if resolved.command:  # The synchronizer's command line stays the same.
+                files.trainer.write_text("", encoding="utf-8")
         if key_file is not None:
             write_key(key_file)
     for line in resolved.describe():

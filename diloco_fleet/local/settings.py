@@ -30,6 +30,7 @@ from decoupled_diloco.fault_points import VARIABLE as FAULTS
 from decoupled_diloco.layout import MAX_SHARDS
 from decoupled_diloco.settings import RunSettings
 from diloco_fleet.local.process import Restart
+from learner_client.config.command_line import split_command
 from learner_client.config.settings import RECOVER_MODES
 from learner_client.train.settings import TrainSettings
 from learner_client.train.sources.summary import MAX_BAD_FRACTION
@@ -236,13 +237,32 @@ class Resolved:
         return "\n".join(part.to_toml() for part in self.sections)
 
     def with_corpus(self, corpus_hash: str, num_windows: int) -> Resolved:
-        """Returns the settings with the corpus hash and, for leased data, the corpus length."""
+        """Returns the settings with the corpus hash and, for leased data, the corpus length.
+
+        Raises:
+            UsageError: CONFIG_CONFLICT if a flag or variable gives another length.
+        """
         trainer = dataclasses.replace(self.trainer.value, corpus_hash=corpus_hash)
         run = self.run.value
+        notes, origin = self.notes, self.run.origins["data_length"]
+        if run.data_mode == "leases" and run.data_length not in (0, num_windows):
+            differs = (
+                f"{_source('data_length', origin, 'run')} is {run.data_length}, but the shipped "
+                f"trainer's corpus has {num_windows} samples"
+            )
+            # The file of a resumed run holds the length that was derived before.
+            if origin != "file":
+                raise UsageError(
+                    Reason.CONFIG_CONFLICT,
+                    f"{differs}; leave it out, or set DILOCO_COMMAND if the learners run your own "
+                    "script",
+                )
+            notes = (*notes, f"warning: {differs}, so the run uses that length")
         if run.data_mode == "leases":
             run = dataclasses.replace(run, data_length=num_windows)
         return dataclasses.replace(
             self,
+            notes=notes,
             run=dataclasses.replace(self.run, value=run),
             trainer=dataclasses.replace(self.trainer, value=trainer),
         )
@@ -327,6 +347,8 @@ def _load_fleet(
     flags: Mapping[str, object], environ: Mapping[str, str], file: Path | None
 ) -> Loaded[FleetSettings]:
     """Loads the fleet's section; a command gets an absolute working directory."""
+    if not flags.get("command") and (line := environ.get(f"{ENV_PREFIX}COMMAND")):
+        flags = {**flags, "command": split_command(line)}  # Other lists are split at commas.
     fleet: Loaded[FleetSettings] = _load(FleetSettings, "fleet", (flags, environ, file), {})
     if fleet.value.command:
         _refuse_trainer_settings(fleet, flags, environ, file)

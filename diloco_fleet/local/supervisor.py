@@ -8,7 +8,6 @@ A stage is over when all its processes have ended, and each of its steps has a t
 from __future__ import annotations
 
 import os
-import re
 import signal
 import time
 from collections.abc import Callable, Mapping, Sequence
@@ -24,21 +23,18 @@ from decoupled_diloco.errors import (
     EXIT_TOLD_TO_LEAVE,
     DilocoError,
     Reason,
-    reason_of,
 )
 from diloco_fleet.local.journal import FleetJournal
 from diloco_fleet.local.process import Process, ProcessSpec, RestartPolicy, State, describe_exit
 from diloco_fleet.local.stages import KILL_WAIT_S, Stage, Step, terminate_then_kill
 from diloco_fleet.run_files import FleetFile, RunFiles
+from learner_client.monitoring.attempt import library_error_in
 
 _CLEAN_STOP_CODES: Final = (EXIT_OK, EXIT_TOLD_TO_LEAVE, EXIT_DRAINED, -signal.SIGTERM)
 """Exit codes of a process that stopped cleanly on SIGTERM."""
 
 ENDED_EARLY: Final = "ended early"
 """Outcome of a run whose commands all exited with 0 before the last global step."""
-
-_REASON: Final = re.compile(r"(?:error|[\w.]+Error): ([A-Z_]+): (.*)")
-"""Matches a ``DilocoError`` as our commands print it, or at the end of a traceback."""
 
 _SURVEY_S: Final = 1.0
 
@@ -435,9 +431,8 @@ def describe_log_tail(outcome: Outcome) -> list[str]:
 def error_of(process: Process) -> DilocoError:
     """Returns why a process failed, using its own error message if it printed one."""
     last_error = process.attempt.last_error()
-    ours = _REASON.fullmatch(last_error)
-    if ours is not None and ours[1] in Reason.__members__:
-        return DilocoError(reason_of(ours[1]), f"{process.name}: {ours[2]}")
+    if (ours := library_error_in(last_error)) is not None:
+        return DilocoError(ours.reason, f"{process.name}: {ours.message}")
     end = f"{process.name} {process.describe_end()}"
     if process.spec.journal is None:
         return DilocoError(Reason.INTERNAL, f"{end}; see {process.spec.log}")

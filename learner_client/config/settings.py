@@ -76,12 +76,15 @@ class ClientSettings(SecuritySettings):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LearnerSettings(ClientSettings):
-    """Settings of one learner of the shipped trainer.
+    """Settings of one learner that ``diloco-learner train`` runs.
 
     Raises:
         UsageError: CONFIG_INVALID, naming the setting.
     """
 
+    command: str = setting(
+        "", "your own command to run instead of the shipped trainer, quoted as for a shell"
+    )
     learner_id_file: Path | None = setting(
         None,
         "file that stores the id if learner_id is empty, created with a new id if missing; "

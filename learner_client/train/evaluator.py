@@ -9,7 +9,7 @@ import logging
 import os
 from collections.abc import AsyncGenerator
 
-from decoupled_diloco.errors import EXIT_DRAINED, EXIT_OK
+from decoupled_diloco.errors import EXIT_DRAINED, EXIT_OK, DilocoError, Reason
 from decoupled_diloco.layout import Layout, layout_in
 from decoupled_diloco.telemetry.journal import Journal
 from learner_client.config.settings import EvaluatorSettings
@@ -19,9 +19,11 @@ from learner_client.sync.observer import Observer, Published
 from learner_client.train.device import resolve_device
 from learner_client.train.evaluate import EvaluationResult, evaluate
 from learner_client.train.export import export_trained
-from learner_client.train.setup import Setup, load_setup
+from learner_client.train.exporter import run_exporter
+from learner_client.train.setup import Setup, setup_of
 from learner_client.train.stopping import StopRequest
 from learner_client.transport.leaders import search_for
+from learner_client.transport.run_info import wait_for_settings
 
 logger = logging.getLogger(__name__)
 
@@ -195,7 +197,7 @@ def run_evaluator(settings: EvaluatorSettings, stop: StopRequest) -> int:
     """Runs the evaluator until the run is complete, or until it is asked to stop.
 
     In both cases it exports the newest published copy. With ``once``, it exports the first copy
-    that it receives. Returns the exit code.
+    that it receives. A user's own model is exported without evaluation. Returns the exit code.
 
     Raises:
         DilocoError: watching or exporting failed.
@@ -207,13 +209,26 @@ def run_evaluator(settings: EvaluatorSettings, stop: StopRequest) -> int:
     metrics = Journal(path)
     try:
         metrics.write("start", pid=os.getpid())
-        setup = load_setup(
-            settings.address,
-            settings.run_dir,
-            timeout_s=_JOIN_TIMEOUT_S,
-            security=settings.security(),
+        run = wait_for_settings(
+            settings.address, timeout_s=_JOIN_TIMEOUT_S, security=settings.security()
         )
-        evaluator = Evaluator(setup, settings, metrics)
-        return asyncio.run(_run(evaluator, settings, stop, seed_known=seed_known))
+        if run.trainer_json:
+            evaluator = Evaluator(setup_of(run, settings.run_dir / "data"), settings, metrics)
+            try:
+                return asyncio.run(_run(evaluator, settings, stop, seed_known=seed_known))
+            except DilocoError as error:
+                is_refused = error.reason in {Reason.MALFORMED, Reason.LAYOUT_MISMATCH}
+                if not is_refused or not asyncio.run(_holds_other_model(evaluator, settings)):
+                    raise
+        return run_exporter(settings, stop, metrics)
     finally:
         metrics.close()
+
+
+async def _holds_other_model(evaluator: Evaluator, settings: EvaluatorSettings) -> bool:
+    """Whether a user's script has seeded a run that was prepared for the shipped trainer."""
+    search = search_for(settings.address, name="evaluator", security=settings.security())
+    try:
+        return (await search.find()).layout_fingerprint not in {"", evaluator.layout.fingerprint}
+    finally:
+        await search.transport.aclose()

@@ -62,6 +62,13 @@ class GrpcTransport:
         """See ``Transport``."""
         return await self._greet(lambda link: link.admin.GetRun(request, timeout=ADMIN_DEADLINE_S))
 
+    async def get_status(self) -> admin_pb2.GetStatusResponse:
+        """Returns the synchronizer's status. It needs the viewer role."""
+        request = admin_pb2.GetStatusRequest()
+        return await self._greet(
+            lambda link: link.admin.GetStatus(request, timeout=ADMIN_DEADLINE_S)
+        )
+
     async def join(self, request: synchronizer_pb2.JoinRequest) -> synchronizer_pb2.JoinResponse:
         """See ``Transport``."""
         return await self._greet(

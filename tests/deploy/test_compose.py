@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import fnmatch
+import os
 import re
+import shutil
 import subprocess
 import sys
 import tomllib
@@ -67,7 +69,9 @@ def seconds(text: str) -> int:
 def entrypoint(values: Service) -> list[str]:
     """The entry point and command of one of our services."""
     default = "diloco-synchronizer" if "/synchronizer:" in values["image"] else "diloco-learner"
-    return [*values.get("entrypoint", [default]), *values.get("command", [])]
+    command = values.get("command", [])
+    words = re.findall(r"--[\w-]+", command) if isinstance(command, str) else command
+    return [*values.get("entrypoint", [default]), *words]
 
 
 def check_command(line: list[str]) -> None:
@@ -349,7 +353,8 @@ def test_the_example_names_every_variable_and_its_default() -> None:
     }
     passed = {x for x, value in SERVICES["prepare"]["environment"].items() if value is None}
     assert set(named) == set(used) | passed
-    differing = {k: v for k, v in used.items() if k != "DATA_DIR" and named[k] != v}
+    unset = {"DATA_DIR", "LEARNER_IMAGE"}
+    differing = {k: v for k, v in used.items() if k not in unset and named[k] != v}
     assert not differing
     defaults = {
         s.name: s.default for name in ("run", "trainer") for s in settings_of(SECTIONS[name])
@@ -388,3 +393,30 @@ def test_an_image_is_made_of_what_the_dockerfile_copies_and_nothing_else() -> No
     assert lines[1] == "*"
     assert allowed == copied | {"wheels"}
     assert lines[-1] == "**/*.so", "the last matching line decides, and kernels may be stale"
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize(
+    ("variables", "data_mode"),
+    [
+        ({}, []),
+        ({"LEARNER_COMMAND": "python train.py 'a b'"}, ["--data-mode=shards"]),
+        ({"LEARNER_COMMAND": "python a.py", "DILOCO_DATA_MODE": "leases"}, ["--data-mode=leases"]),
+    ],
+)
+def test_two_variables_select_the_users_image_and_command(variables, data_mode) -> None:
+    compose = ("docker", "compose")
+    if not shutil.which("docker") or subprocess.call((*compose, "version")):
+        pytest.skip("docker compose is not installed")
+    image = {"LEARNER_IMAGE": "example.org/mine:1"} if variables else {}
+    done = subprocess.run(
+        (*compose, "--env-file=/dev/null", "--file=compose/compose.yaml", "config"),
+        cwd=ROOT, env=os.environ | variables | image, capture_output=True, check=True,
+    )  # fmt: skip
+    found = yaml.safe_load(done.stdout)["services"]
+    assert (found["prepare"].get("command") or []) == data_mode
+    for name in ("prepare", "learner", "learner-b"):
+        assert found[name]["environment"]["DILOCO_COMMAND"] == variables.get("LEARNER_COMMAND", "")
+    for name in ("learner", "learner-b"):
+        assert found[name]["image"] == image.get("LEARNER_IMAGE", found["prepare"]["image"])
+        assert "build" not in found[name], "`up --build` would overwrite the user's image"

@@ -121,8 +121,10 @@ def test_variables_are_settings_of_the_program_that_gets_them(folder: str) -> No
 @pytest.mark.parametrize("folder", FOLDERS)
 def test_the_settings_of_the_run_are_accepted(folder: str) -> None:
     run = find(build(folder), "ConfigMap", "run")["data"]
-    resolved = resolve({}, run, None, default_run_id="x").run.value
-    assert resolved.data_mode == "leases", "any number of learners may come and go"
+    resolved = resolve({}, run, None, default_run_id="x")
+    assert bool(resolved.command) == folder.endswith("own-command")
+    if not resolved.command:
+        assert resolved.run.value.data_mode == "leases", "any number of learners may come and go"
 
 
 @pytest.mark.parametrize("folder", FOLDERS)

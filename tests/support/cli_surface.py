@@ -20,7 +20,7 @@ SURFACE = {
         --evaluate-every --port --name --run-dir --resume --snapshot --log-format
         --inner-optimizer --gpus-per-learner --shards """
     + CORPUS,
-    "prepare": "--run-dir --key-file --config " + CORPUS,
+    "prepare": "--run-dir --key-file --config --data-mode " + CORPUS,
     "status": "--run-dir --address --json --watch " + SECURITY,
     "doctor": "--address --run-dir --role --device --model --embedding --step-seconds "
     "--probe-seconds --json " + SECURITY,
@@ -31,7 +31,8 @@ SURFACE = {
     "certs init": "--name --days --dir --keep --overwrite",
     "certs issue": "--host --init --days --dir --keep --overwrite",
     "certs token": "--dir --keep --overwrite",
-    "certs fleet": "--synchronizer --learners --host --renew --days --dir",
+    "certs fleet": "--synchronizer --learners --host --redis-host --renew --days --dir",
+    "certs secrets": "--learners --dir",
     "promote": "--lost-hub --yes --timeout --run-dir --address " + SECURITY,
     "chaos list": "",
     "chaos run": "--short --injector --seed --attach --project --out --namespace --context "

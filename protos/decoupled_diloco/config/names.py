@@ -39,7 +39,7 @@ NAMES: Final[dict[str, tuple[str, ...]]] = {
         "tape_max_mb", "threads", "tls_ca", "tls_cert", "tls_key", "token_file",
     ),
     "learner": (
-        "address", "checkpoint_every_s", "connections", "device", "drained_exit_code",
+        "address", "checkpoint_every_s", "command", "connections", "device", "drained_exit_code",
         "http_insecure", "insecure", "join_timeout_s", "journal", "learner_id", "learner_id_file",
         "log_format", "metrics_address", "pace", "recover", "resume_from", "run_dir", "run_id",
         "slow", "snapshots", "threads", "tls_ca", "tls_cert", "tls_key", "tls_pool", "token_file",

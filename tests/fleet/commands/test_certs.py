@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import datetime
 import hashlib
+import json
 import os
 import ssl
 from concurrent.futures import ThreadPoolExecutor
@@ -345,3 +346,18 @@ def test_the_authority_is_changed_in_the_three_documented_steps(issued: Path) ->
         assert (issued / str(LEARNER) / "ca.crt").read_bytes() == signer.cert + other
         shown = x509.load_pem_x509_certificate((issued / str(LEARNER) / "tls.crt").read_bytes())
         shown.verify_directly_issued_by(x509.load_pem_x509_certificate(signer.cert))
+
+
+def test_secrets_are_refused_for_missing_certificates_and_beyond_the_size_limit(tmp_path) -> None:
+    folder = f"--dir={tmp_path}"
+    certs("fleet", folder, "--learners=a=1", "--learners=a-b=1")
+    [secret] = json.loads(certs("secrets", folder, "--learners=a").stdout)["items"]
+    assert sorted(secret["data"]) == ["a-0.crt", "a-0.key", "ca.crt"]
+    (tmp_path / "learner/a-0/tls.crt").write_bytes(bytes(2**20))
+    for flags, remedy in (
+        ((), "--synchronizer synchronizer-0"),
+        (("--learners=b",), "--learners b=N"),
+        (("--learners=a",), "several datacenter names"),
+    ):
+        with pytest.raises(UsageError, match=remedy):
+            CliRunner().invoke(command, ["secrets", folder, *flags], catch_exceptions=False)

@@ -10,6 +10,7 @@ import pytest
 from click.testing import CliRunner, Result
 
 from decoupled_diloco.config.loading import load_settings
+from decoupled_diloco.errors import UsageError
 from decoupled_diloco.settings import RunSettings
 from diloco_fleet.commands.prepare import command
 from diloco_fleet.run_files import RunFiles
@@ -96,3 +97,22 @@ def test_output_names_what_was_read_and_skipped_also_for_a_kept_corpus(tmp_path:
         assert f"data: read {other} as text: 6 tokens" in output
         assert f"data: skipped {folder}/README.md: documentation" in output
         assert f"warning: skipped 1 bad record: line 2 of {folder}/a.jsonl has null" in output
+
+
+def test_a_users_command_keeps_its_data_length_and_gets_no_corpus(tmp_path: Path) -> None:
+    files, line = RunFiles(tmp_path / "run"), "python train.py --betas '0.9, 0.95'"
+    result = prepare(files.root, "--data-mode=leases", command=line, data_length=12345)
+    run = served(files)
+    assert (run.data_mode, run.data_length, run.trainer_json) == ("leases", 12345, "")
+    assert not files.data.exists()
+    assert f"command: {line}" in result.output
+
+
+def test_a_data_length_that_is_not_the_corpus_length_is_never_replaced_silently(
+    tmp_path: Path, text: Path
+) -> None:
+    with pytest.raises(UsageError, match=r"DILOCO_DATA_LENGTH is 12345, but .* DILOCO_COMMAND"):
+        prepare(tmp_path / "run", data=text, data_mode="leases", data_length=12345)
+    (config := tmp_path / "run.toml").write_text("[run]\ndata_length = 12345\n")
+    result = prepare(tmp_path / "run", f"--config={config}", data_mode="leases")
+    assert "warning: [run] data_length is 12345" in result.output

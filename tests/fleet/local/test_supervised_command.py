@@ -14,11 +14,11 @@ from pathlib import Path
 import pytest
 
 from decoupled_diloco.errors import Reason
-from diloco_fleet.local.attempt import Attempt
 from diloco_fleet.local.journal import FleetJournal
 from diloco_fleet.local.process import Process, RestartPolicy, State
 from diloco_fleet.local.supervisor import Bounds, Supervisor
 from diloco_fleet.run_files import read_fleet
+from learner_client.monitoring.attempt import Attempt
 from tests.fleet.local.test_supervisor import SERVES, Fleet, gone, once, wait_until
 
 

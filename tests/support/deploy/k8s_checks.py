@@ -81,7 +81,7 @@ def ports(resources: list[Resource]) -> Iterator[str]:
     for policy in of_kind(resources, "NetworkPolicy"):
         for rule in [*policy["spec"].get("ingress", [])]:
             for port in rule.get("ports", []):
-                if port["port"] not in numbers:
+                if port["port"] not in numbers and "endPort" not in port:
                     yield f"{name_of(policy)} lets in to port {port['port']}, which nobody has"
             if not rule.get("ports") or not rule.get("from"):
                 yield f"{name_of(policy)} lets everybody in, or everywhere"

@@ -7,6 +7,7 @@ from collections.abc import Iterator
 from tests.support.deploy.manifests import (
     Pod,
     Resource,
+    find,
     jobs_of,
     matches,
     name_of,
@@ -99,7 +100,7 @@ def stateful(resources: list[Resource]) -> Iterator[str]:
             continue
         name = name_of(service)
         found = [x for x in everybody if x.matches({"matchLabels": selector})]
-        if len({x.name for x in found}) > 1:
+        if len({x.name for x in found}) > 1 and "ports" in service["spec"]:
             yield f"{name} selects pods of several workloads"
         alone = service["metadata"]["name"].rpartition("-")[2].isdigit()
         if alone and [len([y for y in x.labels if matches({"matchLabels": selector}, y)]) for x in
@@ -121,7 +122,8 @@ def volumes(resources: list[Resource]) -> Iterator[str]:
             name = f"{pod.name}: volume {volume['name']}"
             if "emptyDir" in volume:
                 size = (volume["emptyDir"] or {}).get("sizeLimit")
-                room += quantity(size) if size else 0.0
+                is_on_disk = size and volume["emptyDir"].get("medium") != "Memory"
+                room += quantity(size) if is_on_disk else 0.0
                 if not size:
                     yield f"{name} may fill its node"
             for kind in ("secret", "projected"):
@@ -140,6 +142,8 @@ def volumes(resources: list[Resource]) -> Iterator[str]:
 def spreading(resources: list[Resource]) -> Iterator[str]:
     """A node that is lost takes one synchronizer, or Redis; learners are everywhere."""
     for pod in pods(resources):
+        if "subdomain" in pod.spec:
+            continue  # The pods of an island belong close together.
         rules = pod.spec.get("topologySpreadConstraints", [])
         keys = {x["topologyKey"] for x in rules if _selects_role(x["labelSelector"], role(pod))}
         if role(pod) in ("synchronizer", "learner") and keys != {
@@ -229,7 +233,10 @@ def files(resources: list[Resource]) -> Iterator[str]:
             for _, c in pod.containers()
             if c["name"] in (*OURS, "prepare")
         ]
-        if role(pod) in OURS and (len(folders) != 2 or folders[0] != folders[1]):
+        # A user's command and its exporter read no corpus.
+        has_command = "DILOCO_COMMAND" in find(resources, "ConfigMap", "run")["data"]
+        needing = ("synchronizer",) if has_command else OURS
+        if role(pod) in needing and (len(folders) != 2 or folders[0] != folders[1]):
             yield f"{pod.name}: nobody prepares the folder of the run"
 
 

@@ -10,6 +10,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
 
+from decoupled_diloco.errors import DilocoError, Reason
+
 _READ_BYTES: Final = 65536
 _TAIL_LINES: Final = 25
 _TORCHRUN_SUMMARY: Final = re.compile(
@@ -17,6 +19,8 @@ _TORCHRUN_SUMMARY: Final = re.compile(
 )
 _RANK_PREFIX: Final = re.compile(r"^\[rank\d+\]: ?")
 _EXCEPTION: Final = re.compile(r"[\w.]+(Error|Exception)\b(:|$)")
+_REASON: Final = re.compile(r"(?:error|[\w.]+Error): ([A-Z_]+): (.*)")
+"""Matches a ``DilocoError`` as our commands print it, or at the end of a traceback."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -40,13 +44,13 @@ class Attempt:
     """One run of a process. Create it before starting the process: earlier output is skipped.
 
     Args:
-        log: file that receives the output of the process.
+        log: file that receives the output of the process; None if it is not read.
         journal: JSONL file that the library writes in that process; None if it is not read.
     """
 
-    def __init__(self, log: Path, journal: Path | None) -> None:
+    def __init__(self, log: Path | None, journal: Path | None) -> None:
         self._log = log
-        self._log_start = _size(log)
+        self._log_start = _size(log) if log is not None else 0
         self._journal = journal
         self._journal_start = _size(journal) if journal is not None else 0
 
@@ -68,16 +72,36 @@ class Attempt:
 
     def log_tail(self) -> list[str]:
         """Returns the last lines of output before torchrun's failure summary."""
-        lines = _read(self._log, self._log_start, from_end=True).strip().splitlines()
-        end = next((n for n, line in enumerate(lines) if _TORCHRUN_SUMMARY.search(line)), None)
-        return (lines[:end] or lines)[-_TAIL_LINES:]
+        return _tail_of(self._output())
 
     def last_error(self) -> str:
-        """Returns the last error line of the output, else its last line; empty without any."""
-        lines = [_RANK_PREFIX.sub("", line) for line in self.log_tail()]
-        ours = [line for line in lines if line.startswith("error: ")]
-        raised = [line for line in lines if _EXCEPTION.match(line)]
-        return (ours or raised or lines or [""])[-1].strip()
+        """Returns the last error line of the output; see `last_error_in`."""
+        return last_error_in(self._output())
+
+    def _output(self) -> str:
+        return "" if self._log is None else _read(self._log, self._log_start, from_end=True)
+
+
+def last_error_in(output: str) -> str:
+    """Returns the last error line of a process's output, else its last line; empty without any."""
+    lines = [_RANK_PREFIX.sub("", line) for line in _tail_of(output)]
+    ours = [line for line in lines if line.startswith("error: ")]
+    raised = [line for line in lines if _EXCEPTION.match(line)]
+    return (ours or raised or lines or [""])[-1].strip()
+
+
+def library_error_in(line: str) -> DilocoError | None:
+    """Returns the error that one of our commands or a traceback printed as this line, if any."""
+    found = _REASON.fullmatch(line)
+    if found is None or found[1] not in Reason.__members__:
+        return None
+    return DilocoError(Reason[found[1]], found[2])
+
+
+def _tail_of(output: str) -> list[str]:
+    lines = output.strip().splitlines()
+    end = next((n for n, line in enumerate(lines) if _TORCHRUN_SUMMARY.search(line)), None)
+    return (lines[:end] or lines)[-_TAIL_LINES:]
 
 
 def _size(path: Path) -> int:

@@ -1,0 +1,1 @@
+../../components/monitoring/hub/alerts.yaml

@@ -1,0 +1,48 @@
+{{/* Facts about the fleet that follow from the values. A true condition is a non-empty string. */}}
+
+{{- define "diloco.hasHub" }}{{ if ne .Values.role "datacenter" }}true{{ end }}{{ end }}
+{{- define "diloco.hasLearners" }}{{ if ne .Values.role "hub" }}true{{ end }}{{ end }}
+{{- define "diloco.hasTls" }}{{ if ne .Values.tls.mode "none" }}true{{ end }}{{ end }}
+{{- define "diloco.hasShards" }}{{ if gt (int .Values.synchronizer.shards) 1 }}true{{ end }}{{ end }}
+{{- define "diloco.hasRedis" }}{{ if and (include "diloco.hasHub" .) (not .Values.redis.external.url) }}true{{ end }}{{ end }}
+{{- define "diloco.hasEvaluator" }}{{ if and (include "diloco.hasHub" .) .Values.evaluator.enabled }}true{{ end }}{{ end }}
+{{- define "diloco.secretName" }}{{ .Values.existingSecret | default "synchronizer" }}{{ end }}
+{{- define "diloco.addresses" }}synchronizer-0:50051,synchronizer-1:50051{{ end }}
+
+{{/* The number of learners of every datacenter of the run, as JSON. */}}
+{{- define "diloco.datacenters" }}
+{{- ternary (dict .Values.datacenter .Values.learners) .Values.datacenters (eq .Values.role "all") | toJson }}
+{{- end }}
+
+{{/* The command as one line, which `diloco-learner train` splits into the same words. */}}
+{{- define "diloco.command" }}
+{{- if kindIs "string" .Values.command }}{{ trim .Values.command }}{{ else }}
+{{- $words := list }}
+{{- range .Values.command }}
+{{- $words = append $words (ternary . (replace "'" "'\\''" . | squote) (regexMatch "^[\\w@%+=:,./-]+$" .)) }}
+{{- end }}
+{{- join " " $words }}
+{{- end }}
+{{- end }}
+
+{{/* The settings of the run as variables, in JSON. */}}
+{{- define "diloco.settings" }}
+{{- $total := 0 }}
+{{- range include "diloco.datacenters" . | fromJson }}{{ $total = add $total . }}{{ end }}
+{{- $settings := dict "run_id" "run" "num_learners" $total "data_mode" (ternary "leases" "shards" (empty .Values.command)) }}
+{{- $variables := dict }}
+{{- range list $settings .Values.run .Values.trainer }}
+{{- range $name, $value := . }}
+{{- /* YAML reads an unquoted `off` as false. */}}
+{{- if and (eq $name "replication") (not $value) }}{{ $value = "off" }}{{ end }}
+{{- if kindIs "slice" $value }}{{ $value = join "," $value }}{{ end }}
+{{- $_ := set $variables (print "DILOCO_" (upper $name)) (ternary $value (toJson $value) (kindIs "string" $value)) }}
+{{- end }}
+{{- end }}
+{{- toJson $variables }}
+{{- end }}
+
+{{/* A digest of everything that cannot change while the fleet runs. */}}
+{{- define "diloco.digest" }}
+{{- list (include "diloco.settings" .) (empty .Values.command) .Values.tls.mode .Values.synchronizer.shards .Values.redis.sentinel .Values.redis.external.url | toJson | sha256sum | trunc 16 }}
+{{- end }}

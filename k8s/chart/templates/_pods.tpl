@@ -1,0 +1,200 @@
+{{/* Parts that the workloads share. The comments in k8s/base give the reasons for their fields. */}}
+
+{{/* Arguments: the root context, name, component. An empty component leaves that label out. */}}
+{{- define "diloco.metadata" }}
+{{- $root := index . 0 -}}
+name: {{ index . 1 }}
+namespace: {{ $root.Release.Namespace | quote }}
+labels:
+  {{- include "diloco.labels" (index . 2) | nindent 2 }}
+{{- end }}
+
+{{- define "diloco.labels" -}}
+app.kubernetes.io/name: decoupled-diloco
+{{ include "diloco.selector" . }}
+{{- end }}
+
+{{- define "diloco.selector" -}}
+app.kubernetes.io/part-of: decoupled-diloco
+{{- with . }}
+app.kubernetes.io/component: {{ . }}
+{{- end }}
+{{- end }}
+
+{{/* Arguments: the root context, component, and its values. */}}
+{{- define "diloco.serviceAccount" }}
+{{- $root := index . 0 -}}
+apiVersion: v1
+kind: ServiceAccount
+metadata:
+  {{- include "diloco.metadata" (list $root (index . 1) (index . 1)) | nindent 2 }}
+  {{- with (index . 2).serviceAccountAnnotations }}
+  annotations: {{ toJson . }}
+  {{- end }}
+automountServiceAccountToken: false
+{{- end }}
+
+{{/* Fields of a pod's spec. Arguments: the root context, component, and its values. */}}
+{{- define "diloco.pod" }}
+{{- $root := index . 0 }}
+{{- $component := index . 1 }}
+{{- $own := index . 2 }}
+{{- $user := ternary 999 10001 (eq $component "redis") -}}
+serviceAccountName: {{ $component }}
+automountServiceAccountToken: false
+enableServiceLinks: false
+{{- if ne $component "redis" }}
+shareProcessNamespace: true
+{{- end }}
+{{- if $root.Values.priorityClasses }}
+priorityClassName: {{ $root.Release.Namespace }}-{{ ternary "learner" "synchronizer" (has $component (list "learner" "evaluator")) }}
+{{- end }}
+terminationGracePeriodSeconds: {{ get (dict "redis" 30 "evaluator" 120) $component | default 60 }}
+securityContext:
+  runAsNonRoot: true
+  runAsUser: {{ $user }}
+  runAsGroup: {{ $user }}
+  fsGroup: {{ $user }}
+  fsGroupChangePolicy: OnRootMismatch
+  seccompProfile: {type: RuntimeDefault}
+{{- with $root.Values.imagePullSecrets }}
+imagePullSecrets: {{ toJson . }}
+{{- end }}
+{{- with $own.nodeSelector }}
+nodeSelector: {{ toJson . }}
+{{- end }}
+{{- $tolerations := $own.tolerations | default list }}
+{{- if $own.gpus }}
+{{- $tolerations = append $tolerations (dict "key" "nvidia.com/gpu" "operator" "Exists" "effect" "NoSchedule") }}
+{{- end }}
+{{- with $tolerations }}
+tolerations: {{ toJson . }}
+{{- end }}
+{{- end }}
+
+{{/*
+A container: ours with the user's additions. The user's variables replace ours of the same name,
+because server-side apply refuses duplicates.
+Arguments: the root context, the workload's values, and our container as YAML.
+*/}}
+{{- define "diloco.container" }}
+{{- $own := index . 1 }}
+{{- $container := index . 2 | fromYaml }}
+{{- with $container.Error }}{{ fail . }}{{ end }}
+{{- $theirs := dict }}
+{{- range $own.env }}{{ $_ := set $theirs .name . }}{{ end }}
+{{- $env := list }}
+{{- range $container.env }}{{ $env = append $env (get $theirs .name | default .) }}{{ end }}
+{{- $_ := set $container "env" (concat $env ($own.env | default list) | uniq) }}
+{{- range list "envFrom" "volumeMounts" }}
+{{- $key := . }}
+{{- with get $own $key }}{{ $_ := set $container $key (concat (get $container $key | default list) .) }}{{ end }}
+{{- end }}
+{{- if not $container.env }}{{ $_ := unset $container "env" }}{{ end }}
+{{- $security := dict "allowPrivilegeEscalation" false "readOnlyRootFilesystem" true "capabilities" (dict "drop" (list "ALL")) }}
+{{- range $key, $value := $own.securityContext }}{{ $_ := set $security $key $value }}{{ end }}
+{{- $_ := set $container "securityContext" $security }}
+{{- $_ := set $container "imagePullPolicy" (index . 0).Values.imagePullPolicy }}
+{{- with $own.resources }}{{ $_ := set $container "resources" (deepCopy .) }}{{ end }}
+{{- if and $own.gpus (eq $container.name "learner") }}
+{{- range list "requests" "limits" }}
+{{- $_ := set $container.resources . (set (get $container.resources . | default dict) "nvidia.com/gpu" (toJson $own.gpus)) }}
+{{- end }}
+{{- end }}
+{{- list $container | toYaml }}
+{{- end }}
+
+{{/* Writes the settings and the shipped trainer's corpus. Arguments: image, resources as YAML. */}}
+{{- define "diloco.prepare" -}}
+name: prepare
+image: {{ index . 0 | quote }}
+command: [diloco, prepare, --run-dir=/var/lib/diloco/run]
+envFrom:
+  - configMapRef: {name: run}
+env:
+  - {name: OMP_NUM_THREADS, value: "1"}
+resources:
+  {{- index . 1 | nindent 2 }}
+volumeMounts:
+  - {name: run, mountPath: /var/lib/diloco/run}
+  - {name: tmp, mountPath: /tmp}
+{{- end }}
+
+{{/* Variables for TLS or plaintext. Arguments: the root context, and the certificate's folder. */}}
+{{- define "diloco.tlsVariables" }}
+{{- if include "diloco.hasTls" (index . 0) -}}
+- {name: DILOCO_TLS_CERT, value: "{{ index . 1 }}/tls.crt"}
+- {name: DILOCO_TLS_KEY, value: "{{ index . 1 }}/tls.key"}
+- {name: DILOCO_TLS_CA, value: "{{ index . 1 }}/ca.crt"}
+{{- else -}}
+- {name: DILOCO_INSECURE, value: "true"}
+{{- end }}
+{{- end }}
+
+{{/* A Secret's certificate in a folder of a projected volume. Arguments: Secret, folder, optional. */}}
+{{- define "diloco.projectedCertificate" -}}
+- secret:
+    name: {{ index . 0 }}
+    {{- if index . 2 }}
+    optional: true
+    {{- end }}
+    items:
+      - {key: tls.crt, path: {{ index . 1 }}/tls.crt}
+      - {key: tls.key, path: {{ index . 1 }}/tls.key}
+      - {key: ca.crt, path: {{ index . 1 }}/ca.crt}
+{{- end }}
+
+{{/* An affinity term for the nodes of a component's pods. */}}
+{{- define "diloco.nodesOf" -}}
+topologyKey: kubernetes.io/hostname
+labelSelector:
+  matchLabels:
+    {{- include "diloco.selector" . | nindent 4 }}
+{{- end }}
+
+{{/* A claim's spec. Arguments: the root context, size. */}}
+{{- define "diloco.claim" -}}
+accessModes: [ReadWriteOnce]
+{{- with (index . 0).Values.storageClass }}
+storageClassName: {{ quote . }}
+{{- end }}
+resources:
+  requests: {storage: {{ index . 1 | quote }}}
+{{- end }}
+
+{{/* A StatefulSet's claims. Arguments: the root context, name, size. */}}
+{{- define "diloco.claimTemplates" -}}
+persistentVolumeClaimRetentionPolicy: {whenDeleted: Retain, whenScaled: Retain}
+volumeClaimTemplates:
+  - metadata:
+      name: {{ index . 1 }}
+      labels:
+        {{- include "diloco.labels" "" | nindent 8 }}
+    spec:
+      {{- include "diloco.claim" (list (index . 0) (index . 2)) | nindent 6 }}
+{{- end }}
+
+{{/* A Job's rules for exit codes. Arguments: the action after a permanent failure, and its codes. */}}
+{{- define "diloco.failurePolicy" -}}
+podReplacementPolicy: Failed
+podFailurePolicy:
+  rules:
+    - action: Ignore
+      onPodConditions:
+        - {type: DisruptionTarget, status: "True"}
+    - action: {{ index . 0 }}
+      onExitCodes: {operator: In, values: {{ rest . | toJson }}}
+    - action: Ignore
+      onExitCodes: {operator: In, values: [75, 143]}
+{{- end }}
+
+{{/* A label selector for the pods of a list of components. Empty names are left out. */}}
+{{- define "diloco.components" }}
+{{- $components := compact . -}}
+matchLabels:
+  {{- include "diloco.selector" (ternary (first $components) "" (eq (len $components) 1)) | nindent 2 }}
+{{- if gt (len $components) 1 }}
+matchExpressions:
+  - {key: app.kubernetes.io/component, operator: In, values: {{ toJson $components }}}
+{{- end }}
+{{- end }}

@@ -1,0 +1,41 @@
+{{- $settings := include "diloco.settings" . | fromJson }}
+{{- with include "diloco.command" . }}{{ $_ := set $settings "DILOCO_COMMAND" . }}{{ end }}
+apiVersion: v1
+kind: ConfigMap
+metadata:
+  {{- include "diloco.metadata" (list . "run" "") | nindent 2 }}
+data:
+  {{- toYaml $settings | nindent 2 }}
+{{- if and (include "diloco.hasHub" .) (not .Values.existingSecret) }}
+{{- $kept := (lookup "v1" "Secret" .Release.Namespace "synchronizer").data | default dict }}
+---
+# It outlives the release, as the stores do.
+apiVersion: v1
+kind: Secret
+metadata:
+  {{- include "diloco.metadata" (list . "synchronizer" "") | nindent 2 }}
+  annotations: {helm.sh/resource-policy: keep}
+data:
+  {{- range list "key" "redis-password" "redis-admin-password" }}
+  {{ . }}: {{ get $kept . | default (randAlphaNum 64 | b64enc) }}
+  {{- end }}
+{{- end }}
+{{- if .Values.priorityClasses }}
+---
+apiVersion: scheduling.k8s.io/v1
+kind: PriorityClass
+metadata:
+  name: {{ .Release.Namespace }}-synchronizer
+description: Synchronizers of Decoupled DiLoCo and their Redis.
+value: 100000
+globalDefault: false
+---
+apiVersion: scheduling.k8s.io/v1
+kind: PriorityClass
+metadata:
+  name: {{ .Release.Namespace }}-learner
+description: Learners of Decoupled DiLoCo. They may be preempted, and never preempt other pods.
+value: 1000
+globalDefault: false
+preemptionPolicy: Never
+{{- end }}

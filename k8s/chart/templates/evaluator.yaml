@@ -1,0 +1,91 @@
+{{- define "diloco.evaluatorResources" -}}
+requests: {cpu: 200m, memory: 1Gi, ephemeral-storage: 64Mi}
+limits: {cpu: "1", memory: 1Gi, ephemeral-storage: 2Gi}
+{{- end }}
+
+{{- define "diloco.evaluatorContainer" -}}
+name: evaluator
+image: {{ .Values.image | quote }}
+command: [diloco-learner, evaluate]
+env:
+  - {name: DILOCO_ADDRESS, value: {{ include "diloco.addresses" . | quote }}}
+  - {name: DILOCO_RUN_DIR, value: /var/lib/diloco/run}
+  - {name: DILOCO_EVERY, value: "50"}
+  - {name: OMP_NUM_THREADS, value: "1"}
+  {{- if .Values.command }}
+  - {name: USER, value: diloco}
+  {{- end }}
+  {{- include "diloco.tlsVariables" (list . "/etc/diloco/tls") | nindent 2 }}
+readinessProbe:
+  exec:
+    command: [diloco-health, writing, /var/lib/diloco/run, --name=evaluator]
+  initialDelaySeconds: 10
+  periodSeconds: 20
+  timeoutSeconds: 15
+  failureThreshold: 3
+resources:
+  {{- include "diloco.evaluatorResources" . | nindent 2 }}
+volumeMounts:
+  - {name: run, mountPath: /var/lib/diloco/run}
+  - {name: tmp, mountPath: /tmp}
+  {{- if include "diloco.hasTls" . }}
+  - {name: tls, mountPath: /etc/diloco/tls, readOnly: true}
+  {{- end }}
+{{- end }}
+
+{{- define "diloco.evaluatorJob" }}
+{{- $own := .Values.evaluator -}}
+backoffLimit: 50
+{{ include "diloco.failurePolicy" (list "FailJob" 64 65) }}
+template:
+  metadata:
+    labels:
+      {{- include "diloco.labels" "evaluator" | nindent 6 }}
+    {{- with $own.podAnnotations }}
+    annotations: {{ toJson . }}
+    {{- end }}
+  spec:
+    restartPolicy: Never
+    {{- include "diloco.pod" (list . "evaluator" $own) | nindent 4 }}
+    {{- if not .Values.command }}
+    initContainers:
+      {{- include "diloco.container" (list . $own (include "diloco.prepare" (list .Values.image (include "diloco.evaluatorResources" .)))) | nindent 6 }}
+    {{- end }}
+    containers:
+      {{- include "diloco.container" (list . $own (include "diloco.evaluatorContainer" .)) | nindent 6 }}
+    volumes:
+      - name: run
+        persistentVolumeClaim: {claimName: evaluator}
+      - name: tmp
+        emptyDir: {sizeLimit: 256Mi}
+      {{- if include "diloco.hasTls" . }}
+      - name: tls
+        secret: {secretName: evaluator-tls, defaultMode: 288} # 0440
+      {{- end }}
+      {{- range $own.volumes }}
+      - {{ toJson . }}
+      {{- end }}
+{{- end }}
+
+{{- if include "diloco.hasEvaluator" . }}
+{{- $spec := include "diloco.evaluatorJob" . }}
+{{- $digest := print $spec (include "diloco.digest" .) | sha256sum | trunc 8 }}
+# Its name follows from its content, as for the learners.
+apiVersion: batch/v1
+kind: Job
+metadata:
+  {{- include "diloco.metadata" (list . (print "evaluator-" $digest) "evaluator") | nindent 2 }}
+spec:
+  {{- $spec | nindent 2 }}
+---
+# The model is written to model/ in this claim, which outlives the release.
+apiVersion: v1
+kind: PersistentVolumeClaim
+metadata:
+  {{- include "diloco.metadata" (list . "evaluator" "evaluator") | nindent 2 }}
+  annotations: {helm.sh/resource-policy: keep}
+spec:
+  {{- include "diloco.claim" (list . .Values.evaluator.storage) | nindent 2 }}
+---
+{{ include "diloco.serviceAccount" (list . "evaluator" .Values.evaluator) }}
+{{- end }}

@@ -1,0 +1,260 @@
+{{- define "diloco.cpuLearnerResources" -}}
+requests: {cpu: 500m, memory: 1536Mi, ephemeral-storage: 512Mi}
+limits: {cpu: "2", memory: 1536Mi, ephemeral-storage: {{ add 1 .Values.learner.scratchGi }}Gi}
+{{- end }}
+
+{{- define "diloco.learnerResources" }}
+{{- $own := .Values.learner }}
+{{- if $own.gpus -}}
+requests: {cpu: "{{ mul 4 $own.gpus }}", memory: {{ mul 8 $own.gpus }}Gi, ephemeral-storage: 1Gi}
+limits: {cpu: "{{ mul 8 $own.gpus }}", memory: {{ mul 8 $own.gpus }}Gi, ephemeral-storage: {{ add 2 $own.scratchGi }}Gi}
+{{- else -}}
+{{ include "diloco.cpuLearnerResources" . }}
+{{- end }}
+{{- end }}
+
+{{- /*
+The templates below take a dictionary:
+  root      the root context
+  indices   the learners of this Job: all of them, or one island of several pods
+  job       the Job's name
+*/}}
+{{- define "diloco.learnerIndex" -}}
+- name: LEARNER_INDEX
+  {{- if gt (int .root.Values.learner.pods) 1 }}
+  value: {{ first .indices | quote }}
+  {{- else }}
+  valueFrom:
+    fieldRef: {fieldPath: "metadata.annotations['batch.kubernetes.io/job-completion-index']"}
+  {{- end }}
+{{- end }}
+
+{{- /* Waits for the certificate, because a learner would fail permanently without it. */}}
+{{- define "diloco.certificateContainer" }}
+{{- $v := .root.Values -}}
+name: certificate
+image: {{ $v.image | quote }}
+command: [sh, -c]
+args:
+  - |
+    {{- if eq $v.tls.mode "secrets" }}
+    until [ -s "/etc/diloco/tls/{{ $v.datacenter }}-$LEARNER_INDEX.crt" ]; do
+      echo "Secret {{ $v.datacenter }}-learners-tls has no certificate for {{ $v.datacenter }}-$LEARNER_INDEX yet"
+    {{- else }}
+    until [ -s "/etc/diloco/tls/$LEARNER_INDEX/tls.crt" ]; do
+      echo "Secret learner-tls-$LEARNER_INDEX is not there yet, or its files are not"
+    {{- end }}
+      sleep 10
+    done
+env:
+  {{- include "diloco.learnerIndex" . | nindent 2 }}
+resources:
+  requests: {cpu: 10m, memory: 32Mi, ephemeral-storage: 16Mi}
+  limits: {cpu: 100m, memory: 32Mi, ephemeral-storage: 16Mi}
+volumeMounts:
+  - {name: tls, mountPath: /etc/diloco/tls, readOnly: true}
+  - {name: tmp, mountPath: /tmp}
+{{- end }}
+
+{{- define "diloco.learnerContainer" }}
+{{- $v := .root.Values }}
+{{- $own := $v.learner }}
+{{- $isSpread := gt (int $own.pods) 1 -}}
+name: learner
+image: {{ $v.image | quote }}
+command: [diloco-learner, train]
+env:
+  {{- include "diloco.learnerIndex" . | nindent 2 }}
+  - {name: DILOCO_LEARNER_ID, value: "{{ $v.datacenter }}-$(LEARNER_INDEX)"}
+  - {name: DILOCO_ADDRESS, value: {{ include "diloco.addresses" . | quote }}}
+  - {name: DILOCO_RUN_DIR, value: /var/lib/diloco/run}
+  - {name: DILOCO_METRICS_ADDRESS, value: "0.0.0.0:8080"}
+  - {name: DILOCO_DRAINED_EXIT_CODE, value: "0"}
+  - {name: OMP_NUM_THREADS, value: "1"}
+  {{- if $own.gpus }}
+  - {name: DILOCO_DEVICE, value: cuda}
+  {{- end }}
+  {{- if eq $v.tls.mode "secrets" }}
+  - {name: DILOCO_TLS_CERT, value: /etc/diloco/tls/$(DILOCO_LEARNER_ID).crt}
+  - {name: DILOCO_TLS_KEY, value: /etc/diloco/tls/$(DILOCO_LEARNER_ID).key}
+  - {name: DILOCO_TLS_CA, value: /etc/diloco/tls/ca.crt}
+  {{- else }}
+  {{- include "diloco.tlsVariables" (list .root "/etc/diloco/tls/$(LEARNER_INDEX)") | nindent 2 }}
+  {{- end }}
+  {{- if include "diloco.hasTls" .root }}
+  - {name: DILOCO_HTTP_INSECURE, value: "true"}
+  {{- end }}
+  {{- if $v.command }}
+  # The image may have no account for this user, and PyTorch asks for its name.
+  - {name: USER, value: diloco}
+  - {name: HOME, value: /var/lib/diloco/run}
+  # torchrun reads these in place of its flags.
+  - {name: PET_NPROC_PER_NODE, value: "{{ $own.processes | default $own.gpus | default 1 | int }}"}
+  {{- if $isSpread }}
+  - {name: PET_NNODES, value: "{{ int $own.pods }}"}
+  - name: PET_NODE_RANK
+    valueFrom:
+      fieldRef: {fieldPath: "metadata.annotations['batch.kubernetes.io/job-completion-index']"}
+  - {name: PET_MASTER_ADDR, value: "{{ .job }}-0.learner"}
+  {{- end }}
+  - {name: DILOCO_COMMAND, value: {{ include "diloco.command" .root | toJson }}}
+  {{- end }}
+ports:
+  - {name: metrics, containerPort: 8080}
+readinessProbe:
+  exec:
+    command:
+      - sh
+      - -c
+      # Only an island's first pod writes a journal.
+      - {{ if $isSpread }}test "$PET_NODE_RANK" != 0 || {{ end }}diloco-health writing /var/lib/diloco/run --name="$DILOCO_LEARNER_ID" --max-age={{ int $own.maxStepSeconds }}
+  initialDelaySeconds: 10
+  periodSeconds: 20
+  timeoutSeconds: 15
+  failureThreshold: 3
+resources:
+  {{- include "diloco.learnerResources" .root | nindent 2 }}
+volumeMounts:
+  - {name: run, mountPath: /var/lib/diloco/run}
+  - {name: tmp, mountPath: /tmp}
+  {{- if include "diloco.hasTls" .root }}
+  - {name: tls, mountPath: /etc/diloco/tls, readOnly: true}
+  {{- end }}
+  {{- if $v.command }}
+  - {name: shm, mountPath: /dev/shm}
+  {{- end }}
+{{- end }}
+
+{{- /* The fields of the Job that Kubernetes does not allow to change. */}}
+{{- define "diloco.learnerJob" }}
+{{- $root := .root }}
+{{- $v := $root.Values }}
+{{- $own := $v.learner -}}
+completionMode: Indexed
+backoffLimitPerIndex: 50
+{{- if gt (int $own.pods) 1 }}
+# An island cannot train without one of its pods.
+maxFailedIndexes: 0
+{{- end }}
+{{ include "diloco.failurePolicy" (list "FailIndex" 64 65 80) }}
+template:
+  metadata:
+    labels:
+      {{- include "diloco.labels" "learner" | nindent 6 }}
+      decoupled-diloco/datacenter: {{ $v.datacenter | quote }}
+    {{- with $own.podAnnotations }}
+    annotations: {{ toJson . }}
+    {{- end }}
+  spec:
+    restartPolicy: Never
+    {{- include "diloco.pod" (list $root "learner" $own) | nindent 4 }}
+    {{- if gt (int $own.pods) 1 }}
+    subdomain: learner
+    {{- else }}
+    affinity:
+      podAntiAffinity:
+        preferredDuringSchedulingIgnoredDuringExecution:
+          - weight: 100
+            podAffinityTerm:
+              {{- include "diloco.nodesOf" "learner" | nindent 14 }}
+    topologySpreadConstraints:
+      {{- range list "topology.kubernetes.io/zone" "kubernetes.io/hostname" }}
+      - maxSkew: 1
+        topologyKey: {{ . }}
+        whenUnsatisfiable: ScheduleAnyway
+        labelSelector:
+          matchLabels:
+            {{- include "diloco.selector" "learner" | nindent 12 }}
+      {{- end }}
+    {{- end }}
+    {{- if or (include "diloco.hasTls" $root) (not $v.command) }}
+    initContainers:
+      {{- if include "diloco.hasTls" $root }}
+      {{- include "diloco.container" (list $root (pick $own "securityContext") (include "diloco.certificateContainer" .)) | nindent 6 }}
+      {{- end }}
+      {{- if not $v.command }}
+      {{- include "diloco.container" (list $root $own (include "diloco.prepare" (list $v.image (include "diloco.cpuLearnerResources" $root)))) | nindent 6 }}
+      {{- end }}
+    {{- end }}
+    containers:
+      {{- include "diloco.container" (list $root $own (include "diloco.learnerContainer" .)) | nindent 6 }}
+    volumes:
+      - name: run
+        emptyDir: {sizeLimit: {{ int $own.scratchGi }}Gi}
+      - name: tmp
+        emptyDir: {sizeLimit: 256Mi}
+      {{- if $v.command }}
+      - name: shm
+        emptyDir: {medium: Memory, sizeLimit: {{ $own.sharedMemory | quote }}}
+      {{- end }}
+      {{- if eq $v.tls.mode "secrets" }}
+      - name: tls
+        secret: {secretName: {{ $v.datacenter }}-learners-tls, defaultMode: 288}
+      {{- else if eq $v.tls.mode "cert-manager" }}
+      - name: tls
+        projected:
+          defaultMode: 288 # 0440
+          sources:
+            {{- range .indices }}
+            {{- include "diloco.projectedCertificate" (list (print "learner-tls-" .) . true) | nindent 12 }}
+            {{- end }}
+      {{- end }}
+      {{- range $own.volumes }}
+      - {{ toJson . }}
+      {{- end }}
+{{- end }}
+
+{{- if include "diloco.hasLearners" . }}
+{{- $own := .Values.learner }}
+{{- $isSpread := gt (int $own.pods) 1 }}
+{{- $all := get (include "diloco.datacenters" . | fromJson) .Values.datacenter | int | until }}
+{{- range $indices := ternary (chunk 1 $all) (list $all) $isSpread }}
+{{- $fields := include "diloco.learnerJob" (dict "root" $ "indices" $indices "job" "") }}
+{{- $digest := print $fields $own.queue (include "diloco.digest" $) | sha256sum | trunc 8 }}
+{{- $name := print "learner-" (ternary (print (first $indices) "-") "" $isSpread) $digest }}
+---
+# A Job is immutable, so its name follows from its content. An upgrade creates the new Job and
+# deletes the old one.
+apiVersion: batch/v1
+kind: Job
+metadata:
+  {{- include "diloco.metadata" (list $ $name "learner") | nindent 2 }}
+    {{- with $own.queue }}
+    # Kueue's webhook suspends the Job. `suspend: true` here would stop it again at every upgrade.
+    kueue.x-k8s.io/queue-name: {{ quote . }}
+    {{- end }}
+spec:
+  {{- $count := ternary (int $own.pods) (len $indices) $isSpread }}
+  completions: {{ $count }}
+  parallelism: {{ $count }}
+  {{- include "diloco.learnerJob" (dict "root" $ "indices" $indices "job" $name) | nindent 2 }}
+{{- end }}
+---
+{{ include "diloco.serviceAccount" (list . "learner" $own) }}
+{{- if $isSpread }}
+---
+# Gives the pods DNS names for torchrun's rendezvous, which precedes their readiness.
+apiVersion: v1
+kind: Service
+metadata:
+  {{- include "diloco.metadata" (list . "learner" "learner") | nindent 2 }}
+spec:
+  clusterIP: None
+  publishNotReadyAddresses: true
+  selector:
+    {{- include "diloco.selector" "learner" | nindent 4 }}
+{{- end }}
+{{- if eq .Values.role "datacenter" }}
+{{- range $index, $address := .Values.hub.addresses }}
+---
+# An alias under the name that the synchronizer advertises and has in its certificate.
+apiVersion: v1
+kind: Service
+metadata:
+  {{- include "diloco.metadata" (list $ (print "synchronizer-" $index) "") | nindent 2 }}
+spec:
+  type: ExternalName
+  externalName: {{ quote $address }}
+{{- end }}
+{{- end }}
+{{- end }}

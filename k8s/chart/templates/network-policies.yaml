@@ -1,0 +1,161 @@
+{{- /* The start of a policy. Arguments: the root context, name, pod selector as YAML, policy types. */}}
+{{- define "diloco.policy" }}
+---
+apiVersion: networking.k8s.io/v1
+kind: NetworkPolicy
+metadata:
+  {{- include "diloco.metadata" (list (index . 0) (index . 1) "") | nindent 2 }}
+spec:
+  podSelector:
+    {{- index . 2 | nindent 4 }}
+  policyTypes: {{ slice . 3 | toJson }}
+{{- end }}
+
+{{- /* A rule for pods of the fleet. Arguments: from or to, pod selector as YAML, TCP ports. */}}
+{{- define "diloco.rule" -}}
+- {{ index . 0 }}:
+    - podSelector:
+        {{- index . 1 | nindent 8 }}
+  ports:
+    {{- range slice . 2 }}
+    - {protocol: TCP, port: {{ . }}}
+    {{- end }}
+{{- end }}
+
+{{- /* A rule for gRPC with other clusters. Arguments: from or to, networks. */}}
+{{- define "diloco.remoteRule" -}}
+- {{ index . 0 }}:
+    {{- range index . 1 }}
+    - ipBlock: {cidr: {{ quote . }}}
+    {{- end }}
+  ports:
+    - {protocol: TCP, port: 50051}
+{{- end }}
+
+{{- if .Values.networkPolicy.enabled }}
+{{- $v := .Values }}
+{{- $fleet := include "diloco.components" list }}
+{{- $learners := include "diloco.components" (list "learner") }}
+{{- $synchronizers := include "diloco.components" (list "synchronizer") }}
+{{- $shards := include "diloco.components" (list "shard") }}
+{{- $redis := include "diloco.components" (list "redis") }}
+{{- $redisPorts := ternary (list 6379 26379) (list 6379) $v.redis.sentinel }}
+{{- include "diloco.policy" (list . "deny-all" $fleet "Ingress" "Egress") }}
+{{- include "diloco.policy" (list . "allow-dns" $fleet "Egress") }}
+  egress:
+    - to:
+        - namespaceSelector:
+            matchLabels: {kubernetes.io/metadata.name: kube-system}
+          podSelector:
+            matchLabels: {k8s-app: kube-dns}
+        # NodeLocal DNSCache, and GKE's Cloud DNS.
+        - ipBlock: {cidr: 169.254.20.10/32}
+        - ipBlock: {cidr: 169.254.169.254/32}
+      ports:
+        - {protocol: UDP, port: 53}
+        - {protocol: TCP, port: 53}
+
+{{- range $client, $exists := dict "learner" (include "diloco.hasLearners" .) "evaluator" (include "diloco.hasEvaluator" .) }}
+{{- if $exists }}
+{{- include "diloco.policy" (list $ $client (include "diloco.components" (list $client)) "Ingress" "Egress") }}
+  egress:
+    {{- include "diloco.rule" (list "to" $synchronizers 50051) | nindent 4 }}
+    {{- if and (include "diloco.hasHub" $) (include "diloco.hasShards" $) }}
+    {{- include "diloco.rule" (list "to" $shards 50051) | nindent 4 }}
+    {{- end }}
+{{- end }}
+{{- end }}
+
+{{- if and (include "diloco.hasLearners" .) (gt (int $v.learner.pods) 1) }}
+{{- include "diloco.policy" (list . "islands" $learners "Ingress" "Egress") }}
+  # gloo and NCCL listen on random ports.
+  {{- range $direction, $peer := dict "ingress" "from" "egress" "to" }}
+  {{ $direction }}:
+    {{- include "diloco.rule" (list $peer $learners "1024, endPort: 65535") | nindent 4 }}
+  {{- end }}
+{{- end }}
+
+{{- if eq $v.role "datacenter" }}
+{{- include "diloco.policy" (list . "learner-to-hub" $learners "Egress") }}
+  egress:
+    {{- include "diloco.remoteRule" (list "to" $v.hub.networks) | nindent 4 }}
+{{- else }}
+{{- include "diloco.policy" (list . "synchronizer" $synchronizers "Ingress" "Egress") }}
+  ingress:
+    {{- include "diloco.rule" (list "from" (include "diloco.components" (list "learner" "evaluator" "synchronizer")) 50051) | nindent 4 }}
+  egress:
+    {{- include "diloco.rule" (list "to" $synchronizers 50051) | nindent 4 }}
+    {{- if $v.redis.external.url }}
+    - to: {{ toJson $v.redis.external.to }}
+      ports:
+        {{- range $v.redis.external.ports }}
+        - {protocol: TCP, port: {{ int . }}}
+        {{- end }}
+    {{- else }}
+    {{- include "diloco.rule" (concat (list "to" $redis) $redisPorts) | nindent 4 }}
+    {{- end }}
+{{- end }}
+
+{{- if eq $v.role "hub" }}
+{{- include "diloco.policy" (list . "synchronizer-from-outside" $synchronizers "Ingress") }}
+  ingress:
+    {{- include "diloco.remoteRule" (list "from" $v.hub.allowFrom) | nindent 4 }}
+{{- end }}
+
+{{- if include "diloco.hasRedis" . }}
+{{- include "diloco.policy" (list . "redis" $redis "Ingress" "Egress") }}
+  ingress:
+    {{- include "diloco.rule" (concat (list "from" $synchronizers) $redisPorts) | nindent 4 }}
+  {{- if $v.redis.sentinel }}
+    {{- include "diloco.rule" (concat (list "from" $redis) $redisPorts) | nindent 4 }}
+  egress:
+    {{- include "diloco.rule" (concat (list "to" $redis) $redisPorts) | nindent 4 }}
+  {{- end }}
+{{- end }}
+
+{{- if and (include "diloco.hasHub" .) (include "diloco.hasShards" .) }}
+{{- include "diloco.policy" (list . "shard" $shards "Ingress" "Egress") }}
+  ingress:
+    {{- include "diloco.rule" (list "from" (include "diloco.components" (list "learner" "evaluator" "shard")) 50051) | nindent 4 }}
+  egress:
+    {{- include "diloco.rule" (list "to" $shards 50051) | nindent 4 }}
+{{- range list "synchronizer-0" "synchronizer-1" }}
+{{- $pod := print $fleet "\n  statefulset.kubernetes.io/pod-name: " . }}
+{{- $ownShards := print $fleet "\n  decoupled-diloco/shard-of: " . }}
+{{- include "diloco.policy" (list $ (print "shards-from-" .) $ownShards "Ingress") }}
+  ingress:
+    {{- include "diloco.rule" (list "from" $pod 50051) | nindent 4 }}
+{{- include "diloco.policy" (list $ (print . "-to-shards") $pod "Egress") }}
+  egress:
+    {{- include "diloco.rule" (list "to" $ownShards 50051) | nindent 4 }}
+{{- end }}
+{{- end }}
+
+{{- if or $v.networkPolicy.allowHttps $v.networkPolicy.egress }}
+{{- include "diloco.policy" (list . "egress" (include "diloco.components" (list "learner" "evaluator" "synchronizer")) "Egress") }}
+  egress:
+    {{- if $v.networkPolicy.allowHttps }}
+    - to:
+        - ipBlock:
+            cidr: 0.0.0.0/0
+            except: [10.0.0.0/8, 100.64.0.0/10, 169.254.0.0/16, 172.16.0.0/12, 192.168.0.0/16]
+      ports:
+        - {protocol: TCP, port: 443}
+    {{- end }}
+    {{- range $v.networkPolicy.egress }}
+    - {{ toJson . }}
+    {{- end }}
+{{- end }}
+
+{{- range $target, $exists := dict "learner" (include "diloco.hasLearners" .) "synchronizer" (include "diloco.hasHub" .) }}
+{{- if and $exists $v.monitoring.enabled }}
+{{- include "diloco.policy" (list $ (print "scraping-" $target) (include "diloco.components" (list $target)) "Ingress") }}
+  ingress:
+    - from:
+        - namespaceSelector:
+            matchLabels: {kubernetes.io/metadata.name: {{ quote $v.monitoring.namespace }}}
+      ports:
+        - {protocol: TCP, port: 8080}
+{{- end }}
+{{- end }}
+{{- end }}

@@ -1,0 +1,113 @@
+{{- define "diloco.shardContainer" -}}
+name: shard
+image: {{ include "diloco.synchronizerImage" . | quote }}
+command: [diloco-synchronizer, shard]
+env:
+  - {name: DILOCO_ADDRESS, value: "0.0.0.0:50051"}
+  - {name: DILOCO_HEALTH_ADDRESS, value: "0.0.0.0:50052"}
+  - {name: DILOCO_STORE, value: /var/lib/diloco/state/store}
+  - {name: OMP_NUM_THREADS, value: "1"}
+  {{- include "diloco.tlsVariables" (list . "/etc/diloco/tls") | nindent 2 }}
+  {{- if include "diloco.hasTls" . }}
+  - {name: DILOCO_DENIED_FILE, value: /etc/diloco/denied/names}
+  {{- end }}
+ports:
+  - {name: grpc, containerPort: 50051}
+startupProbe:
+  grpc: {port: 50052}
+  periodSeconds: 5
+  timeoutSeconds: 5
+  failureThreshold: 120
+readinessProbe:
+  grpc: {port: 50052}
+  initialDelaySeconds: 20
+  periodSeconds: 5
+  timeoutSeconds: 5
+  failureThreshold: 3
+livenessProbe:
+  grpc: {port: 50052}
+  periodSeconds: 20
+  timeoutSeconds: 10
+  failureThreshold: 6
+resources:
+  requests: {cpu: 500m, memory: 1536Mi, ephemeral-storage: 64Mi}
+  limits: {cpu: "2", memory: 1536Mi, ephemeral-storage: 4Gi}
+volumeMounts:
+  - {name: state, mountPath: /var/lib/diloco/state}
+  - {name: tmp, mountPath: /tmp}
+  {{- if include "diloco.hasTls" . }}
+  - {name: tls, mountPath: /etc/diloco/tls, readOnly: true}
+  - {name: denied, mountPath: /etc/diloco/denied, readOnly: true}
+  {{- end }}
+{{- end }}
+
+{{- if and (include "diloco.hasHub" .) (include "diloco.hasShards" .) }}
+{{- $own := pick .Values.synchronizer "resources" "nodeSelector" "tolerations" }}
+{{- range $of, $other := dict "synchronizer-0" "synchronizer-1" "synchronizer-1" "synchronizer-0" }}
+{{- $name := print $of "-shard" }}
+---
+apiVersion: v1
+kind: Service
+metadata:
+  {{- include "diloco.metadata" (list $ $name "shard") | nindent 2 }}
+spec:
+  clusterIP: None
+  publishNotReadyAddresses: true
+  selector:
+    {{- include "diloco.selector" "shard" | nindent 4 }}
+    decoupled-diloco/shard-of: {{ $of }}
+  ports:
+    - {name: grpc, port: 50051, targetPort: grpc}
+---
+apiVersion: apps/v1
+kind: StatefulSet
+metadata:
+  {{- include "diloco.metadata" (list $ $name "shard") | nindent 2 }}
+spec:
+  serviceName: {{ $name }}
+  replicas: {{ int $.Values.synchronizer.shards }}
+  podManagementPolicy: Parallel
+  selector:
+    matchLabels:
+      {{- include "diloco.selector" "shard" | nindent 6 }}
+      decoupled-diloco/shard-of: {{ $of }}
+  template:
+    metadata:
+      labels:
+        {{- include "diloco.labels" "shard" | nindent 8 }}
+        decoupled-diloco/shard-of: {{ $of }}
+    spec:
+      {{- include "diloco.pod" (list $ "shard" $own) | nindent 6 }}
+      affinity:
+        podAntiAffinity:
+          preferredDuringSchedulingIgnoredDuringExecution:
+            {{- range list "decoupled-diloco/shard-of" "statefulset.kubernetes.io/pod-name" }}
+            - weight: 100
+              podAffinityTerm:
+                topologyKey: kubernetes.io/hostname
+                labelSelector:
+                  matchExpressions:
+                    - {key: {{ . }}, operator: In, values: [{{ $other }}]}
+            {{- end }}
+            - weight: 20
+              podAffinityTerm:
+                topologyKey: kubernetes.io/hostname
+                labelSelector:
+                  matchExpressions:
+                    - {key: decoupled-diloco/shard-of, operator: Exists}
+      containers:
+        {{- include "diloco.container" (list $ $own (include "diloco.shardContainer" $)) | nindent 8 }}
+      volumes:
+        - name: tmp
+          emptyDir: {sizeLimit: 256Mi}
+        {{- if include "diloco.hasTls" $ }}
+        - name: denied
+          configMap: {name: denied}
+        - name: tls
+          secret: {secretName: {{ $name }}-tls, defaultMode: 288} # 0440
+        {{- end }}
+  {{- include "diloco.claimTemplates" (list $ "state" $.Values.synchronizer.shardStorage) | nindent 2 }}
+{{- end }}
+---
+{{ include "diloco.serviceAccount" (list . "shard" $own) }}
+{{- end }}

@@ -1,0 +1,265 @@
+{{- define "diloco.synchronizerImage" }}{{ .Values.synchronizer.image | default .Values.image }}{{ end }}
+
+{{- define "diloco.synchronizerResources" -}}
+requests: {cpu: 500m, memory: 1536Mi, ephemeral-storage: 512Mi}
+limits: {cpu: "2", memory: 1536Mi, ephemeral-storage: 4Gi}
+{{- end }}
+
+{{- define "diloco.redisVariables" }}
+{{- $external := .Values.redis.external }}
+{{- if $external.url -}}
+- {name: DILOCO_REDIS, value: {{ quote $external.url }}}
+{{- if $external.passwordSecret }}
+- {name: DILOCO_REDIS_PASSWORD_FILE, value: /etc/diloco/redis-password/password}
+{{- end }}
+{{- if $external.tlsSecret }}
+- {name: DILOCO_REDIS_CA, value: /etc/diloco/redis-tls/ca.crt}
+{{- if $external.clientCertificate }}
+- {name: DILOCO_REDIS_CERT, value: /etc/diloco/redis-tls/tls.crt}
+- {name: DILOCO_REDIS_KEY, value: /etc/diloco/redis-tls/tls.key}
+{{- end }}
+{{- end }}
+{{- else }}
+{{- $tls := include "diloco.hasTls" . -}}
+- name: REDIS_PASSWORD
+  valueFrom:
+    secretKeyRef: {name: {{ include "diloco.secretName" . }}, key: redis-password}
+- name: DILOCO_REDIS
+  {{- if .Values.redis.sentinel }}
+  value: redis{{ if $tls }}s{{ end }}+sentinel://synchronizer:$(REDIS_PASSWORD)@redis-0:26379,redis-1:26379,redis-2:26379/diloco
+  {{- else }}
+  value: {{ if $tls }}rediss://synchronizer{{ else }}redis://{{ end }}:$(REDIS_PASSWORD)@redis:6379
+  {{- end }}
+{{- if $tls }}
+- {name: DILOCO_REDIS_CERT, value: $(DILOCO_TLS_CERT)}
+- {name: DILOCO_REDIS_KEY, value: $(DILOCO_TLS_KEY)}
+- {name: DILOCO_REDIS_CA, value: $(DILOCO_TLS_CA)}
+{{- end }}
+{{- end }}
+{{- end }}
+
+{{- define "diloco.synchronizerContainer" }}
+{{- $external := .Values.redis.external -}}
+name: synchronizer
+image: {{ include "diloco.synchronizerImage" . | quote }}
+command: [sh, -c]
+args:
+  - |
+    case "$POD_NAME" in
+      *-0) peer="${POD_NAME%-0}-1" ;;
+      *) peer="${POD_NAME%-*}-0" ;;
+    esac
+    exec diloco-synchronizer serve \
+      --config=/var/lib/diloco/run/synchronizer.toml \
+      --trainer-json-file=/var/lib/diloco/run/trainer.json \
+      --advertise="$POD_NAME:50051" --peers="$peer:50051"
+env:
+  - name: POD_NAME
+    valueFrom:
+      fieldRef: {fieldPath: metadata.name}
+  - {name: DILOCO_ADDRESS, value: "0.0.0.0:50051"}
+  - {name: DILOCO_HTTP_ADDRESS, value: "0.0.0.0:8080"}
+  - {name: DILOCO_STORE, value: /var/lib/diloco/state/store}
+  - {name: DILOCO_JOURNAL, value: /var/lib/diloco/state/journal.jsonl}
+  - {name: DILOCO_KEY_FILE, value: /etc/diloco/key/key}
+  - {name: DILOCO_MAX_STAGED_MB, value: "512"}
+  - {name: OMP_NUM_THREADS, value: "1"}
+  {{- include "diloco.tlsVariables" (list . "/etc/diloco/tls/$(POD_NAME)") | nindent 2 }}
+  {{- if include "diloco.hasTls" . }}
+  - {name: DILOCO_DENIED_FILE, value: /etc/diloco/denied/names}
+  - {name: DILOCO_HTTP_INSECURE, value: "true"}
+  {{- end }}
+  {{- include "diloco.redisVariables" . | nindent 2 }}
+  {{- if include "diloco.hasShards" . }}
+  - name: DILOCO_SHARD_ADDRESSES
+    value: {{ range until (int .Values.synchronizer.shards) }}{{ if . }},{{ end }}$(POD_NAME)-shard-{{ . }}.$(POD_NAME)-shard:50051{{ end }}
+  {{- end }}
+ports:
+  - {name: grpc, containerPort: 50051}
+  - {name: http, containerPort: 8080}
+startupProbe:
+  httpGet: {path: /healthz, port: http}
+  periodSeconds: 5
+  timeoutSeconds: 5
+  failureThreshold: 120
+readinessProbe:
+  httpGet: {path: /readyz, port: http}
+  periodSeconds: 5
+  timeoutSeconds: 5
+  failureThreshold: 3
+livenessProbe:
+  httpGet: {path: /healthz, port: http}
+  periodSeconds: 20
+  timeoutSeconds: 10
+  failureThreshold: 6
+resources:
+  {{- include "diloco.synchronizerResources" . | nindent 2 }}
+volumeMounts:
+  - {name: state, mountPath: /var/lib/diloco/state}
+  - {name: run, mountPath: /var/lib/diloco/run}
+  - {name: key, mountPath: /etc/diloco/key, readOnly: true}
+  - {name: tmp, mountPath: /tmp}
+  {{- if include "diloco.hasTls" . }}
+  - {name: tls, mountPath: /etc/diloco/tls, readOnly: true}
+  - {name: denied, mountPath: /etc/diloco/denied, readOnly: true}
+  {{- end }}
+  {{- if and $external.url $external.passwordSecret }}
+  - {name: redis-password, mountPath: /etc/diloco/redis-password, readOnly: true}
+  {{- end }}
+  {{- if and $external.url $external.tlsSecret }}
+  - {name: redis-tls, mountPath: /etc/diloco/redis-tls, readOnly: true}
+  {{- end }}
+{{- end }}
+
+{{- if include "diloco.hasHub" . }}
+{{- $own := .Values.synchronizer }}
+{{- $external := .Values.redis.external }}
+apiVersion: apps/v1
+kind: StatefulSet
+metadata:
+  {{- include "diloco.metadata" (list . "synchronizer" "synchronizer") | nindent 2 }}
+  annotations:
+    decoupled-diloco/settings: {{ include "diloco.digest" . | quote }}
+spec:
+  serviceName: synchronizer
+  replicas: 2
+  podManagementPolicy: Parallel
+  minReadySeconds: 10
+  selector:
+    matchLabels:
+      {{- include "diloco.selector" "synchronizer" | nindent 6 }}
+  template:
+    metadata:
+      labels:
+        {{- include "diloco.labels" "synchronizer" | nindent 8 }}
+      {{- with $own.podAnnotations }}
+      annotations: {{ toJson . }}
+      {{- end }}
+    spec:
+      {{- include "diloco.pod" (list . "synchronizer" $own) | nindent 6 }}
+      affinity:
+        podAntiAffinity:
+          {{- if .Values.redis.sentinel }}
+          requiredDuringSchedulingIgnoredDuringExecution:
+            - {{ include "diloco.nodesOf" "synchronizer" | fromYaml | toJson }}
+          {{- end }}
+          preferredDuringSchedulingIgnoredDuringExecution:
+            - weight: 100
+              podAffinityTerm:
+                {{- include "diloco.nodesOf" "synchronizer" | nindent 16 }}
+            - weight: 20
+              podAffinityTerm:
+                {{- include "diloco.nodesOf" "redis" | nindent 16 }}
+      topologySpreadConstraints:
+        - maxSkew: 1
+          topologyKey: kubernetes.io/hostname
+          whenUnsatisfiable: DoNotSchedule
+          nodeTaintsPolicy: Honor
+          labelSelector:
+            matchLabels:
+              {{- include "diloco.selector" "synchronizer" | nindent 14 }}
+        - maxSkew: 1
+          topologyKey: topology.kubernetes.io/zone
+          whenUnsatisfiable: ScheduleAnyway
+          labelSelector:
+            matchLabels:
+              {{- include "diloco.selector" "synchronizer" | nindent 14 }}
+      initContainers:
+        {{- include "diloco.container" (list . $own (include "diloco.prepare" (list (include "diloco.synchronizerImage" .) (include "diloco.synchronizerResources" .)))) | nindent 8 }}
+      containers:
+        {{- include "diloco.container" (list . $own (include "diloco.synchronizerContainer" .)) | nindent 8 }}
+      volumes:
+        - name: run
+          emptyDir: {sizeLimit: 1Gi}
+        - name: tmp
+          emptyDir: {sizeLimit: 256Mi}
+        - name: key
+          secret:
+            secretName: {{ include "diloco.secretName" . }}
+            defaultMode: 288 # 0440
+            items:
+              - {key: key, path: key}
+        {{- if include "diloco.hasTls" . }}
+        - name: denied
+          configMap: {name: denied}
+        - name: tls
+          projected:
+            defaultMode: 288
+            sources:
+              {{- range list "synchronizer-0" "synchronizer-1" }}
+              {{- include "diloco.projectedCertificate" (list (print . "-tls") . false) | nindent 14 }}
+              {{- end }}
+        {{- end }}
+        {{- if and $external.url $external.passwordSecret }}
+        - name: redis-password
+          secret:
+            secretName: {{ $external.passwordSecret }}
+            defaultMode: 288
+            items:
+              - {key: password, path: password}
+        {{- end }}
+        {{- if and $external.url $external.tlsSecret }}
+        - name: redis-tls
+          secret: {secretName: {{ $external.tlsSecret }}, defaultMode: 288}
+        {{- end }}
+        {{- range $own.volumes }}
+        - {{ toJson . }}
+        {{- end }}
+  {{- include "diloco.claimTemplates" (list . "state" $own.storage) | nindent 2 }}
+---
+apiVersion: v1
+kind: Service
+metadata:
+  {{- include "diloco.metadata" (list . "synchronizer" "synchronizer") | nindent 2 }}
+    decoupled-diloco/scrape: "true"
+spec:
+  clusterIP: None
+  publishNotReadyAddresses: true
+  selector:
+    {{- include "diloco.selector" "synchronizer" | nindent 4 }}
+  ports:
+    - {name: grpc, port: 50051, targetPort: grpc}
+    - {name: http, port: 8080, targetPort: http}
+{{- range $name := list "synchronizer-0" "synchronizer-1" }}
+---
+apiVersion: v1
+kind: Service
+metadata:
+  {{- include "diloco.metadata" (list $ $name "synchronizer") | nindent 2 }}
+  {{- if and (eq $.Values.role "hub") $.Values.hub.serviceAnnotations }}
+  annotations: {{ toJson $.Values.hub.serviceAnnotations | replace "{name}" $name }}
+  {{- end }}
+spec:
+  {{- if and (eq $.Values.role "hub") (eq $.Values.hub.serviceType "LoadBalancer") }}
+  type: LoadBalancer
+  externalTrafficPolicy: Local
+  {{- end }}
+  publishNotReadyAddresses: true
+  selector:
+    {{- include "diloco.selector" "synchronizer" | nindent 4 }}
+    statefulset.kubernetes.io/pod-name: {{ $name }}
+  ports:
+    - {name: grpc, port: 50051, targetPort: grpc}
+{{- end }}
+---
+{{ include "diloco.serviceAccount" (list . "synchronizer" $own) }}
+---
+apiVersion: policy/v1
+kind: PodDisruptionBudget
+metadata:
+  {{- include "diloco.metadata" (list . "synchronizer" "synchronizer") | nindent 2 }}
+spec:
+  maxUnavailable: 1
+  unhealthyPodEvictionPolicy: AlwaysAllow
+  selector:
+    {{- include "diloco.components" (list "synchronizer" (ternary "shard" "" (gt (int $own.shards) 1))) | nindent 4 }}
+{{- if include "diloco.hasTls" . }}
+---
+apiVersion: v1
+kind: ConfigMap
+metadata:
+  {{- include "diloco.metadata" (list . "denied" "") | nindent 2 }}
+data:
+  names: {{ join "\n" .Values.tls.denied | toJson }}
+{{- end }}
+{{- end }}

@@ -1,0 +1,343 @@
+"""The Helm chart passes the checks of the manifests, agrees with the overlays, and obeys values."""
+
+from __future__ import annotations
+
+import base64
+import json
+import re
+import shlex
+
+import pytest
+from click.testing import CliRunner
+
+from decoupled_diloco.config.fields import settings_of
+from decoupled_diloco.config.loading import load_settings
+from decoupled_diloco.security.certificates import load_certificate
+from decoupled_diloco.settings import RunSettings
+from diloco_fleet.commands.certs import command as certs
+from diloco_fleet.local.settings import resolve
+from learner_client.config.settings import EvaluatorSettings, LearnerSettings
+from learner_client.train.settings import TrainSettings
+from synchronizer_server.settings import ServerSettings
+from tests.support.deploy import k8s_checks, k8s_workload_checks
+from tests.support.deploy.chart import CHART, helm_template, render, render_text, require_helm
+from tests.support.deploy.manifests import (
+    ROOT,
+    build,
+    builder,
+    environment,
+    find,
+    name_of,
+    of_kind,
+    pods,
+    walk,
+)
+
+pytestmark = pytest.mark.integration
+
+require_helm()
+
+COMMAND = {"command": ["python", "train.py"]}
+CERT_MANAGER = {"tls": {"mode": "cert-manager"}}
+HOSTS = ["synchronizer-0.hub.example.com", "synchronizer-1.hub.example.com"]
+CLUSTERS = {"datacenters": {"dc-a": 2, "dc-b": 2}, "hub": {"addresses": HOSTS}, **CERT_MANAGER}
+HUB, DATACENTER = {"role": "hub"}, {"role": "datacenter", "datacenter": "dc-a"}
+MONITORING = {"monitoring": {"enabled": True}}
+ISLANDS = {"command": ["torchrun", "train.py"], "learner": {"pods": 3, "gpus": 8, "queue": "gpus"}}
+SENTINEL = {"redis": {"sentinel": True}}
+EXTERNAL = {"url": "rediss://me@redis.example.com:6380", "ports": [6380]}
+CASES = {
+    "shipped trainer": {},
+    "command": COMMAND,
+    "islands": ISLANDS | CERT_MANAGER | MONITORING,
+    "three nodes": COMMAND | SENTINEL | CERT_MANAGER | {"priorityClasses": True},
+    "shards": {"synchronizer": {"shards": 9}, "evaluator": {"enabled": False}, **SENTINEL},
+    "external Redis": {"redis": {"external": EXTERNAL}, "networkPolicy": {"allowHttps": True}},
+    "hub": COMMAND | CLUSTERS | HUB | MONITORING,
+    "datacenter": COMMAND | CLUSTERS | DATACENTER | MONITORING,
+}
+
+
+def containers(resources, name):
+    return [c for pod in pods(resources) for _, c in pod.containers() if c["name"] == name]
+
+
+def problems(resources):
+    checks = (*k8s_checks.CHECKS, *k8s_workload_checks.CHECKS)
+    return [what for check in checks for what in check(resources)]
+
+
+@pytest.mark.parametrize("case", CASES)
+def test_a_release_passes_the_checks_of_the_manifests(case):
+    resources = render(**CASES[case])
+    assert problems(resources) == []
+    assert len({name_of(x) for x in resources}) == len(resources)
+    resolve({}, find(resources, "ConfigMap", "run")["data"], None, default_run_id="x")
+    programs = {
+        "learner": LearnerSettings, "evaluator": EvaluatorSettings,
+        "synchronizer": ServerSettings, "shard": ServerSettings,
+    }  # fmt: skip
+    for name, settings in programs.items():
+        known = {f"DILOCO_{x.name.upper()}" for x in settings_of(settings)}
+        for container in containers(resources, name):
+            assert {x for x in environment(container) if x.startswith("DILOCO_")} <= known
+
+
+def comparable(resources):
+    """Resources by name, without what may differ: order, generated names, and unused entries."""
+    settings = {x["metadata"]["name"]: x["data"] for x in of_kind(resources, "ConfigMap")}
+    for pod in pods(resources):
+        pod.spec["volumes"].sort(key=lambda x: x["name"])
+        for sources in walk(pod.spec, "sources"):
+            del sources[2:]  # The overlays mount eight learners' certificates for two learners.
+        for _, container in pod.containers():
+            for variable in container.get("env", []):
+                if ref := variable.get("valueFrom", {}).get("configMapKeyRef"):
+                    variable["value"] = settings[ref["name"]][ref["key"]]
+            variables = environment(container)
+            datacenter = variables.pop("DATACENTER", "")
+            assert variables.pop("DILOCO_PACE", "0") == "0"
+            if shards := variables.get("DILOCO_SHARD_ADDRESSES"):
+                variables["DILOCO_SHARD_ADDRESSES"] = shards.replace(", ", ",")
+            container["env"] = {
+                name: value.replace("$(DATACENTER)", datacenter)
+                for name, value in variables.items()
+            }
+            container["volumeMounts"].sort(key=lambda x: x["name"])
+            container["image"] = container["image"].partition(":")[0]
+    for claims in walk(resources, "volumeClaimTemplates"):
+        labels = claims[0]["metadata"].pop("labels")
+        assert labels["app.kubernetes.io/part-of"] == "decoupled-diloco"
+    for labels in walk(resources, "labels"):
+        labels.pop("decoupled-diloco/datacenter", None)
+    found = {}
+    for resource in resources:
+        spec = resource.get("spec") or resource.get("data") or {"value": resource.get("value")}
+        name = re.sub(r"(?<=Job/)(\w+)-\w{8}$", r"\1", name_of(resource))
+        if resource["kind"] == "Certificate":
+            name = f"Certificate/{spec['secretName']}"
+            if "-shard" in name:
+                del spec["dnsNames"][3:]  # The overlay names eight shards and has three.
+        if name in ("NetworkPolicy/deny-all", "NetworkPolicy/allow-dns"):
+            del spec["podSelector"]  # The chart leaves other pods of its namespace alone.
+        if name == "ConfigMap/run":
+            spec = resolve({}, spec, None, default_run_id="x").run.value
+        found[name] = (
+            spec if isinstance(spec, RunSettings) else {k: v for k, v in spec.items() if v}
+        )
+    for name in ("Namespace/diloco", "Secret/synchronizer", "ConfigMap/learner"):
+        found.pop(name, None)
+    return found
+
+
+LEASES = {"run": {"data_lease_length": 8192}}
+OVERLAYS = {
+    "tests/tls-monitoring": CERT_MANAGER | MONITORING | {"learner": {"gpus": 1}},
+    "overlays/hub": CLUSTERS | LEASES | HUB,
+    "tests/hub-shards": CLUSTERS | LEASES | HUB | {"synchronizer": {"shards": 3}},
+    "overlays/dc-a": CLUSTERS | LEASES | DATACENTER,
+}
+
+
+@pytest.mark.parametrize("folder", OVERLAYS)
+def test_the_chart_and_the_overlays_agree(folder):
+    if missing := builder()[1]:
+        pytest.skip(missing)
+    values = {**OVERLAYS[folder], "priorityClasses": True}
+    own = {**values.get("synchronizer", {}), "image": "decoupled-diloco/synchronizer:dev"}
+    chart, overlay = comparable(render(**values | {"synchronizer": own})), comparable(build(folder))
+    assert sorted(chart) == sorted(overlay)
+    for name, spec in chart.items():
+        assert spec == overlay[name], name
+
+
+def test_the_chart_and_the_components_run_a_command_alike():
+    if missing := builder()[1]:
+        pytest.skip(missing)
+    chart = render(command="python /app/train.py", learners=3, networkPolicy={"allowHttps": True})
+    overlay = build("overlays/local-own-command")
+    for kind, name, key in (("ConfigMap", "run", "data"), ("NetworkPolicy", "egress", "spec")):
+        assert find(chart, kind, name)[key] == find(overlay, kind, name)[key]
+    [ours], [theirs] = containers(chart, "learner"), containers(overlay, "learner")
+    for key in ("command", "readinessProbe", "volumeMounts"):
+        assert ours[key] == theirs[key]
+    differing = environment(ours).keys() ^ environment(theirs).keys()
+    assert differing == {"PET_NPROC_PER_NODE", "DATACENTER", "DILOCO_PACE"}
+
+
+def test_every_word_of_a_command_reaches_the_script():
+    words = ["python", "my train.py", '--note=it\'s "so"', "", "a,b", "$HOME", "x: #y", "ü"]
+    resources = render(command=words)
+    [learner] = containers(resources, "learner")
+    assert shlex.split(environment(learner)["DILOCO_COMMAND"]) == words
+    variables = find(resources, "ConfigMap", "run")["data"]
+    assert resolve({}, variables, None, default_run_id="x").command == tuple(words)
+
+
+def test_settings_keep_their_values_through_yaml():
+    resources = render_text(
+        "image: a:1\ncommand: python train.py\nlearners: 1000\n"
+        "run: {data_mode: leases, data_length: 123456789012, total_global_steps: 0, grace: no,"
+        " replication: off, outer_momentum: 0, startup_wait_s: 5min, data_lease_length: 1e6}"
+    )
+    variables = find(resources, "ConfigMap", "run")["data"]
+    assert resolve({}, variables, None, default_run_id="x").run.value == RunSettings(
+        num_learners=1000, data_mode="leases", data_length=123456789012, total_global_steps=0,
+        grace=False, replication="off", outer_momentum=0.0, startup_wait_s=300.0,
+        data_lease_length=10**6,
+    )  # fmt: skip
+
+
+def test_the_schema_has_every_setting_that_a_user_may_give():
+    sections = json.loads((CHART / "values.schema.json").read_text())["properties"]
+    run, trainer = ({x.name for x in settings_of(cls)} for cls in (RunSettings, TrainSettings))
+    assert set(sections["run"]["properties"]) == run - {"trainer_json"}
+    derived = {"total_global_steps", "num_shards", "corpus_hash"}
+    data = {"data", "text_field", "max_bad_fraction"}
+    assert set(sections["trainer"]["properties"]) == trainer - derived | data
+
+
+@pytest.mark.parametrize(
+    ("values", "message"),
+    [
+        ({"image": ""}, "image is required"),
+        ({"learners": 0}, "learners"),
+        ({"run": {"sync_intervall": 8}}, "sync_intervall"),
+        ({"command": ["python", "train.py", 1.10]}, "command"),
+        (COMMAND | {"trainer": {"preset": "mini"}}, "trainer configures the shipped trainer"),
+        ({"learner": {"gpus": 2}}, "give a command such as [torchrun, train.py]"),
+        (HUB | CERT_MANAGER, "role hub needs datacenters"),
+        (HUB | {"datacenters": {"a": 1}}, "between clusters need TLS"),
+        (CLUSTERS, "datacenters needs role hub or datacenter"),
+        (CLUSTERS | {"role": "datacenter"}, "set it to one of dc-a, dc-b"),
+        (CLUSTERS | DATACENTER | {"hub": {}}, "needs hub.addresses"),
+        ({"redis": {"sentinel": True, "external": EXTERNAL}}, "remove one of them"),
+    ],
+)
+def test_bad_values_are_refused_by_name(values, message):
+    done = helm_template(json.dumps({"image": "a:1", **values}))
+    assert done.returncode
+    assert message in done.stderr
+
+
+@pytest.mark.parametrize("case", ["command", "islands"])
+def test_an_upgrade_replaces_the_jobs_and_leaves_the_synchronizers_alone(case):
+    values = CASES[case] | {"synchronizer": {"image": "synchronizer:1"}}
+    old, new = render(**values, image="train:1"), render(**values, image="train:2")
+    assert not {*map(name_of, of_kind(old, "Job"))} & {*map(name_of, of_kind(new, "Job"))}
+    assert of_kind(old, "StatefulSet") == of_kind(new, "StatefulSet")
+
+
+def test_leased_data_lets_learners_be_added_to_the_running_job():
+    values = {"run": {"num_learners": 2}}
+    old, new = render(**values, learners=2), render(**values, learners=5)
+    assert [*map(name_of, old)] == [*map(name_of, new)]
+    assert [*walk(new, "parallelism")] == [*walk(new, "completions")] == [5]
+    assert of_kind(old, "StatefulSet") == of_kind(new, "StatefulSet")
+
+
+def test_torchrun_forms_one_island_of_each_job(monkeypatch):
+    from torch.distributed.run import parse_args
+
+    resources = render(**CASES["islands"])
+    jobs = [x for x in of_kind(resources, "Job") if x["metadata"]["name"].startswith("learner")]
+    assert len(jobs) == 2
+    for index, job in enumerate(jobs):
+        pod = job["spec"]["template"]["spec"]
+        variables = environment(pod["containers"][0])
+        assert "job-completion-index" in variables["PET_NODE_RANK"]
+        for name, value in (variables | {"PET_NODE_RANK": "2"}).items():
+            monkeypatch.setenv(name, value)
+        torchrun = parse_args(["train.py"])
+        assert (torchrun.nnodes, torchrun.nproc_per_node, torchrun.node_rank) == ("3", "8", 2)
+        assert torchrun.master_addr == f"{job['metadata']['name']}-0.{pod['subdomain']}"
+        assert find(resources, "Service", pod["subdomain"])["spec"]["publishNotReadyAddresses"]
+        assert (variables["LEARNER_INDEX"], job["spec"]["completions"]) == (str(index), 3)
+        assert [x["name"] for x in walk(pod, "secret")] == [f"learner-tls-{index}"]
+        assert [*walk(pod, "nvidia.com/gpu")] == ["8", "8"]
+        assert job["metadata"]["labels"]["kueue.x-k8s.io/queue-name"] == "gpus"
+
+
+def test_the_users_variables_volumes_and_resources_are_applied():
+    env = [{"name": "OMP_NUM_THREADS", "value": "8"}, {"name": "MINE", "value": "1"}]
+    own = {
+        "env": env,
+        "envFrom": [{"secretRef": {"name": "tokens"}}],
+        "volumes": [{"name": "data", "persistentVolumeClaim": {"claimName": "data"}}],
+        "volumeMounts": [{"name": "data", "mountPath": "/data"}],
+        "resources": {"requests": {"memory": "64Gi"}},
+    }
+    learner = own | {"gpus": 1, "securityContext": {"readOnlyRootFilesystem": False}}
+    resources = render(learner=learner, synchronizer=own, evaluator=own)
+    for pod in (x for x in pods(resources) if x.name != "StatefulSet/redis"):
+        assert pod.spec["volumes"][-1] == own["volumes"][0]
+        for _, container in pod.containers():
+            assert [x for x in container["env"] if x["name"] in {"OMP_NUM_THREADS", "MINE"}] == env
+            assert container["envFrom"][-1] == own["envFrom"][0]
+            assert container["volumeMounts"][-1] == own["volumeMounts"][0]
+            assert container["name"] == "learner" or container["resources"] == own["resources"]
+    [container], gpu = containers(resources, "learner"), {"nvidia.com/gpu": "1"}
+    assert container["resources"] == {"requests": {"memory": "64Gi"} | gpu, "limits": gpu}
+    assert container["securityContext"]["readOnlyRootFilesystem"] is False
+
+
+def test_three_nodes_never_hold_two_of_a_kind():
+    servers = [x for x in pods(render(**CASES["three nodes"])) if x.replicas]
+    assert {x.name: x.replicas for x in servers} == {
+        "StatefulSet/redis": 3,
+        "StatefulSet/synchronizer": 2,
+    }
+    for pod in servers:
+        [[term]] = walk(pod.spec, "requiredDuringSchedulingIgnoredDuringExecution")
+        assert term["topologyKey"] == "kubernetes.io/hostname"
+        assert [x for x in servers if x.matches(term["labelSelector"])] == [pod]
+
+
+def test_an_external_redis_gets_its_password_and_certificates_from_secrets():
+    secrets = {"passwordSecret": "login", "tlsSecret": "trust", "clientCertificate": True}
+    resources = render(redis={"external": EXTERNAL | secrets})
+    assert not [x for x in resources if x["metadata"]["name"] == "redis"]
+    assert {x.rpartition(" ")[2] for x in problems(resources)} == {"login", "trust"}
+    variables = environment(containers(resources, "synchronizer")[0])
+    settings = load_settings(ServerSettings, flags={}, environ=variables).value
+    assert settings.redis == EXTERNAL["url"]
+    assert all((settings.redis_password_file, settings.redis_ca, settings.redis_key))
+    assert 6380 in walk(find(resources, "NetworkPolicy", "synchronizer"), "port")
+
+
+def test_printed_secrets_hold_every_file_that_the_pods_read(tmp_path, monkeypatch):
+    """Runs the guide's commands, and mounts their Secrets as the kubelet does."""
+    monkeypatch.chdir(tmp_path)
+    guide = (ROOT / "docs/helm.md").read_text().replace("\\\n", "")
+    secrets = {}
+    for line in re.findall(r"(?m)^diloco certs ([^|\n]*)", guide):
+        done = CliRunner().invoke(certs, shlex.split(line), catch_exceptions=False)
+        for secret in json.loads(done.stdout)["items"] if line.startswith("secrets") else ():
+            secrets[secret["metadata"]["name"]] = secret
+    values = CLUSTERS | SENTINEL | {"tls": {"mode": "secrets"}, "synchronizer": {"shards": 2}}
+    values |= {"datacenters": {"dc-a": 100}}
+    for role in (HUB, DATACENTER):
+        resources = render(**values | role)
+        assert not of_kind(resources, "Certificate", "Issuer")
+        for source in walk(resources, "secret"):
+            if source.get("secretName") in secrets:
+                keys = secrets[source["secretName"]]["data"]
+                source["items"] = [{"key": key, "path": key} for key in keys]
+        given = [
+            x | {"metadata": x["metadata"] | {"namespace": "diloco"}} for x in secrets.values()
+        ]
+        assert problems([*resources, *given]) == []
+    learners = secrets["dc-a-learners-tls"]["data"]
+    assert len(learners) == 2 * 100 + 1
+    certificate = load_certificate(base64.b64decode(learners["dc-a-99.crt"]), "")
+    assert certificate.uris == ("spiffe://diloco/learner/dc-a-99",)
+    assert not {"operator-tls", "authority-tls"} & secrets.keys()
+
+
+def test_the_values_of_the_guide_render():
+    blocks = re.findall(r"```yaml\n(.*?)```", (ROOT / "docs/helm.md").read_text(), re.DOTALL)
+    assert len(blocks) > 2
+    for block in blocks:
+        role = "role: hub\n" if "datacenters:" in block else ""
+        image = "" if re.search(r"(?m)^image:", block) else "image: a:1\n"
+        assert of_kind(render_text(image + role + block), "StatefulSet")

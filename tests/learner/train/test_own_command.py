@@ -1,0 +1,143 @@
+"""``diloco-learner train`` runs a user's command, and the evaluator exports its model."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+import re
+import shlex
+import subprocess
+import sys
+import urllib.request
+from pathlib import Path
+
+import pytest
+from safetensors import safe_open
+
+from decoupled_diloco.health import cli as health
+from diloco_fleet.local.plan import free_ports
+from learner_client.monitoring.attempt import Progress
+from learner_client.train.own_command import exit_code_for
+from tests.support.chaos.bench import until
+
+README = (Path(__file__).parents[3] / "README.md").read_text(encoding="utf-8")
+TRAINED = Progress(joined=True, num_steps=9)
+OURS = "decoupled_diloco.errors."
+
+
+@pytest.mark.parametrize(
+    ("code", "error", "progress", "is_stopped", "expected"),
+    [
+        (0, "", Progress(finished=True), False, 0),
+        (0, "", Progress(finished=True), True, 0),
+        (0, "", Progress(drained=True), False, 80),
+        (0, "", TRAINED, True, 143),
+        (1, "SignalException: got signal: 15", TRAINED, True, 143),
+        (-9, "", TRAINED, False, 137),
+        (1, f"{OURS}UsageError: CONFIG_INVALID: x", Progress(), False, 64),
+        (1, f"{OURS}DilocoError: FENCED: x", TRAINED, False, 65),
+        (1, f"{OURS}DilocoError: UNAVAILABLE: x", Progress(), False, 75),
+        (1, "ModuleNotFoundError: No module named 'x'", Progress(), False, 64),
+        (1, "/bin/python: can't open file '/a.py': [Errno 2]", Progress(), False, 64),
+        (2, "train.py: error: unrecognized arguments", Progress(), False, 64),
+        (1, "ImportError: x", TRAINED, False, 1),
+        (1, "ConnectionError: the hub is down", Progress(), False, 1),
+    ],
+)
+def test_only_failures_that_would_repeat_are_permanent(code, error, progress, is_stopped, expected):
+    assert exit_code_for(code, error, progress, is_stopped=is_stopped) == expected
+
+
+@pytest.fixture
+def start(tmp_path):
+    """Starts one of our programs with ``DILOCO_*`` variables; kills what is left at the end."""
+    with contextlib.ExitStack() as stack:
+
+        def start(program, *arguments, **variables):
+            given = {f"DILOCO_{name.upper()}": str(value) for name, value in variables.items()}
+            process = subprocess.Popen(
+                [sys.executable, "-m", f"{program}.cli", *arguments],
+                cwd=tmp_path, env=os.environ | given, start_new_session=True,
+            )  # fmt: skip
+            stack.enter_context(process)
+            stack.callback(lambda: process.poll() is not None or os.killpg(process.pid, 9))
+            return process
+
+        yield start
+
+
+def python(*words):
+    return shlex.join([sys.executable, *words])
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize(
+    ("command", "message"),
+    [
+        (python("-c", "import no_such_package"), "a restart cannot help: ModuleNotFoundError"),
+        ("train.py --fast", "the command 'train.py' cannot be started"),
+        ("python 'train.py", "cannot be split into words"),
+    ],
+)
+def test_a_command_that_cannot_work_exits_with_64(start, capfd, command, message):
+    assert start("learner_client", "train", command=command, learner_id="a").wait(60) == 64
+    assert message in capfd.readouterr().err
+
+
+@pytest.mark.integration
+def test_the_command_gets_a_pooled_certificate_and_the_stop_signal(start, tmp_path):
+    assert start("diloco_fleet", "certs", "fleet", "--learners=a=1").wait(60) == 0
+    script = "trap 'exit 0' TERM; env > tmp; mv tmp variables; while sleep 0.05; do :; done"
+    learner = start(
+        "learner_client", "train", "--pace=2", "--learner-id-file=id",
+        command=shlex.join(["sh", "-c", script]), tls_pool="certs/learner/a-*", of_the_script="1",
+    )  # fmt: skip
+    until((tmp_path / "variables").exists, "the command has started")
+    learner.terminate()
+    assert learner.wait(60) == 143, "the run is not complete, so the learner must be replaced"
+    assert dict(re.findall(r"(?m)^DILOCO_(\w+)=(.*)", (tmp_path / "variables").read_text())) == {
+        "ADDRESS": "127.0.0.1:50051",
+        "LEARNER_ID": "a-0",
+        "JOURNAL": str(tmp_path / "metrics/a-0.jsonl"),
+        "PACE": "2.0",
+        "OF_THE_SCRIPT": "1",
+        "TLS_CERT": "certs/learner/a-0/tls.crt",
+        "TLS_KEY": "certs/learner/a-0/tls.key",
+        "TLS_CA": "certs/learner/a-0/ca.crt",
+    }
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize("prepared_for", ["command", "shipped trainer"])
+def test_the_readme_script_is_ready_serves_metrics_and_is_exported(start, tmp_path, prepared_for):
+    (tmp_path / "train.py").write_text(re.findall(r"```python\n(.*?)```", README, re.DOTALL)[0])
+    command, (port, metrics_port) = python("train.py"), free_ports(0, 0)
+    own = {"command": command} if prepared_for == "command" else {}
+    prepare = ("diloco_fleet", "prepare", "--run-dir=run")
+    assert start(*prepare, num_learners=1, total_global_steps=8, **own).wait(60) == 0
+    shared = {"address": f"127.0.0.1:{port}", "run_dir": "run"}
+    files = ("--config=run/synchronizer.toml", "--trainer-json-file=run/trainer.json")
+    start("synchronizer_server", "serve", *files, **shared)
+    evaluator = start("learner_client", "evaluate", **shared)
+    learner = start(
+        "learner_client", "train", "--learner-id-file=id", "--pace=0.05",
+        command=command, metrics_address=f"127.0.0.1:{metrics_port}", **shared,
+    )  # fmt: skip
+
+    def is_serving():
+        assert learner.poll() is None
+        with (
+            contextlib.suppress(OSError),
+            urllib.request.urlopen(f"http://127.0.0.1:{metrics_port}/metrics") as page,
+        ):
+            return (tmp_path / "id").read_bytes().strip() in page.read()
+
+    until(is_serving, "the script serves metrics")
+    probe = ["writing", str(tmp_path / "run"), f"--name-file={tmp_path / 'id'}", "--max-age=60"]
+    assert health.main(probe, standalone_mode=False) == 0
+    assert (learner.wait(120), evaluator.wait(120)) == (0, 0)
+    last = json.loads((tmp_path / "run/metrics/evaluator.jsonl").read_text().splitlines()[-1])
+    assert (last["kind"], last["global_step"]) == ("export", 8)
+    with safe_open(tmp_path / "run/model/model.safetensors", "np") as model:
+        assert sorted(model.keys()) == ["0.weight", "3.bias", "3.weight"]
