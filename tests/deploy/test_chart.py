@@ -202,6 +202,8 @@ def test_the_schema_has_every_setting_that_a_user_may_give():
     [
         ({"image": ""}, "image is required"),
         ({"learners": 0}, "learners"),
+        ({"learners": None}, "missing property 'learners'"),
+        ({"networkPolicy": None}, "missing property 'networkPolicy'"),
         ({"run": {"sync_intervall": 8}}, "sync_intervall"),
         ({"command": ["python", "train.py", 1.10]}, "command"),
         (COMMAND | {"trainer": {"preset": "mini"}}, "trainer configures the shipped trainer"),
