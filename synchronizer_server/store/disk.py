@@ -285,7 +285,7 @@ class DiskStore:
         is_open = self._tip is not None and self._tip.record.global_step < file.global_step
         if self._durability == "disk" and file.term == self._term and is_open:
             with contextlib.suppress(DilocoError):  # the commit tries again, and reports it
-                draft = Draft(self._paths.file(file), len(entry.header()), entry.step.gradient)
+                draft = Draft(self._paths.file(file), entry.header_bytes(), entry.step.gradient)
                 self._files.drafts[file] = draft
 
     def commit(

@@ -290,7 +290,8 @@ class WriterLock:
         with storage_errors(path):
             try:
                 there = os.path.samestat(os.stat(path), os.fstat(self._descriptor))
-                if there and all(other.exists() for other in others):
+                # `access` is the faster test, and `exists` raises for a failing disk.
+                if there and all(os.access(x, os.F_OK) or x.exists() for x in others):
                     return
             except (FileNotFoundError, NotADirectoryError):
                 pass

@@ -129,6 +129,19 @@ INLINE void stream(UnalignedFloat *out, Floats values, int width) {
     for (int i = 0; width < 8 && i < width; i++) out[i] = values[i];
 }
 
+#ifdef __SSE2__
+/* Like `to_bf16` for eight values. The compiler narrows them in a way that takes twice as long. */
+INLINE void store_bf16(UnalignedWord *out, Floats values) {
+    Naturals bits = (Naturals)values;
+    Integers is_number = values == values;
+    Integers rounded = (Integers)(bits + 0x7FFF + ((bits >> 16) & 1)) >> 16;
+    Integers words = (rounded & is_number) | (0x7FC0 & ~is_number);
+    __m128i halves[2];
+    memcpy(halves, &words, sizeof halves);
+    _mm_storeu_si128((__m128i *)out, _mm_packs_epi32(halves[0], halves[1]));
+}
+#endif
+
 /* Makes streamed values visible to other threads. */
 INLINE void finish_streams(void) {
 #ifdef __SSE2__
@@ -236,6 +249,12 @@ INLINE void encode_blocks(Kind kind, int block, const Vector *vector, int64_t at
 
 /* -- tiles ------------------------------------------------------------------------------------ */
 
+/* Returns eight bf16 values, and fetches those that are needed later. */
+INLINE Floats load_bf16(const UnalignedWord *words) {
+    __builtin_prefetch((const void *)((uintptr_t)words + PREFETCH));
+    return (Floats)((Naturals)WIDENED(words) << 16);
+}
+
 INLINE void decode_to(const Vector *vector, int64_t at, int count, Sink sink) {
     float *out = sink.tile;
     const UnalignedFloat *addends = sink.addends;
@@ -250,10 +269,7 @@ INLINE void decode_to(const Vector *vector, int64_t at, int count, Sink sink) {
         const UnalignedWord *restrict words = (const UnalignedWord *)vector->codes + at;
         int i = 0;
 #pragma GCC unroll 4
-        for (; i + 8 <= count; i += 8) {
-            __builtin_prefetch((const void *)((uintptr_t)(words + i) + PREFETCH));
-            put((Floats)((Naturals)WIDENED(words + i) << 16), sink, i);
-        }
+        for (; i + 8 <= count; i += 8) put(load_bf16(words + i), sink, i);
         for (; i < count; i++) {
             float value = sink.factor * from_bf16(words[i]);
             out[i] = sink.adds ? addends[i] + value : value;
@@ -274,13 +290,28 @@ CLONED static void accumulate(const Vector *vector, int64_t at, int count, float
     decode_to(vector, at, count, (Sink){tile, factor, true, addends});
 }
 
+/* Sets a tile to the sum of two bf16 vectors times their factors. `count` is a multiple of 8. */
+CLONED static void add_pair(const Vector *a, float first, const Vector *b, float second, int64_t at,
+                            int count, float *restrict tile) {
+    const UnalignedWord *x = (const UnalignedWord *)a->codes + at;
+    const UnalignedWord *y = (const UnalignedWord *)b->codes + at;
+#pragma GCC unroll 4
+    for (int i = 0; i < count; i += 8)
+        *(Floats *)(tile + i) = first * load_bf16(x + i) + second * load_bf16(y + i);
+}
+
 /* Encodes `count` elements from index `at` on. `tile` is whole, and is padded with zeros here. */
 CLONED static void encode(const Vector *vector, int64_t at, int count, float *restrict tile) {
     if (vector->kind == FP32) {
         BY_EIGHT(count, stream_copy, (UnalignedFloat *)vector->codes + at, tile);
     } else if (vector->kind == BF16) {
         UnalignedWord *words = (UnalignedWord *)vector->codes + at;
-        for (int i = 0; i < count; i++) words[i] = to_bf16(tile[i]);
+        int i = 0;
+#ifdef __SSE2__
+#pragma GCC unroll 4
+        for (; i + 8 <= count; i += 8) store_bf16(words + i, load(tile + i, 8));
+#endif
+        for (; i < count; i++) words[i] = to_bf16(tile[i]);
     } else {
         for (int i = count; i % vector->block; i++) tile[i] = 0.0f;
         SPECIALIZED(encode_blocks, vector, at, count, tile);
@@ -335,6 +366,12 @@ INLINE int begin_sum(const Sum *sum, int64_t at, int count, Run run, float *rest
         float second = factor_of(&terms[1].factors, run), third = factor_of(&terms[2].factors, run);
         for (int i = 0; i < count; i++) tile[i] = first * a[i] + second * b[i] + third * c[i];
         return 3;
+    }
+    if (sum->num_terms >= 2 && terms[0].vector.kind == BF16 && terms[1].vector.kind == BF16 &&
+        count % 8 == 0) {
+        float second = factor_of(&terms[1].factors, run);
+        add_pair(&terms[0].vector, first, &terms[1].vector, second, at, count, tile);
+        return 2;
     }
     /* Whole blocks are decoded, so a partial one would read past the end of the addends. */
     if (sum->num_terms >= 2 && terms[0].vector.kind == FP32 && first == 1.0f &&

@@ -149,6 +149,10 @@ class LogEntry:
             facts["padding"] = " " * (BLOCK_BYTES - len(seal({**facts, "padding": ""})))
         return seal(facts)
 
+    def header_bytes(self) -> int:
+        """Returns the size of `header`."""
+        return BLOCK_BYTES if len(self.step.gradient) >= MIN_DIRECT_BYTES else len(self.header())
+
     @classmethod
     def parse(cls, header: bytes, gradient: Payload) -> Self:
         """Combines a `header` with its gradient, whose checksum the caller has verified."""

@@ -32,6 +32,9 @@ RECORD_NAME: Final = re.compile(r"round-(\d{10,18})\.json")
 FRAGMENT_NAME: Final = re.compile(r"fragment-(\d{4,18})-(\d{10,18})\.safetensors")
 ENTRY_NAME: Final = re.compile(r"gradient-(\d{4,18})-(\d{10,18})\.bin")
 
+_CHECKSUM: Final = "checksum"
+_CANONICAL: Final = json.JSONEncoder(sort_keys=True, separators=(",", ":"), allow_nan=False)
+
 
 def group_name(group: int) -> str:
     """Name of the directory of a group of fragments."""
@@ -60,18 +63,20 @@ def entry_name(fragment: int, global_step: int) -> str:
 
 def seal(content: Mapping[str, object]) -> bytes:
     """Returns one line of canonical JSON: the content, and its SHA-256 under ``checksum``."""
-    members = {key: _member(key, value) for key, value in content.items()}
-    checksum = _member("checksum", hashlib.sha256(_joined(members)).hexdigest())
-    return _joined({**members, "checksum": checksum}) + b"\n"
+    # The keys are sorted, so the checksum goes between two halves that are encoded only once.
+    before = _members({key: value for key, value in content.items() if key < _CHECKSUM})
+    after = _members({key: value for key, value in content.items() if key > _CHECKSUM})
+    checksum = hashlib.sha256(_object_of(before, after)).hexdigest()
+    return _object_of(before, _members({_CHECKSUM: checksum}), after) + b"\n"
 
 
-def _member(key: str, value: object) -> bytes:
-    text = json.dumps({key: value}, sort_keys=True, separators=(",", ":"), allow_nan=False)
-    return text[1:-1].encode()
+def _members(content: Mapping[str, object]) -> bytes:
+    """Returns a JSON object without its braces."""
+    return _CANONICAL.encode(content)[1:-1].encode()
 
 
-def _joined(members: Mapping[str, bytes]) -> bytes:
-    return b"{" + b",".join(members[key] for key in sorted(members)) + b"}"
+def _object_of(*members: bytes) -> bytes:
+    return b"{" + b",".join(filter(None, members)) + b"}"
 
 
 def unseal(data: bytes, formats: tuple[int, ...] = (STORE_FORMAT,)) -> dict[str, Any]:
@@ -82,7 +87,7 @@ def unseal(data: bytes, formats: tuple[int, ...] = (STORE_FORMAT,)) -> dict[str,
     """
     try:
         content = dict(json.loads(data))
-        content.pop("checksum", None)
+        content.pop(_CHECKSUM, None)
         is_intact = seal(content) == data
     except (ValueError, TypeError, RecursionError) as error:
         raise DilocoError(Reason.STORE_CORRUPT, f"it is not a JSON object ({error})") from error
