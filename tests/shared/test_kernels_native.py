@@ -107,13 +107,13 @@ def test_sums_over_segments_equal_the_reference(c, layout):
 
 
 @each_format
-@pytest.mark.parametrize("num_floats", [1, 2, 3, 4])
-def test_sums_that_begin_in_fp32_equal_the_reference(c, layout, num_floats):
+@pytest.mark.parametrize(("kind", "num_floats"), [*((0, x) for x in (1, 2, 3, 4)), (1, 2)])
+def test_sums_that_begin_in_fp32_or_bf16_equal_the_reference(c, layout, kind, num_floats):
     """The C kernels read such terms in one loop."""
     rng = np.random.default_rng([2, num_floats, *layout])
     for flavor in FLAVORS:
         length = pick(rng, LENGTHS[-8:])
-        formats = (*FORMATS[:1] * num_floats, layout)[: num_floats + pick(rng, (0, 1, 1))]
+        formats = (*[FORMATS[kind]] * num_floats, layout)[: num_floats + pick(rng, (0, 1, 1))]
         factors = (pick(rng, (ONE, ONE, rng.choice(FACTORS, 1))) for _ in formats)
         terms = tuple((coded(rng, x, length, flavor), next(factors)) for x in formats)
         arguments, target = (terms, ONE, np.array([length]), 0, length), pick(rng, FORMATS[:4])
