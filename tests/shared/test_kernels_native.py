@@ -155,6 +155,9 @@ def test_a_copy_keeps_every_bit_at_any_alignment(c, offset):
         source, target = awkward(rng, length, "bits"), floats(offset + length)
         kernels.copy(source, target[offset:])
         assert target.tobytes() == bytes(4 * offset) + source.tobytes()
+        data, room = rng.bytes(length + 1), bytearray(offset + length + 1)
+        kernels.copy(memoryview(data)[1:], memoryview(room)[offset:-1])
+        assert room == bytes(offset) + data[1:] + bytes(1)
 
 
 @pytest.mark.parametrize("layout", [FORMATS[0], Format(Kind.INT4, 128), Format(Kind.INT8, 1024)])
@@ -330,5 +333,7 @@ def test_the_outer_step_refuses_invalid_arguments(c):
 
 
 def test_copy_refuses_invalid_arguments(c):
-    wrong = {"source": wrong_floats(), "target": [*wrong_floats(), bytes(4 * N)]}
+    """It copies bytes, so any alignment is valid."""
+    either = [floats(N - 1), floats(N + 1), bytearray(4 * N + 1), floats(2 * N)[::2], [0.0] * N]
+    wrong = {"source": either, "target": [*either, bytes(4 * N)]}
     assert_each_is_refused(c.copy, {"source": floats(), "target": floats()}, wrong)

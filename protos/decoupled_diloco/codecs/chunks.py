@@ -10,7 +10,7 @@ from typing import Final, Protocol, TypeVar
 import numpy as np
 import xxhash
 
-from decoupled_diloco import memory
+from decoupled_diloco import kernels, memory
 from decoupled_diloco.codecs.base import Payload
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.protocol import UNNEGOTIATED
@@ -170,14 +170,16 @@ class Stager:
             raise DilocoError(
                 Reason.MALFORMED, "the chunks of a payload leave too many gaps; send larger ones"
             )
-        self._write(start, memoryview(data)[start - offset :])
+        fresh = memoryview(data)[start - offset :]
+        self._write(start, fresh)
         if first < last:
             start, end = min(start, ahead[first][0]), max(end, ahead[last - 1][1])
         if start > self._num_bytes:
             ahead[first:last] = [(start, end)]
         else:
             del ahead[:last]
-            self._hash.update(self._buffer[start:end])
+            # The chunk is still in the processor's cache, and its copy is not.
+            self._hash.update(fresh if len(fresh) == end - start else self._buffer[start:end])
             self._num_bytes = end
 
     def _write(self, start: int, data: memoryview) -> None:
@@ -187,7 +189,7 @@ class Stager:
         if not self._buffer:
             # The buffer is not zeroed, because it is read only after every byte has been written.
             self._buffer = memory.empty(self._expected_bytes, np.uint8).data
-        self._buffer[start : start + len(data)] = data
+        kernels.copy(data, self._buffer[start : start + len(data)])
 
     def finish(self) -> memoryview:
         """Returns the whole payload, read-only, once it is complete and matches its digest.

@@ -486,8 +486,10 @@ INLINE int tile_length(const Sum *sum, const Vector *target) {
     return has_floats ? fit(length, target) : TILE;
 }
 
-CLONED void copy(const float *source, float *target, int64_t count) {
-    BY_EIGHT(count, stream_copy, target, source);
+CLONED void copy(const uint8_t *source, uint8_t *target, int64_t num_bytes) {
+    int64_t count = num_bytes / 4;
+    BY_EIGHT(count, stream_copy, (UnalignedFloat *)target, (const UnalignedFloat *)source);
+    for (int64_t i = 4 * count; i < num_bytes; i++) target[i] = source[i];
     finish_streams();
 }
 

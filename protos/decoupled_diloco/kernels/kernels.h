@@ -58,8 +58,8 @@ typedef struct {
     bool is_nesterov;
 } Optimizer;
 
-/* Copies `count` values past the caches. */
-void copy(const float *source, float *target, int64_t count);
+/* Copies bytes past the caches. */
+void copy(const uint8_t *source, uint8_t *target, int64_t num_bytes);
 
 /* Both functions below work on the elements from `start` to `stop`. `start` is a multiple of TILE,
  * and so is `stop` unless it is the vector's length. No output may overlap an input.

@@ -127,11 +127,11 @@ static PyObject *py_copy(PyObject *module, PyObject *arguments) {
     PyObject *py_source, *py_target;
     if (!PyArg_ParseTuple(arguments, "OO", &py_source, &py_target)) return NULL;
     Borrowed borrowed = {0};
-    float *source, *target;
+    uint8_t *source, *target;
     int64_t length = 0;
     bool ok = reserve(&borrowed, 2) &&
-              borrow_any(&borrowed, py_source, PyBUF_SIMPLE, 4, &source, &length) &&
-              borrow(&borrowed, py_target, PyBUF_WRITABLE, 4, &target, length);
+              borrow_any(&borrowed, py_source, PyBUF_SIMPLE, 1, &source, &length) &&
+              borrow(&borrowed, py_target, PyBUF_WRITABLE, 1, &target, length);
     if (ok) {
         Py_BEGIN_ALLOW_THREADS
         copy(source, target, length);

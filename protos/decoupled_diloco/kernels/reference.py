@@ -25,9 +25,9 @@ _E3M0_VALUES: Final = np.array(
 )
 
 
-def copy(source: Floats, target: Floats) -> None:
-    """Copies the bits of a vector into another of the same length that does not overlap it."""
-    target[:] = source
+def copy(source: Floats | memoryview, target: Floats | memoryview) -> None:
+    """Copies contiguous memory into as many other bytes, which do not overlap it."""
+    np.frombuffer(target, dtype=np.uint8)[:] = np.frombuffer(source, dtype=np.uint8)
 
 
 def combine(  # noqa: PLR0917 - the C function takes no keywords
