@@ -122,7 +122,7 @@ async def receive(
     *,
     in_any_order: bool = False,
 ) -> bool:
-    """Stages chunks until the payload is whole, the stream ends or the push is answered.
+    """Stages chunks until the stream ends or the push is answered.
 
     Calls ``progressed`` with the number of staged bytes after each chunk.
 
@@ -146,8 +146,6 @@ async def receive(
                 reach(FaultPoint.MID_PUSH)
             (stager.place if in_any_order else stager.add)(chunk.offset_bytes, data)
             progressed(stager.num_received)
-            if stager.is_whole:  # waiting for the end of the stream would only delay the round
-                return
 
     if not transfer.answer.done():
         staging = asyncio.ensure_future(stage())
