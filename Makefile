@@ -55,7 +55,7 @@ help:
 	@echo 'make test-fleets  the tests with fleets of real processes, and other slow ones'
 	@echo 'make test-release the tests that .ci/run leaves out: $(RELEASE_PARTS)'
 	@echo 'make test-integrations   examples/ and their tests, with the real libraries in $(LAYER)'
-	@echo 'make test-services   the Redis tests against Valkey, and a learner behind nginx'
+	@echo 'make test-services   the Redis tests against Valkey, a learner behind nginx, and S3 on SeaweedFS'
 	@echo 'make test-lowest  tests with every dependency but torch at its lowest declared version'
 	@echo 'make chaos        inject faults into fleets and check recovery (diloco chaos run all --short)'
 	@echo 'make storm        kill learners at random for a minute, and compare with an undisturbed fleet'
@@ -111,7 +111,7 @@ test-integrations: $(LAYER)/.installed
 		tests/extras tests/compatibility/test_released_surface.py $(ARGS)
 
 .PHONY: test-services
-test-services: $(STAMP)
+test-services: $(LAYER)/.installed
 	@scripts/service-tests.sh $(ARGS)
 
 # At least one file for each dependency, and one real fleet.

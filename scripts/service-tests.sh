@@ -1,5 +1,6 @@
 #!/usr/bin/env bash
-# Runs the tests of the Redis client against Valkey, and those of a gRPC proxy against nginx.
+# Runs the tests of the Redis client against Valkey, those of a gRPC proxy against nginx, and those of
+# object storage against SeaweedFS.
 #
 #   service-tests.sh [arguments for pytest]
 #
@@ -8,17 +9,18 @@
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
-PYTHON=${PYTHON:-$PWD/.venv/bin/python}
+PYTHON=${PYTHON:-$PWD/.venv-integrations/bin/python} # which has s3fs
 folder=$PWD/.make/services
 PATH=$PATH:/usr/sbin:$folder/programs/bin
 
-if ! command -v valkey-server >/dev/null || ! command -v nginx >/dev/null; then
+if ! command -v valkey-server >/dev/null || ! command -v nginx >/dev/null ||
+    ! command -v weed >/dev/null; then
     if ! command -v micromamba >/dev/null; then
-        echo "error: these tests need valkey-server and nginx; install both, or micromamba" >&2
+        echo "error: these tests need valkey-server, nginx and weed; install them, or micromamba" >&2
         exit 69
     fi
     micromamba create --quiet --yes --prefix "$folder/programs" --override-channels \
-        --channel conda-forge valkey-server nginx
+        --channel conda-forge valkey-server nginx seaweedfs
 fi
 
 # The tests start the first redis-server on PATH.
@@ -29,4 +31,5 @@ redis-server --version
 nginx -v
 
 PYTEST_DISABLE_PLUGIN_AUTOLOAD=1 OMP_NUM_THREADS=1 "$PYTHON" -m pytest -p timeout -p asyncio \
-    -p hypothesispytest -q tests/synchronizer/membership tests/learner/transport/test_nginx.py "$@"
+    -p hypothesispytest -q tests/synchronizer/membership tests/learner/transport/test_nginx.py \
+    tests/extras/test_extras_s3.py "$@"

@@ -110,7 +110,7 @@ def meaning(cls: type, setting: Setting) -> str:
 
 def _row(cls: type, setting: Setting, commands: list[click.Command]) -> list[str]:
     kinds: dict[type, str] = {tuple: "list", Path: "path"}
-    kind = kinds.get(setting.kind, setting.kind.__name__)
+    kind = "path or URL" if setting.allows_url else kinds.get(setting.kind, setting.kind.__name__)
     default = "unset" if setting.default is None else f"`{toml_value(setting.default)}`"
     if setting.units and isinstance(setting.default, float):
         kind += f" ({', '.join(setting.units)})"

@@ -6,7 +6,6 @@ The commands import the server only when they run, so that ``--help`` answers at
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import gc
 import os
 from collections.abc import Callable, Coroutine
@@ -24,6 +23,7 @@ from decoupled_diloco.errors import EXIT_OK, Reason, UsageError
 from decoupled_diloco.rpc.event_loop import loop_factory
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.telemetry.logs import configure_logging
+from decoupled_diloco.values.urls import path_or_url
 from synchronizer_server.settings import ServerSettings
 
 T = TypeVar("T")
@@ -177,8 +177,8 @@ def _run_process(
 @click.option("--run-id", required=True, help="ID of the run in the store.")
 @click.option(
     "--snapshots",
-    type=click.Path(path_type=Path),
-    help="Snapshot directory [default: in the store].",
+    metavar="PATH|URL",
+    help="Directory or URL of the snapshots [default: in the store].",
 )
 @click.option(
     "--snapshot",
@@ -187,13 +187,12 @@ def _run_process(
     show_default=True,
     help="TERM.STEP, STEP or latest.",
 )
-def restore(store: Path, run_id: str, snapshots: Path | None, snapshot: str) -> int:
+def restore(store: Path, run_id: str, snapshots: str | None, snapshot: str) -> int:
     """Restores a snapshot. The synchronizer resumes from it at its next start."""
-    from synchronizer_server.node.restore import restore_snapshot
-    from synchronizer_server.store.disk import DiskStore
+    from synchronizer_server.node.restore import restore_store
 
-    with contextlib.closing(DiskStore(store, run_id, snapshots=snapshots)) as disk:
-        click.echo(restore_snapshot(disk, snapshot).describe())
+    location = path_or_url(snapshots) if snapshots else None
+    click.echo(restore_store(store, run_id, location, snapshot).describe())
     return EXIT_OK
 
 

@@ -33,12 +33,14 @@ from decoupled_diloco.v1 import (
     replication_pb2_grpc,
     synchronizer_pb2_grpc,
 )
+from decoupled_diloco.values.urls import Url
 from synchronizer_server.capacity.check import check_capacity
 from synchronizer_server.election.leadership import Candidate
 from synchronizer_server.http.facts import Sources
 from synchronizer_server.http.history import History
 from synchronizer_server.http.listener import INSECURE_HTTP_HINT, StatusPage
 from synchronizer_server.http.metrics import Metrics, Source, source_of
+from synchronizer_server.leader.snapshot_uploads import SnapshotUploads
 from synchronizer_server.membership import (
     LeaseStore,
     Membership,
@@ -64,6 +66,7 @@ from synchronizer_server.shards.resharding import reshard
 from synchronizer_server.stats.loop_delay import LoopDelay
 from synchronizer_server.store.disk import DiskStore
 from synchronizer_server.store.identity import StoreIdentity
+from synchronizer_server.store.remote_snapshots import STAGING, RemoteSnapshots
 from synchronizer_server.store.stored_settings import check_settings, record_settings
 from synchronizer_server.tape.recording import TapeOptions
 
@@ -89,6 +92,7 @@ class Server:
         self._stopping = asyncio.Event()
         self._replication_runner = ThreadRunner("replication")
         self._snapshot_runner = ThreadRunner("snapshots")
+        self._upload_runner = ThreadRunner("uploads")
         self._digest_runner = ThreadRunner("digests")
         self._history = History()
         self._redis: RedisClient | None = None
@@ -114,13 +118,14 @@ class Server:
             require_secure(
                 settings.http_address, insecure=self._is_page_open, instead=INSECURE_HTTP_HINT
             )
+        snapshots, uploads = await self._open_snapshots()
         _prepare_process(settings)
         membership, lease_store = self._open_membership()
         store = DiskStore(
             settings.store,
             self._run.run_id,
             durability=settings.durability,  # type: ignore[arg-type]
-            snapshots=settings.snapshots,
+            snapshots=snapshots,
             num_retained=self._run.retained_updates,
             checkpoint_every=settings.checkpoint_every,
         )
@@ -138,6 +143,7 @@ class Server:
             refusals=self._refusals,
             shards=(shards := self._shards()),
             check_capacity=partial(check_capacity, settings, shards.views if shards else ()),
+            uploads=uploads,
             tape=_tape_options(settings),
             record_settings=lambda: record_settings(settings.store, self._run),
             collect_garbage=gc.collect,
@@ -147,13 +153,26 @@ class Server:
             election = None if lease_store is None else self._election(lease_store, resources)
             return await self._serve(resources, election, store)
         finally:
-            resources.tensors_runner.close()
-            resources.store_runner.close()
-            self._replication_runner.close()
-            self._snapshot_runner.close()
-            self._digest_runner.close()
+            self._close_runners(resources)
             store.close()
             await membership.aclose()
+
+    def _close_runners(self, resources: Resources) -> None:
+        resources.tensors_runner.close()
+        resources.store_runner.close()
+        self._replication_runner.close()
+        self._snapshot_runner.close()
+        self._upload_runner.close()
+        self._digest_runner.close()
+
+    async def _open_snapshots(self) -> tuple[Path | None, SnapshotUploads | None]:
+        """Returns the folder in which the store pins snapshots, and what uploads them."""
+        location = self._settings.snapshots
+        if not isinstance(location, Url):
+            return location, None
+        remote, staging = RemoteSnapshots(location), self._settings.store / STAGING
+        await self._upload_runner.submit(lambda: remote.check(self._run.run_id))
+        return staging, SnapshotUploads(remote, staging, self._upload_runner)
 
     def _shards(self) -> Shards | None:
         if not (addresses := self._settings.shards):

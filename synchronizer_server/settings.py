@@ -10,6 +10,7 @@ from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.layout import MAX_SHARDS
 from decoupled_diloco.rpc.channel import parse_address
 from decoupled_diloco.security.settings import SecuritySettings
+from decoupled_diloco.values.urls import Url
 from synchronizer_server.rpc.limits import PeerBounds
 from synchronizer_server.tape.levels import TAPE_HELP, TAPE_LEVELS
 
@@ -24,10 +25,10 @@ class ServerSettings(SecuritySettings):
 
     address: str = setting("127.0.0.1:50051", "host:port to listen on; port 0 picks a free port")
     store: Path = setting(Path("store"), "store directory; it holds one run and has one writer")
-    snapshots: Path | None = setting(
+    snapshots: Path | Url | None = setting(
         None,
-        "directory of the fleet's snapshots, shared by all synchronizers of a run "
-        "[default: in the store]",
+        "directory or URL, such as s3://bucket/run, of the fleet's snapshots, shared by all "
+        "synchronizers of a run [default: in the store]",
     )
     durability: str = choice(
         "disk",

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import tempfile
 from pathlib import Path
 from typing import Final
 
@@ -10,6 +11,8 @@ import click
 
 from decoupled_diloco.config.flags import SecondsRange
 from decoupled_diloco.errors import Reason, UsageError
+from decoupled_diloco.storage import objects
+from decoupled_diloco.values.urls import Url, is_url, path_or_url
 from diloco_fleet.admin.security_options import security_of, security_options
 from diloco_fleet.run_files import RunFiles
 from learner_client.errors import some_of
@@ -54,10 +57,26 @@ def _describe_shipped_model(source: Path, out: Path) -> None:
         describe_model(out, model_for(trainer, info, run.data), tokenizer)
 
 
+def _upload_description(source: Path, out: Url) -> None:
+    """Like `_describe_shipped_model`, for an export in object storage."""
+    from learner_client.train.architecture import CONFIG_FILE
+
+    if objects.exists(out / CONFIG_FILE):
+        return
+    with tempfile.TemporaryDirectory() as folder:
+        _describe_shipped_model(source, Path(folder))
+        for path in sorted(Path(folder).iterdir(), key=lambda path: path.name == CONFIG_FILE):
+            objects.write(out / path.name, objects.blocks_of(path))
+
+
 @click.command()
 @click.argument("source")
 @click.option(
-    "--out", required=True, type=click.Path(path_type=Path), help="directory to write into"
+    "--out",
+    "target",
+    required=True,
+    metavar="PATH|URL",
+    help="directory to write into, or a URL such as s3://bucket/model",
 )
 @click.option(
     "--dtype",
@@ -78,17 +97,21 @@ def _describe_shipped_model(source: Path, out: Path) -> None:
 )
 @security_options
 def command(
-    source: str, out: Path, dtype: str, max_shard_size: str, timeout: float, **flags: object
+    source: str, target: str, dtype: str, max_shard_size: str, timeout: float, **flags: object
 ) -> None:
     """Write the published model of a run as safetensors.
 
-    SOURCE is a run directory, a store, a snapshot directory, or the host:port of a running
-    synchronizer (several separated by commas). The run is not disturbed, and the model's code is
-    not needed. Tensors have the model's own names; tied weights and persistent buffers are
-    included. Earlier weights in the directory are replaced; other files, such as config.json, stay.
+    SOURCE is a run directory, a store, a snapshot directory, the URL of snapshots, or the host:port
+    of a running synchronizer (several separated by commas). The run is not disturbed, and the
+    model's code is not needed. Tensors have the model's own names; tied weights and persistent
+    buffers are included. Earlier weights in the directory are replaced; other files, such as
+    config.json, stay.
     For a run of the shipped trainer, a missing config.json is written with the tokenizer's files.
     """
     max_shard_bytes = _parse_size(max_shard_size)
+    out = path_or_url(target)
+    if isinstance(out, Url):
+        objects.sizes(out)  # Reveals a bad URL or bad credentials before the model is read.
     # Imported late, so that --help does not import torch.
     from learner_client.published.export import write_export
     from learner_client.published.sources import is_address, open_published
@@ -98,8 +121,11 @@ def command(
         files = write_export(
             model, out, as_float32=dtype == "float32", max_shard_bytes=max_shard_bytes
         )
-    if not is_address(source):
-        _describe_shipped_model(Path(source), out)
+    if not is_address(source) and not is_url(source):
+        if isinstance(out, Url):
+            _upload_description(Path(source), out)
+        else:
+            _describe_shipped_model(Path(source), out)
     where = files[0] if len(files) == 1 else f"{len(files) - 1} shards in {out}"
     click.echo(
         f"exported run {model.run_id} at global step {model.global_step} to {where}: "

@@ -12,6 +12,7 @@ from decoupled_diloco.config.flags import SecondsRange
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
 from decoupled_diloco.storage.snapshots import SnapshotName
 from decoupled_diloco.v1 import admin_pb2
+from decoupled_diloco.values.urls import path_or_url
 from diloco_fleet.admin.operator_client import (
     CommandWait,
     OperatorClient,
@@ -25,7 +26,7 @@ _POLL_S: Final = 0.2
 
 
 @click.command()
-@click.argument("what", nargs=-1, metavar="[list]")
+@click.argument("what", nargs=-1, metavar="[list [PATH|URL]]")
 @click.option("--wait/--no-wait", default=True, show_default=True, help="wait for completion")
 @click.option(
     "--timeout", "timeout_s", type=SecondsRange(min=0.0), default=600.0, show_default=True,
@@ -37,8 +38,11 @@ def command(what: tuple[str, ...], wait: bool, timeout_s: float, **fleet: object
 
     The snapshot is taken at the next committed round. Every learner saves a checkpoint without
     stopping. `diloco run --resume --snapshot NAME` restores it. `diloco snapshot list` shows the
-    complete snapshots in a run directory.
+    complete snapshots in a run directory, or in the folder of snapshots at PATH or URL.
     """
+    if len(what) == 2 and what[0] == "list":
+        click.echo("\n".join(list_snapshots(path_or_url(what[1]))))
+        return
     if what == ("list",):
         run_dir = fleet["run_dir"]
         if fleet["address"] is not None:
@@ -46,7 +50,7 @@ def command(what: tuple[str, ...], wait: bool, timeout_s: float, **fleet: object
         files = (
             RunFiles(run_dir) if isinstance(run_dir, Path) else find_run(RUNS_FOLDER, running=False)
         )
-        click.echo("\n".join(list_snapshots(files)))
+        click.echo("\n".join(list_snapshots(files.snapshots)))
         return
     if what:
         raise UsageError(

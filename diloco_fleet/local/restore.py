@@ -5,8 +5,11 @@ from __future__ import annotations
 import shutil
 from collections.abc import Callable
 from contextlib import ExitStack, closing
+from pathlib import Path
 
 from decoupled_diloco.errors import Reason, UsageError
+from decoupled_diloco.storage.snapshots import part_name
+from decoupled_diloco.values.urls import Url
 from diloco_fleet.run_files import RunFiles
 
 
@@ -31,7 +34,6 @@ def resume_from(files: RunFiles, run_id: str, choice: str, show: Callable[[str],
     """
     # Imported late, because they import torch.
     from learner_client.checkpoint.files import storage_errors
-    from learner_client.checkpoint.snapshots import SnapshotDirectory
     from synchronizer_server.node.restore import restore_snapshot
     from synchronizer_server.store.disk import DiskStore
 
@@ -54,9 +56,9 @@ def resume_from(files: RunFiles, run_id: str, choice: str, show: Callable[[str],
         backs = [restore_snapshot(store, choice, term=term) for store in stores]
     back = max(backs, key=lambda back: back.num_given_up or 0)
     show(back.describe())
-    parts = SnapshotDirectory(files.snapshots)
+    folder = files.snapshots / str(back.manifest.name)
     for learner_id in sorted(back.manifest.participants):
-        part, target = parts.part(back.manifest.name, learner_id), files.resume_part(learner_id)
+        part, target = folder / part_name(learner_id), files.resume_part(learner_id)
         if not part.is_file():
             show(f"{learner_id}: its checkpoint {part} is missing; it starts as a new learner")
             continue
@@ -69,14 +71,18 @@ def resume_from(files: RunFiles, run_id: str, choice: str, show: Callable[[str],
                 shutil.copyfile(part, target)
 
 
-def list_snapshots(files: RunFiles) -> list[str]:
-    """Returns one line per complete snapshot of a run, oldest first."""
+def list_snapshots(location: Path | Url) -> list[str]:
+    """Returns one line per complete snapshot in a folder of snapshots, oldest first."""
     from synchronizer_server.store.paths import StorePaths
+    from synchronizer_server.store.remote_snapshots import RemoteSnapshots
     from synchronizer_server.store.snapshots import DiskSnapshots
 
-    found = DiskSnapshots(StorePaths(files.store, 0, files.snapshots)).complete()
+    if isinstance(location, Url):
+        found = RemoteSnapshots(location).complete()
+    else:
+        found = DiskSnapshots(StorePaths(location.parent, 0, location)).complete()
     if not found:
-        return [f"there is no complete snapshot in {files.snapshots}"]
+        return [f"there is no complete snapshot in {location}"]
     lines = []
     for manifest in found:
         line = f"{manifest.name}  {', '.join(sorted(manifest.participants))}"

@@ -14,10 +14,12 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Final
 
-from decoupled_diloco.errors import DilocoError, UsageError
+from decoupled_diloco.errors import DilocoError
 from decoupled_diloco.fault_points import FaultPoint, reach
-from decoupled_diloco.storage.snapshots import SnapshotName, part_name
+from decoupled_diloco.storage import objects
+from decoupled_diloco.storage.snapshots import SnapshotName, names_among, part_name
 from decoupled_diloco.v1 import types_pb2
+from decoupled_diloco.values.urls import Url, path_or_url
 from decoupled_diloco.values.versions import Version
 from learner_client.checkpoint.files import fsync_path, storage_errors
 from learner_client.checkpoint.training_state import TrainingState, save_training_state
@@ -32,27 +34,39 @@ class SnapshotDirectory:
     """Stores learner checkpoints of fleet snapshots as ``PATH/SNAPSHOT/LEARNER.safetensors``.
 
     Args:
-        path: the directory. It is created on the first write.
+        path: the directory, which is created on the first write, or a URL such as
+            ``s3://bucket/run``.
         keep: how many of a learner's newest checkpoints to keep. Use None if the synchronizer
             shares the directory (``STORE/snapshots``) and prunes it.
+
+    Raises:
+        UsageError: CONFIG_INVALID for a malformed URL, or if the package for its scheme is missing.
     """
 
-    def __init__(self, path: Path, *, keep: int | None = None) -> None:
+    def __init__(self, path: Path | Url | str, *, keep: int | None = None) -> None:
         assert keep is None or keep >= 1, "at least the newest part is kept"
-        self._path = path
+        self._path = path_or_url(path)
         self._keep = keep
+        if isinstance(self._path, Url):
+            objects.require_backend(self._path)
 
-    def part(self, name: SnapshotName, learner_id: str) -> Path:
-        """Returns the path of one learner's checkpoint in a snapshot."""
+    def part(self, name: SnapshotName, learner_id: str) -> Path | Url:
+        """Returns the path or URL of one learner's checkpoint in a snapshot."""
         return self._path / str(name) / part_name(learner_id)
 
     def write(self, name: SnapshotName, learner_id: str, state: TrainingState) -> None:
         """Writes a learner checkpoint atomically and durably.
 
         Raises:
-            DilocoError: ``DISK_FULL`` or ``STORAGE_FAILED``.
+            DilocoError: ``DISK_FULL`` or ``STORAGE_FAILED``, or an error of object storage.
         """
-        path = self.part(name, learner_id)
+        if isinstance(self._path, Url):
+            reach(FaultPoint.MID_SNAPSHOT)
+            save_training_state(self.part(name, learner_id), state)
+            if self._keep is not None:
+                self._prune_objects(self._path, learner_id, self._keep)
+            return
+        path = self._path / str(name) / part_name(learner_id)
         with storage_errors(path, "writing"):
             path.parent.mkdir(parents=True, exist_ok=True)
             reach(FaultPoint.MID_SNAPSHOT)
@@ -60,22 +74,21 @@ class SnapshotDirectory:
             for directory in (self._path, self._path.parent):
                 fsync_path(directory)
         if self._keep is not None:
-            self._prune(learner_id, self._keep)
+            self._prune(self._path, learner_id, self._keep)
 
-    def _prune(self, learner_id: str, keep: int) -> None:
-        names = []
-        for path in self._path.iterdir():
-            try:
-                names.append(SnapshotName.parse(path.name))
-            except UsageError:
-                continue
-        own = [name for name in sorted(names) if self.part(name, learner_id).exists()]
-        for name in own[:-keep]:
-            path = self.part(name, learner_id)
+    def _prune(self, folder: Path, learner_id: str, keep: int) -> None:
+        names = names_among(path.name for path in folder.iterdir())
+        paths = (folder / str(name) / part_name(learner_id) for name in names)
+        for path in [path for path in paths if path.exists()][:-keep]:
             with storage_errors(path, "removing"):
                 path.unlink(missing_ok=True)
                 if not any(path.parent.iterdir()):
                     path.parent.rmdir()
+
+    def _prune_objects(self, folder: Url, learner_id: str, keep: int) -> None:
+        names = names_among(objects.folders(folder))
+        urls = (folder / str(name) / part_name(learner_id) for name in names)
+        objects.remove([url for url in urls if objects.exists(url)][:-keep])
 
 
 class SnapshotExchange:

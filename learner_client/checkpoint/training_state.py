@@ -8,7 +8,8 @@ from __future__ import annotations
 
 import hashlib
 import random
-from collections.abc import Mapping
+import tempfile
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final, Protocol
@@ -19,6 +20,8 @@ from safetensors import SafetensorError, safe_open
 from torch import nn
 
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
+from decoupled_diloco.storage import objects
+from decoupled_diloco.values.urls import Url, path_or_url
 from learner_client.checkpoint.files import storage_errors, write_atomically, write_slices
 from learner_client.checkpoint.saved_state import check_saved_state
 from learner_client.core.progress import note_progress
@@ -136,28 +139,50 @@ def training_state_from(state: Mapping[str, torch.Tensor]) -> TrainingState:
     return TrainingState(**parts, data=data)
 
 
-def save_training_state(path: Path, state: TrainingState) -> None:
+def save_training_state(path: Path | Url | str, state: TrainingState) -> None:
     """Writes a state atomically, so a reader sees either the old file or the whole new one.
 
     Args:
-        path: the file to write. Its folder must exist.
+        path: the file to write, whose folder must exist, or a URL of object storage.
         state: the state to save.
 
     Raises:
-        DilocoError: ``DISK_FULL`` or ``STORAGE_FAILED``; ``path`` is then untouched.
+        DilocoError: ``DISK_FULL`` or ``STORAGE_FAILED``; ``path`` is then untouched. For a URL,
+            the errors of `decoupled_diloco.storage.objects`.
     """
     tensors = state.to_dict()
     slices = safetensors_io.iter_slices(tensors, {_DIGEST: _digest(tensors)}, _SLICE_BYTES)
-    write_atomically(path, lambda temporary: write_slices(temporary, slices))
+    target = path_or_url(path)
+    if isinstance(target, Url):
+        objects.write(target, _noting_progress(slices))
+    else:
+        write_atomically(target, lambda temporary: write_slices(temporary, slices))
 
 
-def load_training_state(path: Path) -> TrainingState:
-    """Reads a state that ``save_training_state`` wrote.
+def _noting_progress(slices: Iterator[memoryview]) -> Iterator[memoryview]:
+    for view in slices:
+        yield view
+        note_progress()
+
+
+def load_training_state(path: Path | Url | str) -> TrainingState:
+    """Reads a state that ``save_training_state`` wrote. A URL is downloaded into ``TMPDIR``.
 
     Raises:
         UsageError: ``CONFIG_INVALID`` if the file holds something else.
         DilocoError: ``CORRUPT`` if it is damaged, ``STORAGE_FAILED`` if it cannot be read.
     """
+    source = path_or_url(path)
+    if isinstance(source, Path):
+        return _load(source, source)
+    with tempfile.TemporaryDirectory() as folder:
+        copy = Path(folder, "checkpoint")
+        with storage_errors(copy, "writing"):
+            objects.download(source, copy)
+        return _load(copy, source)
+
+
+def _load(path: Path, source: Path | Url) -> TrainingState:
     with storage_errors(path, "reading"):
         path.stat()
         try:
@@ -165,9 +190,9 @@ def load_training_state(path: Path) -> TrainingState:
                 metadata = file.metadata() or {}
                 tensors = {name: file.get_tensor(name) for name in file.keys()}  # noqa: SIM118
         except (SafetensorError, ValueError, RuntimeError) as error:
-            raise _corrupt(path, str(error)) from None
+            raise _corrupt(source, str(error)) from None
     if metadata.get(_DIGEST) != _digest(tensors):
-        raise _corrupt(path, "its digest does not match")
+        raise _corrupt(source, "its digest does not match")
     return training_state_from(tensors)
 
 
@@ -268,7 +293,7 @@ def _digest(tensors: Tensors) -> str:
     return digest.hexdigest()
 
 
-def _corrupt(path: Path, why: str) -> DilocoError:
+def _corrupt(path: Path | Url, why: str) -> DilocoError:
     return DilocoError(
         Reason.CORRUPT, f"the training state {path} is damaged: {why}; start without it", path=path
     )

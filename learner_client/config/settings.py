@@ -11,6 +11,7 @@ from decoupled_diloco.errors import EXIT_TOLD_TO_LEAVE, Reason, UsageError
 from decoupled_diloco.rpc.channel import parse_address
 from decoupled_diloco.rpc.stripes import MAX_CONNECTIONS
 from decoupled_diloco.security.settings import SecuritySettings
+from decoupled_diloco.values.urls import Url
 from learner_client.config.addresses import read_addresses
 
 RECOVER_MODES: Final = ("params", "peer", "checkpoint")
@@ -97,11 +98,13 @@ class LearnerSettings(ClientSettings):
     )
     run_dir: Path = setting(Path(), "run directory: data/ is read, metrics/ is written")
     device: str = choice("auto", "auto, cpu, cuda or cuda:0")
-    snapshots: Path | None = setting(
-        None, "directory for this learner's checkpoints in fleet snapshots; off if unset"
+    snapshots: Path | Url | None = setting(
+        None, "directory or URL for this learner's checkpoints in fleet snapshots; off if unset"
     )
-    resume_from: Path | None = setting(
-        None, "learner checkpoint of a snapshot to resume from, if it exists; deleted after use"
+    resume_from: Path | Url | None = setting(
+        None,
+        "learner checkpoint of a snapshot to resume from, if it exists; deleted after use. Or the "
+        "URL of a snapshot, which is kept and used once per restore",
     )
     threads: int = setting(0, "torch threads; 0 leaves it to PyTorch and OMP_NUM_THREADS")
     tracker: tuple[str, ...] = choice(

@@ -5,15 +5,18 @@ from __future__ import annotations
 import json
 import os
 import re
-from collections.abc import Callable, Iterator
+from collections.abc import Collection, Iterable, Iterator, Mapping
+from contextlib import ExitStack
 from functools import partial
 from pathlib import Path
-from typing import BinaryIO, Final
+from typing import Final
 
 import safetensors
 import torch
 
 from decoupled_diloco.errors import Reason, UsageError
+from decoupled_diloco.storage import objects
+from decoupled_diloco.values.urls import Url
 from learner_client.checkpoint.files import fsync_path, storage_errors
 from learner_client.errors import some_of
 from learner_client.model.safetensors_io import Entry, iter_file
@@ -23,16 +26,17 @@ MODEL_FILE: Final = "model.safetensors"
 INDEX_FILE: Final = "model.safetensors.index.json"
 MAX_SHARD_BYTES: Final = 5 * 10**9
 
+_MAX_HEADER_BYTES: Final = 10**8
 _WEIGHTS: Final = re.compile(r"model(-\d{5,}-of-\d{5,})?\.safetensors")
 
 
 def write_export(
     model: PublishedModel,
-    directory: Path,
+    directory: Path | Url,
     *,
     as_float32: bool = False,
     max_shard_bytes: int = MAX_SHARD_BYTES,
-) -> list[Path]:
+) -> list[Path | Url]:
     """Writes ``model.safetensors``, or shards and their index, with one tensor in memory at a time.
 
     Weights that the directory holds under these names are replaced once all new files are
@@ -40,7 +44,7 @@ def write_export(
 
     Args:
         model: what to write.
-        directory: created where missing.
+        directory: created where missing, or a folder in object storage.
         as_float32: write floating-point tensors in fp32 rather than in the model's dtypes.
         max_shard_bytes: most bytes of tensors in one file; a larger tensor gets its own file.
 
@@ -49,25 +53,22 @@ def write_export(
 
     Raises:
         UsageError: CONFIG_CONFLICT where the export would replace the base model that it needs.
-        DilocoError: DISK_FULL, STORAGE_FAILED.
+        DilocoError: DISK_FULL, STORAGE_FAILED, or an error of object storage.
     """
     shards = _sharded(_entries(model, as_float32), max_shard_bytes)
-    metadata = {
-        "format": "pt",
-        "diloco_run_id": model.run_id,
-        "diloco_global_step": str(model.global_step),
-    }
-    writers: dict[str, Callable[[BinaryIO], object]] = {
-        name: partial(_write_safetensors, entries, metadata) for name, entries in shards.items()
-    }
-    if len(shards) > 1:
-        writers[INDEX_FILE] = lambda file: file.write(_index(shards))
+    if isinstance(directory, Url):
+        names = [name for name in objects.sizes(directory) if _WEIGHTS.fullmatch(name)]
+        _check_no_base_model(model, (directory / name for name in names))
+        contents = _contents(model, shards)
+        _replace_objects(directory, contents, names)
+        return [directory / name for name in contents]
     with storage_errors(directory, "writing"):
         directory.mkdir(parents=True, exist_ok=True)
         old = [path for path in directory.iterdir() if _WEIGHTS.fullmatch(path.name)]
         _check_no_base_model(model, old)
-        _replace(directory, writers, old)
-    return [directory / name for name in writers]
+        contents = _contents(model, shards)
+        _replace(directory, contents, old)
+    return [directory / name for name in contents]
 
 
 def _entries(model: PublishedModel, as_float32: bool) -> Iterator[Entry]:
@@ -98,6 +99,22 @@ def _sharded(entries: Iterator[Entry], max_shard_bytes: int) -> dict[str, list[E
     }
 
 
+def _contents(model: PublishedModel, shards: dict[str, list[Entry]]) -> dict[str, objects.Blocks]:
+    """Returns the blocks of each file by name, the index last."""
+    metadata = {
+        "format": "pt",
+        "diloco_run_id": model.run_id,
+        "diloco_global_step": str(model.global_step),
+    }
+    # Streamed, because the safetensors library needs all tensors in memory.
+    contents: dict[str, objects.Blocks] = {
+        name: iter_file(entries, metadata) for name, entries in shards.items()
+    }
+    if len(shards) > 1:
+        contents[INDEX_FILE] = [_index(shards)]
+    return contents
+
+
 def _index(shards: dict[str, list[Entry]]) -> bytes:
     total = sum(entry.num_bytes for entries in shards.values() for entry in entries)
     files = {entry.name: name for name, entries in shards.items() for entry in entries}
@@ -105,20 +122,11 @@ def _index(shards: dict[str, list[Entry]]) -> bytes:
     return (json.dumps(index, indent=2) + "\n").encode()
 
 
-def _write_safetensors(entries: list[Entry], metadata: dict[str, str], file: BinaryIO) -> None:
-    """Streams the tensors; the safetensors library needs all of them in memory."""
-    file.writelines(iter_file(entries, metadata))
-
-
-def _check_no_base_model(model: PublishedModel, old: list[Path]) -> None:
+def _check_no_base_model(model: PublishedModel, old: Iterable[Path | Url]) -> None:
     """An export that lacks tensors must not replace what may be their only copy."""
     lacking = [*model.unshared, *model.omitted_buffers]
     for path in old if lacking else ():
-        try:
-            with safetensors.safe_open(path, "pt") as file:
-                held = set(file.keys())
-        except safetensors.SafetensorError:
-            continue
+        held = _tensor_names(path)
         if lost := [name for name in lacking if name in held]:
             raise UsageError(
                 Reason.CONFIG_CONFLICT,
@@ -128,22 +136,45 @@ def _check_no_base_model(model: PublishedModel, old: list[Path]) -> None:
             )
 
 
-def _replace(
-    directory: Path, writers: dict[str, Callable[[BinaryIO], object]], old: list[Path]
-) -> None:
-    """Writes all files under temporary names, then renames them, the index last."""
-    temporary = {name: directory / f".{name}.{os.getpid()}.tmp" for name in writers}
+def _tensor_names(path: Path | Url) -> Collection[str]:
+    """Returns the names in a safetensors file; none if it is damaged."""
     try:
-        for name, write in writers.items():
+        if isinstance(path, Url):
+            length = int.from_bytes(objects.read(path, 0, 8), "little")
+            return set(json.loads(objects.read(path, 8, 8 + min(length, _MAX_HEADER_BYTES))))
+        with safetensors.safe_open(path, "pt") as file:
+            return set(file.keys())
+    except (safetensors.SafetensorError, json.JSONDecodeError, UnicodeDecodeError, TypeError):
+        return ()
+
+
+def _replace_objects(folder: Url, contents: Mapping[str, objects.Blocks], old: list[str]) -> None:
+    """Uploads all files without showing them, then shows them in the order of `_replace`."""
+    with ExitStack() as uploads:
+        commits = [
+            uploads.enter_context(objects.staged(folder / name, blocks))
+            for name, blocks in contents.items()
+        ]
+        objects.remove([folder / INDEX_FILE])
+        for commit in commits:
+            commit()
+    objects.remove(folder / name for name in old if name not in contents)
+
+
+def _replace(directory: Path, contents: Mapping[str, objects.Blocks], old: list[Path]) -> None:
+    """Writes all files under temporary names, then renames them, the index last."""
+    temporary = {name: directory / f".{name}.{os.getpid()}.tmp" for name in contents}
+    try:
+        for name, blocks in contents.items():
             with temporary[name].open("wb") as file:
-                write(file)
+                file.writelines(blocks)
             fsync_path(temporary[name])
         # Without an index, a crash between two renames leaves no loadable mix of two exports.
         (directory / INDEX_FILE).unlink(missing_ok=True)
         for name, path in temporary.items():
             path.replace(directory / name)
         for path in old:
-            if path.name not in writers:
+            if path.name not in contents:
                 path.unlink(missing_ok=True)
         fsync_path(directory)
     finally:

@@ -36,9 +36,9 @@ def load_published(
     Args:
         model: plain, compiled or in ``DistributedDataParallel``; not one that a learner is
             training, for which there is ``Learner.adopt_published``.
-        source: a run directory, a store, a snapshot, or the ``host:port`` of a running
-            synchronizer (several as a sequence or separated by commas). ``DILOCO_ADDRESS`` by
-            default.
+        source: a run directory, a store, a snapshot, the URL of snapshots in object storage, or the
+            ``host:port`` of a running synchronizer (several as a sequence or separated by commas).
+            ``DILOCO_ADDRESS`` by default.
         security: TLS and authentication settings for an address. Defaults to the ``DILOCO_*``
             variables.
         timeout_s: seconds for which to retry an address that fails.

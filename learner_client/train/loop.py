@@ -5,10 +5,13 @@ from __future__ import annotations
 import logging
 import time
 from collections.abc import Callable, Mapping
+from pathlib import Path
 
 import torch
 
-from decoupled_diloco.errors import EXIT_DRAINED, EXIT_OK, DilocoError, UsageError
+from decoupled_diloco.errors import EXIT_DRAINED, EXIT_OK, DilocoError, Reason, UsageError
+from decoupled_diloco.storage import objects
+from decoupled_diloco.values.urls import Url
 from learner_client.checkpoint.snapshots import SnapshotDirectory
 from learner_client.checkpoint.training_state import (
     SavedLearner,
@@ -26,6 +29,7 @@ from learner_client.train.data import LeasedBatches
 from learner_client.train.device import resolve_device
 from learner_client.train.model import Model
 from learner_client.train.optimizer import build_optimizer, inner_step
+from learner_client.train.resume import mark_used, unused_checkpoint
 from learner_client.train.schedule import learning_rate_at
 from learner_client.train.setup import Setup, load_setup
 from learner_client.train.stopping import StopRequest
@@ -110,6 +114,9 @@ class Trainer:
             DilocoError: the learner cannot join the run, or cannot continue in it.
         """
         folder = self._settings.snapshots
+        if isinstance(folder, Url):
+            objects.check_writable(folder)
+        checkpoint = unused_checkpoint(self._settings.resume_from, self._settings.learner_id)
         learner = Learner(
             self._model,
             address=self._settings.address,
@@ -125,7 +132,7 @@ class Trainer:
             snapshots=SnapshotDirectory(folder) if folder is not None else None,
             training_state=self._capture if folder is not None else None,
         )
-        saved = self._resume(learner)
+        saved = None if checkpoint is None else self._resume(learner, checkpoint)
         is_resumed = saved is not None
         saved = saved or self._load_checkpoint(learner)
         settings = self._settings
@@ -133,9 +140,8 @@ class Trainer:
             settings.metrics_address, learner.metrics, insecure=settings.is_page_open
         )
         with metrics, learner, self._trackers(learner) as trackers:
-            if is_resumed and self._settings.resume_from is not None:
-                # Delete it, so that a later restart follows the fleet instead.
-                self._settings.resume_from.unlink(missing_ok=True)
+            if is_resumed and checkpoint is not None:
+                mark_used(checkpoint)
             self._train(learner, trackers, 0 if saved is None else saved.data.get("position", 0))
             was_drained = learner.draining
         overhead = learner.overhead
@@ -171,15 +177,14 @@ class Trainer:
         logger.info("resuming from its checkpoint at batch %d", state.data.get("position", 0))
         return state
 
-    def _resume(self, learner: Learner) -> TrainingState | None:
+    def _resume(self, learner: Learner, path: Path | Url) -> TrainingState | None:
         """Restores a snapshot's learner checkpoint. An unusable file is logged and kept."""
-        path = self._settings.resume_from
-        if path is None or not path.exists():
-            return None
         try:
             state = load_training_state(path)
             state.restore(self._model, self._inner_state, learner)
         except DilocoError as error:
+            if error.reason is Reason.UNAVAILABLE:  # The next start may reach the server.
+                raise
             logger.warning(
                 "starting as a new learner; the snapshot checkpoint is unusable: %s", error
             )

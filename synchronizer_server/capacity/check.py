@@ -9,6 +9,7 @@ import logging
 import math
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
+from pathlib import Path
 from typing import Final, NamedTuple
 
 from decoupled_diloco.config.fields import with_unit
@@ -51,7 +52,8 @@ def check_capacity(
             learner of release 0.1.0 stops for this code, but would retry after a new one.
     """
     # The synchronizer of shards keeps nothing large but snapshots.
-    folder = (settings.snapshots if shards else None) or settings.store
+    snapshots = settings.snapshots
+    folder = snapshots if shards and isinstance(snapshots, Path) else settings.store
     own = _known(machine.memory_limit(), machine.free_disk(folder))
     holders = {f"shard {x.number} at {x.address}": _space_of(x) for x in shards} or {_ITSELF: own}
     model = _Model(layout, run, settings.checkpoint_every)

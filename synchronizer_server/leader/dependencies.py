@@ -10,6 +10,7 @@ from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.telemetry.journal import Journal
 from synchronizer_server.core.synchronizer import SynchronizerCore
 from synchronizer_server.fragments.commits import Committer
+from synchronizer_server.leader.snapshot_uploads import SnapshotUploads
 from synchronizer_server.membership.base import Membership
 from synchronizer_server.replication.replicas import Replicas
 from synchronizer_server.rpc.refusals import Refusals
@@ -37,6 +38,7 @@ class Dependencies:
         claim: this process's leadership claim for the term.
         replicas: the standbys and the commit barrier; None without peers.
         shards: the processes that hold the fragments; None if this one does.
+        uploads: sends snapshots to object storage; None if they stay on disk.
         on_claim: receives a leadership claim and returns whether it is signed; None without peers.
         addresses: addresses of all synchronizers, this one first; empty without peers.
         tape: records the tape (the event log for replay); None if recording is off.
@@ -55,6 +57,7 @@ class Dependencies:
     claim: Claim
     replicas: Replicas | None = None
     shards: Shards | None = None
+    uploads: SnapshotUploads | None = None
     on_claim: Callable[[Claim], bool] | None = None
     addresses: tuple[str, ...] = ()
     tape: TapeSession | None = None

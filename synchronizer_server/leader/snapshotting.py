@@ -17,6 +17,7 @@ from synchronizer_server.core import effects as fx
 from synchronizer_server.core import events as ev
 from synchronizer_server.leader.dependencies import Dependencies
 from synchronizer_server.leader.shards import ShardCoordinator
+from synchronizer_server.leader.snapshot_uploads import SnapshotUploads
 from synchronizer_server.store.manifest import Manifest
 
 logger = logging.getLogger(__name__)
@@ -65,7 +66,20 @@ class SnapshotCoordinator:
 
     def start(self, complete: Sequence[Manifest]) -> None:
         """Initializes from the complete snapshots in the store."""
-        self.complete = complete[-1].name if complete else None
+        if self._deps.uploads is not None:
+            # In the background, so that a failover never waits for object storage.
+            self._spawn(self._find_uploaded(self._deps.uploads))
+        elif complete:
+            self.complete = complete[-1].name
+
+    async def _find_uploaded(self, uploads: SnapshotUploads) -> None:
+        try:
+            complete = await uploads.complete()
+        except DilocoError as error:
+            logger.warning("earlier snapshots could not be listed: %s", error.message)
+            return
+        if complete and self.complete is None:
+            self.complete = complete[-1].name
 
     # -- requests and markers ----------------------------------------------------------------------
 
@@ -184,9 +198,13 @@ class SnapshotCoordinator:
         assert self._pinned is not None, "begun before it is kept"
         try:
             await asyncio.shield(self._pinned)
-            await committer.snapshot_runner.submit(
-                lambda: committer.store.keep_snapshot(manifest, settings.keep_snapshots)
-            )
+            if self._deps.uploads is None:
+                await committer.snapshot_runner.submit(
+                    lambda: committer.store.keep_snapshot(manifest, settings.keep_snapshots)
+                )
+            else:
+                await self._deps.uploads.upload(manifest, settings.keep_snapshots)
+                await self._drop(manifest.name)
         except DilocoError as error:
             self._handle(ev.SnapshotFailed(global_step=effect.global_step, message=error.message))
         else:
@@ -200,7 +218,7 @@ class SnapshotCoordinator:
             if self._shards is not None:
                 self._shards.unpin()
             logger.warning("snapshot %s failed: %s", name, effect.failure)
-            self._spawn(self._drop(name))
+            self._spawn(self._drop(name, self._deps.uploads))
         else:
             self.complete, self.complete_since = name, self._deps.clock()
             self.num_complete += 1
@@ -220,10 +238,13 @@ class SnapshotCoordinator:
             reason=effect.failure,
         )
 
-    async def _drop(self, name: SnapshotName) -> None:
+    async def _drop(self, name: SnapshotName, uploads: SnapshotUploads | None = None) -> None:
+        """Removes a snapshot from the store, and with ``uploads`` from object storage too."""
         committer = self._deps.committer
         try:
             await committer.snapshot_runner.submit(lambda: committer.store.drop_snapshot(name))
+            if uploads is not None:
+                await uploads.drop(name)
         except DilocoError as error:
             logger.warning("snapshot %s could not be removed yet: %s", name, error.message)
 

@@ -30,6 +30,7 @@ from synchronizer_server.fragments.updates import UpdateHistory
 from synchronizer_server.leader.dependencies import Dependencies
 from synchronizer_server.leader.engine import Engine
 from synchronizer_server.leader.joining import CapacityCheck, JoinHandler
+from synchronizer_server.leader.snapshot_uploads import SnapshotUploads
 from synchronizer_server.membership.base import Membership, MembershipState
 from synchronizer_server.replication.replicas import Replicas
 from synchronizer_server.rpc.refusals import Refusals
@@ -63,6 +64,7 @@ class Resources:
         security: how connections to other synchronizers are protected.
         refusals: counts refused calls.
         shards: the processes that hold the fragments; None if this one does.
+        uploads: sends snapshots to object storage; None if they stay on disk.
         tape: how the tape is recorded; None for no tape.
         record_settings: writes the run's settings into the store. Called once the store has
             loaded, so that a damaged one is left as it is.
@@ -85,6 +87,7 @@ class Resources:
     security: Security = PLAINTEXT
     refusals: Refusals = field(default_factory=Refusals)
     shards: Shards | None = None
+    uploads: SnapshotUploads | None = None
     tape: TapeOptions | None = None
     record_settings: Callable[[], None] = lambda: None
     check_capacity: CapacityCheck = lambda _layout, _settings: None
@@ -148,14 +151,14 @@ async def assemble(
         claim=claim,
         replicas=replicas,
         shards=resources.shards,
+        uploads=resources.uploads,
     )
     if resources.tape is not None:
         deps.tape = TapeSession(resources.tape, deps.core.state, restored, runner)
     engine = Engine(deps, layout)
     await runner.submit(lambda: _begin_term(engine, store, loaded, restored))
     _start(engine, store, loaded)
-    engine.snapshots.start(await runner.submit(store.snapshots))
-    await engine.buffers.load()
+    await _load_snapshots_and_buffers(engine, resources)
     if before_serving is not None:
         await before_serving()
     if loaded is not None:
@@ -240,6 +243,11 @@ def _begin_term(
     store.begin_term(term, _first_record(record, term))
     journal.write("start", term=term, global_step=record.global_step, restored=True)
     logger.info("resuming at global step %d, term %d", record.global_step, term)
+
+
+async def _load_snapshots_and_buffers(engine: Engine, resources: Resources) -> None:
+    engine.snapshots.start(await resources.store_runner.submit(resources.store.snapshots))
+    await engine.buffers.load()
 
 
 def _start(

@@ -2,17 +2,23 @@
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 import logging
+import shutil
 from collections.abc import Sequence
 from dataclasses import dataclass
+from pathlib import Path
 
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
 from decoupled_diloco.storage.snapshots import SnapshotName
+from decoupled_diloco.values.urls import Url
 from synchronizer_server.core.data.leases import DataLeases
 from synchronizer_server.core.records import RoundRecord
 from synchronizer_server.store.base import RoundStore
+from synchronizer_server.store.disk import DiskStore
 from synchronizer_server.store.manifest import Manifest
+from synchronizer_server.store.remote_snapshots import STAGING, RemoteSnapshots
 
 logger = logging.getLogger(__name__)
 
@@ -88,14 +94,16 @@ def restore_snapshot(store: RoundStore, choice: str, *, term: int = 0) -> Restor
     Raises:
         DilocoError: an error of ``choose`` or of the store. Nothing has changed in that case.
     """
-    manifest = choose(store.snapshots(), choice)
+    manifests = store.snapshots()
+    manifest = choose(manifests, choice)
     try:
         loaded = store.load()
     except DilocoError as error:
         logger.warning("the rounds after snapshot %s are damaged: %s", manifest.name, error)
         loaded = None
     record, _ = store.restore_snapshot(manifest.name)
-    term = max(term, 1 + store.highest_term())
+    # An empty store knows the run's terms only from the snapshots.
+    term = max(term, 1 + store.highest_term(), 1 + manifests[-1].name.term)
     store.begin_term(
         term,
         dataclasses.replace(
@@ -108,6 +116,26 @@ def restore_snapshot(store: RoundStore, choice: str, *, term: int = 0) -> Restor
     )
     given_up = None if loaded is None else max(loaded[0].global_step - record.global_step, 0)
     return RestoreResult(manifest=manifest, term=term, num_given_up=given_up)
+
+
+def restore_store(
+    path: Path, run_id: str, snapshots: Path | Url | None, choice: str
+) -> RestoreResult:
+    """Like `restore_snapshot`, for a store on disk, which may be empty, and snapshots anywhere."""
+    if not isinstance(snapshots, Url):
+        with contextlib.closing(DiskStore(path, run_id, snapshots=snapshots)) as store:
+            return restore_snapshot(store, choice)
+    remote, staging = RemoteSnapshots(snapshots), path / STAGING
+    manifests = remote.complete(run_id)
+    name = choose(manifests, choice).name
+    with contextlib.closing(DiskStore(path, run_id, snapshots=staging)) as store:
+        try:
+            shutil.rmtree(staging, ignore_errors=True)
+            remote.download(name, staging)
+            remote.mark_unused(name)
+            return restore_snapshot(store, str(name), term=1 + manifests[-1].name.term)
+        finally:
+            shutil.rmtree(staging, ignore_errors=True)
 
 
 def _data_of(record: RoundRecord, manifest: Manifest, term: int) -> RoundRecord:

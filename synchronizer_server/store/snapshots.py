@@ -13,7 +13,6 @@ Files of the store are never changed, only replaced, so a link to one is as good
 
 from __future__ import annotations
 
-import contextlib
 import errno
 import logging
 import os
@@ -23,11 +22,11 @@ from pathlib import Path
 from typing import Final
 
 from decoupled_diloco.codecs import Payload
-from decoupled_diloco.errors import DilocoError, Reason, UsageError
+from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.fault_points import FaultPoint, reach
 from decoupled_diloco.outer import FragmentState
 from decoupled_diloco.storage.fragment_log import FileId
-from decoupled_diloco.storage.snapshots import MANIFEST, SnapshotName
+from decoupled_diloco.storage.snapshots import MANIFEST, SnapshotName, names_among
 from decoupled_diloco.storage.store_format import BUFFERS_FILE, RUN_FILE, record_name
 from synchronizer_server.store.base import snapshot_missing
 from synchronizer_server.store.envelope import (
@@ -190,6 +189,9 @@ class DiskSnapshots:
         """
         directory = self._directory(name)
         touched: set[Path] = set()
+        if not self._paths.run.exists():  # The store was lost, and this one is empty.
+            _link(directory / RUN_FILE, self._paths.run)
+            touched.add(self._paths.root)
         for file in _files_of(envelope):
             target = self._paths.file(file)
             if target.parent not in touched:
@@ -206,11 +208,7 @@ class DiskSnapshots:
         """Names of all that is there, complete or not, oldest first."""
         if not self._paths.snapshots.is_dir():
             return []
-        names = []
-        for path in listing(self._paths.snapshots):
-            with contextlib.suppress(UsageError):
-                names.append(SnapshotName.parse(path.name))
-        return sorted(names)
+        return names_among(path.name for path in listing(self._paths.snapshots))
 
     def _remove_all(self, names: Iterable[SnapshotName]) -> None:
         for name in list(names):

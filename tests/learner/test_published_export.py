@@ -14,10 +14,12 @@ import pytest
 import torch
 from click.testing import CliRunner
 from safetensors import safe_open
-from safetensors.torch import load_file, save_file
+from safetensors.torch import load_file, save, save_file
 from torch import nn
 
 from decoupled_diloco.errors import DilocoError, Reason
+from decoupled_diloco.storage import objects
+from decoupled_diloco.values.urls import Url
 from diloco_fleet.commands.export import command
 from learner_client import Learner, load_published
 from learner_client.published import export, stored
@@ -293,3 +295,38 @@ def test_store_is_read_whole_while_rounds_and_checkpoints_replace_its_files(tmp_
     run.store.close()
     assert found
     assert found.items() <= expected.items()
+
+
+def test_an_export_to_a_url_equals_one_on_disk_and_replaces_earlier_weights(run, tmp_path):
+    url = Url(f"memory://{tmp_path}")
+    for options in (["--max-shard-size=600"], []):
+        for out in (url, tmp_path / "out"):
+            run_export(tmp_path / "run", out, *options)
+        on_disk = {path.name: data for path, data in contents(tmp_path / "out").items()}
+        assert {name: objects.read(url / name) for name in objects.sizes(url)} == on_disk
+    assert list(on_disk) == ["model.safetensors"]
+
+
+def test_a_failed_export_to_a_url_leaves_the_earlier_one(run, tmp_path, monkeypatch):
+    url, staged = Url(f"memory://{tmp_path}"), objects.staged
+    run_export(tmp_path / "run", url, "--max-shard-size=600")
+    before = {name: objects.read(url / name) for name in objects.sizes(url)}
+
+    def fail_at_the_index(target, blocks):
+        if target.name == export.INDEX_FILE:
+            raise DilocoError(Reason.UNAVAILABLE, "down")
+        return staged(target, blocks)
+
+    run.advance(2)
+    monkeypatch.setattr(objects, "staged", fail_at_the_index)
+    with fails("UNAVAILABLE", "down"):
+        run_export(tmp_path / "run", url, "--max-shard-size=600")
+    assert {name: objects.read(url / name) for name in objects.sizes(url)} == before
+
+
+def test_an_export_to_a_url_does_not_replace_the_base_model(run, tmp_path):
+    url = Url(f"memory://{tmp_path}")
+    objects.write(url / "model.safetensors", [save({"frozen": torch.ones(2)})])
+    with stored.open_stored(tmp_path / "run") as model, fails("CONFIG_CONFLICT", "frozen"):
+        model.unshared = ("frozen",)
+        export.write_export(model, url)

@@ -15,6 +15,7 @@ from typing import Any, Final
 
 from decoupled_diloco.config import spellings
 from decoupled_diloco.errors import Reason, UsageError
+from decoupled_diloco.values.urls import Url, is_url
 
 _DURATIONS: Final = re.compile(r"\w+_s|pace")
 _ADDRESSES: Final = re.compile(r"(\w+_)?address|advertise|peers")
@@ -35,6 +36,7 @@ class Setting:
         units: factor of each unit suffix, for a number that accepts units.
         is_choice: True where the value is a keyword, whose letter case does not matter.
         alias: a second, shorter flag; empty if there is none.
+        allows_url: True where a path may also be a `Url` of object storage.
     """
 
     name: str
@@ -46,6 +48,7 @@ class Setting:
     units: Mapping[str, float] | None = None
     is_choice: bool = False
     alias: str = ""
+    allows_url: bool = False
 
     @property
     def is_duration(self) -> bool:
@@ -69,7 +72,7 @@ class Setting:
             int: "a whole number",
             float: "a number",
             bool: "true or false",
-            Path: "a path",
+            Path: "a path or a URL" if self.allows_url else "a local path",
             tuple: "a list of strings",
         }
         return words[self.kind]
@@ -116,6 +119,7 @@ def settings_of(cls: type) -> tuple[Setting, ...]:
                 units=field.metadata.get("units"),
                 is_choice=field.metadata.get("is_choice", False),
                 alias=field.metadata.get("alias", ""),
+                allows_url=Url in typing.get_args(hints[field.name]),
             )
         )
     return tuple(found)
@@ -125,8 +129,8 @@ def _kind_of(hint: object) -> tuple[type, bool]:
     """Splits a type hint into its plain kind and whether None is allowed."""
     optional = False
     if typing.get_origin(hint) in (typing.Union, types.UnionType):
-        inner = [arg for arg in typing.get_args(hint) if arg is not type(None)]
-        optional = len(inner) < len(typing.get_args(hint))
+        inner = [arg for arg in typing.get_args(hint) if arg not in (type(None), Url)]
+        optional = type(None) in typing.get_args(hint)
         assert len(inner) == 1, f"a setting has one type, not {hint}"
         hint = inner[0]
     if typing.get_origin(hint) is tuple:
@@ -152,6 +156,10 @@ def check_native(setting: Setting, value: object, where: str) -> object:
     kind = setting.kind
     if kind is float and isinstance(value, int) and not isinstance(value, bool):
         return float(value)
+    if kind is Path and setting.allows_url and is_url(value):
+        return Url(str(value))
+    if kind is Path and is_url(value):
+        raise _wrong(setting, value, where)
     if kind is Path and isinstance(value, str | Path) and str(value):
         return Path(value)
     if kind is tuple and isinstance(value, list | tuple):
@@ -164,6 +172,8 @@ def check_native(setting: Setting, value: object, where: str) -> object:
 
 def parse_value(setting: Setting, value: object, where: str) -> object:
     """Reads the value of a flag or a file, in any of the usual spellings, as the field's type."""
+    if setting.allows_url and is_url(value):
+        return Url(str(value))  # Its own error says more, and does not repeat a password.
     try:
         return check_native(setting, _respelled(setting, value), where)
     except (ValueError, UsageError) as error:

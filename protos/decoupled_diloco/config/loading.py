@@ -342,6 +342,8 @@ def _option(setting: Setting, hidden: bool) -> Callable[[CommandT], CommandT]:
     negative = setting.flag.replace("--", "--no-", 1)
     if setting.kind is bool:
         return option(f"{setting.flag}/{negative}", setting.name, help=help_text)
+    if setting.allows_url:
+        return option(setting.flag, setting.name, metavar="PATH|URL", help=help_text)
     return option(
         *filter(None, (setting.flag, setting.alias, setting.name)),
         type=SECONDS if setting.is_duration else click_types.get(setting.kind, click.STRING),

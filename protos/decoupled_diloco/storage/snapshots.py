@@ -1,17 +1,25 @@
-"""Names of snapshots and of the learner checkpoints in them."""
+"""Names of snapshots and of the files in them."""
 
 from __future__ import annotations
 
+import contextlib
 import hashlib
 import re
 import urllib.parse
+from collections.abc import Iterable
 from dataclasses import dataclass
+from pathlib import Path
 from typing import Final, Self
 
 from decoupled_diloco.errors import Reason, UsageError
+from decoupled_diloco.storage import objects, store_format
+from decoupled_diloco.values.urls import Url
 
 MANIFEST: Final = "manifest.json"
 """The file that makes a snapshot complete; written last."""
+
+USED_SUFFIX: Final = ".used"
+"""Ends the name of an object that marks a learner checkpoint as resumed from."""
 
 _MAX_NAME: Final = 128
 _NAME: Final = re.compile(r"(\d{1,18})\.(\d{1,18})")
@@ -49,6 +57,29 @@ class SnapshotName:
                 f"{text[:40]!r} is not a snapshot name; use TERM.GLOBAL_STEP, such as 1.200",
             )
         return name
+
+
+def names_among(texts: Iterable[str]) -> list[SnapshotName]:
+    """Returns the snapshot names among the entries of a folder, oldest first."""
+    names = []
+    for text in texts:
+        with contextlib.suppress(UsageError):
+            names.append(SnapshotName.parse(text))
+    return sorted(names)
+
+
+def download_cut(snapshot: Url, directory: Path) -> None:
+    """Copies the synchronizer's files of a snapshot, without the learner checkpoints.
+
+    Raises:
+        DilocoError: an error of `objects`.
+        OSError: the directory cannot be written.
+    """
+    fixed = (MANIFEST, store_format.RUN_FILE, store_format.BUFFERS_FILE)
+    patterns = (store_format.RECORD_NAME, store_format.FRAGMENT_NAME, store_format.ENTRY_NAME)
+    for name in sorted(objects.sizes(snapshot), key=lambda name: name == MANIFEST):
+        if name in fixed or any(pattern.fullmatch(name) for pattern in patterns):
+            objects.download(snapshot / name, directory / name)
 
 
 def part_name(learner_id: str) -> str:

@@ -100,6 +100,9 @@ def configure_logging(
         root.removeHandler(old)
     root.addHandler(handler)
     root.setLevel(level)
+    # The S3 client logs at INFO where it found each setting, and request headers at DEBUG.
+    for name in ("botocore", "aiobotocore"):
+        logging.getLogger(name).setLevel(max(root.level, logging.WARNING))
     logging.captureWarnings(capture=True)
 
 

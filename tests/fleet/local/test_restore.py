@@ -90,7 +90,7 @@ def test_restore_gives_all_stores_one_term_and_places_the_checkpoints(
         assert loaded[0] == takeover(cut, 3 if standby else 2)
         assert bits(loaded[1]) == bits(state_of(cut))
         store.close()
-    assert list_snapshots(files) == ["1.5  a, b  left out: c (left)"]
+    assert list_snapshots(files.snapshots) == ["1.5  a, b  left out: c (left)"]
     forget_resume(files)
     forget_resume(files)
     assert not files.resume_part("a").exists()
@@ -109,7 +109,9 @@ def test_a_snapshot_that_is_not_there_changes_nothing(files: RunFiles) -> None:
 
 
 def test_list_reports_that_there_are_no_snapshots(files: RunFiles) -> None:
-    assert list_snapshots(files) == [f"there is no complete snapshot in {files.snapshots}"]
+    assert list_snapshots(files.snapshots) == [
+        f"there is no complete snapshot in {files.snapshots}"
+    ]
 
 
 def test_run_without_any_join_has_no_snapshot(files: RunFiles) -> None:

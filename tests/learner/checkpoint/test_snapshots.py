@@ -224,7 +224,8 @@ async def test_a_resumed_learner_finishes_the_boundary_in_which_it_was_recorded(
         assert torch.equal(pushed.vector, published[due][1] - local_vector(learner, due))
 
 
-async def test_a_private_snapshot_directory_prunes_old_checkpoints(tmp_path: Path) -> None:
+@pytest.mark.parametrize("scheme", ["", "file://"])
+async def test_a_private_snapshot_directory_prunes_old_checkpoints(tmp_path, scheme) -> None:
     service, model = ScriptedSynchronizer(make_settings()), make_model()
     async with with_snapshots(service, model, tmp_path) as learner:
         await notice(service, learner, 1)
@@ -232,7 +233,7 @@ async def test_a_private_snapshot_directory_prunes_old_checkpoints(tmp_path: Pat
         learner.step(num_tokens=5)
         await until(lambda: part(tmp_path, 1).exists())
     state = load_training_state(part(tmp_path, 1))
-    own = SnapshotDirectory(tmp_path / "own", keep=2)
+    own = SnapshotDirectory(f"{scheme}{tmp_path}/own", keep=2)
     for global_step in (5, 900, 1000):
         own.write(SnapshotName(1, global_step), "a/b", state)
     own.write(SnapshotName(1, 900), "c", state)

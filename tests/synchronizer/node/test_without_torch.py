@@ -1,4 +1,4 @@
-"""The synchronizer serves a run without importing torch."""
+"""The synchronizer serves a run without importing torch or fsspec."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ from tests.support.synchronizer.fake_watcher import FakeWatcher
 
 PROGRAM = """
 import atexit, sys
-atexit.register(lambda: print("imported torch:", "torch" in sys.modules))
+atexit.register(lambda: print("imported:", {"torch", "fsspec"} & sys.modules.keys()))
 from synchronizer_server.cli import main
 sys.exit(main())
 """
@@ -61,7 +61,7 @@ async def merge_a_round(address):
 
 
 @pytest.mark.asyncio
-async def test_serving_a_run_does_not_import_torch(tmp_path):
+async def test_serving_a_run_imports_neither_torch_nor_fsspec(tmp_path):
     log, store = tmp_path / "log", tmp_path / "store"
     with log.open("w") as file:
         process = await asyncio.create_subprocess_exec(
@@ -81,4 +81,4 @@ async def test_serving_a_run_does_not_import_torch(tmp_path):
             process.terminate()
         await process.wait()
     assert (store / "group-000" / "buffers.bin").exists()
-    assert "imported torch: False" in log.read_text()
+    assert "imported: set()" in log.read_text()

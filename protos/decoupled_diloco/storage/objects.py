@@ -1,0 +1,274 @@
+"""Reads and writes object storage through fsspec, which is imported on first use.
+
+Every function blocks on the network, and raises a `DilocoError` that gives the remedy:
+
+- `UsageError` with CONFIG_INVALID: an unknown scheme, or a missing package, bucket or credentials.
+- `UsageError` with PERMISSION_DENIED: the server refuses the credentials or the operation.
+- UNAVAILABLE: the server cannot be reached.
+- STORAGE_FAILED: anything else, such as a missing object.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import secrets
+from collections.abc import Callable, Iterable, Iterator
+from pathlib import Path
+from typing import Any, Final
+
+from decoupled_diloco.errors import DilocoError, Reason, UsageError
+from decoupled_diloco.values.urls import Url
+
+logger = logging.getLogger(__name__)
+
+Blocks = Iterable[bytes | bytearray | memoryview]
+
+BLOCK_BYTES: Final = 1 << 23
+_S3: Final = ("s3", "s3a")
+_NO_CREDENTIALS: Final = {"NoCredentialsError", "PartialCredentialsError", "ProfileNotFound"}
+_UNREACHABLE: Final = {"ConnectionError", "TimeoutError", "HTTPClientError", "ClientError"}
+"""Names of error classes in Python, botocore and aiohttp. Those libraries need not be installed."""
+
+
+def require_backend(url: Url) -> None:
+    """Checks, without using the network, that the package for a URL's scheme is installed."""
+    try:
+        import fsspec  # noqa: PLC0415 - slow to import, and needed only for URLs
+
+        fsspec.get_filesystem_class(url.scheme)
+    except ImportError as error:
+        remedy = "pip install s3fs" if url.scheme in _S3 else str(error)
+        raise UsageError(
+            Reason.CONFIG_INVALID, f"{url} needs a Python package that is missing: {remedy}"
+        ) from error
+    except ValueError as error:
+        raise UsageError(
+            Reason.CONFIG_INVALID,
+            f"{url} has the unknown scheme {url.scheme!r}; use one of fsspec's, such as s3 or gs",
+        ) from error
+
+
+def check_writable(folder: Url) -> None:
+    """Writes and removes a small object, to reveal a misconfiguration before the first upload.
+
+    It raises only a `UsageError`. An outage is logged, because it must not keep a fleet from
+    restarting.
+    """
+    probe = folder / f".write-test-{secrets.token_hex(8)}"
+    try:
+        write(probe, [b"write test\n"], shown=folder)
+        remove([probe])
+    except UsageError:
+        raise
+    except DilocoError as error:
+        logger.warning("snapshots will fail until this is fixed: %s", error.message)
+
+
+def sizes(folder: Url) -> dict[str, int]:
+    """Returns the bytes of each object directly in a folder, by name; none if it does not exist."""
+    return {_name(x): int(x["size"]) for x in _listing(folder) if x["type"] == "file"}
+
+
+def folders(folder: Url) -> list[str]:
+    """Returns the names of the folders directly in a folder."""
+    return sorted(_name(x) for x in _listing(folder) if x["type"] == "directory")
+
+
+def exists(url: Url) -> bool:
+    """Whether there is an object at a URL."""
+    return url.name in sizes(Url(url.text.rpartition("/")[0]))
+
+
+def read(url: Url, start: int | None = None, end: int | None = None) -> bytes:
+    """Returns a small object, or the bytes from ``start`` to ``end`` of any object."""
+    with _errors(url, "reading"):
+        filesystem, path = _resolve(url)
+        return bytes(filesystem.cat_file(path, start=start, end=end))
+
+
+def download(url: Url, target: Path) -> None:
+    """Copies an object to a file. Also raises OSError if the file cannot be written."""
+
+    def blocks() -> Iterator[bytes]:
+        with _errors(url, "reading"):
+            filesystem, path = _resolve(url)
+            with filesystem.open(path, "rb") as file:
+                yield from iter(lambda: file.read(BLOCK_BYTES), b"")
+
+    with target.open("wb") as copy:
+        copy.writelines(blocks())
+
+
+def blocks_of(path: Path) -> Iterator[bytes]:
+    """Yields the content of a local file. Raises OSError."""
+    with path.open("rb") as file:
+        yield from iter(lambda: file.read(BLOCK_BYTES), b"")
+
+
+def write(url: Url, blocks: Blocks, *, shown: Url | None = None) -> None:
+    """Writes an object, which appears only once it is whole. See `staged`."""
+    with staged(url, blocks, shown=shown) as commit:
+        commit()
+
+
+@contextlib.contextmanager
+def staged(url: Url, blocks: Blocks, *, shown: Url | None = None) -> Iterator[Callable[[], None]]:
+    """Uploads an object, and yields a function that makes it visible.
+
+    Without that call, the upload is discarded and an earlier object stays.
+
+    Args:
+        url: the object.
+        blocks: its content, not empty. An error that they raise passes through unchanged.
+        shown: the URL that errors name, if not ``url``.
+    """
+    shown = shown or url
+    with _errors(shown, "writing"):
+        filesystem, path = _resolve(url)
+        upload = (_ObjectUpload if _is_object_store(filesystem) else _FileUpload)(filesystem, path)
+    is_committed = False
+
+    def commit() -> None:
+        nonlocal is_committed
+        with _errors(shown, "writing"):
+            upload.commit()
+        is_committed = True
+
+    try:
+        for block in blocks:
+            view = memoryview(block).cast("B")
+            for start in range(0, len(view), BLOCK_BYTES):
+                with _errors(shown, "writing"):
+                    upload.file.write(view[start : start + BLOCK_BYTES])
+        with _errors(shown, "writing"):
+            upload.file.close()
+        yield commit
+    finally:
+        if not is_committed:
+            with contextlib.suppress(Exception):  # The first error is the one to report.
+                upload.discard()
+
+
+class _ObjectUpload:
+    """A multipart upload, which the server assembles on commit."""
+
+    def __init__(self, filesystem: Any, path: str) -> None:  # noqa: ANN401 - fsspec has no types
+        self.file = filesystem.open(path, "wb", autocommit=False)
+
+    def commit(self) -> None:
+        self.file.commit()
+
+    def discard(self) -> None:
+        self.file.closed = True  # Otherwise it would upload its last block when it is collected.
+        self.file.discard()
+
+
+class _FileUpload:
+    """A file under a temporary name, which is renamed on commit."""
+
+    def __init__(self, filesystem: Any, path: str) -> None:  # noqa: ANN401
+        folder, _, name = path.rpartition("/")
+        self._filesystem, self._path = filesystem, path
+        self._temporary = f"{folder}/.{name}.{secrets.token_hex(4)}.tmp"
+        filesystem.makedirs(folder, exist_ok=True)
+        self.file = filesystem.open(self._temporary, "wb")
+
+    def commit(self) -> None:
+        self._filesystem.mv(self._temporary, self._path)
+
+    def discard(self) -> None:
+        with contextlib.closing(self.file):
+            self._filesystem.rm_file(self._temporary)
+
+
+def remove(urls: Iterable[Url]) -> None:
+    """Removes objects in order. A missing one is no error."""
+    for url in urls:
+        with _errors(url, "removing"), contextlib.suppress(FileNotFoundError):
+            filesystem, path = _resolve(url)
+            filesystem.rm_file(path)
+
+
+def remove_if_empty(folder: Url) -> None:
+    """Removes an empty folder, on file systems that have folders."""
+    with _errors(folder, "removing"):
+        filesystem, path = _resolve(folder)
+        if not _is_object_store(filesystem):
+            with contextlib.suppress(OSError):
+                filesystem.rmdir(path)
+
+
+def _is_object_store(filesystem: Any) -> bool:  # noqa: ANN401
+    """Whether there are neither folders nor renames. fsspec's clients for those are async."""
+    return bool(filesystem.async_impl)
+
+
+def _resolve(url: Url) -> tuple[Any, str]:
+    require_backend(url)
+    import fsspec  # noqa: PLC0415 - as above
+
+    options = {}
+    if url.scheme in _S3:
+        # s3fs repeats failed requests itself. With botocore's five attempts for each of those, an
+        # unreachable server would be reported after minutes.
+        own = fsspec.config.conf.get("s3", {}).get("config_kwargs", {})
+        options["config_kwargs"] = {"retries": {"total_max_attempts": 2}, **own}
+    filesystem, path = fsspec.core.url_to_fs(url.text, **options)
+    filesystem.invalidate_cache()  # Other processes write to the same folders.
+    return filesystem, path
+
+
+def _listing(folder: Url) -> list[dict[str, Any]]:
+    with _errors(folder, "listing"):
+        filesystem, path = _resolve(folder)
+        try:
+            entries = filesystem.ls(path, detail=True)
+        except FileNotFoundError as error:
+            if _lacks_bucket(error):
+                raise
+            return []
+        return [x for x in entries if x["name"].rstrip("/") != path]
+
+
+def _name(entry: dict[str, Any]) -> str:
+    return str(entry["name"]).rstrip("/").rpartition("/")[2]
+
+
+@contextlib.contextmanager
+def _errors(url: Url, doing: str) -> Iterator[None]:
+    try:
+        yield
+    except DilocoError:
+        raise
+    except Exception as error:  # Each backend of fsspec raises the errors of its own client.
+        raise _explained(error, url, doing) from error
+
+
+def _explained(error: Exception, url: Url, doing: str) -> DilocoError:
+    why = str(getattr(error, "strerror", None) or error).rstrip(".") or type(error).__name__
+    failed, is_s3 = f"{doing} {url} failed: {why}", url.scheme in _S3
+    kinds = {cls.__name__ for cls in type(error).__mro__}
+    if kinds & _NO_CREDENTIALS:
+        remedy = "set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or AWS_PROFILE"
+        return UsageError(Reason.CONFIG_INVALID, f"{failed}; {remedy}", path=url)
+    if isinstance(error, PermissionError):
+        remedy = "check the credentials, and that they may list, read, write and delete there"
+        return UsageError(Reason.PERMISSION_DENIED, f"{failed}; {remedy}", path=url)
+    if _lacks_bucket(error) or "ParamValidationError" in kinds:
+        remedy = "create the bucket or correct the URL"
+        return UsageError(Reason.CONFIG_INVALID, f"{failed}; {remedy}", path=url)
+    endpoint = "AWS_ENDPOINT_URL" if is_s3 else "the server's address"
+    if isinstance(error, ValueError) and why.startswith("Invalid endpoint"):
+        remedy = f"write {endpoint} like https://host:port"
+        return UsageError(Reason.CONFIG_INVALID, f"{failed}; {remedy}", path=url)
+    if kinds & _UNREACHABLE:
+        remedy = f"check {endpoint}, and that the network allows this process to reach it"
+        return DilocoError(Reason.UNAVAILABLE, f"{failed}; {remedy}", path=url)
+    if isinstance(error, FileNotFoundError):
+        failed = f"{doing} {url} failed: there is no such object"
+    return DilocoError(Reason.STORAGE_FAILED, f"{failed}; check the URL and the storage", path=url)
+
+
+def _lacks_bucket(error: Exception) -> bool:
+    return isinstance(error, FileNotFoundError) and "NoSuchBucket" in str(error.__cause__)

@@ -1,0 +1,43 @@
+"""Moves the work on snapshots in object storage off the event loop."""
+
+from __future__ import annotations
+
+import threading
+from dataclasses import dataclass
+from pathlib import Path
+
+from decoupled_diloco.storage.snapshots import SnapshotName
+from synchronizer_server.runner import Runner
+from synchronizer_server.store.manifest import Manifest
+from synchronizer_server.store.remote_snapshots import RemoteSnapshots
+
+
+@dataclass(frozen=True, slots=True)
+class SnapshotUploads:
+    """Calls `RemoteSnapshots` on a thread that no round and no pin waits for.
+
+    Attributes:
+        remote: the snapshots in object storage.
+        staging: the folder in which the store pins snapshots.
+        runner: runs nothing else.
+    """
+
+    remote: RemoteSnapshots
+    staging: Path
+    runner: Runner
+
+    async def complete(self) -> list[Manifest]:
+        """Returns the complete snapshots, oldest first."""
+        return await self.runner.submit(self.remote.complete)
+
+    async def upload(self, manifest: Manifest, keep: int) -> None:
+        """Uploads a pinned snapshot. Cancelling it, as the end of a term does, stops the upload."""
+        stop = threading.Event()
+        try:
+            await self.runner.submit(lambda: self.remote.upload(manifest, self.staging, keep, stop))
+        finally:
+            stop.set()
+
+    async def drop(self, name: SnapshotName) -> None:
+        """Removes what was uploaded of a snapshot."""
+        await self.runner.submit(lambda: self.remote.drop(name))

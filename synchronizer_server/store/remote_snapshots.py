@@ -1,0 +1,147 @@
+"""Snapshots in object storage, with the same names and files as on disk.
+
+The leader pins a snapshot in its store's ``staging`` folder and uploads it from there, the manifest
+last. Learners upload their checkpoints themselves. Every method blocks on the network, and raises
+the errors of `decoupled_diloco.storage.objects`.
+"""
+
+from __future__ import annotations
+
+import logging
+import threading
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Final
+
+from decoupled_diloco.errors import DilocoError, Reason, UsageError
+from decoupled_diloco.storage import objects
+from decoupled_diloco.storage.snapshots import (
+    MANIFEST,
+    USED_SUFFIX,
+    SnapshotName,
+    download_cut,
+    names_among,
+)
+from decoupled_diloco.values.urls import Url
+from synchronizer_server.store.envelope import decode_manifest, encode_manifest
+from synchronizer_server.store.files import make_directory, storage_errors
+from synchronizer_server.store.manifest import Manifest
+from synchronizer_server.store.paths import listing
+
+logger = logging.getLogger(__name__)
+
+STAGING: Final = "staging"
+"""The folder of a store that holds a snapshot while it is uploaded or restored."""
+
+
+class RemoteSnapshots:
+    """The snapshots under one URL, which the synchronizers and learners of a run share."""
+
+    def __init__(self, url: Url) -> None:
+        self._url = url
+
+    def complete(self, run_id: str | None = None) -> list[Manifest]:
+        """Returns the complete snapshots, oldest first.
+
+        Raises:
+            UsageError: RUN_MISMATCH if ``run_id`` is given and a snapshot belongs to another run.
+        """
+        found = [x for name in self._names() if (x := self._manifest(name)) is not None]
+        for manifest in found:
+            if run_id not in (None, manifest.run_id):
+                raise UsageError(
+                    Reason.RUN_MISMATCH,
+                    f"{self._url} holds snapshots of run {manifest.run_id!r}, not {run_id!r}; give "
+                    "each run a folder of its own",
+                    path=self._url,
+                )
+        return found
+
+    def check(self, run_id: str) -> None:
+        """Raises a `UsageError` if this run cannot use the URL. An outage is only logged."""
+        try:
+            self.complete(run_id)
+        except UsageError:
+            raise
+        except DilocoError as error:
+            logger.warning("snapshots will fail until this is fixed: %s", error.message)
+        else:
+            objects.check_writable(self._url)
+
+    def upload(self, manifest: Manifest, staging: Path, keep: int, stop: threading.Event) -> None:
+        """Uploads a pinned snapshot, completes it, and removes those that it outdates.
+
+        Args:
+            manifest: the snapshot.
+            staging: the folder of snapshots in which it is pinned.
+            keep: number of complete snapshots to keep.
+            stop: set to abandon the upload, which then raises SNAPSHOT_FAILED.
+        """
+        name = manifest.name
+        source, folder = staging / str(name), self._url / str(name)
+        others = [x.name for x in self.complete(manifest.run_id) if x.name != name]
+        objects.remove([folder / MANIFEST])  # A run that began anew may repeat a name.
+        with storage_errors(source):
+            sizes = {path.name: path.stat().st_size for path in listing(source)}
+            for file_name in sizes:
+                objects.write(folder / file_name, _until(stop, source / file_name))
+        # The leader of a later term may have pruned the files, taking them for abandoned.
+        if stop.is_set() or not sizes.items() <= objects.sizes(folder).items():
+            raise _abandoned()
+        objects.write(folder / MANIFEST, [encode_manifest(manifest)])
+        kept = sorted([*others, name])[-keep:]
+        try:
+            for old in self._names():
+                # An incomplete snapshot with a later name may be another leader's upload.
+                if old < name and old not in kept:
+                    self.drop(old)
+        except DilocoError as error:
+            logger.warning("old snapshots could not be removed yet: %s", error.message)
+
+    def drop(self, name: SnapshotName) -> None:
+        """Removes a snapshot, its manifest first."""
+        folder = self._url / str(name)
+        file_names = sorted(objects.sizes(folder), key=lambda x: x != MANIFEST)
+        objects.remove(folder / x for x in file_names)
+        objects.remove_if_empty(folder)
+
+    def download(self, name: SnapshotName, snapshots: Path) -> None:
+        """Copies a snapshot, without its learner checkpoints, into a folder of snapshots."""
+        make_directory(target := snapshots / str(name))
+        with storage_errors(target):
+            download_cut(self._url / str(name), target)
+
+    def mark_unused(self, name: SnapshotName) -> None:
+        """Lets the learners resume from their checkpoints in a snapshot once more."""
+        folder = self._url / str(name)
+        objects.remove(folder / x for x in objects.sizes(folder) if x.endswith(USED_SUFFIX))
+
+    def _names(self) -> list[SnapshotName]:
+        return names_among(objects.folders(self._url))
+
+    def _manifest(self, name: SnapshotName) -> Manifest | None:
+        url = self._url / str(name) / MANIFEST
+        if not objects.exists(url):
+            return None
+        data = objects.read(url)
+        try:
+            manifest = decode_manifest(data)
+        except DilocoError as error:
+            logger.warning("snapshot %s cannot be used: %s", name, error.message)
+            return None
+        return manifest if manifest.name == name else None
+
+
+def _until(stop: threading.Event, path: Path) -> Iterator[bytes]:
+    for block in objects.blocks_of(path):
+        if stop.is_set():
+            raise _abandoned()
+        yield block
+
+
+def _abandoned() -> DilocoError:
+    return DilocoError(
+        Reason.SNAPSHOT_FAILED,
+        "the upload was abandoned, because the leader changed or its files were removed; take "
+        "another snapshot",
+    )

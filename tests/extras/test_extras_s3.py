@@ -1,0 +1,110 @@
+"""Snapshots, restore and export against a real S3 server on loopback."""
+
+from __future__ import annotations
+
+import gc
+import os
+import shutil
+import socket
+import subprocess
+import sys
+
+import pytest
+import s3fs
+import safetensors.torch
+
+from decoupled_diloco.storage import objects
+from decoupled_diloco.values.urls import Url
+from tests.support.learner.published_kit import StoredRun, bits, tied_model
+from tests.support.object_storage import KEY, SECRET, s3_server, survives_the_loss_of_its_store
+
+pytestmark = pytest.mark.skipif(
+    shutil.which("weed") is None, reason="needs weed of SeaweedFS; `make test-services` installs it"
+)
+BUCKET = Url("s3://bucket")
+
+
+@pytest.fixture(scope="module", autouse=True)
+def filesystem(tmp_path_factory):
+    """Starts the server, and hides every other source of AWS settings and credentials."""
+    with s3_server(tmp_path_factory.mktemp("s3")) as endpoint, pytest.MonkeyPatch.context() as env:
+        for name in [x for x in os.environ if x.startswith(("AWS_", "FSSPEC_"))]:
+            env.delenv(name)
+        for name in ("AWS_CONFIG_FILE", "AWS_SHARED_CREDENTIALS_FILE", "BOTO_CONFIG"):
+            env.setenv(name, os.devnull)
+        env.setenv("AWS_EC2_METADATA_DISABLED", "true")
+        env.setenv("AWS_ENDPOINT_URL", endpoint)
+        env.setenv("AWS_ACCESS_KEY_ID", KEY)
+        env.setenv("AWS_SECRET_ACCESS_KEY", SECRET)
+        env.setenv("no_proxy", "127.0.0.1")
+        client = s3fs.S3FileSystem(endpoint_url=endpoint, key=KEY, secret=SECRET)
+        client.mkdir("bucket")
+        yield client
+
+
+def program(module, *arguments, **variables):
+    environ = {k: v for k, v in (os.environ | variables).items() if v is not None}
+    command = [sys.executable, "-c", f"from {module}.cli import main; main()", *arguments]
+    return subprocess.run(
+        command, env=environ, capture_output=True, text=True, check=False, timeout=120
+    )
+
+
+@pytest.mark.asyncio
+@pytest.mark.parametrize("num_shards", [1, 2])
+async def test_a_fleet_survives_the_loss_of_its_store(tmp_path, num_shards):
+    await survives_the_loss_of_its_store(tmp_path, BUCKET / f"run-{num_shards}", num_shards)
+
+
+def test_an_export_arrives(tmp_path, filesystem):
+    run = StoredRun(tmp_path, tied_model()).advance(3)
+    run.store.close()
+    done = program("diloco_fleet", "export", str(tmp_path), "--out", "s3://bucket/model")
+    assert "at global step 3 to s3://bucket/model/model.safetensors" in done.stdout, done.stderr
+    tensors = safetensors.torch.load(filesystem.cat_file("bucket/model/model.safetensors"))
+    assert bits(tensors) == bits(run.model.state_dict())
+
+
+def test_an_upload_of_several_parts_is_whole_or_leaves_nothing(tmp_path, filesystem):
+    def interrupted():
+        yield bytes(len(content))
+        raise KeyboardInterrupt
+
+    content, url = os.urandom(1 << 20) * 60, BUCKET / "large/object"
+    objects.write(url, [content])
+    with pytest.raises(KeyboardInterrupt):
+        objects.write(url, interrupted())
+    gc.collect()
+    objects.download(url, tmp_path / "copy")
+    assert (tmp_path / "copy").read_bytes() == content
+    assert not filesystem.list_multipart_uploads("bucket")
+
+
+@pytest.mark.parametrize(
+    ("url", "variables", "code", "remedy"),
+    [
+        ("s3://absent/run", {}, 64, "create the bucket"),
+        ("s3://no bucket/run", {}, 64, "correct the URL"),
+        (BUCKET, {"AWS_ACCESS_KEY_ID": None}, 64, "set AWS_ACCESS_KEY_ID"),
+        (BUCKET, {"AWS_SECRET_ACCESS_KEY": "wrong"}, 65, "check the credentials"),
+        (BUCKET, {"AWS_ENDPOINT_URL": "127.0.0.1:1"}, 64, "like https://host:port"),
+    ],
+)
+def test_a_misconfigured_synchronizer_gives_one_error(tmp_path, url, variables, code, remedy):
+    arguments = ["serve", f"--store={tmp_path}", "--address=127.0.0.1:0", f"--snapshots={url}"]
+    done = program("synchronizer_server", *arguments, **variables)
+    assert len(done.stderr.splitlines()) == 1, done.stderr
+    assert remedy in done.stderr
+    assert done.returncode == code
+
+
+def test_an_unreachable_server_gives_one_error(tmp_path):
+    with socket.socket() as closed:
+        closed.bind(("127.0.0.1", 0))
+        endpoint = f"http://127.0.0.1:{closed.getsockname()[1]}"
+        arguments = ["restore", f"--store={tmp_path}", "--run-id=run", f"--snapshots={BUCKET}"]
+        done = program("synchronizer_server", *arguments, AWS_ENDPOINT_URL=endpoint)
+    (line,) = done.stderr.splitlines()
+    assert line.startswith("error: UNAVAILABLE: listing s3://bucket failed")
+    assert "check AWS_ENDPOINT_URL" in line
+    assert done.returncode == 75

@@ -1,0 +1,141 @@
+"""A real S3 server on loopback, and a fleet that keeps its snapshots under a URL."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import json
+import subprocess
+import time
+import urllib.error
+import urllib.request
+from collections.abc import AsyncIterator, Iterator
+from functools import partial
+from pathlib import Path
+
+import torch
+
+from decoupled_diloco.storage import objects
+from decoupled_diloco.values.urls import Url
+from diloco_fleet.local.plan import free_ports
+from learner_client import (
+    OptimizerState,
+    SnapshotDirectory,
+    TrainingState,
+    load_published,
+    load_training_state,
+)
+from synchronizer_server.node.restore import restore_store
+from tests.support.synchronizer.fake_learner import until
+from tests.support.synchronizer.shard_kit import Lockstep, Model, running, settings_for
+
+KEY, SECRET = "test-key", "test-secret"
+
+
+@contextlib.contextmanager
+def s3_server(folder: Path) -> Iterator[str]:
+    """Runs SeaweedFS, which accepts only KEY and SECRET, and yields its endpoint."""
+    credentials = [{"accessKey": KEY, "secretKey": SECRET}]
+    identity = {"name": "test", "credentials": credentials, "actions": ["Admin", "Read", "Write"]}
+    (folder / "s3.json").write_text(json.dumps({"identities": [identity]}))
+    names = [f"{x}.port{y}" for x in ("master", "volume", "filer", "s3") for y in ("", ".grpc")]
+    ports = dict(zip(names, free_ports(*[0] * len(names)), strict=True))
+    command = [
+        "weed", "server", f"-dir={folder}", "-ip=127.0.0.1", "-ip.bind=127.0.0.1",
+        "-master.telemetry=false", "-master.peers=none", "-master.volumeSizeLimitMB=256",
+        "-volume.max=32", "-volume.minFreeSpace=0", "-s3", f"-s3.config={folder}/s3.json",
+        "-s3.port.iceberg=0", *(f"-{name}={port}" for name, port in ports.items()),
+    ]  # fmt: skip
+    endpoint, log = f"http://127.0.0.1:{ports['s3.port']}", folder / "log"
+    with log.open("w") as file:
+        process = subprocess.Popen(command, stdout=file, stderr=file, cwd=folder)
+    try:
+        deadline = time.monotonic() + 90
+        while not _answers(endpoint):
+            assert process.poll() is None, log.read_text()
+            assert time.monotonic() < deadline, log.read_text()
+            time.sleep(0.1)
+        yield endpoint
+    finally:
+        process.kill()
+        process.wait()
+        for port in ports.values():
+            for socket in Path("/tmp").glob(f"seaweedfs-*-{port}.sock"):
+                socket.unlink()
+
+
+def _answers(endpoint: str) -> bool:
+    opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
+    try:
+        opener.open(f"{endpoint}/healthz", timeout=5).close()
+    except urllib.error.HTTPError as error:
+        error.close()
+        return False
+    except OSError:
+        return False
+    return True
+
+
+@contextlib.asynccontextmanager
+async def fleet_with_snapshots(
+    store: Path, url: Url, num_shards: int = 1
+) -> AsyncIterator[Lockstep]:
+    """A synchronizer that keeps one snapshot, and two learners that train in lockstep."""
+    run = settings_for(keep_snapshots=1)
+    async with (
+        running(store, num_shards, run, snapshots=url) as replica,
+        contextlib.AsyncExitStack() as stack,
+    ):
+        models, learners = [Model(), Model()], []
+        for rank, model in enumerate(models):
+            inner = OptimizerState(model, torch.optim.SGD(model.parameters(), lr=0.1))
+            learner = replica.learner(
+                model,
+                f"learner-{rank}",
+                snapshots=SnapshotDirectory(str(url)),
+                training_state=partial(TrainingState.capture, model, inner, data={"rank": rank}),
+            )
+            learners.append(await stack.enter_async_context(learner))
+        await until(lambda: len(replica.engine.streams) == len(learners))
+        yield Lockstep(replica, learners, models)
+
+
+async def begin_snapshot(fleet: Lockstep) -> str:
+    engine = fleet.replica.engine
+    request = asyncio.ensure_future(engine.snapshots.take(f"after-{fleet.replica.committed}"))
+    await fleet.step_until(request.done)
+    return str(request.result())
+
+
+async def end_snapshot(fleet: Lockstep):
+    engine = fleet.replica.engine
+    await fleet.step_until(lambda: engine.core.snapshots.pending is None)
+    return engine.snapshots.status()
+
+
+async def survives_the_loss_of_its_store(folder: Path, url: Url, num_shards: int) -> None:
+    """Takes two snapshots, and continues from the second in an empty store."""
+    async with fleet_with_snapshots(folder / "lost", url, num_shards) as fleet:
+        await fleet.rounds(4)
+        for _ in range(2):
+            name = await begin_snapshot(fleet)
+            status = await end_snapshot(fleet)
+            assert (status.complete, status.failure) == (name, "")
+            assert list(status.participants) == ["learner-0", "learner-1"]
+    assert [x for x in objects.folders(url) if objects.sizes(url / x)] == [name], "one is pruned"
+    assert not list((folder / "lost/staging").iterdir())
+    assert load_training_state(f"{url}/{name}/learner-1.safetensors").data == {"rank": 1}
+
+    uploaded, restored = Model(), Model()
+    global_step = load_published(uploaded, str(url))
+    assert f"1.{global_step}" == name
+    assert not torch.equal(uploaded.weights[0], restored.weights[0])
+    assert restore_store(folder / "new", fleet.replica.run.run_id, url, "latest").term == 2
+    assert not (folder / "new/staging").exists()
+    async with fleet_with_snapshots(folder / "new", url, num_shards) as fleet:
+        snapshots = fleet.replica.engine.snapshots
+        await until(lambda: str(snapshots.complete) == name)
+        step = await asyncio.to_thread(load_published, restored, fleet.replica.address)
+        assert step == global_step
+        torch.testing.assert_close(restored.state_dict(), uploaded.state_dict(), rtol=0, atol=0)
+        await fleet.step_until(lambda: fleet.replica.committed > global_step)
