@@ -1,8 +1,9 @@
-"""The measurements of `make bench-sharding`. Fleets that are compared take turns."""
+"""The measurements of `make bench-sharding`. Only one large fleet fits into memory at a time."""
 
 from __future__ import annotations
 
 import json
+import time
 from collections import defaultdict
 from collections.abc import Callable
 from contextlib import ExitStack
@@ -18,17 +19,19 @@ from benchmarks.peers.job import PORT, Job
 from benchmarks.peers.network import Network, address_of
 from benchmarks.peers.worker import LEAST_COSINE, least_cosine
 from benchmarks.sharded.fleet import LEADER, Fleet, Place, num_servers, on_loopback
+from decoupled_diloco.settings import RunSettings
 
 LEARNERS: Final = 2
+FRAGMENTS: Final = RunSettings().num_fragments
 MBIT: Final = 100
+_IDLE_S: Final = 5.0
 
 
 class Case(NamedTuple):
-    """A fleet: its number of shards, and its model's million parameters and fragments."""
+    """A fleet: its number of shards, and its model's million parameters."""
 
     num_shards: int
     millions: float
-    num_fragments: int
 
     def job(self) -> Job:
         """Returns the description of its learners."""
@@ -36,7 +39,7 @@ class Case(NamedTuple):
 
     def flags(self) -> list[str]:
         """Returns the settings of its run."""
-        return [*run_flags(self.job()), f"--num-fragments={self.num_fragments}"]
+        return run_flags(self.job())
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -47,6 +50,7 @@ class Costs:
         cpu_s: CPU time in each full sync.
         total_cpu_s: the same for the leader and all shards together.
         leader_ms: the leader's CPU time per round, in each full sync.
+        leader_work_ms: the same without the CPU time of an idle leader over as many seconds.
         peak_bytes: peak resident memory.
         leader_peak_bytes: the same for the leader.
         network_bytes: TCP payload received and sent, per full sync.
@@ -57,6 +61,7 @@ class Costs:
     cpu_s: list[float]
     total_cpu_s: list[float]
     leader_ms: list[float]
+    leader_work_ms: list[float]
     peak_bytes: int
     leader_peak_bytes: int
     network_bytes: float
@@ -68,20 +73,22 @@ class LightFleet:
     """A fleet on loopback whose light clients have joined and taken one full sync."""
 
     def __init__(self, stack: ExitStack, case: Case) -> None:
-        num_shards, millions, self._num_fragments = case
+        num_shards, millions = case
         self._fleet = fleet = Fleet(stack, on_loopback(num_servers(num_shards)), case.flags())
         arguments = [fleet.answers_of("clients"), fleet.address, str(millions), str(LEARNERS)]
         self._clients = fleet.start("clients", ["benchmarks.sharded.light_clients", *arguments])
         self._global_step = 0
         self._cpu_s: defaultdict[str, list[float]] = defaultdict(list)
+        self._seconds: list[float] = []
         fleet.ask([self._clients], JOIN)
         self._merge_every_fragment()
         self._before = {x: self._by_shard(x) for x in (network_bytes, written_to_disk)}
 
     def synchronise(self) -> None:
         """Measures one full sync, with the background work that it causes."""
-        before = self._fleet.cpu_s()
+        before, began = self._fleet.cpu_s(), time.monotonic()
         self._merge_every_fragment()
+        self._seconds.append(time.monotonic() - began)
         for name, cpu_s in self._fleet.cpu_s().items():
             self._cpu_s[name].append(cpu_s - before[name])
 
@@ -96,10 +103,13 @@ class LightFleet:
         if not per_sync(written_to_disk):
             raise click.ClickException("no write reached a disk; set TMPDIR to a folder on one")
         servers = (self._cpu_s[x] for x in {LEADER, *fleet.shards})
+        idle = self._idle_cores()
+        work = (cpu_s - idle * x for cpu_s, x in zip(leader, self._seconds, strict=True))
         return Costs(
             cpu_s=max((self._cpu_s[x] for x in fleet.shards), key=sum),
             total_cpu_s=[sum(x) for x in zip(*servers, strict=True)],
-            leader_ms=[1e3 * x / self._num_fragments for x in leader],
+            leader_ms=[1e3 * x / FRAGMENTS for x in leader],
+            leader_work_ms=[1e3 * x / FRAGMENTS for x in work],
             peak_bytes=max(self._by_shard(peak_memory)),
             leader_peak_bytes=peak_memory(fleet.processes[LEADER].pid),
             network_bytes=per_sync(network_bytes),
@@ -107,23 +117,28 @@ class LightFleet:
             digests=[x["digest"] for x in fleet.rounds()],
         )
 
+    def _idle_cores(self) -> float:
+        """Returns the share of a core that the leader spends on heartbeats and timers."""
+        before = self._fleet.cpu_s()[LEADER]
+        time.sleep(_IDLE_S)
+        return (self._fleet.cpu_s()[LEADER] - before) / _IDLE_S
+
     def _merge_every_fragment(self) -> None:
-        self._global_step += self._num_fragments
-        self._fleet.ask([self._clients], f"{self._num_fragments} {self._global_step}")
+        self._global_step += FRAGMENTS
+        self._fleet.ask([self._clients], f"{FRAGMENTS} {self._global_step}")
         self._fleet.settle()
 
     def _by_shard(self, counter: Callable[[int], int]) -> list[int]:
         return [counter(self._fleet.processes[x].pid) for x in self._fleet.shards]
 
 
-def costs(cases: list[Case], syncs: int) -> list[Costs]:
-    """Measures a fleet for each case."""
+def costs(case: Case, syncs: int) -> Costs:
+    """Measures a fleet over some full syncs."""
     with ExitStack() as stack:
-        fleets = [LightFleet(stack, case) for case in cases]
+        fleet = LightFleet(stack, case)
         for _ in range(syncs):
-            for fleet in fleets:
-                fleet.synchronise()
-        return [fleet.costs() for fleet in fleets]
+            fleet.synchronise()
+        return fleet.costs()
 
 
 class ShapedFleet:
@@ -157,9 +172,8 @@ class ShapedFleet:
         return float(max(x["ended"] for x in times) - min(x["began"] for x in times))
 
 
-def shaped_seconds(cases: list[Case], syncs: int) -> list[list[float]]:
-    """Returns, for each case, the seconds of each full sync over limited links."""
+def shaped_seconds(case: Case, syncs: int) -> list[float]:
+    """Returns the seconds of each full sync over limited links."""
     with ExitStack() as stack:
-        fleets = [ShapedFleet(stack, case) for case in cases]
-        turns = [[fleet.synchronise() for fleet in fleets] for _ in range(syncs)]
-    return [list(x) for x in zip(*turns, strict=True)]
+        fleet = ShapedFleet(stack, case)
+        return [fleet.synchronise() for _ in range(syncs)]

@@ -18,17 +18,13 @@ from benchmarks.sharded.limits import check_room, prefer_for_oom_kill
 from benchmarks.sharded.llama import llama, num_parameters
 from benchmarks.sharded.measurements import LEARNERS, MBIT, Case, Costs, costs, shaped_seconds
 from benchmarks.speed.measuring import Goal, bars, goals_table, ratios, summary
-from decoupled_diloco.settings import RunSettings
 from diloco_fleet.report.text import markdown_table
 
 SHARDS: Final = (1, 2, 4)
 SPARE: Final = 1.25
 """The factor by which a shard may exceed its share, and the leader its cost in a small model."""
 SMALLER: Final = 10
-"""The leader is compared with one whose model is about this many times smaller."""
-USUAL_FRAGMENTS: Final = RunSettings().num_fragments
-FEW_FRAGMENTS: Final = 6
-"""Makes the rounds of 250M parameters as large as those of a billion are by default."""
+"""The costs are also measured with a model that is about this many times smaller."""
 _MILLIONS: Final = click.FloatRange(1, 10_000)
 
 
@@ -40,17 +36,17 @@ class Report:
     goals: list[Goal] = field(default_factory=list)
     data: dict[str, Any] = field(default_factory=dict)
 
-    def add_costs(self, size: int, fragments: int, found: dict[int, Costs]) -> None:
+    def add_costs(self, size: int, found: dict[int, Costs]) -> None:
         """Compares the busiest shard of each fleet with the single process."""
-        shares, case = {x: _shares(found[x]) for x in found}, f"{fragments} fragments"
+        shares, case = {x: _shares(found[x]) for x in found}, f"{size / 1e6:.0f}M"
         rows = [[name, *(summary(x[name]) for x in shares.values())] for name in shares[1]]
         rows += [
             ["all processes, CPU s per sync", *(summary(x.total_cpu_s) for x in found.values())],
             ["leader, peak MB", *(summary([x.leader_peak_bytes / 1e6]) for x in found.values())],
         ]
         self.parts += [
-            f"The busiest shard, at {size / 1e6:.0f}M parameters in {case}, with {LEARNERS} light "
-            "clients, int4, on loopback:",
+            f"The busiest shard, at {case} parameters, with {LEARNERS} light clients, int4, on "
+            "loopback:",
             markdown_table(["", *(f"S = {x}" for x in found)], rows),
         ]
         for shards in sorted(found.keys() - {1}):
@@ -62,29 +58,30 @@ class Report:
                 Goal(f"{what}: {name}", ratios(x, shares[1][name]), SPARE / shards)
                 for name, x in shares[shards].items()
             ]
-        self.data |= {"parameters": size, case: {k: _raw(v) for k, v in found.items()}}
+        self.data |= {case: {k: _raw(v) for k, v in found.items()}}
 
     def add_leader(self, sizes: tuple[int, int], small: Costs, large: Costs) -> None:
         """Compares the leader's CPU time at two sizes."""
         names = [f"{x / 1e6:.0f}M" for x in sizes]
-        row = ["leader, CPU ms per round", summary(small.leader_ms), summary(large.leader_ms)]
-        self.parts.append(markdown_table([f"S = {SHARDS[-1]}", *names], [row]))
-        what = f"leader's CPU per round, {names[1]} over {names[0]}"
-        self.goals.append(Goal(what, ratios(large.leader_ms, small.leader_ms), SPARE))
-        self.data |= {"small": {"parameters": sizes[0], **_raw(small)}}
+        rows = [
+            ["leader, CPU ms per round", *(summary(x.leader_ms) for x in (small, large))],
+            ["the same beyond idling", *(summary(x.leader_work_ms) for x in (small, large))],
+        ]
+        self.parts.append(markdown_table([f"S = {SHARDS[-1]}", *names], rows))
+        what = f"leader's CPU per round beyond idling, {names[1]} over {names[0]}"
+        self.goals.append(Goal(what, ratios(large.leader_work_ms, small.leader_work_ms), SPARE))
 
-    def add_links(self, millions: float, seconds: dict[int, list[list[float]]]) -> None:
-        """Compares full syncs over limited links, given by fragments for 1 and 4 shards."""
-        rows = [[f"{x} fragments, seconds per sync", *map(summary, y)] for x, y in seconds.items()]
+    def add_links(self, millions: float, single: list[float], sharded: list[float]) -> None:
+        """Compares the seconds of full syncs over limited links, with 1 and 4 shards."""
+        row = ["seconds per sync", summary(single), summary(sharded)]
         self.parts += [
             f"Each server behind its own {MBIT} Mbit/s link, at {millions:g}M parameters with "
             f"{LEARNERS} real learners, int4:",
-            markdown_table(["", "S = 1", "S = 4"], rows),
+            markdown_table(["", "S = 1", "S = 4"], [row]),
         ]
-        for fragments, (single, sharded) in seconds.items():
-            what = f"{fragments} fragments, S = 4 against 1: seconds at {MBIT} Mbit/s"
-            self.goals.append(Goal(what, ratios(sharded, single), 0.35))
-        self.data |= {"links": {"millions": millions, "seconds": seconds}}
+        what = f"{millions:g}M, S = 4 against 1: seconds at {MBIT} Mbit/s"
+        self.goals.append(Goal(what, ratios(sharded, single), 0.35))
+        self.data |= {"links": {"millions": millions, "seconds": [single, sharded]}}
 
     def markdown(self) -> str:
         """Returns all tables."""
@@ -106,30 +103,27 @@ def _raw(found: Costs) -> dict[str, Any]:
 
 
 def measure_costs(report: Report, millions: float, syncs: int) -> None:
-    """Measures the shards with large and with small rounds, and the leader with two models."""
+    """Measures the shards and the leader with a large and a small model."""
     sizes = num_parameters(llama(millions / SMALLER)), num_parameters(llama(millions))
-    held = len(SHARDS) * sizes[1]
-    check_room(3e9 + 19 * held, 20 * held, Path(tempfile.gettempdir()))
-    found = costs([Case(x, millions, FEW_FRAGMENTS) for x in SHARDS], syncs)
-    report.add_costs(sizes[1], FEW_FRAGMENTS, dict(zip(SHARDS, found, strict=True)))
-    most = SHARDS[-1]
-    cases = [(1, millions), (most, millions), (most, millions / SMALLER)]
-    single, large, small = costs([Case(*x, USUAL_FRAGMENTS) for x in cases], syncs)
-    report.add_costs(sizes[1], USUAL_FRAGMENTS, {1: single, most: large})
-    report.add_leader(sizes, small, large)
+    check_room(3e9 + 17 * sizes[1], 25 * sizes[1], Path(tempfile.gettempdir()))
+    large = {x: costs(Case(x, millions), syncs) for x in SHARDS}
+    report.add_costs(sizes[1], large)
+    small = {x: costs(Case(x, millions / SMALLER), syncs) for x in (1, SHARDS[-1])}
+    report.add_costs(sizes[0], small)
+    report.add_leader(sizes, small[SHARDS[-1]], large[SHARDS[-1]])
 
 
 def measure_links(report: Report, millions: float, syncs: int) -> None:
     """Measures one and four shards over limited links."""
-    check_room(3e9 + 100e6 * millions, 40e6 * millions, Path(tempfile.gettempdir()))
-    cases = [Case(x, millions, USUAL_FRAGMENTS) for x in (1, 4)]
-    report.add_links(millions, {USUAL_FRAGMENTS: shaped_seconds(cases, syncs)})
+    check_room(3e9 + 60e6 * millions, 25e6 * millions, Path(tempfile.gettempdir()))
+    single, sharded = (shaped_seconds(Case(x, millions), syncs) for x in (1, 4))
+    report.add_links(millions, single, sharded)
 
 
 @click.command(help=__doc__, context_settings={"show_default": True})
 @click.option("--part", type=click.Choice(["costs", "links"]), help="Only this; writes nothing.")
-@click.option("--millions", type=_MILLIONS, default=250, help="Model of the costs.")
-@click.option("--link-millions", type=_MILLIONS, default=100, help="Model over the slow links.")
+@click.option("--millions", type=_MILLIONS, default=1000, help="Model of the costs.")
+@click.option("--link-millions", type=_MILLIONS, default=250, help="Model over the slow links.")
 @click.option("--syncs", type=click.IntRange(1), default=3, help="Full syncs of each fleet.")
 @write_option
 def main(
