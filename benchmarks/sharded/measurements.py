@@ -22,16 +22,16 @@ from benchmarks.sharded.fleet import LEADER, Fleet, Place, num_servers, on_loopb
 from decoupled_diloco.settings import RunSettings
 
 LEARNERS: Final = 2
-FRAGMENTS: Final = RunSettings().num_fragments
 MBIT: Final = 100
 _IDLE_S: Final = 5.0
 
 
 class Case(NamedTuple):
-    """A fleet: its number of shards, and its model's million parameters."""
+    """A fleet: its number of shards, and its model's million parameters and fragments."""
 
     num_shards: int
     millions: float
+    num_fragments: int = RunSettings().num_fragments
 
     def job(self) -> Job:
         """Returns the description of its learners."""
@@ -39,7 +39,7 @@ class Case(NamedTuple):
 
     def flags(self) -> list[str]:
         """Returns the settings of its run."""
-        return run_flags(self.job())
+        return [*run_flags(self.job()), f"--num-fragments={self.num_fragments}"]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -73,7 +73,7 @@ class LightFleet:
     """A fleet on loopback whose light clients have joined and taken one full sync."""
 
     def __init__(self, stack: ExitStack, case: Case) -> None:
-        num_shards, millions = case
+        num_shards, millions, self._num_fragments = case
         self._fleet = fleet = Fleet(stack, on_loopback(num_servers(num_shards)), case.flags())
         arguments = [fleet.answers_of("clients"), fleet.address, str(millions), str(LEARNERS)]
         self._clients = fleet.start("clients", ["benchmarks.sharded.light_clients", *arguments])
@@ -108,8 +108,8 @@ class LightFleet:
         return Costs(
             cpu_s=max((self._cpu_s[x] for x in fleet.shards), key=sum),
             total_cpu_s=[sum(x) for x in zip(*servers, strict=True)],
-            leader_ms=[1e3 * x / FRAGMENTS for x in leader],
-            leader_work_ms=[1e3 * x / FRAGMENTS for x in work],
+            leader_ms=[1e3 * x / self._num_fragments for x in leader],
+            leader_work_ms=[1e3 * x / self._num_fragments for x in work],
             peak_bytes=max(self._by_shard(peak_memory)),
             leader_peak_bytes=peak_memory(fleet.processes[LEADER].pid),
             network_bytes=per_sync(network_bytes),
@@ -124,8 +124,8 @@ class LightFleet:
         return (self._fleet.cpu_s()[LEADER] - before) / _IDLE_S
 
     def _merge_every_fragment(self) -> None:
-        self._global_step += FRAGMENTS
-        self._fleet.ask([self._clients], f"{FRAGMENTS} {self._global_step}")
+        self._global_step += self._num_fragments
+        self._fleet.ask([self._clients], f"{self._num_fragments} {self._global_step}")
         self._fleet.settle()
 
     def _by_shard(self, counter: Callable[[int], int]) -> list[int]:
