@@ -112,6 +112,8 @@ class RangeService(rpc.SynchronizerServiceServicer):
         key, header = await read_header(self._limits, requests)
         if header.kind != pb.PUSH_KIND_RANGE:
             raise _not_leading()
+        if self._shard.session is not None and self._shard.session.rounds is None:
+            await self._shard.session.wait_for_run()
         _ranges_of(self._shard, header.shard)
         if self._shard.session is None or (rounds := self._shard.session.rounds) is None:
             raise _not_connected()

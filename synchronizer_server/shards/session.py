@@ -8,7 +8,7 @@ import json
 import logging
 import math
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
-from contextlib import aclosing
+from contextlib import aclosing, suppress
 from functools import partial
 from typing import Final
 
@@ -33,6 +33,8 @@ logger = logging.getLogger(__name__)
 
 BEATS_PER_TIMEOUT: Final = 4
 _MIN_TIMEOUT_S: Final = 0.01
+_DESCRIPTION_S: Final = 5.0
+"""Longest wait of a push for the description of the run."""
 
 
 class Shard:
@@ -133,6 +135,7 @@ class Session:
         self._loading = asyncio.Lock()
         self._sources: dict[str, grpc.aio.Channel] = {}
         self._last_seen_at = asyncio.get_running_loop().time()
+        self._described_or_ended = asyncio.Event()
         self.has_committed = False
         self.rounds: Rounds | None = None
 
@@ -151,6 +154,12 @@ class Session:
         if hello.process_id != self._hello.process_id:
             logger.info("another synchronizer process has connected")
         self._end(DilocoError(Reason.FENCED, "a later control stream is open"))
+
+    async def wait_for_run(self) -> None:
+        """Waits briefly until the run is described, since a range may overtake that command."""
+        with suppress(TimeoutError):
+            async with asyncio.timeout(_DESCRIPTION_S):
+                await self._described_or_ended.wait()
 
     async def bind(self) -> None:
         """Records that the shard's files belong to this synchronizer's store."""
@@ -182,6 +191,7 @@ class Session:
         if self.rounds is not None:
             self.rounds.close()
             self.rounds = None
+        self._described_or_ended.set()
         self._outbox.put_nowait(error)
 
     def _spawn(self, work: Awaitable[None]) -> None:
@@ -268,6 +278,7 @@ class Session:
             self.rounds.close()
         send, term = self._outbox.put_nowait, check_count(run.term, "a term")
         self.rounds = Rounds(ranges, settings, term, shard.workers.tensors, send)
+        self._described_or_ended.set()
 
     async def _load(self, ranges: Ranges, order: pb.LoadVersions) -> pb.ControlResponse:
         store, count, digests = self._shard.store, ranges.layout.num_fragments, {}

@@ -8,6 +8,7 @@ from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from diloco_fleet.local.plan import free_ports
 from learner_client import load_published
 from learner_client.sync.routes import Routes
+from synchronizer_server.shards.session import Session
 from tests.support.synchronizer.fake_learner import until
 from tests.support.synchronizer.fake_watcher import FakeWatcher
 from tests.support.synchronizer.shard_kit import (
@@ -54,6 +55,24 @@ async def test_learners_that_cannot_reach_a_shard_still_take_part(tmp_path):
             assert fleet.digests() == published
         reached, hidden = replica.engine.deps.shards.views
         assert (reached.num_relayed, hidden.num_relayed) == (0, NUM_FRAGMENTS + 2 * 2)
+
+
+async def test_a_seed_that_overtakes_the_layout_is_not_relayed(tmp_path, monkeypatch):
+    describe, wait_for_run, overtaken = Session._describe, Session.wait_for_run, set()
+
+    async def late(session, run):
+        await until(lambda: overtaken)
+        await describe(session, run)
+
+    async def waiting(session):
+        overtaken.add(session)
+        await wait_for_run(session)
+
+    monkeypatch.setattr(Session, "_describe", late)
+    monkeypatch.setattr(Session, "wait_for_run", waiting)
+    async with running(tmp_path, 2) as replica, training(replica) as fleet:
+        await fleet.rounds(1)
+        assert [x.num_relayed for x in replica.engine.deps.shards.views] == [0, 0]
 
 
 async def test_export_from_the_leader_equals_the_learners_model(tmp_path):
