@@ -111,7 +111,7 @@ test-integrations: $(LAYER)/.installed
 		tests/extras tests/compatibility/test_released_surface.py $(ARGS)
 
 .PHONY: test-services
-test-services: $(LAYER)/.installed
+test-services: $(STAMP)
 	@scripts/service-tests.sh $(ARGS)
 
 # At least one file for each dependency, and one real fleet.

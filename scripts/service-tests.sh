@@ -9,7 +9,7 @@
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
-PYTHON=${PYTHON:-$PWD/.venv-integrations/bin/python} # which has s3fs
+PYTHON=${PYTHON:-$PWD/.venv/bin/python}
 folder=$PWD/.make/services
 PATH=$PATH:/usr/sbin:$folder/programs/bin
 
@@ -22,6 +22,12 @@ if ! command -v valkey-server >/dev/null || ! command -v nginx >/dev/null ||
     micromamba create --quiet --yes --prefix "$folder/programs" --override-channels \
         --channel conda-forge valkey-server nginx seaweedfs
 fi
+
+# s3fs is in no lock file, because its python-dateutil conflicts with that of kubernetes.
+if [[ ! -d $folder/s3/s3fs ]]; then
+    "$PYTHON" -m pip install --quiet --no-warn-conflicts --target "$folder/s3" s3fs==2026.9.0
+fi
+export PYTHONPATH=${PYTHONPATH:+$PYTHONPATH:}$folder/s3
 
 # The tests start the first redis-server on PATH.
 mkdir -p "$folder/valkey"

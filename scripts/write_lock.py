@@ -20,16 +20,7 @@ from packaging.version import Version
 ROOT = Path(__file__).resolve().parent.parent
 LOCK = ROOT / "requirements.lock"
 INTEGRATIONS_LOCK = ROOT / "requirements-integrations.lock"
-INTEGRATIONS = (
-    "datasets",
-    "dcp",
-    "huggingface",
-    "lightning",
-    "s3",
-    "tensorboard",
-    "torchdata",
-    "wandb",
-)
+INTEGRATIONS = ("datasets", "dcp", "huggingface", "lightning", "tensorboard", "torchdata", "wandb")
 ALWAYS = ("setuptools",)
 # Generated code refuses an older protobuf: these stay on the release of the pinned grpcio-tools.
 LIKE_GRPCIO_TOOLS = ("grpcio-health-checking", "grpcio-status")
