@@ -53,7 +53,7 @@ class StorePaths:
 
     def file(self, file: FileId) -> Path:
         """Path of a checkpoint or a log entry."""
-        return _path_of(self.directory, file)
+        return _path_in(self.directory, file.term, file.name)
 
     def terms(self) -> list[tuple[int, Path]]:
         """Terms that have a directory, ascending."""
@@ -101,11 +101,6 @@ class StorePaths:
 @lru_cache(maxsize=4096)  # Every commit asks for the same paths, and building one is slow.
 def _path_in(directory: Path, term: int, name: str) -> Path:
     return directory / names.term_name(term) / name
-
-
-@lru_cache(maxsize=4096)
-def _path_of(directory: Path, file: FileId) -> Path:
-    return _path_in(directory, file.term, file.name)
 
 
 def listing(directory: Path) -> list[Path]:
