@@ -190,6 +190,12 @@ class Conductor:
             actions += self._heal_all() if self.is_over else []
         return actions
 
+    def delayed(self, number: int, seconds: float) -> None:
+        """Records that a partition took effect some time after it was due, so it ends later too."""
+        record = self.records[number]
+        if record.fault.fault is FaultKind.PARTITION and record.began_s is not None:
+            record.began_s += seconds
+
     def failed(self, number: int, problem: str) -> None:
         """Records that a fault could not be injected or healed."""
         self.records[number].problem = problem

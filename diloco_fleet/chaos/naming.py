@@ -6,12 +6,13 @@ Synchronizers are numbered in the same way, and shards are named as in ``diloco 
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
 from typing import Final, NamedTuple
 
 from diloco_fleet.chaos.sample import Sample
-from diloco_fleet.chaos.targets import SHARD
+from diloco_fleet.chaos.targets import LEARNER, SHARD
 from diloco_fleet.report.records import RunMetrics, parse_metrics
 from diloco_fleet.run_files import SYNCHRONIZER, shard_name
 
@@ -27,16 +28,21 @@ class Place(NamedTuple):
         service: the Compose service or Kubernetes workload that starts the process.
         number: the replica index within that service.
         shard_of: for a shard, the Compose service or the pod of its synchronizer.
+        cluster: the index of its Kubernetes cluster. Clusters may have workloads of the same name.
     """
 
     role: str
     service: str
     number: int
     shard_of: str = ""
+    cluster: int = 0
 
 
 def name_places(places: Iterable[Place]) -> dict[str, Place]:
-    """Assigns names, ordered by service and number within each role."""
+    """Assigns names, ordered by service and number within each role.
+
+    Learners are ordered by cluster first. Synchronizers keep their order in any cluster.
+    """
     by_role: dict[str, list[Place]] = {role: [] for role in ROLES}
     for place in sorted(places, key=_order):
         if place.role in by_role:
@@ -54,17 +60,17 @@ def _name_shards(shards: Sequence[Place], synchronizers: Sequence[Place]) -> dic
     """Names the shards of each synchronizer. A shard of no known synchronizer is ignored."""
     named: dict[str, Place] = {}
     for replica, place in enumerate(synchronizers):
-        own = [
-            x for x in shards if x.shard_of in {place.service, f"{place.service}-{place.number}"}
-        ]
-        own.sort(key=lambda x: len(x.service))  # the service shard-10 follows shard-9
+        names = {place.service, f"{place.service}-{place.number}"}
+        own = [x for x in shards if x.shard_of in names and x.cluster == place.cluster]
         named |= {shard_name(replica, index): shard for index, shard in enumerate(own)}
     return named
 
 
-def _order(place: Place) -> tuple[bool, str, int]:
-    # The service that is named after its role sorts first.
-    return (place.service != place.role, place.service, place.number)
+def _order(place: Place) -> tuple[int, bool, str, int, int]:
+    # The service that is named after its role sorts first, and shard-10 follows shard-9.
+    service = re.sub(r"\d+", lambda digits: digits[0].zfill(20), place.service)
+    cluster = place.cluster if place.role == LEARNER else 0
+    return (cluster, place.service != place.role, service, place.number, place.cluster)
 
 
 def with_names(sample: Sample, ids: Mapping[str, str]) -> Sample:

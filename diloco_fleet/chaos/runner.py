@@ -195,7 +195,9 @@ def _act(action: Action, injector: Injector, conductor: Conductor, runtime: Runt
         if isinstance(action, Begin):
             target_text = " from ".join(", ".join(group) for group in action.groups)
             runtime.echo(f"{record.began_s:6.1f} s  {action.fault.fault} {target_text}")
+            asked_at = runtime.wall()
             injector.begin(action)
+            conductor.delayed(action.number, runtime.wall() - asked_at)
         elif isinstance(action, Arm):
             runtime.echo(
                 f"         armed: {action.fault.fault} {action.process} at {action.fault.on}"

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import signal
 from collections.abc import Iterator
-from contextlib import closing, contextmanager, nullcontext, suppress
+from contextlib import ExitStack, closing, contextmanager, nullcontext, suppress
 from dataclasses import dataclass
 from datetime import datetime
 from pathlib import Path
@@ -78,7 +78,20 @@ def list_command() -> None:
 @click.option(
     "--namespace", default="diloco", show_default=True, help="kubernetes: namespace of the fleet"
 )
-@click.option("--context", help="kubernetes: kubeconfig context [default: the current one]")
+@click.option(
+    "--context",
+    multiple=True,
+    help="kubernetes: kubeconfig context; repeat it for each cluster of the fleet [default: the "
+    "current one]",
+)
+@click.option(
+    "--partition",
+    type=click.Choice(["auto", "filter", "policy"]),
+    default="auto",
+    show_default=True,
+    help="kubernetes: cut pods off with a packet filter inside them or with NetworkPolicies; auto "
+    "takes the filter where the clusters admit it",
+)
 @click.option(
     "--address",
     type=ADDRESSES,
@@ -100,7 +113,8 @@ def run_command(
     attach: Path | None,
     project: str,
     namespace: str,
-    context: str | None,
+    context: tuple[str, ...],
+    partition: str,
     address: str | None,
     out: Path | None,
     command: tuple[str, ...],
@@ -132,8 +146,9 @@ def run_command(
     if out is not None and len(names) > 1:
         raise UsageError(Reason.CONFIG_CONFLICT, "--out takes the result of one scenario")
     loaded = [load_scenario(name, short=short) for name in names]
-    if address is not None and injector != "kubernetes":
-        raise UsageError(Reason.CONFIG_CONFLICT, "--address requires --injector kubernetes")
+    given = {"address": address, "context": len(context) > 1, "partition": partition != "auto"}
+    if injector != "kubernetes" and (flag := next(filter(given.get, given), "")):
+        raise UsageError(Reason.CONFIG_CONFLICT, f"--{flag} requires --injector kubernetes")
     if attach is not None and not _exists(attach):
         attach = RUNS_FOLDER / attach
     fleet = _Fleet(
@@ -141,7 +156,8 @@ def run_command(
         attach=attach,
         project=project,
         namespace=namespace,
-        context=context,
+        contexts=tuple(dict.fromkeys(context)),
+        partition=partition,
         addresses=tuple(address.split(",")) if address else (),
         security=security_of(flags, is_run_dir=injector == "process"),
         command=command,
@@ -157,7 +173,8 @@ class _Fleet:
     attach: Path | None
     project: str
     namespace: str
-    context: str | None
+    contexts: tuple[str, ...]
+    partition: str
     addresses: tuple[str, ...]
     security: Security
     command: tuple[str, ...]
@@ -176,14 +193,14 @@ def _run_all(
     With ``is_all``, those that need shards are skipped if the running fleet has none.
     """
     interruption = _not_interrupted()
-    with _alone(fleet, interruption) as cluster, _interruptible(interruption):
+    with _alone(fleet, interruption) as clusters, _interruptible(interruption):
         runtime = _make_runtime(interruption)
 
         def begin(scenario: Scenario, number: int) -> _Experiment:
             name = scenario.name if number == 0 else f"{scenario.name}-{number}"
             folder = out or RUNS_FOLDER / f"chaos-{name}-{datetime.now():%Y%m%d-%H%M%S}"
             schedule = draw_schedule(scenario, seed)
-            injector = _make_injector(fleet, cluster, scenario, schedule, folder, runtime)
+            injector = _make_injector(fleet, clusters, scenario, schedule, folder, runtime)
             return _Experiment(scenario, seed, schedule, injector, folder)
 
         if is_all and not fleet.is_new and not _has_shards(begin(loaded[0], 0).injector):
@@ -206,34 +223,38 @@ def _run_all(
 
 
 @contextmanager
-def _alone(fleet: _Fleet, interruption: Interruption) -> Iterator[Cluster | None]:
+def _alone(fleet: _Fleet, interruption: Interruption) -> Iterator[list[Cluster]]:
     """Locks an existing fleet against other chaos runs. A new fleet needs no lock.
 
     Yields:
-        The fleet's Kubernetes cluster, or None for the other injectors.
+        The fleet's Kubernetes clusters; none for the other injectors.
     """
     if fleet.injector == "kubernetes":
-        with _alone_in_cluster(fleet, interruption) as cluster:
-            yield cluster
+        with _alone_in_clusters(fleet, interruption) as clusters:
+            yield clusters
         return
     name = f"{fleet.attach.resolve()}" if fleet.attach is not None else f"project {fleet.project}"
     with nullcontext() if fleet.is_new else lock_fleet(name):
-        yield None
+        yield []
 
 
 @contextmanager
-def _alone_in_cluster(fleet: _Fleet, interruption: Interruption) -> Iterator[Cluster]:
+def _alone_in_clusters(fleet: _Fleet, interruption: Interruption) -> Iterator[list[Cluster]]:
     from diloco_fleet.chaos.kubernetes.cluster import open_cluster
     from diloco_fleet.chaos.kubernetes.lease import lock_namespace
 
     def lost(why: str) -> None:
         interruption.why = why
 
-    with (
-        closing(open_cluster(fleet.namespace, fleet.context)) as cluster,
-        lock_namespace(cluster, lost=lost, echo=_echo),
-    ):
-        yield cluster
+    with ExitStack() as stack:
+        clusters = [
+            stack.enter_context(closing(open_cluster(fleet.namespace, context)))
+            for context in fleet.contexts or (None,)
+        ]
+        # In a fixed order, two experiments cannot each hold a Lease that the other one needs.
+        for cluster in sorted(clusters, key=lambda x: x.context):
+            stack.enter_context(lock_namespace(cluster, lost=lost, echo=_echo))
+        yield clusters
 
 
 @dataclass(frozen=True, slots=True)
@@ -312,7 +333,7 @@ def _run(experiment: _Experiment, runtime: Runtime) -> Result:
 
 def _make_injector(  # noqa: PLR0917 - each injector needs different arguments
     fleet: _Fleet,
-    cluster: Cluster | None,
+    clusters: list[Cluster],
     scenario: Scenario,
     schedule: tuple[Injection, ...],
     folder: Path,
@@ -320,10 +341,12 @@ def _make_injector(  # noqa: PLR0917 - each injector needs different arguments
 ) -> Injector:
     attach = fleet.attach
     _check_folder(folder, is_new=fleet.is_new)
-    if cluster is not None:
+    if clusters:
         from diloco_fleet.chaos.kubernetes.injector import KubernetesInjector
 
-        return KubernetesInjector(cluster, fleet.addresses, fleet.security)
+        return KubernetesInjector(
+            clusters, fleet.addresses, fleet.security, partition=fleet.partition
+        )
     if fleet.injector == "docker":
         from diloco_fleet.chaos.docker.injector import connect
 

@@ -83,6 +83,15 @@ def test_a_release_passes_the_checks_of_the_manifests(case):
             assert {x for x in environment(container) if x.startswith("DILOCO_")} <= known
 
 
+def without_chaos(resources):
+    """Drops the policies' exception for partitions, which is a component for the overlays."""
+    for policy in of_kind(resources, "NetworkPolicy"):
+        selector = policy["spec"]["podSelector"]
+        if kept := [x for x in selector.pop("matchExpressions", []) if "chaos" not in x["key"]]:
+            selector["matchExpressions"] = kept
+    return resources
+
+
 def comparable(resources):
     """Resources by name, without what may differ: order, generated names, and unused entries."""
     settings = {x["metadata"]["name"]: x["data"] for x in of_kind(resources, "ConfigMap")}
@@ -111,7 +120,7 @@ def comparable(resources):
     for labels in walk(resources, "labels"):
         labels.pop("decoupled-diloco/datacenter", None)
     found = {}
-    for resource in resources:
+    for resource in without_chaos(resources):
         spec = resource.get("spec") or resource.get("data") or {"value": resource.get("value")}
         name = re.sub(r"(?<=Job/)(\w+)-\w{8}$", r"\1", name_of(resource))
         if resource["kind"] == "Certificate":
@@ -157,7 +166,7 @@ def test_the_chart_and_the_components_run_a_command_alike():
     chart = render(command="python /app/train.py", learners=3, networkPolicy={"allowHttps": True})
     overlay = build("overlays/local-own-command")
     for kind, name, key in (("ConfigMap", "run", "data"), ("NetworkPolicy", "egress", "spec")):
-        assert find(chart, kind, name)[key] == find(overlay, kind, name)[key]
+        assert find(without_chaos(chart), kind, name)[key] == find(overlay, kind, name)[key]
     [ours], [theirs] = containers(chart, "learner"), containers(overlay, "learner")
     for key in ("command", "readinessProbe", "volumeMounts"):
         assert ours[key] == theirs[key]

@@ -36,7 +36,7 @@ SURFACE = {
     "promote": "--lost-hub --yes --timeout --run-dir --address " + SECURITY,
     "chaos list": "",
     "chaos run": "--short --injector --seed --attach --project --out --namespace --context "
-    "--address " + SECURITY,
+    "--partition --address " + SECURITY,
     "simulate": f"""{MODEL} --mode --baselines --tape --num-learners --quorum --sync-interval
         --codec-up --codec-down --total-global-steps""",
     "plan": f"{MODEL} -M -K -H --codec --all --png --shards --standby --shard-link --shard-memory",

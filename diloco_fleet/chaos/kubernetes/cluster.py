@@ -53,7 +53,7 @@ def open_cluster(namespace: str, context: str | None = None) -> Cluster:
             Reason.ENGINE_UNAVAILABLE,
             f"no cluster is known: {error}; set KUBECONFIG, or give --context",
         ) from error
-    cluster = Cluster(lambda: client.ApiClient(configuration), namespace)
+    cluster = Cluster(lambda: client.ApiClient(configuration), namespace, context or "")
     try:
         cluster.may("get", "pods")
     except DilocoError as error:
@@ -72,12 +72,14 @@ class Cluster:
         connect: creates an API client. Each exec and port forward needs its own, because the
             library patches the client while it connects.
         namespace: the fleet's namespace.
+        context: the name of its kubeconfig context; empty for the current one.
     """
 
-    def __init__(self, connect: Callable[[], Any], namespace: str) -> None:
+    def __init__(self, connect: Callable[[], Any], namespace: str, context: str = "") -> None:
         from kubernetes import client
 
         self.namespace = namespace
+        self.context = context
         self._connect = connect
         self._client = connect()
         self._core = client.CoreV1Api(self._client)
@@ -86,6 +88,11 @@ class Cluster:
         self._networking = client.NetworkingV1Api(self._client)
         self._leases = client.CoordinationV1Api(self._client)
         self._reviews = client.AuthorizationV1Api(self._client)
+
+    @property
+    def where(self) -> str:
+        """The namespace and its context, for messages."""
+        return self._in_context(f"namespace {self.namespace}")
 
     def close(self) -> None:
         """Closes the client's connections."""
@@ -164,8 +171,18 @@ class Cluster:
         """Sets a pod's labels; None removes one. A missing pod is not an error."""
         patch = {"metadata": {"labels": dict(labels)}}
         change = self._core.patch_namespaced_pod
-        with _may_be_gone():
+        with may_be_gone():
             self._one(f"pod {name}", change, name, self.namespace, patch)
+
+    def add_ephemeral_container(
+        self, name: str, container: Object, *, dry_run: bool = False
+    ) -> None:
+        """Adds a container to a running pod. With ``dry_run``, only checks that it is admitted."""
+        # The client sends a dict as a strategic merge patch, which keeps the earlier containers.
+        patch = {"spec": {"ephemeralContainers": [container]}}
+        change = self._core.patch_namespaced_pod_ephemeralcontainers
+        options = {"dry_run": "All"} if dry_run else {}
+        self._one(f"pod {name}", change, name, self.namespace, patch, **options)
 
     def delete_pod(self, pod: Object, *, grace_s: int | None = None) -> None:
         """Deletes a pod, unless another pod has taken its name.
@@ -214,7 +231,7 @@ class Cluster:
     def delete_policy(self, name: str) -> None:
         """Deletes a NetworkPolicy; one that is gone already is no error."""
         delete = self._networking.delete_namespaced_network_policy
-        with _may_be_gone():
+        with may_be_gone():
             self._one(f"NetworkPolicy {name}", delete, name, self.namespace)
 
     def lease(self, name: str) -> Object:
@@ -289,7 +306,7 @@ class Cluster:
             return _exit_code(end, pod), output.decode(errors="replace")
 
         try:
-            result: tuple[int | None, str] = call_cluster(run, f"pod {pod}")
+            result: tuple[int | None, str] = call_cluster(run, self._in_context(f"pod {pod}"))
             return result
         finally:
             core.api_client.close()
@@ -308,7 +325,7 @@ class Cluster:
             return Tunnel(opened.sock)
 
         try:
-            result: Tunnel = call_cluster(run, f"pod {pod}")
+            result: Tunnel = call_cluster(run, self._in_context(f"pod {pod}"))
             return result
         finally:
             core.api_client.close()
@@ -320,17 +337,23 @@ class Cluster:
         found: list[Object] = answer["items"]
         return found
 
-    @staticmethod
-    def _one(what: str, method: Callable[..., Any], *args: object, **kwargs: object) -> Object:
+    def _in_context(self, what: str) -> str:
+        return f"{what} of context {self.context}" if self.context else what
+
+    def _one(
+        self, what: str, method: Callable[..., Any], *args: object, **kwargs: object
+    ) -> Object:
         answer = call_cluster(
-            lambda: method(*args, **kwargs, _preload_content=False, _request_timeout=_CALL_S), what
+            lambda: method(*args, **kwargs, _preload_content=False, _request_timeout=_CALL_S),
+            self._in_context(what),
         )
         found: Object = json.loads(answer.data)
         return found
 
 
 @contextmanager
-def _may_be_gone() -> Iterator[None]:
+def may_be_gone() -> Iterator[None]:
+    """Suppresses the error for an object that is gone or a container that has stopped."""
     try:
         yield
     except DilocoError as error:

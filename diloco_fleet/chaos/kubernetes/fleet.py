@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import re
 import shlex
-from collections import Counter
-from collections.abc import Iterable, Mapping
+from collections import Counter, defaultdict
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Final
 
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
 from diloco_fleet.chaos.kubernetes.cluster import FLEET, Cluster, Object, labels_of_pods
 from diloco_fleet.chaos.naming import Place, name_places
-from diloco_fleet.chaos.targets import is_learner
+from diloco_fleet.chaos.targets import LEARNER, is_learner
 from diloco_fleet.run_files import is_synchronizer
 
 _ROLE: Final = "app.kubernetes.io/component"
@@ -24,34 +24,57 @@ _HEADER: Final = re.compile(r"\n==> (.+) <==\n")
 
 
 class KubernetesFleet:
-    """The pods of a fleet.
+    """The pods of a fleet, in one or several clusters.
 
-    Learners are numbered by Job and completion index, and synchronizers by ordinal. A replacement
-    pod with the same index keeps the name.
+    Learners are numbered by cluster, Job and completion index, and synchronizers by ordinal. A
+    replacement pod with the same index keeps the name. An island of several pods has one name, and
+    its first pod stands for it.
 
     Args:
-        cluster: the fleet's namespace.
+        clusters: the fleet's namespace in each cluster.
 
     Raises:
-        UsageError: TARGET_NOT_FOUND if there is no such fleet.
+        UsageError: TARGET_NOT_FOUND if there is no such fleet, or a part of it is missing.
     """
 
-    def __init__(self, cluster: Cluster) -> None:
-        self._cluster = cluster
-        self._places = name_places(_places(cluster.workloads()))
+    def __init__(self, clusters: Sequence[Cluster]) -> None:
+        self.clusters = tuple(clusters)
+        self._places = self._find_places()
         self._pods: dict[str, Object] = {}
+        self._members: dict[str, list[Object]] = {}
         self._there: set[str] = set()
         self._restarts: Counter[str] = Counter()
         self._awaited: Counter[str] = Counter()
+        self._ids: dict[str, str] = {}
         self._lines: dict[str, dict[str, None]] = {}
         self._read: dict[str, dict[str, int]] = {}
-        if not any(map(is_learner, self._places)):
-            raise UsageError(
-                Reason.TARGET_NOT_FOUND,
-                f"namespace {cluster.namespace} has no active Job of learners labelled "
-                f"{FLEET} and {_ROLE}=learner; start the fleet, or name its --namespace",
-            )
+        self._check_complete()
         self.refresh()
+
+    def _find_places(self) -> dict[str, Place]:
+        return name_places(
+            place
+            for index, cluster in enumerate(self.clusters)
+            for place in _places(cluster.workloads(), index)
+        )
+
+    def _check_complete(self) -> None:
+        everywhere = " and ".join(cluster.where for cluster in self.clusters)
+        has = "has" if len(self.clusters) == 1 else "have"
+        empty = [cluster.where for cluster in self.clusters if not self.names_in(cluster)]
+        if not any(map(is_learner, self._places)):
+            problem = (
+                f"{everywhere} {has} no active Job of learners labelled {FLEET} and "
+                f"{_ROLE}=learner; start the fleet, name its --namespace, or add a --context for "
+                "each cluster with learners"
+            )
+        elif not any(map(is_synchronizer, self._places)):
+            problem = f"{everywhere} {has} no synchronizer; add the hub's cluster with --context"
+        elif empty:
+            problem = f"{empty[0]} has no part of the fleet; leave out that --context"
+        else:
+            return
+        raise UsageError(Reason.TARGET_NOT_FOUND, problem)
 
     # -- pods --------------------------------------------------------------------------------------
 
@@ -61,11 +84,15 @@ class KubernetesFleet:
         Raises:
             DilocoError: ENGINE_UNAVAILABLE.
         """
+        found = [(pod, index) for index, x in enumerate(self.clusters) for pod in x.pods()]
         # Of two pods with one index, prefer a running one, then the newer one.
-        found = self._cluster.pods()
-        found.sort(key=lambda pod: (not is_over(pod), _meta(pod, "creationTimestamp")))
-        by_place = {_place(pod): pod for pod in found}
+        found.sort(key=lambda x: (not is_over(x[0]), _meta(x[0], "creationTimestamp")))
+        by_place = {_place(pod, index): pod for pod, index in found}
         here = {name: by_place[place] for name, place in self._places.items() if place in by_place}
+        members: dict[Place, list[Object]] = defaultdict(list)
+        for place, pod in sorted(by_place.items()):
+            members[place._replace(number=0) if _is_island(pod) else place].append(pod)
+        self._members = {name: members[place] for name, place in self._places.items()}
         for name, pod in here.items():
             before = self._pods.get(name)
             if before is not None and _meta(before, "uid") != _meta(pod, "uid"):
@@ -80,6 +107,18 @@ class KubernetesFleet:
     def names(self) -> frozenset[str]:
         """Returns the names of all processes, including those without a pod."""
         return frozenset(self._places)
+
+    def names_in(self, cluster: Cluster) -> list[str]:
+        """Returns the names of one cluster's processes."""
+        return [name for name in self._places if self.cluster(name) is cluster]
+
+    def cluster(self, name: str) -> Cluster:
+        """Returns the cluster of a process."""
+        return self.clusters[self._places[name].cluster]
+
+    def members(self, name: str) -> list[Object]:
+        """Returns all pods of a process at the last `refresh`, by index. An island has several."""
+        return self._members[name]
 
     def pod(self, name: str) -> Object:
         """Returns the current pod for a name.
@@ -109,7 +148,7 @@ class KubernetesFleet:
         """
         if any(map(is_learner, self.running())):
             return False
-        return not any(map(is_learner, name_places(_places(self._cluster.workloads()))))
+        return not any(map(is_learner, self._find_places()))
 
     def restarts(self) -> dict[str, int]:
         """Returns the restarts per process at the last `refresh`, including new pods."""
@@ -120,9 +159,13 @@ class KubernetesFleet:
         self._awaited[name] += 1
 
     def nodes(self) -> dict[str, str]:
-        """Returns the node of each pod at the last `refresh`."""
+        """Returns the node of each pod at the last `refresh`, as ``CONTEXT/NODE`` or ``NODE``."""
         placed = {name: self._pods[name]["spec"].get("nodeName", "") for name in self._there}
-        return {name: node for name, node in placed.items() if node}
+        return {
+            name: f"{self.cluster(name).context}/{node}".removeprefix("/")
+            for name, node in placed.items()
+            if node
+        }
 
     def workload(self, name: str) -> str:
         """Returns the name of the workload that starts a process."""
@@ -133,12 +176,50 @@ class KubernetesFleet:
         place = self._places[name]
         return f"{place.service}-{place.number}"
 
-    def by_host(self) -> dict[str, str]:
-        """Returns scenario names by pod hostname."""
-        return {
-            pod["spec"].get("hostname") or _meta(pod, "name"): name
-            for name, pod in self._pods.items()
-        }
+    def identify(self, hosts: Mapping[str, str]) -> dict[str, str]:
+        """Returns scenario names by learner id, omitting learners that have no pod here.
+
+        Pods of different clusters may have the same hostname. They are then asked for their ids.
+
+        Args:
+            hosts: the hostname that each learner reports, by id.
+        """
+        on_host: dict[str, list[str]] = defaultdict(list)
+        for name, pod in self._pods.items():
+            on_host[pod["spec"].get("hostname") or _meta(pod, "name")].append(name)
+        claims = Counter(hosts.values())
+        found = {}
+        for learner_id, host in hosts.items():
+            names = on_host[host]
+            if len(names) > 1:
+                names = [x for x in names if self._learner_id(x) == learner_id]
+            elif claims[host] > 1:
+                names = [x for x in names if self._learner_id(x) in {learner_id, ""}]
+            if names:
+                found[learner_id] = names[0]
+        return found
+
+    def _learner_id(self, name: str) -> str | None:
+        """Returns the id in a pod's environment: empty if it is unset, None if unreadable now."""
+        if name not in self._ids:
+            output = self._shell(name, 'printf "id=%s" "$DILOCO_LEARNER_ID"')
+            if output.startswith("id="):
+                self._ids[name] = output.removeprefix("id=")
+        return self._ids.get(name)
+
+    def _shell(self, name: str, script: str) -> str:
+        """Returns the output of a script in a process's pod; empty if it cannot run there now."""
+        if name not in self._there:
+            return ""
+        pod = self._pods[name]
+        try:
+            return self.cluster(name).execute(
+                _meta(pod, "name"), main_container(pod)["name"], ["sh", "-c", script]
+            )[1]
+        except DilocoError as error:
+            if error.reason is Reason.ENGINE_UNAVAILABLE:
+                raise
+            return ""
 
     def port(self, name: str) -> int:
         """The port of a synchronizer.
@@ -167,24 +248,14 @@ class KubernetesFleet:
             files = _written(name, self._pods[name]) if name in self._there else ""
             if not files:
                 continue
-            pod = self._pods[name]
-            read = self._read.setdefault(_meta(pod, "uid"), {})
-            command = ["sh", "-c", _reading(files, read)]
-            try:
-                _, output = self._cluster.execute(
-                    _meta(pod, "name"), main_container(pod)["name"], command
-                )
-            except DilocoError as error:
-                if error.reason is Reason.ENGINE_UNAVAILABLE:
-                    raise
-                continue
-            self._keep(name, output, read)
+            read = self._read.setdefault(_meta(self._pods[name], "uid"), {})
+            self._keep(name, self._shell(name, _reading(files, read)), read)
 
     def _keep(self, name: str, output: str, read: dict[str, int]) -> None:
         """Stores new lines without duplicates. A file may outlive its pod and be read again."""
         parts = _HEADER.split(output)[1:]
         for path, text in zip(parts[::2], parts[1::2], strict=True):
-            writer = name if is_synchronizer(name) else _stem(path)
+            writer = _stem(path) if _run_dir(name, self._pods[name]) else name
             # An incomplete last line is read again next time, or lost with its pod.
             whole = text.rpartition("\n")[0] + "\n" if "\n" in text else ""
             read[path] = read.get(path, 0) + len(whole.encode())
@@ -192,7 +263,7 @@ class KubernetesFleet:
             lines.update(dict.fromkeys(filter(None, whole.split("\n"))))
 
     def written(self) -> dict[str, str]:
-        """Returns the collected journals by writer. Learners are keyed by id."""
+        """Returns the collected journals by scenario name or learner id."""
         return {writer: "".join(f"{x}\n" for x in lines) for writer, lines in self._lines.items()}
 
 
@@ -235,7 +306,16 @@ def _meta(found: Object, key: str) -> str:
     return str(found["metadata"].get(key, ""))
 
 
-def _places(workloads: Iterable[Object]) -> list[Place]:
+def _is_island(pod: Object) -> bool:
+    """Returns whether the pods of a Job are one learner, given one of them or their template.
+
+    The chart and the JobSet component then set the learner's index for the whole Job, instead of
+    taking it from each pod's completion index.
+    """
+    return role_of(pod) == LEARNER and _setting(pod, "LEARNER_INDEX").isdigit()
+
+
+def _places(workloads: Iterable[Object], cluster: int) -> list[Place]:
     places = []
     for found in workloads:
         spec = found["spec"]
@@ -244,15 +324,16 @@ def _places(workloads: Iterable[Object]) -> list[Place]:
             if any(x["type"] in {"Complete", "Failed"} and x["status"] == "True" for x in ends):
                 continue
             first, number = 0, spec.get("completions") or spec.get("parallelism") or 1
+            number = 1 if _is_island(spec["template"]) else number
         else:
             first, number = (spec.get("ordinals") or {}).get("start", 0), spec.get("replicas", 1)
         labels, name = labels_of_pods(found), _meta(found, "name")
         role, shard_of = labels.get(_ROLE, ""), labels.get(_SHARD_OF, "")
-        places += [Place(role, name, index, shard_of) for index in range(first, first + number)]
+        places += [Place(role, name, x, shard_of, cluster) for x in range(first, first + number)]
     return places
 
 
-def _place(pod: Object) -> Place:
+def _place(pod: Object, cluster: int) -> Place:
     labels = pod["metadata"].get("labels") or {}
     owners = pod["metadata"].get("ownerReferences") or []
     owner: Object = next((x for x in owners if x.get("controller")), {})
@@ -260,16 +341,21 @@ def _place(pod: Object) -> Place:
     if owner.get("kind") == "StatefulSet":
         index = _meta(pod, "name").rpartition("-")[2]
     number = int(index) if index.isdigit() else 0
-    return Place(role_of(pod), owner.get("name", ""), number, labels.get(_SHARD_OF, ""))
+    return Place(role_of(pod), owner.get("name", ""), number, labels.get(_SHARD_OF, ""), cluster)
 
 
 def _written(name: str, pod: Object) -> str:
     """The files that a process writes, quoted for a shell; empty for none."""
-    if is_synchronizer(name):
-        journal = _setting(pod, "DILOCO_JOURNAL")
-        return shlex.quote(journal) if journal else ""
-    folder = _setting(pod, "DILOCO_RUN_DIR")
-    return f"{shlex.quote(folder)}/metrics/*.jsonl" if folder else ""
+    if folder := _run_dir(name, pod):
+        return f"{shlex.quote(folder)}/metrics/*.jsonl"
+    journal = _setting(pod, "DILOCO_JOURNAL")
+    # Only the container's own environment has references such as $(POD_NAME) expanded.
+    return '"$DILOCO_JOURNAL"' if "$" in journal else journal and shlex.quote(journal)
+
+
+def _run_dir(name: str, pod: Object) -> str:
+    """Returns the run directory of ``diloco-learner``, whose journals are named by id; or empty."""
+    return "" if is_synchronizer(name) else _setting(pod, "DILOCO_RUN_DIR")
 
 
 def _reading(files: str, read: Mapping[str, int]) -> str:

@@ -7,7 +7,7 @@ applies. Otherwise the pod is deleted without a grace period.
 from __future__ import annotations
 
 import time
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import ExitStack
 from functools import partial
 from typing import ClassVar, Final
@@ -17,12 +17,14 @@ from decoupled_diloco.security.credentials import PLAINTEXT, Security
 from diloco_fleet.admin.status import Seen
 from diloco_fleet.chaos.conductor import Arm, Begin
 from diloco_fleet.chaos.injector import Injector
-from diloco_fleet.chaos.kubernetes.cluster import Cluster
-from diloco_fleet.chaos.kubernetes.fleet import KubernetesFleet, shares_processes
+from diloco_fleet.chaos.kubernetes.cluster import Cluster, Object, may_be_gone
+from diloco_fleet.chaos.kubernetes.filters import FilterBarrier
+from diloco_fleet.chaos.kubernetes.fleet import KubernetesFleet, is_over, shares_processes
 from diloco_fleet.chaos.kubernetes.forward import Forward
 from diloco_fleet.chaos.kubernetes.nodes import Drains
-from diloco_fleet.chaos.kubernetes.partition import KubernetesPartitions
+from diloco_fleet.chaos.kubernetes.partition import Barrier, KubernetesPartitions
 from diloco_fleet.chaos.kubernetes.pods import empty_redis, freeze, scale_away, signal_pod
+from diloco_fleet.chaos.kubernetes.policies import PolicyBarrier
 from diloco_fleet.chaos.naming import parse_named, with_names
 from diloco_fleet.chaos.sample import Sample
 from diloco_fleet.chaos.scenario import TERMINATING, Fault, FaultKind
@@ -58,12 +60,6 @@ _RIGHTS: Final[Mapping[FaultKind, tuple[tuple[str, str, str], ...]]] = {
     FaultKind.EVICT: (("create", "pods/eviction", ""),),
     FaultKind.DRAIN: (("create", "pods/eviction", ""),),
     FaultKind.FREEZE: (("patch", "pods", ""),),
-    FaultKind.PARTITION: (
-        ("patch", "pods", ""),
-        ("list", "networkpolicies", "networking.k8s.io"),
-        ("create", "networkpolicies", "networking.k8s.io"),
-        ("delete", "networkpolicies", "networking.k8s.io"),
-    ),
     FaultKind.REDIS_LOSS: (("delete", "pods", ""), ("patch", _SCALED, "apps")),
 }
 _OF_NODES: Final = (("get", "nodes"), ("list", "nodes"), ("patch", "nodes"))
@@ -73,9 +69,10 @@ class KubernetesInjector(Injector):
     """Injects faults into the pods of a fleet.
 
     Args:
-        cluster: the namespace of the fleet.
+        clusters: the fleet's namespace in each of its clusters.
         addresses: the synchronizers' addresses, in order. Empty to use port forwarding.
         security: how connections to them are protected, also those through the cluster.
+        partition: ``filter``, ``policy``, or ``auto`` for the first of them that is supported.
 
     Raises:
         UsageError: TARGET_NOT_FOUND if there is no fleet.
@@ -85,12 +82,22 @@ class KubernetesInjector(Injector):
     name: ClassVar[str] = "kubernetes"
 
     def __init__(
-        self, cluster: Cluster, addresses: Sequence[str] = (), security: Security = PLAINTEXT
+        self,
+        clusters: Sequence[Cluster],
+        addresses: Sequence[str] = (),
+        security: Security = PLAINTEXT,
+        *,
+        partition: str = "auto",
     ) -> None:
-        self._cluster = cluster
-        self._fleet = KubernetesFleet(cluster)
-        self._partitions = KubernetesPartitions(cluster, self._fleet)
-        self._drains = Drains(cluster)
+        self._fleet = KubernetesFleet(clusters)
+        barriers: dict[str, Barrier] = {
+            "filter": FilterBarrier(self._fleet),
+            "policy": PolicyBarrier(self._fleet),
+        }
+        self._partitions = KubernetesPartitions(
+            self._fleet, [x for name, x in barriers.items() if partition in {name, "auto"}]
+        )
+        self._drains = {cluster: Drains(cluster) for cluster in clusters}
         self._given = tuple(addresses)
         self._security = security
         self._undo = Undo()
@@ -111,21 +118,23 @@ class KubernetesInjector(Injector):
         if kind in _NEVER:
             return _NEVER[kind]
         return (
-            self._lacks_right(fault)
+            next(filter(None, (self._lacks_right(x, fault) for x in self._fleet.clusters)), "")
             or (self._freeze_refusal(fault) if kind is FaultKind.FREEZE else "")
             or (self._partitions.refusal() if kind is FaultKind.PARTITION else "")
             or (self._not_scalable() if kind is FaultKind.REDIS_LOSS else "")
         )
 
-    def _lacks_right(self, fault: Fault) -> str:
-        """Names the missing permissions; empty if there are none."""
-        wanted = [*_WATCHING, *_RIGHTS.get(fault.fault, ())]
-        if not self._given:
+    def _lacks_right(self, cluster: Cluster, fault: Fault) -> str:
+        """Names the permissions that are missing in a cluster; empty if there are none."""
+        wanted, names = list(_WATCHING), self._fleet.names_in(cluster)
+        if fault.fault is not FaultKind.REDIS_LOSS or REDIS in names:
+            wanted += _RIGHTS.get(fault.fault, ())
+        if not self._given and any(map(is_synchronizer, names)):
             wanted.append(("create", "pods/portforward", ""))
         lacking = [
             f"{verb} {resource}"
             for verb, resource, group in wanted
-            if not self._cluster.may(
+            if not cluster.may(
                 verb, resource, group=group, only=self._redis() if resource == _SCALED else ""
             )
         ]
@@ -133,12 +142,15 @@ class KubernetesInjector(Injector):
             lacking += [
                 f"{verb} {resource}"
                 for verb, resource in _OF_NODES
-                if not self._cluster.may(verb, resource, whole=True)
+                if not cluster.may(verb, resource, whole=True)
             ]
         if not lacking:
             return ""
         extra = "-nodes" if any("nodes" in x for x in lacking) else ""
-        return f"no permission to {', '.join(lacking)}; see k8s/components/chaos{extra}"
+        return (
+            f"no permission to {', '.join(lacking)} in {cluster.where}; see "
+            f"k8s/components/chaos{extra}"
+        )
 
     def _freeze_refusal(self, fault: Fault) -> str:
         """Returns a message if a possible target cannot be frozen; otherwise empty."""
@@ -156,8 +168,9 @@ class KubernetesInjector(Injector):
         return self._fleet.workload(REDIS) if REDIS in self._fleet.names() else ""
 
     def _not_scalable(self) -> str:
-        kinds = {x["metadata"]["name"]: x["kind"] for x in self._cluster.workloads()}
         name = self._redis()
+        workloads = self._fleet.cluster(REDIS).workloads() if name else []
+        kinds = {x["metadata"]["name"]: x["kind"] for x in workloads}
         return "" if kinds.get(name) in {None, "StatefulSet"} else f"{name} is not a StatefulSet"
 
     def names(self) -> frozenset[str]:
@@ -180,7 +193,7 @@ class KubernetesInjector(Injector):
                     self._addresses[name] = self._given[index]
                 else:
                     pod, port = self._fleet.stable_pod(name), self._fleet.port(name)
-                    forward = Forward(partial(self._cluster.dial, pod, port), name)
+                    forward = Forward(partial(self._fleet.cluster(name).dial, pod, port), name)
                     self._addresses[name] = self._stack.enter_context(forward).address
             watch = Watch(self._addresses, self._security)
             self._watch = self._stack.enter_context(watch)
@@ -215,27 +228,26 @@ class KubernetesInjector(Injector):
         return sample
 
     def _refresh(self, now: float, answers: Iterable[Seen]) -> None:
-        """Reloads the cluster's state, tolerating a short outage of its API."""
+        """Reloads the clusters' state, tolerating a short outage of an API server."""
         try:
             self._fleet.refresh()
             self._has_ended = self._fleet.has_ended()
-            self._partitions.label_new_pods()
-            self._drains.retry_evictions()
+            self._partitions.maintain()
+            for drains in self._drains.values():
+                drains.retry_evictions()
+            self._note_ids(answers)
         except DilocoError as error:
             if error.reason is not Reason.ENGINE_UNAVAILABLE or now > self._seen_at_s + _PATIENCE_S:
                 raise
             return
         self._seen_at_s = now
-        self._note_ids(answers)
 
     def _note_ids(self, answers: Iterable[Seen]) -> None:
         """Maps learner ids to pods by the host label that each learner reports."""
-        hosts = self._fleet.by_host()
-        for seen in answers:
-            for learner in seen.status.learners if seen.status is not None else ():
-                name = hosts.get(learner.labels.get("host", ""))
-                if name is not None:
-                    self._ids[learner.learner_id] = name
+        learners = [x for seen in answers if seen.status is not None for x in seen.status.learners]
+        # A standby or a new leader may list a learner without its labels.
+        hosts = {x.learner_id: host for x in learners if (host := x.labels.get("host"))}
+        self._ids |= self._fleet.identify(hosts)
 
     # -- injecting --------------------------------------------------------------------------------
 
@@ -247,33 +259,38 @@ class KubernetesInjector(Injector):
             self._terminate(kind, names, number)
         elif kind is FaultKind.FREEZE:
             for name in names:
-                freeze(self._cluster, self._fleet.pod(name), keep)
+                self._in_each_pod(name, partial(freeze, keep=keep))
         elif kind is FaultKind.PARTITION:
-            self._partitions.cut(number, action.groups, keep)
+            self._partitions.cut(action, keep)
         elif kind is FaultKind.REDIS_LOSS:
             pod = self._fleet.pod(REDIS)
             self._fleet.await_another(REDIS)
-            scale_away(self._cluster, self._fleet.workload(REDIS), pod, keep)
+            scale_away(self._fleet.cluster(REDIS), self._fleet.workload(REDIS), pod, keep)
         else:
-            empty_redis(self._cluster, self._fleet.pod(REDIS))
+            empty_redis(self._fleet.cluster(REDIS), self._fleet.pod(REDIS))
 
     def _terminate(self, kind: FaultKind, names: Sequence[str], number: int) -> None:
         # Their journals may vanish with the pods.
         self._fleet.collect(names)
         if kind is FaultKind.DRAIN:
-            pods = list(self._fleet.pods(names).values())
-            self._drains.begin(number, pods, partial(self._undo.add, number))
+            for cluster, drains in self._drains.items():
+                pods = self._fleet.pods(x for x in names if self._fleet.cluster(x) is cluster)
+                drains.begin(number, list(pods.values()), partial(self._undo.add, number))
             return
         for name in names:
-            pod = self._fleet.pod(name)
-            if kind is FaultKind.EVICT:
-                self._cluster.evict_pod(pod)
-            elif kind is FaultKind.RESTART:
-                self._cluster.delete_pod(pod)
-            elif shares_processes(pod):
-                signal_pod(self._cluster, pod, "KILL")
-            else:
-                self._cluster.delete_pod(pod, grace_s=0)
+            self._in_each_pod(name, partial(_terminate_pod, kind))
+
+    def _in_each_pod(self, name: str, act: Callable[[Cluster, Object], None]) -> None:
+        """Injects a fault into all pods of a process.
+
+        An island's other pods may have ended already, because they cannot go on without the first.
+        """
+        cluster, first = self._fleet.cluster(name), self._fleet.pod(name)
+        act(cluster, first)
+        for pod in self._fleet.members(name)[1:]:
+            if not is_over(pod):
+                with may_be_gone():
+                    act(cluster, pod)
 
     def arm(self, action: Arm) -> None:
         """Always raises, because pods have no fault points. See `refusal`."""
@@ -282,7 +299,10 @@ class KubernetesInjector(Injector):
     def heal(self, number: int) -> None:
         """See `Injector.heal`."""
         self._undo.heal(number)
-        problems = [self._partitions.leaks(number), self._drains.kept(number)]
+        problems = [
+            self._partitions.leaks(number),
+            *(x.kept(number) for x in self._drains.values()),
+        ]
         if any(problems):
             raise DilocoError(Reason.FAULT_IMPOSSIBLE, "; ".join(filter(None, problems)))
 
@@ -303,3 +323,14 @@ class KubernetesInjector(Injector):
     def sync_interval(self) -> int | None:
         """See `Injector.sync_interval`."""
         return ask_sync_interval(self._addresses.values(), self._security)
+
+
+def _terminate_pod(kind: FaultKind, cluster: Cluster, pod: Object) -> None:
+    if kind is FaultKind.EVICT:
+        cluster.evict_pod(pod)
+    elif kind is FaultKind.RESTART:
+        cluster.delete_pod(pod)
+    elif shares_processes(pod):
+        signal_pod(cluster, pod, "KILL")
+    else:
+        cluster.delete_pod(pod, grace_s=0)

@@ -15,9 +15,11 @@ from typing import Final
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
 from diloco_fleet.chaos.kubernetes.cluster import Cluster, Object
 from diloco_fleet.chaos.kubernetes.errors import ConflictError
+from diloco_fleet.chaos.kubernetes.filters import remove_filter, running_filters
 from diloco_fleet.chaos.kubernetes.nodes import CORDONED, uncordon
-from diloco_fleet.chaos.kubernetes.partition import MANAGED, MARK
+from diloco_fleet.chaos.kubernetes.partition import MARK
 from diloco_fleet.chaos.kubernetes.pods import FROZEN, SCALED, scale_back, thaw
+from diloco_fleet.chaos.kubernetes.policies import MANAGED
 
 LEASE: Final = "diloco-chaos"
 """Name of the Lease."""
@@ -77,6 +79,9 @@ def clear_up(cluster: Cluster, echo: Callable[[str], None]) -> None:
         if FROZEN in marks:
             echo(f"left by an earlier experiment: {name} is frozen; resuming it")
             thaw(cluster, name)
+        for container in running_filters(pod):
+            echo(f"left by an earlier experiment: {name} has a packet filter; removing it")
+            remove_filter(cluster, name, container)
         if marks:
             cluster.mark_pod(name, dict.fromkeys(marks))
     for workload in cluster.workloads():
@@ -125,7 +130,7 @@ def _acquire(
 def _busy(cluster: Cluster, holder: str) -> UsageError:
     return UsageError(
         Reason.CONFIG_CONFLICT,
-        f"another `diloco chaos run` ({holder}) is running in namespace {cluster.namespace}; wait "
+        f"another `diloco chaos run` ({holder}) is running in {cluster.where}; wait "
         "for it to end, or stop it",
     )
 

@@ -9,6 +9,7 @@ from decoupled_diloco.errors import DilocoError, Reason
 from diloco_fleet.chaos.kubernetes.cluster import Cluster, Object
 from diloco_fleet.chaos.kubernetes.fleet import main_container, role_of
 from diloco_fleet.chaos.kubernetes.partition import MARK, Keep
+from diloco_fleet.chaos.targets import LEARNER
 
 FROZEN: Final = f"{MARK}/frozen"
 """Label of a pod whose process is frozen."""
@@ -29,19 +30,33 @@ _NAME_LENGTH: Final = 15
 _ENDED_WITH_IT: Final = (None, 137)
 """Exit codes of a command whose container exits, which makes the runtime kill the command."""
 
+_SHELLS: Final = frozenset({"sh", "bash", "env"})
+
 SIGNAL: Final = """\
-found=1
+children() {
+  grep -ls "^PPid:[[:space:]]*$1\\$" /proc/[0-9]*/status | cut -d/ -f3
+}
+family() {
+  echo "$1"
+  for child in $(children "$1"); do family "$child"; done
+}
+pids=
 for folder in /proc/[0-9]*; do
-  [ "$(cat "$folder/comm" 2>/dev/null)" = "$2" ] || continue
-  kill "-$1" "${folder#/proc/}" && found=0
+  { read -r program < "$folder/comm"; } 2>/dev/null && [ "$program" = "$2" ] || continue
+  pids="$pids $(family "${folder#/proc/}")"
 done
+found=1
+for pid in $pids; do kill "-$1" "$pid" && found=0; done
 exit $found
 """
-"""Sends a signal to every process of a name."""
+"""Sends a signal to every process of a name and to its descendants, such as a user's command.
+
+All are listed before the first is signalled, because orphans no longer lead back to their parent.
+"""
 
 
 def signal_pod(cluster: Cluster, pod: Object, signal: str) -> None:
-    """Sends a signal to the process of a pod.
+    """Sends a signal to the process of a pod and to its descendants.
 
     Args:
         cluster: the pod's namespace.
@@ -52,7 +67,7 @@ def signal_pod(cluster: Cluster, pod: Object, signal: str) -> None:
         DilocoError: TARGET_NOT_FOUND if the process is not running, or the cluster's error.
     """
     name = pod["metadata"]["name"]
-    program = _PROGRAMS[role_of(pod)][:_NAME_LENGTH]
+    program = _program(pod)[:_NAME_LENGTH]
     command = ["sh", "-c", SIGNAL, "sh", signal, program]
     code, output = cluster.execute(name, main_container(pod)["name"], command)
     if signal == "KILL" and code in _ENDED_WITH_IT:
@@ -66,6 +81,13 @@ def signal_pod(cluster: Cluster, pod: Object, signal: str) -> None:
             Reason.TARGET_NOT_FOUND,
             f"no process {program} of pod {name} was reached: {' '.join(output.split())}",
         )
+
+
+def _program(pod: Object) -> str:
+    """Returns the name of a pod's process. A learner's may be the user's own program."""
+    role = role_of(pod)
+    own = (main_container(pod).get("command") or [""])[0].rpartition("/")[2]
+    return own if role == LEARNER and own and own not in _SHELLS else _PROGRAMS[role]
 
 
 def freeze(cluster: Cluster, pod: Object, keep: Keep) -> None:

@@ -1,5 +1,11 @@
 {{- /* The start of a policy. Arguments: the root context, name, pod selector as YAML, policy types. */}}
 {{- define "diloco.policy" }}
+{{- $selector := index . 2 | fromYaml }}
+{{- /* `diloco chaos run --partition policy` isolates a pod with this label. */}}
+{{- if not (has (index . 1) (list "deny-all" "allow-dns")) }}
+{{- $uncut := dict "key" "chaos.decoupled-diloco.org/cut" "operator" "DoesNotExist" }}
+{{- $_ := set $selector "matchExpressions" (append ($selector.matchExpressions | default list) $uncut) }}
+{{- end }}
 ---
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
@@ -7,7 +13,7 @@ metadata:
   {{- include "diloco.metadata" (list (index . 0) (index . 1) "") | nindent 2 }}
 spec:
   podSelector:
-    {{- index . 2 | nindent 4 }}
+    {{- toYaml $selector | nindent 4 }}
   policyTypes: {{ slice . 3 | toJson }}
 {{- end }}
 

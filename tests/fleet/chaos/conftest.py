@@ -44,5 +44,5 @@ def cluster(fake: FakeCluster) -> Iterator[Cluster]:
 @pytest.fixture
 def pod_injector(cluster: Cluster) -> Iterator[KubernetesInjector]:
     """Returns an injector for the pods of `fake`."""
-    with KubernetesInjector(cluster, NOWHERE) as made:
+    with KubernetesInjector([cluster], NOWHERE) as made:
         yield made

@@ -15,11 +15,13 @@ import pytest
 from decoupled_diloco.errors import EXIT_USAGE, DilocoError, Reason, UsageError
 from decoupled_diloco.v1 import admin_pb2
 from diloco_fleet.admin.status import Seen
+from diloco_fleet.chaos.conductor import Begin
 from diloco_fleet.chaos.kubernetes.cluster import Cluster
 from diloco_fleet.chaos.kubernetes.fleet import KubernetesFleet
 from diloco_fleet.chaos.kubernetes.injector import KubernetesInjector
-from diloco_fleet.chaos.kubernetes.partition import CUT, KubernetesPartitions, selects
+from diloco_fleet.chaos.kubernetes.partition import KubernetesPartitions
 from diloco_fleet.chaos.kubernetes.pods import SIGNAL
+from diloco_fleet.chaos.kubernetes.policies import CUT, PolicyBarrier, selects
 from diloco_fleet.chaos.sample import LearnerSeen, Sample
 from diloco_fleet.chaos.scenario import Fault, FaultKind
 from diloco_fleet.chaos.watch import Watch
@@ -52,10 +54,10 @@ def test_pods_have_the_names_that_scenarios_use(fake: FakeCluster, cluster: Clus
     }
     fake.start("learner-b", 0)
     fake.end("learner-1")
-    fleet = KubernetesFleet(cluster)
+    fleet = KubernetesFleet([cluster])
     learners = {f"learner-{index}" for index in range(4)}
     assert fleet.names() == learners | {"synchronizer-0", "synchronizer-1", "redis"}
-    assert fleet.by_host()["learner-b-0"] == "learner-3"
+    assert fleet.identify({"b": "learner-b-0"}) == {"b": "learner-3"}
     assert set(fleet.running()) == fleet.names() - {"learner-1"}
     with pytest.raises(DilocoError, match="learner-1 has no pod") as caught:
         fleet.pod("learner-1")
@@ -65,7 +67,7 @@ def test_pods_have_the_names_that_scenarios_use(fake: FakeCluster, cluster: Clus
 def test_replacement_pod_counts_as_a_restart_and_keeps_its_name(
     fake: FakeCluster, cluster: Cluster
 ) -> None:
-    fleet = KubernetesFleet(cluster)
+    fleet = KubernetesFleet([cluster])
     fake.pod("synchronizer-0")["status"]["containerStatuses"][0]["restartCount"] = 2
     fleet.refresh()
     fake.renew(fake.pod("synchronizer-0"))
@@ -83,7 +85,7 @@ def test_of_two_pods_of_one_index_the_one_that_runs_counts(
     anew = fake.start("learner", 1)
     fake.objects["Pod"]["learner-1-x2"]["status"]["phase"] = "Failed"
     fake.objects["Pod"]["learner-1-x2"]["metadata"]["creationTimestamp"] = "2027-01-01T00:00:00Z"
-    assert KubernetesFleet(cluster).pod("learner-1")["metadata"] == anew["metadata"]
+    assert KubernetesFleet([cluster]).pod("learner-1")["metadata"] == anew["metadata"]
 
 
 def test_a_namespace_without_learners_is_refused(fake: FakeCluster, cluster: Cluster) -> None:
@@ -91,7 +93,7 @@ def test_a_namespace_without_learners_is_refused(fake: FakeCluster, cluster: Clu
     with pytest.raises(
         UsageError, match="namespace diloco has no active Job of learners"
     ) as caught:
-        KubernetesFleet(cluster)
+        KubernetesFleet([cluster])
     assert caught.value.exit_code == EXIT_USAGE
 
 
@@ -290,16 +292,18 @@ def test_isolated_pod_reaches_its_own_group_and_not_the_other(
     fake: FakeCluster, cluster: Cluster
 ) -> None:
     """This also holds for a replacement pod. Both groups reach the pods in neither group."""
-    fleet = KubernetesFleet(cluster)
-    partitions, undoings = KubernetesPartitions(cluster, fleet), list[Callable[[], None]]()
-    partitions.cut(4, (("learner-1",), ("synchronizer-0", "synchronizer-1")), undoings.append)
+    fleet = KubernetesFleet([cluster])
+    partitions = KubernetesPartitions(fleet, [PolicyBarrier(fleet)])
+    undoings: list[Callable[[], None]] = []
+    groups = (("learner-1",), ("synchronizer-0", "synchronizer-1"))
+    partitions.cut(Begin(number=4, fault=CUT_OFF, groups=groups), undoings.append)
     [policy] = fake.objects["NetworkPolicy"].values()
     [ingress], peers = policy["spec"]["ingress"], policy["spec"]["egress"][0]["to"]
     assert ingress["from"] == peers
     fake.renew(fake.pod("learner-1"))
     fake.renew(fake.pod("learner-2"))
     fleet.refresh()
-    partitions.label_new_pods()
+    partitions.maintain()
     labels = {x["spec"]["hostname"]: x["metadata"]["labels"] for x in fake.objects["Pod"].values()}
     assert {x for x in labels if selects(policy["spec"]["podSelector"], labels[x])} == {"learner-1"}
     met = {x for x in labels if any(selects(y["podSelector"], labels[x]) for y in peers)}
@@ -314,8 +318,10 @@ def test_isolated_pod_reaches_its_own_group_and_not_the_other(
 
 @pytest.mark.parametrize(("silent_s", "said"), [(1.0, "learner-1 reached the leader"), (25.0, "")])
 def test_ineffective_partition_is_detected(cluster: Cluster, silent_s: float, said: str) -> None:
-    partitions, undoings = KubernetesPartitions(cluster, KubernetesFleet(cluster)), []
-    partitions.cut(0, (("learner-1",), ("synchronizer-0",)), undoings.append)
+    fleet = KubernetesFleet([cluster])
+    partitions, undoings = KubernetesPartitions(fleet, [PolicyBarrier(fleet)]), []
+    groups = (("learner-1",), ("synchronizer-0",))
+    partitions.cut(Begin(number=0, fault=CUT_OFF, groups=groups), undoings.append)
     for at_s in (100.0, 120.0):
         learner = LearnerSeen(
             state="live", incarnation=(1, 1), local_step=1, accepted=1, silent_s=silent_s
@@ -397,6 +403,45 @@ def test_signal_reaches_only_processes_of_the_named_program(tmp_path: Path, name
         finally:
             victim.kill()
             other.kill()
+
+
+def test_signal_reaches_the_command_that_a_program_wraps(tmp_path):
+    """The ranks of torchrun are grandchildren of the wrapper, in sessions of their own."""
+    wrapper = tmp_path / f"wrap{os.getpid()}"
+    wrapper.symlink_to(shutil.which("sh") or "")
+    script = "sh -c 'setsid sleep 60 & echo $$ $!; wait'; true"
+    with subprocess.Popen([wrapper, "-c", script], stdout=subprocess.PIPE) as process:
+        pids = [process.pid, *map(int, process.stdout.readline().split())]
+
+        def send(name, states):
+            subprocess.run(["sh", "-c", SIGNAL, "sh", name, wrapper.name], check=True)
+            until(lambda: all(state_of(pid) in states for pid in pids), f"all got {name}")
+
+        try:
+            send("STOP", "T")
+            send("CONT", "S")
+        finally:
+            send("KILL", "ZX")
+
+
+def test_a_learner_without_the_wrapper_is_signalled_and_read(fake, pod_injector):
+    container = fake.pod("learner-1")["spec"]["containers"][0]
+    container["command"] = ["/opt/venv/bin/torchrun", "train.py"]
+    container["env"] = [{"name": "DILOCO_JOURNAL", "value": "/tmp/$(POD).jsonl"}]
+    fake.answers['in "$DILOCO_JOURNAL";'] = lambda _: (
+        0,
+        '\n==> /tmp/x.jsonl <==\n{"kind": "start", "time": 1.0}\n',
+    )
+    inject_into_pods(pod_injector, KILL)
+    assert fake.executed[-1][1][-2:] == ["KILL", "torchrun"]
+    assert list(pod_injector.metrics().marks) == ["learner-1"]
+
+
+def state_of(pid):
+    try:
+        return Path(f"/proc/{pid}/stat").read_text().rpartition(") ")[2][0]
+    except (FileNotFoundError, ProcessLookupError):
+        return "X"
 
 
 def comm_of(pid: int) -> str:

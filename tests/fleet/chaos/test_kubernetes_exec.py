@@ -29,7 +29,7 @@ def test_stopped_container_fails_injection_but_not_reading_or_healing(
     with pytest.raises(DilocoError, match=f"pod {POD} does not run now") as caught:
         signal_pod(cluster, fake.pod(POD), "KILL")
     assert caught.value.reason is Reason.TARGET_NOT_FOUND
-    KubernetesFleet(cluster).collect([POD])
+    KubernetesFleet([cluster]).collect([POD])
     thaw(cluster, POD)
     assert not fake.marks()
 

@@ -127,7 +127,7 @@ def test_unknown_cluster_error_explains_how_to_select_one(
 def test_every_synchronizer_needs_an_address(cluster: Cluster) -> None:
     with (
         pytest.raises(UsageError, match="2 synchronizers, and --address names 1"),
-        KubernetesInjector(cluster, NOWHERE[:1]),
+        KubernetesInjector([cluster], NOWHERE[:1]),
     ):
         pass
 
@@ -163,7 +163,7 @@ def test_the_lease_is_given_back(fake: FakeCluster, cluster: Cluster) -> None:
 
 def test_next_experiment_cleans_up_after_a_killed_one(fake: FakeCluster, cluster: Cluster) -> None:
     """It also takes over the Lease once that has expired."""
-    pod_injector = KubernetesInjector(cluster, NOWHERE)
+    pod_injector = KubernetesInjector([cluster], NOWHERE)
     inject_into_pods(pod_injector, NO_REDIS, number=0)
     inject_into_pods(pod_injector, CUT_OFF, number=1)
     inject_into_pods(pod_injector, FREEZE, "learner-0", number=2)
@@ -196,7 +196,7 @@ def test_pods_that_go_while_they_are_labelled_end_no_experiment(
     fake: FakeCluster, cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A pod may be recreated under another name between listing and labelling."""
-    pod_injector, listed = KubernetesInjector(cluster, NOWHERE), cluster.pods
+    pod_injector, listed = KubernetesInjector([cluster], NOWHERE), cluster.pods
 
     def renew() -> None:
         for hostname in ("learner-0", "learner-1"):

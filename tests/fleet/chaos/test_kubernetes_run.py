@@ -20,8 +20,8 @@ from click.testing import CliRunner
 from kubernetes.config import kube_config
 
 from decoupled_diloco.v1 import admin_pb2, admin_pb2_grpc, types_pb2
-from diloco_fleet.chaos.kubernetes.partition import CUT
 from diloco_fleet.chaos.kubernetes.pods import FROZEN
+from diloco_fleet.chaos.kubernetes.policies import CUT
 from diloco_fleet.commands import chaos
 from tests.support.chaos.fake_cluster import FakeCluster, serving, write_config
 

@@ -16,7 +16,7 @@ from diloco_fleet.chaos.kubernetes.cluster import Cluster
 from diloco_fleet.chaos.kubernetes.fleet import KubernetesFleet, shares_processes
 from diloco_fleet.chaos.kubernetes.injector import KubernetesInjector
 from diloco_fleet.chaos.kubernetes.lease import LEASE
-from diloco_fleet.chaos.kubernetes.partition import CUT
+from diloco_fleet.chaos.kubernetes.policies import CUT, RIGHTS
 from diloco_fleet.chaos.scenario import FaultKind
 from diloco_fleet.chaos.scenario_file import SHIPPED, load_scenario
 from diloco_fleet.chaos.targets import is_shard
@@ -59,7 +59,7 @@ def granted(rules: list[dict[str, Any]], verb: str, resource: str, group: str) -
 
 def test_the_role_grants_whatever_is_asked_for() -> None:
     found = rules("chaos", "Role")
-    wanted = [*kubernetes_injector._WATCHING, ("create", "pods/portforward", "")]
+    wanted = [*kubernetes_injector._WATCHING, ("create", "pods/portforward", ""), *RIGHTS]
     wanted += [x for rights in kubernetes_injector._RIGHTS.values() for x in rights]
     assert [x for x in wanted if not granted(found, *x)] == []
     [lease] = [
@@ -82,28 +82,11 @@ def builds() -> Callable[[str], list[dict[str, Any]]]:
     return build
 
 
-def lay_out(fake: FakeCluster, resources: list[dict[str, Any]]) -> None:
-    """Gives a cluster the workloads and policies of a build, and a pod for each of them."""
-    for kind in ("StatefulSet", "Job", "NetworkPolicy", "Pod"):
-        fake.objects[kind].clear()
-    for resource in resources:
-        if resource["kind"] in {"StatefulSet", "Job", "NetworkPolicy"}:
-            made = fake.add(resource["kind"], resource["metadata"]["name"])
-            made["spec"] = resource["spec"]
-    for kind, size in (("StatefulSet", "replicas"), ("Job", "completions")):
-        for name, found in fake.objects[kind].items():
-            for index in range(found["spec"].get(size, 1)):
-                pod = fake.start(name, index)
-                template = found["spec"]["template"]
-                pod["spec"] |= template["spec"]
-                pod["metadata"]["labels"] |= template["metadata"]["labels"]
-
-
 def test_the_shipped_fleet_is_known_by_its_names_and_what_it_writes_is_found(
     fake: FakeCluster, cluster: Cluster, builds: Callable[[str], list[dict[str, Any]]]
 ) -> None:
-    lay_out(fake, builds("tests/local-chaos"))
-    fleet = KubernetesFleet(cluster)
+    fake.lay_out(builds("tests/local-chaos"))
+    fleet = KubernetesFleet([cluster])
     learners = {f"learner-{index}" for index in range(3)}
     synchronizers = {"synchronizer-0", "synchronizer-1"}
     assert fleet.names() == learners | synchronizers | {"redis", "evaluator"}
@@ -120,15 +103,15 @@ def test_the_shipped_fleet_is_known_by_its_names_and_what_it_writes_is_found(
 def test_shards_of_the_component_have_the_names_of_diloco_run_and_can_be_killed(
     fake: FakeCluster, cluster: Cluster, builds: Callable[[str], list[dict[str, Any]]]
 ) -> None:
-    lay_out(fake, builds("tests/local-shards"))
-    fleet = KubernetesFleet(cluster)
+    fake.lay_out(builds("tests/local-shards"))
+    fleet = KubernetesFleet([cluster])
     assert {x: fleet.pod(x)["metadata"]["name"] for x in fleet.names() if is_shard(x)} == {
         "shard-0": "synchronizer-0-shard-0",
         "shard-1": "synchronizer-0-shard-1",
         "shard-0-replica-1": "synchronizer-1-shard-0",
         "shard-1-replica-1": "synchronizer-1-shard-1",
     }
-    scenario, pod_injector = load_scenario("shard-kill"), KubernetesInjector(cluster, NOWHERE)
+    scenario, pod_injector = load_scenario("shard-kill"), KubernetesInjector([cluster], NOWHERE)
     refuse_impossible(pod_injector, scenario)
     pod_injector.begin(Begin(number=0, fault=scenario.faults[0], groups=(("shard-0-replica-1",),)))
     [(pod, command)] = fake.executed
@@ -148,8 +131,8 @@ def test_the_component_lets_the_shipped_fleet_be_cut(
     folder: str,
     refused: bool,
 ) -> None:
-    lay_out(fake, builds(folder))
-    pod_injector = KubernetesInjector(cluster, NOWHERE)
+    fake.lay_out(builds(folder))
+    pod_injector = KubernetesInjector([cluster], NOWHERE)
     assert ("k8s/components/chaos" in pod_injector.refusal(CUT_OFF)) == refused
     if not refused:
         assert pod_injector.refusal(FREEZE) == pod_injector.refusal(NO_REDIS) == ""

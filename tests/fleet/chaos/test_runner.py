@@ -64,6 +64,20 @@ def test_a_fleet_that_holds_passes(injector: FakeInjector) -> None:
     assert injector.done[-3:] == ["heal all", "settle", "metrics"]
 
 
+def test_a_partition_lasts_from_the_time_that_it_takes_effect(injector, monkeypatch):
+    begin = injector.begin
+
+    def slowly(action):
+        injector.fleet.sleep(7.0)
+        begin(action)
+
+    monkeypatch.setattr(injector, "begin", slowly)
+    between = ("learner-1", "rest")
+    cut = Fault(fault=FaultKind.PARTITION, between=between, at_s=(2.0,), duration_s=10.0)
+    [record] = run(injector, cut)[0].records
+    assert (record.began_s, record.healed_s) == pytest.approx((9.0, 19.0), abs=0.5)
+
+
 def test_current_wait_is_logged_periodically(injector: FakeInjector) -> None:
     injector.fleet.away["learner-2"] = injector.fleet.now_s + 25.0
     _, said = run(injector, KILL)

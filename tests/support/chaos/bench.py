@@ -223,7 +223,7 @@ class Pods(Bench):
     def __init__(self) -> None:
         self.fake = FakeCluster()
         self._stack = ExitStack()
-        self.hands = KubernetesInjector(self._stack.enter_context(cluster_of(self.fake)))
+        self.hands = KubernetesInjector([self._stack.enter_context(cluster_of(self.fake))])
 
     def disturbed(self) -> set[str]:
         pods = self.fake.objects["Pod"].values()

@@ -50,9 +50,17 @@ class FakeCluster:
         refused: verb and resource of requests that fail, with their status.
         answers: a program's output in a pod, keyed by an argument of its command.
         asked: method and path of every request.
+        is_restricted: whether Pod Security admission refuses ephemeral containers.
+        ephemeral_state: the state in which an added ephemeral container is reported.
+
+    Args:
+        network: the first three numbers of its pods' addresses.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, network: str = "10.0.0") -> None:
+        self.is_restricted = True
+        self.ephemeral_state: Object = {"running": {}}
+        self._network = network
         self.objects: dict[str, dict[str, Object]] = {kind: {} for kind in PLURALS.values()}
         self.executed: list[tuple[str, list[str]]] = []
         self.held_up: set[str] = set()
@@ -85,7 +93,10 @@ class FakeCluster:
 
     def workload(self, kind: str, name: str, role: str, number: int) -> None:
         size = "replicas" if kind == "StatefulSet" else "completions"
-        template = {"metadata": {"labels": component(role)}}
+        template = {
+            "metadata": {"labels": component(role)},
+            "spec": {"containers": [{"name": role}]},
+        }
         self.add(kind, name, spec={size: number, "template": template}, status={})
 
     def start(self, workload: str, index: int, node: str = "node-a", suffix: str = "") -> Object:
@@ -117,6 +128,7 @@ class FakeCluster:
             },
             status={
                 "phase": "Running",
+                "podIP": f"{self._network}.{self._version}",
                 "containerStatuses": [{"name": role, "restartCount": 0, "state": {"running": {}}}],
             },
         )
@@ -125,6 +137,22 @@ class FakeCluster:
         meta["ownerReferences"] = [{"kind": kind, "name": workload, "controller": True}]
         meta["creationTimestamp"] = f"2026-01-01T00:00:{self._version % 60:02d}Z"
         return pod
+
+    def lay_out(self, resources: list[Object]) -> None:
+        """Gives the cluster the workloads and policies of a build, and a pod for each of them."""
+        for kind in ("StatefulSet", "Job", "NetworkPolicy", "Pod"):
+            self.objects[kind].clear()
+        for resource in resources:
+            if resource["kind"] in {"StatefulSet", "Job", "NetworkPolicy"}:
+                made = self.add(resource["kind"], resource["metadata"]["name"])
+                made["spec"] = resource["spec"]
+        for kind, size in (("StatefulSet", "replicas"), ("Job", "completions")):
+            for name, found in self.objects[kind].items():
+                for index in range(found["spec"].get(size, 1)):
+                    pod = self.start(name, index)
+                    template = found["spec"]["template"]
+                    pod["spec"] |= template["spec"]
+                    pod["metadata"]["labels"] |= template["metadata"]["labels"]
 
     def pod(self, hostname: str) -> Object:
         """The pod of a workload's index, as it is now."""
@@ -181,7 +209,19 @@ class FakeCluster:
             raise RefusedError(failing, f"{plural} say no")
         if not rest:
             return self._create(kind, body) if method == "POST" else self._list(kind, query)
+        if rest[1:] == ["ephemeralcontainers"]:
+            return self._add_ephemeral(self._of_one("GET", kind, rest, None), query, body)
         return self._of_one(method, kind, rest, body)
+
+    def _add_ephemeral(self, pod: Object, query: dict[str, str], body: Object) -> Object:
+        if self.is_restricted:
+            raise RefusedError(403, 'violates PodSecurity "restricted:latest"')
+        if query.get("dryRun") != "All":
+            [container] = body["spec"]["ephemeralContainers"]
+            pod["spec"].setdefault("ephemeralContainers", []).append(container)
+            status = {"name": container["name"], "state": self.ephemeral_state}
+            pod["status"].setdefault("ephemeralContainerStatuses", []).append(status)
+        return pod
 
     def _create(self, kind: str, body: Object) -> Object:
         name = body["metadata"]["name"]
@@ -295,7 +335,7 @@ class _Server:
         if parts[-1] == "portforward":
             return await self._forward(request, parts[-2])
         # Of JSON patches, which are lists, nothing is known here.
-        assert request.method != "PATCH" or "merge-patch" in request.content_type
+        assert request.method != "PATCH" or "strategic-merge-patch" in request.content_type
         text = await request.text()
         try:
             found = self._fake.handle(
@@ -356,28 +396,28 @@ def serving(fake: FakeCluster) -> Iterator[str]:
 
 
 @contextmanager
-def cluster_of(fake: FakeCluster) -> Iterator[Cluster]:
+def cluster_of(fake: FakeCluster, context: str = "") -> Iterator[Cluster]:
     """A cluster that asks a fake one through the real client."""
     from kubernetes import client
 
     with serving(fake) as address:
         configuration = client.Configuration()
         configuration.host = address
-        cluster = Cluster(lambda: client.ApiClient(configuration), NAMESPACE)
+        cluster = Cluster(lambda: client.ApiClient(configuration), NAMESPACE, context)
         try:
             yield cluster
         finally:
             cluster.close()
 
 
-def write_config(folder: Path, server: str) -> Path:
-    """A kubeconfig of the cluster that is served at an address."""
+def write_config(folder: Path, server: str, **others: str) -> Path:
+    """A kubeconfig with the current context ``fake`` and further servers by context."""
     file = folder / "config"
-    names = {"cluster": "fake", "user": "me"}
+    servers = {"fake": server, **others}
     config = {
         "current-context": "fake",
-        "contexts": [{"name": "fake", "context": names}],
-        "clusters": [{"name": "fake", "cluster": {"server": server}}],
+        "contexts": [{"name": x, "context": {"cluster": x, "user": "me"}} for x in servers],
+        "clusters": [{"name": x, "cluster": {"server": url}} for x, url in servers.items()],
         "users": [{"name": "me", "user": {"token": "mine"}}],
     }
     file.write_text(yaml.safe_dump(config))

@@ -1,0 +1,274 @@
+"""Partitions pods with a packet filter inside each isolated pod.
+
+An ephemeral container, as ``kubectl debug`` adds them, runs `packet_filter` in the pod's network
+namespace. This needs nothing from the cluster's network plug-in, and it cuts open connections.
+"""
+
+from __future__ import annotations
+
+import inspect
+import json
+import secrets
+import time
+from collections.abc import Iterable, Set
+from contextlib import suppress
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Final
+
+from decoupled_diloco.errors import DilocoError, Reason
+from diloco_fleet.chaos.kubernetes import packet_filter
+from diloco_fleet.chaos.kubernetes.cluster import Cluster, Object, may_be_gone
+from diloco_fleet.chaos.kubernetes.errors import ConflictError
+from diloco_fleet.chaos.kubernetes.fleet import KubernetesFleet, is_over, main_container, role_of
+from diloco_fleet.chaos.kubernetes.partition import Cut, Keep
+from diloco_fleet.chaos.targets import REDIS, is_shard
+from diloco_fleet.run_files import is_synchronizer
+
+_PREFIX: Final = "chaos-filter-"
+"""Start of the names of our containers. A container's nftables table has the same name."""
+
+_SOURCE: Final = "PACKET_FILTER"
+_COMMAND: Final = ("python3", "-I", "-S", "-c", f"import os; exec(os.environ['{_SOURCE}'])")
+_FLEET_PORTS: Final = frozenset({"grpc", "redis", "sentinel"})
+_START_S: Final = 60.0
+"""Longest wait for the containers of a partition."""
+
+_OVERTIME_S: Final = 60.0
+"""Time after a partition's planned end at which a container heals it by itself."""
+
+_POLL_S: Final = 0.2
+_KILLED: Final = 137
+
+
+@dataclass(slots=True)
+class _Filtering:
+    """The filters of one partition.
+
+    Attributes:
+        cut: the partition.
+        keep: registers the removal of a filter.
+        container: the name of its container in each pod.
+        rules: the rules in force, by pod uid; empty while the pod's container starts.
+    """
+
+    cut: Cut
+    keep: Keep
+    container: str = field(default_factory=lambda: _PREFIX + secrets.token_hex(4))
+    rules: dict[str, str] = field(default_factory=dict)
+
+
+class FilterBarrier:
+    """A `Barrier` of packet filters.
+
+    Args:
+        fleet: the fleet's pods.
+    """
+
+    leak_cause = "it connects through a port or address that the packet filter does not know"
+
+    def __init__(self, fleet: KubernetesFleet) -> None:
+        self._fleet = fleet
+        self._active: dict[int, _Filtering] = {}
+
+    def refusal(self) -> str:
+        """See `Barrier.refusal`. A dry run asks each cluster's authorization and admission."""
+        # One pod per cluster. Admission treats the pods of a namespace alike.
+        for cluster, pod in dict(self._live_pods(self._fleet.names())).items():
+            if ":" in _address(pod):
+                return f"the packet filter needs IPv4, and {cluster.where} has IPv6"
+            container = self._container(f"{_PREFIX}trial", pod, 0.0)
+            try:
+                with may_be_gone():
+                    cluster.add_ephemeral_container(_name(pod), container, dry_run=True)
+            except DilocoError as error:
+                if error.reason is Reason.ENGINE_UNAVAILABLE:
+                    raise
+                return (
+                    "a packet filter needs the right to patch pods/ephemeralcontainers, and the "
+                    f"label pod-security.kubernetes.io/enforce=privileged on {cluster.where} "
+                    f"({error.message})"
+                )
+        return ""
+
+    def build(self, cut: Cut, keep: Keep) -> None:
+        """See `Barrier.build`. Returns when every isolated pod has its filter."""
+        filtering = self._active[cut.number] = _Filtering(cut, keep)
+        keep(partial(self._end, cut.number))
+        deadline, is_late = time.monotonic() + _START_S, False
+        while waiting := self._advance(filtering):
+            if is_late:
+                raise DilocoError(
+                    Reason.FAULT_IMPOSSIBLE,
+                    f"no packet filter started within {_START_S:g} s in {'; '.join(waiting)}",
+                )
+            is_late = time.monotonic() > deadline
+            time.sleep(_POLL_S)
+            self._fleet.refresh()
+
+    def maintain(self) -> None:
+        """See `Barrier.maintain`."""
+        for filtering in self._active.values():
+            self._advance(filtering)
+
+    def _end(self, number: int) -> None:
+        self._active.pop(number, None)
+
+    def _advance(self, filtering: _Filtering) -> list[str]:
+        """Takes the next step in each isolated pod, and describes those without a filter."""
+        waiting = []
+        for name in sorted(filtering.cut.one):
+            rules = json.dumps(self._rules(name, filtering.cut))
+            for cluster, pod in self._live_pods([name]):
+                # The next refresh shows what became of a pod that changed meanwhile.
+                with may_be_gone(), suppress(ConflictError):
+                    self._advance_pod(filtering, cluster, pod, rules)
+                if not filtering.rules.get(pod["metadata"]["uid"]):
+                    state = _state(pod, filtering.container).get("waiting", {})
+                    why = state.get("message") or state.get("reason") or "no status"
+                    waiting.append(f"pod {_name(pod)}: {why}")
+        return waiting
+
+    def _advance_pod(
+        self, filtering: _Filtering, cluster: Cluster, pod: Object, rules: str
+    ) -> None:
+        uid, container = pod["metadata"]["uid"], filtering.container
+        if uid not in filtering.rules:
+            filtering.keep(partial(remove_filter, cluster, _name(pod), container))
+            seconds = _START_S + filtering.cut.duration_s + _OVERTIME_S
+            cluster.add_ephemeral_container(_name(pod), self._container(container, pod, seconds))
+            filtering.rules[uid] = ""
+        state = _state(pod, container)
+        if (ended := state.get("terminated", {})).get("exitCode"):
+            why = " ".join((ended.get("message") or f"exit code {ended['exitCode']}").split())
+            raise DilocoError(
+                Reason.FAULT_IMPOSSIBLE, f"the packet filter of pod {_name(pod)} failed: {why}"
+            )
+        if "running" in state and filtering.rules[uid] != rules:
+            _run(cluster, _name(pod), container, "apply", rules)
+            filtering.rules[uid] = rules
+
+    def _rules(self, name: str, cut: Cut) -> Object:
+        """Returns the arguments of `packet_filter.apply` for an isolated process.
+
+        Address translation hides which process of another cluster has opened a connection. A server
+        therefore accepts either all of them, or none if the other group has one.
+        """
+        fleet = self._fleet
+        # Clients never connect to each other, except within an island.
+        peers = {x for x in fleet.names() if _serves(name) or _serves(x)}
+        remote = {x for x in peers if fleet.cluster(x) is not fleet.cluster(name)}
+        accepts_remote = bool(remote) and not remote & cut.other
+
+        def hosts(names: Set[str]) -> list[str]:
+            local = self._live_pods(x for x in names if x not in remote)
+            found = {_address(pod) for _, pod in local} | set(map(self._service, names))
+            return sorted(found - {""})
+
+        return {
+            "deny": hosts(peers & cut.other),
+            "allow": hosts((peers - cut.other) | {name}),
+            "remote_ports": _ports(fleet.pods(fleet.names()).values()),
+            "local_ports": [] if accepts_remote else _ports(fleet.pods([name]).values()),
+        }
+
+    def _service(self, name: str) -> str:
+        """Returns the name under which every cluster reaches a process; empty if it has none."""
+        if name == REDIS:
+            return self._fleet.workload(name)
+        return self._fleet.stable_pod(name) if _serves(name) and not is_shard(name) else ""
+
+    def _live_pods(self, names: Iterable[str]) -> list[tuple[Cluster, Object]]:
+        return [
+            (self._fleet.cluster(name), pod)
+            for name in names
+            for pod in self._fleet.members(name)
+            if not _is_ending(pod)
+        ]
+
+    def _container(self, name: str, pod: Object, seconds: float) -> Object:
+        """Returns the ephemeral container for a pod. The pod's image is on its node already."""
+        image_of = pod
+        if role_of(pod) == REDIS:  # Its image has no Python.
+            others = self._fleet.pods(sorted(filter(is_synchronizer, self._fleet.names())))
+            image_of = next(iter(others.values()), pod)
+        return {
+            "name": name,
+            "image": main_container(image_of).get("image", ""),
+            "imagePullPolicy": "IfNotPresent",
+            "command": [*_COMMAND, "hold", name, f"{seconds:g}"],
+            "env": [{"name": _SOURCE, "value": inspect.getsource(packet_filter)}],
+            # Without CAP_DAC_OVERRIDE, root cannot enter the image's own working directory.
+            "workingDir": "/",
+            "terminationMessagePolicy": "FallbackToLogsOnError",
+            # Kubernetes grants added capabilities only to root.
+            "securityContext": {
+                "runAsUser": 0,
+                "runAsNonRoot": False,
+                "allowPrivilegeEscalation": False,
+                "readOnlyRootFilesystem": True,
+                "capabilities": {"drop": ["ALL"], "add": ["NET_ADMIN"]},
+            },
+        }
+
+
+def running_filters(pod: Object) -> list[str]:
+    """Returns the names of the pod's containers that hold a packet filter."""
+    names = [x["name"] for x in pod["spec"].get("ephemeralContainers") or ()]
+    return [x for x in names if x.startswith(_PREFIX) and "running" in _state(pod, x)]
+
+
+def remove_filter(cluster: Cluster, name: str, container: str) -> None:
+    """Removes a pod's packet filter, which ends its container. A missing one is not an error.
+
+    Raises:
+        DilocoError: the filter may still be in force.
+    """
+    with may_be_gone():
+        pod = cluster.pod(name)
+        state = _state(pod, container)
+        if "running" in state:
+            _run(cluster, name, container, "remove")
+        elif state.get("terminated", {}).get("exitCode") == _KILLED and not _is_ending(pod):
+            raise DilocoError(
+                Reason.FAULT_IMPOSSIBLE,
+                f"container {container} was killed and left its packet filter; delete pod {name} "
+                f"in {cluster.where}",
+            )
+
+
+def _run(cluster: Cluster, pod: str, container: str, command: str, *arguments: str) -> None:
+    code, output = cluster.execute(pod, container, [*_COMMAND, command, container, *arguments])
+    if code != 0:
+        why = " ".join(output.split()) or "the command was interrupted"
+        raise DilocoError(
+            Reason.FAULT_IMPOSSIBLE, f"cannot {command} the packet filter of pod {pod}: {why}"
+        )
+
+
+def _serves(name: str) -> bool:
+    """Returns whether other processes of the fleet connect to this one."""
+    return is_synchronizer(name) or is_shard(name) or name.startswith(REDIS)
+
+
+def _ports(pods: Iterable[Object]) -> list[int]:
+    """Returns the ports at which these pods serve the fleet, without those of probes or metrics."""
+    ports = [x for pod in pods for each in pod["spec"]["containers"] for x in each.get("ports", ())]
+    return sorted({x["containerPort"] for x in ports if x.get("name") in _FLEET_PORTS})
+
+
+def _state(pod: Object, container: str) -> Object:
+    statuses = pod.get("status", {}).get("ephemeralContainerStatuses") or []
+    return next((x.get("state") or {} for x in statuses if x["name"] == container), {})
+
+
+def _is_ending(pod: Object) -> bool:
+    return is_over(pod) or "deletionTimestamp" in pod["metadata"]
+
+
+def _address(pod: Object) -> str:
+    return str(pod.get("status", {}).get("podIP", ""))
+
+
+def _name(pod: Object) -> str:
+    return str(pod["metadata"]["name"])

@@ -1,0 +1,177 @@
+"""Partitions pods with a restrictive NetworkPolicy.
+
+Policies can only allow traffic. A partitioned pod therefore gets a label that the fleet's own
+policies exclude. Our policy selects that label and lists the peers that remain reachable. All other
+traffic of the pod is denied, including all traffic with other clusters.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from functools import partial
+from typing import Any, Final
+
+from diloco_fleet.chaos.kubernetes.cluster import Cluster, Object
+from diloco_fleet.chaos.kubernetes.fleet import KubernetesFleet
+from diloco_fleet.chaos.kubernetes.partition import MARK, Cut, Keep
+
+CUT: Final = f"{MARK}/cut"
+"""Label of a partitioned pod. Its value is the injection's number."""
+
+MANAGED: Final = f"{MARK}/policy"
+"""Label of the policies that implement partitions."""
+
+RIGHTS: Final = (
+    ("patch", "pods", ""),
+    ("list", "networkpolicies", "networking.k8s.io"),
+    ("create", "networkpolicies", "networking.k8s.io"),
+    ("delete", "networkpolicies", "networking.k8s.io"),
+)
+"""Verb, resource and API group of the permissions that this barrier needs."""
+
+_DNS: Final = 53
+
+
+class PolicyBarrier:
+    """A `Barrier` of NetworkPolicies.
+
+    Args:
+        fleet: the fleet's pods.
+    """
+
+    leak_cause = (
+        "the cluster's network plug-in does not enforce NetworkPolicy, or not on open connections; "
+        "use --partition filter"
+    )
+
+    def __init__(self, fleet: KubernetesFleet) -> None:
+        self._fleet = fleet
+        self._cuts: dict[int, Cut] = {}
+
+    def refusal(self) -> str:
+        """See `Barrier.refusal`. Names a missing right, or a policy that lets traffic cross."""
+        return next(filter(None, map(self._refusal_in, self._fleet.clusters)), "")
+
+    def _refusal_in(self, cluster: Cluster) -> str:
+        lacking = [f"{x} {what}" for x, what, of in RIGHTS if not cluster.may(x, what, group=of)]
+        if lacking:
+            return (
+                f"no permission to {', '.join(lacking)} in {cluster.where}; see "
+                "k8s/components/chaos"
+            )
+        pods = self._fleet.pods(self._fleet.names_in(cluster)).values()
+        labels = [pod["metadata"].get("labels") or {} for pod in pods]
+        for policy in cluster.policies():
+            name, spec = policy["metadata"]["name"], policy["spec"]
+            if MANAGED in (policy["metadata"].get("labels") or {}):
+                continue
+            if any(selects(spec.get("podSelector"), {**x, CUT: "0"}) for x in labels) and any(
+                _admits(rule, labels, cluster.namespace) for rule in _rules(spec)
+            ):
+                return (
+                    f"NetworkPolicy {name} in {cluster.where} must not select pods with the label "
+                    f"{CUT}, or traffic would cross the partition; k8s/components/chaos shows how"
+                )
+        return ""
+
+    def build(self, cut: Cut, keep: Keep) -> None:
+        """See `Barrier.build`."""
+        number, policy = cut.number, _policy(cut.number)
+        for cluster in self._fleet.clusters:
+            keep(partial(cluster.delete_policy, policy["metadata"]["name"]))
+            cluster.create_policy(policy)
+            keep(partial(_unmark, cluster, _meets(number)))
+            keep(partial(_unmark, cluster, CUT, str(number)))
+        self._cuts[number] = cut
+        keep(partial(self._end, number))
+        self.maintain()
+
+    def maintain(self) -> None:
+        """See `Barrier.maintain`."""
+        for number, cut in self._cuts.items():
+            self._mark(cut.rest, {_meets(number): str(number)})
+            self._mark(cut.one, {CUT: str(number)})
+
+    def _end(self, number: int) -> None:
+        self._cuts.pop(number, None)
+
+    def _mark(self, names: Iterable[str], labels: Mapping[str, str]) -> None:
+        for name in names:
+            for meta in (pod["metadata"] for pod in self._fleet.members(name)):
+                if not labels.items() <= (meta.get("labels") or {}).items():
+                    self._fleet.cluster(name).mark_pod(meta["name"], labels)
+
+
+def _unmark(cluster: Cluster, label: str, value: str = "") -> None:
+    for pod in cluster.pods(f"{label}={value}" if value else label):
+        cluster.mark_pod(pod["metadata"]["name"], {label: None})
+
+
+def _meets(number: int) -> str:
+    """Returns the label of pods that can still reach an injection's isolated group."""
+    return f"{MARK}/meets-{number}"
+
+
+def _policy(number: int) -> Object:
+    """Returns the policy that lets isolated pods reach each other, neutral pods and DNS."""
+    peers: list[Object] = [
+        {"podSelector": {"matchLabels": {CUT: str(number)}}},
+        {"podSelector": {"matchLabels": {_meets(number): str(number)}}},
+    ]
+    names = [{"protocol": protocol, "port": _DNS} for protocol in ("UDP", "TCP")]
+    return {
+        "apiVersion": "networking.k8s.io/v1",
+        "kind": "NetworkPolicy",
+        "metadata": {"name": f"diloco-chaos-{number}", "labels": {MANAGED: str(number)}},
+        "spec": {
+            "podSelector": {"matchLabels": {CUT: str(number)}},
+            "policyTypes": ["Ingress", "Egress"],
+            "ingress": [{"from": peers}],
+            "egress": [{"to": peers}, {"ports": names}],
+        },
+    }
+
+
+def _rules(spec: Object) -> list[list[Object]]:
+    """Returns the peers of each rule of a policy. An empty list allows all peers."""
+    return [
+        *(rule.get("from") or [] for rule in spec.get("ingress") or []),
+        *(rule.get("to") or [] for rule in spec.get("egress") or []),
+    ]
+
+
+def _admits(peers: list[Object], fleet: Iterable[Mapping[str, str]], namespace: str) -> bool:
+    """Returns whether the peers include a pod of the fleet."""
+    if not peers:
+        return True
+    for peer in peers:
+        if "ipBlock" in peer:
+            # A single address is assumed to be static, and therefore not a pod's.
+            if not peer["ipBlock"]["cidr"].endswith(("/32", "/128")):
+                return True
+            continue
+        ours = {"kubernetes.io/metadata.name": namespace}
+        if "namespaceSelector" in peer and not selects(peer["namespaceSelector"], ours):
+            continue
+        if any(selects(peer.get("podSelector"), labels) for labels in fleet):
+            return True
+    return False
+
+
+def selects(selector: Mapping[str, Any] | None, labels: Mapping[str, str]) -> bool:
+    """Returns whether a label selector matches. A missing or empty selector matches all."""
+    selector = selector or {}
+    if not (selector.get("matchLabels") or {}).items() <= labels.items():
+        return False
+    return all(_holds(x, labels) for x in selector.get("matchExpressions") or ())
+
+
+def _holds(expression: Mapping[str, Any], labels: Mapping[str, str]) -> bool:
+    key, operator, values = expression["key"], expression["operator"], expression.get("values", ())
+    if operator == "Exists":
+        return key in labels
+    if operator == "DoesNotExist":
+        return key not in labels
+    among = labels.get(key) in values
+    # NotIn also matches if the label is missing.
+    return among if operator == "In" else not among
