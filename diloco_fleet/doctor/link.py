@@ -57,7 +57,7 @@ def check_bandwidth(
     setting = "codec_up" if way is Check.UPLOAD else "codec_down"
     # `auto` can fall back to its smallest codec. Savings from zstd depend on the data.
     name = codec_in_force(getattr(run, setting), AUTO_CODECS[-1]).removesuffix("+zstd")
-    sizes = [get_codec(name).payload_bounds(x.num_elements)[1] for x in layout.fragments]
+    sizes = [get_codec(name).planned_bytes(x.num_elements) for x in layout.fragments]
     shortest_s = max(sum(sizes) / run.sync_interval, max(sizes) / run.overlap) / bytes_per_s
     detail += f": in {name}, enough for inner steps of {shortest_s:.2g} s or longer"
     found = Finding(way, detail, values | {"shortest_step_s": shortest_s})

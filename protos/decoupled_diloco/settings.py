@@ -81,7 +81,8 @@ class RunSettings:
     )
     codec_up: str = choice(
         "bf16",
-        "codec of outer gradients: fp32, bf16, int8, int4, e3m0, each also with +zstd; or auto",
+        "codec of outer gradients: fp32, bf16, int8, int4, e3m0, each also with +zstd; int2; "
+        "or auto",
     )
     codec_down: str = choice("bf16", "codec of updates; same choices as codec_up")
     error_feedback: bool = setting(

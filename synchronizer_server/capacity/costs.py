@@ -32,8 +32,8 @@ CPU_NS: Final = {"bf16": 10.8, "int4": 7.3}
 
 
 def wire_bytes(codec: str) -> float:
-    """Returns the size in a codec, before zstd. ``auto`` counts as its largest choice."""
-    return get_codec(codec_in_force(codec)).format.num_bytes(SLAB) / SLAB
+    """Returns the size in a codec, without ``+zstd``. ``auto`` counts as its largest choice."""
+    return get_codec(codec_in_force(codec)).planned_bytes(SLAB) / SLAB
 
 
 def entry_bytes(run: RunSettings) -> float:
@@ -47,7 +47,8 @@ def memory_bytes(run: RunSettings) -> float:
     # Earlier updates are retained only while all together are smaller than their fragment.
     num_smaller = -(-FP32_BYTES // update) - 1
     retained = update * min(run.retained_updates, max(num_smaller, 1))
-    pushes = run.num_learners * wire_bytes(run.codec_up)
+    unpacked = get_codec(codec_in_force(run.codec_up)).format
+    pushes = run.num_learners * unpacked.num_bytes(SLAB) / SLAB
     of_round = (pushes + entry_bytes(run) + STATE_BYTES + update) / run.num_fragments
     return STATE_BYTES + retained + run.overlap * of_round + SPARE_BYTES
 

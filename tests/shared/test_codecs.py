@@ -20,7 +20,8 @@ from decoupled_diloco.kernels import Floats
 from tests.support.kernels import FORMATS, portable
 
 NAMES = ("bf16", "bf16+zstd", "fp32", "fp32+zstd")
-ALL = tuple(x + y for x in ("bf16", "e3m0", "fp32", "int4", "int8") for y in ("", "+zstd"))
+RELEASED = tuple(x + y for x in ("bf16", "e3m0", "fp32", "int4", "int8") for y in ("", "+zstd"))
+ALL = tuple(sorted((*RELEASED, "int2")))
 SPECIAL = (
     0x00000000,
     0x80000000,  # zeros
@@ -76,7 +77,13 @@ def test_these_codecs_exist():
 
 
 @pytest.mark.parametrize(
-    ("name", "nearest"), [("fp16", "bf16"), ("bf16+zst", "bf16+zstd"), ("FP32+zstd", "fp32+zstd")]
+    ("name", "nearest"),
+    [
+        ("fp16", "bf16"),
+        ("int2+zstd", "int2"),
+        ("bf16+zst", "bf16+zstd"),
+        ("FP32+zstd", "fp32+zstd"),
+    ],
 )
 def test_an_unknown_codec_is_answered_with_the_nearest_name(name, nearest):
     with pytest.raises(UsageError, match=r"did you mean") as caught:
@@ -311,7 +318,7 @@ def test_packed_payloads_of_release_0_1_0_decode(name, written):
     assert get_codec(name).decode(bytes.fromhex(written), 32).tolist() == [7, -1] * 16
 
 
-@pytest.mark.parametrize("name", [x for x in ALL if x.endswith("+zstd")])
+@pytest.mark.parametrize("name", [x for x in ALL if get_codec(x).is_packed])
 def test_without_compression_a_payload_is_stored_and_decodes_alike(name):
     codec, vector = get_codec(name), gradient(5001)
     stored, packed = codec.encode(vector, compress=False), codec.encode(vector)

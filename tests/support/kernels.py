@@ -15,7 +15,7 @@ from decoupled_diloco.kernels.formats import Buffers
 FORMATS = (
     Format(Kind.FP32),
     Format(Kind.BF16),
-    *(Format(kind, size) for kind in (Kind.INT8, Kind.INT4, Kind.E3M0) for size in BLOCK_SIZES),
+    *(Format(kind, size) for kind in Kind if kind.bits <= 8 for size in BLOCK_SIZES),
 )
 FINITE = (
     *(0x00000000, 0x80000000),  # zeros

@@ -14,8 +14,18 @@ from decoupled_diloco.settings import RunSettings
 COUNT: Final = {"k": 1e3, "m": 1e6, "M": 1e6, "B": 1e9, "T": 1e12}
 RATE: Final = {"kbit": 1e3, "Mbit": 1e6, "Gbit": 1e9, "Tbit": 1e12}
 
-CODEC_BITS: Final = {"fp32": 32.0, "bf16": 16.0, "int8": 8.125, "int4": 4.125, "e3m0": 4.125}
-"""Bits per parameter on the wire. Blockwise codecs include a 16-bit scale per block of 128."""
+CODEC_BITS: Final = {
+    "fp32": 32.0,
+    "bf16": 16.0,
+    "int8": 8.125,
+    "int4": 4.125,
+    "e3m0": 4.125,
+    "int2": 2.125,
+}
+"""Bits per parameter on the wire. Blockwise codecs include a 16-bit scale per block of 128.
+
+The size of int2 depends on the data; this is a typical one.
+"""
 
 PARAMETER_BITS: Final = 32.0
 INNER_STATE_BITS: Final = 64.0

@@ -28,8 +28,8 @@ DEFAULT_BLOCK_SIZE: Final = 128
 class Codec:
     """Turns a fragment's fp32 vector into a payload and back. Safe in any thread.
 
-    Values are rounded to nearest. A blockwise codec is symmetric, with the largest magnitude of
-    each block as its scale, and decodes a block with NaN or infinity to nothing finite.
+    Values are rounded to nearest. A blockwise codec is symmetric, has a scale for each block,
+    clips no value, and decodes a block with NaN or infinity to nothing finite.
 
     Attributes:
         format: how the elements are represented.
@@ -44,7 +44,13 @@ class Codec:
         """Its name in settings and messages, such as ``bf16`` or ``int4/32+zstd``."""
         kind, block = self.format
         size = "" if block in (0, DEFAULT_BLOCK_SIZE) else f"/{block}"
-        return kind.name.lower() + size + "+zstd" * self.is_packed
+        return kind.name.lower() + size + "+zstd" * (self.is_packed and kind is not Kind.INT2)
+
+    def planned_bytes(self, num_elements: int) -> int:
+        """Returns the size of a payload for planning: without ``+zstd``, and typical for int2."""
+        if self.format.kind is Kind.INT2:
+            return self.format.scale_bytes(num_elements) + -(-num_elements // 4)
+        return self.format.num_bytes(num_elements)
 
     def encode(
         self, vector: Vector | Sum, *, residual: Floats | None = None, compress: bool = True
@@ -107,7 +113,11 @@ _FORMATS: Final = (
     *(Format(kind, size) for kind in (Kind.INT8, Kind.INT4, Kind.E3M0) for size in BLOCK_SIZES),
 )
 _CODECS: Final = {
-    codec.name: codec for x in _FORMATS for codec in (Codec(x), Codec(x, is_packed=True))
+    codec.name: codec
+    for codec in (
+        *(Codec(x, is_packed) for x in _FORMATS for is_packed in (False, True)),
+        *(Codec(Format(Kind.INT2, size), is_packed=True) for size in BLOCK_SIZES),
+    )
 }
 
 
@@ -125,7 +135,7 @@ def get_codec(name: str) -> Codec:
     codec = _CODECS.get(name)
     if codec is not None:
         return codec
-    plain = re.sub(r"/\d*", "", name)
+    plain = re.sub(r"/\d*", "", name).replace("int2+zstd", "int2")
     near = difflib.get_close_matches(plain, [*codec_names(), AUTO], n=1, cutoff=0.4)
     hint = f"did you mean {near[0]!r}? " if near else ""
     sizes = ", ".join(str(x) for x in BLOCK_SIZES if x != DEFAULT_BLOCK_SIZE)

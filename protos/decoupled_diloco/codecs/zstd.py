@@ -1,4 +1,4 @@
-"""The lossless packing of the ``+zstd`` codecs.
+"""The lossless packing of the ``+zstd`` codecs and of ``int2``.
 
 Only one part of a payload shrinks: the codes of a blockwise format, or the byte plane with signs
 and exponents of a floating-point one. That part is stored as it is, or as one zstd frame:
@@ -18,7 +18,7 @@ import zstandard
 
 from decoupled_diloco import memory
 from decoupled_diloco.errors import DilocoError, Reason
-from decoupled_diloco.kernels import Coded, Format
+from decoupled_diloco.kernels import Coded, Format, Kind
 from decoupled_diloco.kernels.formats import Buffers
 
 _STORED: Final = 0
@@ -36,6 +36,8 @@ _BREAK_EVEN_BYTES_PER_S: Final = {True: 60e6, False: 250e6}
 
 def saves_time(layout: Format, byte_s: float | None) -> bool:
     """Whether compression pays on a link that takes ``byte_s`` seconds per byte (None: unknown)."""
+    if layout.kind is Kind.INT2:
+        return True  # Stored, it would be as large as int4 and less exact.
     return byte_s is None or byte_s * _BREAK_EVEN_BYTES_PER_S[layout.block > 0] > 1
 
 

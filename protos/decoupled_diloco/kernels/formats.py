@@ -31,11 +31,13 @@ class Kind(IntEnum):
     """Levels -7 to 7; the code is the level plus 8."""
     E3M0 = 4
     """Streaming DiLoCo's 4-bit float: level k of INT4 stands for sign(k) * 2^(|k| - 1)."""
+    INT2 = 5
+    """The codes of INT4 with a coarser scale, which leaves them about two bits of entropy."""
 
     @property
     def bits(self) -> int:
-        """Bits per element, without the scales."""
-        return (32, 16, 8, 4, 4)[self]
+        """Bits per element in memory, without the scales."""
+        return (32, 16, 8, 4, 4, 4)[self]
 
 
 class Buffers(NamedTuple):

@@ -35,6 +35,8 @@
 #define PREFETCH 2048
 #define MAGNITUDE 0x7FFFFFFFu
 #define INFINITE 0x7F800000u
+#define LARGEST_BF16 0x1.FEp127f
+#define INT2_STEP 1.375f
 
 typedef float UnalignedFloat __attribute__((aligned(1), may_alias));
 typedef uint16_t UnalignedWord __attribute__((aligned(1), may_alias));
@@ -196,9 +198,23 @@ INLINE uint32_t largest_magnitude(const float *values, int count) {
     return largest;
 }
 
+/* Like `_int2_scales` in reference.py. A block that is not finite keeps the scale of INT4. */
+INLINE float int2_scale(int block, const float *values) {
+    Floats sums = {0};
+    for (int i = 0; i < block; i += 8) sums += (Floats)((Naturals)load(values + i, 8) & MAGNITUDE);
+    float even = (sums[0] + sums[4]) + (sums[2] + sums[6]);
+    float odd = (sums[1] + sums[5]) + (sums[3] + sums[7]);
+    float scale = (even + odd) * (INT2_STEP / (float)block);
+    float largest = float_of(largest_magnitude(values, block)), least = largest / 7.0f;
+    scale = scale < largest ? scale : largest;
+    scale = scale < LARGEST_BF16 ? scale : LARGEST_BF16;
+    return scale > least ? scale : least;
+}
+
 INLINE uint16_t scale_of(Kind kind, int block, const float *values) {
     float top = kind == INT8 ? 127.0f : kind == INT4 ? 7.0f : 64.0f;
-    float scale = float_of(largest_magnitude(values, block)) / top;
+    float scale = kind == INT2 ? int2_scale(block, values)
+                               : float_of(largest_magnitude(values, block)) / top;
     return to_bf16(scale < FLT_MIN ? FLT_MIN : scale);
 }
 
@@ -238,14 +254,15 @@ INLINE void encode_blocks(Kind kind, int block, const Vector *vector, int64_t at
                      codes + i * block_bytes(kind, block));
 }
 
-/* Calls a function with a constant kind and, for the usual size, a constant block. */
+/* Calls a function with a constant kind and, for the usual size, a constant block.
+ * INT2 is read as INT4. */
 #define WITH_BLOCK(function, kind, vector, ...)                                       \
     ((vector)->block == USUAL_BLOCK ? function(kind, USUAL_BLOCK, vector, __VA_ARGS__) \
                                     : function(kind, (vector)->block, vector, __VA_ARGS__))
 #define SPECIALIZED(function, vector, ...)                                    \
     ((vector)->kind == INT8   ? WITH_BLOCK(function, INT8, vector, __VA_ARGS__) \
-     : (vector)->kind == INT4 ? WITH_BLOCK(function, INT4, vector, __VA_ARGS__) \
-                              : WITH_BLOCK(function, E3M0, vector, __VA_ARGS__))
+     : (vector)->kind == E3M0 ? WITH_BLOCK(function, E3M0, vector, __VA_ARGS__) \
+                              : WITH_BLOCK(function, INT4, vector, __VA_ARGS__))
 
 /* -- tiles ------------------------------------------------------------------------------------ */
 
@@ -314,7 +331,10 @@ CLONED static void encode(const Vector *vector, int64_t at, int count, float *re
         for (; i < count; i++) words[i] = to_bf16(tile[i]);
     } else {
         for (int i = count; i % vector->block; i++) tile[i] = 0.0f;
-        SPECIALIZED(encode_blocks, vector, at, count, tile);
+        if (vector->kind == INT2)
+            WITH_BLOCK(encode_blocks, INT2, vector, at, count, tile);
+        else
+            SPECIALIZED(encode_blocks, vector, at, count, tile);
     }
 }
 
@@ -427,7 +447,7 @@ INLINE double take_total(double *lanes) {
 /* Whether a run of a sum is just one vector of integer levels, whose norm needs no decoding. */
 INLINE bool is_levels(const Sum *sum, Run run) {
     const Term *term = sum->terms;
-    return sum->num_terms == 1 && (term->vector.kind == INT8 || term->vector.kind == INT4) &&
+    return sum->num_terms == 1 && term->vector.block && term->vector.kind != E3M0 &&
            factor_of(&term->factors, run) == 1.0f && factor_of(&sum->scale, run) == 1.0f;
 }
 

@@ -16,12 +16,12 @@
 #define INLINE static inline __attribute__((always_inline))
 
 /* The values of `Kind` in formats.py. */
-typedef enum { FP32, BF16, INT8, INT4, E3M0, NUM_KINDS } Kind;
+typedef enum { FP32, BF16, INT8, INT4, E3M0, INT2, NUM_KINDS } Kind;
 
 /* A vector in any format. Its memory need not be aligned. */
 typedef struct {
     Kind kind;
-    int block; /* elements per scale; only for INT8, INT4 and E3M0 */
+    int block; /* elements per scale; 0 for FP32 and BF16 */
     uint8_t *scales;
     uint8_t *codes;
 } Vector;

@@ -20,6 +20,9 @@ State = tuple[Floats, Floats, Floats]
 
 _LANES: Final = 32
 _TOP: Final = {Kind.INT8: np.float32(127), Kind.INT4: np.float32(7), Kind.E3M0: np.float32(64)}
+_INT2_STEP: Final = 1.375
+"""The scale of INT2 over a block's mean magnitude. Normal values then have 1.98 bits of entropy."""
+_LARGEST_BF16: Final = np.float32(255 * 2.0**120)
 _E3M0_VALUES: Final = np.array(
     [np.sign(level) * 2.0 ** (abs(level) - 1) for level in range(-8, 8)], dtype=np.float32
 )
@@ -130,7 +133,7 @@ def _block_of_levels(terms: tuple[tuple[Buffers, Floats], ...], scale: Floats, s
     """Returns the block size if a segment is just one vector of integer levels, or else 0."""
     (vector, factors), *others = terms
     is_plain = not others and all(x[segment if len(x) > 1 else 0] == 1 for x in (factors, scale))
-    return vector.block if is_plain and vector.kind in (Kind.INT8, Kind.INT4) else 0
+    return vector.block if is_plain and vector.kind is not Kind.E3M0 else 0
 
 
 def _sum_of_squares(values: Floats, first: int, block: int) -> float:
@@ -179,14 +182,32 @@ def _encode(vector: Buffers, start: int, values: Floats) -> None:
         return
     blocks = np.pad(values, (0, -len(values) % vector.block)).reshape(-1, vector.block)
     largest = np.abs(blocks).max(axis=1)
+    is_int2 = vector.kind is Kind.INT2
+    exact = _int2_scales(blocks, largest) if is_int2 else largest / _TOP[vector.kind]
     # Rounding changes a scale by 1/256 at most, which is less than half a level: none overflows.
-    scales[:] = _to_bf16(np.maximum(largest / _TOP[vector.kind], np.finfo(np.float32).tiny))
+    scales[:] = _to_bf16(np.maximum(exact, np.finfo(np.float32).tiny))
     scaled = np.where(np.isfinite(largest)[:, None], blocks / _from_bf16(scales)[:, None], 0)
     levels = _e3m0_levels(scaled) if vector.kind is Kind.E3M0 else np.rint(scaled).astype(np.int32)
     if vector.kind is not Kind.INT8:
         low, high = np.split(levels + 8, 2, axis=1)
         levels = low + 16 * high
     codes[:] = levels.astype(np.uint8).ravel()
+
+
+def _int2_scales(blocks: Floats, largest: Floats) -> Floats:
+    """Returns the scales [b] of blocks [b, size] whose largest magnitudes are ``largest`` [b].
+
+    A scale is at least that of INT4, so no outlier is clipped. It is at most the largest magnitude,
+    so a block of equal magnitudes keeps them.
+    """
+    count, size = blocks.shape
+    sums = np.cumsum(np.abs(blocks).reshape(count, size // 8, 8), axis=1)[:, -1]
+    for half in (4, 2, 1):
+        sums = sums[:, :half] + sums[:, half:]
+    wanted = sums[:, 0] * np.float32(_INT2_STEP / size)
+    most = np.minimum(largest, _LARGEST_BF16)
+    scales: Floats = np.maximum(np.minimum(wanted, most), largest / _TOP[Kind.INT4])
+    return scales
 
 
 def _e3m0_levels(scaled: Floats) -> NDArray[np.int32]:
