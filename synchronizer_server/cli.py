@@ -51,7 +51,9 @@ _SERVE_GROUPS: Final = {
         "merge", "granularity", "outer_optimizer", "outer_learning_rate", "outer_momentum",
         "max_outer_gradient_norm", "norm_bound_factor", "quarantine_after", "threads",
     ),
-    "Compression": ("codec_up", "codec_down", "error_feedback", "retained_updates"),
+    "Compression": (
+        "codec_up", "codec_down", "error_feedback", "error_feedback_decay", "retained_updates",
+    ),
     "Trainer and data": ("trainer_json_file", "data_mode", "data_length", "data_lease_length"),
     "Durability and snapshots": (
         "durability", "checkpoint_every", "snapshots", "snapshot_every", "keep_snapshots",

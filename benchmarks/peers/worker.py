@@ -26,6 +26,8 @@ from benchmarks.speed.stand_in import StandIn
 MOVE: Final = 1e-3
 LEAST_COSINE: Final = 0.94
 """With the true mean. int4 both ways gives 0.97; three workers of four give 0.87."""
+LEAST_COSINE_OF_INT2: Final = 0.785
+"""int2 both ways with feedback gives 0.85; three workers of four then give 0.74."""
 _BLOCK: Final = 128
 
 Answer = dict[str, Any]

@@ -36,7 +36,7 @@ RUN: Final = RunSettings(num_learners=2, codec_up="fp32", codec_down="fp32")
 WARM_UP: Final = 6
 SYNCS: Final = 12
 TIMED_ELEMENTS: Final = 1 << 22
-MOST_BYTES: Final = {"int4+zstd": 0.9, "int8": 2.1, "bf16+zstd": 3.0}
+MOST_BYTES: Final = {"int2": 0.6, "int4+zstd": 0.9, "int8": 2.1, "bf16+zstd": 3.0}
 
 Sync = list[list[Floats]]
 """The outer gradients, fp32 [n], of one synchronisation: by fragment, then by learner."""

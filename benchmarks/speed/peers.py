@@ -18,7 +18,7 @@ from benchmarks.harness.output import publish
 from benchmarks.peers.environments import PEERS, environments_option, version_of
 from benchmarks.peers.fleet import OURS, Fleet, is_possible, write_option
 from benchmarks.peers.job import Job
-from benchmarks.peers.worker import LEAST_COSINE, least_cosine
+from benchmarks.peers.worker import LEAST_COSINE, LEAST_COSINE_OF_INT2, least_cosine
 from benchmarks.speed.measuring import Goal, bars, goals_table, ratios, summary
 from diloco_fleet.report.text import markdown_table
 
@@ -31,6 +31,9 @@ WARM_UPS: Final = 4
 """Unmeasured syncs of every system. After so many, our retained updates have stopped growing."""
 MOST_RATIO: Final = {0: 1.0, 1000: 0.7, 100: 1.0}
 """Our seconds over a peer's, by link: torchft's without a limit, else the faster peer's."""
+MOST_RATIO_OF_INT2: Final = {100: 0.65}
+RESULTS: Final = {"int2": "peers-int2"}
+"""The codecs whose results have files of their own."""
 OUTPACED_FACTOR: Final = 2
 """A peer that takes this many times as long as the other on a link is not repeated there."""
 WORKER_MB: Final = {OURS: (350, 30), "torchft": (300, 24), "hivemind": (500, 30)}
@@ -87,12 +90,13 @@ def synchronise(fleet: Fleet) -> dict[str, float]:
     A peer may try again: hivemind now and then reports success with a part left out.
     """
     system = fleet.job.system
+    least = LEAST_COSINE_OF_INT2 if (system, fleet.job.codec) == (OURS, "int2") else LEAST_COSINE
     for attempt in range(1 if system == OURS else ATTEMPTS):
         fleet.ask()
         before = fleet.network.bytes_sent()
         times = fleet.ask()
         sent = fleet.network.bytes_sent() - before
-        if (cosine := least_cosine(fleet.ask())) >= LEAST_COSINE:
+        if (cosine := least_cosine(fleet.ask())) >= least:
             return {
                 SECONDS: max(x["ended"] for x in times) - min(x["began"] for x in times),
                 STILL: statistics.fmean(x["still_s"] for x in times),
@@ -133,17 +137,19 @@ def measure(cell: Cell, fleets: Mapping[str, Fleet], repeats: int, found: Found)
                 print(f"{time.strftime('%X')} {name}, {system}: {said}", file=sys.stderr)
 
 
-def goal_of(name: str, mbit: int, systems: Mapping[str, Repeats]) -> Goal | None:
+def goal_of(
+    name: str, mbit: int, systems: Mapping[str, Repeats], most: Mapping[int, float] = MOST_RATIO
+) -> Goal | None:
     """The goal of one cell on one link; None if the link has none or a system is missing."""
     rivals = [x for x in (PEERS if mbit else ("torchft",)) if x in systems]
-    if mbit not in MOST_RATIO or OURS not in systems or not rivals:
+    if mbit not in most or OURS not in systems or not rivals:
         return None
     rival = min(rivals, key=lambda x: statistics.median(systems[x][SECONDS]))
     ours, theirs = systems[OURS][SECONDS], systems[rival][SECONDS]
     if len(theirs) != len(ours):
         theirs = [statistics.median(theirs)] * len(ours)
     alone = ", the only peer measured" if mbit and len(rivals) == 1 else ""
-    return Goal(f"{SECONDS} over {rival}'s{alone}: {name}", ratios(ours, theirs), MOST_RATIO[mbit])
+    return Goal(f"{SECONDS} over {rival}'s{alone}: {name}", ratios(ours, theirs), most[mbit])
 
 
 def outpaced_notes(found: Found, repeats: int) -> list[str]:
@@ -157,7 +163,9 @@ def outpaced_notes(found: Found, repeats: int) -> list[str]:
     ]
 
 
-def tables(cells: Sequence[Cell], found: Found) -> list[str]:
+def tables(
+    cells: Sequence[Cell], found: Found, most: Mapping[int, float] = MOST_RATIO
+) -> list[str]:
     """Figures and goals, as Markdown."""
     rows = [
         [
@@ -172,7 +180,7 @@ def tables(cells: Sequence[Cell], found: Found) -> list[str]:
         for system, x in systems.items()
     ]
     links = {cell.name_on(mbit): mbit for cell in cells for mbit in cell.links}
-    goals = [goal for name, x in found.items() if (goal := goal_of(name, links[name], x))]
+    goals = [goal for name, x in found.items() if (goal := goal_of(name, links[name], x, most))]
     return [markdown_table(["", "", SECONDS, STILL, BYTES, DISCARDED], rows), goals_table(goals)]
 
 
@@ -192,7 +200,7 @@ def _free_mb() -> float:
 )
 @click.option("--peer", "peers", type=click.Choice(PEERS), multiple=True, default=PEERS)
 @click.option(
-    "--codec", type=click.Choice(["int4", "int4+zstd", "int8", "bf16"]), default="int4+zstd"
+    "--codec", type=click.Choice(["int2", "int4", "int4+zstd", "int8", "bf16"]), default="int4+zstd"
 )
 @click.option("--repeats", type=click.IntRange(1), default=3)
 @environments_option
@@ -245,14 +253,14 @@ def main(
     )
     parts = [
         heading,
-        *tables(cells, found),
+        *tables(cells, found, MOST_RATIO_OF_INT2 if codec == "int2" else MOST_RATIO),
         "\n".join(notes + outpaced_notes(found, repeats) + failures),
     ]
     markdown = "\n\n".join(x.strip() for x in parts) + "\n"
     seconds = {f"{name}: {k}": x[SECONDS] for name, xs in found.items() for k, x in xs.items()}
     if write:
         figure = bars("seconds of one full synchronisation", seconds)
-        publish("peers", {"codec": codec, **found}, markdown, figure, kind="bench")
+        publish(RESULTS.get(codec, "peers"), {"codec": codec, **found}, markdown, figure, kind="bench")
     else:
         print(markdown)
     if failures:

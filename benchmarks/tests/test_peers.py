@@ -7,6 +7,7 @@ from types import SimpleNamespace
 from unittest.mock import Mock
 
 import click
+import numpy as np
 import pytest
 import torch
 from click.testing import CliRunner
@@ -16,6 +17,7 @@ from benchmarks.peers.fleet import synchronizer_flags
 from benchmarks.peers.job import Job
 from benchmarks.speed import churn, peers
 from benchmarks.speed.stand_in import StandIn
+from decoupled_diloco.codecs import get_codec
 from synchronizer_server.cli import cli
 
 
@@ -142,3 +144,17 @@ def test_steps_without_a_merge_are_a_gap_and_every_life_counts():
     assert (found[churn.GAP], found[churn.CALM_GAP]) == ([3, 1], [1, 1])
     assert (found[churn.BACK], found[churn.SHARE]) == ([2.5], [0.75])
     assert "missed" in churn.tables({"ours": found})[1]
+
+
+@pytest.mark.parametrize("count", [3, 4])
+def test_the_bound_of_int2_separates_all_workers_from_one_fewer(count):
+    codec, own = get_codec("int2"), np.random.default_rng(0).standard_normal((4, 8192), np.float32)
+    residuals = np.zeros((5, 8192), np.float32)
+
+    def sent(vector, residual):
+        return codec.decode(codec.encode(vector + residual, residual=residual), len(vector))
+
+    for _ in range(5):
+        moved = sent(sum(map(sent, own[:count], residuals)) / count, residuals[-1])
+    cosine = worker.least_cosine([{"own": x.tolist(), "moved": moved.tolist()} for x in own])
+    assert (cosine >= worker.LEAST_COSINE_OF_INT2) == (count == 4)

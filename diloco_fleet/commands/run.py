@@ -65,6 +65,7 @@ _RUN_FLAGS = (
     "codec_up",
     "codec_down",
     "error_feedback",
+    "error_feedback_decay",
     "replication",
     "data_mode",
 )
@@ -88,7 +89,7 @@ _HELP_GROUPS = {
         *("sync_interval", "num_fragments", "quorum", "grace", "merge", "outer_optimizer"),
         "data_mode",
     ),
-    "Bandwidth": ("codec_up", "codec_down", "error_feedback"),
+    "Bandwidth": ("codec_up", "codec_down", "error_feedback", "error_feedback_decay"),
     "Large models": ("shards", "owners"),
     "Fault tolerance": (
         *("restart", "max_restarts", "recover", "snapshot"),

@@ -12,7 +12,7 @@ import torch
 
 from decoupled_diloco.codecs import codec_in_force, get_codec
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
-from decoupled_diloco.kernels import Coded, Sum, Vector
+from decoupled_diloco.kernels import Coded, Sum, Term, Vector
 from decoupled_diloco.layout import Layout, layout_in
 from decoupled_diloco.outer import FragmentState
 from decoupled_diloco.settings import RunSettings
@@ -251,7 +251,8 @@ class _Stage:
         is_owed = item.has_feedback or self._script.synthetic
         up = get_codec(codec_in_force(settings.codec_up, item.codec))
         lost = np.empty_like(sent) if settings.error_feedback else None
-        vector = Sum(sent, owed) if is_owed and owed is not None else Sum(sent)
+        decay = settings.error_feedback_decay
+        vector = Sum(sent, Term(owed, decay)) if is_owed and owed is not None else Sum(sent)
         payload = up.encode(vector, residual=lost, compress=False)
         if lost is not None:
             feedback.accepted(p, term=term, global_step=merge.round.global_step, residual=lost)

@@ -57,7 +57,7 @@ def ranges_at(fragment: Fragment, addresses: Sequence[str]) -> tuple[Range, ...]
     return cut_fragment(fragment.index, fragment.num_elements, len(addresses))
 
 
-def outer_gradient(base: torch.Tensor, local: torch.Tensor, owed: Floats | None = None) -> Sum:
+def outer_gradient(base: torch.Tensor, local: torch.Tensor, owed: Term | None = None) -> Sum:
     """Returns ``base - local + owed``, all fp32 [n] on the CPU. It is computed as it is encoded."""
     return Sum(floats_of(base), Term(floats_of(local), -1.0), *([] if owed is None else [owed]))
 

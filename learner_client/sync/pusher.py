@@ -23,7 +23,7 @@ from decoupled_diloco.codecs import (
     zstd,
 )
 from decoupled_diloco.errors import DilocoError, Reason, reason_of
-from decoupled_diloco.kernels import Floats
+from decoupled_diloco.kernels import Floats, Term
 from decoupled_diloco.v1 import synchronizer_pb2, types_pb2
 from learner_client.core.learner_core import AnswerDecline, PullRequest, Stamp
 from learner_client.core.retry import LEAVES, REJOIN, Backoff
@@ -309,7 +309,8 @@ class Pusher:
         compress = zstd.saves_time(get_codec(codec).format, self._byte_s)
 
         def encode_part(part: slice) -> tuple[types_pb2.Encoding, Payload]:
-            own, residual = (None if x is None else x[part] for x in (owed, lost))
+            own = None if owed is None else Term(owed[part], grant.settings.error_feedback_decay)
+            residual = None if lost is None else lost[part]
             vector = outer_gradient(base[part], work.capture.vector[part], own)
             return encode(vector, codec, grant.protocol, residual=residual, compress=compress)
 

@@ -88,6 +88,9 @@ class RunSettings:
     error_feedback: bool = setting(
         False, "learners add codec_up's rounding error to their next push; uses 4 bytes/parameter"
     )
+    error_feedback_decay: float = setting(
+        1.0, "factor on the rounding error that error_feedback adds; 1 keeps all of it"
+    )
     retained_updates: int = setting(
         4, "updates kept per fragment, for lagging watchers and outer gradients on older bases"
     )
@@ -167,6 +170,12 @@ class RunSettings:
                 f"heartbeat_timeout_s ({self.heartbeat_timeout_s}) must be above "
                 f"heartbeat_interval_s ({self.heartbeat_interval_s}); several times is usual",
             )
+        if self.error_feedback_decay < 1 and not self.error_feedback:
+            raise UsageError(
+                Reason.CONFIG_CONFLICT,
+                f"error_feedback_decay is {self.error_feedback_decay}, but error_feedback is off; "
+                "turn it on or remove the decay",
+            )
         if self.push_timeout_s < self.push_floor_s:
             raise UsageError(
                 Reason.CONFIG_CONFLICT,
@@ -202,6 +211,7 @@ class RunSettings:
         for name, (low_f, high_f) in {
             "grace_gamma": (0.0, 1.0),
             "grace_min": (0.0, 1.0),
+            "error_feedback_decay": (0.0, 1.0),
             "startup_wait_s": (0.0, math.inf),
             "smoothing": (1e-3, 1.0),
             "outer_learning_rate": (1e-9, 100.0),

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import defaultdict, deque
-from collections.abc import Iterable, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass
 from typing import Final
 
@@ -21,11 +21,13 @@ class CodecCost:
         codec: name of the codec.
         num_bytes: bytes on the wire.
         cpu_s: time to encode and decode it, seconds.
+        is_released: whether learners of release 0.1.0 know the codec.
     """
 
     codec: str
     num_bytes: float
     cpu_s: float
+    is_released: bool = True
 
 
 class CodecChoice:
@@ -41,6 +43,11 @@ class CodecChoice:
             lambda: deque(maxlen=RECENT_PUSHES)
         )
         self._byte_s: dict[str, float] = {}
+        self._is_current: dict[str, bool] = {}
+
+    def record_version(self, learner_id: str, *, is_current: bool) -> None:
+        """Records whether a learner is newer than release 0.1.0. Until then it counts as old."""
+        self._is_current[learner_id] = is_current
 
     def observe(self, learner_id: str, num_bytes: int, seconds: float) -> None:
         """Records the bytes of a push, complete or not, and the time since its header.
@@ -64,18 +71,21 @@ class CodecChoice:
         is_measured = sum(n for n, _ in recent) >= num_bytes
         return is_measured and num_bytes * self._byte_s[learner_id] <= within_s
 
-    def choose(self, learner_ids: Iterable[str], num_elements: int, interval_s: float) -> str:
+    def choose(self, learner_ids: Collection[str], num_elements: int, interval_s: float) -> str:
         """Returns the codec for the slowest measured link among these learners.
 
         This is the most exact codec that takes at most half of ``interval_s``, the time between two
-        rounds. If none does, it is the fastest. Without a measurement it is the smallest.
+        rounds. If none does, it is the fastest. Only codecs that all of them know are chosen.
+        Without a measurement it is the smallest codec of release 0.1.0.
         """
         byte_s = self.byte_s(learner_ids)
+        released = [x for x in self._costs if x.is_released]
         if byte_s is None:
-            return self._costs[-1].codec
+            return released[-1].codec
+        are_current = all(self._is_current.get(x) for x in learner_ids)
         in_time_s = _SHARE_OF_INTERVAL * interval_s
 
         def seconds(cost: CodecCost) -> float:
             return max(num_elements * (cost.cpu_s + cost.num_bytes * byte_s), in_time_s)
 
-        return min(self._costs, key=seconds).codec
+        return min(self._costs if are_current else released, key=seconds).codec

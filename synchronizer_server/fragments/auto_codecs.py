@@ -17,6 +17,7 @@ from decoupled_diloco.codecs import (
     MAX_CHUNK_BYTES,
     codec_in_force,
     get_codec,
+    released_name,
     zstd,
 )
 from synchronizer_server.core.codec_choice import CodecChoice, CodecCost
@@ -39,6 +40,7 @@ def measure_cost(name: str) -> CodecCost:
         codec=name,
         num_bytes=len(codec.encode(probe)) / len(probe),
         cpu_s=min(timer.repeat(repeat=3, number=1)) / len(probe),
+        is_released=released_name(name) == name,
     )
 
 
@@ -58,6 +60,10 @@ class AutoCodecs:
     def observe(self, learner_id: str, num_bytes: int, seconds: float) -> None:
         """See `CodecChoice.observe`."""
         self._choice.observe(learner_id, num_bytes, seconds)
+
+    def record_version(self, learner_id: str, *, is_current: bool) -> None:
+        """See `CodecChoice.record_version`."""
+        self._choice.record_version(learner_id, is_current=is_current)
 
     def up(self, learner_id: str, fragment: int) -> str:
         """Returns the codec for a push, chosen for that learner's link."""
@@ -82,5 +88,5 @@ class AutoCodecs:
     def _choose(self, setting: str, learner_ids: Iterable[str], fragment: int) -> str:
         if setting != AUTO:
             return ""
-        num_elements = self._size_of(fragment)
-        return self._choice.choose(learner_ids, num_elements, self._state.pace.opening_interval_s())
+        interval_s = self._state.pace.opening_interval_s()
+        return self._choice.choose(list(learner_ids), self._size_of(fragment), interval_s)

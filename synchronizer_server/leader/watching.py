@@ -8,7 +8,7 @@ from collections.abc import AsyncGenerator, AsyncIterator, Iterator, Sequence
 from functools import partial
 from itertools import chain
 
-from decoupled_diloco.codecs import agreed_chunk_bytes
+from decoupled_diloco.codecs import agreed_chunk_bytes, released_name
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.fault_points import FaultPoint, reach
 from decoupled_diloco.protocol import PROTOCOL_VERSION, UNNEGOTIATED
@@ -134,6 +134,8 @@ class _Watcher:
         self._max_chunk_bytes = agreed_chunk_bytes(request.max_chunk_bytes)
         self._protocol = PROTOCOL_VERSION if request.checks_xxh3 else UNNEGOTIATED
         self._held = held_from(request.held, engine.updates.num_fragments)
+        if learner_id is not None:
+            engine.rounds.codecs.record_version(learner_id, is_current=self._is_current)
 
     def stale_fragments(self) -> list[int]:
         """Returns the fragments that differ at the watcher, least recently updated first."""
@@ -232,7 +234,7 @@ class _Watcher:
             base=None if update.base is None else version_to(self._held[update.fragment]),
             result=version_to(result),
             encoding=types_pb2.Encoding(
-                codec=update.codec,
+                codec=update.codec if self._is_current else released_name(update.codec),
                 num_elements=update.num_elements,
                 payload_bytes=len(update.payload),
                 digest=update.digest(self._protocol),

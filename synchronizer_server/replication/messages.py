@@ -153,14 +153,18 @@ def encode_entry(fragment: int, entry: LogEntry) -> EncodedTensor:
     return EncodedTensor(header=pb.ReplicateResponse(tensor=header), payload=step.gradient)
 
 
+_SETTINGS_SINCE_RELEASE: Final = ("error_feedback_decay",)
+"""Settings that release 0.1.0 does not know. They are sent only if they differ from the default."""
+
+
 def _settings_text(settings: RunSettings, protocol: int) -> dict[str, object]:
     """Settings by name, as text: an infinity has no place in JSON."""
     told = asdict(settings)
-    if protocol == UNNEGOTIATED:
-        # Version 1 refuses what it does not know: rightly so only where the run uses it.
-        for name in ("error_feedback", "outer_optimizer"):
-            if told[name] == getattr(RunSettings(), name):
-                del told[name]
+    # An older standby refuses what it does not know: rightly so only where the run uses it.
+    unknown = ("error_feedback", "outer_optimizer") if protocol == UNNEGOTIATED else ()
+    for name in (*unknown, *_SETTINGS_SINCE_RELEASE):
+        if told[name] == getattr(RunSettings(), name):
+            del told[name]
     return {name: str(value) for name, value in told.items()}
 
 
@@ -181,8 +185,9 @@ def check_settings(text: str, settings: RunSettings, leader: Spoken) -> None:
     Raises:
         DilocoError: MALFORMED; UsageError CONFIG_CONFLICT, naming the settings that differ.
     """
-    theirs = _json_object(text, "settings of the run")
-    mine = _settings_text(settings, ours().newest)
+    omitted = {name: str(getattr(RunSettings(), name)) for name in _SETTINGS_SINCE_RELEASE}
+    theirs = omitted | _json_object(text, "settings of the run")
+    mine = omitted | _settings_text(settings, ours().newest)
     if leader.newest > ours().newest:
         theirs = {name: value for name, value in theirs.items() if name in mine}
     elif leader.newest < ours().newest:

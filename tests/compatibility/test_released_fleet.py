@@ -31,6 +31,11 @@ batch_size = 2
 [fleet]
 data = ["{ROOT / "LICENSE"}"]
 """
+AUTO_WITH_DECAY = SETTINGS.replace(
+    "[run]",
+    '[run]\ncodec_up = "auto"\ncodec_down = "auto"\n'
+    "error_feedback = true\nerror_feedback_decay = 0.5",
+)
 
 
 def prepare(source: Source, folder: Path, settings: str = SETTINGS) -> Path:
@@ -81,9 +86,15 @@ def test_optimizer_state_passes_between_the_versions_both_ways(sources, synchron
     assert len({(run / f"{name}.safetensors").read_bytes() for name in chain}) == 1
 
 
-@pytest.mark.parametrize("synchronizer", VERSIONS)
-def test_shipped_trainers_of_both_versions_train_one_model(sources, synchronizer, tmp_path):
-    run = prepare(sources[synchronizer], tmp_path)
+@pytest.mark.parametrize(
+    ("synchronizer", "settings"),
+    [*((x, SETTINGS) for x in VERSIONS), ("today", AUTO_WITH_DECAY)],
+    ids=[*VERSIONS, "auto with decay"],
+)
+def test_shipped_trainers_of_both_versions_train_one_model(
+    sources, synchronizer, settings, tmp_path
+):
+    run = prepare(sources[synchronizer], tmp_path, settings)
     with contextlib.ExitStack() as stack:
         address, _ = stack.enter_context(stored.serving(sources[synchronizer], run))
         train = ("learner_client.cli", "train", "--address", address, "--device", "cpu")

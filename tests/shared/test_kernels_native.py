@@ -227,7 +227,7 @@ def unaligned():
 def wrong_vectors() -> list[object]:
     good = blank(INT4, N)
     return [
-        *(good._replace(kind=x) for x in (-1, 5, 2**40, Kind.INT8, Kind.BF16)),
+        *(good._replace(kind=x) for x in (-1, len(Kind), 2**40, Kind.INT8, Kind.BF16)),
         *(good._replace(block=x) for x in (-128, 0, 1, 100, 2048, 64)),
         *(good._replace(scales=x) for x in (good.scales[1:], None)),
         *(

@@ -11,6 +11,7 @@ from decoupled_diloco.codecs.base import (
     codec_in_force,
     codec_names,
     get_codec,
+    released_name,
 )
 from decoupled_diloco.codecs.chunks import (
     CHUNK_BYTES,
@@ -40,4 +41,5 @@ __all__ = [
     "get_codec",
     "iter_chunks",
     "payload_digest",
+    "released_name",
 ]

@@ -16,7 +16,7 @@ Payload = bytes | memoryview
 """An encoded vector: contiguous unsigned bytes (a memoryview of format ``B``)."""
 
 AUTO: Final = "auto"
-AUTO_CODECS: Final = ("bf16", "int8", "int4", "int4+zstd")
+AUTO_CODECS: Final = ("bf16", "int8", "int4", "int4+zstd", "int2")
 """The codecs that a synchronizer chooses from for ``auto``, from most exact to smallest."""
 
 BLOCK_SIZES: Final = (16, 32, 64, 128, 256, 512, 1024)
@@ -145,6 +145,15 @@ def get_codec(name: str) -> Codec:
         f"{sizes} instead of {DEFAULT_BLOCK_SIZE}, write int4/32 or int4/32+zstd",
         codec=name,
     )
+
+
+def released_name(name: str) -> str:
+    """Returns the name under which release 0.1.0 decodes a codec's payloads.
+
+    int2 differs from ``int4+zstd`` only in how the sender chooses the scales.
+    """
+    kind, block = get_codec(name).format
+    return Codec(Format(Kind.INT4, block), is_packed=True).name if kind is Kind.INT2 else name
 
 
 def check_codecs(settings: RunSettings) -> None:

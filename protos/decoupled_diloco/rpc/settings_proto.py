@@ -10,6 +10,7 @@ from decoupled_diloco.v1 import types_pb2
 
 def settings_to_proto(settings: RunSettings) -> types_pb2.RunSettings:
     """The part of the settings that learners need."""
+    decays = settings.error_feedback_decay < 1
     return types_pb2.RunSettings(
         run_id=settings.run_id,
         num_fragments=settings.num_fragments,
@@ -21,7 +22,8 @@ def settings_to_proto(settings: RunSettings) -> types_pb2.RunSettings:
         strategy_is_auto=settings.strategy == AUTO,
         codec_up=settings.codec_up,
         codec_down=settings.codec_down,
-        error_feedback=settings.error_feedback,
+        error_feedback=settings.error_feedback and not decays,
+        error_feedback_decay=settings.error_feedback_decay if decays else None,
         total_global_steps=settings.total_global_steps,
         heartbeat_timeout_seconds=settings.heartbeat_timeout_s,
         heartbeat_interval_seconds=settings.heartbeat_interval_s,
@@ -40,6 +42,7 @@ def settings_from_proto(message: types_pb2.RunSettings) -> RunSettings:
     Raises:
         UsageError: if the message holds invalid settings.
     """
+    decays = message.HasField("error_feedback_decay")
     settings = RunSettings(
         run_id=message.run_id,
         num_fragments=message.num_fragments,
@@ -50,7 +53,8 @@ def settings_from_proto(message: types_pb2.RunSettings) -> RunSettings:
         strategy=AUTO if message.strategy_is_auto else message.strategy,
         codec_up=message.codec_up,
         codec_down=message.codec_down,
-        error_feedback=message.error_feedback,
+        error_feedback=message.error_feedback or decays,
+        error_feedback_decay=message.error_feedback_decay if decays else 1.0,
         total_global_steps=message.total_global_steps,
         heartbeat_timeout_s=message.heartbeat_timeout_seconds,
         heartbeat_interval_s=message.heartbeat_interval_seconds,

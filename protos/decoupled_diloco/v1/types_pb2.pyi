@@ -341,6 +341,7 @@ class RunSettings(_message.Message):
     DATA_LEASE_LENGTH_FIELD_NUMBER: _builtins.int
     ERROR_FEEDBACK_FIELD_NUMBER: _builtins.int
     STRATEGY_IS_AUTO_FIELD_NUMBER: _builtins.int
+    ERROR_FEEDBACK_DECAY_FIELD_NUMBER: _builtins.int
     run_id: _builtins.str
     """Id of the run."""
     num_fragments: _builtins.int
@@ -385,6 +386,10 @@ class RunSettings(_message.Message):
     """True if the strategy will be chosen when the first learner joins. Until then, `strategy` is
     balanced, for readers that do not know this field.
     """
+    error_feedback_decay: _builtins.float
+    """If present, learners add this fraction of what the codec lost, and `error_feedback` is false.
+    A learner that does not know this field therefore adds nothing, which a tape can reproduce.
+    """
     def __init__(
         self,
         *,
@@ -408,12 +413,15 @@ class RunSettings(_message.Message):
         data_lease_length: _builtins.int = ...,
         error_feedback: _builtins.bool = ...,
         strategy_is_auto: _builtins.bool = ...,
+        error_feedback_decay: _builtins.float | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_error_feedback_decay", b"_error_feedback_decay", "error_feedback_decay", b"error_feedback_decay"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["codec_down", b"codec_down", "codec_up", b"codec_up", "data", b"data", "data_lease_length", b"data_lease_length", "data_length", b"data_length", "error_feedback", b"error_feedback", "heartbeat_interval_seconds", b"heartbeat_interval_seconds", "heartbeat_timeout_seconds", b"heartbeat_timeout_seconds", "lease_timeout_seconds", b"lease_timeout_seconds", "num_fragments", b"num_fragments", "num_learners", b"num_learners", "overlap", b"overlap", "push_timeout_seconds", b"push_timeout_seconds", "quorum", b"quorum", "run_id", b"run_id", "strategy", b"strategy", "strategy_is_auto", b"strategy_is_auto", "sync_interval", b"sync_interval", "total_global_steps", b"total_global_steps", "trainer_json", b"trainer_json"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_error_feedback_decay", b"_error_feedback_decay", "codec_down", b"codec_down", "codec_up", b"codec_up", "data", b"data", "data_lease_length", b"data_lease_length", "data_length", b"data_length", "error_feedback", b"error_feedback", "error_feedback_decay", b"error_feedback_decay", "heartbeat_interval_seconds", b"heartbeat_interval_seconds", "heartbeat_timeout_seconds", b"heartbeat_timeout_seconds", "lease_timeout_seconds", b"lease_timeout_seconds", "num_fragments", b"num_fragments", "num_learners", b"num_learners", "overlap", b"overlap", "push_timeout_seconds", b"push_timeout_seconds", "quorum", b"quorum", "run_id", b"run_id", "strategy", b"strategy", "strategy_is_auto", b"strategy_is_auto", "sync_interval", b"sync_interval", "total_global_steps", b"total_global_steps", "trainer_json", b"trainer_json"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    _WhichOneofReturnType__error_feedback_decay: _TypeAlias = _typing.Literal["error_feedback_decay"]  # noqa: Y015
+    _WhichOneofArgType__error_feedback_decay: _TypeAlias = _typing.Literal["_error_feedback_decay", b"_error_feedback_decay"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__error_feedback_decay) -> _WhichOneofReturnType__error_feedback_decay | None: ...
 
 Global___RunSettings: _TypeAlias = RunSettings  # noqa: Y015
 

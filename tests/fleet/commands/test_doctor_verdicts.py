@@ -31,7 +31,7 @@ from tests.support.tls_files import Authority
         (Check.UPLOAD, {}, 2.0, "warn"),
         (Check.UPLOAD, {"sync_interval": 48}, 1.0, "ok"),
         (Check.UPLOAD, {"sync_interval": 480}, 1.0, "ok"),
-        (Check.UPLOAD, {"codec_up": "auto"}, 0.52, "ok"),
+        (Check.UPLOAD, {"codec_up": "auto"}, 0.266, "ok"),
         (Check.DOWNLOAD, {"codec_up": "auto"}, 2.0, "warn"),
         (Check.UPLOAD, {"push_timeout_s": 1.9}, 2.0, "warn"),
     ],

@@ -240,8 +240,17 @@ async def test_rebases_over_one_and_several_versions_are_replayed(tmp_path, code
     assert replay(tape, Toy).hash == hash_of(x.digest for x in bench.engine.updates.versions())
 
 
+def test_int2_with_decayed_feedback_is_replayed(tmp_path):
+    run = {"codec_up": "int2", "codec_down": "int2/16", "error_feedback": True}
+    published = asyncio.run(disturbed(tmp_path, error_feedback_decay=0.3, **run))
+    tape = Tape(tmp_path)
+    assert replay(tape, Toy).hash == published
+    with pytest.raises(DilocoError, match="REPLAY_DIVERGED"):
+        replay(tape, Toy, settings=dataclasses.replace(tape.settings, error_feedback_decay=1.0))
+
+
 def test_codecs_that_change_from_push_to_push_are_replayed(tmp_path, monkeypatch):
-    choices = itertools.cycle((*AUTO_CODECS, "int8"))
+    choices = itertools.cycle(AUTO_CODECS)
     monkeypatch.setattr(CodecChoice, "choose", lambda *_: next(choices))
     run = {"codec_up": "auto", "codec_down": "auto", "error_feedback": True}
     published, tape = asyncio.run(disturbed(tmp_path, **run)), Tape(tmp_path)

@@ -69,6 +69,7 @@ class FakeWatcher:
     def _apply(self, header: pb.UpdateHeader, payload: bytes) -> None:
         encoding, is_current = header.encoding, self._request["checks_xxh3"]
         protocol = PROTOCOL_VERSION if is_current else UNNEGOTIATED
+        assert is_current or not encoding.codec.startswith("int2")
         assert encoding.digest == payload_digest(payload, protocol)
         vector = torch.from_numpy(get_codec(encoding.codec).decode(payload, encoding.num_elements))
         if header.kind == pb.UPDATE_KIND_DELTA:

@@ -8,7 +8,8 @@ import pytest
 from decoupled_diloco.codecs import AUTO_CODECS, get_codec
 from synchronizer_server.core.codec_choice import RECENT_PUSHES, CodecChoice, CodecCost
 from synchronizer_server.fragments.auto_codecs import measure_cost
-from tests.support.synchronizer.fake_learner import ACCEPTED, make_settings, serving
+from tests.support.synchronizer.fake_learner import ACCEPTED, make_settings, serving, until
+from tests.support.synchronizer.fake_watcher import FakeWatcher
 
 COSTS = (
     CodecCost(codec="exact", num_bytes=2.0, cpu_s=1e-9),
@@ -60,7 +61,7 @@ def test_link_is_fast_only_once_it_has_carried_enough_bytes_quickly():
 
 def test_the_codecs_to_choose_from_are_ever_smaller():
     sizes = [measure_cost(name).num_bytes for name in AUTO_CODECS]
-    assert sizes == pytest.approx([2, 1.02, 0.52, 0.45], abs=0.02)
+    assert sizes == pytest.approx([2, 1.02, 0.52, 0.45, 0.27], abs=0.02)
 
 
 @pytest.mark.asyncio
@@ -72,7 +73,7 @@ async def test_a_pull_names_a_codec_and_its_push_is_measured(sent, reason, monke
         [learner] = await fleet.seeded("a")
         await learner.step()
         pull = await learner.expect("pull")
-        assert pull.codec == AUTO_CODECS[-1]
+        assert pull.codec == "int4+zstd"
         payload = bytes(
             get_codec(sent).encode(np.ones(learner.num_elements(pull.fragment), np.float32))
         )
@@ -80,3 +81,43 @@ async def test_a_pull_names_a_codec_and_its_push_is_measured(sent, reason, monke
         answer = await learner.send(header, payload)
     assert (answer.outcome == ACCEPTED, answer.reason) == (not reason, reason)
     assert observed == ([] if reason else [("a", len(payload))])
+
+
+def test_int2_is_chosen_only_for_measured_links_of_learners_that_all_know_it():
+    choice = CodecChoice([measure_cost(x) for x in AUTO_CODECS])
+    for name in ("new", "old", "unknown"):
+        choice.observe(name, 1000, 1.0)
+    for name in ("new", "old", "unmeasured"):
+        choice.record_version(name, is_current=name != "old")
+    assert choice.choose(["new"], MILLION, 1.0) == "int2"
+    for names in (["old"], ["unknown"], ["unmeasured"], ["new", "old"], ["new", "unknown"], []):
+        assert choice.choose(names, MILLION, 1.0) == "int4+zstd"
+
+
+@pytest.mark.asyncio
+async def test_the_latest_watch_of_a_learner_decides_whether_it_gets_int2():
+    settings = make_settings(num_learners=1, codec_up="auto", codec_down="auto")
+    async with serving(settings=settings) as fleet:
+        [learner], codecs = await fleet.seeded("a"), fleet.engine.rounds.codecs
+        await learner.step()
+        await learner.expect("pull")
+        codecs.observe("a", 1, 1000.0)
+        for is_current, codec in ((True, "int2"), (False, "int4+zstd")):
+            watcher = FakeWatcher(
+                fleet, watcher_id="a", incarnation=learner.incarnation, checks_xxh3=is_current
+            ).start()
+            await until(watcher.follows)
+            assert (codecs.up("a", 0), codecs.down(0)) == (codec, codec)
+            await watcher.stop()
+
+
+@pytest.mark.asyncio
+async def test_a_released_observer_follows_updates_in_int2():
+    async with serving(settings=make_settings(num_learners=1, codec_down="int2/16")) as fleet:
+        [learner] = await fleet.seeded("a")
+        watcher = FakeWatcher(fleet, checks_xxh3=False).start()
+        await until(watcher.follows)
+        await fleet.committed_is((await learner.turn()).global_step)
+        await until(watcher.follows)
+        assert fleet.engine.totals.bytes_by_codec["observer", "int2/16"] > 0
+        await watcher.stop()

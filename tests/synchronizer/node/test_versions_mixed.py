@@ -229,6 +229,17 @@ def test_a_new_setting_in_use_is_not_hidden_from_a_standby_that_would_drop_it() 
     assert json.loads(run.settings_json)["error_feedback"] == "True"
 
 
+def test_the_decay_of_feedback_is_sent_only_if_set_and_must_match() -> None:
+    plain = dataclasses.replace(SETTINGS, error_feedback=True)
+    decayed = dataclasses.replace(plain, error_feedback_decay=0.5)
+    for leader, other in ((plain, decayed), (decayed, plain)):
+        run = run_message(claim_of(1), DESCRIPTION, leader, proof=b"", protocol=ours().newest).run
+        assert ("error_feedback_decay" in run.settings_json) == (leader is decayed)
+        check_settings(run.settings_json, leader, ours())
+        with pytest.raises(DilocoError, match=f"decay is {other.error_feedback_decay} here"):
+            check_settings(run.settings_json, other, ours())
+
+
 # -- stores ----------------------------------------------------------------------------------------
 
 

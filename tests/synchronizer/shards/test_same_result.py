@@ -39,8 +39,11 @@ async def results_of(play, path, run=None, counts=(1, 3)):
     return results[0]
 
 
-async def test_learners_get_the_same_bits_from_one_two_and_four_shards(tmp_path):
-    run = settings_for(codec_up="int4+zstd", codec_down="int4+zstd", error_feedback=True)
+@pytest.mark.parametrize(("codec", "decay"), [("int4+zstd", 1.0), ("int2", 0.5)])
+async def test_learners_get_the_same_bits_from_one_two_and_four_shards(tmp_path, codec, decay):
+    run = settings_for(
+        codec_up=codec, codec_down=codec, error_feedback=True, error_feedback_decay=decay
+    )
     found = {}
     for num_shards in (1, 2, 4):
         async with running(tmp_path / str(num_shards), num_shards, run) as replica:
