@@ -259,8 +259,8 @@ def main(
     markdown = "\n\n".join(x.strip() for x in parts) + "\n"
     seconds = {f"{name}: {k}": x[SECONDS] for name, xs in found.items() for k, x in xs.items()}
     if write:
-        figure = bars("seconds of one full synchronisation", seconds)
-        publish(RESULTS.get(codec, "peers"), {"codec": codec, **found}, markdown, figure, kind="bench")
+        figure, data = bars("seconds of one full synchronisation", seconds), {"codec": codec}
+        publish(RESULTS.get(codec, "peers"), {**data, **found}, markdown, figure, kind="bench")
     else:
         print(markdown)
     if failures:
