@@ -13,7 +13,7 @@ import tomllib
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parent.parent
-EXTRAS = ("fast", "parquet", "tokenizers")
+EXTRAS = ("fast", "parquet", "s3", "tokenizers")
 OMITTED = {"synchronizer": {"matplotlib", "pyarrow", "torch"}, "learner": set()}
 """The dependencies that each image goes without."""
 

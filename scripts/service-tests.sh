@@ -23,12 +23,6 @@ if ! command -v valkey-server >/dev/null || ! command -v nginx >/dev/null ||
         --channel conda-forge valkey-server nginx seaweedfs
 fi
 
-# s3fs is in no lock file, because its python-dateutil conflicts with that of kubernetes.
-if [[ ! -d $folder/s3/s3fs ]]; then
-    "$PYTHON" -m pip install --quiet --no-warn-conflicts --target "$folder/s3" s3fs==2026.9.0
-fi
-export PYTHONPATH=${PYTHONPATH:+$PYTHONPATH:}$folder/s3
-
 # The tests start the first redis-server on PATH.
 mkdir -p "$folder/valkey"
 ln -sf "$(command -v valkey-server)" "$folder/valkey/redis-server"

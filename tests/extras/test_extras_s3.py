@@ -10,14 +10,13 @@ import subprocess
 import sys
 
 import pytest
+import s3fs
 import safetensors.torch
 
 from decoupled_diloco.storage import objects
 from decoupled_diloco.values.urls import Url
 from tests.support.learner.published_kit import StoredRun, bits, tied_model
 from tests.support.object_storage import KEY, SECRET, s3_server, survives_the_loss_of_its_store
-
-s3fs = pytest.importorskip("s3fs", reason="needs s3fs; `make test-services` installs it")
 
 pytestmark = pytest.mark.skipif(
     shutil.which("weed") is None, reason="needs weed of SeaweedFS; `make test-services` installs it"

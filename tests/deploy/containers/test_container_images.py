@@ -69,6 +69,12 @@ def test_the_synchronizer_image_can_prepare_a_run() -> None:
     assert "is prepared" in inside(IMAGES[0], "diloco", "prepare", "--run-dir=/tmp/run")
 
 
+@pytest.mark.parametrize("image", IMAGES)
+def test_an_image_has_the_client_for_s3(image: str) -> None:
+    script = "import fsspec; print(fsspec.get_filesystem_class('s3').__name__)"
+    assert inside(image, "python", "-c", script).strip() == "S3FileSystem"
+
+
 def test_a_command_that_needs_torch_names_the_other_image() -> None:
     output = inside(IMAGES[0], "sh", "-c", "diloco run --run-dir=/tmp/run 2>&1; echo $?")
     error, code = output.splitlines()
