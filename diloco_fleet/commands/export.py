@@ -60,13 +60,13 @@ def _describe_shipped_model(source: Path, out: Path) -> None:
 def _upload_description(source: Path, out: Url) -> None:
     """Like `_describe_shipped_model`, for an export in object storage."""
     from learner_client.train.architecture import CONFIG_FILE
+    from learner_client.train.export import upload_model
 
     if objects.exists(out / CONFIG_FILE):
         return
     with tempfile.TemporaryDirectory() as folder:
         _describe_shipped_model(source, Path(folder))
-        for path in sorted(Path(folder).iterdir(), key=lambda path: path.name == CONFIG_FILE):
-            objects.write(out / path.name, objects.blocks_of(path))
+        upload_model(Path(folder), out)
 
 
 @click.command()

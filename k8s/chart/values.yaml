@@ -63,6 +63,8 @@ synchronizer:
 evaluator:
   enabled: true
   storage: 5Gi
+  # A folder in object storage that also receives the model, such as s3://bucket/model.
+  uploadTo: ""
 
 redis:
   image: redis:7-bookworm

@@ -143,6 +143,9 @@ class EvaluatorSettings(SecuritySettings):
     )
     run_dir: Path = setting(Path(), "run directory: data/ is read, metrics/ and model/ are written")
     every: int = setting(50, "global steps between evaluations")
+    upload_to: Path | Url | None = setting(
+        None, "URL of a folder in object storage that also receives the exported model"
+    )
     once: bool = setting(False, "export the newest published model and exit")
     max_tokens: int = setting(
         65536, "maximum held-out tokens per evaluation; fewer by default for a large model on a CPU"
@@ -152,6 +155,11 @@ class EvaluatorSettings(SecuritySettings):
 
     def __post_init__(self) -> None:
         check_process(self.address, self.log_format)
+        if isinstance(self.upload_to, Path):
+            raise UsageError(
+                Reason.CONFIG_INVALID,
+                f"upload_to is {self.upload_to}; give a URL such as s3://bucket/model",
+            )
         for name in ("every", "max_tokens"):
             if getattr(self, name) < 1:
                 raise UsageError(

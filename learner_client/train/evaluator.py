@@ -11,14 +11,16 @@ from collections.abc import AsyncGenerator
 
 from decoupled_diloco.errors import EXIT_DRAINED, EXIT_OK, DilocoError, Reason
 from decoupled_diloco.layout import Layout, layout_in
+from decoupled_diloco.storage import objects
 from decoupled_diloco.telemetry.journal import Journal
+from decoupled_diloco.values.urls import Url
 from learner_client.config.settings import EvaluatorSettings
 from learner_client.core.leadership import Move
 from learner_client.model.parameters import ModuleParameters
 from learner_client.sync.observer import Observer, Published
 from learner_client.train.device import resolve_device
 from learner_client.train.evaluate import EvaluationResult, evaluate
-from learner_client.train.export import export_trained
+from learner_client.train.export import export_trained, upload_model
 from learner_client.train.exporter import run_exporter
 from learner_client.train.setup import Setup, setup_of
 from learner_client.train.stopping import StopRequest
@@ -145,6 +147,9 @@ class Evaluator:
         )
         self._metrics.write("export", global_step=published.global_step, folder=str(folder))
         logger.info("the model is in %s", folder)
+        if isinstance(url := self._settings.upload_to, Url):
+            upload_model(folder, url)
+            logger.info("the model is also in %s", url)
 
 
 async def _follow(observer: Observer, stop: StopRequest) -> AsyncGenerator[Published, None]:
@@ -202,6 +207,8 @@ def run_evaluator(settings: EvaluatorSettings, stop: StopRequest) -> int:
     Raises:
         DilocoError: watching or exporting failed.
     """
+    if isinstance(settings.upload_to, Url):
+        objects.check_writable(settings.upload_to)
     # A one-off export may run beside the evaluator, and each journal needs a single writer.
     name = "export" if settings.once else "evaluator"
     path = settings.run_dir / "metrics" / f"{name}.jsonl"

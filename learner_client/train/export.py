@@ -21,6 +21,8 @@ import torch
 from torch import Tensor
 
 from decoupled_diloco.errors import Reason, UsageError
+from decoupled_diloco.storage import objects
+from decoupled_diloco.values.urls import Url
 from learner_client.checkpoint.files import sha256_of, storage_errors, write_atomically
 from learner_client.train.architecture import CONFIG_FILE, GENERATION_FILE, Architecture
 from learner_client.train.hf_model import HFModel, build_hf_model
@@ -108,6 +110,18 @@ def export_trained(
     sizes = {"vocab_size": model.config.vocab_size, "sequence_length": model.config.sequence_length}
     section = _section(directory, _BUILT_BY_TRANSFORMERS | sizes, tokenizer, metadata)
     describe_model(directory, model.config, tokenizer, extra=section)
+
+
+def upload_model(directory: Path, url: Url) -> None:
+    """Copies a model's files to object storage, ``config.json`` last.
+
+    Raises:
+        DilocoError: STORAGE_FAILED, or an error of object storage.
+    """
+    with storage_errors(directory, "reading"):
+        files = filter(Path.is_file, directory.iterdir())
+        for path in sorted(files, key=lambda path: path.name == CONFIG_FILE):
+            objects.write(url / path.name, objects.blocks_of(path))
 
 
 def _section(

@@ -48,6 +48,9 @@ def run_exporter(settings: EvaluatorSettings, stop: StopRequest, metrics: Journa
     write_export(model, folder)
     metrics.write("export", global_step=model.global_step, folder=str(folder))
     logger.info("the model of global step %d is in %s", model.global_step, folder)
+    if settings.upload_to is not None:
+        write_export(model, settings.upload_to)
+        logger.info("the model is also in %s", settings.upload_to)
     return EXIT_OK if is_done else EXIT_DRAINED
 
 

@@ -47,7 +47,7 @@ NAMES: Final[dict[str, tuple[str, ...]]] = {
     ),
     "evaluator": (
         "address", "device", "every", "insecure", "log_format", "max_tokens", "once", "run_dir",
-        "tls_ca", "tls_cert", "tls_key", "token_file",
+        "tls_ca", "tls_cert", "tls_key", "token_file", "upload_to",
     ),
     "model": (
         "batch_size", "chip_jitter", "chips", "commit", "crash_every", "day", "downscale",

@@ -11,6 +11,7 @@ import torch
 
 from decoupled_diloco.errors import UsageError
 from decoupled_diloco.telemetry.journal import Journal
+from decoupled_diloco.values.urls import Url
 from diloco_fleet.local.prepare import with_corpus, write_run
 from diloco_fleet.local.settings import resolve
 from diloco_fleet.replay.host import vector_of
@@ -50,13 +51,15 @@ def test_the_digits_are_learned_evaluated_reported_and_exported(tmp_path):
     for _ in range(120):
         inner_step(model, optimizer, batches.next_batch(), 0.005, setup.trainer)
     with closing(Journal(files.metrics_of("evaluator"))) as journal:
-        evaluator = Evaluator(setup, EvaluatorSettings(run_dir=tmp_path, device="cpu"), journal)
+        settings = EvaluatorSettings(run_dir=tmp_path, upload_to=Url(f"file://{tmp_path}/up"))
+        evaluator = Evaluator(setup, settings, journal)
         layout, parameters = evaluator.layout, ModuleParameters(model)
         vectors = [vector_of(parameters, layout, p) for p in range(layout.num_fragments)]
         evaluator.export(SimpleNamespace(global_step=1, vectors=vectors))
     pixels, labels = images_of(setup.corpus.held_out, list(range(359)), setup.config.images)
     right = load_model(files.model).model(pixels).argmax(-1) == labels
     assert make_report(files).evaluation_accuracy == int(right.sum()) / 359 > 0.6
+    assert load_model(tmp_path / "up").model(pixels).argmax(-1).eq(labels).equal(right)
     assert "evaluation accuracy" in files.report.read_text()
     with pytest.raises(UsageError, match="classifies images"):
         sample_text(files.model, "The", num_tokens=1)

@@ -119,7 +119,7 @@ def test_the_readme_script_is_ready_serves_metrics_and_is_exported(start, tmp_pa
     shared = {"address": f"127.0.0.1:{port}", "run_dir": "run"}
     files = ("--config=run/synchronizer.toml", "--trainer-json-file=run/trainer.json")
     start("synchronizer_server", "serve", *files, **shared)
-    evaluator = start("learner_client", "evaluate", **shared)
+    evaluator = start("learner_client", "evaluate", upload_to=f"file://{tmp_path}/up", **shared)
     learner = start(
         "learner_client", "train", "--learner-id-file=id", "--pace=0.05",
         command=command, metrics_address=f"127.0.0.1:{metrics_port}", **shared,
@@ -141,3 +141,12 @@ def test_the_readme_script_is_ready_serves_metrics_and_is_exported(start, tmp_pa
     assert (last["kind"], last["global_step"]) == ("export", 8)
     with safe_open(tmp_path / "run/model/model.safetensors", "np") as model:
         assert sorted(model.keys()) == ["0.weight", "3.bias", "3.weight"]
+    uploaded = (tmp_path / "up/model.safetensors").read_bytes()
+    assert uploaded == (tmp_path / "run/model/model.safetensors").read_bytes()
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize("target", ["bucket/model", "nothing://bucket/model"])
+def test_the_evaluator_refuses_a_bad_upload_target_at_its_start(start, target):
+    address = f"127.0.0.1:{free_ports(0)[0]}"
+    assert start("learner_client", "evaluate", address=address, upload_to=target).wait(60) == 64
