@@ -25,6 +25,9 @@ Command = tuple[str | int, ...]
 
 _BROKEN: Final = "the handler is closed"
 
+_LOOKUP_PATIENCE_S: Final = 0.1
+"""Longest wait for DNS if the host's previous addresses are known."""
+
 
 class Connection(redis_asyncio.Connection):
     """A connection to a resolved address. It speaks RESP2, which needs no ``HELLO``.
@@ -96,6 +99,7 @@ class Connections:
         self._database = database
         self._idle: list[tuple[Address, Credentials, Connection]] = []
         self._lookups: dict[str, asyncio.Task[list[str] | OSError]] = {}
+        self._resolved: dict[str, list[str]] = {}
 
     @contextlib.asynccontextmanager
     async def to_data_node(self, node: Address) -> AsyncIterator[Connection]:
@@ -165,22 +169,28 @@ class Connections:
 
         A look-up cannot be cancelled, and outlasts many calls while DNS is down. One per call would
         fill the thread pool, and uvloop would log each abandoned one as an unretrieved exception.
+
+        A lost node may take a DNS server with it, just when a failover needs new connections. A
+        slow look-up therefore yields to the previous addresses, and updates them when it ends.
         """
         with contextlib.suppress(ValueError):
             return [str(ipaddress.ip_address(host))]
         if host not in self._lookups:
-            self._lookups[host] = asyncio.ensure_future(_look_up(host))
+            self._lookups[host] = asyncio.ensure_future(self._look_up(host))
             self._lookups[host].add_done_callback(lambda _: self._lookups.pop(host))
-        found = await asyncio.shield(self._lookups[host])
+        lookup = self._lookups[host]
+        await asyncio.wait([lookup], timeout=_LOOKUP_PATIENCE_S if host in self._resolved else None)
+        found = lookup.result() if lookup.done() else self._resolved[host]
         if isinstance(found, OSError):
             raise redis_errors.RedisError(f"the name {host} cannot be resolved: {found}")
         return found
 
-
-async def _look_up(host: str) -> list[str] | OSError:
-    """Returns a failure instead of raising it, because no caller may be waiting any more."""
-    try:
-        found = await asyncio.get_running_loop().getaddrinfo(host, None, type=socket.SOCK_STREAM)
-    except (OSError, UnicodeError) as error:
-        return OSError(str(error))
-    return list(dict.fromkeys(str(address[0]) for *_, address in found))
+    async def _look_up(self, host: str) -> list[str] | OSError:
+        """Returns a failure instead of raising it, because no caller may be waiting any more."""
+        loop = asyncio.get_running_loop()
+        try:
+            found = await loop.getaddrinfo(host, None, type=socket.SOCK_STREAM)
+        except (OSError, UnicodeError) as error:
+            return OSError(str(error))
+        self._resolved[host] = list(dict.fromkeys(str(address[0]) for *_, address in found))
+        return self._resolved[host]

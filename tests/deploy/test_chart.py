@@ -304,6 +304,12 @@ def test_three_nodes_never_hold_two_of_a_kind():
         assert [x for x in servers if x.matches(term["labelSelector"])] == [pod]
 
 
+def test_learners_on_three_nodes_need_no_dns_during_a_failover():
+    [pod] = [x for x in pods(render(**CASES["three nodes"])) if x.name.startswith("Job/learner")]
+    assert "for name in synchronizer-0 synchronizer-1;" in pod.spec["initContainers"][0]["args"][0]
+    assert "/etc/hosts" in walk(pod.spec["containers"], "mountPath")
+
+
 def test_an_external_redis_gets_its_password_and_certificates_from_secrets():
     secrets = {"passwordSecret": "login", "tlsSecret": "trust", "clientCertificate": True}
     resources = render(redis={"external": EXTERNAL | secrets})

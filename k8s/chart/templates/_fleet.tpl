@@ -6,6 +6,7 @@
 {{- define "diloco.hasShards" }}{{ if gt (int .Values.synchronizer.shards) 1 }}true{{ end }}{{ end }}
 {{- define "diloco.hasRedis" }}{{ if and (include "diloco.hasHub" .) (not .Values.redis.external.url) }}true{{ end }}{{ end }}
 {{- define "diloco.hasEvaluator" }}{{ if and (include "diloco.hasHub" .) .Values.evaluator.enabled }}true{{ end }}{{ end }}
+{{- define "diloco.pinsHosts" }}{{ if and (eq .Values.role "all") .Values.redis.sentinel }}true{{ end }}{{ end }}
 {{- define "diloco.secretName" }}{{ .Values.existingSecret | default "synchronizer" }}{{ end }}
 {{- define "diloco.addresses" }}synchronizer-0:50051,synchronizer-1:50051{{ end }}
 

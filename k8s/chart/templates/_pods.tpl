@@ -120,6 +120,32 @@ volumeMounts:
   - {name: tmp, mountPath: /tmp}
 {{- end }}
 
+{{/*
+A lost node may have held a DNS server, which gets its share of the look-ups for another minute.
+Sentinel and gRPC would wait for it during the failover. The addresses of Services never change, so
+they are looked up once, into the file that becomes /etc/hosts. Arguments: image, the Services.
+*/}}
+{{- define "diloco.hosts" -}}
+name: hosts
+image: {{ first . | quote }}
+command: [sh, -ec]
+args:
+  - |
+    cat /etc/hosts > /tmp/hosts
+    for name in {{ rest . | join " " }}; do
+      until found=$(getent hosts "$name"); do
+        echo "waiting for the address of $name"
+        sleep 2
+      done
+      echo "${found%% *} $name" >> /tmp/hosts
+    done
+resources:
+  requests: {cpu: 10m, memory: 32Mi, ephemeral-storage: 16Mi}
+  limits: {cpu: 100m, memory: 32Mi, ephemeral-storage: 16Mi}
+volumeMounts:
+  - {name: tmp, mountPath: /tmp}
+{{- end }}
+
 {{/* Variables for TLS or plaintext. Arguments: the root context, and the certificate's folder. */}}
 {{- define "diloco.tlsVariables" }}
 {{- if include "diloco.hasTls" (index . 0) -}}

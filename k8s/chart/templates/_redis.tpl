@@ -97,31 +97,6 @@ env:
       secretKeyRef: {name: {{ include "diloco.secretName" . }}, key: redis-admin-password}
 {{- end }}
 
-{{/*
-Sentinel blocks on DNS look-ups, and the lost node may have held a DNS server. The addresses of the
-Services never change, so they are looked up once, into the file that becomes /etc/hosts.
-*/}}
-{{- define "diloco.redisHosts" -}}
-name: hosts
-image: {{ .Values.redis.image | quote }}
-command: [sh, -ec]
-args:
-  - |
-    cat /etc/hosts > /tmp/hosts
-    for name in redis-0 redis-1 redis-2; do
-      until found=$(getent hosts "$name"); do
-        echo "waiting for the address of $name"
-        sleep 2
-      done
-      echo "${found%% *} $name" >> /tmp/hosts
-    done
-resources:
-  requests: {cpu: 10m, memory: 32Mi, ephemeral-storage: 16Mi}
-  limits: {cpu: 100m, memory: 32Mi, ephemeral-storage: 16Mi}
-volumeMounts:
-  - {name: tmp, mountPath: /tmp}
-{{- end }}
-
 {{/* Sentinel records a server's role in redis.conf. Only that line is kept across restarts. */}}
 {{- define "diloco.replicatedRedis" }}
 {{- include "diloco.redisCommon" (list . "redis" 6379 (print (include "diloco.redisCli" .) " -p 6379 --user admin info replication | grep -qE 'role:master|master_link_status:up'")) }}

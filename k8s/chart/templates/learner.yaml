@@ -71,6 +71,10 @@ env:
   - {name: DILOCO_METRICS_ADDRESS, value: "0.0.0.0:8080"}
   - {name: DILOCO_DRAINED_EXIT_CODE, value: "0"}
   - {name: OMP_NUM_THREADS, value: "1"}
+  {{- if include "diloco.pinsHosts" .root }}
+  # The C library's resolver never asks DNS about a name that is in /etc/hosts.
+  - {name: GRPC_DNS_RESOLVER, value: native}
+  {{- end }}
   {{- if $own.gpus }}
   - {name: DILOCO_DEVICE, value: cuda}
   {{- end }}
@@ -120,6 +124,9 @@ volumeMounts:
   {{- if include "diloco.hasTls" .root }}
   - {name: tls, mountPath: /etc/diloco/tls, readOnly: true}
   {{- end }}
+  {{- if include "diloco.pinsHosts" .root }}
+  - {name: tmp, mountPath: /etc/hosts, subPath: hosts, readOnly: true}
+  {{- end }}
   {{- if $v.command }}
   - {name: shm, mountPath: /dev/shm}
   {{- end }}
@@ -167,8 +174,11 @@ template:
             {{- include "diloco.selector" "learner" | nindent 12 }}
       {{- end }}
     {{- end }}
-    {{- if or (include "diloco.hasTls" $root) (not $v.command) }}
+    {{- if or (include "diloco.hasTls" $root) (include "diloco.pinsHosts" $root) (not $v.command) }}
     initContainers:
+      {{- if include "diloco.pinsHosts" $root }}
+      {{- include "diloco.container" (list $root (pick $own "securityContext") (include "diloco.hosts" (list $v.image "synchronizer-0" "synchronizer-1"))) | nindent 6 }}
+      {{- end }}
       {{- if include "diloco.hasTls" $root }}
       {{- include "diloco.container" (list $root (pick $own "securityContext") (include "diloco.certificateContainer" .)) | nindent 6 }}
       {{- end }}

@@ -33,7 +33,7 @@ spec:
                 {{- include "diloco.nodesOf" "synchronizer" | nindent 16 }}
       {{- if $own.sentinel }}
       initContainers:
-        {{- include "diloco.container" (list . $own (include "diloco.redisHosts" .)) | nindent 8 }}
+        {{- include "diloco.container" (list . $own (include "diloco.hosts" (list $own.image "redis-0" "redis-1" "redis-2"))) | nindent 8 }}
       {{- end }}
       containers:
         {{- range ternary (list "diloco.replicatedRedis" "diloco.sentinel") (list "diloco.singleRedis") $own.sentinel }}

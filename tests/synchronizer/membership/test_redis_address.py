@@ -99,3 +99,26 @@ async def test_a_dns_outage_costs_one_lookup_and_leaves_no_unretrieved_error(tmp
             assert (await read_with(lambda lookup: lookup.set_result(found))).term == 0
     gc.collect()
     assert unhandled == []
+
+
+@pytest.mark.redis
+@pytest.mark.asyncio
+async def test_a_silent_dns_server_does_not_delay_reconnecting(tmp_path, monkeypatch):
+    """The previous address serves until a late answer replaces it."""
+    answers = asyncio.Queue()
+
+    async def look_up(*_, **__):
+        ip = await answers.get()
+        answers.task_done()
+        return [(0, 0, 0, "", (ip, 0))]
+
+    monkeypatch.setattr(asyncio.get_running_loop(), "getaddrinfo", look_up)
+    with running_redis(tmp_path) as server:
+        client = RedisClient(f"redis.test:{server.port}", "run")
+        answers.put_nowait("127.0.0.2")
+        with pytest.raises(DilocoError):
+            await client.get("term")
+        answers.put_nowait("127.0.0.1")
+        await answers.join()
+        assert await client.get("term") is None
+        await client.aclose()
