@@ -114,8 +114,9 @@ make_base() {
     fi
     folder=$(mktemp -d "$folder/standin.XXXXXX")
     # shellcheck disable=SC2064 # the folder of now
-    trap "rm -rf '$folder'" EXIT
-    debootstrap --variant=minbase --include=ca-certificates bookworm "$folder/root" "$site" \
+    trap "rm -rf --one-file-system '$folder'" EXIT
+    # The mounts of an interrupted debootstrap vanish with their namespace.
+    unshare --mount debootstrap --variant=minbase --include=ca-certificates bookworm "$folder/root" "$site" \
         >"$STATE/debootstrap.log" 2>&1 || { tail -n 20 "$STATE/debootstrap.log" >&2; exit 1; }
     rm -rf "$folder"/root/var/cache/apt/archives/*.deb "$folder"/root/var/lib/apt/lists/*
     tar -C "$folder/root" -c . | docker import -c 'CMD ["bash"]' \
