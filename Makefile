@@ -36,7 +36,7 @@ PROOFS := $(sort determinism failover fuzz $(subst _,-,$(patsubst benchmarks/pro
 	$(filter-out %/__init__.py,$(wildcard benchmarks/proofs/*.py)))))
 EXPERIMENTS = $(subst _,-,$(basename $(notdir $(shell grep -l __main__ benchmarks/paper/*.py))))
 BENCHMARKS = $(basename $(notdir $(shell grep -l __main__ benchmarks/speed/*.py)))
-RELEASE_PARTS := test-release-suite test-services test-lowest storm load fuzz test-containers
+RELEASE_PARTS := test-release-suite test-services test-lowest storm load fuzz test-containers test-k8s
 PROTOS := $(wildcard protos/decoupled_diloco/v1/*.proto)
 KERNELS := setup.py $(wildcard protos/decoupled_diloco/kernels/*.[ch])
 
@@ -65,7 +65,7 @@ help:
 	@echo 'make audit        why every pinned package is there, advisories, bills of materials: artifacts/'
 	@echo 'make images       build the container images of compose/ (decoupled-diloco/NAME:dev)'
 	@echo 'make test-containers   run a fleet of containers and test it; starts an engine if need be'
-	@echo 'make test-k8s     run a fleet on the cluster of KUBECONFIG and inject faults; its nodes need IMAGE=NAME:TAG'
+	@echo 'make test-k8s     start Kubernetes clusters here and test fleets on them; KUBECONFIG=FILE IMAGE=NAME:TAG tests yours'
 	@echo 'make proof-NAME   a long benchmark or test; output goes to benchmarks/proofs/NAME.txt'
 	@echo '                  names: $(or $(PROOFS),none yet)'
 	@echo 'make paper-NAME   an experiment of the paper; output goes to benchmarks/paper/results/'
@@ -141,7 +141,7 @@ test-lowest: $(STAMP)
 .PHONY: test-release
 test-release:
 	@failed=; for part in $(RELEASE_PARTS); do \
-		$(MAKE) --no-print-directory "$$part" ARGS= || failed+=" $$part"; done; \
+		$(MAKE) --no-print-directory "$$part" ARGS= KUBECONFIG= || failed+=" $$part"; done; \
 	if [[ -n $$failed ]]; then echo "error: these parts failed:$$failed" >&2; exit 1; fi
 
 .PHONY: images

@@ -33,7 +33,6 @@ FLEETS = ("tests/integration/", "tests/compatibility/")
 ALONE = (
     *("tests/simulation/test_fuzz_campaign", "tests/simulation/test_simulation"),
     *("tests/simulation/test_core_mutants", "tests/fleet/chaos/test_kubernetes_run"),
-    "tests/deploy/test_k8s_double",
 )
 """Files of few tests that take long in one process, or wait for one."""
 

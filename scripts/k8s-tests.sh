@@ -4,6 +4,8 @@
 #
 #   KUBECONFIG=FILE k8s-tests.sh [arguments for pytest]
 #
+# Without KUBECONFIG, k8s-local-tests.sh starts clusters on this machine instead.
+#
 #   IMAGE         image of all roles, known to every node [decoupled-diloco/learner:dev]
 #   REDIS_IMAGE   image of Redis [redis:7-bookworm]
 #   TEST_NAMESPACE  an existing namespace, for users who cannot create one; leftovers of a killed run are removed
@@ -15,8 +17,7 @@
 set -euo pipefail
 
 if [[ -z ${KUBECONFIG:-} ]]; then
-    echo "cluster tests: SKIPPED, no KUBECONFIG is given: make test-k8s KUBECONFIG=FILE IMAGE=NAME:TAG"
-    exit 0
+    exec "$(dirname "$0")/k8s-local-tests.sh" "$@"
 fi
 # Resolve paths against the caller's directory. The value is a list, like PATH.
 files= found=

@@ -63,12 +63,14 @@ class Machine:
         return [line for line in lines if all(word in line for word in words)]
 
 
-def test_without_a_cluster_the_tests_are_skipped_with_instructions(tmp_path: Path) -> None:
+def test_without_a_cluster_or_root_the_error_names_the_remedy(tmp_path: Path) -> None:
     machine = Machine(tmp_path, "exit 1")
+    (machine.folder / "id").write_text("#!/bin/sh\necho 1000\n")
+    (machine.folder / "id").chmod(0o755)
     done = machine.run("k8s-tests.sh")
-    assert done.returncode == 0, done.stderr
-    assert done.stdout == (
-        "cluster tests: SKIPPED, no KUBECONFIG is given: "
+    assert done.returncode == 69
+    assert done.stderr == (
+        "error: clusters on this machine need root; or use your own: "
         "make test-k8s KUBECONFIG=FILE IMAGE=NAME:TAG\n"
     )
     assert machine.asked("") == []
@@ -230,10 +232,9 @@ def test_a_failed_copy_reports_the_reason(
 
 @pytest.fixture
 def cluster(monkeypatch: pytest.MonkeyPatch) -> Cluster:
-    monkeypatch.setenv("K8S_NAMESPACE", "diloco-test-1")
     monkeypatch.setenv("IMAGE", "registry:5000/own/image:7")
     monkeypatch.setenv("REDIS_IMAGE", "redis:8")
-    return Cluster()
+    return Cluster("diloco-test-1")
 
 
 @pytest.mark.parametrize("has_storage", [True, False])

@@ -33,7 +33,7 @@ KEY, SECRET = "test-key", "test-secret"
 
 
 @contextlib.contextmanager
-def s3_server(folder: Path) -> Iterator[str]:
+def s3_server(folder: Path, host: str = "127.0.0.1") -> Iterator[str]:
     """Runs SeaweedFS, which accepts only KEY and SECRET, and yields its endpoint."""
     credentials = [{"accessKey": KEY, "secretKey": SECRET}]
     identity = {"name": "test", "credentials": credentials, "actions": ["Admin", "Read", "Write"]}
@@ -41,12 +41,12 @@ def s3_server(folder: Path) -> Iterator[str]:
     names = [f"{x}.port{y}" for x in ("master", "volume", "filer", "s3") for y in ("", ".grpc")]
     ports = dict(zip(names, free_ports(*[0] * len(names)), strict=True))
     command = [
-        "weed", "server", f"-dir={folder}", "-ip=127.0.0.1", "-ip.bind=127.0.0.1",
+        "weed", "server", f"-dir={folder}", f"-ip={host}", f"-ip.bind={host}",
         "-master.telemetry=false", "-master.peers=none", "-master.volumeSizeLimitMB=256",
         "-volume.max=32", "-volume.minFreeSpace=0", "-s3", f"-s3.config={folder}/s3.json",
         "-s3.port.iceberg=0", *(f"-{name}={port}" for name, port in ports.items()),
     ]  # fmt: skip
-    endpoint, log = f"http://127.0.0.1:{ports['s3.port']}", folder / "log"
+    endpoint, log = f"http://{host}:{ports['s3.port']}", folder / "log"
     with log.open("w") as file:
         process = subprocess.Popen(command, stdout=file, stderr=file, cwd=folder)
     try:

@@ -18,7 +18,7 @@ SETTINGS = {
 }
 """Small steps at an even pace, so that two cores carry the fleet; the run has no end."""
 
-ORDER = ("images", "fleet", "metrics", "chaos", "end", "disks", "tls", "shards", "nodes")
+ORDER = ("images", "fleet", "metrics", "chaos", "end", "disks", "tls", "shards", "nodes", "own")
 """Order: images, basic operation, metrics, faults, permanent changes, then replacement fleets."""
 
 

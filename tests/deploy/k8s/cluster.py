@@ -57,10 +57,11 @@ def wait_for(what: str, look: Callable[[], T | None], patience_s: float = PATIEN
 
 
 class Cluster:
-    """kubectl in the namespace of this run of the tests; scripts/k8s-tests.sh removes it."""
+    """kubectl in one namespace, of the current context unless another is named."""
 
-    def __init__(self) -> None:
-        self.namespace = os.environ["K8S_NAMESPACE"]
+    def __init__(self, namespace: str, context: str = "") -> None:
+        self.namespace = namespace
+        self.context = context
         self.own = f"decoupled-diloco/test={self.namespace}"
         self._metrics: dict[str, dict[str, None]] = defaultdict(dict)
         self._lock = threading.Lock()
@@ -90,7 +91,8 @@ class Cluster:
         self, *arguments: str, given: str = "", timeout_s: float = 120.0
     ) -> subprocess.CompletedProcess[str]:
         """The same, which may fail."""
-        command = ("kubectl", "--namespace", self.namespace, *arguments)
+        context = ("--context", self.context) if self.context else ()
+        command = ("kubectl", *context, "--namespace", self.namespace, *arguments)
         try:
             return subprocess.run(
                 command, input=given, capture_output=True, text=True, check=False,

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import signal
 from collections.abc import Iterator
 from types import FrameType
@@ -30,7 +31,7 @@ def fleet() -> Cluster:
 
     Where that fails it does for every test at once, with the same words.
     """
-    cluster = Cluster()
+    cluster = Cluster(os.environ["K8S_NAMESPACE"])
     cluster.apply()
     cluster.wait_started()
     return cluster

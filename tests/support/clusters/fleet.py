@@ -1,0 +1,99 @@
+"""Installs and observes a fleet on a local cluster."""
+
+from __future__ import annotations
+
+import json
+from collections import defaultdict
+from itertools import pairwise
+
+from diloco_fleet.report.lineage import leaderships, lost_rounds
+from diloco_fleet.report.records import RunMetrics, parse_metrics
+from tests.deploy.k8s.cluster import COMPONENT, Object, is_ready, wait_for
+from tests.support.clusters import images
+from tests.support.clusters.host import ROOT, run
+from tests.support.clusters.local import LocalCluster
+from tests.support.deploy.readme_image import COMMAND
+
+NAMESPACE = "diloco"
+_SMALL = {"requests": {"cpu": "100m", "memory": "128Mi"}, "limits": {"memory": "1536Mi"}}
+VALUES = {
+    "image": images.TRAIN,
+    "command": COMMAND,
+    "run": {"total_global_steps": 0, "sync_interval": 8},
+    "learner": {"resources": _SMALL, "env": [{"name": "DILOCO_PACE", "value": "0.2"}]},
+    "synchronizer": {"resources": _SMALL, "image": images.SYNCHRONIZER},
+    "evaluator": {"enabled": False},
+}
+"""The README's script without an end, paced so that two cores carry all nodes."""
+
+
+class Fleet:
+    """The part of a fleet that is in one cluster."""
+
+    def __init__(self, cluster: LocalCluster) -> None:
+        self.cluster = cluster
+        self.kubectl = cluster.kubectl(NAMESPACE)
+
+    def helm(self, *arguments: str, given: str = "") -> None:
+        """Runs helm in the fleet's namespace."""
+        where = (f"--kube-context={self.cluster.plane.name}", f"--namespace={NAMESPACE}")
+        run("helm", *arguments, *where, given=given)
+
+    def install(self, **values: object) -> None:
+        """Installs the chart with VALUES, and these on top."""
+        base = self.cluster.plane.folder / "values.json"
+        base.write_text(json.dumps(VALUES))
+        flags = ("--create-namespace", f"--values={base}", "--values=-")
+        self.helm("install", "run", str(ROOT / "k8s/chart"), *flags, given=json.dumps(values))
+
+    def pods(self, component: str) -> dict[str, Object]:
+        """Returns the pods of a component by name, including those that have ended."""
+        found = self.cluster.plane.items(f"pods?labelSelector={COMPONENT}={component}")
+        return {pod["metadata"]["name"]: pod for pod in found}
+
+    def wait_ready(self, **counts: int) -> None:
+        """Waits until each component has so many ready pods."""
+
+        def ready() -> dict[str, int]:
+            return {name: sum(map(is_ready, self.pods(name).values())) for name in counts}
+
+        wait_for(f"ready pods: {counts}", lambda: ready() == counts)
+
+    def status(self, synchronizer: str) -> Object:
+        """Returns a synchronizer's own status."""
+        return wait_for(f"the status of {synchronizer}", lambda: self.kubectl.look(synchronizer))
+
+    def metrics(self) -> RunMetrics:
+        """Returns the journals of all pods that the fleet has ever had."""
+        texts: dict[str, str] = defaultdict(str)
+        for path in sorted(self.cluster.journals.iterdir(), key=lambda x: x.stat().st_mtime):
+            text = path.read_text()
+            texts[path.stem] += text[: text.rfind("\n") + 1]
+        return parse_metrics(texts)
+
+    def wait_merging(self, num_learners: int, since: float) -> None:
+        """Waits for ten rounds after a unix time that have at least so many contributors."""
+
+        def count() -> int:
+            rounds = self.metrics().rounds
+            return sum(x.time > since and len(x.contributors) >= num_learners for x in rounds)
+
+        wait_for(f"ten rounds of {num_learners} learners", lambda: count() >= 10)
+
+    def longest_pause_s(self, since: float) -> float:
+        """Returns the longest time between two rounds that ended after a unix time."""
+        times = sorted(x.time for x in self.metrics().rounds)
+        return max(after - before for before, after in pairwise(times) if after > since)
+
+    def lost_rounds(self) -> set[tuple[int, int]]:
+        """Returns the rounds that a learner applied and that are not on the final lineage."""
+        steps = self.metrics().steps
+        assert any(x.applied for records in steps.values() for x in records)
+        newest = max(x.time for records in steps.values() for x in records)
+
+        def has_caught_up() -> bool:
+            return any(x.time > newest for x in self.metrics().rounds)
+
+        wait_for("the leader's journal has the rounds that the learners applied", has_caught_up)
+        metrics = self.metrics()
+        return lost_rounds(metrics.rounds, leaderships(metrics), steps)
