@@ -14,7 +14,7 @@ setup(
     ext_modules=[
         Extension(
             "decoupled_diloco.kernels._native",
-            sources=[f"{_FOLDER}/kernels.c", f"{_FOLDER}/module.c"],
+            sources=[f"{_FOLDER}/{name}.c" for name in ("kernels", "matrices", "module")],
             depends=[f"{_FOLDER}/kernels.h", f"{_FOLDER}/digest.h"],
             # A fused multiply-add rounds once instead of twice, and would change the results.
             extra_compile_args=["-O3", "-ffp-contract=off", "-fno-trapping-math", "-fno-wrapv"],

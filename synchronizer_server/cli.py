@@ -49,6 +49,7 @@ _SERVE_GROUPS: Final = {
     ),
     "Merging and outer optimizer": (
         "merge", "granularity", "outer_optimizer", "outer_learning_rate", "outer_momentum",
+        "outer_tile",
         "max_outer_gradient_norm", "norm_bound_factor", "quarantine_after", "threads",
     ),
     "Compression": (

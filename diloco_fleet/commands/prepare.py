@@ -61,8 +61,10 @@ def command(run_dir: Path, key_file: Path | None, config: Path | None, **flags: 
         resolved = with_corpus(files, resolved)
         write_run(files, resolved)
         with storage_errors(files.synchronizer_config, "writing"):
-            # A standby of release 0.1.0 may read this file, and would refuse today's default.
+            # A standby of release 0.1.0 may read this file, and would refuse today's defaults.
             text = resolved.run.to_toml().replace('strategy = "auto"\n', "")
+            if resolved.run.value.outer_optimizer != "isoloco":
+                text = text.replace(f"outer_tile = {resolved.run.value.outer_tile}\n", "")
             files.synchronizer_config.write_text(text, encoding="utf-8")
             if resolved.command:  # The synchronizer's command line stays the same.
                 files.trainer.write_text("", encoding="utf-8")

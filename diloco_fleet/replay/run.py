@@ -212,7 +212,10 @@ class _Stage:
         for item, (copy, base) in zip(merge.round.contributions, merge.pushes, strict=True):
             staged = Staged(self._received(merge, item, copy))
             shift = None if base is None else _shift(before, self._states[base].state)
-            merger.add(step, p, staged, item.weight, shift=shift, momentum=before.state.momentum)
+            age = 0 if base is None else merger.age_of(step, item.base_step)
+            merger.add(
+                step, p, staged, item.weight, shift=shift, momentum=before.state.momentum, age=age
+            )
         version = Version(*merge.before[1:], before.state.digest())
         merged = merger.merge(
             step, p, version, before.state, chosen=merge.round.codec, compress=False

@@ -25,7 +25,7 @@ class Span(NamedTuple):
 
 def bits_of(state: FragmentState) -> bytes:
     """Returns the bytes of all vectors of a fragment."""
-    return b"".join(vector.tobytes() for vector in state.named().values())
+    return b"".join(vector.tobytes() for vector in state.all_named().values())
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

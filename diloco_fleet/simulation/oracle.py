@@ -12,7 +12,7 @@ from decoupled_diloco.codecs import get_codec
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.kernels import Floats, Sum
 from decoupled_diloco.layout import Layout, Role
-from decoupled_diloco.outer import FragmentState, OuterSettings, OuterStep, ShardedState
+from decoupled_diloco.outer import FragmentState, GatedAdam, OuterSettings, OuterStep, ShardedState
 from decoupled_diloco.rpc.wire import incarnation_from, version_from
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.storage.fragment_log import FileId, FragmentLog
@@ -30,7 +30,9 @@ from synchronizer_server.fragments.merger import log_codec
 from synchronizer_server.fragments.updates import UpdateHistory
 from synchronizer_server.leader.engine import Engine
 from synchronizer_server.merge.accumulate import Accumulator, MergeMethod
+from synchronizer_server.merge.cgad import RoundGate, gate_at, merges_between
 from synchronizer_server.merge.heloco import corrected
+from synchronizer_server.merge.isoloco import Tiling
 from synchronizer_server.merge.units import Granularity, units_of
 from synchronizer_server.store.logs import Cut
 
@@ -51,6 +53,7 @@ class _Accepted:
     weight: float
     vector: Floats
     span: Span | None
+    age: int
 
 
 class Oracle:
@@ -270,6 +273,7 @@ class Oracle:
             gradient_codec=codec,
             optimizer=OuterSettings.of(settings),
             update_codec=get_codec(settings.codec_down),
+            adam=self._adam(version.global_step, accepted),
         )
         if cut.num_shards == 1:  # otherwise `ShardOracle` replays the shards' logs
             entries = cut.logs[fragment].entries
@@ -293,8 +297,20 @@ class Oracle:
             if outer.heloco:
                 pieces = units_of(spec.pieces, Granularity.TENSOR)
                 vector = corrected(vector, before.momentum, pieces, outer.momentum)
-            total.add(vector, push.weight)
+            gate = gate_at(push.age) if settings.outer_optimizer == "cgad" else 1.0
+            total.add(vector, gate * push.weight)
+        if settings.outer_optimizer == "isoloco":
+            tiling = Tiling(spec.pieces, settings.outer_tile, 0, spec.num_elements)
+            return Sum(tiling.flattened(total.result()))
         return total.result()
+
+    def _adam(self, global_step: int, accepted: list[_Accepted]) -> GatedAdam | None:
+        if self._settings.outer_optimizer != "cgad":
+            return None
+        gate, count = RoundGate(), -(-global_step // self._layout.num_fragments)
+        for push in accepted:
+            gate.add(push.weight, push.age)
+        return GatedAdam.at(count, self._settings.outer_momentum, gate.mean)
 
     # -- the leader's engine ---------------------------------------------------------------------
 
@@ -367,7 +383,9 @@ class Oracle:
         accepted = self._accepted.setdefault((term, key.global_step), [])
         assert all(x.learner_id != key.learner_id for x in accepted), f"{key} is accepted twice"
         vector, span = self._expected_vector(engine, key, contribution.base)
-        accepted.append(_Accepted(key.learner_id, effect.weight, vector, span))
+        steps = contribution.base.global_step, key.global_step
+        age = merges_between(*steps, self._layout.num_fragments) if effect.rebase else 0
+        accepted.append(_Accepted(key.learner_id, effect.weight, vector, span, age))
 
     def _expected_vector(
         self, engine: Engine, key: ev.PushKey, base: Version

@@ -60,7 +60,12 @@ def build_optimizer(model: nn.Module, settings: TrainSettings) -> Optimizer:
     groups: list[dict[str, Any]] = [
         {"params": [x for x in rest if x.dim() > 1]},
         {"params": [x for x in rest if x.dim() <= 1], "weight_decay": 0.0},
-        {"params": hidden, "use_muon": True, "adjust_lr_fn": "match_rms_adamw"},
+        {
+            "params": hidden,
+            "use_muon": True,
+            "adjust_lr_fn": "match_rms_adamw",
+            "momentum": settings.muon_momentum,
+        },
     ]
     groups = [group for group in groups if group["params"]]
     defaults: dict[str, Any] = {

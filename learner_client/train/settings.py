@@ -17,7 +17,13 @@ from learner_client.train.tokenizer import BYTES
 
 PRECISIONS: Final = ("fp32", "bf16")
 INNER_OPTIMIZERS: Final = ("adamw", "muon")
-_ADDED_LATER: Final = ("inner_optimizer", "load_balancing_weight", "model", "init_from")
+_ADDED_LATER: Final = (
+    "inner_optimizer",
+    "load_balancing_weight",
+    "model",
+    "init_from",
+    "muon_momentum",
+)
 """Trainers of protocol 1 reject these names, so they are served only if not at their defaults."""
 
 
@@ -41,6 +47,7 @@ class TrainSettings:
         weight_decay: decoupled, for matrices.
         beta1: AdamW's first beta.
         beta2: AdamW's second beta.
+        muon_momentum: Muon's momentum.
         gradient_clip: largest norm of an inner gradient; 0 for no clipping.
         load_balancing_weight: weight of the auxiliary loss of a mixture of experts.
         precision: ``fp32``, or ``bf16`` for autocast over fp32 parameters.
@@ -67,6 +74,7 @@ class TrainSettings:
     weight_decay: float = 0.1
     beta1: float = 0.9
     beta2: float = 0.95
+    muon_momentum: float = 0.95
     gradient_clip: float = 1.0
     load_balancing_weight: float = 0.01
     precision: str = choice("fp32")
@@ -192,6 +200,7 @@ _RANGES: Final = (
     ("weight_decay", 0.0, 10.0),
     ("beta1", 0.0, 0.9999),
     ("beta2", 0.0, 0.999999),
+    ("muon_momentum", 0.0, 0.9999),
     ("gradient_clip", 0.0, 1e6),
     ("load_balancing_weight", 0.0, 10.0),
     ("seed", 0, (1 << 63) - 1),

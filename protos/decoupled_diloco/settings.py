@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from typing import Final
 
@@ -11,7 +12,13 @@ from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.layout.parts import AUTO, Strategy
 
 MERGE_METHODS: Final = ("rda", "average")
-OUTER_OPTIMIZERS: Final = ("nesterov", "sgd", "heloco")
+OUTER_OPTIMIZERS: Final = ("nesterov", "sgd", "heloco", "isoloco", "cgad")
+OUTER_DEFAULTS: Final[Mapping[str, Mapping[str, float]]] = {
+    "isoloco": {"outer_learning_rate": 0.7},
+    "cgad": {"outer_learning_rate": 0.001, "outer_momentum": 0.9},
+}
+"""The defaults that an outer optimizer changes, where settings come from flags and files."""
+_MAX_CGAD_RATE: Final = 0.2
 GRANULARITIES: Final = ("tensor", "fragment", "row")
 REPLICATIONS: Final = ("off", "one", "one-or-degrade")
 DATA_MODES: Final = ("shards", "leases")
@@ -68,16 +75,21 @@ class RunSettings:
     )
     outer_optimizer: str = choice(
         "nesterov",
-        "nesterov; sgd, which ignores outer_momentum; or heloco, which corrects stale outer "
-        "gradients against the momentum",
+        "nesterov; sgd, which ignores outer_momentum; heloco, which corrects stale outer "
+        "gradients against the momentum; isoloco, which flattens the singular values of merged "
+        "matrices; or cgad, which is Adam with stale outer gradients scaled down",
     )
     outer_learning_rate: float = setting(
         0.4,
         "learning rate of the outer optimizer; with rda, keep learning rate / (1 - momentum) "
-        "between 1 and 1.5. The default suits nesterov; use 1 with sgd and 0.8 with heloco",
+        "between 1 and 1.5. The default suits nesterov; use 1 with sgd and 0.8 with heloco. "
+        "isoloco and cgad have defaults of their own",
     )
     outer_momentum: float = setting(
         0.7, "Nesterov momentum of the outer SGD; 0 is plain SGD, 0.9 is far too high with rda"
+    )
+    outer_tile: int = setting(
+        64, "limit of the shorter side of isoloco's tiles; the cost of a merge grows with it"
     )
     codec_up: str = choice(
         "bf16",
@@ -156,6 +168,12 @@ class RunSettings:
                 Reason.CONFIG_INVALID,
                 f"run_id is {self.run_id!r}; give a name without spaces, slashes, colons or braces",
             )
+        if self.outer_optimizer == "cgad" and self.outer_learning_rate > _MAX_CGAD_RATE:
+            raise UsageError(
+                Reason.CONFIG_CONFLICT,
+                f"outer_learning_rate is {self.outer_learning_rate}, and cgad moves every weight "
+                f"by about that much in each merge; give at most {_MAX_CGAD_RATE}, such as 0.001",
+            )
         if self.quorum > self.num_learners:
             raise quorum_above_learners(self.quorum, self.num_learners)
         if self.num_fragments <= self.overlap:
@@ -183,6 +201,11 @@ class RunSettings:
                 f"({self.push_floor_s}); raise the timeout or lower the floor",
             )
 
+    @staticmethod
+    def defaults_given(values: Mapping[str, object]) -> Mapping[str, object]:
+        """Returns the defaults that depend on other settings; see `load_settings`."""
+        return OUTER_DEFAULTS.get(str(values["outer_optimizer"]), {})
+
     def resolved(self, strategy: str = Strategy.BALANCED) -> RunSettings:
         """Returns these settings with ``strategy`` in place of ``auto``.
 
@@ -203,6 +226,7 @@ class RunSettings:
             "num_learners": 1, "quorum": 1, "num_fragments": 1, "sync_interval": 1, "overlap": 1,
             "retained_updates": 1, "total_global_steps": 0, "quarantine_after": 0,
             "data_length": 0, "data_lease_length": 1, "snapshot_every": 0, "keep_snapshots": 1,
+            "outer_tile": 2,
         }  # fmt: skip
         for name, low in at_least.items():
             value = getattr(self, name)

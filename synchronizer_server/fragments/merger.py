@@ -17,13 +17,15 @@ import numpy as np
 from decoupled_diloco.codecs import Codec, Payload, codec_in_force, get_codec
 from decoupled_diloco.kernels import Doubles, Floats, Format, Kind, Sum, Term, Units, Vector
 from decoupled_diloco.layout import Layout, Role, Share
-from decoupled_diloco.outer import FragmentState, OuterSettings, OuterStep
+from decoupled_diloco.outer import FragmentState, GatedAdam, OuterSettings, OuterStep
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.storage.fragment_files import LogEntry, checksum_of
 from decoupled_diloco.values.versions import DIGEST_BYTES, Version
 from synchronizer_server.fragments.updates import FULL_CODEC, Update
 from synchronizer_server.merge.accumulate import Accumulator, MergeMethod
+from synchronizer_server.merge.cgad import RoundGate, merges_between
 from synchronizer_server.merge.heloco import correcting
+from synchronizer_server.merge.isoloco import Tiling
 from synchronizer_server.merge.measuring import Measuring, locally
 from synchronizer_server.merge.units import Granularity, units_of
 from synchronizer_server.merge.validate import check_norm
@@ -94,6 +96,8 @@ class Merger:
         self._outer = OuterSettings.of(settings)
         self._units: dict[tuple[int, Granularity], Units] = {}
         self._sums: dict[int, Accumulator] = {}
+        self._tilings: dict[int, Tiling] = {}
+        self._gates: dict[int, RoundGate] = {}
 
     def decode(self, codec: str, payload: Payload, fragment: int) -> tuple[Staged, float]:
         """Validates an outer gradient. Changes no state.
@@ -136,6 +140,10 @@ class Merger:
         check_norm(float(Sum(vector).norms()[0]), None)
         return np.require(np.frombuffer(payload, dtype=np.float32), requirements="A")
 
+    def age_of(self, global_step: int, base_step: int) -> int:
+        """Returns the merges that the base of a push to this round has missed."""
+        return merges_between(base_step, global_step, self._layout.num_fragments)
+
     def add(
         self,
         global_step: int,
@@ -145,6 +153,7 @@ class Merger:
         *,
         shift: Vector | None = None,
         momentum: Floats | None = None,
+        age: int = 0,
     ) -> None:
         """Adds an accepted contribution to the sum of its round.
 
@@ -156,8 +165,13 @@ class Merger:
             shift: ``published - base``, if its base is not the newest published copy. That is the
                 newest update where the base is one version old, and otherwise their `difference`.
             momentum: the fragment's momentum, fp32 [n]; only HeLoCo needs it.
+            age: see `age_of`; only CGAD needs it.
         """
-        locally(self.adding(global_step, fragment, staged, weight, shift=shift, momentum=momentum))
+        locally(
+            self.adding(
+                global_step, fragment, staged, weight, shift=shift, momentum=momentum, age=age
+            )
+        )
 
     def adding(
         self,
@@ -168,6 +182,7 @@ class Merger:
         *,
         shift: Vector | None,
         momentum: Floats | None,
+        age: int = 0,
     ) -> Measuring[None]:
         """Computes `add`."""
         units, method = self._merging(fragment)
@@ -179,6 +194,8 @@ class Merger:
             staged = Staged((yield from correcting(staged.vector, momentum, pieces, mu)))
         if staged.norms is None and method is MergeMethod.RDA:
             staged = Staged(staged.vector, (yield Sum(staged.vector, units=units)))
+        if self._settings.outer_optimizer == "cgad":
+            weight = self._gates.setdefault(global_step, RoundGate()).add(weight, age)
         if global_step not in self._sums:
             self._sums[global_step] = Accumulator(units, method)
         self._sums[global_step].add(staged.vector, weight, staged.norms)
@@ -212,16 +229,20 @@ class Merger:
             state: the state of that version.
             chosen: the codec of the update if the setting is ``auto``.
             compress: see `Codec.pack`.
-            gradient: the merged outer gradient; by default `take_sum`.
+            gradient: the merged outer gradient; by default `take_sum`. IsoLoCo flattens it first.
             on_gradient: receives the log entry before the step, without the digest of its result.
         """
         logged = log_codec(self._settings.codec_up)
         down = get_codec(codec_in_force(self._settings.codec_down, chosen))
+        gradient = self.take_sum(global_step) if gradient is None else gradient
+        if self._settings.outer_optimizer == "isoloco":
+            gradient = self._tiling(fragment).flattened(gradient)
         step = OuterStep(
-            gradient=logged.encode(self.take_sum(global_step) if gradient is None else gradient),
+            gradient=logged.encode(gradient),
             gradient_codec=logged,
             optimizer=self._outer,
             update_codec=down,
+            adam=self._take_adam(global_step),
         )
         checksum = checksum_of([step.gradient])
         unknown = Version(self._term, global_step, bytes(DIGEST_BYTES))
@@ -264,6 +285,19 @@ class Merger:
             units = units_of(pieces, granularity)
             self._units[fragment, granularity] = units.within(*self._bounds(fragment))
         return self._units[fragment, granularity]
+
+    def _take_adam(self, global_step: int) -> GatedAdam | None:
+        if self._settings.outer_optimizer != "cgad":
+            return None
+        count = 1 + merges_between(0, global_step, self._layout.num_fragments)
+        gate = self._gates.pop(global_step, RoundGate()).mean
+        return GatedAdam.at(count, self._outer.momentum, gate)
+
+    def _tiling(self, fragment: int) -> Tiling:
+        if fragment not in self._tilings:
+            pieces, side = self._layout.fragments[fragment].pieces, self._settings.outer_tile
+            self._tilings[fragment] = Tiling(pieces, side, *self._bounds(fragment))
+        return self._tilings[fragment]
 
     def _bounds(self, fragment: int) -> tuple[int, int]:
         if self._share is None:

@@ -379,11 +379,12 @@ class Engine:
         key = effect.key
         transfer = self.pending_pushes.drop(key)
         assert transfer is not None, "only staged pushes are accepted"
-        base = None
+        base, age = None, 0
         if effect.rebase:
             header = self.core.state.round(key.global_step)
             assert header is not None, "accepted into a round in flight"
             base = header.accepted[key.learner_id].base
+            age = self.merger.age_of(key.global_step, base.global_step)
         encoding = transfer.encoding
         count = partial(
             self.totals.record_push, key.learner_id, encoding.payload_bytes, encoding.codec
@@ -392,7 +393,7 @@ class Engine:
             self.deps.tape.encoded(key.global_step, key.learner_id, encoding.codec)
         answer = pb.PushResponse(outcome=pb.PUSH_OUTCOME_ACCEPTED, clock=self.clock_message())
         if self.shards is not None:
-            self.shards.add(transfer, effect.weight, base)
+            self.shards.add(transfer, effect.weight, base, age)
             outcome = self.shards.outcome(key.global_step)
             assert outcome is not None, "the round has pulled"
             lost = partial(self.totals.record_rejection, SUM_LOST.outcome, str(SUM_LOST.reason))
@@ -411,6 +412,7 @@ class Engine:
                 vector,
                 effect.weight,
                 shift=shift() if shift else None,
+                age=age,
             )
         )
 

@@ -185,9 +185,9 @@ class ShardCoordinator:
         if (push := self.pushes.pop(transfer, None)) is not None and self.group is not None:
             self.group.forget(push)
 
-    def add(self, transfer: PendingPush, weight: float, base: Version | None) -> None:
+    def add(self, transfer: PendingPush, weight: float, base: Version | None, age: int) -> None:
         """Adds an accepted push to its round. ``base`` is its base if that is not the newest."""
-        key, order = transfer.key, pb.AddRange(weight=weight)
+        key, order = transfer.key, pb.AddRange(weight=weight, age=age)
         if base is not None:
             newest = self._deps.committer.updates.newest_update(key.fragment)
             assert newest is not None, "the fragment has an older version"

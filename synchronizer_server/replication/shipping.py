@@ -11,6 +11,7 @@ from typing import Final, NamedTuple, TypeVar
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.fault_points import FaultPoint, reach
 from decoupled_diloco.outer import FragmentState
+from decoupled_diloco.outer.state import SECOND_MOMENT
 from decoupled_diloco.rpc.claims import Claim
 from decoupled_diloco.storage.fragment_files import LogEntry
 from decoupled_diloco.storage.fragment_log import FileId
@@ -122,7 +123,7 @@ class Shipper:
             if entries := await self._read(fragment, find):
                 return _Plan(entries=entries)
         state = self._in_memory(shipment, fragment)
-        return _Plan(names=TENSOR_NAMES if state is None else tuple(state.essential()))
+        return _Plan(names=TENSOR_NAMES[:1] if state and state.is_fresh else TENSOR_NAMES)
 
     def _in_memory(self, shipment: Shipment, fragment: int) -> FragmentState | None:
         newest = self._newest()
@@ -142,10 +143,13 @@ class Shipper:
         state = self._in_memory(shipment, fragment)
         if state is None:  # it has been merged again since the shipment began
             state = await self._read(fragment, partial(shipment.cut.state, fragment))
-        vectors, is_fresh = state.named(), plan.names != TENSOR_NAMES
+        vectors, is_fresh = state.all_named(), plan.names != TENSOR_NAMES
+        names = list(plan.names)
+        if SECOND_MOMENT in vectors:
+            names.insert(-1, SECOND_MOMENT)
         return [
             partial(encode_tensor, fragment, name, vectors[name], self._protocol, is_fresh=is_fresh)
-            for name in plan.names
+            for name in names
         ]
 
     async def _with_states(self, shipment: Shipment, states: dict[int, FragmentState]) -> Messages:

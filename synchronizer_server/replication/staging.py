@@ -13,6 +13,7 @@ from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.kernels import Floats, Sum
 from decoupled_diloco.layout import Layout
 from decoupled_diloco.outer import FragmentState
+from decoupled_diloco.outer.state import SECOND_MOMENT
 from decoupled_diloco.rpc.claims import Claim, claim_from
 from decoupled_diloco.rpc.wire import malformed
 from decoupled_diloco.storage.fragment_files import LogEntry
@@ -165,8 +166,11 @@ class RecordStager:
     def _due_names(self, fragment: int) -> tuple[str, ...]:
         """Returns the tensors of a fragment that may come next."""
         if self._current is not None:
-            name = TENSOR_NAMES[len(self._vectors)] if self._vectors else GRADIENT
-            return (name,) if fragment == self._current else ()
+            if fragment != self._current:
+                return ()
+            if self._is_compact and len(self._vectors) == 2:
+                return TENSOR_NAMES[2], SECOND_MOMENT
+            return (TENSOR_NAMES[min(len(self._vectors), 2)] if self._vectors else GRADIENT,)
         if fragment <= max(self._fragments, default=-1):
             return ()
         return (TENSOR_NAMES[0], GRADIENT) if self._is_compact else TENSOR_NAMES[:1]
@@ -198,7 +202,7 @@ class RecordStager:
         assert self._header is not None, "complete"
         header, payload = self._header, self._stager.finish()
         self._header = self._stager = None
-        self._num_due -= 1
+        self._num_due -= header.name != SECOND_MOMENT
         if header.name == GRADIENT:
             self._apply(header, payload)
         else:
@@ -232,9 +236,12 @@ class RecordStager:
         self._current, self._vectors[header.name] = fragment, vector
         if header.is_fresh:
             state = FragmentState.seeded(vector)
-        elif len(self._vectors) == len(TENSOR_NAMES):
+        elif header.name == TENSOR_NAMES[-1]:
+            second = self._vectors.pop(SECOND_MOMENT, None)
             published, residual, momentum = self._vectors.values()
-            state = FragmentState(published=published, residual=residual, momentum=momentum)
+            state = FragmentState(
+                published=published, residual=residual, momentum=momentum, second_moment=second
+            )
         else:
             return
         version = self._record.versions[fragment]

@@ -208,6 +208,7 @@ class Rounds:
                 order.weight,
                 shift=shift() if shift else None,
                 momentum=momentum,
+                age=order.age,
             )
 
         return self._compute(global_step, adding())

@@ -24,6 +24,8 @@ T = TypeVar("T")
 Message = TypeVar("Message", pb.ReadResponse, pb.WriteRequest)
 
 STATE_BYTES_PER_ELEMENT: Final = 12
+_MAX_BYTES_PER_ELEMENT: Final = 16
+"""A state with CGAD's second moment."""
 _MAX_HEADER_BYTES: Final = 1 << 13
 
 
@@ -89,7 +91,7 @@ async def receive_files(
     async for message in messages:
         if message.WhichOneof("kind") == "file" and current is None:
             x = message.file
-            most = STATE_BYTES_PER_ELEMENT * size_of(x.fragment) + _MAX_HEADER_BYTES
+            most = _MAX_BYTES_PER_ELEMENT * size_of(x.fragment) + _MAX_HEADER_BYTES
             file = RangeFile(share, x.fragment, Position(x.term, x.global_step), x.is_entry)
             current = file, Stager(x.num_bytes, x.digest, most)
             continue

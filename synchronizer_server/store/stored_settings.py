@@ -26,7 +26,7 @@ from synchronizer_server.tape.reader import Tape
 
 STORED: Final = (
     "num_learners", "data_mode", "data_length", "strategy", "num_fragments", "overlap",
-    "outer_optimizer", "outer_learning_rate", "outer_momentum", "trainer_json",
+    "outer_optimizer", "outer_learning_rate", "outer_momentum", "outer_tile", "trainer_json",
 )  # fmt: skip
 """Settings whose stored value replaces the default; `check_settings` says which cannot change."""
 
@@ -133,6 +133,7 @@ def _trainer(text: str) -> dict[str, Any]:
 def _decode(data: bytes, path: Path) -> dict[str, Any]:
     try:
         kept = dict(json.loads(data))
+        kept.setdefault("outer_tile", RunSettings().outer_tile)
         values = {name: kept[name] for name in STORED}
         RunSettings(**values)
     except (ValueError, KeyError, TypeError, UsageError) as error:

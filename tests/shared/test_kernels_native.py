@@ -337,3 +337,22 @@ def test_copy_refuses_invalid_arguments(c):
     either = [floats(N - 1), floats(N + 1), bytearray(4 * N + 1), floats(2 * N)[::2], [0.0] * N]
     wrong = {"source": either, "target": [*either, bytes(4 * N)]}
     assert_each_is_refused(c.copy, {"source": floats(), "target": floats()}, wrong)
+
+
+@pytest.mark.parametrize("inner", [1, 7, 256, 600])
+def test_matmul_gives_the_bits_of_the_reference(inner):
+    rng = np.random.default_rng(inner)
+    for rows, columns in itertools.product((1, 4, 7), (1, 9, 16, 35)):
+        left = rng.standard_normal((rows, inner), dtype=np.float32)
+        right = rng.standard_normal((inner, columns), dtype=np.float32)
+        ours, theirs = (np.full((rows, columns), np.nan, np.float32) for _ in range(2))
+        native().matmul(left, right, ours, rows, inner, columns)
+        reference.matmul(left, right, theirs, rows, inner, columns)
+        assert ours.tobytes() == theirs.tobytes()
+        np.testing.assert_allclose(ours, left @ right, atol=1e-3)
+
+
+@pytest.mark.parametrize("sizes", [(2, 1, 1), (1, 2, 1), (1, 1, 2), (-1, -1, -1), (0, 1, 1)])
+def test_matmul_refuses_sizes_that_its_buffers_do_not_have(sizes):
+    with pytest.raises(ValueError, match=r"wrong size|empty"):
+        native().matmul(ONE, ONE, ONE.copy(), *sizes)

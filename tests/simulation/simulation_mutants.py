@@ -189,15 +189,14 @@ UNSHARDED_MUTANTS = (
            "states.put(fragment, version, FragmentState(**{**loaded[fragment].named(), "
            "'residual': 0 * loaded[fragment].residual}))"),
     Mutant("the_momentum_of_a_standby_is_forgotten", f"{SERVER}.replication.staging",
-           "residual=residual, momentum=momentum)", "residual=residual, momentum=0 * momentum)"),
+           "residual=residual, momentum=momentum,", "residual=residual, momentum=0 * momentum,"),
     Mutant("the_base_is_corrected_twice", MERGER,
            "Sum(staged.vector, shift)", "Sum(staged.vector, shift, shift)"),
     Mutant("the_base_is_not_corrected", MERGER, "Sum(staged.vector, shift)", "Sum(staged.vector)"),
     Mutant("an_old_base_is_corrected_by_one_update", f"{SERVER}.fragments.commits",
            "newest.base is not None and newest.base.digest == base.digest", "True"),
     Mutant("the_step_is_taken_from_the_unrounded_gradient", MERGER,
-           "logged.encode(self.take_sum(global_step) if gradient is None else gradient)",
-           "logged.encode(total := self.take_sum(global_step))",
+           "logged.encode(gradient)", "logged.encode(total := gradient)",
            also=((MERGER, "step.apply(state)",
                   "OuterStep(gradient=get_codec('fp32').encode(total), "
                   "gradient_codec=get_codec('fp32'), optimizer=self._outer, "

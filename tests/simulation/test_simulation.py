@@ -11,6 +11,7 @@ import pytest
 from diloco_fleet.simulation.faults import Profile
 from diloco_fleet.simulation.run import profile_of, run_seed
 from tests.simulation.simulation_seeds import NUM_BLOCKS, check_block
+from tests.support.outer_optimizers import outer_settings
 
 
 def test_no_invariant_is_broken_in_the_first_hundred_seeds() -> None:
@@ -45,7 +46,7 @@ def test_a_fleet_without_faults_loses_nothing_and_has_one_term() -> None:
         assert outcome.participation >= 0.7
 
 
-@pytest.mark.parametrize("optimizer", ["sgd", "heloco"])
+@pytest.mark.parametrize("optimizer", ["sgd", "heloco", "isoloco", "cgad"])
 def test_other_outer_optimizers_hold_across_failovers(optimizer: str) -> None:
-    outcomes = [run_seed(seed, outer_optimizer=optimizer) for seed in range(8)]
+    outcomes = [run_seed(seed, **outer_settings(optimizer)) for seed in range(8)]
     assert sum(outcome.num_terms - 1 for outcome in outcomes) >= 3

@@ -153,11 +153,14 @@ def load_settings(
             )
         else:
             origins[name], values[name] = "default", defaults.get(name, setting.default)
-    return Loaded(
-        value=_construct(cls, values, origins, prefix),
-        origins=MappingProxyType(origins),
-        section=section,
-    )
+    values |= {k: defaults.get(k, v) for k, v in _implied(cls, values) if origins[k] == "default"}
+    value = _construct(cls, values, origins, prefix)
+    return Loaded(value=value, origins=MappingProxyType(origins), section=section)
+
+
+def _implied(cls: type[Any], values: Mapping[str, object]) -> list[tuple[str, object]]:
+    """Returns the defaults that depend on other settings, from an optional ``defaults_given``."""
+    return list(cls.defaults_given(values).items()) if hasattr(cls, "defaults_given") else []
 
 
 def _construct(

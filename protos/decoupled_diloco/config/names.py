@@ -12,7 +12,8 @@ NAMES: Final[dict[str, tuple[str, ...]]] = {
         "error_feedback_decay", "grace", "grace_gamma", "grace_min", "granularity",
         "heartbeat_interval_s", "heartbeat_timeout_s", "keep_snapshots", "lease_timeout_s",
         "max_outer_gradient_norm", "merge", "norm_bound_factor", "num_fragments", "num_learners",
-        "outer_learning_rate", "outer_momentum", "outer_optimizer", "overlap", "push_floor_s",
+        "outer_learning_rate", "outer_momentum", "outer_optimizer", "outer_tile", "overlap",
+        "push_floor_s",
         "push_timeout_s", "quarantine_after", "quorum", "replication", "retained_updates", "run_id",
         "smoothing", "snapshot_every", "snapshot_timeout_s", "startup_wait_s", "strategy",
         "sync_interval", "total_global_steps", "trainer_json",
@@ -20,8 +21,8 @@ NAMES: Final[dict[str, tuple[str, ...]]] = {
     "trainer": (
         "batch_size", "beta1", "beta2", "corpus_hash", "gradient_clip", "init_from",
         "inner_optimizer", "learning_rate", "load_balancing_weight", "min_learning_rate_ratio",
-        "model", "num_shards", "precision", "preset", "seed", "sequence_length", "tokenizer",
-        "total_global_steps", "warmup_steps", "weight_decay",
+        "model", "muon_momentum", "num_shards", "precision", "preset", "seed", "sequence_length",
+        "tokenizer", "total_global_steps", "warmup_steps", "weight_decay",
     ),
     "fleet": (
         "checkpoint_every_s", "command", "data", "device", "directory", "drain_s", "evaluate_every",

@@ -13,11 +13,11 @@ from decoupled_diloco.v1.trace_pb2 import Platform
 from decoupled_diloco.values.versions import SLAB, slab_digest
 
 try:
-    from decoupled_diloco.kernels._native import combine, copy, outer_step
+    from decoupled_diloco.kernels._native import combine, copy, matmul, outer_step
 
     IMPLEMENTATION = "C"
 except ImportError:
-    from decoupled_diloco.kernels.reference import combine, copy, outer_step
+    from decoupled_diloco.kernels.reference import combine, copy, matmul, outer_step
 
     IMPLEMENTATION = "NumPy"
 
@@ -26,6 +26,7 @@ __all__ = [
     "NUMPY_REMEDY",
     "combine",
     "copy",
+    "matmul",
     "outer_step",
     "run_hashed",
     "run_ranges",

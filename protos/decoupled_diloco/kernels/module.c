@@ -141,6 +141,28 @@ static PyObject *py_copy(PyObject *module, PyObject *arguments) {
     return ok ? Py_NewRef(Py_None) : NULL;
 }
 
+static PyObject *py_matmul(PyObject *module, PyObject *arguments) {
+    PyObject *py_left, *py_right, *py_product;
+    int rows, inner, columns;
+    if (!PyArg_ParseTuple(arguments, "OOOiii", &py_left, &py_right, &py_product, &rows, &inner,
+                          &columns))
+        return NULL;
+    Borrowed borrowed = {0};
+    float *left, *right, *product;
+    bool ok = ((rows > 0 && inner > 0 && columns > 0) || invalid("a matrix is empty")) &&
+              reserve(&borrowed, 3) &&
+              borrow(&borrowed, py_left, PyBUF_SIMPLE, 4, &left, (int64_t)rows * inner) &&
+              borrow(&borrowed, py_right, PyBUF_SIMPLE, 4, &right, (int64_t)inner * columns) &&
+              borrow(&borrowed, py_product, PyBUF_WRITABLE, 4, &product, (int64_t)rows * columns);
+    if (ok) {
+        Py_BEGIN_ALLOW_THREADS
+        matmul(left, right, product, rows, inner, columns);
+        Py_END_ALLOW_THREADS
+    }
+    release(&borrowed);
+    return ok ? Py_NewRef(Py_None) : NULL;
+}
+
 static PyObject *py_combine(PyObject *module, PyObject *arguments) {
     PyObject *py_terms, *py_scale, *py_ends, *py_target, *py_residual, *py_squares;
     PyObject *py_digests = Py_None;
@@ -223,6 +245,7 @@ static PyObject *py_outer_step(PyObject *module, PyObject *arguments) {
 
 static PyMethodDef methods[] = {
     {"copy", py_copy, METH_VARARGS, "See `reference.copy`."},
+    {"matmul", py_matmul, METH_VARARGS, "See `reference.matmul`."},
     {"combine", py_combine, METH_VARARGS, "See `reference.combine`."},
     {"outer_step", py_outer_step, METH_VARARGS, "See `reference.outer_step`."},
     {NULL, NULL, 0, NULL},

@@ -33,6 +33,21 @@ def copy(source: Floats | memoryview, target: Floats | memoryview) -> None:
     np.frombuffer(target, dtype=np.uint8)[:] = np.frombuffer(source, dtype=np.uint8)
 
 
+def matmul(  # noqa: PLR0917 - the C function takes no keywords
+    left: Floats, right: Floats, product: Floats, rows: int, inner: int, columns: int
+) -> None:
+    """Writes the product of fp32 [rows, inner] and [inner, columns], which it does not overlap.
+
+    Each run of 256 terms is summed in order, and then the runs are.
+    """
+    product[:] = 0
+    for first in range(0, inner, 256):
+        run = np.zeros((rows, columns), dtype=np.float32)
+        for k in range(first, min(first + 256, inner)):
+            run += left[:, k, None] * right[k]
+        product += run
+
+
 def combine(  # noqa: PLR0917 - the C function takes no keywords
     terms: tuple[tuple[Buffers, Floats], ...],
     scale: Floats,

@@ -1,9 +1,9 @@
-"""The three fp32 vectors of a fragment."""
+"""The fp32 vectors of a fragment."""
 
 from __future__ import annotations
 
 from dataclasses import dataclass, field
-from typing import Self
+from typing import Final, Self
 
 import numpy as np
 
@@ -17,6 +17,8 @@ from decoupled_diloco.values.versions import (
     slab_digests,
 )
 
+SECOND_MOMENT: Final = "second_moment"
+
 
 @dataclass(frozen=True, kw_only=True, eq=False)
 class FragmentState:
@@ -29,6 +31,7 @@ class FragmentState:
         published: published copy, fp32 [n]: what every learner that follows holds, bit for bit.
         residual: exact parameters minus published copy, fp32 [n]: what the codec still owes.
         momentum: buffer of the outer optimizer, fp32 [n].
+        second_moment: CGAD's second buffer, fp32 [n]; None unless CGAD took the last step.
         is_fresh: whether residual and momentum are known to be zero, and need not be stored.
         digests: the digests of the published copy that have been computed so far.
         slabs: the digests of its slabs, once they have been computed.
@@ -37,6 +40,7 @@ class FragmentState:
     published: Floats
     residual: Floats
     momentum: Floats
+    second_moment: Floats | None = None
     is_fresh: bool = False
     digests: dict[DigestKind, bytes] = field(default_factory=dict)
     slabs: list[bytes] = field(default_factory=list, init=False)
@@ -55,27 +59,38 @@ class FragmentState:
 
     def put(self, start: int, part: FragmentState) -> None:
         """Copies the state of a range into an `empty` state."""
-        for whole, vector in zip(self.named().values(), part.named().values(), strict=True):
-            whole[start : start + len(vector)] = vector
+        if part.second_moment is not None and self.second_moment is None:
+            object.__setattr__(self, SECOND_MOMENT, np.zeros_like(self.momentum))
+        for name, vector in part.all_named().items():
+            getattr(self, name)[start : start + len(vector)] = vector
 
     def within(self, start: int, stop: int) -> FragmentState:
         """Returns the state of a range, without a copy."""
         published, residual, momentum = (x[start:stop] for x in self.named().values())
         return FragmentState(
-            published=published, residual=residual, momentum=momentum, is_fresh=self.is_fresh
+            published=published,
+            residual=residual,
+            momentum=momentum,
+            second_moment=None if self.second_moment is None else self.second_moment[start:stop],
+            is_fresh=self.is_fresh,
         )
 
     def named(self) -> dict[str, Floats]:
-        """Returns the vectors by name."""
+        """Returns the three vectors that every state has, by name."""
         return {"published": self.published, "residual": self.residual, "momentum": self.momentum}
 
+    def all_named(self) -> dict[str, Floats]:
+        """Like `named`, with the second moment if there is one."""
+        extra = {} if self.second_moment is None else {SECOND_MOMENT: self.second_moment}
+        return self.named() | extra
+
     def essential(self) -> dict[str, Floats]:
-        """Like `named`, but only the published copy if the state is fresh."""
-        return {"published": self.published} if self.is_fresh else self.named()
+        """Like `all_named`, but only the published copy if the state is fresh."""
+        return {"published": self.published} if self.is_fresh else self.all_named()
 
     def problem(self) -> str | None:
         """Returns what is wrong with dtypes and shapes, or None."""
-        for name, vector in self.named().items():
+        for name, vector in self.all_named().items():
             if vector.dtype != np.float32:
                 return f"{name} is {vector.dtype}, not float32"
             if vector.ndim != 1 or vector.shape != self.published.shape:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Final, NamedTuple
 
 import numpy as np
@@ -11,8 +11,9 @@ import numpy as np
 from decoupled_diloco import memory
 from decoupled_diloco.codecs import Codec, Payload
 from decoupled_diloco.errors import Reason, UsageError
-from decoupled_diloco.kernels import Coded, Floats, Sum, backend
+from decoupled_diloco.kernels import Coded, Floats, Format, Kind, Sum, backend, bytes_of
 from decoupled_diloco.kernels.formats import Digests
+from decoupled_diloco.outer.adam import GatedAdam
 from decoupled_diloco.outer.state import FragmentState
 from decoupled_diloco.settings import RunSettings
 
@@ -88,12 +89,14 @@ class OuterStep:
         gradient_codec: its codec.
         optimizer: learning rate, momentum and form.
         update_codec: the codec of the update. What it loses stays in the residual.
+        adam: with CGAD, it gives the direction of the step.
     """
 
     gradient: Payload
     gradient_codec: Codec
     optimizer: OuterSettings
     update_codec: Codec
+    adam: GatedAdam | None = None
 
     def apply(self, state: FragmentState) -> Stepped:
         """Computes the state after this step. The result is the same on every machine.
@@ -111,6 +114,8 @@ class OuterStep:
         Raises:
             DilocoError: as `Codec.view`, if the gradient does not fit the fragment.
         """
+        if self.adam is not None:
+            return self._apply_adam(state, self.adam)
         size, layout, optimizer = len(state.published), self.update_codec.format, self.optimizer
         gradient = self.gradient_codec.view(self.gradient, size).buffers
         mu = optimizer.momentum
@@ -131,12 +136,30 @@ class OuterStep:
         after.slabs.append(slabs)
         return Stepped(after, update.toreadonly(), is_taken=True)
 
+    def _apply_adam(self, state: FragmentState, adam: GatedAdam) -> Stepped:
+        """Takes a step of plain SGD along Adam's direction."""
+        gradient = self.gradient_codec.view(self.gradient, len(state.published))
+        if adam.gate == 0:
+            return self._skip(state)._replace(is_taken=True)
+        direction, momentum, second_moment = adam.advance(state, gradient, self.optimizer.momentum)
+        stepped = OuterStep(
+            gradient=bytes_of(direction),
+            gradient_codec=Codec(Format(Kind.FP32)),
+            optimizer=replace(self.optimizer, momentum=0.0),
+            update_codec=self.update_codec,
+        ).apply(state)
+        if not stepped.is_taken:
+            return stepped
+        after = replace(stepped.state, momentum=momentum, second_moment=second_moment)
+        after.slabs.extend(stepped.state.slabs)
+        return stepped._replace(state=after)
+
     def _skip(self, state: FragmentState) -> Stepped:
         size, layout = len(state.published), self.update_codec.format
         update = Sum(np.zeros(size, dtype=np.float32)).encode(layout)
         # Learners add the zeros too, which turns -0 into +0.
         published = Sum(state.published, Coded.of(layout, size, update)).dense()
-        after = FragmentState(published=published, residual=state.residual, momentum=state.momentum)
+        after = replace(state, published=published, is_fresh=False, digests={})
         return Stepped(after, update, is_taken=False)
 
 

@@ -21,7 +21,8 @@ from decoupled_diloco import memory
 from decoupled_diloco.codecs import Payload, get_codec
 from decoupled_diloco.errors import DilocoError
 from decoupled_diloco.kernels import bytes_of
-from decoupled_diloco.outer import FragmentState, OuterSettings, OuterStep
+from decoupled_diloco.outer import FragmentState, GatedAdam, OuterSettings, OuterStep
+from decoupled_diloco.outer.state import SECOND_MOMENT
 from decoupled_diloco.storage.store_format import LOG_FORMAT, seal, unseal
 from decoupled_diloco.values.versions import Version
 
@@ -88,10 +89,13 @@ def read_checkpoint(file: BufferedIOBase, num_bytes: int, checksum: str) -> Frag
         raise ValueError(f"it is not the safetensors file of a fragment ({error})") from error
     if set(vectors) == {"published"}:
         return FragmentState.seeded(vectors["published"])
-    if set(vectors) != {"published", "residual", "momentum"}:
+    if set(vectors) - {SECOND_MOMENT} != {"published", "residual", "momentum"}:
         raise ValueError(f"it holds the tensors {sorted(vectors)}")
     state = FragmentState(
-        published=vectors["published"], residual=vectors["residual"], momentum=vectors["momentum"]
+        published=vectors["published"],
+        residual=vectors["residual"],
+        momentum=vectors["momentum"],
+        second_moment=vectors.get(SECOND_MOMENT),
     )
     if (problem := state.problem()) is not None:
         raise ValueError(problem)
@@ -145,6 +149,8 @@ class LogEntry:
             "gradient_bytes": len(step.gradient),
             "gradient_checksum": self.checksum,
         }
+        if step.adam is not None:
+            facts["adam"] = dataclasses.asdict(step.adam)
         if len(step.gradient) >= MIN_DIRECT_BYTES:
             facts["padding"] = " " * (BLOCK_BYTES - len(seal({**facts, "padding": ""})))
         return seal(facts)
@@ -163,6 +169,7 @@ class LogEntry:
                 gradient_codec=get_codec(facts["gradient_codec"]),
                 optimizer=OuterSettings(**facts["optimizer"]),
                 update_codec=get_codec(facts["update_codec"]),
+                adam=GatedAdam(**facts["adam"]) if "adam" in facts else None,
             )
             base, result = _version_from(facts["base"]), _version_from(facts["result"])
             return cls(base=base, result=result, step=step, checksum=facts["gradient_checksum"])

@@ -420,12 +420,15 @@ class AddRange(_message.Message):
     SQUARES_FIELD_NUMBER: _builtins.int
     BASE_FIELD_NUMBER: _builtins.int
     BASE_IS_PREVIOUS_FIELD_NUMBER: _builtins.int
+    AGE_FIELD_NUMBER: _builtins.int
     push: _builtins.int
     """Number of its ExpectRange."""
     weight: _builtins.float
     """Its weight."""
     base_is_previous: _builtins.bool
     """True if the newest update builds on that base."""
+    age: _builtins.int
+    """Merges of the fragment that its base has missed."""
     @_builtins.property
     def squares(self) -> Global___Squares:
         """The squares of the whole push."""
@@ -442,10 +445,11 @@ class AddRange(_message.Message):
         squares: Global___Squares | None = ...,
         base: _types_pb2.Version | None = ...,
         base_is_previous: _builtins.bool = ...,
+        age: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["base", b"base", "squares", b"squares"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["base", b"base", "base_is_previous", b"base_is_previous", "push", b"push", "squares", b"squares", "weight", b"weight"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["age", b"age", "base", b"base", "base_is_previous", b"base_is_previous", "push", b"push", "squares", b"squares", "weight", b"weight"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

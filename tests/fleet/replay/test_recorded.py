@@ -44,6 +44,7 @@ from synchronizer_server.store.memory import MemoryStore
 from synchronizer_server.tape.frames import PREAMBLE, Framer
 from synchronizer_server.tape.reader import Tape
 from synchronizer_server.tape.recording import BURST_BYTES, TapeOptions
+from tests.support.outer_optimizers import outer_settings
 
 
 class Toy:
@@ -206,11 +207,11 @@ def test_error_feedback_is_replayed_across_a_rollback(tmp_path):
         replay(tape, Toy, settings=dataclasses.replace(tape.settings, error_feedback=False))
 
 
-@pytest.mark.parametrize("optimizer", ["sgd", "heloco"])
+@pytest.mark.parametrize("optimizer", ["sgd", "heloco", "isoloco", "cgad"])
 def test_other_outer_optimizers_are_replayed_across_stale_pushes_and_a_rollback(
     tmp_path, optimizer
 ):
-    published, tape = asyncio.run(disturbed(tmp_path, outer_optimizer=optimizer)), Tape(tmp_path)
+    published, tape = asyncio.run(disturbed(tmp_path, **outer_settings(optimizer))), Tape(tmp_path)
     assert replay(tape, Toy).hash == published
     with pytest.raises(DilocoError, match="REPLAY_DIVERGED"):
         replay(tape, Toy, settings=dataclasses.replace(tape.settings, outer_optimizer="nesterov"))

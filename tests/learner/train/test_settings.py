@@ -58,6 +58,7 @@ def test_json_holds_every_setting_by_its_name() -> None:
     newer = {
         "inner_optimizer": "muon",
         "load_balancing_weight": 0.0,
+        "muon_momentum": 0.8,
         "model": "a",
         "init_from": "b",
     }

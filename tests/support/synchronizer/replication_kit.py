@@ -17,7 +17,7 @@ import numpy as np
 from decoupled_diloco.codecs import chunk_messages, get_codec, payload_digest
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.layout import Layout, Strategy, TensorSpec, build_layout
-from decoupled_diloco.outer import FragmentState, OuterSettings, OuterStep
+from decoupled_diloco.outer import FragmentState, GatedAdam, OuterSettings, OuterStep
 from decoupled_diloco.rpc.channel import add_port, open_channel, server_options
 from decoupled_diloco.rpc.claims import Claim, claim_from
 from decoupled_diloco.rpc.raw_chunks import serialize
@@ -115,7 +115,7 @@ class Lineage:
         other._open_store()
         return other
 
-    def round(self, num_rounds: int = 1) -> Persisted:
+    def round(self, num_rounds: int = 1, adam: GatedAdam | None = None) -> Persisted:
         """Takes more outer steps, and returns the last."""
         for _ in range(num_rounds):
             term, step = self.record.term, self.record.global_step + 1
@@ -123,7 +123,7 @@ class Lineage:
             gradient, codec = drawn_state(fragment, term, step).published, get_codec("bf16")
             outer = OuterStep(
                 gradient=codec.encode(gradient), gradient_codec=codec, update_codec=codec,
-                optimizer=OuterSettings(learning_rate=0.5, momentum=0.5, nesterov=True),
+                optimizer=OuterSettings(learning_rate=0.5, momentum=0.5, nesterov=True), adam=adam,
             )  # fmt: skip
             state, _, is_taken = outer.apply(self.states[fragment])
             assert is_taken
@@ -155,7 +155,7 @@ class Lineage:
 
 def bits(fragments: Mapping[int, FragmentState]) -> dict[int, dict[str, bytes]]:
     return {
-        p: {name: vector.tobytes() for name, vector in state.named().items()}
+        p: {name: vector.tobytes() for name, vector in state.all_named().items()}
         for p, state in fragments.items()
     }
 

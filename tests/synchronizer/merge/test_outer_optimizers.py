@@ -10,6 +10,7 @@ from hypothesis import assume, example, given, settings
 from hypothesis import strategies as st
 
 from decoupled_diloco.codecs import get_codec
+from decoupled_diloco.config.loading import load_settings
 from decoupled_diloco.errors import UsageError
 from decoupled_diloco.kernels import Units
 from decoupled_diloco.layout import Strategy, TensorSpec, build_layout
@@ -65,7 +66,7 @@ def test_the_correction_is_the_formula_and_neither_lengthens_nor_turns_away(c, s
     assert torch.equal(torch.cat([d, b]), before)
 
 
-@pytest.mark.parametrize("optimizer", OUTER_OPTIMIZERS)
+@pytest.mark.parametrize("optimizer", [x for x in OUTER_OPTIMIZERS if x != "cgad"])
 @settings(max_examples=20)
 @given(rate=st.floats(0.1, 1.5), mu=MOMENTA, seed=st.integers(0, 999), size=st.integers(8, 40))
 @example(rate=0.7, mu=0.9, seed=1, size=SLAB + 5)
@@ -111,3 +112,23 @@ def test_protocol_1_standby_detects_an_optimizer_that_it_would_drop():
     run = RunSettings(outer_optimizer="sgd")
     told = run_message(claim_of(1), DESCRIPTION, run, proof=b"", protocol=1).run
     assert json.loads(told.settings_json)["outer_optimizer"] == "sgd"
+
+
+@pytest.mark.parametrize("changes", [{}, {"outer_tile": 8}])
+def test_released_standby_is_sent_the_tile_only_where_it_is_set(changes):
+    run = RunSettings(**changes)
+    told = run_message(claim_of(1), DESCRIPTION, run, proof=b"", protocol=2).run
+    assert ("outer_tile" in json.loads(told.settings_json)) == bool(changes)
+
+
+def test_defaults_of_an_optimizer_yield_to_given_and_stored_values():
+    def load(stored, **flags):
+        environ = {"DILOCO_OUTER_OPTIMIZER": "CGAD"}
+        run = load_settings(RunSettings, flags=flags, environ=environ, defaults=stored).value
+        return run.outer_learning_rate, run.outer_momentum
+
+    assert load({}) == (0.001, 0.9)
+    assert load({"outer_momentum": 0.5}, outer_learning_rate=0.02) == (0.02, 0.5)
+    assert load({}, outer_optimizer="heloco") == (0.4, 0.7)
+    with pytest.raises(UsageError, match=r"outer_learning_rate is 0.4, and cgad .* such as 0.001"):
+        load({"outer_learning_rate": 0.4})

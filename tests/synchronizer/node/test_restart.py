@@ -16,6 +16,7 @@ from synchronizer_server.core.records import RoundRecord
 from synchronizer_server.fragments.commits import Committer
 from synchronizer_server.membership import MembershipState, MemoryMembership
 from synchronizer_server.store import DiskStore, MemoryStore
+from tests.support.outer_optimizers import outer_settings
 from tests.support.synchronizer.fake_learner import (
     DROPPED,
     REFUSED,
@@ -70,12 +71,13 @@ def states_of(fleet: Fleet) -> list[bytes]:
 
 
 @pytest.mark.parametrize("drain", [True, False], ids=["drained", "crashed"])
-@pytest.mark.parametrize("optimizer", ["nesterov", "sgd", "heloco"])
+@pytest.mark.parametrize("optimizer", ["nesterov", "sgd", "heloco", "isoloco", "cgad"])
 async def test_a_restart_in_the_middle_changes_no_bit(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, drain: bool, optimizer: str
 ) -> None:
     """Ten rounds with a restart in between end as ten rounds without one."""
-    monkeypatch.setitem(SETTINGS, "outer_optimizer", optimizer)
+    for name, value in outer_settings(optimizer).items():
+        monkeypatch.setitem(SETTINGS, name, value)
     async with serving(settings=make_settings(**SETTINGS)) as whole:
         await turns(whole, await whole.seeded("a", "b"), 10)
         expected = states_of(whole)

@@ -11,7 +11,7 @@ import weakref
 import pytest
 
 from decoupled_diloco.errors import DilocoError, Reason
-from decoupled_diloco.outer import OuterStep
+from decoupled_diloco.outer import GatedAdam, OuterStep
 from decoupled_diloco.rpc.wire import held_to
 from decoupled_diloco.v1 import replication_pb2 as pb
 from decoupled_diloco.values.versions import digest_of
@@ -106,6 +106,18 @@ async def test_standby_catches_up_by_entries_unless_states_are_smaller(num_misse
     entries = [(fragment, GRADIENT) for fragment in FRAGMENTS for _ in range(num_missed)]
     assert received == (entries if num_missed <= 6 else states_of(*FRAGMENTS))
     assert standby.errors == []
+
+
+async def test_second_moment_of_cgad_is_sent_with_the_states_that_have_one(received):
+    lineage, standby, adam = Lineage(), Standby(), GatedAdam.at(2, 0.5, 0.8)
+    lineage.round(1, adam)
+    async with leading(lineage) as led, standby.following(led.address):
+        await standby.has(lineage)
+        for _ in FRAGMENTS:
+            led.send(lineage.round(1, adam))
+            await standby.has(lineage)
+    assert [fragment for fragment, name in received if name == "second_moment"] == [1]
+    assert_equal(standby.store, lineage)
 
 
 async def test_fresh_fragment_is_sent_without_its_zeros(received):

@@ -8,6 +8,7 @@ import pytest
 from decoupled_diloco.errors import Reason
 from decoupled_diloco.rpc.wire import version_to
 from decoupled_diloco.v1 import admin_pb2
+from tests.support.outer_optimizers import outer_settings
 from tests.support.synchronizer.fake_learner import ACCEPTED, REFUSED, until
 from tests.support.synchronizer.shard_kit import (
     NUM_FRAGMENTS,
@@ -22,6 +23,8 @@ pytestmark = [pytest.mark.asyncio, pytest.mark.integration]
 
 RUNS = {
     "heloco": {"outer_optimizer": "heloco", "codec_down": "int8/32"},
+    "isoloco": {"outer_optimizer": "isoloco", "outer_tile": 24},
+    "cgad": outer_settings("cgad"),
     "sgd on averages": {"outer_optimizer": "sgd", "merge": "average", "codec_up": "fp32"},
     "rows": {"granularity": "row", "codec_up": "e3m0", "codec_down": "fp32"},
     "fragments": {"granularity": "fragment"},
@@ -62,8 +65,11 @@ async def test_every_outer_optimizer_and_merge_gives_the_same_bits(tmp_path, nam
     await results_of(lambda x: x.rounds(NUM_FRAGMENTS + 2), tmp_path, settings_for(**RUNS[name]))
 
 
-@pytest.mark.parametrize(("age", "restarts"), [(1, False), (1, True), (2, True)])
-async def test_push_on_an_older_base_is_rebased_alike(tmp_path, age, restarts):
+@pytest.mark.parametrize(
+    ("age", "restarts", "optimizer"),
+    [(1, False, "nesterov"), (1, True, "nesterov"), (2, True, "nesterov"), (2, True, "cgad")],
+)
+async def test_push_on_an_older_base_is_rebased_alike(tmp_path, age, restarts, optimizer):
     """After a restart, a shard must rebuild the very update that the others still hold."""
 
     async def play(fleet):
@@ -74,7 +80,7 @@ async def test_push_on_an_older_base_is_rebased_alike(tmp_path, age, restarts):
         state.lineage._contributed[1].clear()  # as if the second learner had missed those rounds
         await fleet.round(base=version_to(base))
 
-    run = settings_for(codec_down="int4")
+    run = settings_for(codec_down="int4", **outer_settings(optimizer))
     rebased = await results_of(play, tmp_path, run)
     async with scripted(tmp_path / "plain", 1, run) as fleet:
         await fleet.rounds(age * NUM_FRAGMENTS + 1)

@@ -15,6 +15,7 @@ from synchronizer_server.settings import ServerSettings
 from synchronizer_server.shards.group import Group
 from synchronizer_server.shards.session import Session
 from synchronizer_server.store.disk import DiskStore
+from tests.support.outer_optimizers import outer_settings
 from tests.support.synchronizer.fake_learner import until
 from tests.support.synchronizer.shard_kit import (
     NUM_FRAGMENTS,
@@ -28,8 +29,8 @@ from tests.support.synchronizer.shard_kit import (
 pytestmark = [pytest.mark.asyncio, pytest.mark.integration]
 
 
-async def resumed(path, num_shards, num_rounds):
-    async with scripted(path, num_shards) as fleet:
+async def resumed(path, num_shards, num_rounds, run=None):
+    async with scripted(path, num_shards, run) as fleet:
         await fleet.rounds(num_rounds)
         return fleet.digests()
 
@@ -41,6 +42,13 @@ def exported(source):
 
 def files_in(store):
     return [RangeFile.parse(x.name) for x in store.glob("shards/*/shard-*")]
+
+
+async def test_second_moment_of_cgad_moves_to_shards_and_back(tmp_path):
+    run = settings_for(**outer_settings("cgad"))
+    for num_shards in (1, 2, 1):
+        found = await resumed(tmp_path / "store", num_shards, 2, run)
+    assert found == await resumed(tmp_path / "plain", 1, 6, run)
 
 
 async def test_number_of_shards_changes_between_starts(tmp_path):
