@@ -5,6 +5,7 @@ from __future__ import annotations
 import hashlib
 import json
 import math
+import shutil
 import tempfile
 import time
 from dataclasses import asdict, dataclass, replace
@@ -15,16 +16,19 @@ from typing import Any, Final
 import numpy as np
 from torch import Tensor
 
-from benchmarks.paper.small_model import SmallModel, SmallTrainee, held_out_loss
-from benchmarks.paper.variants import MomentumResettingHost, with_outer_decay
+from benchmarks.paper.fused_step import COMPILER, FusedTrainee
+from benchmarks.paper.small_model import Array, SmallModel, SmallTrainee, held_out_loss
+from benchmarks.paper.variants import MomentumResettingHost, late_updates, with_outer_decay
 from decoupled_diloco.layout import Layout, layout_in
 from decoupled_diloco.settings import RunSettings
+from decoupled_diloco.v1.tape_pb2 import TapeRound
 from decoupled_diloco.v1.trace_pb2 import TraceEntry
 from diloco_fleet.replay.host import Trainer, vector_of
 from diloco_fleet.replay.run import replay
 from diloco_fleet.replay.trainer import ShippedTrainer
 from diloco_fleet.simulation.scale.model import FleetModel
 from diloco_fleet.simulation.scale.simulate import make_timelines, simulate
+from diloco_fleet.simulation.scale.timeline import Timeline
 from learner_client.checkpoint.files import write_atomically
 from learner_client.model.parameters import ModuleParameters
 from learner_client.train.corpus import Corpus
@@ -32,10 +36,13 @@ from learner_client.train.evaluate import evaluate
 from learner_client.train.model_config import config_for
 from learner_client.train.settings import TrainSettings
 from learner_client.train.setup import Setup
+from synchronizer_server.merge.cgad import merges_between
 from synchronizer_server.tape.reader import Tape
 from synchronizer_server.tape.synthetic import SyntheticTape
 
 MODELS: Final = ("mlp", "transformer")
+WIDE: Final = "tiny-wide"
+"""The preset ``tiny`` with feed-forward layers of 288, which gives it 504,672 parameters."""
 SEQUENCE_LENGTH: Final = 16
 _PACKAGES: Final = ("protos", "synchronizer_server", "learner_client", "diloco_fleet")
 _FLEET: Final = FleetModel(chips=1.2e6, params=2e9, mtbi=math.inf)
@@ -51,10 +58,14 @@ class Trial:
         batch: tokens of one step of all planned learners together.
         learning_rate: peak of the inner one.
         model: ``mlp`` is `SmallModel`; ``transformer`` is the shipped trainer with two layers;
-            any other name is a preset of it. An image stands for `SEQUENCE_LENGTH` of ``batch``.
+            any other name is `WIDE` or a preset of it. An image stands for `SEQUENCE_LENGTH` of
+            ``batch``.
+        inner: further settings of the trainer by name.
+        is_fused: the steps are those of `FusedTrainee`, if this machine has a C compiler.
         data_parallel: one model takes the whole batch; ``fleet`` and ``run`` do not count.
         outer_decay: see `with_outer_decay`.
         momentum_reset: see `MomentumResettingHost`.
+        lag_s: see `late_updates`.
         seed: of initialisation, order of the data and all that befalls the fleet.
     """
 
@@ -62,9 +73,12 @@ class Trial:
     learning_rate: float
     batch: int = 512
     model: str = "mlp"
+    inner: tuple[tuple[str, Any], ...] = ()
+    is_fused: bool = False
     data_parallel: bool = False
     outer_decay: bool = False
     momentum_reset: bool = False
+    lag_s: float = 0.0
     seed: int = 0
     fleet: FleetModel = _FLEET
     run: RunSettings = _RUN
@@ -88,6 +102,7 @@ class Trained:
         merges: per fragment, T/H.
         cpu_s: processor time, seconds.
         accuracy: on held-out images.
+        mean_age: merges of its fragment that the base of a merged push had missed.
     """
 
     loss: float
@@ -100,6 +115,7 @@ class Trained:
     num_recoveries: int = 0
     num_failovers: int = 0
     accuracy: float | None = None
+    mean_age: float | None = None
 
 
 def train_once(trial: Trial, corpus: Corpus, cache: Path) -> Trained:
@@ -117,6 +133,7 @@ def _code_hash() -> str:
     here = Path(__file__)
     files = sorted(x for name in _PACKAGES for x in (here.parents[2] / name).rglob("*.py"))
     files += [here, here.with_name("small_model.py"), here.with_name("variants.py")]
+    files += sorted(here.parent.glob("fused_step.*"))
     return hashlib.sha256(b"".join(x.read_bytes() for x in files)).hexdigest()
 
 
@@ -128,16 +145,24 @@ def train(trial: Trial, corpus: Corpus) -> Trained:
     probe = _trainer(trial, _setup(trial, corpus, trial.steps))()
     layout = layout_in(trial.run, probe.parameters.tensors)
     trial = trial.with_run(num_fragments=layout.num_fragments)  # `layer` gives fewer
-    outcome = simulate(_fleet_for_budget(trial), trial.run, tape=recorder)
+    with late_updates(trial.lag_s):
+        outcome = simulate(_fleet_for_budget(trial), trial.run, tape=recorder)
     setup = _setup(trial, corpus, outcome.merging.num_rounds)
     trainer = _trainer(trial, setup)
     decay = partial(with_outer_decay, trial.run, outcome.merging.num_rounds)
+    ages: list[int] = []
+
+    def count_ages(merged: TapeRound) -> None:
+        step, count = merged.global_step, layout.num_fragments
+        ages.extend(merges_between(x.base_step, step, count) for x in merged.contributions)
+
     with tempfile.TemporaryDirectory() as folder:
         recorder.write(path := Path(folder) / "trial.tape")
         result = replay(
             Tape(path),
             trainer,
             settings=decay if trial.outer_decay else None,
+            on_round=count_ages,
             host=MomentumResettingHost(trainer, layout) if trial.momentum_reset else None,
         )
     loss, accuracy = _measure(trial, setup, result.layout, result.published)
@@ -152,6 +177,7 @@ def train(trial: Trial, corpus: Corpus) -> Trained:
         merges=result.global_step / layout.num_fragments,
         num_recoveries=len(outcome.recoveries),
         num_failovers=outcome.num_failovers,
+        mean_age=sum(ages) / max(len(ages), 1),
     )
 
 
@@ -179,16 +205,21 @@ def _fleet_for_budget(trial: Trial) -> FleetModel:
     timelines = make_timelines(replace(fleet, duration=4 * trial.steps * fleet.step), count)
     ends = np.concatenate([x.ends for x in timelines])
     order = np.argsort(ends)
-    done = np.cumsum(np.concatenate([x.samples for x in timelines])[order])
+    done = np.cumsum(np.concatenate([x.samples * _is_alive(x) for x in timelines])[order])
     assert done[-1] >= wanted, "no experiment has a goodput below a quarter"
     spent_at = float(ends[order[np.searchsorted(done, wanted)]])
     return replace(fleet, duration=spent_at + fleet.step / 2)
 
 
+def _is_alive(timeline: Timeline) -> Array:
+    """Whether the learner's process runs at the end of each step, bool [steps]."""
+    return np.asarray(np.searchsorted(np.ravel(timeline.alive), timeline.ends) % 2 == 1)
+
+
 def settings_for(trial: Trial, num_global_steps: int) -> TrainSettings:
     """The trainer's settings in a trial whose schedule has this length."""
     return TrainSettings(
-        preset="micro" if trial.model in MODELS else trial.model,
+        preset=(dict.fromkeys(MODELS, "micro") | {WIDE: "tiny"}).get(trial.model, trial.model),
         sequence_length=SEQUENCE_LENGTH,
         batch_size=trial.batch // SEQUENCE_LENGTH // trial.run.num_learners,
         learning_rate=trial.learning_rate,
@@ -196,12 +227,15 @@ def settings_for(trial: Trial, num_global_steps: int) -> TrainSettings:
         total_global_steps=num_global_steps,
         num_shards=trial.run.num_learners + trial.fleet.scavenged,
         seed=trial.seed,
+        **dict(trial.inner),
     )
 
 
 def _setup(trial: Trial, corpus: Corpus, num_global_steps: int) -> Setup:
     settings = settings_for(trial, num_global_steps)
     config = config_for(settings, corpus.info)
+    if trial.model == WIDE:
+        config = replace(config, intermediate_size=288)
     run = replace(trial.run, num_learners=settings.num_shards)
     return Setup(run=run, trainer=settings, corpus=corpus, config=config)
 
@@ -209,6 +243,8 @@ def _setup(trial: Trial, corpus: Corpus, num_global_steps: int) -> Setup:
 def _trainer(trial: Trial, setup: Setup) -> Trainer:
     if trial.model == "mlp":
         return partial(SmallTrainee, setup.corpus, setup.trainer)
+    if trial.is_fused and shutil.which(COMPILER):
+        return partial(FusedTrainee, setup)
     return ShippedTrainer(setup)
 
 

@@ -16,13 +16,15 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import FIRST_COMPLETED, Future, ProcessPoolExecutor, wait
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 import click
 import torch
 
-from benchmarks.paper.training import SEQUENCE_LENGTH, Trained
-from benchmarks.quality.cells import FORMS, Form, Results, runs_left, survey
+from benchmarks.paper.training import SEQUENCE_LENGTH, WIDE, Trained
+from benchmarks.quality.cells import FORMS, Results, Suite, runs_left, survey
+from benchmarks.quality.optimizer_report import optimizer_markdown
+from benchmarks.quality.optimizers import Optimizers
 from benchmarks.quality.report import markdown, picture
 from benchmarks.quality.runs import DENSE, MOE, VISION, Ledger, Run, perform, slowness_here
 from diloco_fleet.report.plots import save_figure
@@ -31,7 +33,11 @@ from learner_client.train.image_corpus import write_image_corpus
 from learner_client.train.tokenizer import ByteTokenizer
 
 ROOT: Final = Path(__file__).parents[2]
-FOLDERS: Final = {"short": "artifacts/quality", "full": "benchmarks/quality_results"}
+FOLDERS: Final = {
+    "short": "artifacts/quality",
+    "full": "benchmarks/quality_results",
+    "optimizers": "benchmarks/quality_results",
+}
 MIN_TEXT_BYTES: Final = 10_000_000
 _LEFT_OUT: Final = ("test", "site-packages", "dist-packages", "config-", "_sysconfigdata")
 """Standard library files that are malformed on purpose or differ between installations."""
@@ -60,11 +66,11 @@ def write_corpora(folder: Path, sources: Sequence[str]) -> dict[str, Corpus]:
         raise ValueError(f"the text has {info.num_tokens:,} bytes; give 10 MB or more with --data")
     write_image_corpus((), folder / "images")
     text = open_corpus(folder / "text")
-    return {DENSE: text, MOE: text, VISION: open_corpus(folder / "images")}
+    return {DENSE: text, WIDE: text, MOE: text, VISION: open_corpus(folder / "images")}
 
 
 def work(
-    form: Form,
+    form: Suite[Any],
     done: Results,
     start: Callable[[Run], Future[Trained]],
     *,
@@ -101,14 +107,27 @@ def _made_with() -> str:
     return f"Python {platform.python_version()}, torch {torch.__version__}, commit {commit}"
 
 
-def _say_left(form: Form, results: Results, slowness: float) -> None:
+def _say_left(form: Suite[Any], results: Results, slowness: float) -> None:
     left = runs_left(form, results)
     minutes = slowness * sum(x.cost_s for x in left) / 60
     print(f"{len(results)} runs are done; about {len(left)} are left, {minutes:.0f} core-minutes")
 
 
+def write_report(name: str, results: Results, corpus: Corpus, folder: Path) -> str:
+    """Writes the tables of a form and its picture, if it has one; returns the tables."""
+    text = f"# Quality, {name} form\n\n{corpus.info.num_tokens / 1e6:.1f} MB of text. "
+    if name in FORMS:
+        complete, _ = survey(FORMS[name], results)
+        text += f"{markdown(FORMS[name], complete)}\n![trends]({name}.png)\n"
+        save_figure(picture(complete), folder / f"{name}.png")
+    else:
+        text += optimizer_markdown(survey(Optimizers(), results)[0])
+    (folder / f"{name}.md").write_text(text, encoding="utf-8")
+    return text
+
+
 @click.command(help=__doc__)
-@click.option("--form", "name", type=click.Choice(FORMS), default="short", show_default=True)
+@click.option("--form", "name", type=click.Choice(FOLDERS), default="short", show_default=True)
 @click.option(
     "--minutes",
     type=click.FloatRange(min=0.0),
@@ -127,7 +146,7 @@ def _say_left(form: Form, results: Results, slowness: float) -> None:
 @click.option(
     "--results",
     type=click.Path(path_type=Path, file_okay=False),
-    help=f"folder of runs and tables  [default: {' or '.join(FOLDERS.values())}]",
+    help=f"folder of runs and tables  [default: {' or '.join(dict.fromkeys(FOLDERS.values()))}]",
 )
 def main(
     *,
@@ -138,7 +157,8 @@ def main(
     data: Sequence[str],
     results: Path | None,
 ) -> None:
-    form, folder, made_with = FORMS[name], results or ROOT / FOLDERS[name], _made_with()
+    form: Suite[Any] = FORMS.get(name) or Optimizers()
+    folder, made_with = results or ROOT / FOLDERS[name], _made_with()
     deadline = time.monotonic() + 60.0 * minutes
 
     def is_wanted(run: Run) -> bool:
@@ -167,12 +187,7 @@ def main(
             ledger.add(run, result, made_with)
             expected_s = slowness * run.cost_s
             print(f"{run}: {result.loss:.4f} in {result.cpu_s:.0f} s ({expected_s:.0f} expected)")
-    complete, _ = survey(form, ledger.results)
-    size = corpora[DENSE].info.num_tokens / 1e6
-    text = f"# Quality, {name} form\n\n{size:.1f} MB of text. {markdown(form, complete)}"
-    (folder / f"{name}.md").write_text(f"{text}\n![trends]({name}.png)\n", encoding="utf-8")
-    save_figure(picture(complete), folder / f"{name}.png")
-    print(f"\n{text}")
+    print(f"\n{write_report(name, ledger.results, corpora[DENSE], folder)}")
     _say_left(form, ledger.results, slowness)
 
 

@@ -7,9 +7,9 @@ why the suite can stop and resume after any run.
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
-from typing import Final
+from typing import Final, Protocol, TypeVar
 
 from benchmarks.harness.output import SEEDS
 from benchmarks.paper.training import Trained
@@ -45,6 +45,19 @@ _TRIED: Final = {
 }
 
 
+C = TypeVar("C")
+
+
+class Suite(Protocol[C]):
+    """Cells that are measured from finished runs."""
+
+    def cells(self) -> Sequence[C]:
+        """Returns the cells, the most important first."""
+
+    def measure(self, cell: C, results: Results) -> Measured:
+        """Returns the result of a cell, or raises `NotYetError` with the runs that it needs."""
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Form:
     """The size of a suite.
@@ -63,6 +76,14 @@ class Form:
     seeds: tuple[int, ...] = SEEDS
     outers: tuple[Changes, ...] = _OUTERS
     is_whole: bool = True
+
+    def cells(self) -> Sequence[Cell]:
+        """See `Suite`."""
+        return cells_of(self)
+
+    def measure(self, cell: Cell, results: Results) -> Measured:
+        """See `Suite`."""
+        return measure(cell, self, results)
 
 
 FORMS: Final = {
@@ -152,16 +173,17 @@ def cells_of(form: Form) -> list[Cell]:
     return cells
 
 
-def _need(runs: Iterable[Run], results: Results) -> list[Trained]:
+def results_of(runs: Iterable[Run], results: Results) -> list[Trained]:
+    """Returns the results of runs. Raises `NotYetError` for those that are missing."""
     runs = list(runs)
     if absent := [x for x in runs if x not in results]:
         raise NotYetError(absent)
     return [results[x] for x in runs]
 
 
-def _best(runs: list[Run], results: Results) -> int:
+def best_of(runs: list[Run], results: Results) -> int:
     """Index of the lowest loss, the first of equals; one that diverged is last."""
-    losses = [x.loss if math.isfinite(x.loss) else math.inf for x in _need(runs, results)]
+    losses = [x.loss if math.isfinite(x.loss) else math.inf for x in results_of(runs, results)]
     return losses.index(min(losses))
 
 
@@ -176,7 +198,7 @@ def tuned_baseline(run: Run, results: Results) -> Run:
 
     def best_near(place: int, stride: int) -> int:
         places = (place, place - stride, place + stride)
-        return places[_best([at(x) for x in places], results)]
+        return places[best_of([at(x) for x in places], results)]
 
     def at(half_octaves: int) -> Run:
         rate = float(f"{FIRST_RATE * 2 ** (half_octaves / 2):.3g}")
@@ -195,7 +217,7 @@ def _tuned_outer(run: Run, form: Form, results: Results) -> Changes:
         return form.outers[0]
     usual = replace(run, steps=form.horizon * H, batch=form.batches[0])
     fleet = replace(tuned_baseline(usual, results), learners=run.learners)
-    return form.outers[_best([_with(fleet, x) for x in form.outers], results)]
+    return form.outers[best_of([_with(fleet, x) for x in form.outers], results)]
 
 
 def measure(cell: Cell, form: Form, results: Results) -> Measured:
@@ -210,24 +232,24 @@ def measure(cell: Cell, form: Form, results: Results) -> Measured:
     if run.churn:
         # How much a real fleet trains is known only afterwards: data-parallel gets as much.
         per_step = run.targets_per_step
-        pairs = zip(baselines, _need(runs, results), strict=True)
+        pairs = zip(baselines, results_of(runs, results), strict=True)
         baselines = [replace(x, steps=round(ours.num_tokens / per_step)) for x, ours in pairs]
-    found = _need(runs + baselines, results)
+    found = results_of(runs + baselines, results)
     return Measured(run, found[: len(runs)], found[len(runs) :])
 
 
-def survey(form: Form, results: Results) -> tuple[dict[Cell, Measured], list[Run]]:
+def survey(form: Suite[C], results: Results) -> tuple[dict[C, Measured], list[Run]]:
     """The cells that are complete, and the runs that can be trained now, most important first."""
     complete, wanted = {}, []
-    for cell in cells_of(form):
+    for cell in form.cells():
         try:
-            complete[cell] = measure(cell, form, results)
+            complete[cell] = form.measure(cell, results)
         except NotYetError as error:
             wanted += error.runs
     return complete, list(dict.fromkeys(wanted))
 
 
-def runs_left(form: Form, results: Results) -> list[Run]:
+def runs_left(form: Suite[C], results: Results) -> list[Run]:
     """All that is still to be trained, if no search finds anything better than it has."""
     assumed = dict(results)
     while wanted := survey(form, assumed)[1]:

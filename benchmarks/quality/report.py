@@ -36,7 +36,8 @@ Points = Mapping[int, Sequence[float]]
 """Gaps of the seeds in per cent, by horizon or batch."""
 
 
-def _spread(values: Sequence[float], digits: int) -> str:
+def finite_spread(values: Sequence[float], digits: int) -> str:
+    """Mean and standard deviation, unless a run has diverged."""
     return spread(values, digits) if all(map(math.isfinite, values)) else "diverged"
 
 
@@ -55,9 +56,9 @@ def _line(cell: Cell, found: Measured) -> dict[str, str]:
         "run": cell.name,
         "T/H": f"{mean('merges'):.0f}",
         "batch": f"{run.learners} x {run.targets_per_step // run.learners}",
-        "loss": _spread([x.loss for x in found.ours], 3),
-        "data-parallel": _spread([x.loss for x in found.baselines], 3),
-        "% above": _spread(found.gaps, 2),
+        "loss": finite_spread([x.loss for x in found.ours], 3),
+        "data-parallel": finite_spread([x.loss for x in found.baselines], 3),
+        "% above": finite_spread(found.gaps, 2),
         "accuracy, %": _accuracy(found.ours),
         "data-parallel, %": _accuracy(found.baselines),
         "participation": f"{mean('participation'):.2f}",
@@ -101,11 +102,18 @@ def trend(points: Points, name: str) -> str:
     )
 
 
-def _verdict(found: Measured, goal: float) -> str:
+def verdict(found: Measured, goal: float) -> str:
+    """Says whether the mean gap is at most ``goal`` per cent."""
     if any(abs((x.measured_h or 0.0) / H - 1.0) > 0.2 for x in found.ours):
         return "not judged, measured H is more than 20 % off; was the machine busy?"
     is_met = statistics.fmean(found.gaps) <= goal
-    return f"{'met' if is_met else 'missed'}, {_spread(found.gaps, 2)} %."
+    return f"{'met' if is_met else 'missed'}, {finite_spread(found.gaps, 2)} %."
+
+
+def table_of(lines: Sequence[Mapping[str, str]]) -> str:
+    """A table of the columns that have a value in some line."""
+    names = [name for name in lines[0] if any(x[name] != "-" for x in lines)]
+    return markdown_table(names, ([line[name] for name in names] for line in lines)).rstrip()
 
 
 def markdown(form: Form, complete: Complete) -> str:
@@ -116,14 +124,12 @@ def markdown(form: Form, complete: Complete) -> str:
         f"standard deviation over seeds {', '.join(map(str, form.seeds))}."
     ]
     for cell, goal in zip(cells, GOALS, strict=False):
-        verdict = _verdict(complete[cell], goal) if cell in complete else "not measured yet."
-        parts.append(f"Within {goal:g} % at T/H = {form.horizons[-1]}, {cell.name}: {verdict}")
+        said = verdict(complete[cell], goal) if cell in complete else "not measured yet."
+        parts.append(f"Within {goal:g} % at T/H = {form.horizons[-1]}, {cell.name}: {said}")
     ordered = sorted(complete, key=lambda x: (x.run.model, x.run.steps, x.run.batch, x.name))
     for table in (SIDE_BY_SIDE, HORIZON, BATCH, TRIED):
         if lines := [_line(x, complete[x]) for x in ordered if x.table == table]:
-            names = [name for name in lines[0] if any(x[name] != "-" for x in lines)]
-            rows = ([line[name] for name in names] for line in lines)
-            parts += [f"## {table}", markdown_table(names, rows).rstrip()]
+            parts += [f"## {table}", table_of(lines)]
             if table in _AXES:
                 parts.append(trend(_points(complete, table), _AXES[table]))
     return "\n\n".join(parts) + "\n"

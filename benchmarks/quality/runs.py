@@ -6,12 +6,12 @@ import json
 import os
 import random
 import tempfile
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from typing import Final
 
 from benchmarks.harness.churned_fleet import run_fleet
-from benchmarks.paper.training import SEQUENCE_LENGTH, Trained, Trial, settings_for, train
+from benchmarks.paper.training import SEQUENCE_LENGTH, WIDE, Trained, Trial, settings_for, train
 from diloco_fleet.report.records import read_metrics
 from diloco_fleet.run_files import SYNCHRONIZER, RunFiles
 from learner_client.checkpoint.files import write_atomically
@@ -23,10 +23,14 @@ DENSE, MOE, VISION = "micro", "moe-micro", "vit-micro"
 H: Final = 12
 KILL_EVERY: Final = 25 * H
 """Global steps between two kills, in the mean."""
+DOWN_FOR: Final = 6 * H
+"""Steps that a simulated crash costs a learner. Real kills cost four learners as much, 6 %."""
 
 _STEP_S: Final = {DENSE: (4e-3, 10e-6), MOE: (7e-3, 12e-6), VISION: (4e-3, 7e-6)}
 """Processor time of an inner step, and of each of its tokens, at a `slowness_here` of 1."""
-_REPLAYED_ROUND_S, _REAL_ROUND_S, _START_S = 1.5e-3, 7e-3, 4.0
+_FUSED_STEP_S: Final = {DENSE: (1e-4, 3e-6), WIDE: (2e-3, 36e-6)}
+"""The same for `FusedTrainee`."""
+_REPLAYED_ROUND_S, _REAL_ROUND_S, _START_S = 0.7e-3, 7e-3, 4.0
 """The same per learner and round, and for the start of a process."""
 
 
@@ -37,7 +41,10 @@ class Run:
     Attributes:
         learners: M; 0 is data-parallel.
         churn: real processes of which learners are killed, in place of a replayed tape.
+        crashes: learners of the simulated fleet die as often, and recover from their peers.
+        stale: updates reach learner i later by i times H steps, so its pushes have the age i.
         changes: settings of the run by name, sorted.
+        inner: settings of the trainer by name, sorted.
     """
 
     model: str
@@ -46,9 +53,12 @@ class Run:
     learning_rate: float = 0.0
     learners: int = 0
     churn: bool = False
+    crashes: bool = False
+    stale: bool = False
     outer_decay: bool = False
     momentum_reset: bool = False
     changes: tuple[tuple[str, object], ...] = ()
+    inner: tuple[tuple[str, object], ...] = ()
     seed: int = 0
 
     def __str__(self) -> str:
@@ -57,16 +67,27 @@ class Run:
     def trial(self) -> Trial:
         """The same in the terms of the paper's experiments."""
         usual = {"num_learners": self.learners or 1, "sync_interval": H, "num_fragments": H}
-        return Trial(
+        trial = Trial(
             model=self.model,
             steps=self.steps,
             batch=self.batch,
             learning_rate=self.learning_rate,
+            inner=self.inner,
+            is_fused=self.is_fused,
             data_parallel=not self.learners,
             outer_decay=self.outer_decay,
             momentum_reset=self.momentum_reset,
             seed=self.seed,
         ).with_run(**usual | dict(self.changes))
+        if self.crashes:
+            every, down = (x * trial.fleet.step for x in (self.learners * KILL_EVERY, DOWN_FOR))
+            trial = trial.with_fleet(crash_every=every, restart=down)
+        return replace(trial, lag_s=self.stale * H * trial.fleet.step)
+
+    @property
+    def is_fused(self) -> bool:
+        """Whether `FusedTrainee` can take its inner steps."""
+        return self.model in {DENSE, WIDE} and not (self.churn or self.momentum_reset)
 
     @property
     def targets_per_step(self) -> int:
@@ -81,7 +102,7 @@ class Run:
     @property
     def step_s(self) -> float:
         """Estimated processor time of one step of all learners."""
-        fixed, per_token = _STEP_S[self.model]
+        fixed, per_token = (_FUSED_STEP_S if self.is_fused else _STEP_S)[self.model]
         merging = self.learners * (_REAL_ROUND_S if self.churn else _REPLAYED_ROUND_S)
         return max(self.learners, 1) * fixed + self.batch * per_token + merging
 
@@ -94,7 +115,8 @@ class Run:
 
 def slowness_here(text: Corpus) -> float:
     """How many times as long as estimated a short run takes: machines differ twofold and more."""
-    run = Run(model=DENSE, steps=20 * H, batch=1024, learning_rate=0.01, learners=4)
+    # This model takes its steps in torch, like the real fleets whose pace depends on the result.
+    run = Run(model=MOE, steps=10 * H, batch=1024, learning_rate=0.01, learners=4)
     return train(run.trial(), text).cpu_s / run.cost_s
 
 
@@ -156,7 +178,8 @@ class Ledger:
         self._lines = path.read_text(encoding="utf-8").splitlines() if path.exists() else []
         self.results: dict[Run, Trained] = {}
         for line in map(json.loads, self._lines):
-            run = Run(**line["run"] | {"changes": tuple(map(tuple, line["run"]["changes"]))})
+            pairs = {x: tuple(map(tuple, line["run"].get(x, ()))) for x in ("changes", "inner")}
+            run = Run(**line["run"] | pairs)
             if line["corpus"] != hashes[run.model]:
                 raise ValueError(
                     f"{path} holds runs on other data, made with {line['made_with']}; use that "

@@ -13,7 +13,7 @@ from benchmarks.harness.output import publish
 from benchmarks.speed.measuring import bars, interleaved, ratios, summary
 from decoupled_diloco.codecs import get_codec
 from decoupled_diloco.kernels import IMPLEMENTATION, backend, reference
-from decoupled_diloco.layout import Strategy, TensorSpec, build_layout
+from decoupled_diloco.layout import Layout, Strategy, TensorSpec, build_layout
 from decoupled_diloco.outer import FragmentState
 from decoupled_diloco.rpc.channel import tune_allocator
 from decoupled_diloco.settings import RunSettings
@@ -26,10 +26,10 @@ LAYOUT: Final = build_layout(TENSORS, strategy=Strategy.BALANCED, num_fragments=
 SIZE: Final = LAYOUT.num_parameters
 
 
-def round_of(codec: str, num_learners: int) -> Callable[[], bytes]:
+def round_of(layout: Layout, run: RunSettings, num_learners: int) -> Callable[[], bytes]:
     """Returns a job that validates pushes, merges them by RDA, and takes the outer step."""
-    merger = Merger(LAYOUT, RunSettings(codec_up=codec, codec_down=codec), 1)
-    vectors = np.random.default_rng(0).standard_normal((3 + num_learners, SIZE), dtype=np.float32)
+    merger, codec, size = Merger(layout, run, 1), run.codec_up, layout.num_parameters
+    vectors = np.random.default_rng(0).standard_normal((3 + num_learners, size), dtype=np.float32)
     state = FragmentState(published=vectors[0], residual=vectors[1], momentum=vectors[2])
     payloads = [get_codec(codec).encode(x) for x in vectors[3:]]
 
@@ -59,7 +59,9 @@ def main() -> None:
         raise SystemExit("error: the C kernels are not built; install a C compiler and reinstall")
     tune_allocator()
     times = {
-        f"{codec}, {count} learners": measure(round_of(codec, count))
+        f"{codec}, {count} learners": measure(
+            round_of(LAYOUT, RunSettings(codec_up=codec, codec_down=codec), count)
+        )
         for codec in ("bf16", "int4")
         for count in (2, 8)
     }

@@ -10,8 +10,13 @@ import torch
 
 from benchmarks.paper.comparison import Row, data_parallel, failing, table, with_outer
 from benchmarks.paper.compression import lossy_codecs
+from benchmarks.paper.fused_step import FusedTrainee
 from benchmarks.paper.small_model import VOCAB_SIZE, SmallModel, SmallTrainee, windows_at
-from benchmarks.paper.training import Trained, Trial, train, train_once
+from benchmarks.paper.training import WIDE, Trained, Trial, _setup, train, train_once
+from decoupled_diloco.layout import layout_in
+from decoupled_diloco.v1.trace_pb2 import TraceEntry
+from diloco_fleet.replay.host import vector_of
+from diloco_fleet.replay.trainer import ShippedTrainer
 from learner_client.train.corpus import open_corpus, write_corpus
 from learner_client.train.optimizer import build_optimizer
 from learner_client.train.settings import TrainSettings
@@ -46,6 +51,33 @@ def test_the_step_in_numpy_is_that_of_autograd_and_the_shipped_optimizer(corpus)
     assert apart < 1e-3 * np.linalg.norm(reference.flat - before)
 
 
+@pytest.mark.parametrize(
+    ("model", "optimizer"), [("micro", "adamw"), (WIDE, "adamw"), ("micro", "muon")]
+)
+def test_the_fused_step_is_that_of_the_shipped_trainer(corpus, model, optimizer, monkeypatch):
+    monkeypatch.setattr(torch.Tensor, "bfloat16", torch.Tensor.clone)  # PyTorch's Muon in fp32
+    inner = (("beta1", 0.8), ("inner_optimizer", optimizer), ("muon_momentum", 0.6))
+    trial = replace(SHORT, model=model, inner=inner, batch=256, learning_rate=0.003)
+    setup, entry, moves = _setup(trial.with_run(num_fragments=24), corpus, 40), TraceEntry(), []
+    entry.shard.shard, entry.shard.position = 1, 3
+    for trainee in (ShippedTrainer(setup)(), FusedTrainee(setup)):
+        layout = layout_in(setup.run, trainee.parameters.tensors)
+        before = [vector_of(trainee.parameters, layout, x.index) for x in layout.fragments]
+        trainee.follow(entry)
+        assert [trainee.step(step) for step in range(4)] == [128] * 4
+        moves.append([vector_of(trainee.parameters, layout, p) - x for p, x in enumerate(before)])
+    for shipped, fused in zip(*moves, strict=True):
+        assert (fused - shipped).norm() < 1e-3 * shipped.norm()
+
+
+def test_fused_learners_merge_and_recover_like_the_shipped_ones(corpus):
+    trial = replace(SHORT, model="micro", steps=40, learning_rate=0.003)
+    trial = trial.with_fleet(params=1e6, crash_every=40.0, restart=4.0)
+    shipped, fused = (train(replace(trial, is_fused=x), corpus) for x in (False, True))
+    assert fused.num_recoveries == shipped.num_recoveries > 0
+    assert fused.loss == pytest.approx(shipped.loss, rel=1e-3)
+
+
 @pytest.mark.parametrize("model", ["mlp", "transformer"])
 def test_a_tape_with_crashes_scavenging_and_failover_trains(corpus, model):
     # The default's momentum needs more than the 18 merges of a fragment that there are.
@@ -64,6 +96,18 @@ def test_a_fleet_with_failures_trains_as_many_tokens_as_data_parallel(corpus):
     assert trained.goodput < 0.9
     baseline = train(data_parallel(SHORT), corpus)
     assert trained.num_tokens == pytest.approx(baseline.num_tokens, rel=0.03)
+
+
+def test_a_fleet_makes_up_for_the_steps_that_crashes_cost(corpus):
+    trained = train(SHORT.with_fleet(params=1e6, crash_every=60.0, restart=30.0), corpus)
+    assert trained.goodput < 0.9
+    assert trained.num_tokens == pytest.approx(SHORT.steps * SHORT.batch, abs=SHORT.batch)
+
+
+def test_late_updates_make_pushes_stale(corpus):
+    lag_s = 2 * SHORT.run.sync_interval * SHORT.fleet.step
+    assert train(SHORT, corpus).mean_age == 0
+    assert train(replace(SHORT, lag_s=lag_s), corpus).mean_age > 0.3
 
 
 def test_a_run_is_kept_for_the_same_settings_only(corpus, tmp_path):

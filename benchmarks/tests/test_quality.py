@@ -11,8 +11,11 @@ import pytest
 from benchmarks.paper.training import Trained, settings_for
 from benchmarks.quality.__main__ import work
 from benchmarks.quality.cells import FORMS, cells_of, runs_left, survey
+from benchmarks.quality.optimizer_report import optimizer_markdown
+from benchmarks.quality.optimizers import SEEDS, Optimizers
 from benchmarks.quality.report import markdown, trend
 from benchmarks.quality.runs import DENSE, MOE, VISION, Ledger, Run, perform
+from benchmarks.quality.search import value_of
 from learner_client.train.image_corpus import write_corpus_for
 
 pytestmark = pytest.mark.integration
@@ -90,6 +93,28 @@ def test_real_processes_have_the_machine_to_themselves():
 def test_what_is_left_is_counted(results):
     *before, last = results.items()
     assert runs_left(FORM, dict(before)) == [last[0]]
+
+
+def test_optimizers_are_tuned_on_seed_0_and_judged_on_others_against_a_named_baseline():
+    """Seed 0 is best at a beta1 of 0.6, and the other seeds would prefer 0.9."""
+    form, results = Optimizers(), {}
+    figures = dict.fromkeys(("cpu_s", "goodput", "participation", "merges", "mean_age"), 1.0)
+    while wanted := survey(form, results)[1]:
+        for run in wanted:
+            loss = 2.0 + 1e-6 * abs(value_of(run, "beta1") - (0.9 if run.seed else 0.6))
+            loss *= 0.9 if value_of(run, "inner_optimizer") == "muon" else 1.0
+            if run.learners:
+                loss *= 1.012 if value_of(run, "outer_optimizer") == "isoloco" else 1.03
+            results[run] = Trained(loss=loss, num_tokens=1, measured_h=12.0, **figures)
+    complete, _ = survey(form, results)
+    assert {run.trial().seed for run in results} - set(SEEDS) == {0}
+    assert {value_of(x.run, "beta1") for x in complete.values() if not x.run.learners} == {0.6}
+    text = optimizer_markdown(complete)
+    assert text.count("within 1 % of AdamW data-parallel: missed, 1.20") == 2
+    assert text.count("within 1.5 % of AdamW data-parallel: met, 1.20") == 2
+    assert "half the gap of nesterov: met" in text
+    assert "| 3.00 ± 0.00 | Muon data-parallel |" in text
+    assert optimizer_markdown({}).count("not measured yet") == 5
 
 
 def test_a_power_law_is_extrapolated_and_nothing_else():

@@ -1,0 +1,169 @@
+"""The shipped trainer's inner step in C, for dense models and sequences of 16 tokens.
+
+At these sizes, most of a step in torch is dispatch. Model, initial weights, batches and schedule
+are the shipped trainer's own, and a test holds the steps against it.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import functools
+import math
+import subprocess
+import tempfile
+from collections import defaultdict
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Final
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from benchmarks.paper.small_model import Array
+from decoupled_diloco.layout import Fragment
+from decoupled_diloco.v1.trace_pb2 import TraceEntry
+from learner_client.model.parameters import ModuleParameters
+from learner_client.train.loop import ScheduleClock
+from learner_client.train.model_config import ModelConfig
+from learner_client.train.schedule import learning_rate_at
+from learner_client.train.setup import Setup
+
+COMPILER: Final = "cc"
+_LENGTH: Final = 16
+
+
+@functools.cache
+def _compiled(config: ModelConfig) -> ctypes.CDLL:
+    assert (config.sequence_length, config.num_experts, config.images) == (_LENGTH, 0, None)
+    sizes = {
+        "WIDTH": config.hidden_size,
+        "INNER": config.intermediate_size,
+        "LAYERS": config.num_layers,
+        "HEADS": config.num_heads,
+        "VOCAB": config.vocab_size,
+        "EPSILON": config.norm_epsilon,
+    }
+    flags = ["-O3", "-march=native", "-mtune=generic", "-fno-math-errno", "-shared", "-fPIC"]
+    flags += [f"-D{name}={value}" for name, value in sizes.items()]
+    with tempfile.TemporaryDirectory() as folder:
+        source, path = Path(__file__).with_suffix(".c"), f"{folder}/step.so"
+        subprocess.run([COMPILER, *flags, source, "-o", path, "-lm"], check=True)
+        library = ctypes.CDLL(path)
+    library.gradient.argtypes = [ctypes.c_void_p] * 4 + [ctypes.c_int]
+    library.adamw.argtypes = [ctypes.c_void_p] * 5 + [ctypes.c_int] * 3 + [ctypes.c_float] * 4
+    return library
+
+
+def _orthogonalized(matrices: Array) -> Array:
+    """Muon's iteration on fp32 [count, k, n], where k is at most n. PyTorch runs it in bf16."""
+    x: Array = matrices / np.maximum(np.linalg.norm(matrices, axis=(1, 2), keepdims=True), 1e-7)
+    for _ in range(5):
+        gram = x @ x.transpose(0, 2, 1).copy()
+        x = 3.4445 * x + (2.0315 * gram @ gram - 4.775 * gram) @ x
+    return x
+
+
+class FusedTrainee:
+    """A `Trainee` for synthetic tapes with full batches, and its `Parameters` and `InnerState`."""
+
+    def __init__(self, setup: Setup) -> None:
+        assert isinstance(setup.config, ModelConfig)
+        self._setup, self._library = setup, _compiled(setup.config)
+        model, run = setup.build_model(), setup.run
+        self.tensors = ModuleParameters(model).tensors
+        self._clock = ScheduleClock(run.num_fragments / run.sync_interval, float(run.num_fragments))
+        self._batches, self._count = setup.batches(0, 0), 0
+        text = np.asarray(setup.corpus.train)
+        self._windows = np.lib.stride_tricks.sliding_window_view(text, _LENGTH + 1)[::_LENGTH]
+        tables = [model.get_buffer(f"model.{x}").chunk(2, 1)[0].T for x in ("cosine", "sine")]
+        self._rotary = torch.stack(tables).contiguous()
+        # Rows: parameters, gradient, both moments and weight decay. Torch aligns the memory.
+        self._state = torch.zeros(5, sum(x.num_elements for x in self.tensors)).numpy()
+        self._state[0] = torch.nn.utils.parameters_to_vector(model.parameters()).detach().numpy()
+        self._pointers = [row.ctypes.data for row in self._state]
+        self._assign_optimizers()
+
+    def _assign_optimizers(self) -> None:
+        self._views: dict[str, Array] = {}
+        self._adamw_ranges: list[list[int]] = []
+        places, settings, stop = defaultdict(list), self._setup.trainer, 0
+        for spec in self.tensors:
+            start, stop = stop, stop + spec.num_elements
+            self._views[spec.name] = self._state[0, start:stop].reshape(spec.shape)
+            self._state[4, start:stop] = settings.weight_decay * (len(spec.shape) > 1)
+            if settings.inner_optimizer == "muon" and spec.name.endswith("_proj.weight"):
+                own = np.arange(start, stop).reshape(spec.shape)
+                places[own.size].append(own.T if own.shape[0] > own.shape[1] else own)
+            elif self._adamw_ranges and self._adamw_ranges[-1][1] == start:
+                self._adamw_ranges[-1][1] = stop
+            else:
+                self._adamw_ranges.append([start, stop])
+        self._muon_places = [np.stack(x).copy() for x in places.values()]
+
+    @property
+    def parameters(self) -> FusedTrainee:
+        """See `Trainee`."""
+        return self
+
+    @property
+    def inner_state(self) -> FusedTrainee:
+        """See `Trainee`."""
+        return self
+
+    def follow(self, entry: TraceEntry) -> None:
+        """See `Trainee`."""
+        assert entry.batch_share in {0.0, 1.0}, "batches are full"
+        if entry.HasField("shard"):
+            self._batches = self._setup.batches(entry.shard.shard, entry.shard.position)
+
+    def step(self, global_step: int) -> int:
+        """See `Trainee`."""
+        settings, batches = self._setup.trainer, self._batches
+        tokens = self._windows[batches.windows_at(batches.position)].astype(np.int64, order="C")
+        batches.position += 1
+        inputs = self._rotary.data_ptr(), tokens.ctypes.data, len(tokens)
+        self._library.gradient(*self._pointers[:2], *inputs)
+        weights, gradient, first = self._state[:3]
+        norm = math.sqrt(gradient @ gradient) + 1e-6
+        clip = min((settings.gradient_clip or math.inf) / norm, 1.0)
+        rate = learning_rate_at(self._clock.read(global_step), settings)
+        self._count += 1
+        numbers = self._count, clip, rate, settings.beta1, settings.beta2
+        for bounds in self._adamw_ranges:
+            self._library.adamw(*self._pointers, *bounds, *numbers)
+        for places in self._muon_places:
+            mu = settings.muon_momentum
+            fresh = (1 - mu) * clip * gradient[places]
+            first[places] = momentum = fresh + mu * first[places]
+            update = 0.2 * math.sqrt(places.shape[2]) * _orthogonalized(fresh + mu * momentum)
+            weights[places] = (1 - rate * settings.weight_decay) * weights[places] - rate * update
+        return len(tokens) * _LENGTH
+
+    def _parts(self, fragment: Fragment) -> list[Array]:
+        return [
+            self._views[x.tensor][(slice(None),) * x.dim + (slice(x.start, x.stop),)]
+            for x in fragment.pieces
+        ]
+
+    def read_fragment(self, fragment: Fragment, out: Tensor) -> None:
+        """See `Parameters`."""
+        np.concatenate([x.ravel() for x in self._parts(fragment)], out=out.numpy())
+
+    def write_fragment(self, fragment: Fragment, vector: Tensor) -> None:
+        """See `Parameters`."""
+        rest = vector.numpy()
+        for part in self._parts(fragment):
+            part[:], rest = rest[: part.size].reshape(part.shape), rest[part.size :]
+
+    def local_view_of(self, fragment: Fragment, vector: Tensor) -> Tensor:
+        """See `Parameters`."""
+        return vector
+
+    def capture(self) -> dict[str, Tensor]:
+        """See `InnerState`."""
+        return {"moments": torch.tensor(self._state[2:4]), "count": torch.tensor(self._count)}
+
+    def restore(self, state: Mapping[str, Tensor]) -> None:
+        """See `InnerState`."""
+        self._state[2:4], self._count = state["moments"].numpy(), int(state["count"])

@@ -1,0 +1,141 @@
+"""The form of `make quality` that compares optimizers, on seeds that no search has used."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass, field, replace
+from typing import Final
+
+from benchmarks.paper.training import WIDE
+from benchmarks.quality.cells import Changes, Measured, Results, results_of
+from benchmarks.quality.runs import DENSE, H, Run
+from benchmarks.quality.search import (
+    BETA1,
+    MUON,
+    OUTER_MOMENTUM,
+    OUTER_RATE,
+    RATE,
+    climb,
+    halved,
+    with_values,
+)
+
+LONG, LARGER = "29k parameters, T/H = 400", "505k parameters, T/H = 100"
+INNER, STALE = "29k parameters, T/H = 100", "29k parameters, T/H = 100, late updates"
+SEEDS: Final = (5, 6, 7)
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class Contender:
+    """A line of a table, and the way to its settings.
+
+    Attributes:
+        origin: a run, or the contender whose tuned run this one starts from.
+        values: the settings that it changes; see `with_values`.
+        searches: the settings that are then tuned, in this order.
+        halves_rate: it starts from half the inner rate of its origin.
+    """
+
+    table: str
+    name: str
+    origin: Run | Contender
+    values: Changes = field(default_factory=dict)
+    searches: tuple[str, ...] = ()
+    halves_rate: bool = False
+
+    def vary(
+        self, name: str, values: Changes, *searches: str, halves_rate: bool = False
+    ) -> Contender:
+        """Returns a contender of the same table that starts from this one."""
+        return Contender(self.table, name, self, values, searches, halves_rate)
+
+    @property
+    def baseline(self) -> Contender:
+        """The nearest data-parallel contender that it stems from; itself if there is none."""
+        if isinstance(self.origin, Run):
+            return self
+        return self.origin.baseline if self.origin.is_fleet else self.origin
+
+    @property
+    def is_fleet(self) -> bool:
+        """Whether it has learners."""
+        return isinstance(self.origin, Contender) and (
+            "learners" in self.values or self.origin.is_fleet
+        )
+
+    def tuned(self, results: Results) -> Run:
+        """Returns its run on seed 0, or raises `NotYetError` with the next runs of a search."""
+        run = self.origin if isinstance(self.origin, Run) else self.origin.tuned(results)
+        run = with_values(halved(run) if self.halves_rate else run, self.values)
+        for name in self.searches:
+            run = climb(run, name, results)
+        return run
+
+
+def _adamw(table: str, model: str, horizon: int, rate: float, *searches: str) -> Contender:
+    run = Run(model=model, steps=horizon * H, batch=1024, learning_rate=rate)
+    return Contender(table, "AdamW data-parallel", run, {BETA1: 0.8}, searches)
+
+
+def _outer(name: str, rate: float, momentum: float) -> dict[str, object]:
+    return {"outer_optimizer": name, OUTER_RATE: rate, OUTER_MOMENTUM: momentum}
+
+
+_NESTEROV: Final = {"learners": 4, BETA1: 0.9} | _outer("nesterov", 0.4, 0.7)
+_ISOLOCO: Final = {"learners": 4, BETA1: 0.8} | _outer("isoloco", 0.7, 0.7)
+
+_LONG: Final = _adamw(LONG, DENSE, 400, 0.00707, BETA1, RATE)
+_FOUR: Final = _LONG.vary("M = 4, isoloco", _ISOLOCO | {RATE: 0.00354})
+_EIGHT: Final = _FOUR.vary("M = 8, isoloco", {"learners": 8})
+GOALS: Final = {
+    _FOUR: 1.0,
+    _EIGHT: 1.5,
+    _FOUR.vary("M = 4, isoloco, churn", {"crashes": True}): 1.0,
+    _EIGHT.vary("M = 8, isoloco, churn", {"crashes": True}): 1.5,
+}
+"""The most that these may end above their baseline, in per cent."""
+
+_LARGER: Final = _adamw(LARGER, WIDE, 100, 0.005, RATE, BETA1)
+BEFORE: Final = _LARGER.vary("M = 4, nesterov", _NESTEROV)
+AFTER: Final = _LARGER.vary("M = 4, isoloco", _ISOLOCO, halves_rate=True)
+"""Its gap is to be at most half that of `BEFORE`."""
+
+
+def _further() -> list[Contender]:
+    """Inner optimizers, late updates and tiles; the costly ones come last."""
+    adamw = _adamw(INNER, DENSE, 100, 0.0141, BETA1, RATE)
+    nesterov = adamw.vary("M = 4, nesterov", _NESTEROV)
+    isoloco = adamw.vary("M = 4, isoloco", _ISOLOCO, RATE, BETA1)
+    muon = adamw.vary("Muon data-parallel", {"inner_optimizer": "muon", MUON: 0.8}, MUON, RATE)
+    muon_fleet = muon.vary("M = 4, Muon, nesterov", {"learners": 4}, MUON, RATE)
+    late = Contender(STALE, "M = 4, nesterov", nesterov, {"stale": True}, (OUTER_RATE,))
+    cgad = late.vary("M = 4, cgad", _outer("cgad", 0.025, 0.5), OUTER_RATE, OUTER_MOMENTUM)
+    return [
+        *(adamw, nesterov, isoloco, late, cgad, muon, muon_fleet),
+        *(isoloco.vary(f"M = 4, isoloco, tile {x}", {"outer_tile": x}) for x in (16, 8)),
+        nesterov.vary("M = 4, nesterov, tuned beta1", {}, BETA1),
+        nesterov.vary("M = 4, isoloco, inner settings of nesterov", _outer("isoloco", 0.7, 0.7)),
+        late.vary("M = 4, isoloco", _outer("isoloco", 0.55, 0.7), OUTER_RATE),
+        late.vary("M = 4, heloco", _outer("heloco", 0.7, 0.7), OUTER_RATE),
+        Contender(INNER, "M = 4, cgad", cgad, {"stale": False}, (OUTER_RATE,)),
+        muon_fleet.vary("M = 4, Muon, isoloco", _outer("isoloco", 0.55, 0.7), OUTER_RATE),
+        _LONG.vary("M = 4, nesterov", _NESTEROV),
+        *(AFTER.vary(f"M = 4, isoloco, tile {x}", {"outer_tile": x}) for x in (16, 128)),
+        _LONG.vary("M = 8, nesterov", _NESTEROV | {"learners": 8}),
+    ]
+
+
+class Optimizers:
+    """A `Suite` of contenders."""
+
+    _CELLS: Final = (_LONG, *GOALS, _LARGER, BEFORE, AFTER, *_further())
+
+    def cells(self) -> Sequence[Contender]:
+        """See `Suite`."""
+        return self._CELLS
+
+    def measure(self, cell: Contender, results: Results) -> Measured:
+        """See `Suite`."""
+        pair = cell.tuned(results), cell.baseline.tuned(results)
+        found = results_of((replace(x, seed=seed) for x in pair for seed in SEEDS), results)
+        return Measured(pair[0], found[: len(SEEDS)], found[len(SEEDS) :])

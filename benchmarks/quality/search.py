@@ -1,0 +1,63 @@
+"""Tunes settings one at a time on seed 0, from the finished runs alone."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import replace
+from typing import Any, Final
+
+from benchmarks.quality.cells import FIRST_RATE, Results, best_of
+from benchmarks.quality.runs import Run
+from decoupled_diloco.settings import RunSettings
+from learner_client.train.settings import TrainSettings
+
+RATE, BETA1, MUON = "learning_rate", "beta1", "muon_momentum"
+OUTER_RATE, OUTER_MOMENTUM = "outer_learning_rate", "outer_momentum"
+
+_LADDERS: Final = {
+    RATE: tuple(float(f"{FIRST_RATE * 2 ** (x / 2):.3g}") for x in range(-10, 7)),
+    BETA1: (0.0, 0.3, 0.6, 0.8, 0.9, 0.95),
+    MUON: (0.3, 0.6, 0.8, 0.9, 0.95, 0.98),
+    OUTER_RATE: (0.001, 0.003, 0.006, 0.012, 0.025, 0.05, 0.1, 0.2, 0.3, 0.4, 0.55, 0.7, 0.9, 1.2),
+    OUTER_MOMENTUM: (0.0, 0.3, 0.5, 0.6, 0.7, 0.8, 0.9),
+}
+"""The values that a search may try."""
+_TRAINER, _RUN = TrainSettings(), RunSettings()
+
+
+def with_values(run: Run, values: Mapping[str, Any]) -> Run:
+    """Sets fields of a run, settings of its trainer, and settings of its synchronizer by name."""
+    inner, changes, own = dict(run.inner), dict(run.changes), dict[str, Any]()
+    for name, value in values.items():
+        (own if hasattr(run, name) else inner if hasattr(_TRAINER, name) else changes)[name] = value
+    unusual = [x for x in inner.items() if x[1] != getattr(_TRAINER, x[0])]
+    return replace(run, inner=tuple(sorted(unusual)), changes=tuple(sorted(changes.items())), **own)
+
+
+def value_of(run: Run, name: str) -> Any:  # noqa: ANN401
+    """Reads what `with_values` sets."""
+    usual = next(getattr(x, name) for x in (run, _TRAINER, _RUN) if hasattr(x, name))
+    return dict(run.inner + run.changes).get(name, usual)
+
+
+def halved(run: Run) -> Run:
+    """Returns the run at half its inner rate."""
+    return replace(
+        run, learning_rate=_LADDERS[RATE][max(_LADDERS[RATE].index(run.learning_rate) - 2, 0)]
+    )
+
+
+def climb(run: Run, name: str, results: Results) -> Run:
+    """Moves one setting until neither of its neighbouring values has a lower loss.
+
+    Raises:
+        NotYetError: the next runs of the search.
+    """
+    ladder = _LADDERS[name]
+    for stride in (-1, 1):
+        while 0 <= (place := ladder.index(value_of(run, name)) + stride) < len(ladder):
+            other = with_values(run, {name: ladder[place]})
+            if best_of([run, other], results) == 0:
+                break
+            run = other
+    return run
