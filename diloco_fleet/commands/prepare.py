@@ -7,6 +7,7 @@ from pathlib import Path
 
 import click
 
+from decoupled_diloco.config.fields import toml_value
 from decoupled_diloco.config.loading import click_options
 from decoupled_diloco.settings import RunSettings
 from diloco_fleet.local.command_argument import TakesFiles
@@ -62,9 +63,9 @@ def command(run_dir: Path, key_file: Path | None, config: Path | None, **flags: 
         write_run(files, resolved)
         with storage_errors(files.synchronizer_config, "writing"):
             # A standby of release 0.1.0 may read this file, and would refuse today's defaults.
-            text = resolved.run.to_toml().replace('strategy = "auto"\n', "")
-            if resolved.run.value.outer_optimizer != "isoloco":
-                text = text.replace(f"outer_tile = {resolved.run.value.outer_tile}\n", "")
+            text, usual = resolved.run.to_toml(), RunSettings()
+            for name in ("strategy", "error_feedback_decay", "outer_tile"):
+                text = text.replace(f"{name} = {toml_value(getattr(usual, name))}\n", "")
             files.synchronizer_config.write_text(text, encoding="utf-8")
             if resolved.command:  # The synchronizer's command line stays the same.
                 files.trainer.write_text("", encoding="utf-8")

@@ -13,10 +13,9 @@ NAMES: Final[dict[str, tuple[str, ...]]] = {
         "heartbeat_interval_s", "heartbeat_timeout_s", "keep_snapshots", "lease_timeout_s",
         "max_outer_gradient_norm", "merge", "norm_bound_factor", "num_fragments", "num_learners",
         "outer_learning_rate", "outer_momentum", "outer_optimizer", "outer_tile", "overlap",
-        "push_floor_s",
-        "push_timeout_s", "quarantine_after", "quorum", "replication", "retained_updates", "run_id",
-        "smoothing", "snapshot_every", "snapshot_timeout_s", "startup_wait_s", "strategy",
-        "sync_interval", "total_global_steps", "trainer_json",
+        "push_floor_s", "push_timeout_s", "quarantine_after", "quorum", "replication",
+        "retained_updates", "run_id", "smoothing", "snapshot_every", "snapshot_timeout_s",
+        "startup_wait_s", "strategy", "sync_interval", "total_global_steps", "trainer_json",
     ),
     "trainer": (
         "batch_size", "beta1", "beta2", "corpus_hash", "gradient_clip", "init_from",

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import stat
+import tomllib
 from pathlib import Path
 
 import pytest
@@ -116,3 +117,14 @@ def test_a_data_length_that_is_not_the_corpus_length_is_never_replaced_silently(
     (config := tmp_path / "run.toml").write_text("[run]\ndata_length = 12345\n")
     result = prepare(tmp_path / "run", f"--config={config}", data_mode="leases")
     assert "warning: [run] data_length is 12345" in result.output
+
+
+def test_default_settings_are_those_that_a_released_standby_reads(
+    tmp_path: Path, text: Path
+) -> None:
+    prepare(tmp_path / "run", data=text)
+    released = Path(__file__).parents[2] / "compatibility/ec0a359/finished/synchronizer.toml"
+    paths = RunFiles(tmp_path / "run").synchronizer_config, released
+    ours, theirs = (tomllib.loads(x.read_text())["run"] for x in paths)
+    assert ours.keys() <= theirs.keys()
+    assert ours["outer_optimizer"] == theirs["outer_optimizer"]
