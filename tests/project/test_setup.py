@@ -114,7 +114,9 @@ def test_a_failed_compilation_gives_one_line_and_leaves_no_stale_kernels(
 
 
 @pytest.mark.skipif(shutil.which("make") is None, reason="make is not installed")
-@pytest.mark.parametrize("name", ["digest.h", "kernels.c", "kernels.h", "matrices.c", "module.c"])
+@pytest.mark.parametrize(
+    "name", ["avx2.h", "digest.h", "kernels.c", "kernels.h", "matrices.c", "module.c"]
+)
 def test_make_installs_again_after_a_change_of_the_kernels(tmp_path, name):
     stamp = tmp_path / ".installed-cpu"
     stamp.touch()

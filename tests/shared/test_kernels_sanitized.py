@@ -42,13 +42,14 @@ native.combine((((0, 0, b"", claimed), one),), one, ends, 0, 100, None, None, by
 """
 
 
-@pytest.fixture(scope="module")
-def run_sanitized(tmp_path_factory):
+@pytest.fixture(scope="module", params=["-UPORTABLE", "-DPORTABLE"], ids=["avx2", "portable"])
+def run_sanitized(request, tmp_path_factory):
     """Builds the extension, and returns a function that runs a script with it."""
     library = tmp_path_factory.mktemp("sanitized") / "_native.so"
     sources = sorted((ROOT / "protos/decoupled_diloco/kernels").glob("*.c"))
     include = sysconfig.get_path("include")
-    subprocess.run([compiler(), *FLAGS, "-I", include, *sources, "-o", library], check=True)
+    flags = [*FLAGS, request.param, "-I", include]
+    subprocess.run([compiler(), *flags, *sources, "-o", library], check=True)
     runtime = subprocess.check_output([compiler(), "-print-file-name=libasan.so"], text=True)
     environment = os.environ | {
         "LD_PRELOAD": runtime.strip(),

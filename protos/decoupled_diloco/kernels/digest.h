@@ -8,6 +8,7 @@
 
 #include <string.h>
 
+#include "avx2.h"
 #include "kernels.h"
 
 /* XXH3 reads stripes of 8 words, and scrambles its accumulators after each round of 16 stripes. */
@@ -43,7 +44,9 @@ INLINE const UnalignedLong *secret_at(int offset) {
 
 INLINE void hash_round(uint64_t *restrict accumulators, const UnalignedLong *words, bool is_last) {
     uint64_t sums[WORDS] = {0}, products[WORDS] = {0};
-    for (int stripe = 0; stripe < STRIPES; stripe++) {
+    int stripe = WITH_AVX2(
+        avx2_hash_stripes(sums, products, (const uint8_t *)words, SECRET, STRIPES - is_last));
+    for (; stripe < STRIPES; stripe++) {
         const UnalignedLong *key = secret_at(is_last && stripe == STRIPES - 1 ? 121 : 8 * stripe);
 #pragma GCC unroll 1 /* otherwise GCC unrolls the loop instead of vectorizing it */
         for (int i = 0; i < WORDS; i++) {

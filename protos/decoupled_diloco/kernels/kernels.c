@@ -8,6 +8,7 @@
 #include <emmintrin.h>
 #endif
 
+#include "avx2.h"
 #include "digest.h"
 
 #if FLT_EVAL_METHOD == 2 || defined(__FAST_MATH__)
@@ -31,7 +32,7 @@
 #define USUAL_BLOCK 128
 /* Short tiles let the processor fetch all streams from memory at once, while it computes. */
 #define SHORT_TILE 256
-/* The distance at which bf16 is fetched ahead, in bytes. */
+/* The distance at which inputs are fetched ahead, in bytes. */
 #define PREFETCH 2048
 #define MAGNITUDE 0x7FFFFFFFu
 #define INFINITE 0x7F800000u
@@ -110,6 +111,11 @@ INLINE Floats load(const UnalignedFloat *values, int width) {
     return loaded;
 }
 
+/* Fetches what a later tile needs, so that memory stays busy while this one is encoded. */
+INLINE void prefetch(const void *at) {
+    __builtin_prefetch((const void *)((uintptr_t)at + PREFETCH));
+}
+
 /* Writes eight values to a sink, from an index on. */
 INLINE void put(Floats values, Sink sink, int index) {
     values = sink.factor * values;
@@ -131,19 +137,6 @@ INLINE void stream(UnalignedFloat *out, Floats values, int width) {
     for (int i = 0; width < 8 && i < width; i++) out[i] = values[i];
 }
 
-#ifdef __SSE2__
-/* Like `to_bf16` for eight values. The compiler narrows them in a way that takes twice as long. */
-INLINE void store_bf16(UnalignedWord *out, Floats values) {
-    Naturals bits = (Naturals)values;
-    Integers is_number = values == values;
-    Integers rounded = (Integers)(bits + 0x7FFF + ((bits >> 16) & 1)) >> 16;
-    Integers words = (rounded & is_number) | (0x7FC0 & ~is_number);
-    __m128i halves[2];
-    memcpy(halves, &words, sizeof halves);
-    _mm_storeu_si128((__m128i *)out, _mm_packs_epi32(halves[0], halves[1]));
-}
-#endif
-
 /* Makes streamed values visible to other threads. */
 INLINE void finish_streams(void) {
 #ifdef __SSE2__
@@ -153,6 +146,13 @@ INLINE void finish_streams(void) {
 
 INLINE void stream_copy(int64_t i, int width, UnalignedFloat *out, const UnalignedFloat *values) {
     stream(out + i, load(values + i, width), width);
+}
+
+/* Like `stream_copy`, but reads ahead in an input, so that memory works in both directions. */
+INLINE void stream_and_prefetch(int64_t i, int width, UnalignedFloat *out, const float *values,
+                                const UnalignedFloat *input) {
+    prefetch(input + i);
+    stream_copy(i, width, out, values);
 }
 
 INLINE void stream_difference(int64_t i, int width, float *out, const float *a, const float *b) {
@@ -176,6 +176,8 @@ INLINE void emit(Kind kind, const Integers *levels, float scale, Sink sink, int 
 
 INLINE void decode_block(Kind kind, int block, float scale, const uint8_t *restrict codes,
                          Sink sink, int start) {
+    for (int i = 0; i < block_bytes(kind, block); i += 64) prefetch(codes + i);
+#pragma GCC unroll 8
     for (int i = 0; i < block_bytes(kind, block); i += 8) {
         if (kind == INT8) {
             Integers levels = WIDENED((const int8_t *)codes + i);
@@ -224,9 +226,11 @@ INLINE void encode_block(Kind kind, int block, float scale, const float *restric
     if (bits_of(scale) >= INFINITE) { /* Level 0 times this scale decodes to NaN. */
         memset(codes, kind == INT8 ? 0 : 0x88, (size_t)block_bytes(kind, block));
     } else if (kind == INT8) {
-        for (int i = 0; i < block; i++) codes[i] = (uint8_t)to_level(kind, values[i] / scale);
+        int i = WITH_AVX2(avx2_to_int8(values, scale, codes, block));
+        for (; i < block; i++) codes[i] = (uint8_t)to_level(kind, values[i] / scale);
     } else {
-        for (int i = 0; i < half; i++) {
+        int i = kind == E3M0 ? 0 : WITH_AVX2(avx2_to_int4(values, scale, codes, half));
+        for (; i < half; i++) {
             int32_t low = to_level(kind, values[i] / scale);
             int32_t high = to_level(kind, values[half + i] / scale);
             codes[i] = (uint8_t)(low + 16 * high + 0x88);
@@ -268,7 +272,7 @@ INLINE void encode_blocks(Kind kind, int block, const Vector *vector, int64_t at
 
 /* Returns eight bf16 values, and fetches those that are needed later. */
 INLINE Floats load_bf16(const UnalignedWord *words) {
-    __builtin_prefetch((const void *)((uintptr_t)words + PREFETCH));
+    prefetch(words);
     return (Floats)((Naturals)WIDENED(words) << 16);
 }
 
@@ -323,11 +327,8 @@ CLONED static void encode(const Vector *vector, int64_t at, int count, float *re
         BY_EIGHT(count, stream_copy, (UnalignedFloat *)vector->codes + at, tile);
     } else if (vector->kind == BF16) {
         UnalignedWord *words = (UnalignedWord *)vector->codes + at;
-        int i = 0;
-#ifdef __SSE2__
-#pragma GCC unroll 4
-        for (; i + 8 <= count; i += 8) store_bf16(words + i, load(tile + i, 8));
-#endif
+        for (int i = 0; i < count; i += 32) prefetch(words + i);
+        int i = WITH_AVX2(avx2_to_bf16(tile, (uint8_t *)words, count));
         for (; i < count; i++) words[i] = to_bf16(tile[i]);
     } else {
         for (int i = count; i % vector->block; i++) tile[i] = 0.0f;
@@ -426,6 +427,8 @@ INLINE void evaluate(const Sum *sum, int64_t at, int count, const Run *runs, int
 INLINE void add_squares(double *restrict lanes, const float *restrict tile, Run run) {
     int i = run.from;
     for (; i < run.to && i % LANES; i++) lanes[i % LANES] += (double)tile[i] * tile[i];
+    i += WITH_AVX2(avx2_add_squares(lanes, tile + i, run.to - i));
+    if (i == run.to) return;
     double local[LANES]; /* lets the compiler keep the lanes in registers */
     memcpy(local, lanes, sizeof local);
     for (; i + LANES <= run.to; i += LANES) {
@@ -536,7 +539,11 @@ CLONED void combine(const Sum *sum, int64_t start, int64_t stop, const Vector *t
                 squares[runs[r].segment] = take_total(lanes);
         }
         if (digests) hash(accumulators, at, count, tile, digests);
-        if (target) encode(target, at, count, tile);
+        if (target && target->kind == FP32 && sum->terms->vector.kind == FP32)
+            BY_EIGHT(count, stream_and_prefetch, (UnalignedFloat *)target->codes + at, tile,
+                     floats_of(sum->terms, at));
+        else if (target)
+            encode(target, at, count, tile);
         if (target && residual) {
             decode(target, at, count, 1.0f, decoded);
             BY_EIGHT(count, stream_difference, residual + at, tile, decoded);
@@ -552,6 +559,9 @@ INLINE State state_from(const State *state, int64_t at) {
 /* Replaces the gradient in `tile` with the change that would make the published copy exact. */
 INLINE void descend(int64_t i, int width, Optimizer o, State old, State next, float *tile,
                     float *exact) {
+    prefetch(old.published + i);
+    prefetch(old.residual + i);
+    prefetch(old.momentum + i);
     Floats gradient = load(tile + i, width), published = load(old.published + i, width);
     Floats buffer = o.momentum * load(old.momentum + i, width) + gradient;
     Floats direction = buffer;
