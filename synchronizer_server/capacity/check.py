@@ -19,6 +19,7 @@ from decoupled_diloco.settings import RunSettings
 from synchronizer_server.capacity import costs, machine
 from synchronizer_server.settings import ServerSettings
 from synchronizer_server.shards.links import ShardView
+from synchronizer_server.shards.norms import check_norms_fit
 
 logger = logging.getLogger(__name__)
 
@@ -51,6 +52,8 @@ def check_capacity(
         UsageError: CONFIG_CONFLICT, with the figures and the number of shards that would do. A
             learner of release 0.1.0 stops for this code, but would retry after a new one.
     """
+    if shards:
+        check_norms_fit(layout, run)
     # The synchronizer of shards keeps nothing large but snapshots.
     snapshots = settings.snapshots
     folder = snapshots if shards and isinstance(snapshots, Path) else settings.store

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import itertools
 from collections.abc import AsyncGenerator, Callable
+from contextlib import closing
 from dataclasses import dataclass, field
 from functools import cached_property
 from typing import Final
@@ -56,6 +57,36 @@ class ShardView:
         self.error = error
         message = f"shard {self.number} at {self.address}: {error.message}"
         return DilocoError(error.reason, message, shard=self.number)
+
+
+class _SilenceTimer:
+    """Expires a deadline after a silence, without the time in which this process was stalled.
+
+    After such a stall, a shard's heartbeats are waiting unread, and the shard is not to blame.
+    """
+
+    def __init__(self, limit_s: float, deadline: asyncio.Timeout) -> None:
+        self._loop, self._limit_s, self._deadline = asyncio.get_running_loop(), limit_s, deadline
+        self.restart()
+        self._schedule()
+
+    def restart(self) -> None:
+        self._ends_at = self._loop.time() + self._limit_s
+
+    def close(self) -> None:
+        self._timer.cancel()
+
+    def _schedule(self) -> None:
+        due = min(self._loop.time() + self._limit_s / BEATS_PER_TIMEOUT, self._ends_at)
+        self._timer = self._loop.call_at(due, self._check, due)
+
+    def _check(self, due: float) -> None:
+        now = self._loop.time()
+        if due >= self._ends_at:
+            self._deadline.reschedule(now)
+        else:
+            self._ends_at = now + min(self._ends_at - due, self._limit_s)
+            self._schedule()
 
 
 class Link:
@@ -124,10 +155,11 @@ class Link:
             async with asyncio.timeout(limit_s):
                 await call.wait_for_connection()
             limit_s = self._timeout_s
-            while True:
-                async with asyncio.timeout(limit_s):
-                    response = await anext(responses)
-                self._take(response, on_message)
+            async with asyncio.timeout(None) as deadline:
+                with closing(_SilenceTimer(limit_s, deadline)) as silence:
+                    while True:
+                        self._take(await anext(responses), on_message)
+                        silence.restart()
         except TimeoutError:
             return DilocoError(Reason.UNAVAILABLE, f"no answer for {limit_s:g} s")
         except StopAsyncIteration:

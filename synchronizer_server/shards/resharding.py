@@ -21,6 +21,7 @@ from decoupled_diloco.storage.store_format import SHARDS_FOLDER
 from decoupled_diloco.telemetry.logs import ChangeLogger
 from synchronizer_server.runner import Runner
 from synchronizer_server.shards.group import RETRY_S, Group, Shards
+from synchronizer_server.shards.norms import check_norms_fit
 from synchronizer_server.store.disk import DiskStore
 from synchronizer_server.store.logs import Cut
 from synchronizer_server.store.run_layout import layout_from
@@ -54,7 +55,13 @@ async def reshard(
     while cut is not None and shards is not None:
         try:
             async with shards.connect() as group:
-                await _distribute(store, group, settings, runner)
+                try:
+                    await _distribute(store, group, settings, runner)
+                except DilocoError:
+                    # Every command of a lost group fails as UNAVAILABLE, whatever the cause was.
+                    if group.lost.done():
+                        raise group.lost.result() from None
+                    raise
                 return
         except DilocoError as error:
             if not error.entry.retry:
@@ -95,7 +102,9 @@ async def _distribute(
         raise group.foreign[0].blame(DilocoError(Reason.RUN_MISMATCH, why))
     cut, description = store.cut(), await runner.submit(store.read_run)
     assert description is not None, "a record belongs to a run"
-    group.describe(description, layout_from(description, settings), settings, term=0)
+    layout = layout_from(description, settings)
+    check_norms_fit(layout, settings)
+    group.describe(description, layout, settings, term=0)
     logger.info("moving the run into %d shards", len(group.links))
     versions = []
     for fragment, version in enumerate(cut.record.versions):

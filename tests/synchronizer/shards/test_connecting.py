@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import time
 
 import pytest
 
@@ -10,7 +11,7 @@ from decoupled_diloco.rpc.channel import open_channel, parse_address
 from decoupled_diloco.security.credentials import PLAINTEXT
 from synchronizer_server.shards import links
 from synchronizer_server.shards.group import Shards
-from tests.support.synchronizer.fake_learner import PATIENCE_S
+from tests.support.synchronizer.fake_learner import PATIENCE_S, until
 from tests.support.synchronizer.shard_kit import Replica, settings_for
 
 pytestmark = [pytest.mark.asyncio, pytest.mark.integration]
@@ -57,6 +58,16 @@ async def test_slow_handshake_succeeds_and_later_silence_loses_the_shard(tmp_pat
             is_open.clear()
             error = await asyncio.wait_for(asyncio.shield(group.lost), PATIENCE_S)
     assert error.message == f"shard 0 at {shards.addresses[0]}: no answer for 0.9 s"
+
+
+async def test_stall_of_the_synchronizer_does_not_lose_a_shard(tmp_path):
+    async with behind_a_gate(tmp_path) as (shards, is_open):
+        is_open.set()
+        async with shards.connect() as group:
+            before = shards.views[0].info
+            time.sleep(LEASE_TIMEOUT_S)  # noqa: ASYNC251 - this is the stall
+            await until(lambda: group.lost.done() or shards.views[0].info is not before)
+            assert not group.lost.done()
 
 
 async def test_handshake_that_never_ends_is_given_up(tmp_path, monkeypatch):

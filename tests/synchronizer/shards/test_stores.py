@@ -162,6 +162,19 @@ async def test_run_is_not_moved_into_the_shards_of_another_with_the_same_id(
     assert await resumed(tmp_path / "moved", 2, 0) == moved
 
 
+async def test_move_ends_with_the_error_of_a_shard_that_rejects_the_run(tmp_path, monkeypatch):
+    published = await resumed(tmp_path, 1, 1)
+
+    async def rejecting(session, run):
+        raise DilocoError(Reason.RUN_MISMATCH, "its store holds another model")
+
+    with monkeypatch.context() as patch:
+        patch.setattr(Session, "_describe", rejecting)
+        with pytest.raises(DilocoError, match=r"shard \d .* another model"):
+            await resumed(tmp_path, 2, 0)
+    assert await resumed(tmp_path, 2, 0) == published
+
+
 async def test_shard_that_is_named_twice_is_refused_with_the_remedy(tmp_path, caplog):
     caplog.set_level("INFO")
     replica = Replica(tmp_path, 2)
