@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import statistics
 import time
+from contextlib import ExitStack
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
@@ -11,7 +12,7 @@ from typing import Final
 import click
 
 from benchmarks.cost.counters import peak_memory, received_by_connection, written_to_disk
-from benchmarks.cost.fleet import running
+from benchmarks.cost.fleet import Fleet, Sync, running
 from benchmarks.cost.learner import TRAIN
 from benchmarks.harness.released import ROOT
 
@@ -19,6 +20,8 @@ LEARNERS: Final = 2
 LARGE_CODEC: Final = "int4"
 """The codec of the rows that are measured with only one."""
 _SYNCS_BEFORE_KILL: Final = 2
+_SYNCS_PER_TURN: Final = 4
+"""Today's syncs that take about as long as one of the released commit."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -51,20 +54,47 @@ class Failover:
     lease_s: float
 
 
-def cpu(source: Path, millions: float, codec: str, syncs: int) -> Cpu:
-    """Measures a synchronizer without a standby over some syncs, after one that warms up."""
-    with running(source, millions, codec, LEARNERS) as fleet:
-        work = fleet.join_all()["parameters"] * syncs
+class _CpuMeter:
+    """Adds up the costs of a fleet's syncs, after one that warms up."""
+
+    def __init__(self, fleet: Fleet) -> None:
+        self._fleet, self._parameters = fleet, fleet.join_all()["parameters"]
+        self._syncs: list[Sync] = []
+        self._cpu_s = 0.0
         fleet.synchronise()
         fleet.settle()
-        before = fleet.leader.process.cpu_s()
-        measured = [fleet.synchronise() for _ in range(syncs)]
-        fleet.settle()
+
+    def measure(self, syncs: int) -> None:
+        before = self._fleet.leader.process.cpu_s()
+        self._syncs += [self._fleet.synchronise() for _ in range(syncs)]
+        self._fleet.settle()
+        self._cpu_s += self._fleet.leader.process.cpu_s() - before
+
+    def result(self) -> Cpu:
+        work = self._parameters * len(self._syncs)
         return Cpu(
-            synchronizer_ns=1e9 * (fleet.leader.process.cpu_s() - before) / work,
-            learner_ns=1e9 * sum(x.learner_cpu_s for x in measured) / LEARNERS / work,
-            sync_s=statistics.median(x.seconds for x in measured),
+            synchronizer_ns=1e9 * self._cpu_s / work,
+            learner_ns=1e9 * sum(x.learner_cpu_s for x in self._syncs) / LEARNERS / work,
+            sync_s=statistics.median(x.seconds for x in self._syncs),
         )
+
+
+def cpu(released: Path | None, millions: float, codec: str, syncs: int) -> tuple[Cpu, Cpu | None]:
+    """Measures today's synchronizer and the released one, without standbys.
+
+    They take turns, because the speed of a shared machine drifts within a minute.
+    """
+    with ExitStack() as stack:
+
+        def start(source: Path) -> _CpuMeter:
+            return _CpuMeter(stack.enter_context(running(source, millions, codec, LEARNERS)))
+
+        today, old = start(ROOT), start(released) if released else None
+        for done in range(0, syncs, _SYNCS_PER_TURN):
+            today.measure(min(_SYNCS_PER_TURN, syncs - done))
+            if old:
+                old.measure(1)
+        return today.result(), old.result() if old else None
 
 
 def footprint(millions: float, codec: str, syncs: int) -> Footprint:

@@ -25,7 +25,6 @@ from decoupled_diloco.errors import DilocoError
 
 ROWS: Final = ("cpu", "bytes", "memory", "join", "failover", "scaling")
 CODECS: Final = ("bf16", "int4")
-RELEASED_SYNCS: Final = 2
 SCALING_SYNCS: Final = 4
 _MILLIONS: Final = click.FloatRange(0.1)
 
@@ -72,10 +71,7 @@ class Benchmark:
     def _cpu(self) -> None:
         plan = self._plan
         for codec in plan.codecs:
-            today = measurements.cpu(ROOT, plan.millions, codec, plan.syncs)
-            released = None
-            if self._released is not None:
-                released = measurements.cpu(self._released, plan.millions, codec, RELEASED_SYNCS)
+            today, released = measurements.cpu(self._released, plan.millions, codec, plan.syncs)
             self._report.add_cpu(_case(plan.millions, LEARNERS, codec), today, released)
 
     def _footprint(self) -> None:

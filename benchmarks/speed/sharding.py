@@ -91,7 +91,8 @@ class Report:
 def _shares(found: Costs) -> dict[str, list[float]]:
     """Returns the figures that shards divide among themselves."""
     return {
-        "CPU s per sync": found.cpu_s,
+        "CPU s per sync, on shared cores": found.cpu_s,
+        "CPU s per sync, on its own core": found.own_core_cpu_s,
         "peak MB": [found.peak_bytes / 1e6],
         "network MB per sync": [found.network_bytes / 1e6],
         "disk MB per sync": [found.disk_bytes / 1e6],
