@@ -78,12 +78,6 @@ class Process:
         """User and system time of all its threads."""
         return cpu_s_of(self.pid)
 
-    def pin(self, cores: set[int]) -> None:
-        """Restricts all its threads to some cores."""
-        for thread in Path(f"/proc/{self.pid}/task").iterdir():
-            with suppress(ProcessLookupError):
-                os.sched_setaffinity(int(thread.name), cores)
-
     def has_ended(self) -> bool:
         """Does not reap it, so that its number is still its own in `kill`."""
         flags = os.WEXITED | os.WNOHANG | os.WNOWAIT

@@ -1,12 +1,11 @@
-"""The measurements of `make bench-sharding`. Only one large fleet fits into memory at a time."""
+"""The measurements of `make bench-sharding`."""
 
 from __future__ import annotations
 
 import json
-import os
 import time
 from collections import defaultdict
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 from dataclasses import asdict, dataclass, replace
 from typing import Final, NamedTuple
@@ -24,6 +23,8 @@ from decoupled_diloco.settings import RunSettings
 
 LEARNERS: Final = 2
 MBIT: Final = 100
+WARM_UPS: Final = RunSettings().retained_updates
+"""Unmeasured syncs of a light fleet. Until then, each retained update touches new memory."""
 _IDLE_S: Final = 5.0
 
 
@@ -49,8 +50,7 @@ class Costs:
 
     Attributes:
         cpu_s: CPU time in each full sync.
-        own_core_cpu_s: the same in further syncs, in which no other process shares its core.
-        total_cpu_s: ``cpu_s`` of the leader and all shards together.
+        total_cpu_s: the same for the leader and all shards together.
         leader_ms: the leader's CPU time per round, in each full sync.
         leader_work_ms: the same without the CPU time of an idle leader over as many seconds.
         peak_bytes: peak resident memory.
@@ -61,7 +61,6 @@ class Costs:
     """
 
     cpu_s: list[float]
-    own_core_cpu_s: list[float]
     total_cpu_s: list[float]
     leader_ms: list[float]
     leader_work_ms: list[float]
@@ -73,7 +72,7 @@ class Costs:
 
 
 class LightFleet:
-    """A fleet on loopback whose light clients have joined and taken one full sync."""
+    """A fleet on loopback whose light clients have joined and warmed it up."""
 
     def __init__(self, stack: ExitStack, case: Case) -> None:
         num_shards, millions, self._num_fragments = case
@@ -84,7 +83,8 @@ class LightFleet:
         self._cpu_s: defaultdict[str, list[float]] = defaultdict(list)
         self._seconds: list[float] = []
         fleet.ask([self._clients], JOIN)
-        self._merge_every_fragment()
+        for _ in range(WARM_UPS):
+            self._merge_every_fragment()
         self._before = {x: self._by_shard(x) for x in (network_bytes, written_to_disk)}
 
     def synchronise(self) -> None:
@@ -96,7 +96,7 @@ class LightFleet:
             self._cpu_s[name].append(cpu_s - before[name])
 
     def costs(self) -> Costs:
-        """Returns the costs of the measured syncs, and of as many more with pinned processes."""
+        """Returns the costs of the measured syncs."""
         fleet, leader = self._fleet, self._cpu_s[LEADER]
 
         def per_sync(counter: Callable[[int], int]) -> float:
@@ -108,33 +108,17 @@ class LightFleet:
         servers = (self._cpu_s[x] for x in {LEADER, *fleet.shards})
         idle = self._idle_cores()
         work = (cpu_s - idle * x for cpu_s, x in zip(leader, self._seconds, strict=True))
-        network, disk = per_sync(network_bytes), per_sync(written_to_disk)
-        busiest = max(fleet.shards, key=lambda x: sum(self._cpu_s[x]))
         return Costs(
-            cpu_s=self._cpu_s[busiest],
-            own_core_cpu_s=[self._cpu_s_on_own_core(busiest) for _ in leader],
+            cpu_s=max((self._cpu_s[x] for x in fleet.shards), key=sum),
             total_cpu_s=[sum(x) for x in zip(*servers, strict=True)],
             leader_ms=[1e3 * x / self._num_fragments for x in leader],
             leader_work_ms=[1e3 * x / self._num_fragments for x in work],
             peak_bytes=max(self._by_shard(peak_memory)),
             leader_peak_bytes=peak_memory(fleet.processes[LEADER].pid),
-            network_bytes=network,
-            disk_bytes=disk,
+            network_bytes=per_sync(network_bytes),
+            disk_bytes=per_sync(written_to_disk),
             digests=[x["digest"] for x in fleet.rounds()],
         )
-
-    def _cpu_s_on_own_core(self, shard: str) -> float:
-        """Returns a shard's CPU time in one sync, with all other processes on other cores.
-
-        Processes that take turns on a core evict each other's caches, which a deployed shard is
-        spared.
-        """
-        own, *others = sorted(os.sched_getaffinity(0))
-        for name, process in self._fleet.processes.items():
-            process.pin({own} if name == shard or not others else set(others))
-        before = self._fleet.cpu_s()[shard]
-        self._merge_every_fragment()
-        return self._fleet.cpu_s()[shard] - before
 
     def _idle_cores(self) -> float:
         """Returns the share of a core that the leader spends on heartbeats and timers."""
@@ -151,13 +135,14 @@ class LightFleet:
         return [counter(self._fleet.processes[x].pid) for x in self._fleet.shards]
 
 
-def costs(case: Case, syncs: int) -> Costs:
-    """Measures a fleet over some full syncs."""
+def costs(cases: Sequence[Case], syncs: int) -> list[Costs]:
+    """Measures fleets in turns, because the speed of a shared machine drifts within a minute."""
     with ExitStack() as stack:
-        fleet = LightFleet(stack, case)
+        fleets = [LightFleet(stack, case) for case in cases]
         for _ in range(syncs):
-            fleet.synchronise()
-        return fleet.costs()
+            for fleet in fleets:
+                fleet.synchronise()
+        return [fleet.costs() for fleet in fleets]
 
 
 class ShapedFleet:

@@ -23,6 +23,9 @@ from diloco_fleet.report.text import markdown_table
 SHARDS: Final = (1, 2, 4)
 SPARE: Final = 1.25
 """The factor by which a shard may exceed its share, and the leader its cost in a small model."""
+FRAGMENTS: Final = 10
+"""Two fleets of 1B parameters do not fit into 24 GiB. 420M in so many have rounds as large."""
+LINK_SYNCS: Final = 3
 SMALLER: Final = 10
 """The costs are also measured with a model that is about this many times smaller."""
 _MILLIONS: Final = click.FloatRange(1, 10_000)
@@ -58,7 +61,7 @@ class Report:
                 Goal(f"{what}: {name}", ratios(x, shares[1][name]), SPARE / shards)
                 for name, x in shares[shards].items()
             ]
-        self.data |= {case: {k: _raw(v) for k, v in found.items()}}
+        self.data[f"{case}, S = {max(found)}"] = {k: _raw(v) for k, v in found.items()}
 
     def add_leader(self, sizes: tuple[int, int], small: Costs, large: Costs) -> None:
         """Compares the leader's CPU time at two sizes."""
@@ -91,8 +94,7 @@ class Report:
 def _shares(found: Costs) -> dict[str, list[float]]:
     """Returns the figures that shards divide among themselves."""
     return {
-        "CPU s per sync, on shared cores": found.cpu_s,
-        "CPU s per sync, on its own core": found.own_core_cpu_s,
+        "CPU s per sync": found.cpu_s,
         "peak MB": [found.peak_bytes / 1e6],
         "network MB per sync": [found.network_bytes / 1e6],
         "disk MB per sync": [found.disk_bytes / 1e6],
@@ -106,26 +108,29 @@ def _raw(found: Costs) -> dict[str, Any]:
 def measure_costs(report: Report, millions: float, syncs: int) -> None:
     """Measures the shards and the leader with a large and a small model."""
     sizes = num_parameters(llama(millions / SMALLER)), num_parameters(llama(millions))
-    check_room(3e9 + 17 * sizes[1], 25 * sizes[1], Path(tempfile.gettempdir()))
-    large = {x: costs(Case(x, millions), syncs) for x in SHARDS}
-    report.add_costs(sizes[1], large)
-    small = {x: costs(Case(x, millions / SMALLER), syncs) for x in (1, SHARDS[-1])}
-    report.add_costs(sizes[0], small)
-    report.add_leader(sizes, small[SHARDS[-1]], large[SHARDS[-1]])
+    check_room(4e9 + 34 * sum(sizes), 70 * sum(sizes), Path(tempfile.gettempdir()))
+    large = {x: Case(x, millions, FRAGMENTS) for x in SHARDS}
+    small = [Case(x, millions / SMALLER, FRAGMENTS) for x in (1, 4)]
+    one, four, small_one, small_four = costs([large[1], large[4], *small], syncs)
+    report.add_costs(sizes[1], {1: one, 4: four})
+    one, two = costs([large[1], large[2]], syncs)
+    report.add_costs(sizes[1], {1: one, 2: two})
+    report.add_costs(sizes[0], {1: small_one, 4: small_four})
+    report.add_leader(sizes, small_four, four)
 
 
-def measure_links(report: Report, millions: float, syncs: int) -> None:
+def measure_links(report: Report, millions: float) -> None:
     """Measures one and four shards over limited links."""
     check_room(3e9 + 60e6 * millions, 25e6 * millions, Path(tempfile.gettempdir()))
-    single, sharded = (shaped_seconds(Case(x, millions), syncs) for x in (1, 4))
+    single, sharded = (shaped_seconds(Case(x, millions), LINK_SYNCS) for x in (1, 4))
     report.add_links(millions, single, sharded)
 
 
 @click.command(help=__doc__, context_settings={"show_default": True})
 @click.option("--part", type=click.Choice(["costs", "links"]), help="Only this; writes nothing.")
-@click.option("--millions", type=_MILLIONS, default=1000, help="Model of the costs.")
+@click.option("--millions", type=_MILLIONS, default=420, help="Model of the costs.")
 @click.option("--link-millions", type=_MILLIONS, default=250, help="Model over the slow links.")
-@click.option("--syncs", type=click.IntRange(1), default=3, help="Full syncs of each fleet.")
+@click.option("--syncs", type=click.IntRange(1), default=9, help="Full syncs of the costs.")
 @write_option
 def main(
     part: str | None, millions: float, link_millions: float, syncs: int, *, write: bool
@@ -143,7 +148,7 @@ def main(
         print(f"the links are skipped, so nothing is written: {why}", file=sys.stderr)
         write = False
     elif part != "costs":
-        measure_links(report, link_millions, syncs)
+        measure_links(report, link_millions)
     if write and part is None:
         shares = {x.what: [y / x.bound for y in x.values] for x in report.goals if x.bound}
         figure = bars("share of the bound", shares)

@@ -17,7 +17,7 @@ from benchmarks.proofs.billion import judge
 from benchmarks.sharded.learner import build_model, count_equal
 from benchmarks.sharded.limits import check_room, memory_limit, resource_limit
 from benchmarks.sharded.llama import llama, num_parameters
-from benchmarks.sharded.measurements import Case, Costs, costs
+from benchmarks.sharded.measurements import WARM_UPS, Case, Costs, costs
 from benchmarks.speed.sharding import Report
 from benchmarks.speed.wire_stubs import prepare
 from decoupled_diloco.codecs import get_codec
@@ -101,18 +101,9 @@ def test_each_fault_breaks_one_claim_of_the_proof(change):
 def test_shard_above_its_share_or_with_other_bits_misses_its_goal():
     single = Costs(
         cpu_s=[16], total_cpu_s=[16], leader_ms=[1], peak_bytes=16, leader_peak_bytes=16,
-        own_core_cpu_s=[16], leader_work_ms=[1], network_bytes=16, disk_bytes=16,
-        digests=["a", "b"],
+        leader_work_ms=[1], network_bytes=16, disk_bytes=16, digests=["a", "b"],
     )  # fmt: skip
-    shard = replace(
-        single,
-        cpu_s=[5],
-        own_core_cpu_s=[5],
-        peak_bytes=6,
-        network_bytes=4,
-        disk_bytes=4,
-        digests="ac",
-    )
+    shard = replace(single, cpu_s=[5], peak_bytes=6, network_bytes=4, disk_bytes=4, digests="ac")
     report = Report()
     report.add_costs(10**6, {1: single, 4: shard})
     missed = [x.what.partition(": ")[2] for x in report.goals if "missed" in x.row()[-1]]
@@ -121,8 +112,8 @@ def test_shard_above_its_share_or_with_other_bits_misses_its_goal():
 
 @pytest.mark.release
 def test_light_clients_get_the_same_bits_from_shards():
-    single, sharded = (costs(Case(x, 4, 3), syncs=1) for x in (1, 2))
-    assert len(set(single.digests)) == 9
+    single, sharded = costs([Case(x, 4, 3) for x in (1, 2)], syncs=1)
+    assert len(set(single.digests)) == 3 * (WARM_UPS + 1)
     assert sharded.digests == single.digests
     assert sharded.network_bytes < 0.7 * single.network_bytes
 
