@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import sys
 import threading
 import time
-from collections.abc import AsyncGenerator, AsyncIterator
+from collections.abc import AsyncGenerator, AsyncIterator, Callable
 from contextlib import aclosing
 
 from benchmarks.peers.job import LIMIT_S, PORT, Job
@@ -47,10 +48,16 @@ class Stepper:
 
     def __init__(self) -> None:
         self._pulls = threading.Semaphore(0)
+        self._newest_pulled = 0
 
     def connect(self, address: str) -> GrpcTransport:
         """Opens the default transport, with its pulls counted. Pass this to the `Learner`."""
-        return _CountingTransport(address, self._pulls)
+        return _CountingTransport(address, self.on_pull)
+
+    def on_pull(self, global_step: int) -> None:
+        """Records a pull that the learner has answered or declined."""
+        self._newest_pulled = max(self._newest_pulled, global_step)
+        self._pulls.release()
 
     def wait_for_pull(self, timeout_s: float) -> bool:
         """Waits for the next pull that no step has followed; returns False after the timeout."""
@@ -64,10 +71,15 @@ class Stepper:
         """
         fragments = learner.settings.num_fragments
         last, still_s = learner.global_step + fragments, 0.0
-        for _ in range(fragments):
+        declined, was_declined = learner.status.declined, False
+        # A round whose pull was declined pulls again, and that takes another step.
+        while self._newest_pulled < last or was_declined:
             still_s += seconds_of(lambda: learner.step(num_tokens=1))
             if not self.wait_for_pull(LIMIT_S):
                 raise TimeoutError(f"a step was not pulled: {learner.status}")
+            before, declined = declined, learner.status.declined
+            if was_declined := declined != before:
+                print(f"declined by round {self._newest_pulled}: {declined}", file=sys.stderr)
         # Only the writing of the last updates is standstill, not the wait for them.
         before_s = time.thread_time()
         if not learner.wait_synced(LIMIT_S, global_step=last):
@@ -76,9 +88,9 @@ class Stepper:
 
 
 class _CountingTransport(GrpcTransport):
-    def __init__(self, address: str, pulls: threading.Semaphore) -> None:
+    def __init__(self, address: str, on_pull: Callable[[int], None]) -> None:
         super().__init__(address, Security(insecure=True))
-        self._pulls = pulls
+        self._on_pull = on_pull
 
     async def report(
         self, requests: AsyncIterator[ReportRequest]
@@ -87,4 +99,4 @@ class _CountingTransport(GrpcTransport):
             async for response in responses:
                 yield response
                 if response.HasField("pull"):  # the learner has taken its copy by now
-                    self._pulls.release()
+                    self._on_pull(response.pull.global_step)

@@ -15,6 +15,7 @@ from click.testing import CliRunner
 from benchmarks.peers import environments, worker
 from benchmarks.peers.fleet import synchronizer_flags
 from benchmarks.peers.job import Job
+from benchmarks.peers.with_ours import Stepper
 from benchmarks.speed import churn, peers
 from benchmarks.speed.stand_in import StandIn
 from decoupled_diloco.codecs import get_codec
@@ -158,3 +159,18 @@ def test_the_bound_of_int2_separates_all_workers_from_one_fewer(count):
         moved = sent(sum(map(sent, own[:count], residuals)) / count, residuals[-1])
     cosine = worker.least_cosine([{"own": x.tolist(), "moved": moved.tolist()} for x in own])
     assert (cosine >= worker.LEAST_COSINE_OF_INT2) == (count == 4)
+
+
+@pytest.mark.parametrize("pulls", [(1, 2, 3), (1, 2, 2, 3), (1, 2, 3, 3)])
+def test_a_declined_pull_is_made_up_for_with_another_step(pulls):
+    stepper, left = Stepper(), list(pulls)
+    learner = Mock(global_step=0, settings=Mock(num_fragments=3), status=Mock(declined={}))
+
+    def step(num_tokens):
+        if (pulled := left.pop(0)) in left:
+            learner.status.declined = {"NOT_READY": 1}
+        stepper.on_pull(pulled)
+
+    learner.step = step
+    stepper.merge_every_fragment(learner)
+    assert not left
