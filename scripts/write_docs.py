@@ -56,7 +56,7 @@ Learners get `[run]` from the synchronizer.
 - Unknown keys and variables are refused. The sections and variables of our other programs, empty
   variables, and the variables that Kubernetes sets for a Service are ignored.
 - A whole number may be written as `1e4`. `pace` and settings that end in `_s` take a unit, as in
-  `200ms`, `30s`, `5min` or `1h`. A single value serves as a list.
+  `200ms`, `30s`, `5min` or `1h30m`. A single value serves as a list.
 - Keys, flags and keywords may have any letter case, and `-` or `_`. Files may be UTF-8 or UTF-16.
 - `diloco run` and `diloco-synchronizer serve` accept each other's flags for `[run]`.
 

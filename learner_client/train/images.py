@@ -58,7 +58,7 @@ def read_images(sources: Sequence[str]) -> Labelled:
         return _digits()
     found: dict[str, DataFile] = {}
     for source in sources:
-        files, folder = expand(source)
+        files, folder, _ = expand(source)
         if folder is not None:
             raise _unfit(folder, "it is a folder")
         found |= {file.identity: file for file in files}

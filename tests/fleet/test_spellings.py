@@ -229,3 +229,10 @@ def test_tokens_and_lists_may_have_a_byte_order_mark(file, encoding):
         DenyList(file("LEARNER/a\n", encoding)).check(
             Identity(role=Role.LEARNER, name="a", proof=Proof.CERTIFICATE)
         )
+
+
+@pytest.mark.parametrize(
+    ("text", "seconds"), [("1m30s", 90), ("1h 5min", 3900), ("5m0s", 300), ("1e2s", 100)]
+)
+def test_a_duration_may_have_several_units(text, seconds):
+    assert resolved(environ={"DILOCO_PUSH_TIMEOUT_S": text})["push_timeout_s"] == seconds

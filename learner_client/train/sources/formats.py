@@ -35,6 +35,7 @@ BY_SUFFIX: Final = {
 """Suffixes that are read from a folder. A file given by name is read whatever its suffix."""
 
 _ARCHIVE: Final = re.compile(rb"PK\x03\x04|7z\xbc\xaf|.{257}ustar[ \0]", re.DOTALL)
+_OTHER_COMPRESSIONS: Final = frozenset({".br", ".lz", ".lz4", ".lzma", ".lzo", ".snappy", ".z"})
 _JSON_LINES: Final = re.compile(r'\{"[^\n]*\}\s*\n\{"')
 _ARROW_STREAM: Final = b"\xff\xff\xff\xff"
 _CONTROL_CHARACTER: Final = re.compile(rb"[\0-\x08\x0e-\x1a]")
@@ -73,6 +74,10 @@ def format_of(file: DataFile, text_field: str) -> Format:
 def _refuse_substitutes(file: DataFile, head: bytes) -> None:
     if head.startswith(b"version https://git-lfs.github.com/spec/"):
         raise IncompleteFileError(file.name, "it is a Git LFS pointer", "run `git lfs pull`")
+    if file.suffix in _OTHER_COMPRESSIONS and _CONTROL_CHARACTER.search(head):
+        raise unreadable(
+            file.name, "has an unsupported compression; unpack it, or use gzip, zstd, bzip2 or xz"
+        )
     if _ARCHIVE.match(head):
         raise unreadable(
             file.name, "is an archive; unpack it, or use a vit preset if it holds images"

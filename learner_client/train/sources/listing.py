@@ -10,7 +10,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import closing
 from dataclasses import dataclass, field
 from pathlib import Path, PurePosixPath
-from typing import Final
+from typing import Final, NamedTuple
 
 from decoupled_diloco.errors import Reason, UsageError
 from learner_client.train.sources.formats import BY_SUFFIX, Format, format_of
@@ -33,6 +33,12 @@ _METADATA: Final = frozenset(
 )
 _EVALUATION_SPLITS: Final = frozenset({"val", "valid", "validation", "dev", "eval", "test", "held"})
 _SAMPLE_RECORDS: Final = 20
+_DATA_SUFFIXES: Final = frozenset(
+    {x for x, kind in BY_SUFFIX.items() if kind is not Format.TEXT}
+    | {".7z", ".avro", ".br", ".h5", ".lz4", ".mds", ".orc", ".tar", ".tfrecord", ".tgz", ".zip"}
+)
+"""Suffixes of a dataset's shards, whether or not they can be read."""
+_MATCHED_FOLDER: Final = "a folder, which a pattern enters only with **"
 
 
 @dataclass(slots=True)
@@ -46,6 +52,20 @@ class Listing:
 
     files: list[tuple[DataFile, Format]] = field(default_factory=list)
     skipped: dict[str, str] = field(default_factory=dict)
+
+
+class Expansion(NamedTuple):
+    """The entries that one source names.
+
+    Attributes:
+        files: its files, without hidden ones.
+        folder: its path, if it is a folder.
+        skipped: the reason for each entry that is not a file, by name.
+    """
+
+    files: list[DataFile]
+    folder: str | None
+    skipped: dict[str, str]
 
 
 def list_sources(sources: Sequence[str], text_field: str = "text") -> Listing:
@@ -63,7 +83,8 @@ def list_sources(sources: Sequence[str], text_field: str = "text") -> Listing:
     found: dict[str, tuple[DataFile, Format]] = {}
     skipped: dict[str, str] = {}
     for source in sources:
-        files, folder = expand(source)
+        files, folder, others = expand(source)
+        skipped |= others
         if folder is None:
             chosen = {file: format_of(file, text_field) for file in files}
         else:
@@ -77,11 +98,11 @@ def list_sources(sources: Sequence[str], text_field: str = "text") -> Listing:
     return Listing(list(found.values()), skipped)
 
 
-def expand(source: str) -> tuple[list[DataFile], str | None]:
-    """Returns the files of one source, and its path if it is a folder. Hidden files are omitted.
+def expand(source: str) -> Expansion:
+    """Lists one source.
 
     Raises:
-        UsageError: DATA_MISSING.
+        UsageError: DATA_MISSING, or DATA_BINARY for a broken link in place of a shard.
     """
     if not source:
         raise UsageError(
@@ -89,10 +110,13 @@ def expand(source: str) -> tuple[list[DataFile], str | None]:
         )
     name = without_credentials(source)
     with read_errors(name):
-        files, folder = _expand_url(source) if "://" in source else _expand_path(source)
-    if files or folder is not None:
-        return files, folder
-    if glob.has_magic(name):
+        found = _expand_url(source) if "://" in source else _expand_path(source)
+    has_content = any(not _DOCUMENTATION.fullmatch(Path(x.path).name.lower()) for x in found.files)
+    if _MATCHED_FOLDER in found.skipped.values() and not has_content:
+        problem = f"pattern {name} matches folders but no data file; give the folders by name"
+    elif found.files or found.folder is not None:
+        return found
+    elif glob.has_magic(name):
         problem = f"pattern {name} matches no file; quote it, and check it with ls"
     elif os.path.exists(source):
         problem = f"data source {name} is neither a file nor a folder; give files or folders"
@@ -101,7 +125,7 @@ def expand(source: str) -> tuple[list[DataFile], str | None]:
     raise UsageError(Reason.DATA_MISSING, problem, path=name)
 
 
-def _expand_path(source: str) -> tuple[list[DataFile], str | None]:
+def _expand_path(source: str) -> Expansion:
     path = Path(source).expanduser()
     if path.is_dir():
         paths = list(_walk(path, set()))
@@ -110,7 +134,13 @@ def _expand_path(source: str) -> tuple[list[DataFile], str | None]:
     else:
         paths = sorted(map(Path, glob.glob(str(path), recursive=True)))
     files = [DataFile(str(x), str(x), x.stat().st_size) for x in paths if x.is_file()]
-    return files, str(path) if path.is_dir() else None
+    skipped = {} if "**" in source else {str(x): _MATCHED_FOLDER for x in paths if x.is_dir()}
+    for name in (str(x) for x in paths if not x.exists()):
+        # The hub's cache consists of links, which break when a snapshot is copied without them.
+        if DataFile(name, name, 0).suffix in _DATA_SUFFIXES:
+            raise IncompleteFileError(name, "it is a broken link", "restore or remove it")
+        skipped[name] = "a broken link"
+    return Expansion(files, str(path) if path.is_dir() else None, skipped)
 
 
 def _walk(folder: Path, visited: set[Path]) -> Iterator[Path]:
@@ -123,7 +153,7 @@ def _walk(folder: Path, visited: set[Path]) -> Iterator[Path]:
             yield from _walk(entry, visited)
 
 
-def _expand_url(source: str) -> tuple[list[DataFile], str | None]:
+def _expand_url(source: str) -> Expansion:
     import fsspec  # noqa: PLC0415 - slow to import, and needed only for URLs
 
     filesystem, path = fsspec.core.url_to_fs(source)
@@ -137,7 +167,7 @@ def _expand_url(source: str) -> tuple[list[DataFile], str | None]:
     else:
         entries = {path: filesystem.info(path)}
     names = sorted((x for x in entries if entries[x]["type"] == "file"), key=_folder_order)
-    return [
+    files = [
         DataFile(
             without_credentials(filesystem.unstrip_protocol(name)),
             name,
@@ -145,7 +175,10 @@ def _expand_url(source: str) -> tuple[list[DataFile], str | None]:
             filesystem,
         )
         for name in names
-    ], folder
+    ]
+    folders = (x for x in entries if entries[x]["type"] == "directory" and "**" not in path)
+    shown = (without_credentials(filesystem.unstrip_protocol(x)) for x in folders)
+    return Expansion(files, folder, dict.fromkeys(shown, _MATCHED_FOLDER))
 
 
 def _folder_order(path: str) -> tuple[list[str], str]:
@@ -181,15 +214,21 @@ class _FolderSelection:
         for file, kind in content.items():
             sizes[kind] += file.size or 1
         total = sum(sizes.values())
+        tokens = [file for file, kind in content.items() if kind is Format.TOKENS]
+        # nanoGPT leaves the text beside these two files, and it is larger than its ids.
+        is_nanogpt = {"train.bin", "val.bin"} <= {str(self._within(x)) for x in tokens}
+        has_card = any(self._is_dataset_card(x) for x in documentation)
+        if documentation and sizes[Format.TEXT] == total:
+            self._check_unread_shards(files, total, has_card=has_card)
         is_dataset = (
             2 * sizes[Format.TEXT] < total
-            or any(self._is_dataset_card(x) for x in documentation)
+            or has_card
+            or is_nanogpt
             or (bool(self.skipped) and len(documentation) == len(self._chosen))
         )
-        tokens = [file for file, kind in content.items() if kind is Format.TOKENS]
         if is_dataset:
             self._skip(documentation + scripts, "documentation or script of the dataset")
-        if 2 * sizes[Format.TOKENS] > total:
+        if is_nanogpt or 2 * sizes[Format.TOKENS] > total:
             others = [file for file, kind in content.items() if kind is not Format.TOKENS]
             self._skip(others, "text beside token shards")
         else:
@@ -199,6 +238,27 @@ class _FolderSelection:
         if not self._chosen:
             raise self._nothing_to_read()
         return self._chosen
+
+    def _check_unread_shards(
+        self, files: Sequence[DataFile], text_bytes: int, *, has_card: bool
+    ) -> None:
+        """Refuses a dataset whose shards were skipped, so that its notes are not trained on."""
+        unread = [
+            x
+            for x in files
+            if x.name in self.skipped
+            and x.suffix in _DATA_SUFFIXES
+            and self._within(x).name not in _METADATA
+            and (has_card or "train" in self._words(x))
+        ]
+        if sum(x.size for x in unread) > 10 * text_bytes:
+            found = "; ".join(describe_skipped({x.name: self.skipped[x.name] for x in unread}))
+            raise UsageError(
+                Reason.DATA_EMPTY,
+                f"most of the dataset {self._source} cannot be read: {found}. Unpack or convert "
+                "those files, or give the files to train on by name or by a pattern",
+                path=self._source,
+            )
 
     def _inspect(self, file: DataFile) -> None:
         if file.suffix not in BY_SUFFIX:
@@ -239,13 +299,16 @@ class _FolderSelection:
         """The path below the folder, in lower case."""
         return PurePosixPath(os.path.relpath(file.path, self._folder or "/").lower())
 
+    def _words(self, file: DataFile) -> set[str]:
+        return set(re.findall("[a-z]+", str(self._within(file))))
+
     def _is_dataset_card(self, file: DataFile) -> bool:
         return str(self._within(file)) == "readme.md" and bool(
             re.match(rb"(\xef\xbb\xbf)?---\r?\n", file.head())
         )
 
     def _skip_evaluation_splits(self) -> None:
-        words = {x: set(re.findall("[a-z]+", str(self._within(x)))) for x in self._chosen}
+        words = {x: self._words(x) for x in self._chosen}
         others = [x for x in words if not words[x] & {"train", "training"}]
         if len(others) < len(words):
             self._skip([x for x in others if words[x] & _EVALUATION_SPLITS], "evaluation split")

@@ -21,6 +21,7 @@ _PIECE_CHARACTERS: Final = 1 << 20
 _MAX_RECORD_CHARACTERS: Final = 1 << 28
 _BATCH_ROWS: Final = 256
 _MAX_RECORDS_WITHOUT_FIELD: Final = 1000
+_MAX_HEADER_LINES: Final = 5
 _DECODER: Final = json.JSONDecoder(strict=False)
 _BETWEEN_VALUES: Final = re.compile(r"[\s,\ufeff]*")
 
@@ -222,14 +223,28 @@ def _wrapped_records(value: object, text_field: str) -> list[Any] | None:
     return lists[0] if isinstance(column, BadRecord) and len(lists) == 1 else None
 
 
+def _csv_header(file: DataFile, text: IO[str], text_field: str) -> tuple[list[str], str]:
+    """Returns the column names and the delimiter. It reads past a title, comments and ``sep=``."""
+    names: list[str] = []
+    for line in itertools.islice((x for x in text if x.strip()), _MAX_HEADER_LINES):
+        delimiter = max("\t,;" if file.suffix == ".tsv" else ",\t;", key=line.count)
+        cells = next(csv.reader([line], delimiter=delimiter), [])
+        # A full row is the header. Below it, a cell that reads "text" is data.
+        is_full = len(cells) > 1 and all(cells) and not line.startswith("#")
+        if _path_to(text_field, cells)[0] in cells:
+            return cells, delimiter
+        if is_full or (len(cells) > 2 and all(cells[1:])):  # pandas leaves its index unnamed
+            raise _no_field(file, text_field, cells)
+        names = names or cells
+    if names:
+        raise _no_field(file, text_field, names)
+    return [], ","
+
+
 def _csv_rows(file: DataFile, stream: IO[bytes], text_field: str) -> _Rows:
     csv.field_size_limit(_MAX_RECORD_CHARACTERS)
     with _decoded(stream) as text:
-        header = next((line for line in text if line.strip()), "")
-        delimiter = max("\t,;" if file.suffix == ".tsv" else ",\t;", key=header.count)
-        names = next(csv.reader([header], delimiter=delimiter), [])
-        if header and _path_to(text_field, names)[0] not in names:
-            raise _no_field(file, text_field, names)
+        names, delimiter = _csv_header(file, text, text_field)
         reader = csv.reader(text, delimiter=delimiter, strict=True)
         for number in itertools.count(1):
             try:
@@ -241,7 +256,7 @@ def _csv_rows(file: DataFile, stream: IO[bytes], text_field: str) -> _Rows:
                 raise unreadable(
                     file.name, f"is not CSV at row {number} ({error}); check its quotes"
                 ) from error
-            if not any(row):
+            if not any(cell.strip() for cell in row):
                 continue
             if len(row) == len(names):
                 yield f"row {number}", dict(zip(names, row, strict=True))

@@ -25,6 +25,7 @@ _SWITCHES: Final = {
     **dict.fromkeys(("0", "false", "no", "n", "off"), False),
 }
 _DTYPES: Final = {"bfloat16": "bf16", "float32": "fp32"}
+_DURATION_PART: Final = r"[\d.]+ ?(?![eE])[A-Za-z]+ ?"
 _LARGEST_EXPONENT: Final = 18
 
 
@@ -40,10 +41,12 @@ def whole_number(value: object) -> int:
 
 
 def number(value: object, units: Mapping[str, float] | None = None) -> float:
-    """Reads a number, which may end in one of the units. Raises ValueError."""
+    """Reads a number, which may end in a unit, or a sum such as ``1m30s``. Raises ValueError."""
     if isinstance(value, float):
         return value
     text = _bare(value)
+    if units is TIME and re.fullmatch(f"(?:{_DURATION_PART}){{2,}}", text):
+        return sum(number(part, units) for part in re.findall(_DURATION_PART, text))
     if units and (match := re.fullmatch(r"(.*[\d.])\s*([A-Za-z]+)", text)):
         factor = _factor(match[2], units)
         with suppress(ArithmeticError):

@@ -181,6 +181,7 @@ BROKEN = {
     "floats.npy": (npy_of(np.ones(9)), "float64"),
     "pointer.parquet": (b"version https://git-lfs.github.com/spec/v1\n", "git lfs pull"),
     "page.jsonl": (b"<!DOCTYPE html><html></html>", "web page"),
+    "a.jsonl.lzma": (lzma.compress(LINES, lzma.FORMAT_ALONE), "unsupported compression"),
     "a.zip": (b"PK\3\4" + LINES, "archive"),
 }
 
@@ -259,6 +260,8 @@ CONTENTS |= {"bin": SHARDS["nanogpt.bin"], "npy": BROKEN["floats.npy"][0], "py":
         ("test.jsonl", ""),
         ("train.bin", "val.bin prepare.py readme.md meta.pkl urls.txt"),
         ("README.md b.md setup.py sub/c.rst sub/test.txt", "package.json a.bin a.npy"),
+        ("train.bin", "val.bin input.md prepare.py"),
+        ("README.md b.md", "train.zip"),
         ("a.jsonl b.txt", ""),
         ("README.md", ""),
     ],
@@ -277,12 +280,46 @@ def test_a_folder_gives_its_data_and_lists_the_rest(folder, chosen, skipped):
         ({"README.md": CARD}, "README.md: documentation"),
         ({"README.md": b"About.", "a.avro": b"x"}, "a.avro: unknown suffix"),
         ({"README.md": b"About.", "a.json": LINES.replace(b"text", b"body")}, "--text-field"),
+        ({"README.md": b"About.", "load.py": b"pass", "train.tar": b"x"}, "most of .*train.tar"),
+        ({"README.md": CARD, "urls.txt": b"a", "a.csv": b"id,body\n1,b"}, "most of .*--text-field"),
         ({"a.jsonl": LINES, "b.json.gz": BROKEN["cut.jsonl.gz"][0]}, "incomplete"),
     ],
 )
 def test_a_folder_whose_data_cannot_be_read_is_refused(folder, files, says):
     with pytest.raises(UsageError, match=says):
         list_sources([folder(files)])
+
+
+@pytest.mark.parametrize("scheme", ["", "file://"])
+def test_a_pattern_does_not_pass_over_folders_silently(folder, scheme):
+    path = scheme + folder({"README.md": CARD, "data/a.jsonl": LINES})
+    with pytest.raises(UsageError, match="matches folders but no data file"):
+        list_sources([f"{path}/*"])
+    folder({"b.jsonl": LINES})
+    assert list(list_sources([f"{path}/*"]).skipped) == [f"{path}/data"]
+    assert not list_sources([f"{path}/**/*"]).skipped
+
+
+@pytest.mark.parametrize("pattern", ["", "/*"])
+def test_a_broken_link_is_listed_and_one_to_a_shard_is_refused(tmp_path, folder, pattern):
+    path = folder({"a.jsonl": LINES})
+    (tmp_path / "in/b.txt").symlink_to("gone")
+    assert list_sources([path + pattern]).skipped == {f"{path}/b.txt": "a broken link"}
+    (tmp_path / "in/c.parquet").symlink_to("gone")
+    with pytest.raises(UsageError, match=r"c\.parquet .* broken link"):
+        list_sources([path + pattern])
+
+
+@pytest.mark.parametrize("above", [b"sep=;\n", b"Report;\n;\n", b"# Exported: May 1, 2020\n\n"])
+def test_lines_above_a_csv_header_are_passed_over(tmp_path, folder, read, above):
+    assert bytes(read(folder({"a.csv": above + FORMATS["a.csv"] + b"  \n"}))) == CORPUS
+    assert load_summary(tmp_path / "out").num_bad_records == 0
+
+
+@pytest.mark.parametrize("header", [b"id,kind,body", b",kind,body"])
+def test_a_csv_row_is_not_taken_for_the_header(folder, read, header):
+    with pytest.raises(UsageError, match="kind, body"):
+        read(folder({"a.csv": header + b"\n0,text,one\n1,code,two\n"}) + "/a.csv")
 
 
 def test_named_files_keep_their_order_and_are_read_once(folder):
