@@ -17,6 +17,7 @@ from typing import Any, Final
 from decoupled_diloco.errors import Reason, UsageError
 from learner_client.train.corpus import CorpusInfo
 from learner_client.train.hub import find_files, invalid_source, read_object
+from learner_client.train.presets import PRESETS
 from learner_client.train.settings import TrainSettings
 from learner_client.train.tokenizer import Tokenizer
 
@@ -97,10 +98,13 @@ class ModelSource:
 
         self._trainer = trainer
         setting, source = "model" if trainer.model else "init_from", trainer.architecture
-        hf_model.import_transformers()
         path = Path(source).expanduser()
+        if source.lower() in PRESETS and not path.exists():
+            raise invalid_source(setting, source, f"is a preset; give --preset {source} instead")
+        hf_model.import_transformers()
         names = (CONFIG_FILE, GENERATION_FILE)
-        self._files = {CONFIG_FILE: path} if path.is_file() else find_files(setting, source, names)
+        is_config = path.is_file() and path.suffix not in {".safetensors", ".bin", ".pt", ".gguf"}
+        self._files = {CONFIG_FILE: path} if is_config else find_files(setting, source, names)
         if CONFIG_FILE not in self._files:
             raise invalid_source(setting, source, f"has no {CONFIG_FILE}; give a model's folder")
         self._config = hf_model.read_config(self._files.pop(CONFIG_FILE))

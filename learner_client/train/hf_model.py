@@ -150,6 +150,7 @@ def load_pretrained(folder: Path, config: Any, dtype: torch.dtype | str) -> Any:
             # The folder's own may hold settings that save_pretrained refuses.
             generation_config=transformers.GenerationConfig(),
             use_safetensors=True,
+            use_kernels=False,  # By default, transformers may download compiled code from the hub.
             trust_remote_code=False,
             ignore_mismatched_sizes=True,
             output_loading_info=True,

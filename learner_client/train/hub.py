@@ -12,6 +12,7 @@ from decoupled_diloco.config.text_files import encoding_of
 from decoupled_diloco.errors import Reason, UsageError
 
 _HUB_NAME: Final = re.compile(r"\w[\w.-]*(/\w[\w.-]*)?")
+_HUB_PAGE: Final = re.compile(r"^(?:https://)?(?:huggingface|hf)\.co/(.+?)(?:/tree/main)?/?$")
 
 
 def find_files(setting: str, source: str, names: Iterable[str]) -> dict[str, Path]:
@@ -19,7 +20,7 @@ def find_files(setting: str, source: str, names: Iterable[str]) -> dict[str, Pat
 
     Args:
         setting: the setting that gave the source, for error messages.
-        source: a folder, or else the name of a repository. Its files go to the hub's cache.
+        source: a folder, or else a repository's name or page. Its files go to the hub's cache.
         names: file names.
 
     Raises:
@@ -28,6 +29,9 @@ def find_files(setting: str, source: str, names: Iterable[str]) -> dict[str, Pat
     folder = Path(source).expanduser()
     if folder.is_dir():
         return {name: folder / name for name in names if (folder / name).is_file()}
+    if folder.is_file():
+        raise invalid_source(setting, source, f"is a file; give its folder, {folder.parent}")
+    source = _HUB_PAGE.sub(r"\1", source)
     if folder.exists() or source.endswith(".json") or not _HUB_NAME.fullmatch(source):
         raise invalid_source(setting, source, "is neither a folder nor a name on the hub")
     try:

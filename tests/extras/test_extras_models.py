@@ -169,6 +169,23 @@ def test_an_unusable_model_is_refused_before_the_corpus(tmp_path, prepare, chang
     assert not (tmp_path / "run").exists()
 
 
+def test_a_weights_file_or_a_preset_in_place_of_a_model_gets_its_remedy(tmp_path, prepare):
+    source, _ = save(tmp_path / "source")
+    with pytest.raises(UsageError, match="is a file; give its folder"):
+        prepare(init_from=f"{source}/model.safetensors")
+    with pytest.raises(UsageError, match="give --preset tiny"):
+        prepare(model="tiny")
+
+
+def test_weights_load_without_kernels_from_the_hub(tmp_path, prepare, monkeypatch):
+    asked = []
+    monkeypatch.setattr(
+        transformers.PreTrainedModel, "set_use_kernels", lambda _, use, *rest: asked.append(use)
+    )
+    prepare(init_from=save(tmp_path / "source")[0])
+    assert set(asked) == {False}
+
+
 def test_weights_refuse_ids_beyond_their_embeddings(tmp_path, prepare):
     (tmp_path / "ids.bin").write_bytes(bytes([44, 1, 70, 0]) * 200)
     with pytest.raises(UsageError, match=r"301 token ids, but .* embeddings for 257"):

@@ -120,7 +120,8 @@ def test_a_shard_of_another_tokenizer_is_refused(tmp_path, tokenizer_file):
         write_corpus([str(tmp_path / "a.bin")], tmp_path / "out", tokenizer, sequence_length=2)
 
 
-def test_a_name_is_downloaded_from_the_hub(tmp_path, monkeypatch):
+@pytest.mark.parametrize("source", ["org/model", "https://huggingface.co/org/model/tree/main"])
+def test_a_name_is_downloaded_from_the_hub(tmp_path, monkeypatch, source):
     with_special_tokens(tmp_path / "tokenizer.json", "</s>")
     (tmp_path / "chat_template.jinja").write_text("{{ messages }}")
 
@@ -133,7 +134,7 @@ def test_a_name_is_downloaded_from_the_hub(tmp_path, monkeypatch):
 
     monkeypatch.setattr(huggingface_hub, "hf_hub_download", download)
     (out := tmp_path / "out").mkdir()
-    build_tokenizer("org/model").save(out)
+    build_tokenizer(source).save(out)
     saved = json.loads((out / "tokenizer_config.json").read_text())
     assert (saved["eos_token"], saved["chat_template"]) == ("</s>", "{{ messages }}")
     with pytest.raises(UsageError, match=r"org/modle is not a folder.*\(404 Client Error\)"):
