@@ -28,7 +28,13 @@ from diloco_fleet.local.plan import Plan, check_machine, make_plan
 from diloco_fleet.local.prepare import check_stores, existing_run, new_run, with_corpus, write_run
 from diloco_fleet.local.process import Restart, RestartPolicy
 from diloco_fleet.local.restore import forget_resume, resume_from
-from diloco_fleet.local.settings import FleetSettings, Resolved, resolve, stored_fleet
+from diloco_fleet.local.settings import (
+    FleetSettings,
+    Resolved,
+    resolve,
+    resolve_resumed,
+    stored_fleet,
+)
 from diloco_fleet.local.standby import write_standby
 from diloco_fleet.local.supervisor import (
     ENDED_EARLY,
@@ -220,7 +226,7 @@ def _begin(
 ) -> Iterator[tuple[RunFiles, Resolved]]:
     """Resolves the settings and creates the run directory; undone if the body fails."""
     run_id = new_run_id(datetime.now(), random.Random())
-    resolved = resolve(flags, os.environ, config, default_run_id=run_id)
+    resolved = resolve(flags, os.environ, config, default_run_id=run_id, prefers_isoloco=True)
     with new_run(run_dir or RUNS_FOLDER / resolved.run.value.run_id) as files:
         yield files, resolved
 
@@ -249,7 +255,7 @@ def _resume(
             f"{files.root} is a run of the shipped trainer; resume it without a command, or begin "
             "a new run",
         )
-    yield files, resolve(flags, os.environ, config or files.config, default_run_id=files.root.name)
+    yield files, resolve_resumed(flags, os.environ, config, files.config)
 
 
 def _run(files: RunFiles, resolved: Resolved, plan: Plan) -> int:

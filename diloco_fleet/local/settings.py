@@ -32,6 +32,7 @@ from decoupled_diloco.settings import RunSettings
 from diloco_fleet.local.process import Restart
 from learner_client.config.command_line import split_command
 from learner_client.config.settings import RECOVER_MODES
+from learner_client.train.presets import preset_named
 from learner_client.train.settings import TrainSettings
 from learner_client.train.sources.summary import MAX_BAD_FRACTION
 from synchronizer_server.tape.levels import TAPE_HELP, TAPE_LEVELS
@@ -274,6 +275,7 @@ def resolve(
     file: Path | None,
     *,
     default_run_id: str,
+    prefers_isoloco: bool = False,
 ) -> Resolved:
     """Resolves all three sections and fills in the values that one implies for another.
 
@@ -286,6 +288,7 @@ def resolve(
         environ: the environment.
         file: TOML file, or None.
         default_run_id: id of the run where none is given.
+        prefers_isoloco: whether IsoLoCo is the default where it suits the shipped trainer.
 
     Raises:
         UsageError: CONFIG_UNKNOWN_KEY, CONFIG_INVALID, CONFIG_CONFLICT, QUORUM_ABOVE_LEARNERS.
@@ -297,13 +300,8 @@ def resolve(
     fleet, warnings = _owners_as_shards(_load_fleet(flags, settings, file))
     if not fleet.value.command:
         check_environ(environ, SECTIONS.values())  # only a user's command could read the others
-    defaults = TrainSettings()
-    run = _load(
-        RunSettings,
-        "run",
-        (flags, settings, file),
-        {"run_id": default_run_id, "total_global_steps": defaults.total_global_steps},
-    )
+    implied = {"run_id": default_run_id, "total_global_steps": TrainSettings().total_global_steps}
+    run = _load(RunSettings, "run", (flags, settings, file), implied)
     if run.value.trainer_json:
         raise UsageError(
             Reason.CONFIG_CONFLICT,
@@ -318,6 +316,10 @@ def resolve(
             "and resume a run with its own num_learners. The synchronizer's shards are set with "
             "--shards",
         )
+    if prefers_isoloco and not fleet.value.command and _suits_isoloco(run, trainer.value):
+        implied["outer_optimizer"] = "isoloco"
+        run = _load(RunSettings, "run", (flags, settings, file), implied)
+        notes = (*notes, 'run.outer_optimizer = "isoloco"  (for the shipped trainer)')
     fleet.value.slow_factors(run.value.num_learners)
 
     # Imported last, so that other errors are reported without waiting for torch.
@@ -325,6 +327,30 @@ def resolve(
 
     check_codecs(run.value)
     return Resolved(run=run, trainer=trainer, fleet=fleet, notes=(*warnings, *notes))
+
+
+def _suits_isoloco(run: Loaded[RunSettings], trainer: TrainSettings) -> bool:
+    """Whether a run pre-trains on text with AdamW, and leaves the outer step to the defaults."""
+    names = ("outer_optimizer", "outer_learning_rate", "outer_momentum")
+    return (
+        all(run.origins[name] == "default" for name in names)
+        and trainer.inner_optimizer == "adamw"
+        and not (trainer.init_from or preset_named(trainer.preset).patches_per_side)
+    )
+
+
+def resolve_resumed(
+    flags: Mapping[str, object], environ: Mapping[str, str], file: Path | None, stored: Path
+) -> Resolved:
+    """Like `resolve` for a run whose own file is ``stored``; ``file`` may take its place."""
+    optimizer = read_section(stored, "run", RunSettings, SECTIONS).get("outer_optimizer")
+    return resolve(
+        flags,
+        environ,
+        file or stored,
+        default_run_id=stored.parent.name,
+        prefers_isoloco=optimizer == "isoloco",
+    )
 
 
 def stored_fleet(file: Path) -> FleetSettings:
