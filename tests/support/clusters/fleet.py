@@ -51,13 +51,13 @@ class Fleet:
         found = self.cluster.plane.items(f"pods?labelSelector={COMPONENT}={component}")
         return {pod["metadata"]["name"]: pod for pod in found}
 
+    def ready(self, component: str) -> set[str]:
+        """Returns the names of a component's ready pods."""
+        return {name for name, pod in self.pods(component).items() if is_ready(pod)}
+
     def wait_ready(self, **counts: int) -> None:
         """Waits until each component has so many ready pods."""
-
-        def ready() -> dict[str, int]:
-            return {name: sum(map(is_ready, self.pods(name).values())) for name in counts}
-
-        wait_for(f"ready pods: {counts}", lambda: ready() == counts)
+        wait_for(f"ready pods: {counts}", lambda: {x: len(self.ready(x)) for x in counts} == counts)
 
     def status(self, synchronizer: str) -> Object:
         """Returns a synchronizer's own status."""

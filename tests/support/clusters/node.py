@@ -48,6 +48,7 @@ class Node:
         self._lock = threading.Lock()
         self._pid: int | None = None
         self._rules = ""
+        self._cgroup = _make_cgroup(self.name)
         for name in ("lib", "log", "cni"):
             (self.folder / name).mkdir(parents=True)
         images.link_store(self.folder / "lib/containerd")
@@ -65,7 +66,7 @@ class Node:
             "kind": "KubeletConfiguration",
             "authentication": {"x509": {"clientCAFile": str(self._plane.certificate)}},
             "cgroupDriver": "cgroupfs",
-            "cgroupRoot": _make_cgroup(self.name),
+            "cgroupRoot": self._cgroup,
             "clusterDNS": [self._plane.dns_address],
             "clusterDomain": "cluster.local",
             "evictionHard": {"nodefs.available": "1%"},
@@ -110,6 +111,9 @@ class Node:
             self._running.callback(os.close, init)
             signal.pidfd_send_signal(init, signal.SIGKILL)
             assert select.select([init], [], [], 60)[0], f"{self.name} has ended"
+            # The next kubelet would spend seconds on each cgroup of a dead container.
+            cgroups = Path("/sys/fs/cgroup").glob(f"*{self._cgroup}")
+            run("find", *cgroups, "-mindepth", "1", "-type", "d", "-delete")
 
     def set_rules(self, rules: str) -> None:
         """Loads an nftables script, unless the node has it already or is down."""
