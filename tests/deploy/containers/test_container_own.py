@@ -19,7 +19,8 @@ from tests.support.deploy.readme_image import COMMAND, SHAPES, build_readme_imag
 
 require_containers()
 
-STEPS = 200
+STEPS = 30
+"""About 50 s, because the three fragments are merged once in 24 paced inner steps."""
 SCRAPE = "import urllib.request as r; print(r.urlopen('http://127.0.0.1:8080/metrics').read())"
 
 
