@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import logging
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
@@ -143,7 +142,7 @@ class Committer:
     ) -> Merged:
         """Computes a round's outer step; see `Merger.merge`."""
         base, state = self.updates.version(fragment), self.updates.state(fragment)
-        write_ahead = partial(self._write_ahead, asyncio.get_running_loop(), fragment)
+        write_ahead = partial(self._write_ahead, fragment)
         return await self.tensors_runner.submit(
             lambda: self.merger.merge(
                 global_step,
@@ -156,15 +155,10 @@ class Committer:
             )
         )
 
-    def _write_ahead(self, loop: asyncio.AbstractEventLoop, fragment: int, entry: LogEntry) -> None:
+    def _write_ahead(self, fragment: int, entry: LogEntry) -> None:
         """Lets the store write a large gradient during the outer step. Runs in the tensor job."""
-
-        def submit() -> None:
-            with contextlib.suppress(RuntimeError):  # the term has ended
-                self.store_runner.submit(lambda: self.store.write_ahead(fragment, entry))
-
         if len(entry.step.gradient) >= _MIN_AHEAD_BYTES:
-            loop.call_soon_threadsafe(submit)
+            self.store.write_ahead(fragment, entry)
 
     async def roll_back(self, global_step: int, fragment: int, target: Version) -> Merged:
         """Computes a round whose result is the content of a retained version."""

@@ -85,7 +85,7 @@ class RoundStore(Protocol):
         """Starts on a log entry of the current term, so that its ``commit`` takes less time.
 
         The digest of the entry's result may still change. Nothing counts before the commit, which
-        does not depend on this call. It never raises.
+        does not depend on this call. It never blocks or raises, and may come from any thread.
         """
 
     def commit(

@@ -38,11 +38,9 @@ import contextlib
 import logging
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from io import BufferedIOBase
 from pathlib import Path
 from typing import Final, get_args
 
-from decoupled_diloco.codecs import Payload
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.fault_points import FaultPoint, reach
 from decoupled_diloco.outer import FragmentState
@@ -61,12 +59,13 @@ from synchronizer_server.store.base import (
     check_commit,
     check_install,
 )
+from synchronizer_server.store.disk_files import DiskFiles
 from synchronizer_server.store.envelope import Durability, Envelope, encode_record, encode_run
 from synchronizer_server.store.files import (
-    Draft,
     WriterLock,
     make_directory,
     read_if_exists,
+    replacing,
     storage_errors,
     sync_all,
     sync_path,
@@ -89,32 +88,6 @@ from synchronizer_server.store.snapshots import DiskSnapshots
 logger = logging.getLogger(__name__)
 
 _LARGE_BYTES: Final = 1 << 20
-
-
-class _DiskFiles:
-    """The `Files` of a store's directory."""
-
-    def __init__(self, paths: StorePaths) -> None:
-        self._paths = paths
-        self.drafts: dict[FileId, Draft] = {}
-
-    def open(self, file: FileId) -> BufferedIOBase:
-        return self._paths.file(file).open("rb")
-
-    def write(self, file: FileId, parts: Sequence[Payload], *, sync: bool) -> None:
-        path = self._paths.file(file)
-        if (draft := self.drafts.pop(file, None)) is not None and draft.fits(*parts):
-            draft.finish(parts[0])
-        else:
-            write_atomic(path, *parts, sync=sync)
-        if sync:
-            sync_path(path.parent)
-
-    def discard_drafts(self, record: RoundRecord) -> None:
-        """Removes the drafts that no commit after this record can use."""
-        for file in list(self.drafts):
-            if (file.term, file.global_step) <= (record.term, record.global_step):
-                self.drafts.pop(file).discard()
 
 
 class DiskStore:
@@ -167,7 +140,7 @@ class DiskStore:
         self._num_retained = num_retained
         self._thread = ThreadPoolExecutor(1, thread_name_prefix="checkpoints")
         self._background = background or self._thread.submit
-        self._files = _DiskFiles(self._paths)
+        self._files = DiskFiles(self._paths)
         self._logs = Logs(
             self._files,
             self._background,
@@ -282,11 +255,9 @@ class DiskStore:
     def write_ahead(self, fragment: int, entry: LogEntry) -> None:
         """See ``RoundStore.write_ahead``."""
         file = FileId(entry.result.term, fragment, entry.result.global_step, is_entry=True)
-        is_open = self._tip is not None and self._tip.record.global_step < file.global_step
+        is_open = any(tip.record.global_step < file.global_step for tip in self._kept[-1:])
         if self._durability == "disk" and file.term == self._term and is_open:
-            with contextlib.suppress(DilocoError):  # the commit tries again, and reports it
-                draft = Draft(self._paths.file(file), entry.header_bytes(), entry.step.gradient)
-                self._files.drafts[file] = draft
+            self._files.draft(file, entry)
 
     def commit(
         self,
@@ -353,12 +324,13 @@ class DiskStore:
         try:
             self._discard([path])
             logs = self._logs.write(record, fragments, entries, sync=sync)
-            if entries or (num_shards > 1 and record.fragment is not None):
-                reach(FaultPoint.AFTER_LOG)
             envelope = self._envelope(record, logs, num_shards, forced=sync)
             if sync and self._unsynced:  # what it names from before counts as forced out with it
                 self._force(self._fragment_paths(envelope))
-            write_atomic(path, encode_record(envelope), sync=sync)
+            with replacing(path, encode_record(envelope), sync=sync):
+                self._files.wait_for_entries()
+                if entries or (num_shards > 1 and record.fragment is not None):
+                    reach(FaultPoint.AFTER_LOG)
             if sync:
                 sync_path(path.parent)
         except DilocoError:
@@ -531,6 +503,8 @@ class DiskStore:
     def _undo(self, written: list[Path]) -> None:
         """Takes a failed commit back as far as the disk allows; the next commit does the rest."""
         self._stored = None
+        with contextlib.suppress(DilocoError):  # the caller reports the first error
+            self._files.wait_for_entries()
         try:
             self._discard(written)
         except DilocoError as error:
@@ -542,6 +516,7 @@ class DiskStore:
         """See ``RoundStore.close``."""
         self._term, self._loaded = None, False
         self._thread.shutdown()  # a checkpoint must not be written without the lock
+        self._files.close()
         self._lock.release()
 
     # -- retention --------------------------------------------------------------------------------
@@ -567,12 +542,12 @@ class DiskStore:
         if self._stored is None or terms - {tip.term}:
             self._sweep(records | set(map(self._paths.file, needed)))
         else:
-            self._discard(list(map(self._record_path, dropped)))
-            self._discard_soon(list(map(self._paths.file, unneeded)))
+            # The last go first, so that no record outlives its files.
+            self._discard_soon([*map(self._paths.file, unneeded), *map(self._record_path, dropped)])
         self._stored, self._logs.created = needed, set()
 
     def _discard_soon(self, paths: list[Path]) -> None:
-        """Removes files. Freeing large ones takes longer than a commit, so that is deferred."""
+        """Removes files. Freeing blocks can wait for the disk, so a large run defers it."""
 
         def discard() -> None:
             try:

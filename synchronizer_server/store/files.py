@@ -74,6 +74,15 @@ def write_blocks(
         os.replace(temporary, path)
 
 
+@contextlib.contextmanager
+def replacing(path: Path, content: bytes, *, sync: bool) -> Iterator[None]:
+    """Like `write_atomic`, but renames the file only once the block has succeeded."""
+    with _temporary(path, len(content)) as temporary:
+        _write_file(temporary, [content], sync=sync, num_bytes=len(content))
+        yield
+        os.replace(temporary, path)
+
+
 class Draft:
     """A file whose body is forced to the disk before its header is known.
 
@@ -121,7 +130,7 @@ def _temporary(path: Path, num_bytes: int) -> Iterator[Path]:
     with storage_errors(path, num_bytes=num_bytes):
         try:
             yield temporary
-        except OSError:
+        except (OSError, DilocoError):
             with contextlib.suppress(OSError):
                 temporary.unlink(missing_ok=True)
             raise

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import errno
 import os
+import threading
+from concurrent.futures import wait
 from dataclasses import replace
 
 import pytest
@@ -35,6 +37,7 @@ def write_ahead(store, record, **changes):
     [(fragment, entry)] = entries_of(record).items()
     unknown = replace(entry.result, digest=bytes(32))
     store.write_ahead(fragment, replace(entry, result=unknown, **changes))
+    wait(store._files._drafts.values())
     return record
 
 
@@ -75,6 +78,34 @@ def test_full_disk_is_reported_by_the_commit_which_can_be_repeated(store, tmp_pa
             commit(store, record)
     assert caught.value.reason is Reason.DISK_FULL
     commit(store, record)
+    assert_holds(store, record)
+
+
+@pytest.mark.parametrize("fails", [False, True])
+def test_record_is_synced_beside_its_entry_but_named_after_it(fails, store, tmp_path, monkeypatch):
+    record = write_ahead(store, begin(store))
+    records, is_awaited, seen = set(tmp_path.rglob("round-*")), threading.Event(), []
+    finish, wait_for_entries = files.Draft.finish, store._files.wait_for_entries
+
+    def late(draft, header):
+        assert is_awaited.wait(30)
+        seen.extend(x.suffix for x in set(tmp_path.rglob("round-*")) - records)
+        if fails:
+            raise DilocoError(Reason.DISK_FULL, "no room")
+        finish(draft, header)
+
+    def waiting():
+        is_awaited.set()
+        wait_for_entries()
+
+    monkeypatch.setattr(files.Draft, "finish", late)
+    monkeypatch.setattr(store._files, "wait_for_entries", waiting)
+    if fails:
+        with pytest.raises(DilocoError, match="no room"):
+            commit(store, record)
+        assert set(tmp_path.rglob("round-*")) == records
+    commit(store, record)
+    assert seen == [".tmp"]
     assert_holds(store, record)
 
 
