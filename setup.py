@@ -15,7 +15,7 @@ setup(
         Extension(
             "decoupled_diloco.kernels._native",
             sources=[f"{_FOLDER}/{name}.c" for name in ("kernels", "matrices", "module")],
-            depends=[f"{_FOLDER}/{name}.h" for name in ("kernels", "digest", "avx2")],
+            depends=[f"{_FOLDER}/{name}.h" for name in ("kernels", "digest", "avx2", "fused")],
             # A fused multiply-add rounds once instead of twice, and would change the results.
             extra_compile_args=["-O3", "-ffp-contract=off", "-fno-trapping-math", "-fno-wrapv"],
             py_limited_api=True,

@@ -210,6 +210,38 @@ def test_the_outer_step_equals_the_reference(c, layout, form):
     assert outcomes == {True, False}
 
 
+def aligned(length: int):
+    room = floats(length + 8)
+    return room[-room.ctypes.data % 32 // 4 :][:length]
+
+
+@pytest.mark.parametrize("flavor", FLAVORS)
+@pytest.mark.parametrize("num_normal", [0, SLAB - 700])
+def test_the_fused_loops_of_int4_equal_the_reference(c, flavor, num_normal):
+    """They need aligned outputs, and hand over to the general code within a slab."""
+    rng, length = np.random.default_rng([num_normal, *flavor.encode()]), num_normal + LENGTHS[-1]
+    old = tuple(
+        np.concatenate([awkward(rng, num_normal, "normal"), awkward(rng, LENGTHS[-1], flavor)])
+        for _ in range(3)
+    )
+    gradient = coded(rng, Format(Kind.INT8, 128), length, "normal" if num_normal else flavor)
+    delta, rest = coded(rng, INT4, length, flavor), (ONE, np.array([length]), 0, length)
+    terms, results = tuple(zip(map(plain, old), (ONE, -ONE, 0.3 * ONE), strict=True)), []
+    for kernels in (c, reference):
+        lost, total, *new = (aligned(length) for _ in range(5))
+        push, update = blank(INT4, length, 1), blank(INT4, length, 3)
+        digests = np.zeros((2, length // SLAB, 16), np.uint8)
+        kernels.combine(terms, *rest, push, lost, None)
+        kernels.combine((terms[0], (delta, ONE)), *rest, plain(total), None, None, digests[0])
+        step = old, gradient, OPTIMIZERS["heloco"], 0, length
+        is_finite = kernels.outer_step(*step, tuple(new), update, digests[1])
+        vectors = map(canonical, (lost, total, *new))
+        results.append((is_finite, contents(push), contents(update), *vectors))
+        for values, found in zip((total, new[0]), digests, strict=True):
+            assert found.tobytes() == slab_digest(bytes_of(values[:SLAB])) * len(found)
+    assert results[0] == results[1]
+
+
 # -- invalid arguments ----------------------------------------------------------------------------
 
 N = 1500

@@ -60,14 +60,26 @@ AVX2 int avx2_to_bf16(const float *values, uint8_t *words, int count) {
     return i;
 }
 
-/* Returns the integers nearest to 32 values over a scale, as signed bytes. */
-AVX2 __m256i levels_of(const float *values, float scale) {
-    __m256i x[4];
-    for (int i = 0; i < 4; i++) x[i] = _mm256_cvtps_epi32(_mm256_loadu_ps(values + 8 * i) / scale);
+/* Returns 32 levels as signed bytes. */
+AVX2 __m256i narrowed(const __m256i *x) {
     __m256i low = _mm256_packs_epi32(x[0], x[1]), high = _mm256_packs_epi32(x[2], x[3]);
     /* Packing interleaves the two halves of its inputs. */
     __m256i order = _mm256_setr_epi32(0, 4, 1, 5, 2, 6, 3, 7);
     return _mm256_permutevar8x32_epi32(_mm256_packs_epi16(low, high), order);
+}
+
+/* Returns the integers nearest to 32 values over a scale, as signed bytes. */
+AVX2 __m256i levels_of(const float *values, float scale) {
+    __m256i x[4];
+    for (int i = 0; i < 4; i++) x[i] = _mm256_cvtps_epi32(_mm256_loadu_ps(values + 8 * i) / scale);
+    return narrowed(x);
+}
+
+/* Writes 32 bytes of INT4 codes from the levels of their low and high halves. */
+AVX2 void store_int4(uint8_t *codes, __m256i low, __m256i high) {
+    const __m256i zero_level = _mm256_set1_epi8(8);
+    high = _mm256_slli_epi16(_mm256_add_epi8(high, zero_level), 4);
+    _mm256_storeu_si256((void *)codes, _mm256_add_epi8(low, zero_level) | high);
 }
 
 /* Writes `count` bytes of INT8 codes. */
@@ -80,13 +92,9 @@ AVX2 int avx2_to_int8(const float *values, float scale, uint8_t *codes, int coun
 
 /* Writes `count` bytes of INT4 codes, for a block of twice as many values. */
 AVX2 int avx2_to_int4(const float *values, float scale, uint8_t *codes, int count) {
-    const __m256i zero_level = _mm256_set1_epi8(8);
     int i = 0;
-    for (; i + 32 <= count; i += 32) {
-        __m256i low = _mm256_add_epi8(levels_of(values + i, scale), zero_level);
-        __m256i high = _mm256_add_epi8(levels_of(values + count + i, scale), zero_level);
-        _mm256_storeu_si256((void *)(codes + i), low | _mm256_slli_epi16(high, 4));
-    }
+    for (; i + 32 <= count; i += 32)
+        store_int4(codes + i, levels_of(values + i, scale), levels_of(values + count + i, scale));
     return i;
 }
 

@@ -10,6 +10,7 @@
 
 #include "avx2.h"
 #include "digest.h"
+#include "fused.h"
 
 #if FLT_EVAL_METHOD == 2 || defined(__FAST_MATH__)
 #error "the kernels need IEEE arithmetic in single precision"
@@ -29,11 +30,6 @@
 
 /* A sum of squares has this many partial sums; element i belongs to number i % LANES. */
 #define LANES 32
-#define USUAL_BLOCK 128
-/* Short tiles let the processor fetch all streams from memory at once, while it computes. */
-#define SHORT_TILE 256
-/* The distance at which inputs are fetched ahead, in bytes. */
-#define PREFETCH 2048
 #define MAGNITUDE 0x7FFFFFFFu
 #define INFINITE 0x7F800000u
 #define LARGEST_BF16 0x1.FEp127f
@@ -109,11 +105,6 @@ INLINE Floats load(const UnalignedFloat *values, int width) {
     Floats loaded = {0};
     memcpy(&loaded, values, (size_t)width * sizeof(float));
     return loaded;
-}
-
-/* Fetches what a later tile needs, so that memory stays busy while this one is encoded. */
-INLINE void prefetch(const void *at) {
-    __builtin_prefetch((const void *)((uintptr_t)at + PREFETCH));
 }
 
 /* Writes eight values to a sink, from an index on. */
@@ -524,6 +515,10 @@ CLONED void combine(const Sum *sum, int64_t start, int64_t stop, const Vector *t
     int64_t segment = 0;
     uint64_t accumulators[WORDS] = {0};
     int length = tile_length(sum, target);
+    if (target && residual && !squares && !digests)
+        start += WITH_AVX2(fused_push(sum, start, stop, *target, residual));
+    if (target && digests && !squares && !residual)
+        start += WITH_AVX2(fused_update(sum, start, stop, *target, accumulators, digests));
     for (int64_t at = start; at < stop; at += length) {
         int count = stop - at < length ? (int)(stop - at) : length;
         int num_runs = split(sum->ends, &segment, at, count, runs);
@@ -592,6 +587,8 @@ CLONED bool outer_step(const State *old, const Vector *gradient, const Optimizer
     uint64_t accumulators[WORDS] = {0};
     Integers flaws = {0};
     int length = fit(fit(SHORT_TILE, gradient), update);
+    start += WITH_AVX2(
+        fused_step(*old, *gradient, settings, start, stop, *next, *update, accumulators, digests));
     for (int64_t at = start; at < stop; at += length) {
         int count = stop - at < length ? (int)(stop - at) : length;
         State from = state_from(old, at), to = state_from(next, at);

@@ -8,12 +8,22 @@
 
 /* The most elements that are processed at a time, in the L1 cache. Every block size divides it. */
 #define TILE 1024
+#define USUAL_BLOCK 128
+/* Short tiles let the processor fetch all streams from memory at once, while it computes. */
+#define SHORT_TILE 256
+/* The distance at which inputs are fetched ahead, in bytes. */
+#define PREFETCH 2048
 
 /* The elements per digest, as in values/versions.py, and the size of a digest. */
 #define SLAB (1 << 18)
 #define DIGEST_BYTES 16
 
 #define INLINE static inline __attribute__((always_inline))
+
+/* Fetches what a later tile needs, so that memory stays busy while this one is encoded. */
+INLINE void prefetch(const void *at) {
+    __builtin_prefetch((const void *)((uintptr_t)at + PREFETCH));
+}
 
 /* The values of `Kind` in formats.py. */
 typedef enum { FP32, BF16, INT8, INT4, E3M0, INT2, NUM_KINDS } Kind;
