@@ -36,7 +36,7 @@ x-synchronizer: &synchronizer
     # The status page and metrics are read-only.
     DILOCO_HTTP_ADDRESS: 0.0.0.0:8080
     DILOCO_STORE: /var/lib/diloco/store
-    DILOCO_SNAPSHOTS: /var/lib/diloco/run/snapshots
+    DILOCO_SNAPSHOTS: ${DILOCO_SNAPSHOTS:-/var/lib/diloco/run/snapshots}
     DILOCO_REDIS: redis://redis:6379
     DILOCO_KEY_FILE: /var/lib/diloco/key/synchronizer.key
     OMP_NUM_THREADS: ${OMP_NUM_THREADS:-1}
@@ -79,7 +79,7 @@ x-learner: &learner
     - train
     - --address=synchronizer:50051,standby:50051
     - --run-dir=/var/lib/diloco/run
-    - --snapshots=/var/lib/diloco/run/snapshots
+    - --snapshots=${DILOCO_SNAPSHOTS:-/var/lib/diloco/run/snapshots}
     - --learner-id-file=/var/lib/diloco/self/learner-id
     - --drained-exit-code=0
     - --metrics-address=0.0.0.0:8080
@@ -157,6 +157,9 @@ services:
       DILOCO_NUM_FRAGMENTS:
       DILOCO_CODEC_UP:
       DILOCO_CODEC_DOWN:
+      DILOCO_OUTER_OPTIMIZER:
+      DILOCO_OUTER_LEARNING_RATE:
+      DILOCO_OUTER_MOMENTUM:
       DILOCO_REPLICATION:
       DILOCO_SNAPSHOT_EVERY:
       DILOCO_PRESET:

@@ -217,6 +217,8 @@ def test_the_schema_has_every_setting_that_a_user_may_give():
         ({"command": ["python", "train.py", 1.10]}, "command"),
         (COMMAND | {"trainer": {"preset": "mini"}}, "trainer configures the shipped trainer"),
         ({"learner": {"gpus": 2}}, "give a command such as [torchrun, train.py]"),
+        ({"command": ["python train.py"]}, "separate the words with commas"),
+        ({"evaluator": {"uploadTo": "s3://bucket/model"}}, "set networkPolicy.allowHttps"),
         (HUB | CERT_MANAGER, "role hub needs datacenters"),
         (HUB | {"datacenters": {"a": 1}}, "between clusters need TLS"),
         (CLUSTERS, "datacenters needs role hub or datacenter"),
@@ -308,6 +310,11 @@ def test_learners_on_three_nodes_need_no_dns_during_a_failover():
     [pod] = [x for x in pods(render(**CASES["three nodes"])) if x.name.startswith("Job/learner")]
     assert "for name in synchronizer-0 synchronizer-1;" in pod.spec["initContainers"][0]["args"][0]
     assert "/etc/hosts" in walk(pod.spec["containers"], "mountPath")
+
+
+def test_the_policy_opens_the_port_in_the_url_of_an_external_redis():
+    resources = render(redis={"external": {"url": "rediss://redis.example.com:7443/0"}})
+    assert 7443 in walk(find(resources, "NetworkPolicy", "synchronizer"), "port")
 
 
 def test_an_external_redis_gets_its_password_and_certificates_from_secrets():

@@ -377,7 +377,8 @@ def test_an_image_needs_the_dependencies_and_no_tools(image: str, omitted: tuple
         [sys.executable, script, image], check=True, capture_output=True, text=True
     )
     extras = PROJECT["optional-dependencies"]
-    needed = [*PROJECT["dependencies"], *extras["fast"], *extras["parquet"], *extras["tokenizers"]]
+    added = (x for name in ("fast", "parquet", "s3", "tokenizers") for x in extras[name])
+    needed = [*PROJECT["dependencies"], *added]
     assert done.stdout.splitlines() == [x for x in needed if not x.startswith(omitted)]
     assert f"image_requirements.py {image} >" in DOCKERFILE
 

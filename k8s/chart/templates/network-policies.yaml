@@ -94,7 +94,11 @@ spec:
     {{- if $v.redis.external.url }}
     - to: {{ toJson $v.redis.external.to }}
       ports:
-        {{- range $v.redis.external.ports }}
+        {{- $ports := toStrings $v.redis.external.ports }}
+        {{- range regexFindAll ":[0-9]+([,/?]|$)" $v.redis.external.url -1 }}
+        {{- $ports = append $ports (regexFind "[0-9]+" .) }}
+        {{- end }}
+        {{- range uniq $ports }}
         - {protocol: TCP, port: {{ int . }}}
         {{- end }}
     {{- else }}

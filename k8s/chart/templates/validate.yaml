@@ -9,6 +9,12 @@
 {{- if and (not $v.command) (gt (max $v.learner.pods ($v.learner.processes | default $v.learner.gpus)) 1) }}
 {{- fail "the shipped trainer is one process on one GPU; for several GPUs or pods, give a command such as [torchrun, train.py]" }}
 {{- end }}
+{{- if and (kindIs "slice" $v.command) (eq (len $v.command) 1) (contains " " (first $v.command)) }}
+{{- fail "command is a list of one word with a space in it; separate the words with commas, as in [python, train.py]" }}
+{{- end }}
+{{- if and $v.evaluator.uploadTo $v.networkPolicy.enabled (not $v.networkPolicy.allowHttps) (not $v.networkPolicy.egress) }}
+{{- fail "the network policies would block evaluator.uploadTo; set networkPolicy.allowHttps or networkPolicy.egress" }}
+{{- end }}
 {{- if eq $v.role "all" }}
 {{- if $v.datacenters }}
 {{- fail "datacenters needs role hub or datacenter; with role all, set learners" }}
