@@ -7,7 +7,7 @@ import contextlib
 import logging
 import time
 from concurrent.futures import ThreadPoolExecutor
-from functools import lru_cache, partial
+from functools import partial
 from typing import Final
 
 from decoupled_diloco.errors import Reason, UsageError
@@ -27,7 +27,6 @@ from synchronizer_server.shards.volume import DiskVolume
 
 logger = logging.getLogger(__name__)
 
-_LIMIT_REFRESH_S: Final = 5.0
 _PORT_SIZING: Final = RunSettings(num_learners=2000)
 """Sizes the port's limits, because the port opens before the run's settings are known."""
 
@@ -103,17 +102,11 @@ async def run_idle(settings: ServerSettings) -> None:
 def _measure(settings: ServerSettings) -> shard_pb2.ShardInfo:
     return shard_pb2.ShardInfo(
         advertise=settings.advertise,
-        memory_limit_bytes=_memory_limit(time.monotonic() // _LIMIT_REFRESH_S),
+        memory_limit_bytes=machine.memory_limit() or 0,
         memory_bytes=machine.resident_memory() or 0,
         disk_free_bytes=machine.free_disk(settings.store),
         cpu_seconds=time.process_time(),
     )
-
-
-@lru_cache(maxsize=1)
-def _memory_limit(_period: float) -> int:
-    """Reads the limit once per period, because that opens a dozen files on the event loop."""
-    return machine.memory_limit() or 0
 
 
 def _check_advertised(address: str) -> None:
