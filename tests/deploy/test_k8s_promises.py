@@ -393,7 +393,7 @@ def test_commands_of_the_document_exist() -> None:
 
 
 def test_the_document_names_what_is_there() -> None:
-    for name in set(re.findall(r"\bk8s/[\w/-]+(?:\.\w+)?", DEPLOY)):
+    for name in set(re.findall(r"(?<!\.make/)\bk8s/[\w/-]+(?:\.\w+)?", DEPLOY)):
         assert (ROOT / name).exists(), name
     for name in set(re.findall(r"\bscripts/[\w.-]+", DEPLOY)):
         assert (ROOT / name).is_file(), name
