@@ -70,7 +70,7 @@ def _run(job: Callable[[], T], future: asyncio.Future[T]) -> None:
         del future, job  # The traceback refers to this frame, and they would close a cycle.
 
 
-def _settle(future: asyncio.Future[Any], setter: Callable[[T], None], outcome: T) -> None:
+def _settle(future: asyncio.Future[Any], setter: Callable[[T], object], outcome: T) -> None:
     with contextlib.suppress(RuntimeError):  # the loop is closed
         future.get_loop().call_soon_threadsafe(lambda: future.cancelled() or setter(outcome))
 
