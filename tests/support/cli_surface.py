@@ -40,8 +40,7 @@ SURFACE = {
     "--partition --address " + SECURITY,
     "simulate": f"""{MODEL} --mode --baselines --tape --num-learners --quorum --sync-interval
         --codec-up --codec-down --total-global-steps""",
-    "plan": f"{MODEL} -M -K -H --codec --all --png --shards --standby --shard-link --shard-memory "
-    "--outer-optimizer",
+    "plan": f"{MODEL} -M -K -H --codec --all --png --shards --standby --shard-link --shard-memory",
     "tape show": "--kind --learner --since --until --json",
     "tape verify": "",
     "tape stats": "--json",

@@ -26,16 +26,10 @@
 {{- end }}
 {{- end }}
 
-{{/* The number of learners in all datacenters. */}}
-{{- define "diloco.allLearners" }}
-{{- $total := 0 }}
-{{- range include "diloco.datacenters" . | fromJson }}{{ $total = add $total . }}{{ end }}
-{{- $total }}
-{{- end }}
-
 {{/* The settings of the run as variables, in JSON. */}}
 {{- define "diloco.settings" }}
-{{- $total := include "diloco.allLearners" . }}
+{{- $total := 0 }}
+{{- range include "diloco.datacenters" . | fromJson }}{{ $total = add $total . }}{{ end }}
 {{- $settings := dict "run_id" "run" "num_learners" $total "data_mode" (ternary "leases" "shards" (empty .Values.command)) }}
 {{- $variables := dict }}
 {{- range list $settings .Values.run .Values.trainer }}
