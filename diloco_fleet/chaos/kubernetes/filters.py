@@ -73,14 +73,18 @@ class FilterBarrier:
 
     def refusal(self) -> str:
         """See `Barrier.refusal`. A dry run asks each cluster's authorization and admission."""
-        # One pod per cluster. Admission treats the pods of a namespace alike.
-        for cluster, pod in dict(self._live_pods(self._fleet.names())).items():
+        # Admission treats the pods of a namespace alike, so the first that still exists answers.
+        admitting: set[Cluster] = set()
+        for cluster, pod in self._live_pods(sorted(self._fleet.names())):
+            if cluster in admitting:
+                continue
             if ":" in _address(pod):
                 return f"the packet filter needs IPv4, and {cluster.where} has IPv6"
             container = self._container(f"{_PREFIX}trial", pod, 0.0)
             try:
                 with may_be_gone():
                     cluster.add_ephemeral_container(_name(pod), container, dry_run=True)
+                    admitting.add(cluster)
             except DilocoError as error:
                 if error.reason is Reason.ENGINE_UNAVAILABLE:
                     raise

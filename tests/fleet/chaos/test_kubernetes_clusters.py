@@ -14,6 +14,8 @@ from diloco_fleet.chaos.conductor import Begin
 from diloco_fleet.chaos.injector import refuse_impossible
 from diloco_fleet.chaos.kubernetes import filters
 from diloco_fleet.chaos.kubernetes.fleet import KubernetesFleet
+from diloco_fleet.chaos.kubernetes.filters import FilterBarrier
+from diloco_fleet.chaos.kubernetes.fleet import KubernetesFleet
 from diloco_fleet.chaos.kubernetes.injector import KubernetesInjector
 from diloco_fleet.chaos.kubernetes.lease import clear_up
 from diloco_fleet.chaos.kubernetes.policies import CUT
@@ -277,3 +279,12 @@ def test_policies_are_used_if_one_cluster_refuses_the_filter(both, hub, far):
         assert not applied(fake)
     both.heal(0)
     assert not hub.marks() | far.marks()
+
+
+@pytest.mark.parametrize("spared", ["learner-0", "redis-0", "synchronizer-1"])
+def test_a_pod_that_has_gone_does_not_count_as_admitting_the_filter(fake, cluster, spared):
+    fleet = KubernetesFleet([cluster])
+    fleet.refresh()
+    for hostname in {x["spec"]["hostname"] for x in fake.objects["Pod"].values()} - {spared}:
+        fake.end(hostname)
+    assert "violates PodSecurity" in FilterBarrier(fleet).refusal()
