@@ -3,11 +3,15 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
+import threading
+import weakref
 from collections.abc import Callable
-from concurrent.futures import ThreadPoolExecutor
-from typing import Protocol, TypeVar
+from queue import SimpleQueue
+from typing import Any, Protocol, TypeVar
 
 T = TypeVar("T")
+_Job = tuple[Callable[[], Any], asyncio.Future[Any]]
 
 
 class Runner(Protocol):
@@ -23,20 +27,52 @@ class Runner(Protocol):
 class ThreadRunner:
     """Runs jobs in a dedicated thread, so that reports and streams never wait for a merge.
 
+    A round submits about ten jobs, and ``run_in_executor`` would spend several times as long on
+    each, for its second future and its locks. A job whose future is cancelled does not start.
+
     Args:
         name: name of the thread.
     """
 
     def __init__(self, name: str) -> None:
-        self._pool = ThreadPoolExecutor(max_workers=1, thread_name_prefix=name)
+        self._jobs: SimpleQueue[_Job | None] = SimpleQueue()
+        self._thread = threading.Thread(target=_work, args=[self._jobs], name=name, daemon=True)
+        self._stop = weakref.finalize(self, self._jobs.put, None)
+        self._thread.start()
 
     def submit(self, job: Callable[[], T]) -> asyncio.Future[T]:
-        """Queues a job; the future belongs to the running loop."""
-        return asyncio.get_running_loop().run_in_executor(self._pool, job)
+        """Queues a job; the future belongs to the running loop. Raises RuntimeError if closed."""
+        if not self._stop.alive:
+            raise RuntimeError(f"the runner {self._thread.name!r} is closed")
+        future: asyncio.Future[T] = asyncio.get_running_loop().create_future()
+        self._jobs.put((job, future))
+        return future
 
     def close(self) -> None:
         """Waits for submitted jobs and accepts no new ones."""
-        self._pool.shutdown(wait=True)
+        self._stop()
+        self._thread.join()
+
+
+def _work(jobs: SimpleQueue[_Job | None]) -> None:
+    while (job := jobs.get()) is not None:
+        _run(*job)
+        del job  # or its tensors would stay in memory until the next one
+
+
+def _run(job: Callable[[], T], future: asyncio.Future[T]) -> None:
+    if future.cancelled():
+        return
+    try:
+        _settle(future, future.set_result, job())
+    except BaseException as error:
+        _settle(future, future.set_exception, error)
+        del future, job  # The traceback refers to this frame, and they would close a cycle.
+
+
+def _settle(future: asyncio.Future[Any], setter: Callable[[T], object], outcome: T) -> None:
+    with contextlib.suppress(RuntimeError):  # the loop is closed
+        future.get_loop().call_soon_threadsafe(lambda: future.cancelled() or setter(outcome))
 
 
 class InlineRunner:

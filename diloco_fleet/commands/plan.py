@@ -70,7 +70,7 @@ _MEASURED: Final = {
 @click.option("--json", "as_json", is_flag=True, help="print every combination as JSON")
 @click.option("--png", type=click.Path(path_type=Path, dir_okay=False), help="save a plot here")
 @click_options(Hub)
-@fleet_options()
+@fleet_options(of_run=["outer_optimizer"])
 def command(
     *, learners: Sequence[int], quorums: Sequence[int], intervals: Sequence[int],
     codecs: Sequence[str], show_all: bool, as_json: bool, png: Path | None, config: Path | None,

@@ -48,7 +48,7 @@ def synchronizer_footprint(run: RunSettings, num_shards: int = 1) -> Footprint:
     The disk figures are averages over the fragments, which take turns at being checkpointed.
     """
     if num_shards > 1:
-        snapshots = costs.STATE_BYTES * run.keep_snapshots
+        snapshots = costs.state_bytes(run) * run.keep_snapshots
         return Footprint(
             memory=0, disk=0, disk_with_snapshots=snapshots, process=costs.PROCESS_BYTES
         )

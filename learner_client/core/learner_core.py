@@ -42,6 +42,7 @@ class PullRequest:
         global_step: global step of the round.
         fragment: the fragment asked for.
         codec: the synchronizer's choice, if the run's codec is ``auto``.
+        skips_zstd: whether the link is too fast for compression to pay.
     """
 
     term: int
@@ -49,6 +50,7 @@ class PullRequest:
     global_step: int
     fragment: int
     codec: str = ""
+    skips_zstd: bool = False
 
 
 @frequent

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
-from collections import deque
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Final
@@ -14,14 +13,7 @@ import numpy as np
 import torch
 
 from decoupled_diloco import memory
-from decoupled_diloco.codecs import (
-    CHUNK_BYTES,
-    Payload,
-    agreed_chunk_bytes,
-    codec_in_force,
-    get_codec,
-    zstd,
-)
+from decoupled_diloco.codecs import CHUNK_BYTES, Payload, agreed_chunk_bytes, codec_in_force
 from decoupled_diloco.errors import DilocoError, Reason, reason_of
 from decoupled_diloco.kernels import Floats, Term
 from decoupled_diloco.v1 import synchronizer_pb2, types_pb2
@@ -45,7 +37,6 @@ from learner_client.sync.uplink import Uplink, Upload
 _LOG = logging.getLogger("learner_client")
 
 _MAX_ATTEMPTS: Final = 20
-_RECENT_PUSHES: Final = 8
 _RETRIED: Final = frozenset(
     {
         Reason.UNAVAILABLE,
@@ -119,9 +110,6 @@ class Pusher:
         self._feedback = Feedback()
         self._uplink = Uplink()
         self._was_accepted = True
-        self._recent_byte_s: deque[float] = deque(maxlen=_RECENT_PUSHES)
-        self._byte_s: float | None = None
-        """Seconds per byte of the fastest recent push. Others also waited for the synchronizer."""
         self._above_bound_at: dict[int, int] = {}
         """By fragment, the global step of the first of its consecutive NORM_BOUND rejections."""
         self._tasks: dict[asyncio.Task[None], _Push] = {}
@@ -255,7 +243,6 @@ class Pusher:
         header.MergeFrom(synchronizer_pb2.PushHeader(trace=link.exchange.trace.to_send()))
         try:
             async with asyncio.timeout_at(push.expires_at) as push.limit, self._turn(push):
-                began = link.runtime.clock()
                 response = await self.deliver(header, payload, push.upload)
         except TimeoutError:
             self._settled(stamp, accepted=False, outcome=str(Reason.TOO_LATE))
@@ -272,8 +259,6 @@ class Pusher:
         if not accepted:
             self._explain(header, response)
             return
-        self._recent_byte_s.append((link.runtime.clock() - began) / len(payload))
-        self._byte_s = min(self._recent_byte_s)
         if lost is not None and response.reason != Reason.DUPLICATE:
             # A round may pull twice. A duplicate means that a different copy may have won.
             self._feedback.accepted(
@@ -306,7 +291,7 @@ class Pusher:
             work.capture.wait()
         codec = codec_in_force(grant.settings.codec_up, work.answer.pull.codec)
         lost = memory.empty(len(base), np.float32) if grant.settings.error_feedback else None
-        compress = zstd.saves_time(get_codec(codec).format, self._byte_s)
+        compress = not work.answer.pull.skips_zstd
 
         def encode_part(part: slice) -> tuple[types_pb2.Encoding, Payload]:
             own = None if owed is None else Term(owed[part], grant.settings.error_feedback_decay)

@@ -351,6 +351,7 @@ class Worker:
             global_step=message.global_step,
             fragment=message.fragment,
             codec=message.codec,
+            skips_zstd=message.skips_zstd,
         )
         shards, after_s = tuple(message.shard_addresses), message.report_preparing_after_seconds
         reason = pusher.on_pull(pull, grant, shards, after_s, message.chunk_bytes)

@@ -26,6 +26,12 @@ _MIN_IDLE_BYTES: Final = 64 << 20
 _IDLE_SHARE: Final = 1 / 6
 """Idle memory is bounded by this share of the memory in use, or by `_MIN_IDLE_BYTES`."""
 
+_MAX_IDLE_SHARE: Final = 1 / 3
+"""The bound rises to this share if released memory is needed again. That happens in a run with few
+fragments, whose rounds in flight take a larger share."""
+
+_REMEMBERED_RELEASES: Final = 8
+
 
 class Pool:
     """Recycles anonymous memory mappings. Thread-safe."""
@@ -35,13 +41,14 @@ class Pool:
         # Finalizers run in any thread at any time, even under the lock, so they only append here.
         self._freed: deque[mmap.mmap] = deque()
         self._idle: list[mmap.mmap] = []
-        self._used_bytes = 0
+        self._released_sizes: deque[int] = deque(maxlen=_REMEMBERED_RELEASES)
+        self._used_bytes = self._missed_bytes = 0
 
     def take(self, num_bytes: int) -> NDArray[np.uint8]:
         """Returns an uninitialized array of bytes."""
         with self._lock:
             self._collect()
-            mapping = self._reuse(num_bytes) or _new_mapping(num_bytes)
+            mapping = self._reuse(num_bytes) or self._allocate(num_bytes)
             self._used_bytes += len(mapping)
             self._trim()
         array = np.frombuffer(mapping, dtype=np.uint8, count=num_bytes)
@@ -63,11 +70,18 @@ class Pool:
             self._used_bytes -= len(self._idle[-1])
 
     def _max_idle_bytes(self) -> float:
-        return max(_MIN_IDLE_BYTES, _IDLE_SHARE * self._used_bytes)
+        wanted = _IDLE_SHARE * self._used_bytes + self._missed_bytes
+        return max(_MIN_IDLE_BYTES, min(wanted, _MAX_IDLE_SHARE * self._used_bytes))
 
     def _trim(self) -> None:
         while sum(map(len, self._idle)) > self._max_idle_bytes():
-            del self._idle[0]
+            self._released_sizes.append(len(self._idle.pop(0)))
+
+    def _allocate(self, num_bytes: int) -> mmap.mmap:
+        if missed := next((x for x in self._released_sizes if _is_near(x, num_bytes)), 0):
+            self._released_sizes.remove(missed)
+            self._missed_bytes += missed
+        return _new_mapping(num_bytes)
 
     def _reuse(self, num_bytes: int) -> mmap.mmap | None:
         """Takes an idle mapping that fits, or else resizes one of a similar size."""
@@ -75,7 +89,7 @@ class Pool:
         if fitting:
             self._idle.remove(mapping := fitting[-1])  # the newest may still be in the cache
             return mapping
-        near = [x for x in self._idle if num_bytes / 1.5 <= len(x) <= 1.5 * num_bytes]
+        near = [x for x in self._idle if _is_near(len(x), num_bytes)]
         if not near:
             return None
         self._idle.remove(mapping := min(near, key=lambda x: abs(len(x) - num_bytes)))
@@ -84,6 +98,10 @@ class Pool:
         except (BufferError, OSError, SystemError):  # still exported, or there is no mremap
             return None
         return mapping
+
+
+def _is_near(size: int, num_bytes: int) -> bool:
+    return num_bytes / 1.5 <= size <= 1.5 * num_bytes
 
 
 def _new_mapping(num_bytes: int) -> mmap.mmap:

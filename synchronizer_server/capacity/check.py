@@ -107,13 +107,13 @@ class _Model:
         return [self._need(sum(x), max(x, default=0)) for x in ranges]
 
     def _need(self, num_parameters: int, largest_range: int) -> _Need:
-        run, on_disk = self.run, float(costs.STATE_BYTES)
+        run, on_disk = self.run, float(costs.state_bytes(self.run))
         if run.total_global_steps:  # a short run gets by with its seed and its log
             num_syncs = run.total_global_steps // self.layout.num_fragments
             on_disk = min(on_disk, costs.FP32_BYTES + num_syncs * costs.entry_bytes(run))
         # A round computes the next state of its range while the current one is still served.
         least = Space(
-            costs.STATE_BYTES * (num_parameters + largest_range), on_disk * num_parameters
+            costs.state_bytes(run) * (num_parameters + largest_range), on_disk * num_parameters
         )
         usual = Space(
             costs.PROCESS_BYTES + max(least.memory, costs.memory_bytes(run) * num_parameters),
@@ -138,8 +138,8 @@ class _Model:
         """Returns what a synchronizer needs to gather one snapshot, a fragment at a time."""
         largest = max(x.num_elements for x in self.layout.fragments)
         return Space(
-            costs.PROCESS_BYTES + costs.STATE_BYTES * largest,
-            costs.STATE_BYTES * self.layout.num_parameters,
+            costs.PROCESS_BYTES + costs.state_bytes(self.run) * largest,
+            costs.state_bytes(self.run) * self.layout.num_parameters,
         )
 
 

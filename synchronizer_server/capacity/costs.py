@@ -1,8 +1,8 @@
 """Unit costs of holding and merging a model, per parameter.
 
 The capacity check, ``diloco doctor`` and ``diloco plan`` all use them. Sizes follow from the data
-formats. `PROCESS_BYTES`, `SPARE_BYTES` and `CPU_NS` come from `make bench-cost`, and a test
-compares everything with its recorded results.
+formats. `PROCESS_BYTES`, `SPARE_BYTES` and `CPU_NS` come from `make bench-cost`, and `OUTER_NS`
+from `make bench-outer`. A test compares everything with their recorded results.
 """
 
 from __future__ import annotations
@@ -16,8 +16,6 @@ from synchronizer_server.fragments.merger import log_codec
 from synchronizer_server.store.logs import CHECKPOINT_EVERY
 
 FP32_BYTES: Final = 4
-STATE_BYTES: Final = 3 * FP32_BYTES
-"""The published copy, the residual and the momentum, in memory or in a checkpoint."""
 
 PROCESS_BYTES: Final = 300 * 10**6
 """Memory of a process that does not depend on the model."""
@@ -29,6 +27,14 @@ MEASURED_PARAMETERS: Final = 100 * 10**6
 MEASURED_LEARNERS: Final = 2
 CPU_NS: Final = {"bf16": 14.9, "int4": 10.2}
 """CPU time of a full sync without a standby, by the codec of both directions."""
+
+OUTER_NS: Final = {"isoloco": 17.0, "cgad": 4.5}
+"""CPU time that an outer optimizer takes beyond Nesterov, with the default ``outer_tile``."""
+
+
+def state_bytes(run: RunSettings) -> int:
+    """Returns the size of the published copy, the residual and the outer optimizer's moments."""
+    return FP32_BYTES * (4 if run.outer_optimizer == "cgad" else 3)
 
 
 def wire_bytes(codec: str) -> float:
@@ -49,16 +55,18 @@ def memory_bytes(run: RunSettings) -> float:
     retained = update * min(run.retained_updates, max(num_smaller, 1))
     unpacked = get_codec(codec_in_force(run.codec_up)).format
     pushes = run.num_learners * unpacked.num_bytes(SLAB) / SLAB
-    of_round = (pushes + entry_bytes(run) + STATE_BYTES + update) / run.num_fragments
-    return STATE_BYTES + retained + run.overlap * of_round + SPARE_BYTES
+    of_round = (pushes + entry_bytes(run) + state_bytes(run) + update) / run.num_fragments
+    has_dense_gradient = run.outer_optimizer not in ("nesterov", "sgd")
+    of_round += has_dense_gradient * FP32_BYTES / run.num_fragments
+    return state_bytes(run) + retained + run.overlap * of_round + SPARE_BYTES
 
 
 def snapshot_bytes(run: RunSettings, checkpoint_every: int = CHECKPOINT_EVERY) -> float:
     """Returns the average size of the newest checkpoints with their logs.
 
-    That is a snapshot of a synchronizer without shards. With shards, one takes `STATE_BYTES`.
+    That is a snapshot of a synchronizer without shards. With shards, one takes `state_bytes`.
     """
-    return STATE_BYTES + entry_bytes(run) * (checkpoint_every - 1) / 2
+    return state_bytes(run) + entry_bytes(run) * (checkpoint_every - 1) / 2
 
 
 def store_bytes(run: RunSettings, checkpoint_every: int = CHECKPOINT_EVERY) -> float:
@@ -70,20 +78,21 @@ def store_bytes(run: RunSettings, checkpoint_every: int = CHECKPOINT_EVERY) -> f
 
 def written_bytes(run: RunSettings, checkpoint_every: int = CHECKPOINT_EVERY) -> float:
     """Returns the bytes written to disk in a full sync."""
-    return entry_bytes(run) + STATE_BYTES / checkpoint_every
+    return entry_bytes(run) + state_bytes(run) / checkpoint_every
 
 
 def cpu_ns(run: RunSettings, *, has_standby: bool = False) -> float:
     """Returns the leading replica's CPU time for a full sync.
 
     It lies on the line through the two measurements, as a function of the bytes that are moved.
+    `OUTER_NS` comes on top.
     """
     (x0, y0), (x1, y1) = (
         (_moved_bytes(RunSettings(num_learners=MEASURED_LEARNERS, codec_up=x, codec_down=x)), ns)
         for x, ns in CPU_NS.items()
     )
     moved = _moved_bytes(run) + has_standby * entry_bytes(run)
-    return y0 + (y1 - y0) / (x1 - x0) * (moved - x0)
+    return y0 + (y1 - y0) / (x1 - x0) * (moved - x0) + OUTER_NS.get(run.outer_optimizer, 0.0)
 
 
 def _moved_bytes(run: RunSettings) -> float:

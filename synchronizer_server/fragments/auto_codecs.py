@@ -80,6 +80,15 @@ class AutoCodecs:
         learner_ids = (x.learner_id for x in self._state.roster.taking_part())
         return codec.is_packed and zstd.saves_time(codec.format, self._choice.byte_s(learner_ids))
 
+    def skips_zstd(self, learner_id: str, chosen: str) -> bool:
+        """Whether a learner's pushes have shown that zstd would only delay them.
+
+        The learner cannot tell, because its wait for an answer includes the leader's work.
+        """
+        codec = get_codec(codec_in_force(self._state.settings.codec_up, chosen))
+        is_fast = self.chunk_bytes(learner_id) == MAX_CHUNK_BYTES
+        return is_fast and not zstd.saves_time(codec.format, self._choice.byte_s([learner_id]))
+
     def chunk_bytes(self, learner_id: str) -> int:
         """Returns the largest chunk that a learner's link carries quickly."""
         is_fast = self._choice.has_carried(learner_id, MAX_CHUNK_BYTES, _CHUNK_S)

@@ -323,6 +323,7 @@ class Engine:
         if self.shards is not None:
             pull.shard_addresses.extend(self.shards.on_pull(effect.global_step))
         pull.codec = self.rounds.codecs.up(effect.learner_id, effect.fragment)
+        pull.skips_zstd = self.rounds.codecs.skips_zstd(effect.learner_id, pull.codec)
         pull.chunk_bytes = self.rounds.codecs.chunk_bytes(effect.learner_id)
         self.send_to(effect.learner_id, effect.incarnation, pb.ReportResponse(pull=pull))
 

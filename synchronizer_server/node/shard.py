@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
+import math
 import time
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
@@ -26,6 +27,9 @@ from synchronizer_server.shards.store import RangeStore
 from synchronizer_server.shards.volume import DiskVolume
 
 logger = logging.getLogger(__name__)
+
+_LIMIT_INTERVAL_S: Final = 10.0
+"""Seconds between two readings of the memory limit, which opens three files per cgroup."""
 
 _PORT_SIZING: Final = RunSettings(num_learners=2000)
 """Sizes the port's limits, because the port opens before the run's settings are known."""
@@ -57,7 +61,7 @@ class ShardProcess:
                 RangeStore(volume),
                 Workers(tensors=tensors, store=store, reads=reads, background=background.submit),
                 dial=partial(open_channel, purpose="shard-copy", security=security),
-                measure=partial(_measure, settings),
+                measure=_Meter(settings).measure,
                 checkpoint_every=settings.checkpoint_every,
             )
             self._ports = Ports(settings, _PORT_SIZING, security, refusals, is_shard=True)
@@ -99,14 +103,23 @@ async def run_idle(settings: ServerSettings) -> None:
         await ports.stop()
 
 
-def _measure(settings: ServerSettings) -> shard_pb2.ShardInfo:
-    return shard_pb2.ShardInfo(
-        advertise=settings.advertise,
-        memory_limit_bytes=machine.memory_limit() or 0,
-        memory_bytes=machine.resident_memory() or 0,
-        disk_free_bytes=machine.free_disk(settings.store),
-        cpu_seconds=time.process_time(),
-    )
+class _Meter:
+    """Measures the process's use of the machine, for every heartbeat."""
+
+    def __init__(self, settings: ServerSettings) -> None:
+        self._settings = settings
+        self._memory_limit, self._limit_read_at = 0, -math.inf
+
+    def measure(self) -> shard_pb2.ShardInfo:
+        if (now := time.monotonic()) > self._limit_read_at + _LIMIT_INTERVAL_S:
+            self._memory_limit, self._limit_read_at = machine.memory_limit() or 0, now
+        return shard_pb2.ShardInfo(
+            advertise=self._settings.advertise,
+            memory_limit_bytes=self._memory_limit,
+            memory_bytes=machine.resident_memory() or 0,
+            disk_free_bytes=machine.free_disk(self._settings.store),
+            cpu_seconds=time.process_time(),
+        )
 
 
 def _check_advertised(address: str) -> None:

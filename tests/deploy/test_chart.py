@@ -10,6 +10,7 @@ import shlex
 import pytest
 from click.testing import CliRunner
 
+from decoupled_diloco.codecs import codec_names
 from decoupled_diloco.config.fields import settings_of
 from decoupled_diloco.config.loading import load_settings
 from decoupled_diloco.security.certificates import load_certificate
@@ -219,6 +220,13 @@ def test_the_schema_has_every_setting_that_a_user_may_give():
         ({"learner": {"gpus": 2}}, "give a command such as [torchrun, train.py]"),
         ({"command": ["python train.py"]}, "separate the words with commas"),
         ({"evaluator": {"uploadTo": "s3://bucket/model"}}, "set networkPolicy.allowHttps"),
+        ({"evaluator": {"uploadTo": "bucket/model"}}, "such as s3://bucket/model"),
+        ({"redis": {"external": {"url": "cache:6379"}}}, "such as redis://host:6379"),
+        ({"hub": {"addresses": ["a.example:443"]}}, "without a port"),
+        ({"hub": {"addresses": ["192.0.2.1"]}}, "no IP address"),
+        ({"run": {"quorum": 3}}, "only 2 learners are planned"),
+        (COMMAND | {"run": {"num_learners": 1}}, "some would get no data"),
+        ({"run": {"codec_down": "int3"}}, 'run.codec_down is "int3"'),
         (HUB | CERT_MANAGER, "role hub needs datacenters"),
         (HUB | {"datacenters": {"a": 1}}, "between clusters need TLS"),
         (CLUSTERS, "datacenters needs role hub or datacenter"),
@@ -231,6 +239,12 @@ def test_bad_values_are_refused_by_name(values, message):
     done = helm_template(json.dumps({"image": "a:1", **values}))
     assert done.returncode
     assert message in done.stderr
+
+
+@pytest.mark.parametrize("codec", [*codec_names(), "auto", " INT4/32+zstd"])
+def test_every_codec_is_accepted(codec):
+    variables = find(render(run={"codec_up": codec}), "ConfigMap", "run")["data"]
+    assert variables["DILOCO_CODEC_UP"] == codec
 
 
 @pytest.mark.parametrize("case", ["command", "islands"])

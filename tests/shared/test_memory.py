@@ -88,6 +88,15 @@ def test_idle_memory_is_bounded_by_a_share_of_the_memory_in_use(mapped):
     assert sum(map(len, mapped)) == 64 * MIB
 
 
+@pytest.mark.parametrize(("in_flight", "kept"), [(9, 9), (20, 36 // 3)])
+def test_memory_that_every_round_needs_is_kept_up_to_a_larger_share(mapped, in_flight, kept):
+    state = [memory.empty(16 * MIB, np.uint8) for _ in range(36)]
+    for _ in range(2):
+        arrays = [memory.empty(16 * MIB, np.uint8) for _ in range(in_flight)]
+        arrays.clear()
+    assert len(mapped) == len(state) + kept
+
+
 def test_threads_never_share_an_array(mapped):
     def work(number: int) -> bool:
         is_intact = True

@@ -40,7 +40,8 @@ SURFACE = {
     "--partition --address " + SECURITY,
     "simulate": f"""{MODEL} --mode --baselines --tape --num-learners --quorum --sync-interval
         --codec-up --codec-down --total-global-steps""",
-    "plan": f"{MODEL} -M -K -H --codec --all --png --shards --standby --shard-link --shard-memory",
+    "plan": f"{MODEL} -M -K -H --codec --all --png --shards --standby --shard-link --shard-memory "
+    "--outer-optimizer",
     "tape show": "--kind --learner --since --until --json",
     "tape verify": "",
     "tape stats": "--json",

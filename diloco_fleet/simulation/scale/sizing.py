@@ -159,8 +159,8 @@ def size_hub(model: FleetModel, run: RunSettings, hub: Hub) -> Sizing:
     coordinator = Resources(
         cores=1,
         # A snapshot passes through it one fragment at a time.
-        memory_bytes=costs.PROCESS_BYTES + params * costs.STATE_BYTES / run.num_fragments,
-        disk_bytes=snapshots * costs.STATE_BYTES,
+        memory_bytes=costs.PROCESS_BYTES + params * costs.state_bytes(run) / run.num_fragments,
+        disk_bytes=snapshots * costs.state_bytes(run),
     )
     replica = [holder] if count == 1 else [coordinator, *[holder] * count]
     return Sizing(

@@ -26,10 +26,16 @@
 {{- end }}
 {{- end }}
 
-{{/* The settings of the run as variables, in JSON. */}}
-{{- define "diloco.settings" }}
+{{/* The number of learners in all datacenters. */}}
+{{- define "diloco.allLearners" }}
 {{- $total := 0 }}
 {{- range include "diloco.datacenters" . | fromJson }}{{ $total = add $total . }}{{ end }}
+{{- $total }}
+{{- end }}
+
+{{/* The settings of the run as variables, in JSON. */}}
+{{- define "diloco.settings" }}
+{{- $total := include "diloco.allLearners" . }}
 {{- $settings := dict "run_id" "run" "num_learners" $total "data_mode" (ternary "leases" "shards" (empty .Values.command)) }}
 {{- $variables := dict }}
 {{- range list $settings .Values.run .Values.trainer }}

@@ -1,4 +1,4 @@
-{{- /* Rules that span several values. values.schema.json checks each value by itself. */}}
+{{- /* Rules that span several values, or whose remedy values.schema.json could not name. */}}
 {{- $v := .Values }}
 {{- if not $v.image }}
 {{- fail "image is required: an image that has this package and your script, as in --set image=registry.example.com/train:1" }}
@@ -11,6 +11,17 @@
 {{- end }}
 {{- if and (kindIs "slice" $v.command) (eq (len $v.command) 1) (contains " " (first $v.command)) }}
 {{- fail "command is a list of one word with a space in it; separate the words with commas, as in [python, train.py]" }}
+{{- end }}
+{{- if not (regexMatch `^$|^[A-Za-z][A-Za-z0-9+.-]*://.` ($v.evaluator.uploadTo | default "")) }}
+{{- fail "evaluator.uploadTo is not a URL; give a folder in object storage, such as s3://bucket/model" }}
+{{- end }}
+{{- if not (regexMatch `^$|^rediss?(\+sentinel|\+cluster)?://\S+$` ($v.redis.external.url | default "")) }}
+{{- fail "redis.external.url is not a Redis URL; give one such as redis://host:6379, or see docs/redis.md" }}
+{{- end }}
+{{- range $v.hub.addresses }}
+{{- if not (regexMatch `^[a-z0-9.-]*[a-z][a-z0-9.-]*$` .) }}
+{{- fail (printf "hub.addresses has %q; give a DNS name in lower case, without a port, and no IP address" .) }}
+{{- end }}
 {{- end }}
 {{- if and $v.evaluator.uploadTo $v.networkPolicy.enabled (not $v.networkPolicy.allowHttps) (not $v.networkPolicy.egress) }}
 {{- fail "the network policies would block evaluator.uploadTo; set networkPolicy.allowHttps or networkPolicy.egress" }}
@@ -33,6 +44,20 @@
 {{- end }}
 {{- if ne (len $v.hub.addresses) 2 }}
 {{- fail "role datacenter needs hub.addresses, the DNS names of the hub's Services synchronizer-0 and synchronizer-1" }}
+{{- end }}
+{{- end }}
+{{- /* The synchronizers would refuse these settings only after the install. `atoi` gives 0 for 1e3. */}}
+{{- $run := include "diloco.settings" . | fromJson }}
+{{- $planned := atoi $run.DILOCO_NUM_LEARNERS }}
+{{- if and $planned (gt (atoi ($run.DILOCO_QUORUM | default "1")) $planned) }}
+{{- fail (printf "run.quorum is %s, but only %d learners are planned; lower it, or add learners" $run.DILOCO_QUORUM $planned) }}
+{{- end }}
+{{- if and $planned (eq (lower $run.DILOCO_DATA_MODE) "shards") (lt $planned (atoi (include "diloco.allLearners" .))) }}
+{{- fail "run.num_learners is below the number of learners, so some would get no data; remove it, or set run.data_mode to leases" }}
+{{- end }}
+{{- range $name, $codec := pick $v.run "codec_up" "codec_down" }}
+{{- if not (regexMatch `^(|auto|(fp32|bf16|(int8|int4|e3m0)(/\d+)?)(\+zstd)?|int2(/\d+)?)$` ($codec | trim | lower)) }}
+{{- fail (printf "run.%s is %q; give auto, int2, or one of fp32, bf16, int8, int4 and e3m0, with or without +zstd" $name $codec) }}
 {{- end }}
 {{- end }}
 {{- if and $v.redis.sentinel $v.redis.external.url }}

@@ -63,6 +63,10 @@ class Codec:
             compress: see `pack`.
         """
         values = vector if isinstance(vector, Sum) else Sum(vector)
+        if self.is_packed and self.format.block and not compress:
+            payload = zstd.empty_stored(self.format, len(values))
+            values.encode_to(self.view(payload, len(values)), residual)
+            return payload.toreadonly()
         return self.pack(values.encode(self.format, residual), len(values), compress=compress)
 
     def pack(self, plain: memoryview, num_elements: int, *, compress: bool = True) -> Payload:

@@ -59,6 +59,13 @@ def pack(vector: Coded, *, compress: bool) -> memoryview:
     return _join(mark, planes[:-1].ravel().data, high)
 
 
+def empty_stored(layout: Format, num_elements: int) -> memoryview:
+    """Returns a blockwise payload whose scales and codes are yet to be written, saving a copy."""
+    payload = memory.empty(1 + layout.num_bytes(num_elements), np.uint8).data
+    payload[layout.scale_bytes(num_elements)] = _STORED
+    return payload
+
+
 def unpack(layout: Format, num_elements: int, payload: memoryview, codec: str) -> Coded:
     """Undoes `pack` for a payload whose size is within `payload_bounds`.
 

@@ -167,8 +167,12 @@ class Sum:
     def encode(self, layout: Format, residual: Floats | None = None) -> memoryview:
         """Returns its scales and codes. ``residual``, fp32 [n], receives the rounding error."""
         data = memory.empty(layout.num_bytes(len(self)), np.uint8).data
-        self._evaluate(Coded.of(layout, len(self), data).buffers, residual)
+        self.encode_to(Coded.of(layout, len(self), data), residual)
         return data.toreadonly()
+
+    def encode_to(self, out: Coded, residual: Floats | None = None) -> None:
+        """Like `encode`, but into the writable memory of a vector of n elements."""
+        self._evaluate(out.buffers, residual)
 
     def squares(self) -> Doubles:
         """Returns the sum of squares of each segment, fp64 [segments]."""

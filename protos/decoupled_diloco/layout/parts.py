@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 from enum import StrEnum
+from functools import cached_property
 from itertools import accumulate
 from math import prod
 from typing import Final
@@ -119,7 +120,7 @@ class Piece:
         return self.shape[0] if len(self.shape) >= 2 else 1
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@dataclass(frozen=True, kw_only=True)
 class Fragment:
     """The unit of merging: pieces of one role, laid end to end as one flat fp32 vector.
 
@@ -133,7 +134,7 @@ class Fragment:
     role: Role
     pieces: tuple[Piece, ...]
 
-    @property
+    @cached_property
     def num_elements(self) -> int:
         """Length of the fragment's vector."""
         return sum(piece.num_elements for piece in self.pieces)

@@ -768,6 +768,7 @@ class Pull(_message.Message):
     REPORT_PREPARING_AFTER_SECONDS_FIELD_NUMBER: _builtins.int
     CHUNK_BYTES_FIELD_NUMBER: _builtins.int
     SCHEDULE_FIELD_NUMBER: _builtins.int
+    SKIPS_ZSTD_FIELD_NUMBER: _builtins.int
     SHARD_ADDRESSES_FIELD_NUMBER: _builtins.int
     term: _builtins.int
     """Term of the round."""
@@ -787,6 +788,8 @@ class Pull(_message.Message):
     """
     chunk_bytes: _builtins.int
     """Size for the chunks of a push to the leader, which chooses it by the link's speed. 0 is 1 MiB."""
+    skips_zstd: _builtins.bool
+    """True if the learner's link is so fast that zstd would cost more time than it saves."""
     @_builtins.property
     def schedule(self) -> Global___Schedule:
         """Stands for a Schedule message directly before this pull. Set only if the hello allows it."""
@@ -809,11 +812,12 @@ class Pull(_message.Message):
         report_preparing_after_seconds: _builtins.float = ...,
         chunk_bytes: _builtins.int = ...,
         schedule: Global___Schedule | None = ...,
+        skips_zstd: _builtins.bool = ...,
         shard_addresses: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["schedule", b"schedule"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["chunk_bytes", b"chunk_bytes", "codec", b"codec", "fragment", b"fragment", "global_step", b"global_step", "group", b"group", "owner", b"owner", "report_preparing_after_seconds", b"report_preparing_after_seconds", "schedule", b"schedule", "shard_addresses", b"shard_addresses", "term", b"term"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["chunk_bytes", b"chunk_bytes", "codec", b"codec", "fragment", b"fragment", "global_step", b"global_step", "group", b"group", "owner", b"owner", "report_preparing_after_seconds", b"report_preparing_after_seconds", "schedule", b"schedule", "shard_addresses", b"shard_addresses", "skips_zstd", b"skips_zstd", "term", b"term"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -120,6 +120,17 @@ def test_the_scarcest_resource_decides_the_number_of_shards(diloco, flags, limit
     assert set(needed.values()) == {1}
 
 
+@pytest.mark.parametrize(("name", "more_state"), [("isoloco", 0), ("cgad", 4)])
+def test_the_plan_counts_the_costs_of_the_outer_optimizer(diloco, name, more_state) -> None:
+    plain, other = (
+        json.loads(diloco(f"{SIZED} --outer-optimizer {x} --json"))["sizing"]["unit_costs"]
+        for x in ("nesterov", name)
+    )
+    assert other["cpu_ns"] > plain["cpu_ns"]
+    assert more_state < other["memory_bytes"] - plain["memory_bytes"] < more_state + 1
+    assert other["written_bytes"] - plain["written_bytes"] == more_state / 16
+
+
 def test_a_standby_doubles_the_machines_and_receives_the_log(diloco) -> None:
     alone, paired = (
         json.loads(diloco(f"{SIZED} --params 1B --shards 4 {x} --json"))["sizing"]["total"]

@@ -1,16 +1,18 @@
-"""The unit costs agree with the recorded results of `make bench-cost`."""
+"""The unit costs agree with the recorded results of `make bench-cost` and `make bench-outer`."""
 
 from __future__ import annotations
 
 import json
 from pathlib import Path
+from statistics import median
 
 import pytest
 
 from decoupled_diloco.settings import RunSettings
 from synchronizer_server.capacity import costs
 
-RECORD = json.loads((Path(__file__).parents[3] / "benchmarks/speed/results/cost.json").read_text())
+RESULTS = Path(__file__).parents[3] / "benchmarks/speed/results"
+RECORD = json.loads((RESULTS / "cost.json").read_text())
 FIGURES = RECORD["figures"] | {goal["what"]: goal["values"] for goal in RECORD["goals"]}
 CASE = f"{costs.MEASURED_PARAMETERS // 10**6}M x {costs.MEASURED_LEARNERS}"
 
@@ -30,11 +32,19 @@ def test_cpu_is_as_recorded(codec):
     assert costs.cpu_ns(run_in(codec)) == pytest.approx(measured, rel=0.15), "update CPU_NS"
 
 
+@pytest.mark.parametrize(("name", "row"), [("isoloco", "isoloco, tile 64"), ("cgad", "cgad")])
+def test_cpu_of_an_outer_optimizer_is_as_recorded(name, row):
+    times = json.loads((RESULTS / "outer.json").read_text())["1024 columns"]
+    measured = median(times[row]) - median(times["nesterov"])
+    assert costs.OUTER_NS[name] == pytest.approx(measured, rel=0.15), "update OUTER_NS"
+
+
 @pytest.mark.parametrize("codec", costs.CPU_NS)
 def test_memory_covers_the_recorded_peak_closely(codec):
     measured = 1e6 * recorded("leader's peak memory, MB", codec)
     usual = costs.PROCESS_BYTES + costs.MEASURED_PARAMETERS * costs.memory_bytes(run_in(codec))
-    assert costs.MEASURED_PARAMETERS * costs.STATE_BYTES < measured <= usual <= 1.3 * measured
+    state = costs.MEASURED_PARAMETERS * costs.state_bytes(run_in(codec))
+    assert state < measured <= usual <= 1.3 * measured
 
 
 @pytest.mark.parametrize("codec", costs.CPU_NS)
