@@ -5,6 +5,7 @@ With ``REQUIRE_C_KERNELS=1`` in the environment, the build fails instead.
 """
 
 import os
+from pathlib import Path
 
 from setuptools import Extension, setup
 
@@ -15,7 +16,7 @@ setup(
         Extension(
             "decoupled_diloco.kernels._native",
             sources=[f"{_FOLDER}/{name}.c" for name in ("kernels", "matrices", "module")],
-            depends=[f"{_FOLDER}/{name}.h" for name in ("kernels", "digest", "avx2", "fused")],
+            depends=sorted(map(str, Path(_FOLDER).glob("*.h"))),
             # A fused multiply-add rounds once instead of twice, and would change the results.
             extra_compile_args=["-O3", "-ffp-contract=off", "-fno-trapping-math", "-fno-wrapv"],
             py_limited_api=True,

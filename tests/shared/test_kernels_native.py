@@ -210,14 +210,55 @@ def test_the_outer_step_equals_the_reference(c, layout, form):
     assert outcomes == {True, False}
 
 
-def aligned(length: int):
-    room = floats(length + 8)
-    return room[-room.ctypes.data % 32 // 4 :][:length]
+def aligned(length: int, alignment: int):
+    """Returns zeros at an address that is a multiple of ``alignment``, but not of twice that."""
+    room = floats(length + alignment // 2)
+    return room[(alignment - room.ctypes.data) % (2 * alignment) // 4 :][:length]
+
+
+@pytest.mark.parametrize("alignment", [32, 64], ids=["avx2", "avx512"])
+def test_a_copy_to_aligned_memory_keeps_every_bit(c, alignment):
+    rng = np.random.default_rng(alignment)
+    for length in LENGTHS:
+        source, room = awkward(rng, length, "bits"), aligned(length + 1, alignment)
+        c.copy(source, room[:-1])
+        assert room.tobytes() == source.tobytes() + bytes(4)
+
+
+@pytest.mark.parametrize("flavor", FLAVORS)
+@pytest.mark.parametrize("count", [1, 2, 5])
+def test_the_merge_of_int4_pushes_equals_the_reference(c, flavor, count):
+    """Whole tiles within one segment have loops of their own."""
+    rng, length = np.random.default_rng([count, *flavor.encode()]), 6 * TILE + 513
+    ends = np.array([2 * TILE, 3 * TILE + 70, 5 * TILE, length])
+    for choices in (FACTORS, rng.random(8, np.float32)):
+        scale, *factors = (rng.choice(choices, pick(rng, (1, len(ends)))) for _ in range(count + 1))
+        formats = INT4, Format(Kind.INT2, 128)
+        terms = tuple((coded(rng, pick(rng, formats), length, flavor), x) for x in factors)
+        arguments, logged = (terms, scale, ends, 0, length), Format(Kind.INT8, 128)
+        ours, theirs = (combined(x, arguments, logged, 1) for x in (c, reference))
+        assert ours == theirs
+
+
+@each_format
+def test_a_residual_may_replace_the_one_that_is_owed(c, layout):
+    rng, length = np.random.default_rng([4, *layout]), LENGTHS[-1]
+    for flavor in FLAVORS:
+        base, local, owed = (awkward(rng, length, x) for x in ("normal", flavor, "normal"))
+        results = []
+        for kernels, is_in_place in itertools.product((c, reference), (False, True)):
+            own, target = owed.copy(), blank(layout, length)
+            lost = own if is_in_place else floats(length)
+            terms = tuple(zip(map(plain, (base, local, own)), (ONE, -ONE, 0.5 * ONE), strict=True))
+            kernels.combine(terms, ONE, np.array([length]), 0, length, target, lost, None)
+            results.append((contents(target), canonical(lost)))
+        assert results == results[:1] * 4, flavor
 
 
 @pytest.mark.parametrize("flavor", FLAVORS)
 @pytest.mark.parametrize("num_normal", [0, SLAB - 700])
-def test_the_fused_loops_of_int4_equal_the_reference(c, flavor, num_normal):
+@pytest.mark.parametrize("alignment", [32, 64], ids=["avx2", "avx512"])
+def test_the_fused_loops_of_int4_equal_the_reference(c, flavor, num_normal, alignment):
     """They need aligned outputs, and hand over to the general code within a slab."""
     rng, length = np.random.default_rng([num_normal, *flavor.encode()]), num_normal + LENGTHS[-1]
     old = tuple(
@@ -228,7 +269,7 @@ def test_the_fused_loops_of_int4_equal_the_reference(c, flavor, num_normal):
     delta, rest = coded(rng, INT4, length, flavor), (ONE, np.array([length]), 0, length)
     terms, results = tuple(zip(map(plain, old), (ONE, -ONE, 0.3 * ONE), strict=True)), []
     for kernels in (c, reference):
-        lost, total, *new = (aligned(length) for _ in range(5))
+        lost, total, *new = (aligned(length, alignment) for _ in range(5))
         push, update = blank(INT4, length, 1), blank(INT4, length, 3)
         digests = np.zeros((2, length // SLAB, 16), np.uint8)
         kernels.combine(terms, *rest, push, lost, None)

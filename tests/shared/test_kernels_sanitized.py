@@ -40,15 +40,16 @@ claimed = (ctypes.c_char * 400).from_address(ctypes.addressof(short))
 one, ends = bytearray(struct.pack("f", 1)), bytearray(struct.pack("q", 100))
 native.combine((((0, 0, b"", claimed), one),), one, ends, 0, 100, None, None, bytearray(8))
 """
+BUILDS = {"avx512": "-UPORTABLE", "avx2": "-DWITHOUT_AVX512", "portable": "-DPORTABLE"}
 
 
-@pytest.fixture(scope="module", params=["-UPORTABLE", "-DPORTABLE"], ids=["avx2", "portable"])
+@pytest.fixture(scope="module", params=BUILDS)
 def run_sanitized(request, tmp_path_factory):
     """Builds the extension, and returns a function that runs a script with it."""
     library = tmp_path_factory.mktemp("sanitized") / "_native.so"
     sources = sorted((ROOT / "protos/decoupled_diloco/kernels").glob("*.c"))
     include = sysconfig.get_path("include")
-    flags = [*FLAGS, request.param, "-I", include]
+    flags = [*FLAGS, BUILDS[request.param], "-I", include]
     subprocess.run([compiler(), *flags, *sources, "-o", library], check=True)
     runtime = subprocess.check_output([compiler(), "-print-file-name=libasan.so"], text=True)
     environment = os.environ | {

@@ -59,7 +59,8 @@ class Codec:
 
         Args:
             vector: what to encode.
-            residual: fp32 [n] that receives ``vector - decode(payload)``.
+            residual: fp32 [n] that receives ``vector - decode(payload)``. It may be a term of
+                the sum.
             compress: see `pack`.
         """
         values = vector if isinstance(vector, Sum) else Sum(vector)

@@ -10,7 +10,9 @@
 #define WITH_AVX2(call) 0
 #else
 
+#include <float.h>
 #include <immintrin.h>
+#include <string.h>
 
 #include "kernels.h"
 
@@ -19,6 +21,8 @@
 #define WITH_AVX2(call) \
     (__builtin_cpu_supports("avx2") && __builtin_cpu_supports("fma") ? (call) : 0)
 #define AVX2 static inline __attribute__((target("avx2,fma")))
+#define AVX2_INLINE AVX2 __attribute__((always_inline))
+#define UNROLLED _Pragma("GCC unroll 16")
 
 AVX2 __m256i load_bits(const void *from) { return _mm256_loadu_si256(from); }
 
@@ -46,6 +50,29 @@ AVX2 __m256i rounded_to_bf16(__m256 values) {
     __m256i odd = _mm256_srli_epi32(bits, 16) & _mm256_set1_epi32(1);
     __m256i bias = _mm256_add_epi32(odd, _mm256_set1_epi32(0x7FFF));
     return _mm256_srli_epi32(_mm256_add_epi32(bits, bias), 16);
+}
+
+/* Returns the scale of the usual block that starts at element `at`. */
+INLINE float scale_at(const Vector *vector, int64_t at) {
+    uint16_t word;
+    memcpy(&word, vector->scales + at / USUAL_BLOCK * sizeof word, sizeof word);
+    uint32_t bits = (uint32_t)word << 16;
+    float scale;
+    memcpy(&scale, &bits, sizeof scale);
+    return scale;
+}
+
+/* Writes the scale of a block from the largest magnitudes, unless one is not finite. */
+AVX2_INLINE bool write_scale_avx2(const Vector *vector, int64_t at, __m256i largest) {
+    largest = _mm256_max_epi32(largest, _mm256_permute2x128_si256(largest, largest, 1));
+    largest = _mm256_max_epi32(largest, _mm256_shuffle_epi32(largest, 0x4E));
+    largest = _mm256_max_epi32(largest, _mm256_shuffle_epi32(largest, 0xB1));
+    if (!(((__m256)largest)[0] <= FLT_MAX)) return false;
+    const float top = vector->kind == INT8 ? 127.0f : 7.0f;
+    __m256 scale = _mm256_max_ps((__m256)largest / top, _mm256_set1_ps(FLT_MIN));
+    uint16_t word = (uint16_t)rounded_to_bf16(scale)[0];
+    memcpy(vector->scales + at / USUAL_BLOCK * sizeof word, &word, sizeof word);
+    return true;
 }
 
 /* Rounds values to bf16. It stops before the first NaN. */
@@ -81,6 +108,18 @@ AVX2 void store_int4(uint8_t *codes, __m256i low, __m256i high) {
     high = _mm256_slli_epi16(_mm256_add_epi8(high, zero_level), 4);
     _mm256_storeu_si256((void *)codes, _mm256_add_epi8(low, zero_level) | high);
 }
+
+/* Writes the INT4 codes of a usual block from its levels. */
+AVX2_INLINE void write_levels_avx2(const Vector *vector, int64_t at, const __m256i *levels) {
+    prefetch(vector->codes + at / 2);
+    for (int i = 0; i < 2; i++)
+        store_int4(vector->codes + at / 2 + 32 * i, narrowed(levels + 4 * i),
+                   narrowed(levels + 8 + 4 * i));
+}
+
+AVX2_INLINE __m128i load_codes_avx2(const uint8_t *codes) { return _mm_loadu_si64(codes); }
+
+AVX2_INLINE bool is_zero_avx2(__m256i bits) { return _mm256_testz_si256(bits, bits); }
 
 /* Writes `count` bytes of INT8 codes. */
 AVX2 int avx2_to_int8(const float *values, float scale, uint8_t *codes, int count) {

@@ -9,8 +9,30 @@
 #endif
 
 #include "avx2.h"
+#include "avx512.h"
 #include "digest.h"
+
+#ifdef AVX2
+#define TARGET AVX2
+#define NAMED(name) name##_avx2
+#define SIMD(name) _mm256_##name
+#define Reals __m256
+#define Ints __m256i
 #include "fused.h"
+#endif
+
+#ifdef AVX512
+#define TARGET AVX512
+#define NAMED(name) name##_avx512
+#define SIMD(name) _mm512_##name
+#define Reals __m512
+#define Ints __m512i
+#include "fused.h"
+#endif
+
+/* Calls the widest loop of fused.h that does any work, and returns how much that is. */
+#define FUSED(name, ...) \
+    (WITH_AVX512(name##_avx512(__VA_ARGS__)) ?: WITH_AVX2(name##_avx2(__VA_ARGS__)))
 
 #if FLT_EVAL_METHOD == 2 || defined(__FAST_MATH__)
 #error "the kernels need IEEE arithmetic in single precision"
@@ -35,7 +57,6 @@
 #define LARGEST_BF16 0x1.FEp127f
 #define INT2_STEP 1.375f
 
-typedef float UnalignedFloat __attribute__((aligned(1), may_alias));
 typedef uint16_t UnalignedWord __attribute__((aligned(1), may_alias));
 
 /* Eight lanes. Left to itself, the compiler widens codes in a way that takes twice as long. */
@@ -144,10 +165,6 @@ INLINE void stream_and_prefetch(int64_t i, int width, UnalignedFloat *out, const
                                 const UnalignedFloat *input) {
     prefetch(input + i);
     stream_copy(i, width, out, values);
-}
-
-INLINE void stream_difference(int64_t i, int width, float *out, const float *a, const float *b) {
-    stream(out + i, load(a + i, width) - load(b + i, width), width);
 }
 
 /* -- blocks ----------------------------------------------------------------------------------- */
@@ -321,7 +338,7 @@ CLONED static void encode(const Vector *vector, int64_t at, int count, float *re
         for (int i = 0; i < count; i += 32) prefetch(words + i);
         int i = WITH_AVX2(avx2_to_bf16(tile, (uint8_t *)words, count));
         for (; i < count; i++) words[i] = to_bf16(tile[i]);
-    } else {
+    } else if (count < TILE || !WITH_AVX512(avx512_to_int8(vector, at, tile))) {
         for (int i = count; i % vector->block; i++) tile[i] = 0.0f;
         if (vector->kind == INT2)
             WITH_BLOCK(encode_blocks, INT2, vector, at, count, tile);
@@ -352,12 +369,8 @@ INLINE int split(const int64_t *ends, int64_t *segment, int64_t at, int count, R
     return num_runs;
 }
 
-INLINE float factor_of(const Factors *factors, Run run) {
-    return factors->values[factors->is_uniform ? 0 : run.segment];
-}
-
 INLINE void multiply(float *tile, const Factors *factors, Run run) {
-    float factor = factor_of(factors, run);
+    float factor = factor_of(factors, run.segment);
     if (factor == 1.0f) return;
     for (int i = run.from; i < run.to; i++) tile[i] *= factor;
 }
@@ -370,25 +383,26 @@ INLINE const UnalignedFloat *floats_of(const Term *term, int64_t at) {
  * Terms in fp32 are read in the same loop as their neighbors, which keeps the memory busy. */
 INLINE int begin_sum(const Sum *sum, int64_t at, int count, Run run, float *restrict tile) {
     const Term *terms = sum->terms;
-    float first = factor_of(&terms[0].factors, run);
+    float first = factor_of(&terms[0].factors, run.segment);
     if (sum->num_terms >= 3 && terms[0].vector.kind == FP32 && terms[1].vector.kind == FP32 &&
         terms[2].vector.kind == FP32) {
         const UnalignedFloat *a = floats_of(terms, at), *b = floats_of(terms + 1, at),
                              *c = floats_of(terms + 2, at);
-        float second = factor_of(&terms[1].factors, run), third = factor_of(&terms[2].factors, run);
+        float second = factor_of(&terms[1].factors, run.segment);
+        float third = factor_of(&terms[2].factors, run.segment);
         for (int i = 0; i < count; i++) tile[i] = first * a[i] + second * b[i] + third * c[i];
         return 3;
     }
     if (sum->num_terms >= 2 && terms[0].vector.kind == BF16 && terms[1].vector.kind == BF16 &&
         count % 8 == 0) {
-        float second = factor_of(&terms[1].factors, run);
+        float second = factor_of(&terms[1].factors, run.segment);
         add_pair(&terms[0].vector, first, &terms[1].vector, second, at, count, tile);
         return 2;
     }
     /* Whole blocks are decoded, so a partial one would read past the end of the addends. */
     if (sum->num_terms >= 2 && terms[0].vector.kind == FP32 && first == 1.0f &&
         (count & (fit(1, &terms[1].vector) - 1)) == 0) {
-        float second = factor_of(&terms[1].factors, run);
+        float second = factor_of(&terms[1].factors, run.segment);
         accumulate(&terms[1].vector, at, count, second, floats_of(terms, at), tile);
         return 2;
     }
@@ -400,8 +414,10 @@ INLINE void evaluate(const Sum *sum, int64_t at, int count, const Run *runs, int
                      float *tile) {
     const Term *term = sum->terms, *end = term + sum->num_terms;
     if (num_runs == 1) {
+        if (count == TILE && WITH_AVX512(avx512_evaluate(sum, runs[0].segment, at, tile))) return;
         for (term += begin_sum(sum, at, count, runs[0], tile); term < end; term++)
-            accumulate(&term->vector, at, count, factor_of(&term->factors, runs[0]), tile, tile);
+            accumulate(&term->vector, at, count, factor_of(&term->factors, runs->segment), tile,
+                       tile);
     }
     for (; term < end; term++) { /* A tile with several segments needs a pass for its factors. */
         _Alignas(64) float decoded[TILE];
@@ -416,6 +432,7 @@ INLINE void evaluate(const Sum *sum, int64_t at, int count, const Run *runs, int
 /* -- norms ------------------------------------------------------------------------------------ */
 
 INLINE void add_squares(double *restrict lanes, const float *restrict tile, Run run) {
+    if (run.to - run.from == TILE && WITH_AVX512(avx512_add_squares(lanes, tile))) return;
     int i = run.from;
     for (; i < run.to && i % LANES; i++) lanes[i % LANES] += (double)tile[i] * tile[i];
     i += WITH_AVX2(avx2_add_squares(lanes, tile + i, run.to - i));
@@ -442,7 +459,8 @@ INLINE double take_total(double *lanes) {
 INLINE bool is_levels(const Sum *sum, Run run) {
     const Term *term = sum->terms;
     return sum->num_terms == 1 && term->vector.block && term->vector.kind != E3M0 &&
-           factor_of(&term->factors, run) == 1.0f && factor_of(&sum->scale, run) == 1.0f;
+           factor_of(&term->factors, run.segment) == 1.0f &&
+           factor_of(&sum->scale, run.segment) == 1.0f;
 }
 
 /* Reads the codes in words of 16 bits, which hold the sum of their levels' squares too. */
@@ -501,9 +519,10 @@ INLINE int tile_length(const Sum *sum, const Vector *target) {
 }
 
 CLONED void copy(const uint8_t *source, uint8_t *target, int64_t num_bytes) {
-    int64_t count = num_bytes / 4;
-    BY_EIGHT(count, stream_copy, (UnalignedFloat *)target, (const UnalignedFloat *)source);
-    for (int64_t i = 4 * count; i < num_bytes; i++) target[i] = source[i];
+    int64_t at = FUSED(copy, source, target, num_bytes), count = (num_bytes - at) / 4;
+    BY_EIGHT(count, stream_copy, (UnalignedFloat *)(target + at),
+             (const UnalignedFloat *)(source + at));
+    for (int64_t i = at + 4 * count; i < num_bytes; i++) target[i] = source[i];
     finish_streams();
 }
 
@@ -516,9 +535,9 @@ CLONED void combine(const Sum *sum, int64_t start, int64_t stop, const Vector *t
     uint64_t accumulators[WORDS] = {0};
     int length = tile_length(sum, target);
     if (target && residual && !squares && !digests)
-        start += WITH_AVX2(fused_push(sum, start, stop, *target, residual));
+        start += FUSED(push, sum, start, stop, *target, residual);
     if (target && digests && !squares && !residual)
-        start += WITH_AVX2(fused_update(sum, start, stop, *target, accumulators, digests));
+        start += FUSED(update, sum, start, stop, *target, accumulators, digests);
     for (int64_t at = start; at < stop; at += length) {
         int count = stop - at < length ? (int)(stop - at) : length;
         int num_runs = split(sum->ends, &segment, at, count, runs);
@@ -541,7 +560,7 @@ CLONED void combine(const Sum *sum, int64_t start, int64_t stop, const Vector *t
             encode(target, at, count, tile);
         if (target && residual) {
             decode(target, at, count, 1.0f, decoded);
-            BY_EIGHT(count, stream_difference, residual + at, tile, decoded);
+            for (int i = 0; i < count; i++) residual[at + i] = tile[i] - decoded[i];
         }
     }
     finish_streams();
@@ -587,8 +606,8 @@ CLONED bool outer_step(const State *old, const Vector *gradient, const Optimizer
     uint64_t accumulators[WORDS] = {0};
     Integers flaws = {0};
     int length = fit(fit(SHORT_TILE, gradient), update);
-    start += WITH_AVX2(
-        fused_step(*old, *gradient, settings, start, stop, *next, *update, accumulators, digests));
+    start += FUSED(step, *old, *gradient, settings, start, stop, *next, *update, accumulators,
+                   digests);
     for (int64_t at = start; at < stop; at += length) {
         int count = stop - at < length ? (int)(stop - at) : length;
         State from = state_from(old, at), to = state_from(next, at);

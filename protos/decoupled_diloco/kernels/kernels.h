@@ -25,6 +25,8 @@ INLINE void prefetch(const void *at) {
     __builtin_prefetch((const void *)((uintptr_t)at + PREFETCH));
 }
 
+typedef float UnalignedFloat __attribute__((aligned(1), may_alias));
+
 /* The values of `Kind` in formats.py. */
 typedef enum { FP32, BF16, INT8, INT4, E3M0, INT2, NUM_KINDS } Kind;
 
@@ -36,11 +38,23 @@ typedef struct {
     uint8_t *codes;
 } Vector;
 
+INLINE bool is_usual(const Vector *vector, Kind kind) {
+    return vector->kind == kind && vector->block == USUAL_BLOCK;
+}
+
 /* One factor for each segment, or a single one for all segments. */
 typedef struct {
     const float *values;
     bool is_uniform;
 } Factors;
+
+INLINE float factor_of(const Factors *factors, int64_t segment) {
+    return factors->values[factors->is_uniform ? 0 : segment];
+}
+
+INLINE bool is_one(const Factors *factors) {
+    return factors->is_uniform && factors->values[0] == 1.0f;
+}
 
 typedef struct {
     Vector vector;
@@ -76,7 +90,8 @@ void matmul(const float *left, const float *right, float *product, int64_t rows,
             int64_t columns);
 
 /* Both functions below work on the elements from `start` to `stop`. `start` is a multiple of TILE,
- * and so is `stop` unless it is the vector's length. No output may overlap an input.
+ * and so is `stop` unless it is the vector's length. No output may overlap an input, except
+ * that a residual may be one of the sum's terms.
  *
  * Unless `digests` is NULL, `start` is a multiple of SLAB, and `digests` receives the digest of
  * each whole slab in the range: of the sum in fp32, or of the new published copy. */

@@ -68,7 +68,7 @@ def combine(  # noqa: PLR0917 - the C function takes no keywords
         start: the first element to evaluate.
         stop: the element after the last.
         target: receives the encoded result.
-        residual: receives the result minus the decoded target.
+        residual: receives the result minus the decoded target. It may be one of the terms.
         squares: receives the result's sum of squares for each segment. No segment may cross
             ``start`` or ``stop``.
         digests: receives the result's digest for each whole slab. ``start`` must start a slab.
