@@ -249,7 +249,7 @@ class _Stage:
             floats_of(self._tensors(copy)[VECTOR]),
         )
         settings, feedback = self._settings[term], self._feedback[item.learner_id]
-        owed = feedback.owed(p, term=term, base_step=item.base_step)
+        owed = feedback.take(p, term=term, base_step=item.base_step)
         # A real learner has no residual if it never learned that its push was accepted.
         is_owed = item.has_feedback or self._script.synthetic
         up = get_codec(codec_in_force(settings.codec_up, item.codec))

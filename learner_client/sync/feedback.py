@@ -8,10 +8,10 @@ from decoupled_diloco.kernels import Floats
 class Feedback:
     """The residuals of one learner: 4 bytes per parameter, on the host.
 
-    A residual belongs to the version that its push was merged into. Only a push of the same term
-    against exactly that version carries it. A round that was rolled back or lost in a failover
-    therefore leaves no residual, and none is sent twice. A replay needs only one bit to know what
-    was added.
+    A residual belongs to the version that its push was merged into. Only the first push of the
+    same term against exactly that version carries it. A round that was rolled back or lost in a
+    failover therefore leaves no residual, and none is sent twice. A replay needs only one bit to
+    know what was added.
     """
 
     def __init__(self) -> None:
@@ -21,7 +21,12 @@ class Feedback:
         """Keeps the residual, fp32 [n], of a push that this round has accepted."""
         self._kept[fragment] = term, global_step, residual
 
-    def owed(self, fragment: int, *, term: int, base_step: int) -> Floats | None:
-        """Returns the residual to add to an outer gradient against the version of ``base_step``."""
+    def take(self, fragment: int, *, term: int, base_step: int) -> Floats | None:
+        """Returns the residual to add to an outer gradient against the version of ``base_step``.
+
+        It is returned only once, so the caller may overwrite it with the next residual.
+        """
         kept = self._kept.get(fragment)
-        return kept[2] if kept is not None and kept[:2] == (term, base_step) else None
+        if kept is not None and kept[:2] == (term, base_step):
+            return self._kept.pop(fragment)[2]
+        return None

@@ -225,7 +225,7 @@ class Pusher:
 
     async def _push(self, push: _Push, work: PushWork, shards: Sequence[str]) -> None:
         link, grant, stamp, pull = self._link, push.grant, work.answer.stamp, work.answer.pull
-        owed = self._feedback.owed(pull.fragment, term=pull.term, base_step=stamp.base.global_step)
+        owed = self._feedback.take(pull.fragment, term=pull.term, base_step=stamp.base.global_step)
         try:
             encoding, payload, lost = await link.runtime.offload(
                 lambda: self._encode(work, grant, owed, shards)
@@ -290,7 +290,9 @@ class Pusher:
         if work.capture.wait is not None:
             work.capture.wait()
         codec = codec_in_force(grant.settings.codec_up, work.answer.pull.codec)
-        lost = memory.empty(len(base), np.float32) if grant.settings.error_feedback else None
+        lost = owed  # Writing over it saves a quarter of the encoding's time.
+        if lost is None and grant.settings.error_feedback:
+            lost = memory.empty(len(base), np.float32)
         compress = not work.answer.pull.skips_zstd
 
         def encode_part(part: slice) -> tuple[types_pb2.Encoding, Payload]:

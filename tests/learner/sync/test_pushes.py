@@ -9,6 +9,7 @@ from decoupled_diloco.codecs import Stager
 from decoupled_diloco.errors import Reason
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from learner_client.model.side_stream import HostCopy
+from learner_client.sync.feedback import Feedback
 from learner_client.transport.runtime import Runtime
 from tests.support.learner.learner_kit import (
     NAME,
@@ -68,6 +69,15 @@ async def test_a_residual_is_kept_only_of_the_very_push_that_was_merged(reason, 
         learner.step(num_tokens=4)
         await push(service, learner, model, 5)
     assert [x.header.has_feedback for x in service.pushes] == [False, not reason]
+
+
+async def test_a_residual_is_handed_to_one_push_only():
+    """That push overwrites it."""
+    feedback, residual = Feedback(), torch.ones(3).numpy()
+    feedback.accepted(1, term=2, global_step=5, residual=residual)
+    assert feedback.take(1, term=2, base_step=1) is None
+    assert feedback.take(1, term=2, base_step=5) is residual
+    assert feedback.take(1, term=2, base_step=5) is None
 
 
 async def test_a_push_waits_for_a_copy_in_flight(monkeypatch):
