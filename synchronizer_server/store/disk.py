@@ -322,17 +322,20 @@ class DiskStore:
         sync = force or self._durability == "disk" or num_shards > 1
         before = set(self._logs.created)
         try:
-            self._discard([path])
-            logs = self._logs.write(record, fragments, entries, sync=sync)
-            envelope = self._envelope(record, logs, num_shards, forced=sync)
-            if sync and self._unsynced:  # what it names from before counts as forced out with it
-                self._force(self._fragment_paths(envelope))
-            with replacing(path, encode_record(envelope), sync=sync):
-                self._files.wait_for_entries()
-                if entries or (num_shards > 1 and record.fragment is not None):
-                    reach(FaultPoint.AFTER_LOG)
-            if sync:
-                sync_path(path.parent)
+            with self._files.priority.hold():
+                self._discard([path])
+                logs = self._logs.write(record, fragments, entries, sync=sync)
+                envelope = self._envelope(record, logs, num_shards, forced=sync)
+                if (
+                    sync and self._unsynced
+                ):  # the older files that it names must be durable too
+                    self._force(self._fragment_paths(envelope))
+                with replacing(path, encode_record(envelope), sync=sync):
+                    self._files.wait_for_entries()
+                    if entries or (num_shards > 1 and record.fragment is not None):
+                        reach(FaultPoint.AFTER_LOG)
+                if sync:
+                    sync_path(path.parent)
         except DilocoError:
             self._undo([*map(self._paths.file, self._logs.created - before), path])
             self._logs.created = before

@@ -14,6 +14,7 @@ from decoupled_diloco.storage.fragment_log import FileId
 from synchronizer_server.core.records import RoundRecord
 from synchronizer_server.store.files import Draft, sync_path, write_atomic
 from synchronizer_server.store.paths import StorePaths
+from synchronizer_server.store.priority import CommitPriority
 
 
 class DiskFiles:
@@ -22,10 +23,14 @@ class DiskFiles:
     A round waits for five syncs. One after the other, they can take longer than its merge. Two
     threads therefore write large log entries: one finishes a round's entry while the caller syncs
     the record, and the other drafts the entry of the next round.
+
+    Attributes:
+        priority: a checkpoint that is written without it pauses for the threads that hold it.
     """
 
     def __init__(self, paths: StorePaths) -> None:
         self._paths = paths
+        self.priority = CommitPriority()
         self._threads = ThreadPoolExecutor(2, thread_name_prefix="log")
         self._drafts: dict[FileId, Future[Draft]] = {}
         self._finishing: list[Future[None]] = []
@@ -38,9 +43,7 @@ class DiskFiles:
         """Starts writing an entry's gradient. Any thread may call it, and it never raises."""
         if file not in self._drafts:
             with contextlib.suppress(RuntimeError):  # the store has been closed
-                self._drafts[file] = self._threads.submit(
-                    Draft, self._paths.file(file), entry.header_bytes(), entry.step.gradient
-                )
+                self._drafts[file] = self._threads.submit(self._draft, file, entry)
 
     def write(self, file: FileId, parts: Sequence[Payload], *, sync: bool) -> None:
         """See `Files`. An entry that has a draft is complete only after `wait_for_entries`."""
@@ -67,6 +70,10 @@ class DiskFiles:
         """Waits for the writes in flight."""
         self._threads.shutdown()
 
+    def _draft(self, file: FileId, entry: LogEntry) -> Draft:
+        with self.priority.hold():
+            return Draft(self._paths.file(file), entry.header_bytes(), entry.step.gradient)
+
     def _finish(self, file: FileId, parts: Sequence[Payload], drafting: Future[Draft]) -> None:
         if drafting.exception() is None and drafting.result().fits(*parts):
             drafting.result().finish(parts[0])
@@ -76,6 +83,7 @@ class DiskFiles:
 
     def _write_whole(self, file: FileId, parts: Sequence[Payload], *, sync: bool) -> None:
         path = self._paths.file(file)
-        write_atomic(path, *parts, sync=sync)
+        is_urgent = file.is_entry or self.priority.is_held
+        write_atomic(path, *parts, sync=sync, pause=None if is_urgent else self.priority.give_way)
         if sync:
             sync_path(path.parent)

@@ -6,7 +6,8 @@ import contextlib
 import errno
 import fcntl
 import os
-from collections.abc import Iterable, Iterator
+import time
+from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
 from typing import Final
 
@@ -18,7 +19,11 @@ from decoupled_diloco.storage.fragment_files import BLOCK_BYTES, MIN_DIRECT_BYTE
 
 TEMPORARY_SUFFIX: Final = ".tmp"
 _DIRECT_BUFFER_BYTES: Final = 1 << 22
+_SLICE_BYTES: Final = 1 << 20
 _NO_ROOM: Final = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EFBIG})
+
+Pause = Callable[[float], None]
+"""Called between the slices of a write, with the seconds that the last one took."""
 
 
 @contextlib.contextmanager
@@ -53,24 +58,32 @@ def storage_errors(path: Path, *, num_bytes: int = 0) -> Iterator[None]:
         ) from error
 
 
-def write_atomic(path: Path, *parts: bytes | memoryview, sync: bool) -> None:
+def write_atomic(
+    path: Path, *parts: bytes | memoryview, sync: bool, pause: Pause | None = None
+) -> None:
     """Writes a whole file under a temporary name, then renames it.
 
     With ``sync`` the contents are on the disk before the name is; the name itself is there after
-    ``sync_directory``. When writing fails the temporary file is removed.
+    ``sync_directory``. When writing fails the temporary file is removed. With ``pause``, a file
+    that bypasses the page cache is written in small slices.
 
     Raises:
         DilocoError: as ``storage_errors``.
     """
-    write_blocks(path, parts, sync=sync, num_bytes=sum(map(len, parts)))
+    write_blocks(path, parts, sync=sync, num_bytes=sum(map(len, parts)), pause=pause)
 
 
 def write_blocks(
-    path: Path, parts: Iterable[bytes | memoryview], *, sync: bool, num_bytes: int = 0
+    path: Path,
+    parts: Iterable[bytes | memoryview],
+    *,
+    sync: bool,
+    num_bytes: int = 0,
+    pause: Pause | None = None,
 ) -> None:
     """Like `write_atomic`, for parts that come one at a time. ``num_bytes`` is their sum."""
     with _temporary(path, num_bytes) as temporary:
-        _write_file(temporary, parts, sync=sync, num_bytes=num_bytes)
+        _write_file(temporary, parts, sync=sync, num_bytes=num_bytes, pause=pause)
         os.replace(temporary, path)
 
 
@@ -137,11 +150,16 @@ def _temporary(path: Path, num_bytes: int) -> Iterator[Path]:
 
 
 def _write_file(
-    path: Path, parts: Iterable[bytes | memoryview], *, sync: bool, num_bytes: int
+    path: Path,
+    parts: Iterable[bytes | memoryview],
+    *,
+    sync: bool,
+    num_bytes: int,
+    pause: Pause | None = None,
 ) -> None:
     with path.open("wb") as file:
         if sync and num_bytes >= MIN_DIRECT_BYTES and _bypass_cache(file.fileno()):
-            _write_direct(file.fileno(), parts)
+            _write_direct(file.fileno(), parts, pause)
         else:
             file.writelines(parts)
             file.flush()
@@ -162,7 +180,9 @@ def _bypass_cache(descriptor: int) -> bool:
     return True
 
 
-def _write_direct(descriptor: int, parts: Iterable[bytes | memoryview]) -> None:
+def _write_direct(
+    descriptor: int, parts: Iterable[bytes | memoryview], pause: Pause | None
+) -> None:
     """Writes whole blocks. Bytes that are not aligned for direct I/O pass through a buffer."""
     buffer = memory.empty(_DIRECT_BUFFER_BYTES, np.uint8)
     filled = total = 0
@@ -171,25 +191,26 @@ def _write_direct(descriptor: int, parts: Iterable[bytes | memoryview]) -> None:
         total += len(rest)
         if len(rest) >= MIN_DIRECT_BYTES and not (filled | rest.ctypes.data) % BLOCK_BYTES:
             count = len(rest) - len(rest) % BLOCK_BYTES
-            _write_all(descriptor, buffer.data[:filled])
-            _write_all(descriptor, rest[:count].data)
+            _write_all(descriptor, buffer.data[:filled], pause)
+            _write_all(descriptor, rest[:count].data, pause)
             filled, rest = 0, rest[count:]
         while len(rest):
             count = min(len(rest), len(buffer) - filled)
             buffer[filled : filled + count], rest = rest[:count], rest[count:]
             filled = (filled + count) % len(buffer)
             if not filled:
-                _write_all(descriptor, buffer.data)
+                _write_all(descriptor, buffer.data, pause)
     padded = filled + -filled % BLOCK_BYTES
     buffer[filled:padded] = 0
-    _write_all(descriptor, buffer.data[:padded])
+    _write_all(descriptor, buffer.data[:padded], pause)
     os.ftruncate(descriptor, total)
 
 
-def _write_all(descriptor: int, data: memoryview) -> None:
+def _write_all(descriptor: int, data: memoryview, pause: Pause | None) -> None:
     while data:
+        began = time.monotonic()
         try:
-            data = data[os.write(descriptor, data) :]
+            data = data[os.write(descriptor, data[:_SLICE_BYTES] if pause else data) :]
         except OSError as error:
             if (
                 error.errno != errno.EINVAL
@@ -197,6 +218,8 @@ def _write_all(descriptor: int, data: memoryview) -> None:
             ):
                 raise
             fcntl.fcntl(descriptor, fcntl.F_SETFL, 0)  # this device needs another alignment
+        if pause:
+            pause(time.monotonic() - began)
 
 
 def sync_path(path: Path) -> None:

@@ -13,7 +13,6 @@ from decoupled_diloco.errors import DilocoError, UsageError
 from diloco_fleet.chaos.conductor import Begin
 from diloco_fleet.chaos.injector import refuse_impossible
 from diloco_fleet.chaos.kubernetes import filters
-from diloco_fleet.chaos.kubernetes.fleet import KubernetesFleet
 from diloco_fleet.chaos.kubernetes.filters import FilterBarrier
 from diloco_fleet.chaos.kubernetes.fleet import KubernetesFleet
 from diloco_fleet.chaos.kubernetes.injector import KubernetesInjector
