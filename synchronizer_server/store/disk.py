@@ -326,9 +326,7 @@ class DiskStore:
                 self._discard([path])
                 logs = self._logs.write(record, fragments, entries, sync=sync)
                 envelope = self._envelope(record, logs, num_shards, forced=sync)
-                if (
-                    sync and self._unsynced
-                ):  # the older files that it names must be durable too
+                if sync and self._unsynced:  # the older files that it names must be durable too
                     self._force(self._fragment_paths(envelope))
                 with replacing(path, encode_record(envelope), sync=sync):
                     self._files.wait_for_entries()
