@@ -25,7 +25,7 @@ SPARE_BYTES: Final = 1.0
 
 MEASURED_PARAMETERS: Final = 100 * 10**6
 MEASURED_LEARNERS: Final = 2
-CPU_NS: Final = {"bf16": 14.9, "int4": 10.2}
+CPU_NS: Final = {"bf16": 28.4, "int4": 15.6}
 """CPU time of a full sync without a standby, by the codec of both directions."""
 
 OUTER_NS: Final = {"isoloco": 17.0, "cgad": 4.5}
