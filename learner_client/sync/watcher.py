@@ -13,13 +13,14 @@ import torch
 from decoupled_diloco.codecs import MAX_CHUNK_BYTES
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.layout import Layout
-from decoupled_diloco.rpc.range_updates import range_request
+from decoupled_diloco.rpc.range_updates import RangeUpdate, range_request
 from decoupled_diloco.rpc.wire import held_to, incarnation_to, malformed, version_from
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from decoupled_diloco.values.versions import Version
 from learner_client.core.retry import Backoff
 from learner_client.state.grants import Grant, Update
 from learner_client.sync.link import Link
+from learner_client.sync.prefetch import Prefetcher
 from learner_client.sync.push_messages import ranges_at
 from learner_client.sync.updates import FRAGMENT_BROKEN, UpdateStager, apply_ranges, apply_update
 
@@ -122,9 +123,11 @@ class Watcher:
         self._report_missing(layout.num_fragments)
         skipped: set[int] = set()  # fragments for which a later header is on its way
         is_caught_up = False
-        async with contextlib.aclosing(
-            link.routes.watch(request, stager.largest_bytes)
-        ) as responses:
+        fetches = Prefetcher(partial(self._fetch_ranges, request, layout))
+        stream = link.routes.watch(request, stager.largest_bytes)
+        if grant.shard_addresses:
+            stream = fetches.read_ahead(stream)
+        async with contextlib.aclosing(stream) as responses:
             async for response in responses:
                 link.exchange.connected()
                 kind = response.WhichOneof("kind")
@@ -134,7 +137,7 @@ class Watcher:
                     link.exchange.snapshots.observe(response.header.clock)
                     if not response.header.shard_addresses:
                         stager.header(response.header)
-                    elif await self._take_ranges(response.header, request, layout):
+                    elif await self._take_ranges(response.header, fetches):
                         skipped.discard(response.header.fragment)
                     else:
                         skipped.add(response.header.fragment)
@@ -151,14 +154,14 @@ class Watcher:
                     self._check_complete(layout.num_fragments)
         raise DilocoError(Reason.UNAVAILABLE, "the synchronizer ended the stream of updates")
 
-    async def _take_ranges(
-        self, header: pb.UpdateHeader, watch: pb.WatchRequest, layout: Layout
-    ) -> bool:
-        """Fetches an update from the shards. Returns False if they already have a later one."""
+    async def _fetch_ranges(
+        self, watch: pb.WatchRequest, layout: Layout, header: pb.UpdateHeader
+    ) -> list[RangeUpdate] | None:
+        """Fetches an update from the shards. Returns None if they already have a later one."""
         fragment, result = header.fragment, version_from(header.result)
         if fragment >= layout.num_fragments:
             raise malformed(f"an update of fragment {fragment} of {layout.num_fragments}")
-        held, vector = self._held.get(fragment, (None, None))
+        held, _ = self._held.get(fragment, (None, None))
         requests = [
             (part, range_request(watch.watcher_id, fragment, part, held, result))
             for part in ranges_at(layout.fragments[fragment], header.shard_addresses)
@@ -166,9 +169,16 @@ class Watcher:
         for _, request in requests:
             request.incarnation.CopyFrom(watch.incarnation)
             request.max_chunk_bytes = header.chunk_bytes
-        if (ranges := await self._link.routes.fetch(header.shard_addresses, requests)) is None:
+        return await self._link.routes.fetch(header.shard_addresses, requests)
+
+    async def _take_ranges(
+        self, header: pb.UpdateHeader, fetches: Prefetcher[list[RangeUpdate] | None]
+    ) -> bool:
+        """Applies an update from the shards. Returns False if they already have a later one."""
+        if (ranges := await fetches.result(header)) is None:
             return False
-        apply = partial(apply_ranges, fragment, result, ranges, vector)
+        fragment, result = header.fragment, version_from(header.result)
+        apply = partial(apply_ranges, fragment, result, ranges, self.vector(fragment))
         await self._take(fragment, result, sum(x.num_bytes for x in ranges), apply)
         return True
 

@@ -1,0 +1,62 @@
+"""Fetches the next update from the shards while the current one arrives and is applied.
+
+The leader only announces an update. Without a fetch in flight, the shards' links would idle for a
+round trip and for the arithmetic of every update.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncGenerator, Callable, Coroutine
+from contextlib import aclosing
+from typing import Any, Generic, TypeVar
+
+from decoupled_diloco.v1 import synchronizer_pb2 as pb
+from learner_client.transport.tasks import cancel
+
+T = TypeVar("T")
+Responses = AsyncGenerator[pb.WatchResponse, None]
+
+
+class Prefetcher(Generic[T]):
+    """Reads one watch stream a message ahead of its consumer.
+
+    Args:
+        fetch: fetches the ranges of the update that a header announces.
+    """
+
+    def __init__(self, fetch: Callable[[pb.UpdateHeader], Coroutine[Any, Any, T]]) -> None:
+        self._fetch = fetch
+        self._started: dict[int, asyncio.Task[T]] = {}  # by fragment
+
+    async def result(self, header: pb.UpdateHeader) -> T:
+        """Returns the ranges for the header that was yielded last. Raises what ``fetch`` raises."""
+        return await (self._started.pop(header.fragment, None) or self._fetch(header))
+
+    async def read_ahead(self, responses: Responses) -> Responses:
+        """Yields the same messages, and raises the stream's error after the last of them."""
+        queue: asyncio.Queue[pb.WatchResponse | None] = asyncio.Queue()
+        reading = asyncio.create_task(self._read(responses, queue))
+        reading.add_done_callback(lambda _: queue.put_nowait(None))
+        try:
+            while (response := await queue.get()) is not None:
+                yield response
+                queue.task_done()
+            await reading
+        finally:
+            await cancel(reading, *self._started.values())
+
+    async def _read(
+        self, responses: Responses, queue: asyncio.Queue[pb.WatchResponse | None]
+    ) -> None:
+        previous: int | None = None
+        async with aclosing(responses):
+            async for response in responses:
+                header = response.header
+                fragment = header.fragment if header.shard_addresses else None
+                # A fetch names the version that is held, so that must not be about to change.
+                if fragment is not None and previous not in (None, fragment):
+                    self._started[fragment] = asyncio.create_task(self._fetch(header))
+                await queue.join()
+                queue.put_nowait(response)
+                previous = fragment
