@@ -31,7 +31,9 @@ class Prefetcher(Generic[T]):
 
     async def result(self, header: pb.UpdateHeader) -> T:
         """Returns the ranges for the header that was yielded last. Raises what ``fetch`` raises."""
-        return await (self._started.pop(header.fragment, None) or self._fetch(header))
+        if header.fragment in self._started:
+            return await self._started.pop(header.fragment)
+        return await self._fetch(header)
 
     async def read_ahead(self, responses: Responses) -> Responses:
         """Yields the same messages, and raises the stream's error after the last of them."""
