@@ -99,11 +99,12 @@ SIZED = "plan --duration 1h --learners 8 -K 1 -H 24 --codec bf16 --step 2 --link
 
 @pytest.mark.parametrize("params", ["7e9", "7B", "7_000_000_000"])
 def test_the_plan_sizes_the_shards_of_a_chosen_run(diloco, params) -> None:
-    sizing = json.loads(diloco(f"{SIZED} --params {params} --shard-memory 16GB --json"))["sizing"]
+    flags = f"--params {params} --step 4 --shard-memory 16GB --shard-link 5Gbit"
+    sizing = json.loads(diloco(f"{SIZED} {flags} --json"))["sizing"]
     assert (sizing["num_shards"], sizing["shards_needed"]["link"]) == (8, 3)
     leader, shard, total = sizing["synchronizer"], sizing["shard"], sizing["total"]
     assert 12 * 7e9 / 8 < shard["memory_bytes"] <= 16e9
-    assert shard["in_bits_per_s"] == shard["out_bits_per_s"] == pytest.approx(16 * 7e9 / 48)
+    assert shard["in_bits_per_s"] == shard["out_bits_per_s"] == pytest.approx(16 * 7e9 / 96)
     assert leader["memory_bytes"] == 300e6 + 12 * 7e9 / 24
     assert leader["disk_bytes"] == 3 * 12 * 7e9
     assert total["cores"] == leader["cores"] + 8 * shard["cores"]
@@ -114,7 +115,8 @@ def test_the_plan_sizes_the_shards_of_a_chosen_run(diloco, params) -> None:
     [("--shard-memory 2GB", "memory"), ("--shard-link 1Gbit", "link"), ("--step 0.2", "cpu")],
 )
 def test_the_scarcest_resource_decides_the_number_of_shards(diloco, flags, limit) -> None:
-    sizing = json.loads(diloco(f"{SIZED} --params 1B --shard-link 1Tbit {flags} --json"))["sizing"]
+    plenty = "--params 1B --step 4 --shard-link 1Tbit"
+    sizing = json.loads(diloco(f"{SIZED} {plenty} {flags} --json"))["sizing"]
     needed = sizing["shards_needed"]
     assert sizing["num_shards"] == needed.pop(limit) > 1
     assert set(needed.values()) == {1}
