@@ -13,6 +13,7 @@ from click.testing import CliRunner
 from decoupled_diloco.codecs import codec_names
 from decoupled_diloco.config.fields import settings_of
 from decoupled_diloco.config.loading import load_settings
+from decoupled_diloco.errors import UsageError
 from decoupled_diloco.security.certificates import load_certificate
 from decoupled_diloco.settings import RunSettings
 from diloco_fleet.commands.certs import command as certs
@@ -21,7 +22,14 @@ from learner_client.config.settings import EvaluatorSettings, LearnerSettings
 from learner_client.train.settings import TrainSettings
 from synchronizer_server.settings import ServerSettings
 from tests.support.deploy import k8s_checks, k8s_workload_checks
-from tests.support.deploy.chart import CHART, helm_template, render, render_text, require_helm
+from tests.support.deploy.chart import (
+    CHART,
+    helm_template,
+    install_notes,
+    render,
+    render_text,
+    require_helm,
+)
 from tests.support.deploy.manifests import (
     ROOT,
     build,
@@ -226,6 +234,9 @@ def test_the_schema_has_every_setting_that_a_user_may_give():
         ({"hub": {"addresses": ["192.0.2.1"]}}, "no IP address"),
         ({"run": {"quorum": 3}}, "only 2 learners are planned"),
         (COMMAND | {"run": {"num_learners": 1}}, "some would get no data"),
+        ({"run": {"outer_optimizer": "isoloko"}}, 'run.outer_optimizer is "isoloko"'),
+        ({"run": {"overlap": RunSettings().num_fragments}}, "raise run.num_fragments"),
+        ({"run": {"num_fragments": RunSettings().overlap}}, "raise run.num_fragments"),
         ({"run": {"codec_down": "int3"}}, 'run.codec_down is "int3"'),
         (HUB | CERT_MANAGER, "role hub needs datacenters"),
         (HUB | {"datacenters": {"a": 1}}, "between clusters need TLS"),
@@ -245,6 +256,31 @@ def test_bad_values_are_refused_by_name(values, message):
 def test_every_codec_is_accepted(codec):
     variables = find(render(run={"codec_up": codec}), "ConfigMap", "run")["data"]
     assert variables["DILOCO_CODEC_UP"] == codec
+
+
+@pytest.mark.parametrize(
+    "name", ["data_mode", "granularity", "merge", "outer_optimizer", "strategy"]
+)
+def test_the_chart_offers_the_same_choices_as_the_program(name):
+    with pytest.raises(UsageError) as refusal:
+        RunSettings(**{name: "unknown"})
+    choices = re.search(r"one of .*", str(refusal.value))[0]
+    done = helm_template(json.dumps({"image": "a:1", "run": {name: "unknown"}}))
+    assert f"give {choices}\n" in done.stderr
+
+
+def test_a_choice_is_accepted_in_any_spelling():
+    variables = find(render(run={"strategy": " Sub_Tensor"}), "ConfigMap", "run")["data"]
+    assert load_settings(RunSettings, flags={}, environ=variables).value.strategy == "sub-tensor"
+
+
+@pytest.mark.parametrize(
+    ("command", "pods", "warns"),
+    [("python train.py", 2, True), ("python train.py", 1, False), ("torchrun train.py", 2, False)],
+)
+def test_an_island_without_torchrun_gets_a_warning(command, pods, warns):
+    notes = install_notes(command=command, learner={"pods": pods})
+    assert ("does not name torchrun" in notes) is warns
 
 
 @pytest.mark.parametrize("case", ["command", "islands"])

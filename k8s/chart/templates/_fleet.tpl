@@ -49,6 +49,11 @@
 {{- toJson $variables }}
 {{- end }}
 
+{{/* Not empty if a learner has several GPUs, processes or pods. */}}
+{{- define "diloco.hasSeveralRanks" }}
+{{- with .Values.learner }}{{ if gt (max .pods (.processes | default .gpus)) 1 }}true{{ end }}{{ end }}
+{{- end }}
+
 {{/* A digest of everything that cannot change while the fleet runs. */}}
 {{- define "diloco.digest" }}
 {{- list (include "diloco.settings" .) (empty .Values.command) .Values.tls.mode .Values.synchronizer.shards .Values.redis.sentinel .Values.redis.external.url | toJson | sha256sum | trunc 16 }}

@@ -6,7 +6,7 @@
 {{- if and $v.command $v.trainer }}
 {{- fail "trainer configures the shipped trainer, which command replaces; remove one of them" }}
 {{- end }}
-{{- if and (not $v.command) (gt (max $v.learner.pods ($v.learner.processes | default $v.learner.gpus)) 1) }}
+{{- if and (not $v.command) (include "diloco.hasSeveralRanks" .) }}
 {{- fail "the shipped trainer is one process on one GPU; for several GPUs or pods, give a command such as [torchrun, train.py]" }}
 {{- end }}
 {{- if and (kindIs "slice" $v.command) (eq (len $v.command) 1) (contains " " (first $v.command)) }}
@@ -54,6 +54,23 @@
 {{- end }}
 {{- if and $planned (eq (lower $run.DILOCO_DATA_MODE) "shards") (lt $planned (atoi (include "diloco.allLearners" .))) }}
 {{- fail "run.num_learners is below the number of learners, so some would get no data; remove it, or set run.data_mode to leases" }}
+{{- end }}
+{{- $fragments := atoi ($run.DILOCO_NUM_FRAGMENTS | default "24") }}
+{{- $overlap := atoi ($run.DILOCO_OVERLAP | default "2") }}
+{{- if and $fragments (ge $overlap $fragments) }}
+{{- fail (printf "run.overlap is %d, but each round in flight needs one of the %d fragments; lower it, or raise run.num_fragments" $overlap $fragments) }}
+{{- end }}
+{{- range $name, $choices := dict
+  "data_mode" (list "shards" "leases")
+  "granularity" (list "tensor" "fragment" "row")
+  "merge" (list "rda" "average")
+  "outer_optimizer" (list "nesterov" "sgd" "heloco" "isoloco" "cgad")
+  "strategy" (list "auto" "layer" "tensor" "balanced" "sub-tensor") }}
+{{- with get $v.run $name | trim }}
+{{- if not (has (. | lower | replace "_" "-") $choices) }}
+{{- fail (printf "run.%s is %q; give one of %s" $name . (join ", " $choices)) }}
+{{- end }}
+{{- end }}
 {{- end }}
 {{- range $name, $codec := pick $v.run "codec_up" "codec_down" }}
 {{- if not (regexMatch `^(|auto|(fp32|bf16|(int8|int4|e3m0)(/\d+)?)(\+zstd)?|int2(/\d+)?)$` ($codec | trim | lower)) }}

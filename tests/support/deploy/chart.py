@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import functools
 import json
+import os
 import shutil
 import subprocess
 
@@ -41,3 +42,18 @@ def render_text(values: str) -> list[Resource]:
 def render(**values: object) -> list[Resource]:
     """The resources for some values. The image has a default."""
     return render_text(json.dumps({"image": IMAGE, **values}))
+
+
+def install_notes(**values: object) -> str:
+    """The notes that Helm prints after an install. No cluster is contacted."""
+    command = ("helm", "install", "run", str(CHART), "--dry-run=client", "--values=-")
+    done = subprocess.run(
+        command,
+        input=json.dumps({"image": IMAGE, **values}),
+        env={**os.environ, "KUBECONFIG": os.devnull},
+        capture_output=True,
+        text=True,
+        check=False,
+    )
+    assert done.returncode == 0, done.stderr
+    return done.stdout.partition("\nNOTES:\n")[2]
