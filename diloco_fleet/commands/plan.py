@@ -16,8 +16,10 @@ from rich.table import Column, Table
 from decoupled_diloco.config.fields import with_unit
 from decoupled_diloco.config.flags import IntegerRange
 from decoupled_diloco.config.loading import click_options, load_settings
+from decoupled_diloco.config.spellings import TIME
 from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.layout import MAX_SHARDS
+from decoupled_diloco.settings import RunSettings
 from diloco_fleet.report.plots import new_figure, save_figure
 from diloco_fleet.simulation.scale.model import CODEC_BITS, COUNT, RATE, FleetModel
 from diloco_fleet.simulation.scale.options import fleet_options, load_fleet
@@ -34,6 +36,10 @@ _COLUMNS: Final = (
     "M", "K", "H", "codec", "goodput", "uptime", "particip.", "measured H", "link/s", "hub/s",
     "memory",
 )  # fmt: skip
+_LEGEND: Final = """\
+M: learners. K: quorum. H: inner steps between merges. goodput: the share of the chips' time that
+trains. uptime: the share of time in which any learner trains. particip.: the share of the learners
+in a round. link/s, hub/s: traffic of one learner and of all, each way. memory: without shards."""
 _SIZES: Final = ("processes", "cores", "memory", "disk", "written/s", "in/s", "out/s")
 _PARAMS: Final = {"k": 1e3, "M": 1e6, "B": 1e9, "T": 1e12}
 _REMEDIES: Final = {
@@ -108,12 +114,26 @@ def command(
         click.echo(json.dumps(document, indent=2))
     else:
         # A fixed width keeps a narrow terminal from truncating numbers.
+        click.echo(f"{_assumptions(model, run, hub)}\n")
         Console(width=160).print(_table(options if show_all else _best_of_each(options), best))
-        click.echo(f"\n{_advice(model, best)}\n\n{_shards_text(sizing)}\n")
+        click.echo(f"\n{_LEGEND}\n\n{_advice(model, options, best)}\n\n{_shards_text(sizing)}\n")
         Console(width=160).print(_sizing_table(sizing))
         click.echo(f"\n{_sources_text(sizing)}")
     if png is not None:
         save_figure(_draw(model, options, best), png)
+
+
+def _assumptions(model: FleetModel, run: RunSettings, hub: Hub) -> str:
+    flags = {
+        "params": with_unit(model.params, _PARAMS),
+        "chips": f"{model.chips:.0f}",
+        "mtbi": with_unit(model.mtbi, TIME),
+        "step": with_unit(model.step, TIME),
+        "link": with_unit(model.link, RATE),
+        "outer-optimizer": run.outer_optimizer,
+    }
+    given = " ".join(f"--{name} {value}" for name, value in flags.items())
+    return f"Assuming {given} {'--standby' if hub.standby else '--no-standby'}"
 
 
 def _best_of_each(options: Sequence[Option]) -> list[Option]:
@@ -141,13 +161,15 @@ def _table(options: Sequence[Option], best: Option | None) -> Table:
     return table
 
 
-def _advice(model: FleetModel, best: Option | None) -> str:
+def _advice(model: FleetModel, options: Sequence[Option], best: Option | None) -> str:
     if best is None:
         return (
             f"Nothing is recommended at --link {model.link:g} bit/s; the last column gives the "
             "reason.\n"
             "Try a faster link, a higher -H, or more --num-fragments."
         )
+    if len(options) == 1:
+        return "These settings fit the link."
     return (
         f"Recommended: num_learners = {best.num_learners}, quorum = {best.quorum}, sync_interval = "
         f"{best.sync_interval}, codec {best.codec}:\nthe fewest learners within "
@@ -198,13 +220,12 @@ def _sources_text(sizing: Sizing) -> str:
         (
             f"Measured with {with_unit(costs.MEASURED_PARAMETERS, _PARAMS)} parameters, "
             f"{costs.MEASURED_LEARNERS} learners and no shards: CPU of {cpu} per parameter and "
-            "sync, and the peak memory and disk writes that the formulas are checked against."
+            "sync. The same runs confirm the formulas for memory and disk writes."
         ),
         (
-            f"Computed for this run: the table, from {unit.cpu_ns:.1f} ns and "
-            f"{unit.written_bytes:.1f} bytes written per parameter and sync, and from "
-            f"{unit.memory_bytes:.1f} bytes of memory and {unit.store_bytes:.0f} of store per "
-            "parameter."
+            f"Computed for this run: each parameter needs {unit.memory_bytes:.1f} bytes of memory "
+            f"and {unit.store_bytes:.0f} of disk. In each sync, it takes {unit.cpu_ns:.1f} ns of "
+            f"CPU and writes {unit.written_bytes:.1f} bytes. The table follows from these."
         ),
     )
     return "\n".join(textwrap.fill(x, 100) for x in paragraphs)

@@ -90,6 +90,13 @@ def test_reliable_chips_are_not_split_into_learners(diloco, tmp_path) -> None:
     assert (tmp_path / "plan.png").read_bytes().startswith(b"\x89PNG")
 
 
+def test_the_printed_assumptions_are_flags_that_give_the_same_plan(diloco) -> None:
+    text = diloco("plan --duration 1h -M 2 --params 7e9")
+    flags = text.splitlines()[0].removeprefix("Assuming ")
+    assert "--chips 600000" in flags
+    assert diloco(f"plan --duration 1h -M 2 {flags}") == text
+
+
 def test_where_nothing_fits_nothing_is_recommended(diloco) -> None:
     assert "Nothing is recommended" in diloco(f"{PLAN} -M 2 --link 1kbit")
 
