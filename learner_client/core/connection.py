@@ -141,9 +141,13 @@ class Connection:
         self._reason = self._detail = ""
         return self._change()
 
+    def record_failure(self, reason: Reason, detail: str) -> None:
+        """Records the error of one call, without concluding that the connection is lost."""
+        self._last_failure = f"{reason}: {detail}"
+
     def down(self, reason: Reason, detail: str) -> Change | None:
         """Records that the synchronizer is unreachable or returned a transient error."""
-        self._last_failure = f"{reason}: {detail}"
+        self.record_failure(reason, detail)
         if not self._online and self._reason == reason:
             self._detail = detail
             return None

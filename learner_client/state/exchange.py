@@ -176,6 +176,11 @@ class Exchange:
         self._offline_level = level
         self.notify(change, level)
 
+    def record_failure(self, error: DilocoError) -> None:
+        """Records the error of a call that will be retried, in case the join times out first."""
+        with self._lock:
+            self._connection.record_failure(error.reason, error.message)
+
     def waits(self, reason: str, detail: str) -> None:
         """Records what the learner is waiting for, and logs it once."""
         with self._lock:

@@ -113,6 +113,9 @@ class Pusher:
         self._above_bound_at: dict[int, int] = {}
         """By fragment, the global step of the first of its consecutive NORM_BOUND rejections."""
         self._tasks: dict[asyncio.Task[None], _Push] = {}
+        self._last_error: DilocoError | None = None
+        """The error of the latest attempt to push, or None if that attempt was answered."""
+        self._has_warned = False
 
     def on_pull(
         self,
@@ -246,10 +249,12 @@ class Pusher:
                 response = await self.deliver(header, payload, push.upload)
         except TimeoutError:
             self._settled(stamp, accepted=False, outcome=str(Reason.TOO_LATE))
+            self._warn_undelivered(self._last_error)
             return
         except DilocoError as error:
             self._settled(stamp, accepted=False, outcome=str(error.reason))
-            self._check_session(error)
+            if not self._check_session(error):
+                self._warn_undelivered(error)
             return
         finally:
             push.limit = None
@@ -276,6 +281,7 @@ class Pusher:
     def _settled(self, stamp: Stamp, *, accepted: bool, outcome: str) -> None:
         self._was_accepted = accepted
         if accepted:
+            self._has_warned = False
             self._above_bound_at.pop(stamp.fragment, None)
         self._link.exchange.settled(stamp, accepted=accepted, outcome=outcome)
 
@@ -331,7 +337,10 @@ class Pusher:
                 if error.reason not in _RETRIED:
                     raise
                 failure, offset = error, _resume_at(error, len(payload))
+                self._last_error = error
+                self._link.exchange.record_failure(error)
             else:
+                self._last_error = None
                 self._link.exchange.snapshots.observe(response.clock)
                 if response.outcome != synchronizer_pb2.PUSH_OUTCOME_RESUME:
                     self._link.exchange.counts.bytes_up += len(payload)
@@ -343,6 +352,17 @@ class Pusher:
                     continue
             await runtime.sleep(backoff.failed(runtime.rng.random()))
         raise failure
+
+    def _warn_undelivered(self, error: DilocoError | None) -> None:
+        """Logs why a push was abandoned, once until a push is accepted again.
+
+        A proxy can fail every push while the learner's other calls work. An outage needs no
+        warning here, because the loss of the connection is logged.
+        """
+        if error is not None and self._link.exchange.connection.online and not self._has_warned:
+            self._has_warned = True
+            text = "%s: a push could not be delivered, and training continues: %s"
+            _LOG.warning(text, self._link.identity.learner_id, error)
 
     def _explain(
         self, header: synchronizer_pb2.PushHeader, response: synchronizer_pb2.PushResponse
@@ -372,9 +392,12 @@ class Pusher:
         )
         self._check_session(DilocoError(reason, response.message))
 
-    def _check_session(self, error: DilocoError) -> None:
-        if error.reason in REJOIN or error.reason in LEAVES:
+    def _check_session(self, error: DilocoError) -> bool:
+        """Ends the session if the error requires it, and returns whether it did."""
+        is_over = error.reason in REJOIN or error.reason in LEAVES
+        if is_over:
             self._on_unknown(error)
+        return is_over
 
 
 def _resume_at(error: DilocoError, num_bytes: int) -> int:
