@@ -252,6 +252,11 @@ def test_without_readable_details_the_status_decides(code, reason, metadata):
         ("INTERNAL", "Stream removed (RST_STREAM (Received RST_STREAM with error code 2))",
          "UNAVAILABLE", "size or idle time"),
         ("INTERNAL", "Internal error from Core", "UNAVAILABLE", "broke while sending"),
+        ("INTERNAL", "Pending writes failed due to stream closure (Data frame with END_STREAM flag "
+         "received) (RST_STREAM (Received RST_STREAM with error code 0))",
+         "UNAVAILABLE", "client_max_body_size"),
+        ("UNKNOWN", "Pending writes failed due to stream closure (Received http2 header with "
+         "status: 413)", "OVERSIZED", "status 413"),
         ("UNAVAILABLE", "Failed parsing HTTP/2 (Trying to connect an http1.x server)",
          "UNAVAILABLE", "enable HTTP/2"),
     ],
@@ -263,6 +268,12 @@ def test_a_failure_at_a_proxy_names_its_cause(code, text, reason, words):
     assert words in error.message
     assert "proxy" in error.message
     assert text not in error.message
+
+
+def test_a_write_that_fails_on_a_dead_connection_does_not_blame_a_proxy():
+    text = "Pending writes failed due to stream closure (ping timeout)"
+    error = ch.error_from_rpc(rpc_error(grpc.StatusCode.UNAVAILABLE, text, []))
+    assert error.details["cause"] == "dead_connection"
 
 
 def test_unknown_reason_is_kept_in_the_message():

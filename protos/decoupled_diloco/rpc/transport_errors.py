@@ -15,6 +15,7 @@ _SIZE: Final = "client_max_body_size 0"
 _HTTP_STATUS: Final = re.compile(r"Received http2 header with status: (\d{3})")
 _PING_TIMEOUT: Final = re.compile(r"ping timeout|keepalive (watchdog )?timeout", re.IGNORECASE)
 _RESET: Final = re.compile(r"RST_STREAM with error code 2\b")
+_FAILED_WRITE: Final = re.compile(r"Internal error from Core|Pending writes failed")
 
 _BY_HTTP_STATUS: Final = {
     "404": "it has no route for gRPC calls",
@@ -59,13 +60,14 @@ def explain_transport_error(text: str) -> Explanation | None:
             "the stream was reset, as a proxy does if it limits the size or idle time of streams "
             f"(nginx: {_SIZE}, grpc_read_timeout); {_GUIDE}",
         )
-    if "Internal error from Core" in text:  # grpc.aio hides the status of a failed write
+    if _PING_TIMEOUT.search(text):
+        message = "the connection is dead: the peer did not answer a keepalive ping"
+        return Explanation(DEAD_CONNECTION, message, Reason.UNAVAILABLE)
+    # This is checked last, because a failed write may quote one of the causes above.
+    if _FAILED_WRITE.search(text):
         return Explanation(
             "reset",
             "the stream broke while sending: the peer went away, or a proxy limits the size of "
             f"requests (nginx: {_SIZE})",
         )
-    if _PING_TIMEOUT.search(text):
-        message = "the connection is dead: the peer did not answer a keepalive ping"
-        return Explanation(DEAD_CONNECTION, message, Reason.UNAVAILABLE)
     return None
