@@ -115,7 +115,8 @@ class Pusher:
         self._tasks: dict[asyncio.Task[None], _Push] = {}
         self._last_error: DilocoError | None = None
         """The error of the latest attempt to push, or None if that attempt was answered."""
-        self._has_warned = False
+        self._undelivered: set[int] = set()
+        """Fragments for which a push was abandoned and no later one has been accepted."""
 
     def on_pull(
         self,
@@ -249,12 +250,12 @@ class Pusher:
                 response = await self.deliver(header, payload, push.upload)
         except TimeoutError:
             self._settled(stamp, accepted=False, outcome=str(Reason.TOO_LATE))
-            self._warn_undelivered(self._last_error)
+            self._warn_undelivered(stamp.fragment, self._last_error)
             return
         except DilocoError as error:
             self._settled(stamp, accepted=False, outcome=str(error.reason))
             if not self._check_session(error):
-                self._warn_undelivered(error)
+                self._warn_undelivered(stamp.fragment, error)
             return
         finally:
             push.limit = None
@@ -281,7 +282,7 @@ class Pusher:
     def _settled(self, stamp: Stamp, *, accepted: bool, outcome: str) -> None:
         self._was_accepted = accepted
         if accepted:
-            self._has_warned = False
+            self._undelivered.discard(stamp.fragment)
             self._above_bound_at.pop(stamp.fragment, None)
         self._link.exchange.settled(stamp, accepted=accepted, outcome=outcome)
 
@@ -353,16 +354,18 @@ class Pusher:
             await runtime.sleep(backoff.failed(runtime.rng.random()))
         raise failure
 
-    def _warn_undelivered(self, error: DilocoError | None) -> None:
-        """Logs why a push was abandoned, once until a push is accepted again.
+    def _warn_undelivered(self, fragment: int, error: DilocoError | None) -> None:
+        """Logs why a push was abandoned, once until every affected fragment gets through again.
 
-        A proxy can fail every push while the learner's other calls work. An outage needs no
+        A proxy can fail large pushes while the learner's other calls work. An outage needs no
         warning here, because the loss of the connection is logged.
         """
-        if error is not None and self._link.exchange.connection.online and not self._has_warned:
-            self._has_warned = True
+        if error is None or not self._link.exchange.connection.online:
+            return
+        if not self._undelivered:
             text = "%s: a push could not be delivered, and training continues: %s"
             _LOG.warning(text, self._link.identity.learner_id, error)
+        self._undelivered.add(fragment)
 
     def _explain(
         self, header: synchronizer_pb2.PushHeader, response: synchronizer_pb2.PushResponse

@@ -41,14 +41,16 @@ async def test_a_join_that_times_out_while_the_seed_is_retried_names_the_error()
 
 
 @pytest.mark.parametrize("reason", [Reason.UNAVAILABLE, Reason.OVERSIZED], ids=["reset", "413"])
-async def test_undelivered_pushes_are_logged_once_until_one_arrives(reason, caplog):
+async def test_undelivered_pushes_are_logged_once_until_their_fragments_arrive(reason, caplog):
     service, model = ScriptedSynchronizer(make_settings()), make_model()
     async with make_learner(service, model) as learner:
-        for global_step, fails, num_warnings in [(1, 1, 1), (2, 1, 1), (3, 0, 1), (4, 1, 2)]:
+        # Fragments 1 and 3 fail, and both arrive in the next cycle. Then fragment 0 fails.
+        for global_step in range(1, 9):
+            fails = global_step in (1, 3, 8)
             service.refuses = {"Push": DilocoError(reason, CAUSE)} if fails else {}
             await push(service, learner, model, global_step)
-            assert len(warnings_of(caplog)) == num_warnings
-        assert dict(learner.status.pushes) == {reason: 3, "ACCEPTED": 1}
+            assert len(warnings_of(caplog)) == (2 if global_step == 8 else 1)
+        assert dict(learner.status.pushes) == {reason: 3, "ACCEPTED": 5}
 
 
 async def test_a_push_that_times_out_while_it_is_retried_logs_the_error(caplog):
