@@ -113,8 +113,8 @@ class Pusher:
         self._above_bound_at: dict[int, int] = {}
         """By fragment, the global step of the first of its consecutive NORM_BOUND rejections."""
         self._tasks: dict[asyncio.Task[None], _Push] = {}
-        self._last_error: DilocoError | None = None
-        """The error of the latest attempt to push, or None if that attempt was answered."""
+        self._last_error = ""
+        """Why the latest attempt failed, or empty. The exception would keep its payload alive."""
         self._undelivered: set[int] = set()
         """Fragments for which a push was abandoned and no later one has been accepted."""
 
@@ -255,7 +255,7 @@ class Pusher:
         except DilocoError as error:
             self._settled(stamp, accepted=False, outcome=str(error.reason))
             if not self._check_session(error):
-                self._warn_undelivered(stamp.fragment, error)
+                self._warn_undelivered(stamp.fragment, str(error))
             return
         finally:
             push.limit = None
@@ -338,10 +338,10 @@ class Pusher:
                 if error.reason not in _RETRIED:
                     raise
                 failure, offset = error, _resume_at(error, len(payload))
-                self._last_error = error
+                self._last_error = str(error)
                 self._link.exchange.record_failure(error)
             else:
-                self._last_error = None
+                self._last_error = ""
                 self._link.exchange.snapshots.observe(response.clock)
                 if response.outcome != synchronizer_pb2.PUSH_OUTCOME_RESUME:
                     self._link.exchange.counts.bytes_up += len(payload)
@@ -354,13 +354,13 @@ class Pusher:
             await runtime.sleep(backoff.failed(runtime.rng.random()))
         raise failure
 
-    def _warn_undelivered(self, fragment: int, error: DilocoError | None) -> None:
+    def _warn_undelivered(self, fragment: int, error: str) -> None:
         """Logs why a push was abandoned, once until every affected fragment gets through again.
 
         A proxy can fail large pushes while the learner's other calls work. An outage needs no
         warning here, because the loss of the connection is logged.
         """
-        if error is None or not self._link.exchange.connection.online:
+        if not error or not self._link.exchange.connection.online:
             return
         if not self._undelivered:
             text = "%s: a push could not be delivered, and training continues: %s"
