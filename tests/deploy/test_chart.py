@@ -252,6 +252,29 @@ def test_bad_values_are_refused_by_name(values, message):
     assert message in done.stderr
 
 
+@pytest.mark.parametrize("workload", ["learner", "synchronizer", "evaluator"])
+@pytest.mark.parametrize(
+    ("own", "message"),
+    [
+        ({"resources": {"limits": {"memory": "4GB"}}}, 'resources.limits.memory is "4GB"'),
+        ({"volumeMounts": [{"name": "data", "mountPath": "/data"}]}, "volumeMounts names the"),
+        ({"volumeMounts": [{"name": "run", "mountPath": "/tmp"}]}, "volumeMounts has the path"),
+        ({"volumes": [{"name": "tmp", "emptyDir": {}}]}, 'volumes has the name "tmp"'),
+    ],
+)
+def test_a_pod_that_kubernetes_would_refuse_is_not_rendered(workload, own, message):
+    done = helm_template(json.dumps({"image": "a:1", workload: own}))
+    assert done.returncode
+    assert f"{workload}.{message}" in done.stderr
+
+
+def test_a_quantity_is_accepted_in_any_notation():
+    amounts = [2, 0.5, 2**32, "500m", "1.5Gi", "4G", "12e6", ".5"]
+    requests = {f"example.com/r{index}": amount for index, amount in enumerate(amounts)}
+    [learner] = containers(render(learner={"resources": {"requests": requests}}), "learner")
+    assert learner["resources"]["requests"] == requests
+
+
 @pytest.mark.parametrize("codec", [*codec_names(), "auto", " INT4/32+zstd"])
 def test_every_codec_is_accepted(codec):
     variables = find(render(run={"codec_up": codec}), "ConfigMap", "run")["data"]

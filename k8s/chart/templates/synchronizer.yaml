@@ -111,9 +111,9 @@ volumeMounts:
   {{- end }}
 {{- end }}
 
-{{- if include "diloco.hasHub" . }}
+{{- define "diloco.synchronizerSet" }}
 {{- $own := .Values.synchronizer }}
-{{- $external := .Values.redis.external }}
+{{- $external := .Values.redis.external -}}
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
@@ -206,6 +206,11 @@ spec:
         - {{ toJson . }}
         {{- end }}
   {{- include "diloco.claimTemplates" (list . "state" $own.storage) | nindent 2 }}
+{{- end }}
+
+{{- if include "diloco.hasHub" . }}
+{{- $own := .Values.synchronizer }}
+{{ include "diloco.synchronizerSet" . }}
 ---
 apiVersion: v1
 kind: Service

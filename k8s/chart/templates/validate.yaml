@@ -80,6 +80,38 @@
 {{- if and $v.redis.sentinel $v.redis.external.url }}
 {{- fail "redis.sentinel runs Redis in this release, and redis.external.url uses another one; remove one of them" }}
 {{- end }}
+{{- /* Kubernetes would refuse these in the middle of an install or upgrade. */}}
+{{- range $workload, $spec := dict
+  "learner" (include "diloco.learnerJob" (dict "root" . "indices" (list 0) "job" "") | fromYaml)
+  "synchronizer" (include "diloco.synchronizerSet" . | fromYaml).spec
+  "evaluator" (include "diloco.evaluatorJob" . | fromYaml) }}
+{{- $own := get $v $workload }}
+{{- range $kind, $amounts := pick ($own.resources | default dict) "requests" "limits" }}
+{{- range $name, $amount := $amounts }}
+{{- if not (regexMatch `^\+?(\d+\.?\d*|\.\d+)([KMGTPE]i|[numkMGTPE]|[eE][+-]?\d+)?$` ($amount | default 0 | toString | trim)) }}
+{{- fail (printf "%s.resources.%s.%s is %q; give a quantity such as 4Gi, 500m or 2" $workload $kind $name (toString $amount)) }}
+{{- end }}
+{{- end }}
+{{- end }}
+{{- $volumes := list }}
+{{- range $spec.volumeClaimTemplates }}{{ $volumes = append $volumes .metadata.name }}{{ end }}
+{{- range $spec.template.spec.volumes }}
+{{- if has .name $volumes }}
+{{- fail (printf "%s.volumes has the name %q, which the pod already uses; choose another" $workload .name) }}
+{{- end }}
+{{- $volumes = append $volumes .name }}
+{{- end }}
+{{- $paths := list }}
+{{- range (first $spec.template.spec.containers).volumeMounts }}
+{{- if not (has .name $volumes) }}
+{{- fail (printf "%s.volumeMounts names the volume %q; add it to %s.volumes" $workload .name $workload) }}
+{{- end }}
+{{- if has .mountPath $paths }}
+{{- fail (printf "%s.volumeMounts has the path %s, where the pod already mounts a volume; choose another" $workload .mountPath) }}
+{{- end }}
+{{- $paths = append $paths .mountPath }}
+{{- end }}
+{{- end }}
 {{- if include "diloco.hasHub" . }}
 {{- with lookup "apps/v1" "StatefulSet" .Release.Namespace "synchronizer" }}
 {{- /* Otherwise the next synchronizer to restart would disagree with the other one. */}}
