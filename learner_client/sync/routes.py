@@ -75,6 +75,8 @@ class Routes:
         self.num_chunks = 0
         self._routes: dict[str, _Route] = {}
         self._pushing: dict[tuple[str, int], asyncio.Event] = {}
+        self._undelivered: set[tuple[int, int]] = set()
+        """The fragment and shard of each range that failed on both routes and has not arrived."""
 
     async def aclose(self) -> None:
         """Closes the connections to all shards."""
@@ -141,18 +143,23 @@ class Routes:
             encoding=part.encoding,
             shard=part.shard,
         )
-        offset, direct = 0, await self._reach(part.address)
+        offset, num_failed_relays, direct = 0, 0, await self._reach(part.address)
         while True:
             try:
                 calls = direct or self._leader
                 response = await send(calls, header, part.payload, offset, upload=upload)
-            except DilocoError:
+            except DilocoError as error:
                 if direct is not None:
                     self._doubt(part.address)
                     direct = None
                     continue
+                num_failed_relays += 1
+                # The first failure may be the loss of the leader, which ends the whole push.
+                if num_failed_relays == 2:
+                    self._warn_undelivered(header, error)
             else:
                 if response.outcome != pb.PUSH_OUTCOME_RESUME:
+                    self._undelivered.discard((header.fragment, header.shard))
                     upload.record_sent()
                     return
                 sent_before, offset = offset, response.staged_bytes
@@ -160,6 +167,13 @@ class Routes:
                     continue
             await asyncio.sleep(RETRY_S)
             direct = await self._reach(part.address)
+
+    def _warn_undelivered(self, header: pb.PushHeader, error: DilocoError) -> None:
+        """Logs why a range fails, once until every affected range gets through again."""
+        if not self._undelivered:
+            text = "%s: a push reaches shard %d neither directly nor through the leader: %s"
+            _LOG.warning(text, self._name, header.shard, error)
+        self._undelivered.add((header.fragment, header.shard))
 
     # -- updates ----------------------------------------------------------------------------------
 

@@ -4,9 +4,11 @@ import asyncio
 
 import pytest
 
+from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from diloco_fleet.local.plan import free_ports
 from learner_client import load_published
+from learner_client.sync import routes
 from learner_client.sync.routes import Routes
 from synchronizer_server.shards.session import Session
 from tests.support.synchronizer.fake_learner import until
@@ -55,6 +57,26 @@ async def test_learners_that_cannot_reach_a_shard_still_take_part(tmp_path):
             assert fleet.digests() == published
         reached, hidden = replica.engine.deps.shards.views
         assert (reached.num_relayed, hidden.num_relayed) == (0, NUM_FRAGMENTS + 2 * 2)
+
+
+async def test_ranges_that_fail_on_both_routes_are_logged_once(tmp_path, monkeypatch, caplog):
+    cause, send, failures = "a proxy limits the size of requests", routes.send, []
+
+    async def refuse_ranges(calls, header, *args, **kwargs):
+        if header.kind == pb.PUSH_KIND_RANGE and header.learner_id == "learner-0":
+            failures.append(header.shard)
+            if failures.count(header.shard) <= 8:
+                raise DilocoError(Reason.OVERSIZED, cause)
+        return await send(calls, header, *args, **kwargs)
+
+    monkeypatch.setattr(routes, "RETRY_S", 0.01)
+    async with running(tmp_path / "store", 2) as replica, training(replica) as fleet:
+        monkeypatch.setattr(routes, "send", refuse_ranges)
+        await fleet.rounds(1)
+        assert len([x for x in caplog.messages if cause in x]) == 1
+        failures.clear()
+        await fleet.rounds(1)
+        assert len([x for x in caplog.messages if cause in x]) == 2
 
 
 async def test_a_seed_that_overtakes_the_layout_is_not_relayed(tmp_path, monkeypatch):
