@@ -52,6 +52,14 @@ class ClientSettings(SecuritySettings):
         f"TCP connections that carry a large push or update, at most {MAX_CONNECTIONS}; 0 uses "
         "several only if the round trip is long",
     )
+    step_timeout_s: float = setting(
+        0.0,
+        "seconds without an inner step after which the process exits with 75, so that it is "
+        "restarted; 0 never exits",
+    )
+    stop_timeout_s: float = setting(
+        25.0, "seconds that a script gets after SIGTERM to finish its step and save its state"
+    )
 
     @property
     def is_page_open(self) -> bool:
@@ -72,6 +80,8 @@ class ClientSettings(SecuritySettings):
             )
         _check_range("pace", self.pace, 0.0, 3600.0)
         _check_range("slow", self.slow, 1e-6, 1.0)
+        _check_range("step_timeout_s", self.step_timeout_s, 0.0, 1e6)
+        _check_range("stop_timeout_s", self.stop_timeout_s, 0.0, 1e6)
         check_connections(self.connections)
 
 

@@ -30,6 +30,7 @@ from learner_client.model.buffer_pool import BufferPool
 from learner_client.model.captures import Capture, PushWork
 from learner_client.state.grants import Grant, Update
 from learner_client.state.totals import Counts
+from learner_client.state.warnings import PendingWarnings
 
 _LOG = logging.getLogger("learner_client")
 
@@ -65,6 +66,7 @@ class Exchange:
         self.grant: Grant | None = None
         self.layout: Layout | None = None
         self.counts = Counts()
+        self.warnings = PendingWarnings()
         self.trace = Tracer()
         self.snapshots = SnapshotExchange()
         self.synced: Future[None] = Future()
@@ -123,6 +125,11 @@ class Exchange:
         _LOG.log(level, text)
         if self._on_change is not None:
             self._on_change(change)
+
+    def warn(self, reason: Reason, message: str) -> None:
+        """Logs a warning, and queues it for the run's status and report."""
+        _LOG.warning("%s: %s: %s", self._learner_id, reason, message)
+        self.warnings.add(reason, message)
 
     def on_event(self, event: Event, reason: str = "", detail: str = "") -> None:
         """Applies an event to the connection's state."""

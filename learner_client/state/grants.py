@@ -41,6 +41,7 @@ class Grant:
         snapshot: cut of the newest snapshot already started, which does not include this learner.
         protocol: the negotiated protocol version.
         shard_addresses: where the initial parameters go, if the synchronizer has shards.
+        accepts_warnings: whether the synchronizer reads warnings on the report stream.
     """
 
     incarnation: Incarnation
@@ -53,3 +54,4 @@ class Grant:
     snapshot: int = 0
     protocol: int = UNNEGOTIATED
     shard_addresses: tuple[str, ...] = ()
+    accepts_warnings: bool = False

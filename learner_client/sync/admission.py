@@ -197,4 +197,5 @@ def _read_grant(response: synchronizer_pb2.JoinResponse) -> Grant:
         snapshot=response.clock.snapshot,
         protocol=protocol,
         shard_addresses=tuple(response.shard_addresses),
+        accepts_warnings=response.accepts_warnings,
     )

@@ -390,6 +390,10 @@ class Worker:
                         global_step=name.global_step, reason=reason
                     )
                     yield synchronizer_pb2.ReportRequest(part_missing=missing)
+            if grant.accepts_warnings:
+                for code, message in self._exchange.warnings.take():
+                    warning = synchronizer_pb2.LearnerWarning(reason=code, message=message)
+                    yield synchronizer_pb2.ReportRequest(warning=warning)
             report = self._exchange.take_report()
             if report is not None:
                 is_sent = False

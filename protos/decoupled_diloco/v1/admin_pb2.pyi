@@ -64,6 +64,7 @@ class GetRunResponse(_message.Message):
     PROTOCOL_VERSION_FIELD_NUMBER: _builtins.int
     UNSHARED_PARAMETERS_FIELD_NUMBER: _builtins.int
     SHARD_ADDRESSES_FIELD_NUMBER: _builtins.int
+    ORIGIN_FIELD_NUMBER: _builtins.int
     layout_fingerprint: _builtins.str
     """Fingerprint of the layout; empty before the first learner has joined."""
     seeded: _builtins.bool
@@ -90,6 +91,10 @@ class GetRunResponse(_message.Message):
     def shard_addresses(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """host:port at which learners reach each of the leader's shards; empty without shards."""
 
+    @_builtins.property
+    def origin(self) -> _types_pb2.RunOrigin:
+        """Identity and history of the run."""
+
     def __init__(
         self,
         *,
@@ -101,10 +106,11 @@ class GetRunResponse(_message.Message):
         protocol_version: _builtins.int = ...,
         unshared_parameters: _abc.Iterable[_builtins.str] | None = ...,
         shard_addresses: _abc.Iterable[_builtins.str] | None = ...,
+        origin: _types_pb2.RunOrigin | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["claim", b"claim", "settings", b"settings"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["claim", b"claim", "origin", b"origin", "settings", b"settings"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["claim", b"claim", "layout_fingerprint", b"layout_fingerprint", "protocol_version", b"protocol_version", "seeded", b"seeded", "settings", b"settings", "shard_addresses", b"shard_addresses", "tensors", b"tensors", "unshared_parameters", b"unshared_parameters"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["claim", b"claim", "layout_fingerprint", b"layout_fingerprint", "origin", b"origin", "protocol_version", b"protocol_version", "seeded", b"seeded", "settings", b"settings", "shard_addresses", b"shard_addresses", "tensors", b"tensors", "unshared_parameters", b"unshared_parameters"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -161,6 +161,7 @@ class JoinRequest(_message.Message):
     RELAYS_CLAIM_FIELD_NUMBER: _builtins.int
     NEWEST_PROTOCOL_VERSION_FIELD_NUMBER: _builtins.int
     FROZEN_FIELD_NUMBER: _builtins.int
+    RUN_UID_FIELD_NUMBER: _builtins.int
     protocol_version: _builtins.int
     """Oldest protocol version that the learner supports; its only one if the newest is 0."""
     run_id: _builtins.str
@@ -188,6 +189,8 @@ class JoinRequest(_message.Message):
     """
     newest_protocol_version: _builtins.int
     """Newest protocol version that the learner supports; 0 if it supports only the oldest."""
+    run_uid: _builtins.str
+    """RunOrigin.run_uid of the run that the learner's state belongs to; empty accepts any."""
     @_builtins.property
     def tensors(self) -> _containers.RepeatedCompositeFieldContainer[_types_pb2.TensorSpec]:
         """The model's trainable tensors."""
@@ -244,10 +247,11 @@ class JoinRequest(_message.Message):
         relays_claim: _builtins.bool = ...,
         newest_protocol_version: _builtins.int = ...,
         frozen: _abc.Iterable[Global___FrozenTensor] | None = ...,
+        run_uid: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_shard", b"_shard", "claim", b"claim", "clock", b"clock", "previous_incarnation", b"previous_incarnation", "shard", b"shard"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_shard", b"_shard", "claim", b"claim", "clock", b"clock", "frozen", b"frozen", "held", b"held", "labels", b"labels", "layout_fingerprint", b"layout_fingerprint", "learner_id", b"learner_id", "leases", b"leases", "newest_protocol_version", b"newest_protocol_version", "previous_incarnation", b"previous_incarnation", "protocol_version", b"protocol_version", "records_parts", b"records_parts", "relays_claim", b"relays_claim", "request_id", b"request_id", "run_id", b"run_id", "shard", b"shard", "snapshot", b"snapshot", "tensors", b"tensors"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_shard", b"_shard", "claim", b"claim", "clock", b"clock", "frozen", b"frozen", "held", b"held", "labels", b"labels", "layout_fingerprint", b"layout_fingerprint", "learner_id", b"learner_id", "leases", b"leases", "newest_protocol_version", b"newest_protocol_version", "previous_incarnation", b"previous_incarnation", "protocol_version", b"protocol_version", "records_parts", b"records_parts", "relays_claim", b"relays_claim", "request_id", b"request_id", "run_id", b"run_id", "run_uid", b"run_uid", "shard", b"shard", "snapshot", b"snapshot", "tensors", b"tensors"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__shard: _TypeAlias = _typing.Literal["shard"]  # noqa: Y015
     _WhichOneofArgType__shard: _TypeAlias = _typing.Literal["_shard", b"_shard"]  # noqa: Y015
@@ -343,6 +347,8 @@ class JoinResponse(_message.Message):
     PROTOCOL_VERSION_FIELD_NUMBER: _builtins.int
     WANTS_TRACE_FIELD_NUMBER: _builtins.int
     SHARED_FROZEN_FIELD_NUMBER: _builtins.int
+    ORIGIN_FIELD_NUMBER: _builtins.int
+    ACCEPTS_WARNINGS_FIELD_NUMBER: _builtins.int
     SHARD_ADDRESSES_FIELD_NUMBER: _builtins.int
     layout_fingerprint: _builtins.str
     """Fingerprint of the run's layout."""
@@ -360,6 +366,8 @@ class JoinResponse(_message.Message):
     """
     wants_trace: _builtins.bool
     """True if a tape is recorded: the learner is to send its trace."""
+    accepts_warnings: _builtins.bool
+    """True if the synchronizer reads LearnerWarning."""
     @_builtins.property
     def claim(self) -> _types_pb2.LeadershipClaim:
         """Claim of leadership of the synchronizer that answers; its term is the current term."""
@@ -385,6 +393,10 @@ class JoinResponse(_message.Message):
         """Names of the learner's frozen tensors that are in the run's layout."""
 
     @_builtins.property
+    def origin(self) -> _types_pb2.RunOrigin:
+        """Identity and history of the run."""
+
+    @_builtins.property
     def shard_addresses(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """For the seed: host:port of each shard, if the synchronizer has several. See Pull."""
 
@@ -403,11 +415,13 @@ class JoinResponse(_message.Message):
         protocol_version: _builtins.int = ...,
         wants_trace: _builtins.bool = ...,
         shared_frozen: _abc.Iterable[_builtins.str] | None = ...,
+        origin: _types_pb2.RunOrigin | None = ...,
+        accepts_warnings: _builtins.bool = ...,
         shard_addresses: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["claim", b"claim", "clock", b"clock", "incarnation", b"incarnation", "settings", b"settings"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["claim", b"claim", "clock", b"clock", "incarnation", b"incarnation", "origin", b"origin", "settings", b"settings"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["addresses", b"addresses", "claim", b"claim", "clock", b"clock", "incarnation", b"incarnation", "layout_fingerprint", b"layout_fingerprint", "local_step", b"local_step", "protocol_version", b"protocol_version", "seed", b"seed", "settings", b"settings", "shard", b"shard", "shard_addresses", b"shard_addresses", "shared_frozen", b"shared_frozen", "wants_trace", b"wants_trace"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["accepts_warnings", b"accepts_warnings", "addresses", b"addresses", "claim", b"claim", "clock", b"clock", "incarnation", b"incarnation", "layout_fingerprint", b"layout_fingerprint", "local_step", b"local_step", "origin", b"origin", "protocol_version", b"protocol_version", "seed", b"seed", "settings", b"settings", "shard", b"shard", "shard_addresses", b"shard_addresses", "shared_frozen", b"shared_frozen", "wants_trace", b"wants_trace"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -425,6 +439,7 @@ class ReportRequest(_message.Message):
     PULL_DECLINED_FIELD_NUMBER: _builtins.int
     PART_MISSING_FIELD_NUMBER: _builtins.int
     PUSH_PREPARING_FIELD_NUMBER: _builtins.int
+    WARNING_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def hello(self) -> Global___ReportHello:
         """Opens the stream; always first."""
@@ -449,6 +464,10 @@ class ReportRequest(_message.Message):
     def push_preparing(self) -> Global___PushPreparing:
         """The learner is working on a push; sent only if its pull asks for that."""
 
+    @_builtins.property
+    def warning(self) -> Global___LearnerWarning:
+        """A problem that operators should see; sent only if the JoinResponse allows it."""
+
     def __init__(
         self,
         *,
@@ -458,16 +477,43 @@ class ReportRequest(_message.Message):
         pull_declined: Global___PullDeclined | None = ...,
         part_missing: Global___PartMissing | None = ...,
         push_preparing: Global___PushPreparing | None = ...,
+        warning: Global___LearnerWarning | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["heartbeat", b"heartbeat", "hello", b"hello", "inner_step", b"inner_step", "kind", b"kind", "part_missing", b"part_missing", "pull_declined", b"pull_declined", "push_preparing", b"push_preparing"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["heartbeat", b"heartbeat", "hello", b"hello", "inner_step", b"inner_step", "kind", b"kind", "part_missing", b"part_missing", "pull_declined", b"pull_declined", "push_preparing", b"push_preparing", "warning", b"warning"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["heartbeat", b"heartbeat", "hello", b"hello", "inner_step", b"inner_step", "kind", b"kind", "part_missing", b"part_missing", "pull_declined", b"pull_declined", "push_preparing", b"push_preparing"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["heartbeat", b"heartbeat", "hello", b"hello", "inner_step", b"inner_step", "kind", b"kind", "part_missing", b"part_missing", "pull_declined", b"pull_declined", "push_preparing", b"push_preparing", "warning", b"warning"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_kind: _TypeAlias = _typing.Literal["hello", "inner_step", "heartbeat", "pull_declined", "part_missing", "push_preparing"]  # noqa: Y015
+    _WhichOneofReturnType_kind: _TypeAlias = _typing.Literal["hello", "inner_step", "heartbeat", "pull_declined", "part_missing", "push_preparing", "warning"]  # noqa: Y015
     _WhichOneofArgType_kind: _TypeAlias = _typing.Literal["kind", b"kind"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_kind) -> _WhichOneofReturnType_kind | None: ...
 
 Global___ReportRequest: _TypeAlias = ReportRequest  # noqa: Y015
+
+@_typing.final
+class LearnerWarning(_message.Message):
+    """A problem that a learner has noticed and that does not stop its training."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    REASON_FIELD_NUMBER: _builtins.int
+    MESSAGE_FIELD_NUMBER: _builtins.int
+    reason: _builtins.str
+    """Reason code, such as FRESH_STATE."""
+    message: _builtins.str
+    """The cause and the remedy, in at most 1,000 characters."""
+    def __init__(
+        self,
+        *,
+        reason: _builtins.str = ...,
+        message: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["message", b"message", "reason", b"reason"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___LearnerWarning: _TypeAlias = LearnerWarning  # noqa: Y015
 
 @_typing.final
 class ReportHello(_message.Message):

@@ -450,3 +450,37 @@ class UpdateName(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___UpdateName: _TypeAlias = UpdateName  # noqa: Y015
+
+@_typing.final
+class RunOrigin(_message.Message):
+    """Identifies a run and its history, so that a learner can tell which saved state belongs to them."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    RUN_UID_FIELD_NUMBER: _builtins.int
+    RESTORED_SNAPSHOT_FIELD_NUMBER: _builtins.int
+    RESTORED_TERM_FIELD_NUMBER: _builtins.int
+    SNAPSHOTS_URL_FIELD_NUMBER: _builtins.int
+    run_uid: _builtins.str
+    """Random id that no other run has; empty if it is not known yet."""
+    restored_snapshot: _builtins.str
+    """The snapshot (TERM.STEP) that was restored last; empty if none was."""
+    restored_term: _builtins.int
+    """The term that began with that restore."""
+    snapshots_url: _builtins.str
+    """URL of the run's snapshots in object storage; empty if there is none."""
+    def __init__(
+        self,
+        *,
+        run_uid: _builtins.str = ...,
+        restored_snapshot: _builtins.str = ...,
+        restored_term: _builtins.int = ...,
+        snapshots_url: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["restored_snapshot", b"restored_snapshot", "restored_term", b"restored_term", "run_uid", b"run_uid", "snapshots_url", b"snapshots_url"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RunOrigin: _TypeAlias = RunOrigin  # noqa: Y015
