@@ -1,0 +1,93 @@
+"""Writes files atomically and converts disk errors to ``DilocoError``."""
+
+from __future__ import annotations
+
+import errno
+import os
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Final
+
+from decoupled_diloco.errors import DilocoError, Reason
+
+NO_ROOM: Final = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EFBIG})
+"""Error numbers of a full disk, an exceeded quota and a limit on file sizes."""
+
+
+@contextmanager
+def storage_errors(path: Path, doing: str) -> Iterator[None]:
+    """Turns an OSError raised inside into one clear error that names ``path``.
+
+    Args:
+        path: the file or folder being accessed.
+        doing: the operation, such as "writing".
+
+    Raises:
+        DilocoError: DISK_FULL without space or quota, else STORAGE_FAILED.
+    """
+    try:
+        yield
+    except OSError as error:
+        if error.errno in NO_ROOM:
+            raise DilocoError(
+                Reason.DISK_FULL,
+                f"no space left {doing} {path}; free some space or choose another folder",
+                path=path,
+            ) from error
+        raise DilocoError(
+            Reason.STORAGE_FAILED,
+            f"{doing} {path} failed: {error.strerror or error}; check the path and its permissions",
+            path=path,
+        ) from error
+
+
+def fsync_path(path: Path) -> None:
+    """Flushes a file or a folder to the disk."""
+    descriptor = os.open(path, os.O_RDONLY)
+    try:
+        os.fsync(descriptor)
+    finally:
+        os.close(descriptor)
+
+
+def write_atomically(path: Path, write: Callable[[Path], object]) -> None:
+    """Writes a file so that a reader sees either the old file or the whole new one.
+
+    Args:
+        path: the file to replace; its folder exists.
+        write: writes the content to the path it is given (a temporary name beside ``path``).
+
+    Raises:
+        DilocoError: DISK_FULL or STORAGE_FAILED; ``path`` is then untouched.
+    """
+    temporary = path.with_name(f".{path.name}.{os.getpid()}.tmp")
+    with storage_errors(path, "writing"):
+        try:
+            temporary.unlink(missing_ok=True)  # A killed process may have had the same pid.
+            write(temporary)
+            fsync_path(temporary)
+            os.replace(temporary, path)
+        finally:
+            temporary.unlink(missing_ok=True)
+        fsync_path(path.parent)
+
+
+def write_file(path: Path, content: str | bytes, *, mode: int | None = None) -> None:
+    """Like `write_atomically`, for content that is in memory.
+
+    Args:
+        path: the file to replace; its folder exists.
+        content: bytes, or text to store as UTF-8, with ``?`` for each unpaired surrogate.
+        mode: the file's permissions from its first byte on; None leaves them to the umask.
+    """
+    data = content.encode(errors="replace") if isinstance(content, str) else content
+
+    def write(temporary: Path) -> None:
+        flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL
+        with os.fdopen(os.open(temporary, flags, 0o666 if mode is None else mode), "wb") as file:
+            if mode is not None:
+                os.fchmod(file.fileno(), mode)
+            file.write(data)
+
+    write_atomically(path, write)
