@@ -1,11 +1,14 @@
-"""Copies the alerts and dashboard from compose/observability to k8s/components/monitoring.
+"""Copies the alerts, the dashboard and the project's version into the deployment files.
 
-kustomize cannot read files outside its own folder. A test checks that the copies are current.
+Their sources are compose/observability and pyproject.toml, which kustomize and Helm cannot read.
+A test checks that the copies are current.
 """
 
 from __future__ import annotations
 
+import re
 import sys
+import tomllib
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[1]
@@ -26,6 +29,13 @@ spec:
   groups:
 """
 _GROUP = "  - name: decoupled-diloco-"
+# The files that name the project's version, and a pattern for the text before it.
+_VERSION_PREFIXES = {
+    "Dockerfile": r"^ARG VERSION=",
+    "k8s/chart/Chart.yaml": r"^version: |^appVersion: ",
+    "k8s/**/kustomization.yaml": r"decoupled-diloco/\w+, newTag: ",
+    "k8s/components/gpu/README.md": r"build-images\.sh |newTag: ",
+}
 
 
 def alerts(part: str) -> str:
@@ -42,8 +52,21 @@ def alerts(part: str) -> str:
     return head + "".join(f"  {line}\n" if line else "\n" for line in lines)
 
 
+def versioned_files() -> dict[Path, str]:
+    """Content of every file that names the project's version, with that of pyproject.toml."""
+    project = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))["project"]
+    files = {}
+    for glob, prefix in _VERSION_PREFIXES.items():
+        pattern = re.compile(rf"({prefix})\d+\.\d+\.[\w.]+", re.MULTILINE)
+        for path in sorted(ROOT.glob(glob)):
+            text = path.read_text(encoding="utf-8")
+            if pattern.search(text):
+                files[path] = pattern.sub(rf"\g<1>{project['version']}", text)
+    return files
+
+
 def manifests() -> dict[Path, str]:
-    """Content of every file that is written here."""
+    """Content of every copy from compose/observability."""
     dashboard = SOURCE / "grafana" / "dashboards" / DASHBOARD
     return {
         TARGET / "hub" / "alerts.yaml": alerts("synchronizer"),
@@ -54,7 +77,7 @@ def manifests() -> dict[Path, str]:
 
 def main() -> int:
     """Writes the manifests."""
-    for path, content in manifests().items():
+    for path, content in (manifests() | versioned_files()).items():
         path.write_text(content, encoding="utf-8")
         print(f"wrote {path.relative_to(ROOT)}")
     return 0

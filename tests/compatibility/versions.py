@@ -13,6 +13,8 @@ from pathlib import Path
 
 from benchmarks.harness.released import COMMIT, ROOT, extract, import_variables
 
+RELEASES = {"0.1.0": COMMIT, "0.2.0": "491cb66"}
+"""The commit of each release."""
 RECORDED = Path(__file__).with_name(COMMIT)
 """The public surface of that commit and files that it wrote; see record.py."""
 PATIENCE_S = 280.0
