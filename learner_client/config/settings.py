@@ -44,8 +44,24 @@ class ClientSettings(SecuritySettings):
     )
     recover: str = choice(
         "peer",
-        "source of the optimizer state at start: params (none), peer (another learner) or "
-        "checkpoint (this learner's own periodic checkpoint)",
+        "source of the optimizer state at start: peer (another learner, or else this learner's "
+        "checkpoint), checkpoint (the reverse) or params (none)",
+    )
+    checkpoints: Path | Url | None = setting(
+        None,
+        "directory or URL for this learner's own checkpoint, which learners may share; off if "
+        "unset, except that recover = checkpoint lets the shipped trainer use its run directory",
+    )
+    checkpoint_every_s: float = setting(60.0, "seconds between this learner's own checkpoints")
+    snapshots: Path | Url | None = setting(
+        None,
+        "directory or URL for this learner's checkpoints in fleet snapshots; if unset, a learner "
+        "with checkpoints uses the synchronizer's URL",
+    )
+    resume_from: Path | Url | None = setting(
+        None,
+        "learner checkpoint of a snapshot to resume from, if it exists; deleted after use. Or the "
+        "directory or URL of a snapshot, which is kept and used once per restore",
     )
     connections: int = setting(
         0,
@@ -79,6 +95,7 @@ class ClientSettings(SecuritySettings):
                 f"recover is {self.recover!r}; one of {', '.join(RECOVER_MODES)}",
             )
         _check_range("pace", self.pace, 0.0, 3600.0)
+        _check_range("checkpoint_every_s", self.checkpoint_every_s, 0.0, 1e6)
         _check_range("slow", self.slow, 1e-6, 1.0)
         _check_range("step_timeout_s", self.step_timeout_s, 0.0, 1e6)
         _check_range("stop_timeout_s", self.stop_timeout_s, 0.0, 1e6)
@@ -108,22 +125,11 @@ class LearnerSettings(ClientSettings):
     )
     run_dir: Path = setting(Path(), "run directory: data/ is read, metrics/ is written")
     device: str = choice("auto", "auto, cpu, cuda or cuda:0")
-    snapshots: Path | Url | None = setting(
-        None, "directory or URL for this learner's checkpoints in fleet snapshots; off if unset"
-    )
-    resume_from: Path | Url | None = setting(
-        None,
-        "learner checkpoint of a snapshot to resume from, if it exists; deleted after use. Or the "
-        "URL of a snapshot, which is kept and used once per restore",
-    )
     threads: int = setting(0, "torch threads; 0 leaves it to PyTorch and OMP_NUM_THREADS")
     tracker: tuple[str, ...] = choice(
         (), "log every step to tensorboard or wandb (offline), in the run directory"
     )
     join_timeout_s: float = setting(300.0, "seconds that joining may go without progress")
-    checkpoint_every_s: float = setting(
-        60.0, "seconds between checkpoints, with recover = checkpoint"
-    )
     drained_exit_code: int = setting(
         EXIT_TOLD_TO_LEAVE,
         "exit code after an operator drains this learner; use 0 under a supervisor such as "
@@ -136,7 +142,6 @@ class LearnerSettings(ClientSettings):
         ClientSettings.__post_init__(self)  # super() does not work in a dataclass with slots.
         _check_range("threads", self.threads, 0, 4096)
         _check_range("join_timeout_s", self.join_timeout_s, 0.1, 1e6)
-        _check_range("checkpoint_every_s", self.checkpoint_every_s, 0.0, 1e6)
         _check_range("drained_exit_code", self.drained_exit_code, 0, 255)
 
 
