@@ -29,7 +29,7 @@ from learner_client.checkpoint.snapshots import SnapshotDirectory, SnapshotExcha
 from learner_client.checkpoint.training_state import SavedLearner, TrainingState
 from learner_client.config.environment import read_environment
 from learner_client.config.settings import check_connections
-from learner_client.core.connection import Change, State
+from learner_client.core.connection import Change, Event, State
 from learner_client.core.leadership import Move
 from learner_client.data.leased_data import LeasedData
 from learner_client.model.checks import check_not_capturing, check_single_process
@@ -49,6 +49,7 @@ from learner_client.step.batching import Batching
 from learner_client.step.boundary import Boundary
 from learner_client.step.divergence import DivergenceGuard
 from learner_client.step.hooks import GlobalSchedule, StepHooks, optimizer_options
+from learner_client.step.watchdog import Watchdog
 from learner_client.sync import join_wait
 from learner_client.sync.buffer_sync import BufferSync
 from learner_client.sync.inner_work import InnerWork
@@ -75,7 +76,7 @@ class Learner(Batching):
             learner.adopt_published()
 
     Entering joins the run, waits for the published parameters and writes them into the model.
-    Exiting leaves the run. SIGTERM also leaves it, unless the script handles that signal. Use
+    Exiting leaves the run. SIGTERM ends the loop, unless the script handles that signal. Use
     ``async with`` to run many learners in one event loop; it installs no signal handler.
 
     ``address``, ``learner_id``, ``run_id``, ``recover``, ``frozen_weights``, ``security``,
@@ -102,7 +103,8 @@ class Learner(Batching):
             ``learner_id`` is passed.
         weight_copies: a mapping or function from a parameter to its copies, master weights first.
             Needed if the optimizer or loop keeps copies that the library cannot find.
-        check_updates: whether to raise an error if the loop keeps undoing the fleet's updates.
+        check_updates: whether to raise an error if the loop keeps undoing the fleet's updates,
+            and to restore the published copy if the weights are replaced from outside.
         inner_state: the inner optimizer's state, which is sent to recovering peers.
         recover: how a learner without a saved state starts. ``params`` takes only the published
             parameters. ``peer`` and ``checkpoint`` also fetch a peer's inner state.
@@ -192,6 +194,7 @@ class Learner(Batching):
             on_move,
         )
         self._set_up_exchange(security)
+        self._set_up_supervision()
         self._join_timeout_s, self._runtime = join_timeout_s, runtime
         self._hooks = StepHooks(model, optimizer, tokens_per_step, weight_copies)
         self._schedule = GlobalSchedule(scheduler)
@@ -225,6 +228,7 @@ class Learner(Batching):
                 by the synchronizer.
             UsageError: the optimizer is hooked, the model has new trainable parameters, or the
                 loop undoes the updates.
+            SystemExit: this is the second step after SIGTERM, and the loop ignores ``draining``.
         """
         self._hooks.check_unhooked()
         self._step(num_tokens, loss, num_samples)
@@ -251,8 +255,8 @@ class Learner(Batching):
             raise UsageError(Reason.CONFIG_INVALID, f"num_tokens is {num_tokens}; at least 0")
         if self._exchange.failure is not None:
             raise self._exchange.failure
-        if self._model is not None and self._exchange.layout is not None:
-            self._model.check_step(self._exchange.layout)
+        self._watchdog.on_step()
+        self._check_model()
         if has_diverged := self._divergence.needs_restore():
             self._exchange.void_progress()
         if isinstance(worker, LocalRun):
@@ -280,6 +284,25 @@ class Learner(Batching):
             self._exchange, num_tokens=num_tokens, loss=loss, step_s=loop_s, overhead_s=now - began
         )
         self._meter.add(inside_s=time.perf_counter() - began, loop_s=loop_s)
+        if termination.is_requested():
+            self._termination.end_loop()
+
+    def _check_model(self) -> None:
+        if self._model is None or self._exchange.layout is None:
+            return
+        self._model.check_step(self._exchange.layout)
+        if self._model.replacement.were_replaced():
+            self._exchange.void_progress()
+            self._exchange.warn(
+                Reason.WEIGHTS_REPLACED,
+                "the script replaced the weights after joining, which would set the fleet back, so "
+                "the published copy was restored; load checkpoints before entering the learner, "
+                "or pass check_updates=False if the change is intended",
+            )
+
+    def paused(self) -> contextlib.AbstractContextManager[None]:
+        """Returns a context in which the step timeout does not run, such as for a long upload."""
+        return self._watchdog.paused()
 
     def wait_synced(self, timeout_s: float = _ADOPT_S, *, global_step: int = 0) -> bool:
         """Waits until the learner is online and up to date, and writes updates into the model.
@@ -310,7 +333,8 @@ class Learner(Batching):
 
     def _catch_up(self, until: Callable[[bool], bool], timeout_s: float) -> bool:
         has_thread = isinstance(self._running(), Worker) and self._task is None
-        is_done = self._boundary.catch_up(until, timeout_s if has_thread else 0.0)
+        with self.paused():
+            is_done = self._boundary.catch_up(until, timeout_s if has_thread else 0.0)
         self._schedule.follow(self.global_step)
         return is_done
 
@@ -326,8 +350,10 @@ class Learner(Batching):
 
     @property
     def draining(self) -> bool:
-        """True once this learner has been asked to finish its step and leave."""
-        return self._exchange.connection.state is State.DRAINING
+        """True once an operator or SIGTERM has asked this learner to finish its step and leave."""
+        is_draining = self._exchange.connection.state is State.DRAINING
+        self._termination.is_noticed |= is_draining
+        return is_draining
 
     @property
     def global_step(self) -> int:
@@ -445,8 +471,7 @@ class Learner(Batching):
         """Joins, waits for the published parameters and writes them into the model."""
         if isinstance(worker := self._make_worker(), Worker):
             worker.start_thread()
-            termination.register(self._leave_on_sigterm)
-            self._resources.callback(termination.unregister, self._leave_on_sigterm)
+            self._resources.enter_context(self._termination.handling())
         try:
             patience = self._exchange.join_progress, self._join_timeout_s
             join_wait.wait_for(self._exchange.synced, *patience)
@@ -458,6 +483,9 @@ class Learner(Batching):
         except BaseException:
             self.close("gave up joining")
             raise
+        if isinstance(worker, Worker):
+            self._termination.timeout_s = self._defaults.stop_timeout_s
+            self._resources.enter_context(self._watchdog.watching())
         return self
 
     def __exit__(
@@ -473,18 +501,18 @@ class Learner(Batching):
         """Leaves the run and stops the background thread within ``timeout_s``. Idempotent."""
         if self._worker is None:
             return
-        with self._resources:
+        with self._resources, self.paused():
             self._hooks.remove()
             self._buffers.before_leaving()
             self._leave(reason, timeout_s)
-
-    def _leave_on_sigterm(self) -> None:
-        self._leave("SIGTERM", _CLOSE_S)
 
     def _leave(self, reason: str, timeout_s: float) -> None:
         assert self._worker is not None, "entered"
         was_training, self._is_training = self._is_training, False
         draining = self.draining  # Leaving changes the state.
+        if termination.is_requested():
+            # Launchers restart a terminated learner, but not one that an operator drained.
+            reason, draining = "SIGTERM", False
         self._worker.stop(reason)
         if isinstance(self._worker, Worker) and not self._worker.join_thread(timeout_s):
             _LOG.warning("%s: the background thread did not end in time", self._identity.learner_id)
@@ -571,6 +599,8 @@ class Learner(Batching):
         if self.finished:
             _LOG.warning("the run is complete; to train again, start a new run with an empty store")
         self._schedule.follow(self.global_step)
+        if self._model is not None and self._uses_grpc:
+            self._resources.enter_context(self._model.replacement.watching())
         self._hooks.attach(lambda num_tokens: self._step(num_tokens, None, None))
         self._stepped_at = self._meter.joined(entered_at=self._stepped_at)
         self._is_training = True
@@ -606,6 +636,22 @@ class Learner(Batching):
         self._meter = OverheadMeter()
         self.metrics = LearnerCollector(name, self._exchange, self._meter, security)
         self.trace = self._exchange.trace
+
+    def _set_up_supervision(self) -> None:
+        def report_stall(message: str) -> None:
+            self._exchange.warn(Reason.STALLED, message)
+            self._wake()
+
+        self._watchdog = Watchdog(
+            self._identity.learner_id,
+            self._defaults.step_timeout_s,
+            may_idle=lambda: self.finished or self._exchange.is_waiting_for_data,
+            on_timeout=report_stall,
+        )
+        self._termination = termination.Termination(
+            drain=lambda: self._exchange.on_event(Event.DRAIN, "drain", "SIGTERM"),
+            leave=lambda: self._leave("SIGTERM", _CLOSE_S),
+        )
 
     def _set_up_state(
         self,

@@ -94,7 +94,9 @@ class DilocoCallback(LearnerCallback, TrainerCallback):
             # Do what the Trainer does at max_steps.
             control.should_training_stop = True
             control.should_save |= args.save_strategy == "steps"
-            if args.eval_strategy == "steps" and args.eval_delay <= state.global_step:
+            is_due = args.eval_strategy == "steps" and args.eval_delay <= state.global_step
+            # The Trainer evaluates before it saves, and SIGTERM leaves no time for both.
+            if is_due and self.learner.status.detail != "SIGTERM":
                 control.should_evaluate = True
 
     def on_log(

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 import time
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import asdict, fields
 from types import TracebackType
 from typing import Any, Literal, Self, TypeVar
@@ -30,8 +31,10 @@ from learner_client.model.weight_copies import WeightCopiesAdapter
 from learner_client.monitoring.metrics import LearnerCollector
 from learner_client.monitoring.overhead import Overhead, OverheadMeter
 from learner_client.monitoring.status import LearnerStatus
+from learner_client.step import termination
 from learner_client.step.batching import Batching
 from learner_client.step.hooks import GlobalSchedule, StepHooks, optimizer_options
+from learner_client.step.watchdog import Watchdog
 
 T = TypeVar("T")
 
@@ -124,6 +127,11 @@ class Island(Batching):
         whole = None if local is None else IslandInnerState(ranks, self._parameters, local)
         self._learner: Learner | None = None
         self._uses_grpc = options.get("mode") != "local"
+        self._termination = termination.Termination()
+        self._termination.timeout_s = defaults.stop_timeout_s
+        # Any rank that hangs stops rank 0, whose learner has the timeout. Others only log stacks.
+        self._watchdog = Watchdog(f"rank {self.rank}", may_idle=lambda: self.finished)
+        self._supervision = contextlib.ExitStack()
         self._stepped_at = 0.0
         self._loss: float | torch.Tensor | None = None
         self.data = IslandData(ranks, lambda: self._root_learner.data)
@@ -171,7 +179,12 @@ class Island(Batching):
             None if recorded is None else float(recorded),
             None if num_samples is None else int(num_samples),
         )
-        tokens, mean_loss, samples = _summed(self._ranks.meet("step", own))
+        self._watchdog.on_step()
+        steps = self._ranks.meet("step", (own, termination.is_requested()))
+        tokens, mean_loss, samples = _summed([step for step, _ in steps])
+        # SIGTERM reaches the ranks at different times, or only some, but all stop at one step.
+        if is_terminated := any(is_requested for _, is_requested in steps):
+            termination.request()
 
         def step() -> None:
             self._root_learner.step(num_tokens=tokens, loss=mean_loss, num_samples=samples)
@@ -180,6 +193,14 @@ class Island(Batching):
         now = time.perf_counter()
         self._meter.add(inside_s=now - began, loop_s=now - self._stepped_at)
         self._stepped_at = now
+        if is_terminated:
+            self._termination.end_loop()
+
+    @contextlib.contextmanager
+    def paused(self) -> Iterator[None]:
+        """Like ``Learner.paused``. Use it on all ranks."""
+        with (self._learner or self._watchdog).paused():
+            yield
 
     def wait_synced(self, timeout_s: float = 10.0, *, global_step: int = 0) -> bool:
         """Like ``Learner.wait_synced``. All ranks must call it."""
@@ -219,8 +240,10 @@ class Island(Batching):
 
     @property
     def draining(self) -> bool:
-        """True once this island has been asked to finish its step and leave."""
-        return State(self._known["status"]["state"]) is State.DRAINING
+        """True once an operator or SIGTERM has asked this island to finish its step and leave."""
+        is_draining = bool(self._known["draining"])
+        self._termination.is_noticed |= is_draining
+        return is_draining
 
     @property
     def global_step(self) -> int:
@@ -281,6 +304,9 @@ class Island(Batching):
             self._leave("gave up joining")
             raise
         self._state["settings"] = RunSettings(**settings)
+        if self._uses_grpc and not self._ranks.is_root:
+            self._supervision.enter_context(self._termination.handling())
+            self._supervision.enter_context(self._watchdog.watching())
         self._hooks.attach(lambda num_tokens: self._step(num_tokens, None, None))
         self._stepped_at = self._meter.joined(entered_at=entered_at)
         return self
@@ -310,6 +336,7 @@ class Island(Batching):
                 self._learner.close(reason, timeout_s)
         finally:
             self._parameters.copies.close()
+            self._supervision.close()
 
     def _together(self, work: Callable[[], T], *, may_wait: bool = True) -> T:
         """Runs ``work`` on rank 0, then broadcasts its result and the learner's state."""
@@ -350,6 +377,7 @@ def _state_of(learner: Learner) -> dict[str, Any]:
     return {
         "status": values,
         "finished": learner.finished,
+        "draining": learner.draining,
         "shard": learner.shard,
         "incarnation": learner.incarnation,
         "version": _row(learner.global_version),

@@ -37,6 +37,7 @@ class IslandParameters:
 
     Attributes:
         specs: as in ``ModuleParameters``.
+        replacement: as in ``ModuleParameters``. Only rank 0 checks, on its own shards.
         boxes: the box that each rank holds, by rank and parameter name.
         sharded: names of the parameters that are split across ranks.
         copies: this rank's parts of the copies for pushes. Close it after the learner.
@@ -64,6 +65,7 @@ class IslandParameters:
             lambda: ModuleParameters(model, embedding_names=embedding_names, **options)
         )
         self.specs, self._named = self._whole.specs, self._whole.named
+        self.replacement = self._whole.replacement
         self._check_same_model()
         self.boxes = ranks.share(ranks.on_each(lambda: self._own_boxes(model)))
         self.sharded = {

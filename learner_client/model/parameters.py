@@ -26,6 +26,7 @@ from learner_client.model.frozen import (
     digest_of_weights,
     shares_frozen,
 )
+from learner_client.model.replacement import ReplacementCheck
 from learner_client.model.side_stream import SideStream
 from learner_client.model.survival import SurvivalCheck
 from learner_client.model.tensors import local_tensor
@@ -103,6 +104,8 @@ class StagesAhead(Protocol):
 class KnowsModel(Protocol):
     """Optional methods of ``Parameters`` that need the model itself."""
 
+    replacement: ReplacementCheck
+
     def frozen_tensors(self) -> tuple[FrozenTensor, ...]:
         """Describes the frozen parameters for the join; reads all their values once."""
 
@@ -128,6 +131,7 @@ class ModuleParameters:
         specs: the spec of every parameter that a layout may hold, trainable or frozen, by name.
         named: the same parameters by name.
         module: the model.
+        replacement: detects weights that were replaced from outside.
         side_stream: the transfers to and from the model's GPU; None unless it is on exactly one.
 
     Raises:
@@ -176,6 +180,7 @@ class ModuleParameters:
         # An L-BFGS step is a whole minimization, which may well return to the previous point.
         is_checked = check_updates and not any(isinstance(x, LBFGS) for x in optimizers)
         self._survival = SurvivalCheck() if is_checked else None
+        self.replacement = ReplacementCheck([p for p in merged if is_checked and p.requires_grad])
         self._num_steps = 0
         devices = {parameter.device for parameter in merged}
         is_one_gpu = [device.type for device in devices] == ["cuda"]
@@ -230,11 +235,12 @@ class ModuleParameters:
                 target, weights = local_tensor(self.named[name])[index], self.weights(name)[index]
                 before = weights.clone() if others else weights
                 pending.append((target, weights, before, [other[index] for other in others]))
-        yield
-        for target, weights, before, others in pending:
-            target.copy_(weights)
-            for other in others:
-                _shift(other, before, weights)
+        with self.replacement.own_write():
+            yield
+            for target, weights, before, others in pending:
+                target.copy_(weights)
+                for other in others:
+                    _shift(other, before, weights)
         if self._survival is not None:
             self._survival.after_write()
 

@@ -73,6 +73,7 @@ class Exchange:
         self.join_progress = ProgressMeter()
         """Advances while the initial parameters or a peer's inner state are transferred."""
         self.is_caught_up = False
+        self.is_waiting_for_data = False
         self.non_finite_step = -1
         """The local step of the newest copy that the synchronizer refused as not finite."""
         self._is_void = False
@@ -380,6 +381,7 @@ class Exchange:
         return self._connection.state in _OVER or 0 < total <= self.core.global_step
 
     def _waits_for_data(self, detail: str) -> None:
+        self.is_waiting_for_data = bool(detail)
         if self._connection.online:
             self.waits("data" if detail else "", detail)
         elif detail:

@@ -1,68 +1,194 @@
-"""Leaves the fleet on SIGTERM, then lets the signal end the process as it would have."""
+"""Ends the training loop at a step boundary after SIGTERM, and then the process as terminated."""
 
 from __future__ import annotations
 
+import contextlib
+import ctypes
+import logging
 import os
 import signal
+import sys
 import threading
-from collections.abc import Callable
+import time
+from collections.abc import Callable, Iterator
 from types import FrameType
 
-_callbacks: list[Callable[[], None]] = []
-_leaving: threading.Thread | None = None
+from decoupled_diloco.errors import EXIT_DRAINED
+
+_LOG = logging.getLogger(__name__)
+
+_handlers: list[Termination] = []
+_forking = threading.local()
+_requested = threading.Lock()
+"""Locked for good by the first request. Unlike an event, a signal handler can set it safely."""
 
 
-def register(leave: Callable[[], None]) -> None:
-    """Calls ``leave`` in another thread on SIGTERM, unless the script handles or ignores it."""
-    _callbacks.append(leave)
-    # Python allows only the main thread to install a handler.
-    if _is_main_thread() and signal.getsignal(signal.SIGTERM) is signal.SIG_DFL:
-        signal.signal(signal.SIGTERM, _on_sigterm)
+class Termination:
+    """One learner's, or one rank's, handling of SIGTERM.
+
+    Args:
+        drain: asks the loop to end. It is called on any thread, perhaps more than once.
+        leave: leaves the run if the loop has not ended in time. It is called on another thread.
+
+    Attributes:
+        timeout_s: seconds that the script gets to end. It is 0 until there is training to save.
+        is_noticed: whether the script has seen the request, and so ends its loop by itself.
+    """
+
+    def __init__(
+        self, drain: Callable[[], None] = lambda: None, leave: Callable[[], None] = lambda: None
+    ) -> None:
+        self.drain, self.leave = drain, leave
+        self.timeout_s = 0.0
+        self.is_noticed = False
+        self._was_asked = False
+
+    @contextlib.contextmanager
+    def handling(self) -> Iterator[None]:
+        """Handles SIGTERM until the block ends, unless the script handles or ignores it."""
+        _handlers.append(self)
+        # Python allows only the main thread to install a handler.
+        if _is_main_thread() and signal.getsignal(signal.SIGTERM) is signal.SIG_DFL:
+            signal.signal(signal.SIGTERM, _on_sigterm)
+            _listener.start()
+        try:
+            yield
+        finally:
+            if self in _handlers:
+                _handlers.remove(self)
+            # The handler stays after a request, because a rank often gets the signal twice: from
+            # its scheduler, and again from torchrun.
+            if not _handlers and not is_requested():
+                _restore_default()
+
+    def end_loop(self) -> None:
+        """Asks the loop to end. Call it at every step boundary after a request.
+
+        Raises:
+            SystemExit: the loop took another step without looking at ``draining``.
+        """
+        self.drain()
+        if self._was_asked and not self.is_noticed:
+            raise SystemExit(EXIT_DRAINED)
+        self._was_asked = True
 
 
-def unregister(leave: Callable[[], None]) -> None:
-    """Undoes `register`. Never returns once SIGTERM has arrived, so the script cannot exit 0."""
-    if _leaving is not None:
-        _leaving.join()
-    if leave in _callbacks:
-        _callbacks.remove(leave)
-    if not _callbacks:
-        _restore_default()
+def is_requested() -> bool:
+    """Whether this process is being terminated."""
+    return _requested.locked()
+
+
+def request() -> None:
+    """Begins to terminate this process, as SIGTERM does. Further calls have no effect."""
+    if _requested.acquire(blocking=False):
+        # The interrupted thread may hold a lock that draining needs, so it must keep running.
+        # Python waits for this thread before it exits, so the script cannot exit with 0.
+        threading.Thread(
+            target=_terminate, args=(tuple(_handlers),), name="diloco-sigterm", daemon=False
+        ).start()
 
 
 def _on_sigterm(_number: int, _frame: FrameType | None) -> None:
-    global _leaving  # noqa: PLW0603 - a process is terminated once
-    if signal.getsignal(signal.SIGTERM) is not _on_sigterm:
-        return  # The script has installed its own handler since, and that one chains to ours.
-    signal.signal(signal.SIGTERM, signal.SIG_DFL)  # A second signal ends the process at once.
-    # The interrupted thread may hold a lock that leaving needs, so it must keep running.
-    _leaving = threading.Thread(target=_leave_and_terminate, name="diloco-sigterm", daemon=False)
-    _leaving.start()
+    # The script may have installed its own handler since, which chains to this one.
+    if signal.getsignal(signal.SIGTERM) is _on_sigterm:
+        request()
 
 
-def _leave_and_terminate() -> None:
+def _terminate(handlers: tuple[Termination, ...]) -> None:
     try:
-        for leave in _callbacks:
-            leave()
+        if timeout_s := max((x.timeout_s for x in handlers), default=0.0):
+            for handler in handlers:
+                handler.drain()
+            _wait_for_script(timeout_s)
+        for handler in tuple(_handlers):
+            handler.leave()
     finally:
+        # signal.signal would refuse to run outside the main thread.
+        ctypes.CDLL(None).signal(int(signal.SIGTERM), None)
         signal.raise_signal(signal.SIGTERM)
         # The kernel ignores the default action for process 1 of a container.
-        os._exit(128 + signal.SIGTERM)
+        os._exit(EXIT_DRAINED)
+
+
+def _wait_for_script(timeout_s: float) -> None:
+    """Waits for the main thread, and then for others, which may be writing a checkpoint."""
+    deadline = time.monotonic() + timeout_s
+    threading.main_thread().join(timeout_s)
+    if threading.main_thread().is_alive():
+        _LOG.warning(
+            "the script has not ended %g s after SIGTERM and is terminated; if it needs longer to "
+            "save its state, raise DILOCO_STOP_TIMEOUT_S and the launcher's grace period",
+            timeout_s,
+        )
+        return
+    for thread in threading.enumerate():
+        if not thread.daemon and thread is not threading.current_thread():
+            thread.join(max(deadline - time.monotonic(), 0.0))
+    with contextlib.suppress(OSError, ValueError):
+        sys.stdout.flush()
+
+
+class _Listener:
+    """Notices SIGTERM while the main thread is stuck in native code, where no handler runs."""
+
+    def __init__(self) -> None:
+        self._writer: int | None = None
+
+    def start(self) -> None:
+        self.stop()
+        reader, self._writer = os.pipe()
+        os.set_blocking(self._writer, False)
+        threading.Thread(
+            target=self._read, args=(reader,), name="diloco-signals", daemon=True
+        ).start()
+        if (other := signal.set_wakeup_fd(self._writer)) != -1:
+            signal.set_wakeup_fd(other)  # An event loop needs it.
+
+    def stop(self) -> None:
+        if self._writer is not None:
+            if (other := signal.set_wakeup_fd(-1)) != self._writer:
+                signal.set_wakeup_fd(other)
+            os.close(self._writer)
+            self._writer = None
+
+    @staticmethod
+    def _read(reader: int) -> None:
+        while numbers := os.read(reader, 64):
+            if signal.SIGTERM in numbers:
+                _on_sigterm(signal.SIGTERM, None)
+        os.close(reader)
+
+
+_listener = _Listener()
 
 
 def _restore_default() -> None:
-    if _is_main_thread() and signal.getsignal(signal.SIGTERM) is _on_sigterm:
-        signal.signal(signal.SIGTERM, signal.SIG_DFL)
+    if _is_main_thread():
+        _listener.stop()
+        if signal.getsignal(signal.SIGTERM) is _on_sigterm:
+            signal.signal(signal.SIGTERM, signal.SIG_DFL)
+
+
+def _block_signal() -> None:
+    """Holds back SIGTERM during a fork, while the child still shares the listener's pipe."""
+    _forking.mask = signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTERM})
+
+
+def _unblock_signal() -> None:
+    signal.pthread_sigmask(signal.SIG_SETMASK, _forking.mask)
 
 
 def _forget_in_child() -> None:
     """Stops a forked worker from leaving the run on its parent's behalf."""
-    _callbacks.clear()
+    _handlers.clear()
     _restore_default()
+    _unblock_signal()
 
 
 def _is_main_thread() -> bool:
     return threading.current_thread() is threading.main_thread()
 
 
-os.register_at_fork(after_in_child=_forget_in_child)
+os.register_at_fork(
+    before=_block_signal, after_in_parent=_unblock_signal, after_in_child=_forget_in_child
+)

@@ -1,0 +1,138 @@
+"""Logs the stacks of a training thread that hangs, and ends its process after a timeout."""
+
+from __future__ import annotations
+
+import contextlib
+import faulthandler
+import logging
+import os
+import sys
+import threading
+import time
+import traceback
+from collections.abc import Callable, Iterator
+from typing import Final
+
+from torch import nn
+
+from decoupled_diloco.errors import EXIT_RETRY
+
+_LOG = logging.getLogger(__name__)
+
+_STACKS_AFTER_S: Final = 60.0
+_TICK_S: Final = 0.25
+_REPORT_S: Final = 1.0
+"""Time for the background thread to send the warning before the process exits."""
+_BACKSTOP_S: Final = 10.0
+_STDERR: Final = 2
+_MODULE_CALL: Final = nn.Module._call_impl.__code__
+
+
+class Watchdog:
+    """Watches the training thread for progress, from a thread of its own.
+
+    Inner steps are progress. So are forward passes, which keeps a long evaluation alive. They are
+    found by sampling the thread's stack, because a hook would disturb ``torch.compile``.
+
+    Args:
+        name: for log lines.
+        timeout_s: seconds without progress after which the process exits; 0 never exits.
+        may_idle: whether the thread has a reason not to step, such as a complete run.
+        on_timeout: reports the message with which the process exits.
+    """
+
+    def __init__(
+        self,
+        name: str,
+        timeout_s: float = 0.0,
+        *,
+        may_idle: Callable[[], bool],
+        on_timeout: Callable[[str], None] = _LOG.error,
+    ) -> None:
+        self._name, self._timeout_s = name, timeout_s
+        self._may_idle, self._on_timeout = may_idle, on_timeout
+        self._stacks_after_s = _STACKS_AFTER_S
+        self._thread_id = 0
+        self._has_stepped = False
+        self._num_pauses = 0
+        self._position: list[tuple[int, int]] = []
+
+    def on_step(self) -> None:
+        """Records an inner step of the calling thread."""
+        self._thread_id, self._has_stepped = threading.get_ident(), True
+
+    @contextlib.contextmanager
+    def paused(self) -> Iterator[None]:
+        """Expects no progress until the block ends."""
+        self._num_pauses += 1
+        try:
+            yield
+        finally:
+            self._num_pauses -= 1
+
+    @contextlib.contextmanager
+    def watching(self) -> Iterator[None]:
+        """Watches the calling thread until the block ends."""
+        self.on_step()
+        done = threading.Event()
+        thread = threading.Thread(
+            target=self._run, args=(done,), name="diloco-watchdog", daemon=True
+        )
+        thread.start()
+        try:
+            yield
+        finally:
+            done.set()
+            thread.join()
+
+    def _run(self, done: threading.Event) -> None:
+        # Ticks are counted instead of time, so that a process that was suspended is not blamed.
+        idle_s = 0.0
+        while not done.wait(_TICK_S):
+            is_excused = self._num_pauses > 0 or self._may_idle()
+            self._set_backstop(is_on=not is_excused)
+            has_stepped, self._has_stepped = self._has_stepped, False
+            idle_s = 0.0 if has_stepped or is_excused or self._runs_model() else idle_s + _TICK_S
+            if 0 < self._timeout_s <= idle_s:
+                self._log_stacks(idle_s)
+                self._exit()
+            if idle_s >= self._stacks_after_s:
+                self._log_stacks(idle_s)
+                self._stacks_after_s *= 2  # A pause that the loop makes regularly is logged once.
+        self._set_backstop(is_on=False)
+
+    def _set_backstop(self, *, is_on: bool) -> None:
+        """Lets a native timer end the process if a hang holds the GIL and stops this thread too."""
+        if self._timeout_s and is_on:
+            faulthandler.dump_traceback_later(
+                self._timeout_s + _BACKSTOP_S, exit=True, file=_STDERR
+            )
+        elif self._timeout_s:
+            faulthandler.cancel_dump_traceback_later()
+
+    def _runs_model(self) -> bool:
+        """Whether the thread is inside a forward pass, and has moved since the last look."""
+        top = sys._current_frames().get(self._thread_id)
+        frames = [frame for frame, _ in traceback.walk_stack(top)] if top else []
+        before, self._position = self._position, [(id(x), x.f_lasti) for x in frames]
+        return before != self._position and any(x.f_code is _MODULE_CALL for x in frames)
+
+    def _log_stacks(self, idle_s: float) -> None:
+        names = {x.ident: x.name for x in threading.enumerate()}
+        stacks = "".join(
+            f"Thread {names.get(ident, ident)}:\n{''.join(traceback.format_stack(frame))}"
+            for ident, frame in sys._current_frames().items()
+            if ident != threading.get_ident()
+        )
+        _LOG.warning(
+            "%s: no progress for %.0f s; its threads are at:\n%s", self._name, idle_s, stacks
+        )
+
+    def _exit(self) -> None:
+        self._on_timeout(
+            f"no inner step or forward pass for {self._timeout_s:g} s, so the process exits to be "
+            "restarted; its log has the threads' stacks. If the pause is intended, put it inside "
+            "'with learner.paused():' or raise DILOCO_STEP_TIMEOUT_S"
+        )
+        time.sleep(_REPORT_S)
+        os._exit(EXIT_RETRY)

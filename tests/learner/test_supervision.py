@@ -1,0 +1,117 @@
+"""A script, or every rank of an island, ends in good order after SIGTERM or a hang."""
+
+import os
+import signal
+import subprocess
+import sys
+
+import pytest
+
+from tests.support.learner.served_synchronizer import served
+
+pytestmark = pytest.mark.integration
+
+PRELUDE = """
+import ctypes, os, signal, sys, threading, time, torch
+from learner_client import Island, Learner
+
+model, rank = torch.nn.GRU(2, 2), int(os.environ["RANK"])
+if os.environ["WORLD_SIZE"] == "2":
+    torch.distributed.init_process_group("gloo", os.environ["RENDEZVOUS"], rank=rank, world_size=2)
+    Learner = Island
+
+def step():
+    if learner.local_step == 2 and rank == int(os.environ["WORLD_SIZE"]) - 1:
+        signal.raise_signal(signal.SIGTERM)
+        signal.raise_signal(signal.SIGTERM)
+    learner.step(num_tokens=1)
+
+def deadlock():
+    mutex = ctypes.create_string_buffer(128)
+    for _ in range(2):
+        ctypes.CDLL(None).pthread_mutex_lock(mutex)
+"""
+
+
+@pytest.fixture
+def run(tmp_path):
+    def run(script, num_ranks=1, **variables):
+        """Returns each rank's exit code and output, and the reasons with which learners left."""
+        with served() as server:
+            variables |= {
+                "DILOCO_ADDRESS": server.address,
+                "DILOCO_LEARNER_ID": "a",
+                "WORLD_SIZE": str(num_ranks),
+                "RENDEZVOUS": (tmp_path / "rendezvous").as_uri(),
+            }
+            ranks = [
+                subprocess.Popen(
+                    [sys.executable, "-c", PRELUDE + script],
+                    env=os.environ | variables | {"RANK": str(rank)},
+                    stdout=subprocess.PIPE,
+                    text=True,
+                )
+                for rank in range(num_ranks)
+            ]
+            try:
+                outputs = [x.communicate(timeout=120)[0].strip() for x in ranks]
+            finally:
+                for each in ranks:
+                    each.kill()
+        ends = [(x.returncode, output) for x, output in zip(ranks, outputs, strict=True)]
+        return ends, [x.reason for x in server.service.leaves]
+
+    return run
+
+
+@pytest.mark.parametrize("num_ranks", [1, 2])
+def test_sigterm_ends_the_batches_and_the_script_saves(run, num_ranks):
+    script = """
+with Learner(model) as learner:
+    for _ in learner.batches([0]):
+        step()
+print("saved", learner.local_step)
+"""
+    assert run(script, num_ranks) == ([(-signal.SIGTERM, "saved 3")] * num_ranks, ["SIGTERM"])
+
+
+@pytest.mark.parametrize("num_ranks", [1, 2])
+def test_sigterm_unwinds_a_loop_that_ignores_draining(run, num_ranks):
+    script = """
+try:
+    with Learner(model) as learner:
+        while True:
+            step()
+finally:
+    print("saved", learner.local_step)
+"""
+    assert run(script, num_ranks) == ([(-signal.SIGTERM, "saved 4")] * num_ranks, ["SIGTERM"])
+
+
+def test_sigterm_ends_a_script_that_hangs_in_native_code(run):
+    script = """
+with Learner(model):
+    threading.Timer(0.5, os.kill, (os.getpid(), signal.SIGTERM)).start()
+    deadlock()
+"""
+    assert run(script, DILOCO_STOP_TIMEOUT_S="0.1") == ([(-signal.SIGTERM, "")], ["SIGTERM"])
+
+
+def test_the_step_timeout_ends_a_hang_but_no_evaluation_or_pause(run, capfd):
+    script = """
+with Learner(model) as learner:
+    step()
+    end = time.monotonic() + 3
+    while time.monotonic() < end:
+        with torch.no_grad():
+            model(torch.zeros(20, 2))
+    with learner.paused():
+        threading.Event().wait(3)
+    print("evaluated", flush=True)
+    model.register_forward_pre_hook(lambda *_: deadlock())
+    model(torch.zeros(20, 2))
+"""
+    assert run(script, DILOCO_STEP_TIMEOUT_S="2") == ([(75, "evaluated")], [])
+    log = capfd.readouterr().err
+    assert "in deadlock" in log
+    assert "STALLED" in log
