@@ -21,6 +21,7 @@ from benchmarks.paper.small_model import Array, SmallModel, SmallTrainee, held_o
 from benchmarks.paper.variants import MomentumResettingHost, late_updates, with_outer_decay
 from decoupled_diloco.layout import Layout, layout_in
 from decoupled_diloco.settings import RunSettings
+from decoupled_diloco.storage.files import write_file
 from decoupled_diloco.v1.tape_pb2 import TapeRound
 from decoupled_diloco.v1.trace_pb2 import TraceEntry
 from diloco_fleet.replay.host import Trainer, vector_of
@@ -29,7 +30,6 @@ from diloco_fleet.replay.trainer import ShippedTrainer
 from diloco_fleet.simulation.scale.model import FleetModel
 from diloco_fleet.simulation.scale.simulate import make_timelines, simulate
 from diloco_fleet.simulation.scale.timeline import Timeline
-from learner_client.checkpoint.files import write_atomically
 from learner_client.model.parameters import ModuleParameters
 from learner_client.train.corpus import Corpus
 from learner_client.train.evaluate import evaluate
@@ -124,7 +124,7 @@ def train_once(trial: Trial, corpus: Corpus, cache: Path) -> Trained:
     path = cache / f"{hashlib.sha256(key.encode()).hexdigest()[:24]}.json"
     if not path.exists():
         text = json.dumps(asdict(train(trial, corpus)))
-        write_atomically(path, lambda temporary: temporary.write_text(text, encoding="utf-8"))
+        write_file(path, text)
     return Trained(**json.loads(path.read_text(encoding="utf-8")))
 
 

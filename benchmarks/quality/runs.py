@@ -12,9 +12,9 @@ from typing import Final
 
 from benchmarks.harness.churned_fleet import run_fleet
 from benchmarks.paper.training import SEQUENCE_LENGTH, WIDE, Trained, Trial, settings_for, train
+from decoupled_diloco.storage.files import write_file
 from diloco_fleet.report.records import read_metrics
 from diloco_fleet.run_files import SYNCHRONIZER, RunFiles
-from learner_client.checkpoint.files import write_atomically
 from learner_client.train.corpus import Corpus, open_corpus
 from learner_client.train.evaluate import evaluate
 from learner_client.train.export import load_model
@@ -197,5 +197,5 @@ class Ledger:
         }
         self._lines.append(json.dumps(line))
         text = "\n".join(self._lines) + "\n"
-        write_atomically(self._path, lambda path: path.write_text(text, encoding="utf-8"))
+        write_file(self._path, text)
         self.results[run] = result

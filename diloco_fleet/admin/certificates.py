@@ -32,7 +32,7 @@ from decoupled_diloco.security.certificates import (
 )
 from decoupled_diloco.security.identity import Role, parse_typed_principal
 from decoupled_diloco.security.tokens import new_token, table_line
-from learner_client.checkpoint.files import storage_errors
+from decoupled_diloco.storage.files import storage_errors, write_file
 
 LOCAL_HOSTS: Final = ("localhost", "127.0.0.1", "::1")
 """Hosts in every synchronizer's certificate, for clients on the same machine."""
@@ -287,18 +287,9 @@ class CertificateFolder:
             missing.chmod(missing.stat().st_mode & ~0o022)
 
     def _write(self, path: Path, content: bytes, *, mode: int = 0o644) -> None:
-        new = path.with_name(f".{path.name}.new")
         with storage_errors(path, "writing"):
             self._make_folder(path.parent)
-            new.unlink(missing_ok=True)
-            flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC
-            descriptor = os.open(new, flags, mode)
-            with os.fdopen(descriptor, "wb") as file:
-                os.fchmod(file.fileno(), mode)
-                file.write(content)
-                file.flush()
-                os.fsync(file.fileno())
-            new.replace(path)
+        write_file(path, content, mode=mode)
 
 
 def _is_digest_of(digest: Path, password: Path) -> bool:

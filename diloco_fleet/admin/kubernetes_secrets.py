@@ -10,7 +10,7 @@ from typing import Any, Final
 
 from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.security.identity import Role
-from learner_client.checkpoint.files import storage_errors
+from decoupled_diloco.storage.files import storage_errors
 
 _FILES: Final = ("tls.crt", "tls.key", "ca.crt")
 _MAX_BYTES: Final = 2**20

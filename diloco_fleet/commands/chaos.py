@@ -310,10 +310,10 @@ def _run_one(experiment: _Experiment, runtime: Runtime, *, of: int) -> str:
 
 def _run(experiment: _Experiment, runtime: Runtime) -> Result:
     # Imported late, so that `diloco chaos list` does not import torch.
+    from decoupled_diloco.storage.files import storage_errors
     from diloco_fleet.chaos.result import summary_lines, write_result
     from diloco_fleet.chaos.runner import run_scenario
     from diloco_fleet.chaos.timeline import write_timeline
-    from learner_client.checkpoint.files import storage_errors
 
     scenario, folder = experiment.scenario, experiment.folder
     with experiment.injector as injector:

@@ -10,13 +10,13 @@ import click
 from decoupled_diloco.config.fields import toml_value
 from decoupled_diloco.config.loading import click_options
 from decoupled_diloco.settings import RunSettings
+from decoupled_diloco.storage.files import storage_errors, write_file
 from diloco_fleet.local.command_argument import TakesFiles
 from diloco_fleet.local.corpus_options import corpus_options
 from diloco_fleet.local.prepare import with_corpus, write_run
 from diloco_fleet.local.settings import resolve
 from diloco_fleet.local.standby import write_key
 from diloco_fleet.run_files import RunFiles, hold_run
-from learner_client.checkpoint.files import storage_errors
 from learner_client.train.stopping import stop_on_signals
 
 
@@ -66,9 +66,9 @@ def command(run_dir: Path, key_file: Path | None, config: Path | None, **flags: 
             text, usual = resolved.run.to_toml(), RunSettings()
             for name in ("strategy", "error_feedback_decay", "outer_tile"):
                 text = text.replace(f"{name} = {toml_value(getattr(usual, name))}\n", "")
-            files.synchronizer_config.write_text(text, encoding="utf-8")
+            write_file(files.synchronizer_config, text)
             if resolved.command:  # The synchronizer's command line stays the same.
-                files.trainer.write_text("", encoding="utf-8")
+                write_file(files.trainer, "")
         if key_file is not None:
             write_key(key_file)
     for line in resolved.describe():

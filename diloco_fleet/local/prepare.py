@@ -9,10 +9,10 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
+from decoupled_diloco.storage.files import storage_errors, write_file
 from diloco_fleet.local.progress import reading_progress
 from diloco_fleet.local.settings import Resolved
 from diloco_fleet.run_files import RunFiles
-from learner_client.checkpoint.files import storage_errors
 from learner_client.train.corpus import describe_sources, open_corpus
 from learner_client.train.image_corpus import write_corpus_for
 from learner_client.train.model_config import model_for
@@ -124,6 +124,6 @@ def write_run(files: RunFiles, resolved: Resolved) -> None:
     with storage_errors(files.root, "writing"):
         for folder in (files.logs, files.metrics, files.store):
             folder.mkdir(exist_ok=True)
-        files.config.write_text(resolved.to_toml(), encoding="utf-8")
+        write_file(files.config, resolved.to_toml())
         if not resolved.command:
-            files.trainer.write_text(resolved.trainer.value.to_json() + "\n", encoding="utf-8")
+            write_file(files.trainer, resolved.trainer.value.to_json() + "\n")

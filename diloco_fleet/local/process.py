@@ -22,10 +22,10 @@ from decoupled_diloco.errors import (
     Reason,
     UsageError,
 )
+from decoupled_diloco.storage.files import storage_errors
 from diloco_fleet.local.launch import launch_command
 from diloco_fleet.local.process_tree import KILL_TREE, reaper_command
 from diloco_fleet.run_files import ProcessEntry
-from learner_client.checkpoint.files import storage_errors
 from learner_client.monitoring.attempt import Attempt, Progress
 
 HOPELESS: Final = frozenset({EXIT_USAGE, EXIT_INCOMPATIBLE, EXIT_STORAGE})

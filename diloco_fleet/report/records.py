@@ -13,9 +13,9 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Final
 
+from decoupled_diloco.storage.files import storage_errors
 from diloco_fleet.report.data_ledger import RoundData, read_round_data
 from diloco_fleet.run_files import EVALUATOR, FLEET, SYNCHRONIZER, is_synchronizer
-from learner_client.checkpoint.files import storage_errors
 
 _MAX_PROBLEMS_PER_FILE = 5
 _TAIL_BYTES: Final = 4096

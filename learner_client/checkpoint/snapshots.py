@@ -17,11 +17,11 @@ from typing import Final
 from decoupled_diloco.errors import DilocoError
 from decoupled_diloco.fault_points import FaultPoint, reach
 from decoupled_diloco.storage import objects
+from decoupled_diloco.storage.files import fsync_path, storage_errors
 from decoupled_diloco.storage.snapshots import SnapshotName, names_among, part_name
 from decoupled_diloco.v1 import types_pb2
 from decoupled_diloco.values.urls import Url, path_or_url
 from decoupled_diloco.values.versions import Version
-from learner_client.checkpoint.files import fsync_path, storage_errors
 from learner_client.checkpoint.training_state import TrainingState, save_training_state
 from learner_client.core.progress import ProgressMeter
 from learner_client.core.snapshots import SnapshotMarks

@@ -21,8 +21,9 @@ from torch import nn
 
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
 from decoupled_diloco.storage import objects
+from decoupled_diloco.storage.files import storage_errors, write_atomically
 from decoupled_diloco.values.urls import Url, path_or_url
-from learner_client.checkpoint.files import storage_errors, write_atomically, write_slices
+from learner_client.checkpoint.files import write_slices
 from learner_client.checkpoint.saved_state import check_saved_state
 from learner_client.core.progress import note_progress
 from learner_client.model import safetensors_io

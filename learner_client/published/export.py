@@ -16,8 +16,8 @@ import torch
 
 from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.storage import objects
+from decoupled_diloco.storage.files import fsync_path, storage_errors
 from decoupled_diloco.values.urls import Url
-from learner_client.checkpoint.files import fsync_path, storage_errors
 from learner_client.errors import some_of
 from learner_client.model.safetensors_io import Entry, iter_file
 from learner_client.published.model import PublishedModel

@@ -26,11 +26,11 @@ from decoupled_diloco.layout import Layout, Strategy, build_layout
 from decoupled_diloco.outer import FragmentState
 from decoupled_diloco.storage import store_format as names
 from decoupled_diloco.storage.buffer_sets import BufferSet
+from decoupled_diloco.storage.files import storage_errors
 from decoupled_diloco.storage.fragment_log import FragmentLog, UnusableFileError
 from decoupled_diloco.storage.range_files import StoredShards
 from decoupled_diloco.storage.snapshots import MANIFEST
 from decoupled_diloco.values.versions import Version
-from learner_client.checkpoint.files import storage_errors
 from learner_client.published.model import PublishedModel
 
 _LOG = logging.getLogger(__name__)

@@ -9,7 +9,7 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from pathlib import Path
 
 from decoupled_diloco.errors import DilocoError
-from learner_client.checkpoint.files import storage_errors
+from decoupled_diloco.storage.files import storage_errors
 from learner_client.checkpoint.training_state import (
     TrainingState,
     load_training_state,

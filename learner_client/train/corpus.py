@@ -25,7 +25,7 @@ import numpy as np
 import numpy.typing as npt
 
 from decoupled_diloco.errors import Reason, UsageError
-from learner_client.checkpoint.files import fsync_path, storage_errors
+from decoupled_diloco.storage.files import fsync_path, storage_errors
 from learner_client.train.images import ImageShape
 from learner_client.train.python_docs import python_docs
 from learner_client.train.sources.listing import Listing, list_sources

@@ -22,8 +22,9 @@ from torch import Tensor
 
 from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.storage import objects
+from decoupled_diloco.storage.files import storage_errors, write_atomically, write_file
 from decoupled_diloco.values.urls import Url
-from learner_client.checkpoint.files import sha256_of, storage_errors, write_atomically
+from learner_client.checkpoint.files import sha256_of
 from learner_client.train.architecture import CONFIG_FILE, GENERATION_FILE, Architecture
 from learner_client.train.hf_model import HFModel, build_hf_model
 from learner_client.train.hub import read_object
@@ -165,11 +166,7 @@ def describe_model(
             if tokenizer:
                 values["eos_token_id"] = tokenizer.end_of_text
     content = json.dumps({**values, **(extra or {})}, indent=2) + "\n"
-    write_atomically(directory / CONFIG_FILE, lambda path: _write_text(path, content))
-
-
-def _write_text(path: Path, content: str) -> None:
-    path.write_text(content, encoding="utf-8")
+    write_file(directory / CONFIG_FILE, content)
 
 
 def _for_transformers(config: ModelConfig, dtype: str) -> dict[str, Any]:

@@ -10,7 +10,7 @@ from typing import Final
 from decoupled_diloco.config.text_files import without_mark
 from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.security.identity import Role, named_by
-from learner_client.checkpoint.files import storage_errors, write_atomically
+from decoupled_diloco.storage.files import storage_errors, write_file
 from learner_client.config.settings import LearnerSettings
 from learner_client.train.tls_pool import with_certificate
 
@@ -49,7 +49,7 @@ def identified(settings: LearnerSettings) -> LearnerSettings:
         learner_id = certified or f"learner-{secrets.token_hex(_RANDOM_BYTES)}"
         with storage_errors(path.parent, "creating"):
             path.parent.mkdir(parents=True, exist_ok=True)
-        write_atomically(path, lambda temporary: _write(temporary, learner_id))
+        write_file(path, learner_id + "\n")
     return _checked(dataclasses.replace(settings, learner_id=learner_id), certified)
 
 
@@ -94,7 +94,3 @@ def _read(path: Path) -> str:
             "file for a new id",
         )
     return text
-
-
-def _write(path: Path, learner_id: str) -> None:
-    path.write_text(learner_id + "\n", encoding="ascii")
