@@ -16,9 +16,9 @@ from pathlib import Path
 from typing import Any, Final
 
 from decoupled_diloco.errors import Reason, UsageError
+from decoupled_diloco.storage.files import storage_errors, write_file
 from decoupled_diloco.storage.snapshots import part_name
 from decoupled_diloco.storage.store_format import SHARDS_FOLDER
-from learner_client.checkpoint.files import storage_errors, write_atomically
 
 RUNS_FOLDER: Final = Path("runs")
 """Default folder for run directories, relative to the working directory."""
@@ -136,6 +136,11 @@ class RunFiles:
         """Snapshots of the whole fleet."""
         return self.root / "snapshots"
 
+    @property
+    def checkpoints(self) -> Path:
+        """The newest checkpoint of each learner."""
+        return self.root / "checkpoints"
+
     def resume_part(self, learner_id: str) -> Path:
         """Returns the path of the checkpoint that a learner loads after a snapshot restore."""
         return self.root / "resume" / part_name(learner_id)
@@ -237,12 +242,7 @@ class FleetFile:
         Raises:
             DilocoError: DISK_FULL or STORAGE_FAILED.
         """
-        text = json.dumps(dataclasses.asdict(self), indent=2) + "\n"
-        write_atomically(path, lambda temporary: _write_text(temporary, text))
-
-
-def _write_text(path: Path, text: str) -> None:
-    path.write_text(text, encoding="utf-8")
+        write_file(path, json.dumps(dataclasses.asdict(self), indent=2) + "\n")
 
 
 def read_fleet(path: Path) -> FleetFile:

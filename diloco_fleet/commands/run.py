@@ -19,11 +19,13 @@ from decoupled_diloco.config.help import GroupedCommand
 from decoupled_diloco.config.loading import click_options
 from decoupled_diloco.errors import EXIT_OK, DilocoError, Reason, UsageError
 from decoupled_diloco.settings import RunSettings
+from decoupled_diloco.storage.files import storage_errors
 from decoupled_diloco.telemetry.logs import LOG_FORMATS
 from diloco_fleet.admin.status import StatusPoller
 from diloco_fleet.local.command_argument import TakesCommand, TakesFiles
 from diloco_fleet.local.corpus_options import CORPUS_FLAGS, corpus_options, refuse_on_resume
 from diloco_fleet.local.journal import FleetJournal
+from diloco_fleet.local.output import lossy_output
 from diloco_fleet.local.plan import Plan, check_machine, make_plan
 from diloco_fleet.local.prepare import check_stores, existing_run, new_run, with_corpus, write_run
 from diloco_fleet.local.process import Restart, RestartPolicy
@@ -74,12 +76,14 @@ _RUN_FLAGS = (
     "error_feedback_decay",
     "replication",
     "data_mode",
+    "snapshot_every",
 )
 _DECLARED_HERE = ("run_id", "num_learners", "total_global_steps", "trainer_json")
 _FLEET_FLAGS = (
     *("pace", "slow_learner", "restart", "max_restarts", "recover", "tape"),
     *("redis", "standby", "shards", "owners", "device", "evaluate_every", "port", "tracker"),
-    "gpus_per_learner",
+    *("gpus_per_learner", "checkpoints", "checkpoint_every_s", "snapshots"),
+    *("step_timeout_s", "stop_timeout_s"),
 )
 
 _HELP_GROUPS = {
@@ -98,8 +102,12 @@ _HELP_GROUPS = {
     "Bandwidth": ("codec_up", "codec_down", "error_feedback", "error_feedback_decay"),
     "Large models": ("shards", "owners"),
     "Fault tolerance": (
-        *("restart", "max_restarts", "recover", "snapshot"),
+        *("restart", "max_restarts", "step_timeout_s", "stop_timeout_s"),
         *("standby", "redis", "replication"),
+    ),
+    "Checkpoints and snapshots": (
+        *("recover", "checkpoints", "checkpoint_every_s"),
+        *("snapshots", "snapshot_every", "snapshot", "skip_data"),
     ),
     "Experiments": ("pace", "slow_learner", "tape"),
 }
@@ -168,7 +176,14 @@ class _RunCommand(GroupedCommand, TakesCommand, TakesFiles):
 @click.option(
     "--snapshot",
     type=KEYWORD,
-    help="with --resume, restore this snapshot of the fleet: latest, TERM.STEP or STEP",
+    help="restore this snapshot of the fleet: latest, TERM.STEP or STEP; needs --resume, or "
+    "--name and --snapshots if the run directory is lost",
+)
+@click.option(
+    "--skip-data",
+    metavar="discarded|SAMPLES",
+    help="with --snapshot and data leases, skip the data of the discarded rounds, or this many "
+    "samples",
 )
 @click.option(
     "--log-format",
@@ -177,11 +192,14 @@ class _RunCommand(GroupedCommand, TakesCommand, TakesFiles):
     show_default=True,
     help="log format of all processes",
 )
+@lossy_output()
 def command(
+    *,
     config: Path | None,
     run_dir: Path | None,
     resume: bool,
     snapshot: str | None,
+    skip_data: str | None,
     log_format: str,
     **flags: object,
 ) -> int:
@@ -196,13 +214,20 @@ def command(
 
     Flags override DILOCO_* environment variables, which override the --config file. Each setting
     of [run] also has the flag that `diloco-synchronizer serve` shows. Put others in the file.
+    With --resume, a setting that is not given keeps its value.
     """
-    if snapshot is not None and not resume:
+    if skip_data is not None and snapshot is None:
         raise UsageError(
-            Reason.CONFIG_CONFLICT, "--snapshot requires --resume; a new run has no snapshot"
+            Reason.CONFIG_CONFLICT, "--skip-data applies to a restore; also give --snapshot"
         )
     prepare = _resume if resume else _begin
     with prepare(config, run_dir, flags) as (files, given):
+        if snapshot is not None and not resume and given.fleet.value.snapshots is None:
+            raise UsageError(
+                Reason.CONFIG_CONFLICT,
+                "--snapshot requires --resume; if the run directory is lost, give the run's --name "
+                "and --snapshots instead",
+            )
         total, is_shipped = given.run.value.total_global_steps, not given.command
         if resume and snapshot is None and has_ended(files, total, needs_model=is_shipped):
             return _nothing_to_resume(files)
@@ -211,13 +236,22 @@ def command(
         if resume:
             check_stores(files, resolved)
         plan = make_plan(resolved, files, os.environ, log_format=log_format)
+        forget_resume(files)
+        if snapshot is not None:  # First, so that a refused restore leaves the settings alone.
+            _restore(files, resolved, snapshot, skip_data)
         write_run(files, resolved)
         if plan.redis is not None:
             write_standby(files, plan.redis)
-        forget_resume(files)
-        if snapshot is not None:
-            resume_from(files, resolved.run.value.run_id, snapshot, click.echo)
     return _run(files, resolved, plan)
+
+
+def _restore(files: RunFiles, resolved: Resolved, snapshot: str, skip_data: str | None) -> None:
+    """Restores a snapshot into the store of every synchronizer, which may be lost."""
+    fleet, run_id = resolved.fleet.value, resolved.run.value.run_id
+    with storage_errors(files.root, "writing"):
+        for index in range(2 if fleet.standby else 1):
+            files.store_of(index).mkdir(exist_ok=True)
+    resume_from(files, run_id, snapshot, click.echo, snapshots=fleet.snapshots, skip_data=skip_data)
 
 
 @contextmanager
@@ -235,7 +269,7 @@ def _begin(
 def _resume(
     config: Path | None, run_dir: Path | None, flags: dict[str, object]
 ) -> Iterator[tuple[RunFiles, Resolved]]:
-    """Finds the run directory and loads its settings; flags and variables override them."""
+    """Finds the run directory and loads its settings; those that are given override them."""
     name = flags.pop("run_id")
     if run_dir is None and name is None:
         raise UsageError(
@@ -281,7 +315,7 @@ def _run(files: RunFiles, resolved: Resolved, plan: Plan) -> int:
             max_restarts=fleet.max_restarts,
             max_wait_s=fleet.restart_wait_s,
         ),
-        bounds=Bounds(drain_s=fleet.drain_s, finish_s=fleet.finish_s),
+        bounds=Bounds(drain_s=fleet.time_to_kill_s, finish_s=fleet.finish_s),
         journal=journal,
         is_complete=lambda: is_complete(files, resolved.run.value.total_global_steps),
     )
@@ -345,7 +379,7 @@ def _supervise(
         screen.show(line)
     journal.record("start", address=plan.address, pid=os.getpid())
     with ExitStack() as stack:
-        stack.enter_context(_stop_signals(supervisor.request_stop))
+        stack.enter_context(_stop_signals(supervisor.request_stop, supervisor.request_drain))
         stack.enter_context(poller)
         stack.enter_context(screen)
         director = Director(
@@ -390,12 +424,11 @@ def _nothing_to_resume(files: RunFiles) -> int:
 
 
 @contextmanager
-def _stop_signals(stop: Callable[[], None]) -> Iterator[None]:
-    """Calls ``stop`` on SIGINT, SIGTERM and SIGHUP."""
-    numbers = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
-    before = {number: signal.getsignal(number) for number in numbers}
-    for number in numbers:
-        signal.signal(number, lambda *_: stop())
+def _stop_signals(stop: Callable[[], None], hang_up: Callable[[], None]) -> Iterator[None]:
+    """Calls ``stop`` on SIGINT and SIGTERM, and ``hang_up`` on SIGHUP, except under nohup."""
+    before = {x: signal.signal(x, lambda *_: stop()) for x in (signal.SIGINT, signal.SIGTERM)}
+    if signal.getsignal(signal.SIGHUP) is not signal.SIG_IGN:
+        before[signal.SIGHUP] = signal.signal(signal.SIGHUP, lambda *_: hang_up())
     try:
         yield
     finally:
@@ -413,7 +446,7 @@ def finish(files: RunFiles, screen: Screen, outcome: str) -> None:
     """
     screen.show("writing the report")
     try:
-        with _stop_signals(_interrupt):
+        with _stop_signals(_interrupt, _interrupt):
             report = make_report(files)
     except DilocoError as error:
         screen.show(f"no report: {error.message}")

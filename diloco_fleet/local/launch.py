@@ -8,11 +8,12 @@ systems other than Linux, it only executes the program.
 
 from __future__ import annotations
 
-import ctypes
 import os
 import signal
 import sys
 from typing import Final
+
+from decoupled_diloco.processes import prctl
 
 _PR_SET_PDEATHSIG: Final = 1
 
@@ -20,11 +21,6 @@ _PR_SET_PDEATHSIG: Final = 1
 def launch_command(command: list[str]) -> list[str]:
     """Wraps ``command`` so that it is killed when this process dies."""
     return [sys.executable, "-m", "diloco_fleet.local.launch", str(os.getpid()), *command]
-
-
-def prctl(option: int, value: int) -> None:
-    """Sets an attribute of this process; Linux only."""
-    ctypes.CDLL(None, use_errno=True).prctl(option, value, 0, 0, 0)
 
 
 def die_with_parent(parent: int, number: signal.Signals) -> None:

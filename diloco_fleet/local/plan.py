@@ -18,6 +18,8 @@ from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.fault_points import VARIABLE as FAULTS
 from decoupled_diloco.fault_points import for_process
 from decoupled_diloco.settings import RunSettings
+from decoupled_diloco.storage import objects
+from decoupled_diloco.values.urls import Url
 from diloco_fleet.local.process import ProcessSpec
 from diloco_fleet.local.settings import Resolved
 from diloco_fleet.local.standby import RedisPlan, plan_redis
@@ -30,6 +32,7 @@ from diloco_fleet.local.user_command import (
 )
 from diloco_fleet.run_files import EVALUATOR, SYNCHRONIZER, RunFiles, shard_name
 from learner_client.integrations.trackers import check_trackers
+from learner_client.train.own_command import torchrun_stop_variable
 
 MAX_LOCAL_LEARNERS: Final = 256
 """Maximum number of local learners. Each is a process that loads its own PyTorch."""
@@ -90,6 +93,10 @@ class _Planner:
     faults: str
     log_format: str
 
+    @property
+    def snapshots(self) -> str:
+        return str(self.resolved.fleet.value.snapshots or self.files.snapshots)
+
     def process(self, name: str, command: Sequence[str], **variables: str) -> ProcessSpec:
         faults = {FAULTS: for_process(self.faults, name)} if self.faults else {}
         return ProcessSpec(
@@ -113,7 +120,7 @@ class _Planner:
             _SERVER,
             *("serve", "--address", address, "--http-address", page),
             *("--store", str(self.files.store_of(index))),
-            *("--snapshots", str(self.files.snapshots)),
+            *("--snapshots", self.snapshots),
             *("--tape", self.resolved.fleet.value.tape),
             *("--journal", str(self.files.metrics_of(name))),
             *trainer,
@@ -135,7 +142,18 @@ class _Planner:
     def learner_variables(self, index: int, address: str) -> dict[str, str]:
         """The variables that connect any learner to the fleet, whatever its program."""
         fleet = self.resolved.fleet.value
-        values = {"ADDRESS": address, "LEARNER_ID": _learner_name(index), "RECOVER": fleet.recover}
+        values = {
+            "ADDRESS": address,
+            "LEARNER_ID": _learner_name(index),
+            "RECOVER": fleet.recover,
+            "SNAPSHOTS": self.snapshots,
+            "STOP_TIMEOUT_S": repr(fleet.time_to_save_s),
+        }
+        if fleet.recover != "params":
+            values["CHECKPOINTS"] = str(fleet.checkpoints or self.files.checkpoints)
+            values["CHECKPOINT_EVERY_S"] = repr(fleet.checkpoint_every_s)
+        if fleet.step_timeout_s:
+            values["STEP_TIMEOUT_S"] = repr(fleet.step_timeout_s)
         if fleet.pace:
             values["PACE"] = repr(fleet.pace)
         if factor := fleet.slow_factors().get(index):
@@ -151,9 +169,6 @@ class _Planner:
             # Address and id repeat the variables, so that `ps` distinguishes the learners.
             arguments = ["train", "--address", address, "--learner-id", name]
             arguments += ["--run-dir", str(self.files.root), "--device", device]
-            if fleet.recover == "checkpoint":
-                arguments += ["--checkpoint-every-s", repr(fleet.checkpoint_every_s)]
-            arguments += ["--snapshots", str(self.files.snapshots)]
             arguments += ["--resume-from", str(self.files.resume_part(name))]
             arguments += [f"--tracker={kind}" for kind in fleet.tracker]
             variables = self.learner_variables(index, address)
@@ -185,6 +200,7 @@ class _Planner:
                 f"{ENV_PREFIX}JOURNAL": str(journal),
                 **gpus,
                 **TORCHRUN_VARIABLES,
+                **torchrun_stop_variable(fleet.time_to_save_s, environ),
                 "MASTER_PORT": str(ports[index]),
                 "PWD": str(fleet.directory),
             }
@@ -202,7 +218,7 @@ def check_machine(resolved: Resolved, environ: Mapping[str, str]) -> None:
 
     Raises:
         UsageError: PORT_IN_USE, DEVICE_UNAVAILABLE, or CONFIG_INVALID for an invalid device,
-            tracker or command.
+            tracker, command or URL.
     """
     fleet = resolved.fleet.value
     _check_size(resolved.run.value.num_learners)
@@ -212,6 +228,9 @@ def check_machine(resolved: Resolved, environ: Mapping[str, str]) -> None:
     else:
         _devices(resolved)
         check_trackers(fleet.tracker)
+    for location in (fleet.snapshots, fleet.checkpoints):
+        if isinstance(location, Url):
+            objects.require_backend(location)
     free_ports(fleet.port)
 
 

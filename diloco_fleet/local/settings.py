@@ -10,12 +10,12 @@ import dataclasses
 import math
 import shlex
 from collections.abc import Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from pathlib import Path
 from types import MappingProxyType
 from typing import Any, Final, get_args
 
-from decoupled_diloco.config.fields import choice, settings_of, toml_value
+from decoupled_diloco.config.fields import choice, parse_value, setting, settings_of, toml_value
 from decoupled_diloco.config.loading import (
     ENV_PREFIX,
     Loaded,
@@ -29,6 +29,7 @@ from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.fault_points import VARIABLE as FAULTS
 from decoupled_diloco.layout import MAX_SHARDS
 from decoupled_diloco.settings import RunSettings
+from decoupled_diloco.values.urls import Url
 from diloco_fleet.local.process import Restart
 from learner_client.config.command_line import split_command
 from learner_client.config.settings import RECOVER_MODES
@@ -37,9 +38,8 @@ from learner_client.train.settings import TrainSettings
 from learner_client.train.sources.summary import MAX_BAD_FRACTION
 from synchronizer_server.tape.levels import TAPE_HELP, TAPE_LEVELS
 
-
-def _setting(default: Any, help_text: str, *, secret: bool = False) -> Any:  # noqa: ANN401 - as field
-    return field(default=default, metadata={"help": help_text, "secret": secret})
+_EXIT_S: Final = 5.0
+"""Time for a learner and its launcher to exit once the learner's stop timeout is over."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -50,73 +50,101 @@ class FleetSettings:
         UsageError: CONFIG_INVALID, naming the setting.
     """
 
-    command: tuple[str, ...] = _setting(
+    command: tuple[str, ...] = setting(
         (), "program and arguments of every learner, as given after --; unset: shipped trainer"
     )
-    directory: Path | None = _setting(
+    directory: Path | None = setting(
         None, "working directory of the command; unset uses the directory in which the run began"
     )
-    gpus_per_learner: int = _setting(
+    gpus_per_learner: int = setting(
         0, "GPUs for each copy of the command; 0 uses torchrun's --nproc-per-node, or else 1"
     )
-    data: tuple[str, ...] = _setting(
+    data: tuple[str, ...] = setting(
         (),
         "files, folders, glob patterns or URLs to train on: text, JSON, CSV, Parquet, Arrow or "
         "token shards, or .npz for vit presets; unset uses Python's documentation, or digits",
     )
-    text_field: str = _setting("text", "field or column of the data's records that holds the text")
-    max_bad_fraction: float = _setting(
+    data_weights: tuple[str, ...] = setting(
+        (), "share of the training tokens for each source of data, as in 7,3; unset mixes by size"
+    )
+    held_out_data: tuple[str, ...] = setting(
+        (),
+        "sources to evaluate on; a folder gives its validation split; unset holds out a part of "
+        "the data",
+    )
+    token_dtype: str = choice(
+        "auto", "type of the ids in token shards without header or index, such as uint16 or int32"
+    )
+    corpus_format: str = choice(
+        "auto",
+        "packed copies all tokens into one file; indexed trains on token shards where they lie; "
+        "auto is indexed from 1 GiB of data or with data_weights",
+    )
+    text_field: str = setting("text", "field or column of the data's records that holds the text")
+    max_bad_fraction: float = setting(
         MAX_BAD_FRACTION, "share of the data's records that may be skipped as unreadable"
     )
-    pace: float = _setting(
+    pace: float = setting(
         0.0, "minimum seconds per inner step, so that a shortage of cores does not distort timings"
     )
-    slow_learner: tuple[str, ...] = _setting(
+    slow_learner: tuple[str, ...] = setting(
         (), "I:FACTOR runs learner I at that fraction of its speed, as in 2:0.5"
     )
     restart: str = choice(
         Restart.ALWAYS.value, "when to restart a process that exits: always, on-failure or never"
     )
-    max_restarts: int = _setting(
+    max_restarts: int = setting(
         10, "give up on a process after this many restarts in a row that each last under 30 s"
     )
-    restart_wait_s: float = _setting(
+    restart_wait_s: float = setting(
         15.0, "maximum delay before a restart, in seconds; the delay doubles up to this"
     )
     recover: str = choice(
         "peer",
-        "state that a restarted learner recovers: params (only the parameters), peer (also "
-        "another learner's optimizer state) or checkpoint (its own checkpoint)",
+        "source of a restarted learner's optimizer state: peer (another learner, or else its own "
+        "checkpoint), checkpoint (the reverse order) or params (none, and no checkpoints)",
     )
-    checkpoint_every_s: float = _setting(
-        60.0, "seconds between two checkpoints of a learner, with recover = checkpoint"
+    checkpoints: Path | Url | None = setting(
+        None, "directory or URL of the learners' own checkpoints; unset uses the run directory"
+    )
+    checkpoint_every_s: float = setting(60.0, "seconds between two checkpoints of a learner")
+    snapshots: Path | Url | None = setting(
+        None, "directory or URL of the fleet's snapshots; unset uses the run directory"
+    )
+    step_timeout_s: float | None = setting(
+        None, "seconds without an inner step after which a learner is restarted; off if unset"
+    )
+    stop_timeout_s: float | None = setting(
+        None,
+        "seconds that a learner gets after SIGTERM to finish its step and save, which extends "
+        "drain_s if necessary; unset uses drain_s less 5 s",
     )
     tracker: tuple[str, ...] = choice(
         (), "tensorboard or wandb (offline); logs every learner's curves to the run directory"
     )
-    redis: str | None = _setting(
+    redis: str | None = setting(
         None,
         "redis://HOST:PORT for membership and the leader lease; unset keeps them in memory, or "
         "starts a Redis if there is a standby",
         secret=True,
     )
-    standby: bool = _setting(
+    standby: bool = setting(
         False, "run a second synchronizer for failover; needs --redis, or redis-server on PATH"
     )
-    shards: int = _setting(
+    shards: int = setting(
         1,
         "processes among which each synchronizer divides the global model; 1 keeps it in the "
         "synchronizer; see docs/scale-out.md",
     )
-    owners: int | None = _setting(None, "deprecated: N stands for --shards N+1")
+    owners: int | None = setting(None, "deprecated: N stands for --shards N+1")
     device: str = choice("auto", "auto, cpu, cuda (learner i uses cuda:(i mod n)) or cuda:0")
-    evaluate_every: int = _setting(
+    evaluate_every: int = setting(
         50, "global steps between evaluations; frequent evaluations occupy a core"
     )
     tape: str = choice("on", TAPE_HELP)
-    port: int = _setting(0, "port of the (first) synchronizer on 127.0.0.1; 0 picks a free one")
-    drain_s: float = _setting(30.0, "seconds between SIGTERM and SIGKILL when stopping a process")
-    finish_s: float = _setting(
+    port: int = setting(0, "port of the (first) synchronizer on 127.0.0.1; 0 picks a free one")
+    drain_s: float = setting(30.0, "seconds between SIGTERM and SIGKILL when stopping a process")
+    finish_s: float = setting(
         300.0, "seconds that the other learners and the evaluator get after one learner finishes"
     )
 
@@ -140,6 +168,8 @@ class FleetSettings:
             ("pace", 0.0, 3600.0),
             ("max_restarts", 0, 1_000_000),
             ("checkpoint_every_s", 0.0, 1e6),
+            ("step_timeout_s", 0.0, 1e6),
+            ("stop_timeout_s", 0.0, 86400.0),
             ("evaluate_every", 1, 1_000_000_000),
             ("owners", 0, MAX_SHARDS - 1),
             ("shards", 1, MAX_SHARDS),
@@ -155,6 +185,20 @@ class FleetSettings:
                     Reason.CONFIG_INVALID, f"{name} is {value}; it must be between {low} and {high}"
                 )
         self.slow_factors()
+
+    @property
+    def time_to_save_s(self) -> float:
+        """Seconds from SIGTERM until a learner ends itself, whether or not it has saved."""
+        if self.stop_timeout_s is not None:
+            return self.stop_timeout_s
+        return max(self.drain_s - _EXIT_S, self.drain_s / 2)
+
+    @property
+    def time_to_kill_s(self) -> float:
+        """Seconds from SIGTERM until the supervisor sends SIGKILL."""
+        if self.stop_timeout_s is None:
+            return self.drain_s
+        return max(self.drain_s, self.stop_timeout_s + _EXIT_S)
 
     def slow_factors(self, num_learners: int | None = None) -> dict[int, float]:
         """Returns the share of its speed at which each slow learner runs, by index.
@@ -191,8 +235,8 @@ _NEVER_CHOSEN: Final = frozenset({"trainer.num_shards", "trainer.corpus_hash", "
 """Settings in a run's file that are derived from other settings."""
 
 TRAINER_ONLY: Final = (
-    *("data", "text_field", "max_bad_fraction"),
-    *("evaluate_every", "tracker", "checkpoint_every_s"),
+    *("data", "text_field", "max_bad_fraction", "evaluate_every", "tracker"),
+    *("data_weights", "held_out_data", "token_dtype", "corpus_format"),
 )
 """Settings of ``[fleet]`` that only the shipped trainer and its evaluator read."""
 
@@ -269,6 +313,48 @@ class Resolved:
         )
 
 
+@dataclass(frozen=True, slots=True)
+class _Sources:
+    """The sources of settings, each of which overrides those after it.
+
+    Attributes:
+        flags: parameters of the command line by name.
+        environ: the ``DILOCO_`` variables.
+        file: the user's TOML file.
+        stored: the ``config.toml`` of the run that is resumed.
+    """
+
+    flags: Mapping[str, object]
+    environ: Mapping[str, str]
+    file: Path | None
+    stored: Path | None = None
+
+    def kept(self, section: str) -> dict[str, object]:
+        """Returns the stored settings of a section that no other source replaces."""
+        given = self.given(section)
+        if given & {"owners", "shards"}:  # two names for one setting
+            given |= {"owners", "shards"}
+        values = _read(self.stored, section)
+        return {
+            x.name: parse_value(x, values[x.name], f"{self.stored}, [{section}] {x.name}")
+            for x in settings_of(SECTIONS[section])
+            if x.name in values and x.name not in given
+        }
+
+    def given(self, section: str) -> set[str]:
+        """Returns the settings of a section that a flag, a variable or the user's file gives."""
+        names = (x.name for x in settings_of(SECTIONS[section]))
+        return {*filter(self.overrides_files, names), *_read(self.file, section)}
+
+    def overrides_files(self, name: str) -> bool:
+        """Whether a flag or a variable gives a setting."""
+        return self.flags.get(name) not in (None, ()) or ENV_PREFIX + name.upper() in self.environ
+
+
+def _read(file: Path | None, section: str) -> dict[str, object]:
+    return read_section(file, section, SECTIONS[section], SECTIONS) if file else {}
+
+
 def resolve(
     flags: Mapping[str, object],
     environ: Mapping[str, str],
@@ -276,6 +362,7 @@ def resolve(
     *,
     default_run_id: str,
     prefers_isoloco: bool = False,
+    stored: Path | None = None,
 ) -> Resolved:
     """Resolves all three sections and fills in the values that one implies for another.
 
@@ -289,6 +376,7 @@ def resolve(
         file: TOML file, or None.
         default_run_id: id of the run where none is given.
         prefers_isoloco: whether IsoLoCo is the default where it suits the shipped trainer.
+        stored: the file of an existing run, for the settings that no other source gives.
 
     Raises:
         UsageError: CONFIG_UNKNOWN_KEY, CONFIG_INVALID, CONFIG_CONFLICT, QUORUM_ABOVE_LEARNERS.
@@ -297,28 +385,21 @@ def resolve(
     settings = {
         name: value for name, value in given_variables(environ).items() if name not in foreign
     }
-    fleet, warnings = _owners_as_shards(_load_fleet(flags, settings, file))
+    sources = _Sources(flags, settings, file, stored)
+    fleet, warnings = _owners_as_shards(_load_fleet(sources))
     if not fleet.value.command:
         check_environ(environ, SECTIONS.values())  # only a user's command could read the others
     implied = {"run_id": default_run_id, "total_global_steps": TrainSettings().total_global_steps}
-    run = _load(RunSettings, "run", (flags, settings, file), implied)
+    run = _load("run", sources, implied)
     if run.value.trainer_json:
         raise UsageError(
             Reason.CONFIG_CONFLICT,
             "trainer_json cannot be given here; put the trainer's settings into section [trainer]",
         )
-    trainer, notes = _load_trainer(run.value, flags, settings, file)
-    if trainer.value.num_shards != run.value.num_learners:
-        raise UsageError(
-            Reason.CONFIG_CONFLICT,
-            f"num_shards is {trainer.value.num_shards} but {run.value.num_learners} learners are "
-            "planned, and each has a data shard of its own; leave num_shards out of a new run, "
-            "and resume a run with its own num_learners. The synchronizer's shards are set with "
-            "--shards",
-        )
+    trainer, notes = _load_trainer(run.value, sources)
     if prefers_isoloco and not fleet.value.command and _suits_isoloco(run, trainer.value):
         implied["outer_optimizer"] = "isoloco"
-        run = _load(RunSettings, "run", (flags, settings, file), implied)
+        run = _load("run", sources, implied)
         notes = (*notes, 'run.outer_optimizer = "isoloco"  (for the shipped trainer)')
     fleet.value.slow_factors(run.value.num_learners)
 
@@ -342,15 +423,21 @@ def _suits_isoloco(run: Loaded[RunSettings], trainer: TrainSettings) -> bool:
 def resolve_resumed(
     flags: Mapping[str, object], environ: Mapping[str, str], file: Path | None, stored: Path
 ) -> Resolved:
-    """Like `resolve` for a run whose own file is ``stored``; ``file`` may take its place."""
-    optimizer = read_section(stored, "run", RunSettings, SECTIONS).get("outer_optimizer")
-    return resolve(
-        flags,
-        environ,
-        file or stored,
-        default_run_id=stored.parent.name,
-        prefers_isoloco=optimizer == "isoloco",
-    )
+    """Like `resolve` for an existing run, which keeps each setting that is not given again.
+
+    Raises:
+        UsageError: as `resolve`, or CONFIG_CONFLICT for another run's id.
+    """
+    run_id = str(_read(stored, "run").get("run_id", stored.parent.name))
+    resolved = resolve(flags, environ, file, default_run_id=run_id, stored=stored)
+    if resolved.run.value.run_id != run_id:
+        raise UsageError(
+            Reason.CONFIG_CONFLICT,
+            f"{_source('run_id', resolved.run.origins['run_id'], 'run')} is "
+            f"{resolved.run.value.run_id!r}, but {stored.parent} holds run {run_id!r}; leave the "
+            "id out",
+        )
+    return resolved
 
 
 def stored_fleet(file: Path) -> FleetSettings:
@@ -359,7 +446,7 @@ def stored_fleet(file: Path) -> FleetSettings:
     Raises:
         UsageError: CONFIG_INVALID or CONFIG_UNKNOWN_KEY for a damaged file.
     """
-    fleet: FleetSettings = _load(FleetSettings, "fleet", ({}, {}, file), {}).value
+    fleet: FleetSettings = _load("fleet", _Sources({}, {}, file), {}).value
     return fleet
 
 
@@ -369,17 +456,21 @@ def foreign_variables(environ: Mapping[str, str]) -> list[str]:
     return sorted(x for x in environ.keys() - known - {FAULTS} if x.startswith(ENV_PREFIX))
 
 
-def _load_fleet(
-    flags: Mapping[str, object], environ: Mapping[str, str], file: Path | None
-) -> Loaded[FleetSettings]:
-    """Loads the fleet's section; a command gets an absolute working directory."""
-    if not flags.get("command") and (line := environ.get(f"{ENV_PREFIX}COMMAND")):
-        flags = {**flags, "command": split_command(line)}  # Other lists are split at commas.
-    fleet: Loaded[FleetSettings] = _load(FleetSettings, "fleet", (flags, environ, file), {})
-    if fleet.value.command:
-        _refuse_trainer_settings(fleet, flags, environ, file)
-        directory = (fleet.value.directory or Path()).absolute()
-        value = dataclasses.replace(fleet.value, directory=directory)
+def _load_fleet(sources: _Sources) -> Loaded[FleetSettings]:
+    """Loads the fleet's section. Paths become absolute, so that a run resumes from anywhere."""
+    if not sources.flags.get("command") and (line := sources.environ.get(f"{ENV_PREFIX}COMMAND")):
+        # Other lists are split at commas.
+        flags = {**sources.flags, "command": split_command(line)}
+        sources = dataclasses.replace(sources, flags=flags)
+    fleet: Loaded[FleetSettings] = _load("fleet", sources, {})
+    value = dataclasses.replace(
+        fleet.value,
+        checkpoints=_absolute(fleet.value.checkpoints),
+        snapshots=_absolute(fleet.value.snapshots),
+    )
+    if value.command:
+        _refuse_trainer_settings(fleet, sources)
+        value = dataclasses.replace(value, directory=(value.directory or Path()).absolute())
         return dataclasses.replace(fleet, value=value)
     for name in ("gpus_per_learner", "directory"):
         if getattr(fleet.value, name):
@@ -388,7 +479,11 @@ def _load_fleet(
                 f"{_source(name, fleet.origins[name], 'fleet')} needs a command, as in: "
                 "diloco run -- python train.py",
             )
-    return fleet
+    return dataclasses.replace(fleet, value=value)
+
+
+def _absolute(location: Path | Url | None) -> Path | Url | None:
+    return location.absolute() if isinstance(location, Path) else location
 
 
 def _owners_as_shards(
@@ -419,20 +514,15 @@ def _owners_as_shards(
     return fleet, (f"warning: {old} is deprecated; use {new}, which is {shards} for this run",)
 
 
-def _refuse_trainer_settings(
-    fleet: Loaded[FleetSettings],
-    flags: Mapping[str, object],
-    environ: Mapping[str, str],
-    file: Path | None,
-) -> None:
+def _refuse_trainer_settings(fleet: Loaded[FleetSettings], sources: _Sources) -> None:
     """Refuses, by name, the settings that a user's command would silently ignore."""
-    in_file = read_section(file, "trainer", TrainSettings, SECTIONS) if file else {}
-    given = [_source(name, "file", "trainer") for name in in_file]
-    of_run = {setting.name for setting in settings_of(RunSettings)}
+    in_files = _read(sources.stored, "trainer") | _read(sources.file, "trainer")
+    given = [_source(name, "file", "trainer") for name in in_files]
+    of_run = {x.name for x in settings_of(RunSettings)}
     for name in (x.name for x in settings_of(TrainSettings) if x.name not in of_run):
-        if flags.get(name) is not None:
+        if sources.flags.get(name) is not None:
             given.append(_source(name, "flag", "trainer"))
-        elif ENV_PREFIX + name.upper() in environ:
+        elif ENV_PREFIX + name.upper() in sources.environ:
             given.append(_source(name, "env", "trainer"))
     defaults = FleetSettings()
     for name in TRAINER_ONLY:
@@ -440,8 +530,6 @@ def _refuse_trainer_settings(
         # The file of a resumed run repeats every default.
         if origin in {"flag", "env"} or getattr(fleet.value, name) != getattr(defaults, name):
             given.append(_source(name, origin, "fleet"))
-    if fleet.value.recover == "checkpoint":
-        given.append(f"{_source('recover', fleet.origins['recover'], 'fleet')} checkpoint")
     if given:
         raise UsageError(
             Reason.CONFIG_CONFLICT,
@@ -457,25 +545,42 @@ def _source(name: str, origin: Origin, section: str) -> str:
 
 
 def _load_trainer(
-    run: RunSettings, flags: Mapping[str, object], environ: Mapping[str, str], file: Path | None
+    run: RunSettings, sources: _Sources
 ) -> tuple[Loaded[TrainSettings], tuple[str, ...]]:
     """Loads the trainer's section; also returns notes for the user."""
     num_steps = run.total_global_steps or TrainSettings().total_global_steps
-    followed = _followed(file, run)
-    sources = (_without(flags, "total_global_steps"), _without_variable(environ), file)
+    in_file = _read(sources.file, "trainer")
+    followed = _followed(sources.file, run)
+    if "total_global_steps" not in in_file:
+        followed = _followed(sources.stored, run).difference(in_file)
+    notes = (
+        [f"the learning rate schedule now also has {num_steps} global steps"] if followed else []
+    )
+    if run.data_mode == "leases":  # Leases do not depend on the number of learners.
+        followed |= {"num_shards"}
+    sources = dataclasses.replace(
+        sources,
+        flags=_without(sources.flags, "total_global_steps"),
+        environ=_without_variable(sources.environ),
+    )
     implied = {
         "total_global_steps": num_steps,
         "warmup_steps": _warmup(num_steps),
         "num_shards": run.num_learners,
     }
-    trainer = _load(TrainSettings, "trainer", sources, implied, followed)
-    notes = (
-        [f"the learning rate schedule now also has {num_steps} global steps"] if followed else []
-    )
+    trainer = _load("trainer", sources, implied, followed)
     if of_model := trainer.value.implied_defaults():
-        trainer = _load(TrainSettings, "trainer", sources, implied | of_model, followed)
+        trainer = _load("trainer", sources, implied | of_model, followed)
         used = [name for name in of_model if trainer.origins[name] == "default"]
         notes += [f"trainer.{x} = {toml_value(of_model[x])}  (for this model)" for x in used]
+    if trainer.value.num_shards != run.num_learners:
+        raise UsageError(
+            Reason.CONFIG_CONFLICT,
+            f"num_shards is {trainer.value.num_shards} but {run.num_learners} learners are "
+            "planned, and each has a data shard of its own; leave num_shards out of a new run, "
+            "and resume a run with its own num_learners. Only a run with --data-mode leases can "
+            "change that number. The synchronizer's shards are set with --shards",
+        )
     return trainer, tuple(notes)
 
 
@@ -492,10 +597,7 @@ def _followed(file: Path | None, run: RunSettings) -> frozenset[str]:
     """
     if file is None or not run.total_global_steps:
         return frozenset()
-    in_file = {
-        section: read_section(file, section, SECTIONS[section], SECTIONS)
-        for section in ("run", "trainer")
-    }
+    in_file = {section: _read(file, section) for section in ("run", "trainer")}
     before = in_file["run"].get("total_global_steps")
     if (
         not isinstance(before, int)
@@ -510,32 +612,33 @@ def _followed(file: Path | None, run: RunSettings) -> frozenset[str]:
 
 
 def _load(
-    cls: type[Any],
     section: str,
-    sources: tuple[Mapping[str, object], Mapping[str, str], Path | None],
+    sources: _Sources,
     implied: Mapping[str, object],
     followed: frozenset[str] = frozenset(),
 ) -> Loaded[Any]:
-    """Loads one section. ``implied`` overrides defaults and the file's ``followed`` values."""
-    flags, environ, file = sources
-    others = {name: other for name, other in SECTIONS.items() if name != section}
-    in_file = read_section(file, section, cls, others) if file else {}
+    """Loads one section. ``implied`` overrides defaults and the files' ``followed`` values."""
+    kept = sources.kept(section)
+    in_files = kept | _read(sources.file, section)
     missing = {
         name: value
         for name, value in implied.items()
-        if flags.get(name) is None
-        and ENV_PREFIX + name.upper() not in environ
-        and (name not in in_file or name in followed)
+        if not sources.overrides_files(name) and (name not in in_files or name in followed)
     }
     loaded = load_settings(
-        cls,
-        flags={**flags, **missing},
-        environ=environ,
-        file=file,
+        SECTIONS[section],
+        flags={**sources.flags, **missing},
+        environ=sources.environ,
+        file=sources.file,
         section=section,
-        others=others,
+        others={name: other for name, other in SECTIONS.items() if name != section},
+        defaults=kept,
     )
-    origins: dict[str, Origin] = {**loaded.origins, **dict.fromkeys(missing, "default")}
+    origins: dict[str, Origin] = {
+        **loaded.origins,
+        **dict.fromkeys(kept, "file"),
+        **dict.fromkeys(missing, "default"),
+    }
     return dataclasses.replace(loaded, origins=MappingProxyType(origins))
 
 
@@ -544,7 +647,7 @@ def _chosen(part: Loaded[Any]) -> list[str]:
 
     The file of a resumed run holds every setting.
     """
-    defaults = {setting.name: setting.default for setting in settings_of(type(part.value))}
+    defaults = {x.name: x.default for x in settings_of(type(part.value))}
     repeated = {
         f"{part.section}.{name}"
         for name, origin in part.origins.items()

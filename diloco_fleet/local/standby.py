@@ -15,9 +15,9 @@ from pathlib import Path
 from typing import Final
 
 from decoupled_diloco.errors import Reason, UsageError
+from decoupled_diloco.storage.files import storage_errors, write_file
 from diloco_fleet.local.process import ProcessSpec
 from diloco_fleet.run_files import RunFiles
-from learner_client.checkpoint.files import storage_errors
 
 REDIS: Final = "redis"
 """Name of the fleet's own Redis among its processes."""
@@ -112,7 +112,7 @@ def write_standby(files: RunFiles, redis: RedisPlan) -> None:
     with storage_errors(files.root, "writing"):
         if redis.config:
             files.redis.mkdir(exist_ok=True)
-            _write_secret(files.redis_config, redis.config)
+            write_file(files.redis_config, redis.config, mode=0o600)
 
 
 def write_key(path: Path) -> None:
@@ -123,14 +123,4 @@ def write_key(path: Path) -> None:
     """
     with storage_errors(path, "writing"):
         if not path.exists():
-            new = path.with_suffix(".new")
-            _write_secret(new, secrets.token_hex(_KEY_BYTES) + "\n")
-            new.replace(path)
-
-
-def _write_secret(path: os.PathLike[str], text: str) -> None:
-    """Writes a file with mode 0600, even if it existed with another mode."""
-    descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o600)
-    with os.fdopen(descriptor, "w", encoding="utf-8") as file:
-        os.fchmod(file.fileno(), 0o600)
-        file.write(text)
+            write_file(path, secrets.token_hex(_KEY_BYTES) + "\n", mode=0o600)

@@ -165,6 +165,10 @@ class Supervisor:
         """Requests a drain; a second call kills the fleet. Safe in a signal handler."""
         self._num_requests += 1
 
+    def request_drain(self) -> None:
+        """Like `request_stop`, but never kills: a terminal that closes sends SIGHUP twice."""
+        self._num_requests = max(self._num_requests, 1)
+
     def run(self, tick: Callable[[], None]) -> Outcome:
         """Runs the fleet to its end.
 

@@ -10,6 +10,7 @@ from typing import Final, Protocol
 from rich.console import Console
 from rich.live import Live
 
+from decoupled_diloco.text import printable
 from diloco_fleet.view.live import Scene, plain_line, render
 
 TABLE_INTERVAL_S: Final = 0.5
@@ -57,7 +58,7 @@ class TableScreen:
 
     def show(self, message: str) -> None:
         """Shows a message above the table."""
-        self._console.print(message, markup=False, highlight=False)
+        self._console.print(printable(message), markup=False, emoji=False, highlight=False)
 
     def tick(self, scene: Callable[[], Scene]) -> None:
         """Redraws the table about twice a second."""
@@ -88,7 +89,7 @@ class LineScreen:
     def show(self, message: str) -> None:
         """Writes a message."""
         try:
-            self._write(f"{time.strftime('%H:%M:%S')} {message}")
+            self._write(f"{time.strftime('%H:%M:%S')} {printable(message)}")
         except BrokenPipeError:
             self._write = lambda _: None
 

@@ -1,12 +1,13 @@
 """Runs a user's command in place of the shipped trainer, as the main process of a container.
 
-The command gets this learner's id, certificate and journal as variables. Its outcome becomes one of
-our exit codes, by which an orchestrator decides whether a restart can help.
+The command gets this learner's id, certificate, journal and checkpoint folder as variables. Its
+outcome becomes one of our exit codes, by which an orchestrator decides whether a restart can help.
 """
 
 from __future__ import annotations
 
 import logging
+import math
 import os
 import re
 import signal
@@ -29,6 +30,7 @@ from decoupled_diloco.errors import (
     Reason,
     UsageError,
 )
+from decoupled_diloco.processes import adopt_orphans, end_descendants
 from learner_client.config.command_line import split_command
 from learner_client.config.settings import LearnerSettings
 from learner_client.monitoring.attempt import Attempt, Progress, last_error_in, library_error_in
@@ -45,6 +47,8 @@ _PERMANENT_CODES: Final = frozenset({2, 126, 127})
 _KEPT_LINES: Final = 1000
 _MAX_LINE_BYTES: Final = 4096
 _FLUSH_S: Final = 2.0
+_EXIT_S: Final = 2
+"""Time for a script to exit once its stop timeout is over."""
 
 
 def run_command(settings: LearnerSettings, given: frozenset[str]) -> int:
@@ -65,6 +69,8 @@ def run_command(settings: LearnerSettings, given: frozenset[str]) -> int:
 
     def forward(number: int, _frame: object) -> None:
         stopped.set()
+        if sys.platform == "linux":
+            adopt_orphans()
         process.send_signal(number)
 
     for number in (signal.SIGTERM, signal.SIGINT):
@@ -73,6 +79,9 @@ def run_command(settings: LearnerSettings, given: frozenset[str]) -> int:
     copier = threading.Thread(target=_copy, args=(process.stderr, lines), daemon=True)
     copier.start()
     code = process.wait()
+    if stopped.is_set() and sys.platform == "linux":
+        # A shell ends at once, and our exit would end the container before the script has saved.
+        end_descendants(settings.stop_timeout_s + _EXIT_S)
     copier.join(_FLUSH_S)  # An orphaned descendant may keep the pipe open.
     error = last_error_in(b"".join(lines.copy()).decode(errors="replace"))
     result = exit_code_for(code, error, attempt.progress(), is_stopped=stopped.is_set())
@@ -103,14 +112,24 @@ def exit_code_for(code: int, error: str, progress: Progress, *, is_stopped: bool
     return EXIT_USAGE if is_permanent and not progress.num_steps else code
 
 
+def torchrun_stop_variable(stop_timeout_s: float, environ: Mapping[str, str]) -> dict[str, str]:
+    """Returns the variable that keeps torchrun from killing its ranks while they still save."""
+    name = "TORCH_ELASTIC_SHUTDOWN_TIMEOUT"
+    return {name: environ.get(name) or str(math.ceil(stop_timeout_s) + _EXIT_S)}
+
+
 def _variables(settings: LearnerSettings, given: frozenset[str]) -> dict[str, str]:
-    variables = dict(os.environ)
+    variables = {**os.environ, **torchrun_stop_variable(settings.stop_timeout_s, os.environ)}
+    if settings.recover != "params":
+        # An empty variable turns checkpoints off, as in a pod whose run directory is temporary.
+        folder = settings.run_dir.absolute() / "checkpoints"
+        variables.setdefault(f"{ENV_PREFIX}CHECKPOINTS", str(folder))
     for setting in settings_of(LearnerSettings):
         name, value = ENV_PREFIX + setting.name.upper(), getattr(settings, setting.name)
         if setting.name in _CONSUMED:
             variables.pop(name, None)
         # A script has no default address, and another default for `recover`.
-        elif setting.name in {*given, "address"} or value != setting.default:
+        elif setting.name in {*given, "address", "recover"} or value != setting.default:
             variables[name] = ",".join(value) if isinstance(value, tuple) else str(value)
     return variables
 

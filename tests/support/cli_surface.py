@@ -17,7 +17,8 @@ SURFACE = {
         --merge --codec-up --codec-down --preset --batch-size --sequence-length --learning-rate
         --precision --seed --pace --slow-learner --restart --max-restarts --redis --standby
         --replication --device --recover --data-mode --tape --error-feedback --owners --tracker
-        --error-feedback-decay
+        --error-feedback-decay --checkpoints --checkpoint-every-s --snapshots --snapshot-every
+        --skip-data --step-timeout-s --stop-timeout-s
         --evaluate-every --port --name --run-dir --resume --snapshot --log-format
         --inner-optimizer --gpus-per-learner --shards """
     + CORPUS,

@@ -24,6 +24,7 @@ NAMES: Final[dict[str, tuple[str, ...]]] = {
         "tokenizer", "total_global_steps", "warmup_steps", "weight_decay",
     ),
     "fleet": (
+        "checkpoints", "snapshots", "step_timeout_s", "stop_timeout_s",
         "checkpoint_every_s", "command", "data", "device", "directory", "drain_s", "evaluate_every",
         "finish_s", "gpus_per_learner", "max_bad_fraction", "max_restarts", "owners", "pace",
         "port", "recover", "redis", "restart", "restart_wait_s", "shards", "slow_learner",

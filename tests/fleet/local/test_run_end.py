@@ -41,6 +41,21 @@ def test_interrupted_report_still_shows_the_run_as_complete(
     assert signal.getsignal(number) is before
 
 
+@pytest.mark.parametrize(
+    ("inherited", "expected"), [(signal.SIG_DFL, ["drain", "stop"]), (signal.SIG_IGN, ["stop"])]
+)
+def test_a_hangup_drains_the_fleet_except_under_nohup(inherited, expected) -> None:
+    asked: list[str] = []
+    before = signal.signal(signal.SIGHUP, inherited)
+    try:
+        with run_module._stop_signals(lambda: asked.append("stop"), lambda: asked.append("drain")):
+            signal.raise_signal(signal.SIGHUP)
+            signal.raise_signal(signal.SIGTERM)
+    finally:
+        signal.signal(signal.SIGHUP, before)
+    assert asked == expected
+
+
 ROUND = {
     "kind": "round",
     "time": 1,

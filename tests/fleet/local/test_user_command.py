@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import json
 import os
 import sys
@@ -18,7 +19,7 @@ from diloco_fleet.chaos.process.wiring import Wiring
 from diloco_fleet.chaos.scenario_file import SHIPPED, load_scenario
 from diloco_fleet.commands import run as run_module
 from diloco_fleet.local.plan import make_plan
-from diloco_fleet.local.settings import FleetSettings, resolve
+from diloco_fleet.local.settings import FleetSettings, resolve, stored_fleet
 from diloco_fleet.local.user_command import describe_command, gpu_variables
 from diloco_fleet.report.plots import draw_losses
 from diloco_fleet.report.records import read_metrics
@@ -99,6 +100,44 @@ def test_resume_from_another_directory(plans, tmp_path, monkeypatch, *, typed, h
     assert (spec.command, spec.directory) == (typed or (PYTHON, "train.py"), tmp_path / where)
 
 
+def test_a_script_keeps_its_state_in_the_run_directory_by_default(plans, tmp_path):
+    run("--name", "a", "--", PYTHON)
+    seen, files = read_environment(plans[0].learners[0].environment), RunFiles(tmp_path / "runs/a")
+    assert (seen.checkpoints, seen.snapshots) == (files.checkpoints, files.snapshots)
+    assert (seen.checkpoint_every_s, seen.step_timeout_s, seen.stop_timeout_s) == (60, 0, 25)
+    run("--resume", "--name", "a", "--recover", "params")
+    assert read_environment(plans[1].learners[0].environment).checkpoints is None
+
+
+def test_places_and_timeouts_survive_a_resume_from_elsewhere(plans, tmp_path, monkeypatch):
+    places = ("--snapshots", "memory://bucket/a", "--checkpoints", "own")
+    run("--name", "a", *places, "--step-timeout-s", "9", "--stop-timeout-s", "2min", "--", PYTHON)
+    monkeypatch.chdir("runs")
+    run("--resume", "--run-dir", "a")
+    variables = plans[1].learners[0].environment
+    seen = read_environment(variables)
+    assert (str(seen.snapshots), seen.checkpoints) == ("memory://bucket/a", tmp_path / "own")
+    assert "memory://bucket/a" in plans[1].synchronizers[0].command
+    assert (seen.step_timeout_s, seen.stop_timeout_s) == (9, 120)
+    kill_s = stored_fleet(Path("a/config.toml")).time_to_kill_s
+    assert 120 < int(variables["TORCH_ELASTIC_SHUTDOWN_TIMEOUT"]) < kill_s
+
+
+@pytest.mark.parametrize("cause", ["DISK_FULL", "SNAPSHOT_NOT_FOUND"])
+def test_a_failed_resume_leaves_the_settings_as_they_were(plans, monkeypatch, cause):
+    def exceed_quota(_descriptor):
+        raise OSError(errno.EDQUOT, "Disk quota exceeded")
+
+    run("--name", "a", "--", PYTHON)
+    before = Path("runs/a/config.toml").read_bytes()
+    if cause == "DISK_FULL":
+        monkeypatch.setattr(os, "fsync", exceed_quota)
+    restore = () if cause == "DISK_FULL" else ("--snapshot", "1.5")
+    assert cause in diloco("run", "--resume", "--name", "a", "--quorum", "2", *restore).output
+    assert Path("runs/a/config.toml").read_bytes() == before
+    assert not list(Path("runs/a").glob("*.tmp"))
+
+
 def test_resume_with_another_file_keeps_the_command(plans):
     run("--name", "a", "--", PYTHON, "train.py")
     Path("other.toml").write_text("[fleet]\npace = 0.1\n")
@@ -119,7 +158,9 @@ def test_a_run_of_the_shipped_trainer_is_not_resumed_with_a_command(tmp_path):
         (["--seed", "0", "--", PYTHON], "CONFIG_CONFLICT", "--seed"),
         (["--data", "x", "--", PYTHON], "CONFIG_CONFLICT", "--data"),
         (["--evaluate-every", "50", "--", PYTHON], "CONFIG_CONFLICT", "--evaluate-every"),
-        (["--recover", "checkpoint", "--", PYTHON], "CONFIG_CONFLICT", "--recover checkpoint"),
+        (["--snapshots", "nothing://b/r", "--", PYTHON], "CONFIG_INVALID", "unknown scheme"),
+        (["--skip-data", "9", "--", PYTHON], "CONFIG_CONFLICT", "also give --snapshot"),
+        (["--step-timeout-s", "1e9", "--", PYTHON], "CONFIG_INVALID", "step_timeout_s"),
         (["--config", "f.toml", "--", PYTHON], "CONFIG_CONFLICT", "[trainer] preset"),
         (["--gpus-per-learner", "2"], "CONFIG_CONFLICT", "--gpus-per-learner needs a command"),
         (["--", "no-such-program"], "CONFIG_INVALID", "'no-such-program' is not found"),

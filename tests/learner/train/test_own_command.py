@@ -100,12 +100,27 @@ def test_the_command_gets_a_pooled_certificate_and_the_stop_signal(start, tmp_pa
         "ADDRESS": "127.0.0.1:50051",
         "LEARNER_ID": "a-0",
         "JOURNAL": str(tmp_path / "metrics/a-0.jsonl"),
+        "RECOVER": "peer",
+        "CHECKPOINTS": str(tmp_path / "checkpoints"),
         "PACE": "2.0",
         "OF_THE_SCRIPT": "1",
         "TLS_CERT": "certs/learner/a-0/tls.crt",
         "TLS_KEY": "certs/learner/a-0/tls.key",
         "TLS_CA": "certs/learner/a-0/ca.crt",
     }
+
+
+@pytest.mark.integration
+def test_a_script_behind_a_shell_saves_before_the_container_ends(start, tmp_path):
+    (tmp_path / "train.sh").write_text(
+        "trap 'sleep 0.3; touch saved; exit' TERM\n"
+        "touch started; for i in $(seq 1200); do sleep 0.05; done\n"
+    )
+    learner = start("learner_client", "train", command="sh -c 'sh train.sh; true'", learner_id="a")
+    until((tmp_path / "started").exists, "the script has started")
+    learner.terminate()
+    assert learner.wait(60) == 143
+    assert (tmp_path / "saved").exists()
 
 
 @pytest.mark.integration

@@ -1,0 +1,67 @@
+"""Keeps a lost terminal, a full disk or a stalled pipe from stopping the supervisor."""
+
+from __future__ import annotations
+
+import io
+import os
+import queue
+import sys
+import threading
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager, redirect_stderr, redirect_stdout, suppress
+from typing import Any, Final
+
+_MAX_PENDING_WRITES: Final = 1000
+_CLOSE_WAIT_S: Final = 5.0
+
+
+class _LossyWriter(io.RawIOBase):
+    """Writes to a descriptor on a thread of its own, and drops what cannot be written."""
+
+    name = "<output>"
+
+    def __init__(self, descriptor: int) -> None:
+        self._descriptor = descriptor
+        self._pending: queue.SimpleQueue[bytes | None] = queue.SimpleQueue()
+        self._thread = threading.Thread(target=self._write_pending, name="output", daemon=True)
+        self._thread.start()
+
+    def fileno(self) -> int:
+        return self._descriptor
+
+    def isatty(self) -> bool:
+        return os.isatty(self._descriptor)
+
+    def writable(self) -> bool:
+        return True
+
+    def write(self, data: Any) -> int:  # noqa: ANN401 - Python 3.11 has no type for buffers
+        if self._pending.qsize() < _MAX_PENDING_WRITES:
+            self._pending.put(bytes(data))
+        return len(data)
+
+    def close(self) -> None:
+        if not self.closed:
+            self._pending.put(None)
+            self._thread.join(_CLOSE_WAIT_S)
+        super().close()
+
+    def _write_pending(self) -> None:
+        while (data := self._pending.get()) is not None:
+            with suppress(OSError):
+                while data:
+                    data = data[os.write(self._descriptor, data) :]
+
+
+@contextmanager
+def lossy_output() -> Iterator[None]:
+    """Makes writes to stdout and stderr neither fail nor block. They resume when they can."""
+    with ExitStack() as stack:
+        for stream, redirect in ((sys.stdout, redirect_stdout), (sys.stderr, redirect_stderr)):
+            try:
+                writer = _LossyWriter(stream.fileno())
+            except (AttributeError, ValueError):  # The stream is closed, or is not a file.
+                continue
+            text = io.TextIOWrapper(writer, stream.encoding, "replace", line_buffering=True)
+            stack.enter_context(redirect(stack.enter_context(text)))
+        yield
