@@ -50,7 +50,8 @@ _SERVE_GROUPS: Final = {
     "Merging and outer optimizer": (
         "merge", "granularity", "outer_optimizer", "outer_learning_rate", "outer_momentum",
         "outer_tile",
-        "max_outer_gradient_norm", "norm_bound_factor", "quarantine_after", "threads",
+        "max_outer_gradient_norm", "norm_bound_factor", "quarantine_after", "loss_tolerance",
+        "stall_after_s", "threads",
     ),
     "Compression": (
         "codec_up", "codec_down", "error_feedback", "error_feedback_decay", "retained_updates",
@@ -190,12 +191,33 @@ def _run_process(
     show_default=True,
     help="TERM.STEP, STEP or latest.",
 )
-def restore(store: Path, run_id: str, snapshots: str | None, snapshot: str) -> int:
+@click.option(
+    "--skip-data",
+    metavar="discarded|SAMPLES",
+    help="With data leases, skip the data of the discarded rounds, or this many samples.",
+)
+@click.option(
+    "--once",
+    is_flag=True,
+    help="Do nothing if the run was last restored from this snapshot, which must be a TERM.STEP.",
+)
+def restore(
+    store: Path,
+    run_id: str,
+    snapshots: str | None,
+    snapshot: str,
+    skip_data: str | None,
+    once: bool,
+) -> int:
     """Restores a snapshot. The synchronizer resumes from it at its next start."""
-    from synchronizer_server.node.restore import restore_store
+    from decoupled_diloco.storage.snapshots import SnapshotName
+    from synchronizer_server.node.restore import restore_store, was_restored
 
     location = path_or_url(snapshots) if snapshots else None
-    click.echo(restore_store(store, run_id, location, snapshot).describe())
+    if once and was_restored(store, location, SnapshotName.parse(snapshot)):
+        click.echo(f"the run was already restored from snapshot {snapshot}; nothing is changed")
+        return EXIT_OK
+    click.echo(restore_store(store, run_id, location, snapshot, skip_data).describe())
     return EXIT_OK
 
 

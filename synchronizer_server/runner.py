@@ -48,10 +48,10 @@ class ThreadRunner:
         self._jobs.put((job, future))
         return future
 
-    def close(self) -> None:
-        """Waits for submitted jobs and accepts no new ones."""
+    def close(self, timeout_s: float | None = None) -> None:
+        """Waits for submitted jobs, for at most ``timeout_s``, and accepts no new ones."""
         self._stop()
-        self._thread.join()
+        self._thread.join(timeout_s)
 
 
 def _work(jobs: SimpleQueue[_Job | None]) -> None:

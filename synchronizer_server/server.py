@@ -55,6 +55,7 @@ from synchronizer_server.node.election_setup import Election, new_election
 from synchronizer_server.node.node import Node
 from synchronizer_server.node.ports import Ports
 from synchronizer_server.node.shard import ShardProcess, run_idle
+from synchronizer_server.node.snapshot_folder import WAIT_S, SnapshotFolder
 from synchronizer_server.rpc.refusals import Refusals
 from synchronizer_server.runner import ThreadRunner
 from synchronizer_server.service.misdirected import add_misdirected
@@ -93,6 +94,9 @@ class Server:
         self._replication_runner = ThreadRunner("replication")
         self._snapshot_runner = ThreadRunner("snapshots")
         self._upload_runner = ThreadRunner("uploads")
+        self._snapshot_folder = SnapshotFolder(
+            settings.snapshots, settings.store, run.run_id, self._upload_runner
+        )
         self._digest_runner = ThreadRunner("digests")
         self._history = History()
         self._redis: RedisClient | None = None
@@ -143,6 +147,7 @@ class Server:
             refusals=self._refusals,
             shards=(shards := self._shards()),
             check_capacity=partial(check_capacity, settings, shards.views if shards else ()),
+            check_snapshots=self._snapshot_folder.check_before_seed if settings.peers else None,
             uploads=uploads,
             tape=_tape_options(settings),
             record_settings=lambda: record_settings(settings.store, self._run),
@@ -162,16 +167,16 @@ class Server:
         resources.store_runner.close()
         self._replication_runner.close()
         self._snapshot_runner.close()
-        self._upload_runner.close()
+        self._upload_runner.close(WAIT_S)
         self._digest_runner.close()
 
     async def _open_snapshots(self) -> tuple[Path | None, SnapshotUploads | None]:
         """Returns the folder in which the store pins snapshots, and what uploads them."""
+        await self._snapshot_folder.check_at_start(has_peers=bool(self._settings.peers))
         location = self._settings.snapshots
         if not isinstance(location, Url):
             return location, None
         remote, staging = RemoteSnapshots(location), self._settings.store / STAGING
-        await self._upload_runner.submit(lambda: remote.check(self._run.run_id))
         return staging, SnapshotUploads(remote, staging, self._upload_runner)
 
     def _shards(self) -> Shards | None:

@@ -20,6 +20,7 @@ from diloco_fleet.admin.operator_client import (
     open_operator,
 )
 from diloco_fleet.local.restore import list_snapshots
+from diloco_fleet.local.settings import stored_fleet
 from diloco_fleet.run_files import RUNS_FOLDER, RunFiles, find_run
 
 _POLL_S: Final = 0.2
@@ -50,7 +51,8 @@ def command(what: tuple[str, ...], wait: bool, timeout_s: float, **fleet: object
         files = (
             RunFiles(run_dir) if isinstance(run_dir, Path) else find_run(RUNS_FOLDER, running=False)
         )
-        click.echo("\n".join(list_snapshots(files.snapshots)))
+        chosen = stored_fleet(files.config).snapshots if files.config.exists() else None
+        click.echo("\n".join(list_snapshots(chosen or files.snapshots)))
         return
     if what:
         raise UsageError(
@@ -102,6 +104,7 @@ def _outcome(name: str, snapshot: admin_pb2.SnapshotStatus) -> str:
         return f"snapshot {name} is over; the newest complete one is {snapshot.complete}"
     if snapshot.failure:
         raise DilocoError(Reason.SNAPSHOT_FAILED, f"snapshot {name} failed: {snapshot.failure}")
-    lines = [f"snapshot {name} is complete and includes {', '.join(snapshot.participants)}"]
+    included = ", ".join(snapshot.participants) or "the synchronizer's state alone"
+    lines = [f"snapshot {name} is complete and includes {included}"]
     lines += [f"left out: {k}: {v}" for k, v in sorted(snapshot.left_out.items())]
     return "\n".join(lines)

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import shutil
 from collections.abc import Callable
-from contextlib import ExitStack, closing
 from pathlib import Path
 
 from decoupled_diloco.errors import Reason, UsageError
-from decoupled_diloco.storage.snapshots import part_name
+from decoupled_diloco.storage import objects
+from decoupled_diloco.storage.run_identity import uid_at
+from decoupled_diloco.storage.snapshots import files_of_learner, part_name
 from decoupled_diloco.values.urls import Url
 from diloco_fleet.run_files import RunFiles
 
@@ -18,7 +19,15 @@ def forget_resume(files: RunFiles) -> None:
     shutil.rmtree(files.resume_part("").parent, ignore_errors=True)
 
 
-def resume_from(files: RunFiles, run_id: str, choice: str, show: Callable[[str], None]) -> None:
+def resume_from(
+    files: RunFiles,
+    run_id: str,
+    choice: str,
+    show: Callable[[str], None],
+    *,
+    snapshots: Path | Url | None = None,
+    skip_data: str | None = None,
+) -> None:
     """Restores a snapshot. No process of the fleet may be running.
 
     A learner whose checkpoint is missing starts as a new learner.
@@ -28,59 +37,58 @@ def resume_from(files: RunFiles, run_id: str, choice: str, show: Callable[[str],
         run_id: id of the run.
         choice: ``latest``, a name or a global step.
         show: shows one message.
+        snapshots: folder or URL of the snapshots; by default that of the run directory.
+        skip_data: with data leases, a number of samples to skip, or ``discarded``.
 
     Raises:
         DilocoError: SNAPSHOT_NOT_FOUND or an error of the store. Nothing has changed then.
     """
     # Imported late, because they import torch.
-    from learner_client.checkpoint.files import storage_errors
-    from synchronizer_server.node.restore import restore_snapshot
-    from synchronizer_server.store.disk import DiskStore
+    from decoupled_diloco.storage.files import storage_errors
+    from synchronizer_server.node.restore import complete_snapshots, restore_stores
 
-    with ExitStack() as stack:
-        # Restore the standby's store too: both must agree before either leads.
-        stores = [
-            stack.enter_context(closing(DiskStore(path, run_id, snapshots=files.snapshots)))
-            for path in (files.store_of(0), files.store_of(1))
-            if path.exists()
-        ]
-        stores = [store for store in stores if store.read_run()]
-        if not stores:
-            raise UsageError(
-                Reason.SNAPSHOT_NOT_FOUND,
-                f"there is no snapshot in {files.root}: no learner of this run has ever joined; "
-                "resume without --snapshot",
-                snapshot=choice,
-            )
-        term = 1 + max(store.highest_term() for store in stores)
-        backs = [restore_snapshot(store, choice, term=term) for store in stores]
-    back = max(backs, key=lambda back: back.num_given_up or 0)
-    show(back.describe())
-    folder = files.snapshots / str(back.manifest.name)
-    for learner_id in sorted(back.manifest.participants):
-        part, target = folder / part_name(learner_id), files.resume_part(learner_id)
-        if not part.is_file():
+    snapshots = snapshots or files.snapshots
+    # Restore the standby's store too: both must agree before either leads.
+    stores = [x for x in (files.store_of(0), files.store_of(1)) if x.exists()]
+    if not any(map(uid_at, stores)) and not complete_snapshots(snapshots):
+        raise UsageError(
+            Reason.SNAPSHOT_NOT_FOUND,
+            f"there is no snapshot in {snapshots}, and no learner of this run has ever joined; "
+            "check --snapshots, or start without --snapshot",
+            snapshot=choice,
+        )
+    result = restore_stores(stores or [files.store_of(0)], run_id, snapshots, choice, skip_data)
+    show(result.describe())
+    folder = snapshots / str(result.manifest.name)
+    names = objects.sizes(folder) if isinstance(folder, Url) else [x.name for x in folder.iterdir()]
+    for learner_id in sorted(result.manifest.participants):
+        part, target = folder / part_name(learner_id), files.resume_part(learner_id).parent
+        if part.name not in names:
             show(f"{learner_id}: its checkpoint {part} is missing; it starts as a new learner")
             continue
         with storage_errors(target, "writing"):
-            target.parent.mkdir(exist_ok=True)
-            # A hard link is safe, because checkpoints are never modified in place.
-            try:
-                target.hardlink_to(part)
-            except OSError:
-                shutil.copyfile(part, target)
+            target.mkdir(exist_ok=True)
+            for name in files_of_learner(learner_id, names):
+                _place(folder / name, target / name)
+
+
+def _place(source: Path | Url, target: Path) -> None:
+    target.unlink(missing_ok=True)
+    if isinstance(source, Url):
+        objects.download(source, target)
+        return
+    # A hard link is safe, because checkpoints are never modified in place.
+    try:
+        target.hardlink_to(source)
+    except OSError:
+        shutil.copyfile(source, target)
 
 
 def list_snapshots(location: Path | Url) -> list[str]:
     """Returns one line per complete snapshot in a folder of snapshots, oldest first."""
-    from synchronizer_server.store.paths import StorePaths
-    from synchronizer_server.store.remote_snapshots import RemoteSnapshots
-    from synchronizer_server.store.snapshots import DiskSnapshots
+    from synchronizer_server.node.restore import complete_snapshots
 
-    if isinstance(location, Url):
-        found = RemoteSnapshots(location).complete()
-    else:
-        found = DiskSnapshots(StorePaths(location.parent, 0, location)).complete()
+    found = complete_snapshots(location)
     if not found:
         return [f"there is no complete snapshot in {location}"]
     lines = []

@@ -9,9 +9,10 @@ from pathlib import Path
 
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
 from decoupled_diloco.storage import objects
+from decoupled_diloco.storage.files import storage_errors
+from decoupled_diloco.storage.run_identity import uid_at
 from decoupled_diloco.storage.snapshots import MANIFEST, download_cut, names_among
 from decoupled_diloco.values.urls import Url
-from learner_client.checkpoint.files import storage_errors
 from learner_client.published.model import PublishedModel
 from learner_client.published.stored import open_stored
 
@@ -21,7 +22,7 @@ def open_remote(url: Url) -> Iterator[PublishedModel]:
     """Downloads a snapshot, or the newest one in a folder, into ``TMPDIR`` and opens it.
 
     Raises:
-        UsageError: SNAPSHOT_NOT_FOUND.
+        UsageError: SNAPSHOT_NOT_FOUND; RUN_MISMATCH for a folder that several runs have used.
         DilocoError: the errors of `objects` and `open_stored`.
     """
     snapshot = url if objects.exists(url / MANIFEST) else _newest_in(url)
@@ -37,9 +38,17 @@ def open_remote(url: Url) -> Iterator[PublishedModel]:
 
 
 def _newest_in(folder: Url) -> Url:
-    for name in reversed(names_among(objects.folders(folder))):
-        if objects.exists(folder / str(name) / MANIFEST):
-            return folder / str(name)
+    found = (folder / str(name) for name in names_among(objects.folders(folder)))
+    complete = [snapshot for snapshot in found if objects.exists(snapshot / MANIFEST)]
+    if len({uid_at(snapshot) for snapshot in complete} - {None}) > 1:
+        raise UsageError(
+            Reason.RUN_MISMATCH,
+            f"{folder} holds snapshots of several runs; give the URL of one snapshot, such as "
+            f"{complete[-1]}",
+            path=folder,
+        )
+    if complete:
+        return complete[-1]
     raise UsageError(
         Reason.SNAPSHOT_NOT_FOUND,
         f"there is no complete snapshot at {folder}; give the URL of the synchronizer's "

@@ -2,7 +2,8 @@
 
 A snapshot is named by its cut S, a committed global step. It consists of round record S, the
 fragments that this record names, and each learner's checkpoint from before any update above S.
-Contributions to later rounds are excluded, so no in-flight messages need to be stored.
+Contributions to later rounds are excluded, so no in-flight messages need to be stored. The
+synchronizer's state alone makes a valid snapshot: a learner that is left out returns as a new one.
 """
 
 from __future__ import annotations
@@ -67,6 +68,8 @@ class Snapshots:
         pending: the snapshot in progress.
         cut: S of the newest snapshot that was begun in this term; 0 before the first.
         wanted: True if a snapshot was requested and has not begun yet.
+        needs_learner: True only in the replay of a tape from a version in which a snapshot without
+            a learner checkpoint failed.
     """
 
     def __init__(self, state: CoreState) -> None:
@@ -74,6 +77,7 @@ class Snapshots:
         self.pending: PendingSnapshot | None = None
         self.cut = 0
         self.wanted = False
+        self.needs_learner = False
         self._longest_s: float | None = None
         self._next_due = self._due_after(state.committed)
 
@@ -130,7 +134,7 @@ class Snapshots:
                 pending.left_out[learner_id] = "its data was reclaimed before the snapshot ended"
         if pending.awaited:
             return
-        if not pending.recorded:
+        if self.needs_learner and not pending.recorded:
             reasons = "; ".join(f"{k}: {v}" for k, v in sorted(pending.left_out.items()))
             self._end(pending.global_step, f"no learner is in it ({reasons or 'none was live'})")
             return

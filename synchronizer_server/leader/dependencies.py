@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from decoupled_diloco.rpc.claims import Claim
 from decoupled_diloco.settings import RunSettings
@@ -16,6 +16,7 @@ from synchronizer_server.replication.replicas import Replicas
 from synchronizer_server.rpc.refusals import Refusals
 from synchronizer_server.runner import Runner
 from synchronizer_server.shards.group import Shards
+from synchronizer_server.stats.run_warnings import RunWarnings
 from synchronizer_server.tape.recording import TapeSession
 
 
@@ -42,6 +43,7 @@ class Dependencies:
         on_claim: receives a leadership claim and returns whether it is signed; None without peers.
         addresses: addresses of all synchronizers, this one first; empty without peers.
         tape: records the tape (the event log for replay); None if recording is off.
+        warnings: the run's warnings in this term.
     """
 
     settings: RunSettings
@@ -61,3 +63,8 @@ class Dependencies:
     on_claim: Callable[[Claim], bool] | None = None
     addresses: tuple[str, ...] = ()
     tape: TapeSession | None = None
+    warnings: RunWarnings = field(init=False)
+
+    def __post_init__(self) -> None:
+        state = self.core.state
+        self.warnings = RunWarnings(self.journal, self.clock, lambda: state.committed)

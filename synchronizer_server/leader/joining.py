@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import OrderedDict
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from typing import Final
 
 from decoupled_diloco.errors import DilocoError, Reason
@@ -16,7 +16,9 @@ from decoupled_diloco.rpc.frozen import FrozenTensor, frozen_from
 from decoupled_diloco.rpc.settings_proto import settings_to_proto
 from decoupled_diloco.rpc.wire import incarnation_from, incarnation_to, malformed, tensors_from
 from decoupled_diloco.settings import RunSettings
+from decoupled_diloco.storage.run_identity import UID_KEY, new_uid
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
+from decoupled_diloco.v1.types_pb2 import RunOrigin
 from decoupled_diloco.values.versions import Incarnation
 from synchronizer_server.core import events as ev
 from synchronizer_server.core.data.records import DataLease
@@ -53,9 +55,20 @@ class JoinHandler:
         engine: the leader's engine.
         store: stores the layout at the first join.
         check_capacity: raises DilocoError if the first learner's model does not fit.
+        check_snapshots: raises DilocoError if a new run cannot use the folder of snapshots.
+        origin: identity and history of the run. The first join of a new run adds the uid.
     """
 
-    def __init__(self, engine: Engine, store: RoundStore, check_capacity: CapacityCheck) -> None:
+    def __init__(
+        self,
+        engine: Engine,
+        store: RoundStore,
+        check_capacity: CapacityCheck,
+        check_snapshots: Callable[[], Awaitable[None]] | None,
+        origin: RunOrigin,
+    ) -> None:
+        self.origin = origin
+        self._check_snapshots = check_snapshots
         self._engine = engine
         self._store = store
         self._check_capacity = check_capacity
@@ -85,6 +98,7 @@ class JoinHandler:
             return pb.JoinResponse(claim=self._engine.claim())
         async with self._lock:
             self._check_not_lost(request)
+            self._check_uid(request)
             shared = await self._check_layout(request)
             known = self._granted.get((learner_id, request.request_id))
             if known is None or self._needs_new_incarnation(learner_id, known):
@@ -152,6 +166,20 @@ class JoinHandler:
             )
         if self._engine.core.state.draining:
             raise DilocoError(Reason.DRAINING, "the synchronizer is stopping; try again later")
+
+    def _check_uid(self, request: pb.JoinRequest) -> None:
+        """Refuses a learner that holds merged versions of another run with the same id.
+
+        A learner without any may join, because the uid can change if the run is seeded again.
+        """
+        has_merged = any(x.version.global_step for x in request.held)
+        if has_merged and request.run_uid not in ("", self.origin.run_uid):
+            raise DilocoError(
+                Reason.RUN_MISMATCH,
+                f"{request.learner_id} has trained in another run with the same run_id; check the "
+                "address and the synchronizer's store, or restart the learner without its saved "
+                "state to join this run",
+            )
 
     def _check_claim(self, claim: Claim) -> None:
         """Obeys a higher claim that a learner relays, if a synchronizer of this run signed it."""
@@ -248,7 +276,11 @@ class JoinHandler:
 
     async def _fix_layout(self, layout: Layout, frozen: list[FrozenTensor]) -> None:
         engine = self._engine
+        if self._check_snapshots is not None:
+            await self._check_snapshots()
+        self.origin.run_uid = self.origin.run_uid or new_uid()
         description: RunDescription = {
+            UID_KEY: self.origin.run_uid,
             **describe_frozen(frozen),
             "layout": layout_description(layout),
         }
@@ -349,6 +381,8 @@ class JoinHandler:
             addresses=engine.deps.addresses,
             clock=engine.clock_message(),
             protocol_version=protocol,
+            origin=self.origin,
+            accepts_warnings=True,
             wants_trace=engine.deps.tape is not None,
             shard_addresses=() if engine.deps.shards is None else engine.deps.shards.advertised,
         )

@@ -18,7 +18,7 @@ class SnapshotUploads:
 
     Attributes:
         remote: the snapshots in object storage.
-        staging: the folder in which the store pins snapshots.
+        staging: the folder within the store in which it pins snapshots.
         runner: runs nothing else.
     """
 
@@ -26,9 +26,9 @@ class SnapshotUploads:
     staging: Path
     runner: Runner
 
-    async def complete(self) -> list[Manifest]:
-        """Returns the complete snapshots, oldest first."""
-        return await self.runner.submit(self.remote.complete)
+    async def complete(self, run_id: str) -> list[Manifest]:
+        """Returns the complete snapshots, oldest first. Raises RUN_MISMATCH for another run's."""
+        return await self.runner.submit(lambda: self.remote.complete(run_id, self.staging.parent))
 
     async def upload(self, manifest: Manifest, keep: int) -> None:
         """Uploads a pinned snapshot. Cancelling it, as the end of a term does, stops the upload."""
@@ -39,5 +39,5 @@ class SnapshotUploads:
             stop.set()
 
     async def drop(self, name: SnapshotName) -> None:
-        """Removes what was uploaded of a snapshot."""
-        await self.runner.submit(lambda: self.remote.drop(name))
+        """Removes what was uploaded of a failed snapshot."""
+        await self.runner.submit(lambda: self.remote.drop_incomplete(name))

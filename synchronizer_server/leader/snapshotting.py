@@ -23,6 +23,7 @@ from synchronizer_server.store.manifest import Manifest
 logger = logging.getLogger(__name__)
 
 _MAX_REQUESTS: Final = 1024
+_SUBJECT: Final = "snapshot"
 
 
 class SnapshotCoordinator:
@@ -59,6 +60,7 @@ class SnapshotCoordinator:
         self._requests: OrderedDict[str, asyncio.Future[SnapshotName]] = OrderedDict()
         self._pinned: asyncio.Future[None] | None = None
         self._versions: tuple[str, ...] = ()
+        self._awaited: dict[str, Incarnation] = {}
         self.num_complete = self.num_failed = 0
         self.complete: SnapshotName | None = None
         self.complete_since = deps.clock()
@@ -74,9 +76,9 @@ class SnapshotCoordinator:
 
     async def _find_uploaded(self, uploads: SnapshotUploads) -> None:
         try:
-            complete = await uploads.complete()
+            complete = await uploads.complete(self._deps.settings.run_id)
         except DilocoError as error:
-            logger.warning("earlier snapshots could not be listed: %s", error.message)
+            self._warn(f"snapshots will fail until this is fixed: {error.message}")
             return
         if complete and self.complete is None:
             self.complete = complete[-1].name
@@ -164,6 +166,8 @@ class SnapshotCoordinator:
         name = self._name(effect.global_step)
         committer = self._deps.committer
         self._versions = tuple(str(version) for version in committer.updates.versions())
+        live = self._deps.core.state.roster.live()
+        self._awaited = {x.learner_id: x.incarnation for x in live if x.records_parts}
         cut = committer.cut
         assert cut is not None, "a round has just been published"
         assert cut.record.global_step == effect.global_step, "the next is not persisted yet"
@@ -217,16 +221,18 @@ class SnapshotCoordinator:
             self.num_failed += 1
             if self._shards is not None:
                 self._shards.unpin()
-            logger.warning("snapshot %s failed: %s", name, effect.failure)
+            self._warn(f"snapshot {name} failed: {effect.failure}")
             self._spawn(self._drop(name, self._deps.uploads))
         else:
             self.complete, self.complete_since = name, self._deps.clock()
             self.num_complete += 1
+            self._deps.warnings.resolve(Reason.SNAPSHOT_FAILED, _SUBJECT)
+            self._warn_of_missing(name, effect)
             out = "; ".join(f"{k}: {v}" for k, v in effect.left_out.items())
             logger.info(
                 "snapshot %s is complete, of %s%s",
                 name,
-                ", ".join(effect.participants),
+                ", ".join(effect.participants) or "the synchronizer alone",
                 f"; left out {out}" if out else "",
             )
         self._notify(effect.global_step, over=True)
@@ -236,6 +242,26 @@ class SnapshotCoordinator:
             participants=list(effect.participants),
             left_out=dict(effect.left_out),
             reason=effect.failure,
+        )
+
+    def _warn(self, message: str) -> None:
+        self._deps.warnings.warn(Reason.SNAPSHOT_FAILED, _SUBJECT, message)
+
+    def _warn_of_missing(self, name: SnapshotName, effect: fx.EndSnapshot) -> None:
+        """Warns of learners that kept training but did not deliver their checkpoints."""
+        missing = [
+            f"{x.learner_id} ({effect.left_out[x.learner_id]})"
+            for x in self._deps.core.state.roster.live()
+            if x.learner_id in effect.left_out and self._awaited.get(x.learner_id) == x.incarnation
+        ]
+        if not missing:
+            self._deps.warnings.resolve(Reason.CHECKPOINT_FAILED, _SUBJECT)
+            return
+        self._deps.warnings.warn(
+            Reason.CHECKPOINT_FAILED,
+            _SUBJECT,
+            f"snapshot {name} holds the model, but not the optimizer state of these learners; see "
+            f"their logs: {', '.join(missing)}",
         )
 
     async def _drop(self, name: SnapshotName, uploads: SnapshotUploads | None = None) -> None:

@@ -18,8 +18,11 @@ from decoupled_diloco.rpc.channel import ChannelOpener, open_channel
 from decoupled_diloco.rpc.claims import Claim
 from decoupled_diloco.security.credentials import PLAINTEXT, Security
 from decoupled_diloco.settings import RunSettings
+from decoupled_diloco.storage.run_identity import uid_of
 from decoupled_diloco.telemetry.journal import Journal, Observer
+from decoupled_diloco.v1.types_pb2 import RunOrigin
 from decoupled_diloco.values.versions import Version
+from synchronizer_server.core.data.records import DataRecord, WentBack
 from synchronizer_server.core.effects import RoundSummary
 from synchronizer_server.core.records import RoundRecord
 from synchronizer_server.core.state import Restored
@@ -69,6 +72,7 @@ class Resources:
         record_settings: writes the run's settings into the store. Called once the store has
             loaded, so that a damaged one is left as it is.
         check_capacity: raises DilocoError if a new run's model does not fit. It may block.
+        check_snapshots: raises DilocoError if a new run cannot use the folder of snapshots.
         opener: opens the gRPC channels to other synchronizers.
         rng: draws the term of a forced promotion.
         collect_garbage: frees what a past term or stream holds in reference cycles. That can be a
@@ -91,6 +95,7 @@ class Resources:
     tape: TapeOptions | None = None
     record_settings: Callable[[], None] = lambda: None
     check_capacity: CapacityCheck = lambda _layout, _settings: None
+    check_snapshots: Callable[[], Awaitable[None]] | None = None
     opener: ChannelOpener = open_channel
     rng: random.Random = field(default_factory=random.SystemRandom)
     collect_garbage: Callable[[], object] = lambda: None
@@ -163,7 +168,22 @@ async def assemble(
         await before_serving()
     if loaded is not None:
         await engine.rounds.mark_seeded()  # Redis may have been down when the run was seeded
-    return Assembled(engine=engine, joins=JoinHandler(engine, store, resources.check_capacity))
+    return Assembled(engine=engine, joins=_join_handler(engine, resources, loaded))
+
+
+def _join_handler(engine: Engine, resources: Resources, loaded: Loaded | None) -> JoinHandler:
+    store, origin = resources.store, RunOrigin()
+    if (description := store.read_run()) is not None:
+        origin.run_uid = uid_of(engine.deps.settings.run_id, description)
+    if (went_back := _last_restore(loaded)) is not None:
+        origin.restored_snapshot, origin.restored_term = went_back.snapshot, went_back.term
+    if resources.uploads is not None:
+        origin.snapshots_url = str(resources.uploads.remote.url)
+    return JoinHandler(engine, store, resources.check_capacity, resources.check_snapshots, origin)
+
+
+def _last_restore(loaded: Loaded | None) -> WentBack | None:
+    return None if loaded is None else loaded[0].data.went_back
 
 
 async def _load(
@@ -204,19 +224,23 @@ def _never() -> RoundRecord:
 
 
 def _record_maker(
-    engine: Engine,
+    engine: Engine, went_back: WentBack | None
 ) -> Callable[[int, tuple[Version, ...], RoundSummary | None], RoundRecord]:
     def make(
         global_step: int, versions: tuple[Version, ...], summary: RoundSummary | None
     ) -> RoundRecord:
         assert engine.layout is not None, "a record needs the layout"
-        return make_record(
+        record = make_record(
             engine.core.state,
             global_step=global_step,
             versions=versions,
             fingerprint=engine.layout.fingerprint,
             summary=summary,
         )
+        if went_back is None or engine.core.state.data is not None:
+            return record
+        # With fixed shards, the core has no data leases that would pass the restore on.
+        return dataclasses.replace(record, data=DataRecord(went_back=went_back))
 
     return make
 
@@ -257,7 +281,7 @@ def _start(
 ) -> None:
     """Initializes the fragments, the update history and replication from the loaded state."""
     deps = engine.deps
-    deps.committer.make_record = _record_maker(engine)
+    deps.committer.make_record = _record_maker(engine, _last_restore(loaded))
     if loaded is None or engine.layout is None:
         return
     record, states = loaded

@@ -5,24 +5,35 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 import logging
+import re
 import shutil
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
+from decoupled_diloco.storage import objects
+from decoupled_diloco.storage.run_identity import check_own, uid_at
 from decoupled_diloco.storage.snapshots import SnapshotName
+from decoupled_diloco.storage.store_format import record_name
 from decoupled_diloco.values.urls import Url
 from synchronizer_server.core.data.leases import DataLeases
+from synchronizer_server.core.data.records import WentBack
 from synchronizer_server.core.records import RoundRecord
 from synchronizer_server.store.base import RoundStore
 from synchronizer_server.store.disk import DiskStore
+from synchronizer_server.store.envelope import decode_record
+from synchronizer_server.store.files import read_if_exists
 from synchronizer_server.store.manifest import Manifest
+from synchronizer_server.store.paths import SNAPSHOTS, StorePaths
 from synchronizer_server.store.remote_snapshots import STAGING, RemoteSnapshots
+from synchronizer_server.store.snapshots import DiskSnapshots
+from synchronizer_server.store.stored_settings import newest_record
 
 logger = logging.getLogger(__name__)
 
 LATEST = "latest"
+DISCARDED = "discarded"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -33,11 +44,15 @@ class RestoreResult:
         manifest: the snapshot.
         term: the new term.
         num_given_up: number of newer rounds that were discarded; None if they are damaged.
+        num_skipped: samples that will not be trained on, including those on lease at the cut.
+        num_ahead: those of them that had not been leased at the cut; None if no data is skipped.
     """
 
     manifest: Manifest
     term: int
     num_given_up: int | None
+    num_skipped: int = 0
+    num_ahead: int | None = None
 
     def describe(self) -> str:
         """Returns a summary for the user."""
@@ -46,9 +61,15 @@ class RestoreResult:
             if self.num_given_up is None
             else (f"{self.num_given_up} newer rounds")
         )
-        return (
+        summary = (
             f"restored snapshot {self.manifest.name} as term {self.term}: {rounds} are discarded; "
             "their files stay in the directories of their terms until those are cleaned up"
+        )
+        if self.num_ahead is None:
+            return summary
+        return (
+            f"{summary}. The next {self.num_ahead} samples are skipped, and so are "
+            f"{self.num_skipped - self.num_ahead} that were not merged at the snapshot"
         )
 
 
@@ -80,7 +101,9 @@ def choose(manifests: Sequence[Manifest], choice: str) -> Manifest:
     return found[-1]
 
 
-def restore_snapshot(store: RoundStore, choice: str, *, term: int = 0) -> RestoreResult:
+def restore_snapshot(
+    store: RoundStore, choice: str, *, term: int = 0, skip_data: str | None = None
+) -> RestoreResult:
     """Makes a snapshot the state of the run, from which the synchronizer next starts.
 
     If a run has several stores, restore all of them with the same term. A store that was left out
@@ -90,8 +113,11 @@ def restore_snapshot(store: RoundStore, choice: str, *, term: int = 0) -> Restor
         store: a store of the run that no synchronizer is using.
         choice: see ``choose``.
         term: lower bound for the new term.
+        skip_data: with data leases, how much data after the snapshot is not trained on: a number
+            of samples, or ``discarded`` for all that the discarded rounds had leased.
 
     Raises:
+        UsageError: CONFIG_INVALID or CONFIG_CONFLICT if the data cannot be skipped as asked.
         DilocoError: an error of ``choose`` or of the store. Nothing has changed in that case.
     """
     manifests = store.snapshots()
@@ -104,46 +130,142 @@ def restore_snapshot(store: RoundStore, choice: str, *, term: int = 0) -> Restor
     record, _ = store.restore_snapshot(manifest.name)
     # An empty store knows the run's terms only from the snapshots.
     term = max(term, 1 + store.highest_term(), 1 + manifests[-1].name.term)
+    newest = None if loaded is None else loaded[0]
+    num_ahead = None if skip_data is None else _num_to_skip(skip_data, record, newest)
+    first = _data_of(record, manifest, term, num_ahead)
     store.begin_term(
-        term,
-        dataclasses.replace(
-            _data_of(record, manifest, term),
-            term=term,
-            fragment=None,
-            contributions=(),
-            dropped=(),
-        ),
+        term, dataclasses.replace(first, term=term, fragment=None, contributions=(), dropped=())
     )
-    given_up = None if loaded is None else max(loaded[0].global_step - record.global_step, 0)
-    return RestoreResult(manifest=manifest, term=term, num_given_up=given_up)
+    return RestoreResult(
+        manifest=manifest,
+        term=term,
+        num_given_up=None if newest is None else max(newest.global_step - record.global_step, 0),
+        num_skipped=first.data.num_merged - record.data.num_merged,
+        num_ahead=num_ahead,
+    )
 
 
 def restore_store(
-    path: Path, run_id: str, snapshots: Path | Url | None, choice: str
+    path: Path, run_id: str, snapshots: Path | Url | None, choice: str, skip_data: str | None = None
 ) -> RestoreResult:
     """Like `restore_snapshot`, for a store on disk, which may be empty, and snapshots anywhere."""
-    if not isinstance(snapshots, Url):
-        with contextlib.closing(DiskStore(path, run_id, snapshots=snapshots)) as store:
-            return restore_snapshot(store, choice)
-    remote, staging = RemoteSnapshots(snapshots), path / STAGING
-    manifests = remote.complete(run_id)
-    name = choose(manifests, choice).name
-    with contextlib.closing(DiskStore(path, run_id, snapshots=staging)) as store:
-        try:
-            shutil.rmtree(staging, ignore_errors=True)
-            remote.download(name, staging)
-            remote.mark_unused(name)
-            return restore_snapshot(store, str(name), term=1 + manifests[-1].name.term)
-        finally:
-            shutil.rmtree(staging, ignore_errors=True)
+    return restore_stores([path], run_id, snapshots, choice, skip_data)
 
 
-def _data_of(record: RoundRecord, manifest: Manifest, term: int) -> RoundRecord:
-    """Returns the cut's record, keeping only the data leases of the snapshot's learners."""
-    if not record.data.num_issued:
-        return record
-    leases = DataLeases(
-        length=record.data.length, lease_length=1, record=record.data, leases=record.leases
-    )
-    leases.restore_snapshot(str(manifest.name), term, manifest.participants)
-    return dataclasses.replace(record, data=leases.record, leases=leases.leases)
+def restore_stores(
+    paths: Sequence[Path],
+    run_id: str,
+    snapshots: Path | Url | None,
+    choice: str,
+    skip_data: str | None = None,
+) -> RestoreResult:
+    """Restores several stores of a run alike; returns the result of the most advanced one."""
+    paths = sorted(paths, key=lambda path: StorePaths(path, 0).newest(), reverse=True)
+    staging = paths[0] / STAGING
+    folder = staging if isinstance(snapshots, Url) else snapshots
+    with contextlib.ExitStack() as stack:
+        stores = [
+            stack.enter_context(contextlib.closing(DiskStore(path, run_id, snapshots=folder)))
+            for path in paths
+        ]
+        term = 1 + max(store.highest_term() for store in stores)
+        if isinstance(snapshots, Url):
+            remote = RemoteSnapshots(snapshots)
+            manifests = remote.complete(run_id)
+            name = choose(manifests, choice).name
+            for run_uid in filter(None, map(uid_at, paths)):
+                check_own(snapshots / str(name), run_uid)
+            stack.enter_context(_downloaded(remote, name, staging))
+            choice, term = str(name), max(term, 1 + manifests[-1].name.term)
+        result = restore_snapshot(stores[0], choice, term=term, skip_data=skip_data)
+        # A store that lags has discarded less, but must continue at the same sample.
+        same = None if result.num_ahead is None else str(result.num_ahead)
+        for store in stores[1:]:
+            restore_snapshot(store, choice, term=result.term, skip_data=same)
+    _snapshots_at(snapshots or paths[0] / SNAPSHOTS).mark_unused(result.manifest.name)
+    return result
+
+
+def complete_snapshots(location: Path | Url) -> list[Manifest]:
+    """Returns the complete snapshots in a folder or under a URL, oldest first."""
+    return _snapshots_at(location).complete()
+
+
+def _snapshots_at(location: Path | Url) -> DiskSnapshots | RemoteSnapshots:
+    if isinstance(location, Url):
+        return RemoteSnapshots(location)
+    return DiskSnapshots(StorePaths(location.parent, 0, location))
+
+
+def was_restored(path: Path, snapshots: Path | Url | None, name: SnapshotName) -> bool:
+    """Whether the run's most recent restore was that of a snapshot.
+
+    A store that does not say so may be a replacement. The newest snapshot then decides, so that a
+    new standby does not set back a run that has continued.
+    """
+    paths = StorePaths(path, 0)
+    position, location = SnapshotName(*paths.newest()), snapshots or paths.snapshots
+    if position.term and _descends_from(newest_record(paths), name):
+        return True
+    newest = max((x.name for x in complete_snapshots(location)), default=name)
+    if newest.term <= max(name.term, position.term):
+        return False
+    file = location / str(newest) / record_name(newest.global_step)
+    data = objects.read(file) if isinstance(file, Url) else read_if_exists(file)
+    return _descends_from(decode_record(data or b"").record, name)
+
+
+def _descends_from(record: RoundRecord | None, name: SnapshotName) -> bool:
+    went_back = None if record is None else record.data.went_back
+    return went_back is not None and went_back.snapshot == str(name)
+
+
+@contextlib.contextmanager
+def _downloaded(remote: RemoteSnapshots, name: SnapshotName, staging: Path) -> Iterator[None]:
+    try:
+        shutil.rmtree(staging, ignore_errors=True)
+        remote.download(name, staging)
+        yield
+    finally:
+        shutil.rmtree(staging, ignore_errors=True)
+
+
+def _num_to_skip(skip_data: str, cut: RoundRecord, newest: RoundRecord | None) -> int:
+    """Returns how many of the samples that had not been leased at the cut are skipped."""
+    if not re.fullmatch(rf"{DISCARDED}|[0-9]{{1,15}}", skip_data := skip_data.strip().lower()):
+        raise UsageError(
+            Reason.CONFIG_INVALID,
+            f"--skip-data is {skip_data[:40]!r}; give a number of samples, or {DISCARDED}",
+        )
+    if not cut.data.num_issued:
+        raise UsageError(
+            Reason.CONFIG_CONFLICT,
+            "--skip-data needs data_mode = leases, and this run has leased no data; restore "
+            "without it",
+        )
+    if skip_data != DISCARDED:
+        return int(skip_data)
+    if newest is None:
+        raise UsageError(
+            Reason.CONFIG_CONFLICT,
+            "this store does not hold the discarded rounds, so their data is not known; give "
+            "--skip-data a number of samples",
+        )
+    return max(newest.data.num_issued - cut.data.num_issued, 0)
+
+
+def _data_of(
+    record: RoundRecord, manifest: Manifest, term: int, num_ahead: int | None
+) -> RoundRecord:
+    """Returns the cut's record, marked as restored, with the data leases that stay valid."""
+    data = record.data
+    if data.num_issued and num_ahead is None:
+        leases = DataLeases(length=data.length, lease_length=1, record=data, leases=record.leases)
+        leases.restore_snapshot(str(manifest.name), term, manifest.participants)
+        return dataclasses.replace(record, data=leases.record, leases=leases.leases)
+    if num_ahead is not None:
+        # Open leases go too, because the discarded rounds trained on their remainders.
+        data = data.skipped_to(data.num_issued + num_ahead)
+    went_back = WentBack(snapshot=str(manifest.name), term=term, awaited={})
+    data = dataclasses.replace(data, went_back=went_back)
+    return dataclasses.replace(record, data=data, leases=())

@@ -24,7 +24,7 @@ class AdminService(rpc.AdminServiceServicer):
 
     Args:
         engine: the leader's engine.
-        joins: holds the learners' labels.
+        joins: holds the learners' labels and the run's origin.
     """
 
     def __init__(self, engine: Engine, joins: JoinHandler) -> None:
@@ -96,6 +96,7 @@ class AdminService(rpc.AdminServiceServicer):
             seeded=engine.core.state.seeded,
             claim=engine.claim(),
             protocol_version=protocol,
+            origin=self._joins.origin,
             unshared_parameters=unshared_parameters(description or {}),
             shard_addresses=() if engine.deps.shards is None else engine.deps.shards.advertised,
         )

@@ -12,6 +12,7 @@ from decoupled_diloco.outer import FragmentState
 from decoupled_diloco.storage.buffer_sets import BufferSet
 from decoupled_diloco.storage.fragment_files import LogEntry
 from decoupled_diloco.storage.fragment_log import FragmentLog
+from decoupled_diloco.storage.run_identity import UID_KEY
 from decoupled_diloco.storage.snapshots import SnapshotName
 from decoupled_diloco.values.versions import Version
 from synchronizer_server.core.records import RoundRecord
@@ -19,7 +20,7 @@ from synchronizer_server.store.logs import Cut
 from synchronizer_server.store.manifest import Manifest
 
 RunDescription = dict[str, object]
-"""What a run is: tensor specifications and settings, as JSON values. The store never looks in."""
+"""What a run is: its uid, tensor specifications and settings, as JSON values."""
 
 Entries = Mapping[int, LogEntry]
 """By fragment, the step that leads from the stored version to the new one."""
@@ -49,6 +50,8 @@ class RoundStore(Protocol):
 
     def open_run(self, description: RunDescription) -> RunDescription:
         """Keeps the description; from the first committed record on the first one stays for good.
+
+        The only exception is described in `is_seeded_again`.
 
         Returns:
             The one that is kept: compare it with what was given.
@@ -225,6 +228,15 @@ class RoundStore(Protocol):
 
     def close(self) -> None:
         """Releases the store. Calling it again does nothing."""
+
+
+def is_seeded_again(kept: RunDescription, given: RunDescription, global_step: int) -> bool:
+    """Whether a store at ``global_step`` holds only a seed, and the descriptions differ in the uid.
+
+    A leader can die with a seed that no standby has heard of. Its successor then draws another uid,
+    and the store may adopt that, because it has no training to lose.
+    """
+    return global_step == 0 and {**kept, UID_KEY: ""} == {**given, UID_KEY: ""}
 
 
 def snapshot_missing(name: SnapshotName, there: Iterable[Manifest]) -> DilocoError:

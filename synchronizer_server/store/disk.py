@@ -58,6 +58,7 @@ from synchronizer_server.store.base import (
     check_begin,
     check_commit,
     check_install,
+    is_seeded_again,
 )
 from synchronizer_server.store.disk_files import DiskFiles
 from synchronizer_server.store.envelope import Durability, Envelope, encode_record, encode_run
@@ -174,9 +175,12 @@ class DiskStore:
         """See ``RoundStore.open_run``."""
         self._check_there()
         kept = self.read_run()
-        seeded = bool(self._paths.records())
-        if kept is None or (kept != description and not seeded):
-            self._discard([self._paths.buffers])  # of a model that was never seeded
+        if kept == description:
+            return kept
+        steps = [global_step for _, global_step, _ in self._paths.records()]
+        if kept is None or not steps or is_seeded_again(kept, description, max(steps)):
+            if not steps:
+                self._discard([self._paths.buffers])  # of a model that was never seeded
             path = self._paths.run
             write_atomic(path, encode_run(self._run_id, description), sync=True)
             sync_path(self._root)

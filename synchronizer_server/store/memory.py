@@ -21,6 +21,7 @@ from synchronizer_server.store.base import (
     check_begin,
     check_commit,
     check_install,
+    is_seeded_again,
     snapshot_missing,
 )
 from synchronizer_server.store.logs import (
@@ -97,6 +98,8 @@ class MemoryStore:
         if self._run is None or self._tip is None:
             if description != self._run:
                 self._buffers = None
+            self._run = copy.deepcopy(description)
+        elif is_seeded_again(self._run, description, self._tip.global_step):
             self._run = copy.deepcopy(description)
         return copy.deepcopy(self._run)
 

@@ -72,6 +72,11 @@ class StorePaths:
             if (match := names.RECORD_NAME.fullmatch(path.name)) is not None
         )
 
+    def newest(self) -> tuple[int, int]:
+        """Term and t of the newest record file; (0, 0) if there is none, or no store."""
+        records = self.records() if self.directory.is_dir() else []
+        return records[-1][:2] if records else (0, 0)
+
     def fragments(self) -> list[tuple[int, Path]]:
         """Global step and path of every checkpoint and log entry."""
         return [

@@ -15,6 +15,7 @@ from typing import Final
 
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
 from decoupled_diloco.storage import objects
+from decoupled_diloco.storage.run_identity import check_own, uid_at
 from decoupled_diloco.storage.snapshots import (
     MANIFEST,
     USED_SUFFIX,
@@ -27,6 +28,7 @@ from synchronizer_server.store.envelope import decode_manifest, encode_manifest
 from synchronizer_server.store.files import make_directory, storage_errors
 from synchronizer_server.store.manifest import Manifest
 from synchronizer_server.store.paths import listing
+from synchronizer_server.store.snapshots import retained
 
 logger = logging.getLogger(__name__)
 
@@ -40,11 +42,20 @@ class RemoteSnapshots:
     def __init__(self, url: Url) -> None:
         self._url = url
 
-    def complete(self, run_id: str | None = None) -> list[Manifest]:
+    @property
+    def url(self) -> Url:
+        """The folder of the snapshots."""
+        return self._url
+
+    def complete(self, run_id: str | None = None, owner: Path | None = None) -> list[Manifest]:
         """Returns the complete snapshots, oldest first.
 
+        Args:
+            run_id: the id that all must have; None for any.
+            owner: a store or snapshot of the run that all must belong to; None for any.
+
         Raises:
-            UsageError: RUN_MISMATCH if ``run_id`` is given and a snapshot belongs to another run.
+            UsageError: RUN_MISMATCH if a snapshot belongs to another run.
         """
         found = [x for name in self._names() if (x := self._manifest(name)) is not None]
         for manifest in found:
@@ -55,12 +66,14 @@ class RemoteSnapshots:
                     "each run a folder of its own",
                     path=self._url,
                 )
+            if owner is not None:
+                check_own(self._url / str(manifest.name), uid_at(owner))
         return found
 
-    def check(self, run_id: str) -> None:
+    def check(self, run_id: str, owner: Path | None = None) -> None:
         """Raises a `UsageError` if this run cannot use the URL. An outage is only logged."""
         try:
-            self.complete(run_id)
+            self.complete(run_id, owner)
         except UsageError:
             raise
         except DilocoError as error:
@@ -79,8 +92,8 @@ class RemoteSnapshots:
         """
         name = manifest.name
         source, folder = staging / str(name), self._url / str(name)
-        others = [x.name for x in self.complete(manifest.run_id) if x.name != name]
-        objects.remove([folder / MANIFEST])  # A run that began anew may repeat a name.
+        others = [x.name for x in self.complete(manifest.run_id, source) if x.name != name]
+        objects.remove([folder / MANIFEST])  # A store from a backup may repeat a name.
         with storage_errors(source):
             sizes = {path.name: path.stat().st_size for path in listing(source)}
             for file_name in sizes:
@@ -89,7 +102,7 @@ class RemoteSnapshots:
         if stop.is_set() or not sizes.items() <= objects.sizes(folder).items():
             raise _abandoned()
         objects.write(folder / MANIFEST, [encode_manifest(manifest)])
-        kept = sorted([*others, name])[-keep:]
+        kept = retained([*others, name], keep, source)
         try:
             for old in self._names():
                 # An incomplete snapshot with a later name may be another leader's upload.
@@ -104,6 +117,11 @@ class RemoteSnapshots:
         file_names = sorted(objects.sizes(folder), key=lambda x: x != MANIFEST)
         objects.remove(folder / x for x in file_names)
         objects.remove_if_empty(folder)
+
+    def drop_incomplete(self, name: SnapshotName) -> None:
+        """Removes what a failed snapshot left. A complete one of that name may be another run's."""
+        if not objects.exists(self._url / str(name) / MANIFEST):
+            self.drop(name)
 
     def download(self, name: SnapshotName, snapshots: Path) -> None:
         """Copies a snapshot, without its learner checkpoints, into a folder of snapshots."""

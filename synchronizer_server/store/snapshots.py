@@ -26,7 +26,8 @@ from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.fault_points import FaultPoint, reach
 from decoupled_diloco.outer import FragmentState
 from decoupled_diloco.storage.fragment_log import FileId
-from decoupled_diloco.storage.snapshots import MANIFEST, SnapshotName, names_among
+from decoupled_diloco.storage.run_identity import check_own, is_foreign, uid_at
+from decoupled_diloco.storage.snapshots import MANIFEST, USED_SUFFIX, SnapshotName, names_among
 from decoupled_diloco.storage.store_format import BUFFERS_FILE, RUN_FILE, record_name
 from synchronizer_server.store.base import snapshot_missing
 from synchronizer_server.store.envelope import (
@@ -68,12 +69,19 @@ class DiskSnapshots:
     def __init__(self, paths: StorePaths) -> None:
         self._paths = paths
 
+    def check_owner(self) -> None:
+        """Raises UsageError RUN_MISMATCH if a complete snapshot is not of the store's run."""
+        run_uid = uid_at(self._paths.root)
+        for manifest in self.complete():
+            check_own(self._directory(manifest.name), run_uid)
+
     def pin(self, name: SnapshotName, envelope: Envelope) -> None:
         """Links a record and what it names; forced out before it returns.
 
         Raises:
-            DilocoError: ``DISK_FULL`` or ``STORAGE_FAILED``.
+            DilocoError: ``DISK_FULL``, ``STORAGE_FAILED``, or as `check_owner`.
         """
+        self.check_owner()
         directory = self._directory(name)
         make_directory(directory)
         # First, because the buffers may be replaced while the fragments are copied.
@@ -96,17 +104,18 @@ class DiskSnapshots:
         """Writes the manifest, then removes what it outdates; that may fail without harm.
 
         Raises:
-            DilocoError: ``DISK_FULL`` or ``STORAGE_FAILED``.
+            DilocoError: as `pin`.
         """
+        self.check_owner()
         directory = self._directory(manifest.name)
         write_atomic(directory / MANIFEST, encode_manifest(manifest), sync=True)
         sync_path(directory)
         complete = [found.name for found in self.complete()]
-        kept = set(complete[-keep:]) | {manifest.name}
+        kept = retained(complete, keep, directory)
         self._remove_all(name for name in self._names() if name not in kept)
 
     def drop(self, name: SnapshotName) -> None:
-        """Removes a snapshot, its manifest first.
+        """Removes a snapshot, its manifest first. Another run's complete snapshot stays.
 
         Raises:
             DilocoError: ``STORAGE_FAILED``.
@@ -117,6 +126,8 @@ class DiskSnapshots:
                 return
             manifest = directory / MANIFEST
             if manifest.exists():
+                if is_foreign(directory, uid_at(self._paths.root)):
+                    return
                 manifest.unlink()
                 sync_path(directory)
             shutil.rmtree(directory)
@@ -153,12 +164,14 @@ class DiskSnapshots:
         """Reads the cut of a complete snapshot, every byte checked.
 
         Raises:
-            DilocoError: ``SNAPSHOT_NOT_FOUND``, ``STORE_CORRUPT`` or ``STORE_LOST``.
+            DilocoError: ``SNAPSHOT_NOT_FOUND``, ``RUN_MISMATCH``, ``STORE_CORRUPT`` or ``STORE_LOST``.
         """
         complete = self.complete()
         if name not in {manifest.name for manifest in complete}:
             raise snapshot_missing(name, complete)
         directory = self._directory(name)
+        if (run_uid := uid_at(self._paths.root)) is not None:
+            check_own(directory, run_uid)
         path = directory / record_name(name.global_step)
         try:
             envelope = decode_record(read_if_exists(path) or b"")
@@ -176,6 +189,12 @@ class DiskSnapshots:
                 f"snapshot {name} cannot be used ({error.message}); take another one",
                 snapshot=name,
             ) from error
+
+    def mark_unused(self, name: SnapshotName) -> None:
+        """Lets the learners resume from their checkpoints in a snapshot once more."""
+        for marker in self._directory(name).glob(f"*{USED_SUFFIX}"):
+            with storage_errors(marker):
+                marker.unlink(missing_ok=True)
 
     def buffers_path(self, name: SnapshotName) -> Path:
         """Where a snapshot has the model's buffers, if it has any."""
@@ -216,6 +235,21 @@ class DiskSnapshots:
                 self.drop(name)
             except DilocoError as error:
                 logger.warning("snapshot %s could not be removed yet: %s", name, error.message)
+
+
+def retained(complete: Iterable[SnapshotName], keep: int, pinned: Path) -> set[SnapshotName]:
+    """Returns the snapshots that stay: the one in ``pinned``, and the newest ``keep``.
+
+    Those of a history that a restore has discarded count as the oldest. Otherwise they would
+    displace the restored snapshot, which is the last one that is known to be good.
+    """
+    new = SnapshotName.parse(pinned.name)
+    record = decode_record(read_if_exists(pinned / record_name(new.global_step)) or b"").record
+    names = sorted(complete)
+    if (went_back := record.data.went_back) is not None:
+        restored, term = SnapshotName.parse(went_back.snapshot), went_back.term
+        names.sort(key=lambda name: name <= restored or name.term >= term)
+    return {*names[-keep:], new}
 
 
 def _files_of(envelope: Envelope) -> Iterator[FileId]:

@@ -65,7 +65,7 @@ def stored_settings(store: Path, tape_dir: Path | None = None) -> dict[str, Any]
     data = read_if_exists(store / _FILE)
     if data is not None:
         return _decode(data, store / _FILE)
-    record = _newest_record(paths)
+    record = newest_record(paths)
     return {} if record is None else _infer(paths, record, tape_dir or store / "tape")
 
 
@@ -85,7 +85,7 @@ def check_settings(store: Path, settings: RunSettings, tape_dir: Path | None = N
     stored = stored_settings(store, tape_dir)
     conflicts = list(_conflicts(stored, settings))
     if "num_learners" not in stored and settings.data_mode == "shards" and not conflicts:
-        record = _newest_record(paths)
+        record = newest_record(paths)
         num_shards = 1 + max(record.shards.values(), default=0) if record is not None else 1
         if settings.num_learners < num_shards:
             conflicts = [f"num_learners = {num_shards} or more, not {settings.num_learners}"]
@@ -149,7 +149,7 @@ def _has_records(paths: StorePaths) -> bool:
     return paths.directory.is_dir() and bool(paths.records())
 
 
-def _newest_record(paths: StorePaths) -> RoundRecord | None:
+def newest_record(paths: StorePaths) -> RoundRecord | None:
     """Returns the newest readable record. Damage is reported when the store is loaded."""
     for _, _, path in reversed(paths.records()):
         try:

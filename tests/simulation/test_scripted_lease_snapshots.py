@@ -11,6 +11,7 @@ import pytest
 from decoupled_diloco.settings import RunSettings
 from diloco_fleet.report.data_ledger import RoundData, compute_ledger
 from synchronizer_server.core.records import RoundRecord
+from synchronizer_server.node.restore import LATEST, restore_snapshot
 from tests.support.scripted.environment import run_in_virtual_time
 from tests.support.scripted.fleet import ScriptedFleet, scripted_fleet
 from tests.support.scripted.learner import FleetSpec
@@ -209,6 +210,26 @@ def test_samples_of_a_learner_left_out_of_a_snapshot_are_trained_by_the_others(
     assert {i for e, i in played.processed if e == 0} == set(range(LENGTH))
     assert played.merged >= positions([(0, 0, LENGTH)])
     assert played.num_lost == 0
+
+
+@pytest.mark.parametrize("skip_data", ["discarded", "200"])
+def test_skipped_data_is_not_trained_on_after_a_restore(tmp_path: Path, skip_data: str) -> None:
+    async def main() -> None:
+        async with scripted_fleet(spec(tmp_path)) as fleet:
+            for action in (*TAKEN, *ticks(5), *KILL_ALL):
+                await fleet.apply(action)
+            issued = {x.global_step: x.data.num_issued for x in fleet.store.records}
+            result = restore_snapshot(fleet.store, LATEST, skip_data=skip_data)
+            at_cut = issued[result.manifest.name.global_step]
+            first = max(issued.values()) if skip_data == "discarded" else at_cut + 200
+            assert result.num_ahead == first - at_cut > 0
+            for action in (*resumed(*EVERYBODY)[1:], *ticks(14)):
+                await fleet.apply(action)
+            batches = [batch for x in fleet.learners.values() for _, batch in x.samples]
+            assert min(itertools.chain(*batches)) == divmod(first, LENGTH)
+            assert fleet.store.records[-1].data.num_merged > first
+
+    run_in_virtual_time(main())
 
 
 def test_a_learner_that_ran_past_the_cut_claims_nothing(tmp_path: Path) -> None:

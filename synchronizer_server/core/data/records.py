@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from itertools import pairwise
 
 from decoupled_diloco.values.versions import Incarnation
@@ -91,14 +91,14 @@ class WentBack:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class DataRecord:
-    """The state of the leased data; all zero with fixed shards.
+    """The state of the leased data; with fixed shards, only ``went_back`` is used.
 
     Attributes:
         length: samples per epoch; 0 for endless data.
         epoch: epoch of the first sample that was never leased.
         position: its position.
         next_lease_id: id of the next lease.
-        num_merged: samples merged into every fragment, over all epochs.
+        num_merged: samples merged into every fragment or skipped by a restore, over all epochs.
         num_returned: samples that were reclaimed, over all epochs.
         returned: reclaimed ranges that wait for a new holder, in order.
         lost: incarnations whose leases were taken back, by learner id.
@@ -119,6 +119,11 @@ class DataRecord:
     def num_issued(self) -> int:
         """Samples that were ever leased, each counted once per epoch."""
         return self.epoch * self.length + self.position
+
+    def skipped_to(self, num_issued: int) -> DataRecord:
+        """Returns the state in which the first ``num_issued`` samples are done and none is open."""
+        epoch, position = divmod(num_issued, self.length) if self.length else (0, num_issued)
+        return replace(self, epoch=epoch, position=position, num_merged=num_issued, returned=())
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

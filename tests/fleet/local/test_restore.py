@@ -2,15 +2,19 @@
 
 from __future__ import annotations
 
+from contextlib import closing
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.storage.snapshots import part_name
+from decoupled_diloco.values.urls import Url
 from decoupled_diloco.values.versions import Incarnation
 from diloco_fleet.local.restore import forget_resume, list_snapshots, resume_from
 from diloco_fleet.run_files import RunFiles
+from synchronizer_server.core.data.records import DataRecord, WentBack
 from synchronizer_server.core.records import RoundRecord
 from synchronizer_server.store import DiskStore, Manifest
 from synchronizer_server.store.base import RoundStore
@@ -87,7 +91,9 @@ def test_restore_gives_all_stores_one_term_and_places_the_checkpoints(
         store = open_store(files, index)
         loaded = store.load()
         assert loaded is not None
-        assert loaded[0] == takeover(cut, 3 if standby else 2)
+        term = 3 if standby else 2
+        data = DataRecord(went_back=WentBack(snapshot="1.5", term=term, awaited={}))
+        assert loaded[0] == replace(takeover(cut, term), data=data)
         assert bits(loaded[1]) == bits(state_of(cut))
         store.close()
     assert list_snapshots(files.snapshots) == ["1.5  a, b  left out: c (left)"]
@@ -96,11 +102,26 @@ def test_restore_gives_all_stores_one_term_and_places_the_checkpoints(
     assert not files.resume_part("a").exists()
 
 
-def test_a_snapshot_that_is_not_there_changes_nothing(files: RunFiles) -> None:
+def test_lost_stores_are_restored_from_a_url(files: RunFiles, tmp_path: Path) -> None:
+    cut, new = taken(files), RunFiles(tmp_path / "new")
+    resume_from(new, RUN, "latest", print, snapshots=Url(f"file://{files.snapshots}"))
+    with closing(open_store(new, 0)) as store:
+        assert bits(store.load()[1]) == bits(state_of(cut))
+
+
+@pytest.mark.parametrize(
+    ("choice", "skip_data", "reason", "text"),
+    [
+        ("4", None, Reason.SNAPSHOT_NOT_FOUND, r"there are: 1\.5"),
+        ("5", "-1", Reason.CONFIG_INVALID, "give a number of samples, or discarded"),
+        ("5", "10", Reason.CONFIG_CONFLICT, "needs data_mode = leases"),
+    ],
+)
+def test_a_refused_restore_changes_nothing(files, choice, skip_data, reason, text) -> None:
     taken(files)
-    with pytest.raises(DilocoError, match=r"there are: 1\.5") as caught:
-        resume_from(files, RUN, "4", lambda _: None)
-    assert caught.value.reason is Reason.SNAPSHOT_NOT_FOUND
+    with pytest.raises(DilocoError, match=text) as caught:
+        resume_from(files, RUN, choice, lambda _: None, skip_data=skip_data)
+    assert caught.value.reason is reason
     store = open_store(files, 0)
     loaded = store.load()
     assert loaded is not None

@@ -184,8 +184,18 @@ def test_a_live_learner_that_never_returns_is_left_out_after_the_setting_then_as
     assert waited_s <= s.settings.heartbeat_timeout_s + 0.5, "learned from the one before"
 
 
-def test_snapshot_without_any_checkpoint_fails_with_the_reason():
+def test_snapshot_without_any_checkpoint_is_kept():
     s = fleet()
+    cut = begin(s)
+    (keep,) = only(s.leave("a") + s.leave("b") + s.leave("c"), ef.KeepSnapshot)
+    assert (keep.global_step, keep.recorded, list(keep.left_out)) == (cut, {}, ["a", "b", "c"])
+    (end,) = only(s.feed(ev.SnapshotKept(global_step=cut)), ef.EndSnapshot)
+    assert (end.failure, end.participants) == ("", ())
+
+
+def test_snapshot_without_any_checkpoint_fails_in_the_replay_of_an_old_tape():
+    s = fleet()
+    s.core.snapshots.needs_learner = True
     cut = begin(s)
     effects = s.leave("a") + s.leave("b") + s.leave("c")
     (end,) = only(effects, ef.EndSnapshot)
@@ -241,7 +251,6 @@ def test_whatever_happens_every_learner_live_at_the_cut_is_in_it_or_left_out_and
                 named = set(effect.recorded) | set(effect.left_out)
                 assert named == at_cut[effect.global_step]
                 assert not set(effect.recorded) & set(effect.left_out)
-                assert effect.recorded, "never without a learner"
             elif isinstance(effect, ef.EndSnapshot):
                 ended.append(effect.global_step)
 
@@ -304,14 +313,14 @@ def test_learner_without_a_checkpoint_directory_is_left_out_at_once():
     assert keep.left_out == {"c": "it has no checkpoint directory"}
 
 
-def test_snapshot_without_eligible_learners_ends_at_once():
+def test_snapshot_without_eligible_learners_is_kept_at_once():
     s = Script(settings(num_learners=1)).warm("a")
     s.auto |= set(ACTIONS)
     s.join("a", records_parts=False)
     s.open("a")
     s.feed(ev.SnapshotWanted())
-    (end,) = only(commit(s, "a"), ef.EndSnapshot)
-    assert end.failure == "no learner is in it (a: it has no checkpoint directory)"
+    (keep,) = only(commit(s, "a"), ef.KeepSnapshot)
+    assert (keep.recorded, keep.left_out) == ({}, {"a": "it has no checkpoint directory"})
 
 
 @pytest.mark.parametrize("finishes", [True, False])

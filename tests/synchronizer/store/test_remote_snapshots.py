@@ -14,7 +14,6 @@ from decoupled_diloco.storage.snapshots import MANIFEST, SnapshotName
 from decoupled_diloco.values.urls import Url
 from diloco_fleet.commands import snapshot
 from learner_client import load_published
-from learner_client.train.resume import mark_used, unused_checkpoint
 from synchronizer_server.cli import cli
 from synchronizer_server.node.restore import restore_store
 from synchronizer_server.store import Manifest
@@ -142,15 +141,16 @@ def test_a_damaged_object_is_named_and_not_restored(run, url, tmp_path):
     assert not list((tmp_path / "new").rglob("*.json"))
 
 
-def test_a_learner_resumes_from_a_url_once_per_restore(run, url, tmp_path):
+def test_an_islands_files_are_restored_and_pruned_with_their_snapshot(run, url, tmp_path):
     folder = url / upload(run, url)
-    objects.write(checkpoint := folder / "a.safetensors", [b"state"])
-    assert unused_checkpoint(folder, "b") is None
-    assert unused_checkpoint(folder, "a") == unused_checkpoint(checkpoint, "b") == checkpoint
-    mark_used(checkpoint)
-    assert unused_checkpoint(folder, "a") is None
+    names = {"a.safetensors", "a.safetensors@1f.rank-1"}
+    for name in (*names, "a.safetensors.used"):
+        objects.write(folder / name, [b"state"])
     restore_store(tmp_path / "new", RUN, url, "latest")
-    assert unused_checkpoint(folder, "a") == checkpoint
+    assert {x for x in objects.sizes(folder) if x.startswith("a.")} == names
+    for _ in range(2):
+        upload(run, url)
+    assert not objects.sizes(folder)
 
 
 @pytest.mark.integration

@@ -1,0 +1,72 @@
+"""The uid of a run, which tells it from other runs with the same ``run_id``.
+
+The uid is part of the run's description. Every release copies that unchanged to standbys and keeps
+it across a restore, so the uid survives even a term that an earlier release leads.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import secrets
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Final
+
+from decoupled_diloco.errors import DilocoError, Reason, UsageError
+from decoupled_diloco.storage import objects
+from decoupled_diloco.storage.store_format import RUN_FILE, seal, unseal
+from decoupled_diloco.values.urls import Url
+
+UID_KEY: Final = "run_uid"
+"""The key of the uid in a run's description."""
+
+_UID_BYTES: Final = 16
+
+
+def new_uid() -> str:
+    """Draws the uid of a new run."""
+    return secrets.token_hex(_UID_BYTES)
+
+
+def uid_of(run_id: str, description: Mapping[str, object]) -> str:
+    """Returns the uid of a described run.
+
+    A run that an earlier release began has none, and its standbys would refuse a changed
+    description. It gets a digest instead, on which all its stores and snapshots agree.
+    """
+    if UID_KEY in description:
+        return str(description[UID_KEY])
+    content = seal({"run_id": run_id, "description": description})
+    return hashlib.sha256(content).digest()[:_UID_BYTES].hex()
+
+
+def uid_at(folder: Path | Url) -> str | None:
+    """Returns the uid of a store or a snapshot; None if it has no readable description.
+
+    Raises:
+        DilocoError: an error of `objects`.
+    """
+    file, data = folder / RUN_FILE, b""
+    if isinstance(file, Url) and objects.exists(file):
+        data = objects.read(file)
+    try:
+        content = unseal(file.read_bytes() if isinstance(file, Path) else data)
+        return uid_of(content["run_id"], content["description"])
+    except (OSError, DilocoError, KeyError, TypeError):
+        return None  # Damage is reported when the state is loaded.
+
+
+def is_foreign(snapshot: Path | Url, run_uid: str | None) -> bool:
+    """Whether a snapshot is known to belong to another run. None stands for a new run."""
+    return run_uid is None or uid_at(snapshot) not in (None, run_uid)
+
+
+def check_own(snapshot: Path | Url, run_uid: str | None) -> None:
+    """Raises UsageError RUN_MISMATCH if a snapshot `is_foreign`."""
+    if is_foreign(snapshot, run_uid):
+        raise UsageError(
+            Reason.RUN_MISMATCH,
+            f"{snapshot} is a snapshot of another run; give each run a folder of its own, or "
+            "continue that run by restoring the snapshot into an empty store",
+            path=snapshot,
+        )

@@ -1,0 +1,76 @@
+"""Checks that a run may use its folder of snapshots, without depending on object storage."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from functools import partial
+from pathlib import Path
+from typing import Final
+
+from decoupled_diloco.storage import objects
+from decoupled_diloco.storage.run_identity import uid_at
+from decoupled_diloco.values.urls import Url
+from synchronizer_server.runner import Runner
+from synchronizer_server.store.paths import StorePaths
+from synchronizer_server.store.remote_snapshots import RemoteSnapshots
+from synchronizer_server.store.snapshots import DiskSnapshots
+
+logger = logging.getLogger(__name__)
+
+NEW_RUN_WAIT_S: Final = 5.0
+"""Longest wait for object storage with an empty store, when a wrong setting is most likely."""
+
+WAIT_S: Final = 1.0
+"""Longest wait for object storage while learners may be waiting."""
+
+
+class SnapshotFolder:
+    """The folder or URL of a synchronizer's snapshots.
+
+    A check that gets no answer in time passes. Every snapshot repeats it, and fails if it must.
+
+    Args:
+        location: the folder or URL; None for the folder within the store.
+        store: directory of the store.
+        run_id: the run.
+        runner: calls object storage.
+    """
+
+    def __init__(
+        self, location: Path | Url | None, store: Path, run_id: str, runner: Runner
+    ) -> None:
+        self._location = location
+        self._store = store
+        self._run_id = run_id
+        self._runner = runner
+
+    async def check_at_start(self, *, has_peers: bool) -> None:
+        """Raises a `UsageError` for a misconfiguration, or for snapshots of another run."""
+        _, global_step = StorePaths(self._store, 0).newest()
+        if global_step:
+            # A damaged description gets its own error when the store is loaded.
+            await self._check(WAIT_S, any_owner=uid_at(self._store) is None)
+        else:
+            # With peers, this may be a new standby of the run that took the snapshots.
+            await self._check(NEW_RUN_WAIT_S, any_owner=has_peers)
+
+    async def check_before_seed(self) -> None:
+        """Like `check_at_start`, once it is certain that this store begins a run."""
+        await self._check(WAIT_S, any_owner=False)
+
+    async def _check(self, wait_s: float, *, any_owner: bool) -> None:
+        location = self._location
+        if not isinstance(location, Url):
+            if not any_owner and location is not None:
+                snapshots = DiskSnapshots(StorePaths(self._store, 0, location))
+                await self._runner.submit(snapshots.check_owner)
+            return
+        objects.require_backend(location)  # The slow import must not use up the wait.
+        check = partial(
+            RemoteSnapshots(location).check, self._run_id, None if any_owner else self._store
+        )
+        try:
+            await asyncio.wait_for(self._runner.submit(check), wait_s)
+        except TimeoutError:
+            logger.warning("%s has not answered within %g s; not waiting for it", location, wait_s)
