@@ -217,8 +217,15 @@ class _Stage:
                 step, p, staged, item.weight, shift=shift, momentum=before.state.momentum, age=age
             )
         version = Version(*merge.before[1:], before.state.digest())
+        gradient = merger.take_sum(step, merge.round.damping or 1.0)
         merged = merger.merge(
-            step, p, version, before.state, chosen=merge.round.codec, compress=False
+            step,
+            p,
+            version,
+            before.state,
+            chosen=merge.round.codec,
+            compress=False,
+            gradient=gradient,
         )
         return _Kept(merged.state, merged.update)
 

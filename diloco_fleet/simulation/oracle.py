@@ -101,6 +101,7 @@ class Oracle:
         self._seeds_sent: dict[bytes, types_pb2.Encoding] = {}
         self._merged: set[tuple[int, int, str]] = set()
         self._accepted: dict[Key, list[_Accepted]] = {}
+        self._dampings: dict[Key, float] = {}
         self._granted: dict[tuple[int, str], Incarnation] = {}
         self._highest_granted: dict[str, Incarnation] = {}
         self._proposed: dict[str, dict[object, Incarnation]] = {}
@@ -268,8 +269,9 @@ class Oracle:
         """Checks the gradient that a round has logged, and returns the state after its step."""
         settings, before = self._settings, self.lineages.states[fragment, base]
         version, codec = cut.record.versions[fragment], log_codec(settings.codec_up)
+        damping = self._dampings[version.term, version.global_step]
         step = OuterStep(
-            gradient=codec.encode(self._merge(fragment, before, accepted)),
+            gradient=codec.encode(self._merge(fragment, before, accepted, damping)),
             gradient_codec=codec,
             optimizer=OuterSettings.of(settings),
             update_codec=get_codec(settings.codec_down),
@@ -287,7 +289,9 @@ class Oracle:
         self._updates[fragment, version] = (base, change)
         return after
 
-    def _merge(self, fragment: int, before: FragmentState, accepted: list[_Accepted]) -> Sum:
+    def _merge(
+        self, fragment: int, before: FragmentState, accepted: list[_Accepted], damping: float
+    ) -> Sum:
         settings, spec = self._settings, self._layout.fragments[fragment]
         method = MergeMethod.AVERAGE if spec.role is Role.EMBEDDING else MergeMethod(settings.merge)
         outer = OuterSettings.of(settings)
@@ -301,8 +305,8 @@ class Oracle:
             total.add(vector, gate * push.weight)
         if settings.outer_optimizer == "isoloco":
             tiling = Tiling(spec.pieces, settings.outer_tile, 0, spec.num_elements)
-            return Sum(tiling.flattened(total.result()))
-        return total.result()
+            return Sum(tiling.flattened(total.result(damping)))
+        return total.result(damping)
 
     def _adam(self, global_step: int, accepted: list[_Accepted]) -> GatedAdam | None:
         if self._settings.outer_optimizer != "cgad":
@@ -348,10 +352,19 @@ class Oracle:
             self._check_pull(engine, effect)
         elif isinstance(effect, fx.AcceptPush):
             self._check_acceptance(engine, effect)
+        elif isinstance(effect, fx.MergeRound):
+            self._check_damping(engine, effect.global_step)
         elif isinstance(effect, fx.PublishRound):
             self._on_published(store_id, engine, effect.summary.global_step)
         elif isinstance(effect, fx.PublishSeed):
             self._on_published(store_id, engine, 0)
+
+    def _check_damping(self, engine: Engine, global_step: int) -> None:
+        round_ = engine.core.state.round(global_step)
+        assert round_ is not None, f"round {global_step} is merged and is not in flight"
+        assert 0 < round_.damping <= 1, f"round {global_step} is scaled by {round_.damping}"
+        self._dampings[engine.core.state.term, global_step] = round_.damping
+        self._counts["rounds_damped"] += round_.damping < 1
 
     def _check_grant(self, term: int, learner_id: str, incarnation: Incarnation) -> None:
         highest = self._highest_granted.get(learner_id)

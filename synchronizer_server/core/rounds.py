@@ -154,6 +154,8 @@ class Round:
         dropped: pulled learners that did not contribute, with reasons.
         above_bound: learners refused for their norm since the learners were last asked.
         live: learners live when the grace window ended.
+        damping: factor of the merged gradient, set when the round is full. No decision depends on
+            it, and the shell resets it to 1 if the shards cannot apply it.
         version: result, once merged.
         persisted_as: the summary being persisted, which is later published unchanged.
         retry_at: earliest time for the next attempt to persist, seconds.
@@ -183,6 +185,7 @@ class Round:
     dropped: dict[str, Reason] = field(default_factory=dict)
     above_bound: set[str] = field(default_factory=set)
     live: tuple[str, ...] = ()
+    damping: float = 1.0
     version: Version | None = None
     persisted_as: RoundSummary | None = None
     retry_at: float = 0.0

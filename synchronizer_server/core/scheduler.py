@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import math
 import statistics
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from decoupled_diloco.errors import Reason
+from synchronizer_server.core.damping import Damper
 from synchronizer_server.core.effects import (
     Completed,
     MergeRound,
@@ -32,6 +33,10 @@ class Scheduler:
     state: CoreState
     pushes: PushHandler
     _absent_at: int = 0
+    _damper: Damper = field(init=False)
+
+    def __post_init__(self) -> None:
+        self._damper = Damper(self.state)
 
     def advance(self, now: float) -> None:
         """Takes every transition that is possible at ``now``."""
@@ -330,6 +335,7 @@ class Scheduler:
         num_excused = self.pushes.review_norms(round_)
         if len(round_.accepted) + num_excused >= self.state.quorum:
             round_.move(RoundInput.FULL)
+            round_.damping = self._damper.on_full(round_)
             self.state.effects.append(
                 MergeRound(global_step=round_.global_step, fragment=round_.fragment)
             )

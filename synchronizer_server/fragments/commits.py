@@ -138,7 +138,7 @@ class Committer:
         return state.published
 
     async def merge(
-        self, global_step: int, fragment: int, chosen: str, *, compress: bool
+        self, global_step: int, fragment: int, chosen: str, *, compress: bool, damping: float
     ) -> Merged:
         """Computes a round's outer step; see `Merger.merge`."""
         base, state = self.updates.version(fragment), self.updates.state(fragment)
@@ -151,6 +151,7 @@ class Committer:
                 state,
                 chosen=chosen,
                 compress=compress,
+                gradient=self.merger.take_sum(global_step, damping),
                 on_gradient=write_ahead,
             )
         )

@@ -200,13 +200,13 @@ class Merger:
             self._sums[global_step] = Accumulator(units, method)
         self._sums[global_step].add(staged.vector, weight, staged.norms)
 
-    def take_sum(self, global_step: int) -> Sum:
-        """Removes the sum of a round, and returns its merged outer gradient."""
-        return locally(self.taking_sum(global_step))
+    def take_sum(self, global_step: int, damping: float = 1.0) -> Sum:
+        """Removes the sum of a round, and returns its merged outer gradient times ``damping``."""
+        return locally(self.taking_sum(global_step, damping))
 
-    def taking_sum(self, global_step: int) -> Measuring[Sum]:
+    def taking_sum(self, global_step: int, damping: float) -> Measuring[Sum]:
         """Computes `take_sum`."""
-        return (yield from self._sums.pop(global_step).summing())
+        return (yield from self._sums.pop(global_step).summing(damping))
 
     def merge(
         self,

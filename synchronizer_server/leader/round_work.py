@@ -55,6 +55,7 @@ class RoundWork:
         self._timings = timings
         self._shards = shards
         self._handle = handle
+        self._quiet_until = 0  # a series of damped rounds is logged once
         self.codecs = AutoCodecs(deps.core.state, self._num_elements)
 
     def _num_elements(self, fragment: int) -> int:
@@ -79,10 +80,33 @@ class RoundWork:
         step, chosen = effect.global_step, self.codecs.down(effect.fragment)
         if chosen and self._deps.tape is not None:
             self._deps.tape.encoded(step, None, chosen)
-        compress = self.codecs.compresses(chosen)
+        compress, damping = self.codecs.compresses(chosen), self._damping(step)
         if self._shards is not None:
-            return await self._shards.merge(group, effect, chosen, compress=compress)
-        return await self._deps.committer.merge(step, effect.fragment, chosen, compress=compress)
+            return await self._shards.merge(
+                group, effect, chosen, compress=compress, damping=damping
+            )
+        return await self._deps.committer.merge(
+            step, effect.fragment, chosen, compress=compress, damping=damping
+        )
+
+    def _damping(self, global_step: int) -> float:
+        """Returns the factor of a round's merged gradient, and reports one below 1."""
+        round_ = self._deps.core.state.round(global_step)
+        if round_ is None or round_.damping == 1:
+            return 1.0
+        if self._shards is None or self._shards.shards.can_damp:
+            self._deps.journal.write("damped", global_step=global_step, factor=round_.damping)
+            action = f"its outer gradient is scaled by {round_.damping:.2f}"
+        else:
+            # A fragment is damped as a whole or not at all, or its tape would not replay.
+            round_.damping = 1.0
+            action = "the loss may rise, because a shard is too old to damp it; upgrade the shards"
+        if global_step > self._quiet_until:
+            logger.warning(
+                "round %d has unusually long pushes or few learners: %s", global_step, action
+            )
+        self._quiet_until = global_step + self._deps.core.state.num_fragments
+        return round_.damping
 
     async def persist(self, effect: fx.PersistRound) -> None:
         """Persists and replicates a merged round. The core retries after a failure.

@@ -202,7 +202,13 @@ class ShardCoordinator:
     # -- commits ----------------------------------------------------------------------------------
 
     async def merge(
-        self, group: Group | None, effect: fx.MergeRound, chosen: str, *, compress: bool
+        self,
+        group: Group | None,
+        effect: fx.MergeRound,
+        chosen: str,
+        *,
+        compress: bool,
+        damping: float,
     ) -> Merged | None:
         """Runs the first phase on the group that holds the sum. Returns None if that is lost."""
         order = pb.PrepareRange(
@@ -210,6 +216,7 @@ class ShardCoordinator:
             fragment=effect.fragment,
             codec=chosen,
             compress=compress,
+            damping=damping,
         )
         if group is None or (version := await self._prepare(group, order)) is None:
             return None

@@ -91,26 +91,26 @@ class Accumulator:
         if self._held_bytes > _MAX_HELD_BYTES_PER_ELEMENT * len(vector):
             self._fold(1.0)
 
-    def result(self) -> Sum:
-        """Returns the merged outer gradient so far: zeros without any weight."""
-        return locally(self.summing())
+    def result(self, factor: float = 1.0) -> Sum:
+        """Returns the merged outer gradient so far, times a factor: zeros without any weight."""
+        return locally(self.summing(factor))
 
-    def summing(self) -> Measuring[Sum]:
+    def summing(self, factor: float) -> Measuring[Sum]:
         """Computes `result`."""
         units = self._units
         if self._num_weighted == 0:
             return Sum(np.zeros(units.ends[-1], dtype=np.float32))
         total = self.total_weight / self._unit_weight
         if self._num_weighted == 1 or not self._is_rda:
-            return Sum(*self._vectors, scale=1 / total)
+            return Sum(*self._vectors, scale=factor / total)
         lengths = yield Sum(*self._directions, units=units)
         has_direction = lengths >= MIN_DIRECTION * total
-        scale = _ratio(self._norms / total, lengths, has_direction)
+        scale = _ratio(factor * self._norms / total, lengths, has_direction)
         merged = Sum(*self._directions, units=units, scale=scale)
         is_cancelled = self._has_moved & ~has_direction
         if not is_cancelled.any():
             return merged
-        average = Term(Sum(*self._vectors).dense(), is_cancelled / total)
+        average = Term(Sum(*self._vectors).dense(), factor * is_cancelled / total)
         return Sum(merged.dense(), average, units=units)
 
     def _relative(self, weight: float) -> float:

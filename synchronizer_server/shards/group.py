@@ -100,6 +100,11 @@ class Shards:
         """The addresses at which learners reach the shards."""
         return [view.info.advertise or view.address for view in self.views]
 
+    @property
+    def can_damp(self) -> bool:
+        """Whether all shards can damp a round. Those of release 0.2.0 cannot."""
+        return all(view.info.can_damp for view in self.views)
+
     @asynccontextmanager
     async def connect(self) -> AsyncIterator[Group]:
         """Connects to all shards for the duration of the block.

@@ -260,6 +260,8 @@ class Rounds:
                 )
             return self._prepare(order, seed)
         self._check_round(global_step, fragment)
+        if not 0 <= order.damping <= 1:
+            raise malformed(f"round {global_step} has a damping of {order.damping}, not 0 to 1")
         if order.WhichOneof("source") is None and self._summed.pop(global_step, None) != fragment:
             raise malformed(f"round {global_step} has no sum of fragment {fragment}")
         return self._prepare(order, None)
@@ -268,7 +270,8 @@ class Rounds:
         global_step, fragment = order.global_step, order.fragment
         gradient: Floats | Sum | None = None
         if order.WhichOneof("source") is None:
-            gradient = await self._compute(global_step, self._merger.taking_sum(global_step))
+            summing = self._merger.taking_sum(global_step, order.damping or 1.0)
+            gradient = await self._compute(global_step, summing)
         state, version = self._ranges.state(fragment), self._ranges.version(fragment)
 
         def merge() -> Merged:

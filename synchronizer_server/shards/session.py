@@ -76,6 +76,7 @@ class Shard:
         """Returns what the shard reports about itself."""
         info = self._measure()
         info.MergeFrom(self.totals)
+        info.can_damp = True
         return info
 
     def ranges_for(self, layout: Layout, share: Share, settings: RunSettings) -> Ranges:

@@ -34,6 +34,7 @@ def term_record(state: CoreState) -> TapeRecord:
         norm_bound_follows=state.norm_bound_follows,
         recovery_by_progress=state.recovery_by_progress,
         deadlines_by_progress=state.deadlines_by_progress,
+        snapshots_need_no_learner=True,
         logs_gradients=True,
     )
     return TapeRecord(at=state.now, term=term)
@@ -147,6 +148,8 @@ class Recorder:
         record.global_step, record.fragment = summary.global_step, summary.fragment
         record.digest, record.num_live = version.digest, len(summary.live)
         record.codec = known.codecs.get(None, "")
+        if summary.contributions and (damping := self._state.rounds[0].damping) < 1:
+            record.damping = damping
         if summary.measured_h is not None:
             record.measured_h = summary.measured_h
         for item in summary.contributions:

@@ -255,6 +255,7 @@ class ShardInfo(_message.Message):
     BYTES_DOWN_FIELD_NUMBER: _builtins.int
     BYTES_COPIED_FIELD_NUMBER: _builtins.int
     STORE_ID_FIELD_NUMBER: _builtins.int
+    CAN_DAMP_FIELD_NUMBER: _builtins.int
     advertise: _builtins.str
     """host:port that learners connect to; empty for the address that the synchronizer uses."""
     has_rounds: _builtins.bool
@@ -275,6 +276,8 @@ class ShardInfo(_message.Message):
     """Bytes copied from the leader's shard since it started."""
     store_id: _builtins.str
     """The store_id of the synchronizer whose run it holds; empty if that is unknown."""
+    can_damp: _builtins.bool
+    """True if it applies PrepareRange.damping, which release 0.2.0 ignores."""
     def __init__(
         self,
         *,
@@ -288,10 +291,11 @@ class ShardInfo(_message.Message):
         bytes_down: _builtins.int = ...,
         bytes_copied: _builtins.int = ...,
         store_id: _builtins.str = ...,
+        can_damp: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_disk_free_bytes", b"_disk_free_bytes", "disk_free_bytes", b"disk_free_bytes"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_disk_free_bytes", b"_disk_free_bytes", "advertise", b"advertise", "bytes_copied", b"bytes_copied", "bytes_down", b"bytes_down", "bytes_up", b"bytes_up", "cpu_seconds", b"cpu_seconds", "disk_free_bytes", b"disk_free_bytes", "has_rounds", b"has_rounds", "memory_bytes", b"memory_bytes", "memory_limit_bytes", b"memory_limit_bytes", "store_id", b"store_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_disk_free_bytes", b"_disk_free_bytes", "advertise", b"advertise", "bytes_copied", b"bytes_copied", "bytes_down", b"bytes_down", "bytes_up", b"bytes_up", "can_damp", b"can_damp", "cpu_seconds", b"cpu_seconds", "disk_free_bytes", b"disk_free_bytes", "has_rounds", b"has_rounds", "memory_bytes", b"memory_bytes", "memory_limit_bytes", b"memory_limit_bytes", "store_id", b"store_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__disk_free_bytes: _TypeAlias = _typing.Literal["disk_free_bytes"]  # noqa: Y015
     _WhichOneofArgType__disk_free_bytes: _TypeAlias = _typing.Literal["_disk_free_bytes", b"_disk_free_bytes"]  # noqa: Y015
@@ -494,6 +498,7 @@ class PrepareRange(_message.Message):
     SEED_FIELD_NUMBER: _builtins.int
     ROLL_BACK_TO_FIELD_NUMBER: _builtins.int
     SKIP_FIELD_NUMBER: _builtins.int
+    DAMPING_FIELD_NUMBER: _builtins.int
     global_step: _builtins.int
     """Global step of the round; 0 for the seed."""
     fragment: _builtins.int
@@ -506,6 +511,8 @@ class PrepareRange(_message.Message):
     """Number of the ExpectRange with the initial parameters."""
     skip: _builtins.bool
     """The outer step is skipped, because it is not finite on some shard."""
+    damping: _builtins.float
+    """Factor of the merged gradient, at most 1; 0 stands for 1."""
     @_builtins.property
     def roll_back_to(self) -> _types_pb2.Version:
         """The version whose published copy a rollback restores."""
@@ -520,10 +527,11 @@ class PrepareRange(_message.Message):
         seed: _builtins.int = ...,
         roll_back_to: _types_pb2.Version | None = ...,
         skip: _builtins.bool = ...,
+        damping: _builtins.float = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["roll_back_to", b"roll_back_to", "seed", b"seed", "skip", b"skip", "source", b"source"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["codec", b"codec", "compress", b"compress", "fragment", b"fragment", "global_step", b"global_step", "roll_back_to", b"roll_back_to", "seed", b"seed", "skip", b"skip", "source", b"source"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["codec", b"codec", "compress", b"compress", "damping", b"damping", "fragment", b"fragment", "global_step", b"global_step", "roll_back_to", b"roll_back_to", "seed", b"seed", "skip", b"skip", "source", b"source"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType_source: _TypeAlias = _typing.Literal["seed", "roll_back_to", "skip"]  # noqa: Y015
     _WhichOneofArgType_source: _TypeAlias = _typing.Literal["source", b"source"]  # noqa: Y015

@@ -26,7 +26,7 @@ from decoupled_diloco.v1 import trace_pb2 as decoupled__diloco_dot_v1_dot_trace_
 from decoupled_diloco.v1 import types_pb2 as decoupled__diloco_dot_v1_dot_types__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1e\x64\x65\x63oupled_diloco/v1/tape.proto\x12\x13\x64\x65\x63oupled_diloco.v1\x1a\x1f\x64\x65\x63oupled_diloco/v1/trace.proto\x1a\x1f\x64\x65\x63oupled_diloco/v1/types.proto\"=\n\tTapeFrame\x12\x30\n\x07records\x18\x01 \x03(\x0b\x32\x1f.decoupled_diloco.v1.TapeRecord\"\xc0\x02\n\nTapeRecord\x12\n\n\x02\x61t\x18\x01 \x01(\x01\x12-\n\x04term\x18\x02 \x01(\x0b\x32\x1d.decoupled_diloco.v1.TapeTermH\x00\x12-\n\x04seed\x18\x03 \x01(\x0b\x32\x1d.decoupled_diloco.v1.TapeSeedH\x00\x12/\n\x05round\x18\x04 \x01(\x0b\x32\x1e.decoupled_diloco.v1.TapeRoundH\x00\x12/\n\x05trace\x18\x05 \x01(\x0b\x32\x1e.decoupled_diloco.v1.TapeTraceH\x00\x12-\n\x04note\x18\x06 \x01(\x0b\x32\x1d.decoupled_diloco.v1.TapeNoteH\x00\x12/\n\x05input\x18\x07 \x01(\x0b\x32\x1e.decoupled_diloco.v1.TapeInputH\x00\x42\x06\n\x04kind\"\xc6\x02\n\x08TapeTerm\x12\x0c\n\x04term\x18\x01 \x01(\x04\x12\r\n\x05group\x18\x02 \x01(\r\x12\x15\n\rsettings_json\x18\x03 \x01(\t\x12.\n\x08versions\x18\x04 \x03(\x0b\x32\x1c.decoupled_diloco.v1.Version\x12\x0e\n\x06quorum\x18\x05 \x01(\r\x12/\n\x08platform\x18\x06 \x01(\x0b\x32\x1d.decoupled_diloco.v1.Platform\x12\x11\n\tsynthetic\x18\x07 \x01(\x08\x12\x11\n\tunix_time\x18\x08 \x01(\x01\x12\x1a\n\x12norm_bound_follows\x18\t \x01(\x08\x12\x1c\n\x14recovery_by_progress\x18\x0c \x01(\x08\x12\x1d\n\x15\x64\x65\x61\x64lines_by_progress\x18\x0f \x01(\x08\x12\x16\n\x0elogs_gradients\x18\n \x01(\x08\":\n\x08TapeSeed\x12.\n\x08versions\x18\x01 \x03(\x0b\x32\x1c.decoupled_diloco.v1.Version\"\xed\x02\n\tTapeRound\x12\x13\n\x0bglobal_step\x18\x01 \x01(\x04\x12\x10\n\x08\x66ragment\x18\x02 \x01(\r\x12\x0e\n\x06\x64igest\x18\x03 \x01(\x0c\x12<\n\rcontributions\x18\x04 \x03(\x0b\x32%.decoupled_diloco.v1.TapeContribution\x12<\n\x07\x64ropped\x18\x05 \x03(\x0b\x32+.decoupled_diloco.v1.TapeRound.DroppedEntry\x12\x10\n\x08num_live\x18\x06 \x01(\r\x12\x17\n\nmeasured_h\x18\x07 \x01(\x01H\x00\x88\x01\x01\x12\x34\n\x0erolled_back_to\x18\x08 \x01(\x0b\x32\x1c.decoupled_diloco.v1.Version\x12\r\n\x05\x63odec\x18\t \x01(\t\x1a.\n\x0c\x44roppedEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\x42\r\n\x0b_measured_h\"\x94\x02\n\x10TapeContribution\x12\x12\n\nlearner_id\x18\x01 \x01(\t\x12\x18\n\x10incarnation_term\x18\x02 \x01(\x04\x12\x1a\n\x12incarnation_number\x18\x03 \x01(\x04\x12\x0f\n\x07process\x18\x04 \x01(\x06\x12\x11\n\tbase_term\x18\x05 \x01(\x04\x12\x11\n\tbase_step\x18\x06 \x01(\x04\x12\x12\n\nlocal_step\x18\x07 \x01(\x04\x12\x12\n\nnum_tokens\x18\x08 \x01(\x04\x12\x11\n\tnum_steps\x18\t \x01(\x04\x12\x0e\n\x06weight\x18\n \x01(\x01\x12\x0f\n\x07rebased\x18\x0b \x01(\x08\x12\x14\n\x0chas_feedback\x18\x0c \x01(\x08\x12\r\n\x05\x63odec\x18\r \x01(\t\"J\n\tTapeTrace\x12\x12\n\nlearner_id\x18\x01 \x01(\t\x12)\n\x05trace\x18\x02 \x01(\x0b\x32\x1a.decoupled_diloco.v1.Trace\"\xbe\x01\n\x08TapeNote\x12\x0c\n\x04kind\x18\x01 \x01(\t\x12\x12\n\nlearner_id\x18\x02 \x01(\t\x12\x13\n\x0bincarnation\x18\x03 \x01(\t\x12\x0e\n\x06\x64\x65tail\x18\x04 \x01(\t\x12;\n\x07numbers\x18\x05 \x03(\x0b\x32*.decoupled_diloco.v1.TapeNote.NumbersEntry\x1a.\n\x0cNumbersEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\x04:\x02\x38\x01\"\\\n\tTapeInput\x12\x0e\n\x06number\x18\x01 \x01(\x04\x12\x12\n\nevent_json\x18\x02 \x01(\t\x12\x15\n\rnum_fragments\x18\x03 \x01(\r\x12\x14\n\x0c\x65\x66\x66\x65\x63ts_json\x18\x04 \x01(\tb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1e\x64\x65\x63oupled_diloco/v1/tape.proto\x12\x13\x64\x65\x63oupled_diloco.v1\x1a\x1f\x64\x65\x63oupled_diloco/v1/trace.proto\x1a\x1f\x64\x65\x63oupled_diloco/v1/types.proto\"=\n\tTapeFrame\x12\x30\n\x07records\x18\x01 \x03(\x0b\x32\x1f.decoupled_diloco.v1.TapeRecord\"\xc0\x02\n\nTapeRecord\x12\n\n\x02\x61t\x18\x01 \x01(\x01\x12-\n\x04term\x18\x02 \x01(\x0b\x32\x1d.decoupled_diloco.v1.TapeTermH\x00\x12-\n\x04seed\x18\x03 \x01(\x0b\x32\x1d.decoupled_diloco.v1.TapeSeedH\x00\x12/\n\x05round\x18\x04 \x01(\x0b\x32\x1e.decoupled_diloco.v1.TapeRoundH\x00\x12/\n\x05trace\x18\x05 \x01(\x0b\x32\x1e.decoupled_diloco.v1.TapeTraceH\x00\x12-\n\x04note\x18\x06 \x01(\x0b\x32\x1d.decoupled_diloco.v1.TapeNoteH\x00\x12/\n\x05input\x18\x07 \x01(\x0b\x32\x1e.decoupled_diloco.v1.TapeInputH\x00\x42\x06\n\x04kind\"\xe9\x02\n\x08TapeTerm\x12\x0c\n\x04term\x18\x01 \x01(\x04\x12\r\n\x05group\x18\x02 \x01(\r\x12\x15\n\rsettings_json\x18\x03 \x01(\t\x12.\n\x08versions\x18\x04 \x03(\x0b\x32\x1c.decoupled_diloco.v1.Version\x12\x0e\n\x06quorum\x18\x05 \x01(\r\x12/\n\x08platform\x18\x06 \x01(\x0b\x32\x1d.decoupled_diloco.v1.Platform\x12\x11\n\tsynthetic\x18\x07 \x01(\x08\x12\x11\n\tunix_time\x18\x08 \x01(\x01\x12\x1a\n\x12norm_bound_follows\x18\t \x01(\x08\x12\x1c\n\x14recovery_by_progress\x18\x0c \x01(\x08\x12\x1d\n\x15\x64\x65\x61\x64lines_by_progress\x18\x0f \x01(\x08\x12\x16\n\x0elogs_gradients\x18\n \x01(\x08\x12!\n\x19snapshots_need_no_learner\x18\x14 \x01(\x08\":\n\x08TapeSeed\x12.\n\x08versions\x18\x01 \x03(\x0b\x32\x1c.decoupled_diloco.v1.Version\"\xfe\x02\n\tTapeRound\x12\x13\n\x0bglobal_step\x18\x01 \x01(\x04\x12\x10\n\x08\x66ragment\x18\x02 \x01(\r\x12\x0e\n\x06\x64igest\x18\x03 \x01(\x0c\x12<\n\rcontributions\x18\x04 \x03(\x0b\x32%.decoupled_diloco.v1.TapeContribution\x12<\n\x07\x64ropped\x18\x05 \x03(\x0b\x32+.decoupled_diloco.v1.TapeRound.DroppedEntry\x12\x10\n\x08num_live\x18\x06 \x01(\r\x12\x17\n\nmeasured_h\x18\x07 \x01(\x01H\x00\x88\x01\x01\x12\x34\n\x0erolled_back_to\x18\x08 \x01(\x0b\x32\x1c.decoupled_diloco.v1.Version\x12\r\n\x05\x63odec\x18\t \x01(\t\x12\x0f\n\x07\x64\x61mping\x18\n \x01(\x01\x1a.\n\x0c\x44roppedEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\x42\r\n\x0b_measured_h\"\x94\x02\n\x10TapeContribution\x12\x12\n\nlearner_id\x18\x01 \x01(\t\x12\x18\n\x10incarnation_term\x18\x02 \x01(\x04\x12\x1a\n\x12incarnation_number\x18\x03 \x01(\x04\x12\x0f\n\x07process\x18\x04 \x01(\x06\x12\x11\n\tbase_term\x18\x05 \x01(\x04\x12\x11\n\tbase_step\x18\x06 \x01(\x04\x12\x12\n\nlocal_step\x18\x07 \x01(\x04\x12\x12\n\nnum_tokens\x18\x08 \x01(\x04\x12\x11\n\tnum_steps\x18\t \x01(\x04\x12\x0e\n\x06weight\x18\n \x01(\x01\x12\x0f\n\x07rebased\x18\x0b \x01(\x08\x12\x14\n\x0chas_feedback\x18\x0c \x01(\x08\x12\r\n\x05\x63odec\x18\r \x01(\t\"J\n\tTapeTrace\x12\x12\n\nlearner_id\x18\x01 \x01(\t\x12)\n\x05trace\x18\x02 \x01(\x0b\x32\x1a.decoupled_diloco.v1.Trace\"\xbe\x01\n\x08TapeNote\x12\x0c\n\x04kind\x18\x01 \x01(\t\x12\x12\n\nlearner_id\x18\x02 \x01(\t\x12\x13\n\x0bincarnation\x18\x03 \x01(\t\x12\x0e\n\x06\x64\x65tail\x18\x04 \x01(\t\x12;\n\x07numbers\x18\x05 \x03(\x0b\x32*.decoupled_diloco.v1.TapeNote.NumbersEntry\x1a.\n\x0cNumbersEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\x04:\x02\x38\x01\"\\\n\tTapeInput\x12\x0e\n\x06number\x18\x01 \x01(\x04\x12\x12\n\nevent_json\x18\x02 \x01(\t\x12\x15\n\rnum_fragments\x18\x03 \x01(\r\x12\x14\n\x0c\x65\x66\x66\x65\x63ts_json\x18\x04 \x01(\tb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -42,21 +42,21 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_TAPERECORD']._serialized_start=185
   _globals['_TAPERECORD']._serialized_end=505
   _globals['_TAPETERM']._serialized_start=508
-  _globals['_TAPETERM']._serialized_end=834
-  _globals['_TAPESEED']._serialized_start=836
-  _globals['_TAPESEED']._serialized_end=894
-  _globals['_TAPEROUND']._serialized_start=897
-  _globals['_TAPEROUND']._serialized_end=1262
-  _globals['_TAPEROUND_DROPPEDENTRY']._serialized_start=1201
-  _globals['_TAPEROUND_DROPPEDENTRY']._serialized_end=1247
-  _globals['_TAPECONTRIBUTION']._serialized_start=1265
-  _globals['_TAPECONTRIBUTION']._serialized_end=1541
-  _globals['_TAPETRACE']._serialized_start=1543
-  _globals['_TAPETRACE']._serialized_end=1617
-  _globals['_TAPENOTE']._serialized_start=1620
-  _globals['_TAPENOTE']._serialized_end=1810
-  _globals['_TAPENOTE_NUMBERSENTRY']._serialized_start=1764
-  _globals['_TAPENOTE_NUMBERSENTRY']._serialized_end=1810
-  _globals['_TAPEINPUT']._serialized_start=1812
-  _globals['_TAPEINPUT']._serialized_end=1904
+  _globals['_TAPETERM']._serialized_end=869
+  _globals['_TAPESEED']._serialized_start=871
+  _globals['_TAPESEED']._serialized_end=929
+  _globals['_TAPEROUND']._serialized_start=932
+  _globals['_TAPEROUND']._serialized_end=1314
+  _globals['_TAPEROUND_DROPPEDENTRY']._serialized_start=1253
+  _globals['_TAPEROUND_DROPPEDENTRY']._serialized_end=1299
+  _globals['_TAPECONTRIBUTION']._serialized_start=1317
+  _globals['_TAPECONTRIBUTION']._serialized_end=1593
+  _globals['_TAPETRACE']._serialized_start=1595
+  _globals['_TAPETRACE']._serialized_end=1669
+  _globals['_TAPENOTE']._serialized_start=1672
+  _globals['_TAPENOTE']._serialized_end=1862
+  _globals['_TAPENOTE_NUMBERSENTRY']._serialized_start=1816
+  _globals['_TAPENOTE_NUMBERSENTRY']._serialized_end=1862
+  _globals['_TAPEINPUT']._serialized_start=1864
+  _globals['_TAPEINPUT']._serialized_end=1956
 # @@protoc_insertion_point(module_scope)

@@ -122,6 +122,7 @@ class TapeTerm(_message.Message):
     RECOVERY_BY_PROGRESS_FIELD_NUMBER: _builtins.int
     DEADLINES_BY_PROGRESS_FIELD_NUMBER: _builtins.int
     LOGS_GRADIENTS_FIELD_NUMBER: _builtins.int
+    SNAPSHOTS_NEED_NO_LEARNER_FIELD_NUMBER: _builtins.int
     term: _builtins.int
     """The term."""
     group: _builtins.int
@@ -144,6 +145,8 @@ class TapeTerm(_message.Message):
     """True if rounds are computed by the kernels, from a rounded merged gradient; release 0.1.0
     merged with PyTorch.
     """
+    snapshots_need_no_learner: _builtins.bool
+    """True if a snapshot is valid without a learner checkpoint, unlike in earlier versions."""
     @_builtins.property
     def versions(self) -> _containers.RepeatedCompositeFieldContainer[_types_pb2.Version]:
         """Version of every fragment that it takes over; empty before the seed."""
@@ -167,10 +170,11 @@ class TapeTerm(_message.Message):
         recovery_by_progress: _builtins.bool = ...,
         deadlines_by_progress: _builtins.bool = ...,
         logs_gradients: _builtins.bool = ...,
+        snapshots_need_no_learner: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["platform", b"platform"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["deadlines_by_progress", b"deadlines_by_progress", "group", b"group", "logs_gradients", b"logs_gradients", "norm_bound_follows", b"norm_bound_follows", "platform", b"platform", "quorum", b"quorum", "recovery_by_progress", b"recovery_by_progress", "settings_json", b"settings_json", "synthetic", b"synthetic", "term", b"term", "unix_time", b"unix_time", "versions", b"versions"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["deadlines_by_progress", b"deadlines_by_progress", "group", b"group", "logs_gradients", b"logs_gradients", "norm_bound_follows", b"norm_bound_follows", "platform", b"platform", "quorum", b"quorum", "recovery_by_progress", b"recovery_by_progress", "settings_json", b"settings_json", "snapshots_need_no_learner", b"snapshots_need_no_learner", "synthetic", b"synthetic", "term", b"term", "unix_time", b"unix_time", "versions", b"versions"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -235,6 +239,7 @@ class TapeRound(_message.Message):
     MEASURED_H_FIELD_NUMBER: _builtins.int
     ROLLED_BACK_TO_FIELD_NUMBER: _builtins.int
     CODEC_FIELD_NUMBER: _builtins.int
+    DAMPING_FIELD_NUMBER: _builtins.int
     global_step: _builtins.int
     """Its global step."""
     fragment: _builtins.int
@@ -247,6 +252,8 @@ class TapeRound(_message.Message):
     """Inner steps of the median learner since the merge of this fragment before."""
     codec: _builtins.str
     """Codec of the update, where the run's is auto."""
+    damping: _builtins.float
+    """Factor of the merged gradient, below 1; 0 if the round was not damped."""
     @_builtins.property
     def contributions(self) -> _containers.RepeatedCompositeFieldContainer[Global___TapeContribution]:
         """Accepted pushes in order of arrival, which is the order of the sums."""
@@ -271,10 +278,11 @@ class TapeRound(_message.Message):
         measured_h: _builtins.float | None = ...,
         rolled_back_to: _types_pb2.Version | None = ...,
         codec: _builtins.str = ...,
+        damping: _builtins.float = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_measured_h", b"_measured_h", "measured_h", b"measured_h", "rolled_back_to", b"rolled_back_to"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_measured_h", b"_measured_h", "codec", b"codec", "contributions", b"contributions", "digest", b"digest", "dropped", b"dropped", "fragment", b"fragment", "global_step", b"global_step", "measured_h", b"measured_h", "num_live", b"num_live", "rolled_back_to", b"rolled_back_to"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_measured_h", b"_measured_h", "codec", b"codec", "contributions", b"contributions", "damping", b"damping", "digest", b"digest", "dropped", b"dropped", "fragment", b"fragment", "global_step", b"global_step", "measured_h", b"measured_h", "num_live", b"num_live", "rolled_back_to", b"rolled_back_to"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__measured_h: _TypeAlias = _typing.Literal["measured_h"]  # noqa: Y015
     _WhichOneofArgType__measured_h: _TypeAlias = _typing.Literal["_measured_h", b"_measured_h"]  # noqa: Y015

@@ -363,3 +363,20 @@ def test_unwanted_trace_is_not_sent_and_stays_bounded():
     tracer.is_wanted = True
     kept = tracer.to_send()
     assert 2 * MOST_ENTRIES - kept.first == len(kept.entries) <= MOST_ENTRIES
+
+
+@pytest.mark.asyncio
+@pytest.mark.parametrize("optimizer", ["nesterov", "sgd", "heloco", "isoloco", "cgad"])
+async def test_rounds_after_an_outage_are_damped_and_replay_from_tape_and_log(tmp_path, optimizer):
+    async with bench_in(tmp_path, is_full=True, **outer_settings(optimizer)) as bench:
+        await bench.run(8)
+        for name, learner in [*bench.learners.items()] * 32:  # the event loop stands still
+            learner.step(num_tokens=bench.toys[name].step(learner.global_step))
+        await bench.run(10)
+        _, logged = bench.engine.deps.committer.store.load()
+    tape = Tape(tmp_path)
+    damped = [x.round for x in tape if x.round.damping]
+    assert sorted(x.fragment for x in damped) == [0, 1, 2, 3]
+    assert [x.damping for x in damped] == pytest.approx([1 / 3] * 4, abs=0.02)
+    assert replay(tape, Toy).hash == hash_of(logged[p].digest() for p in range(4))
+    assert replay_decisions(tape).num_rounds == bench.engine.core.state.committed

@@ -5,12 +5,14 @@ from __future__ import annotations
 import math
 from itertools import permutations
 
+import numpy as np
 import pytest
 import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from decoupled_diloco.codecs import get_codec
+from decoupled_diloco.kernels import Units
 from decoupled_diloco.layout import Piece
 from synchronizer_server.merge import accumulate
 from synchronizer_server.merge.accumulate import Accumulator, MergeMethod
@@ -274,3 +276,12 @@ def test_no_bit_depends_on_when_contributions_are_folded(
             results.append(accumulator.result().dense().tobytes())
         outcomes.add(tuple(results))
     assert len(outcomes) == 1
+
+
+@pytest.mark.parametrize("method", MergeMethod)
+@pytest.mark.parametrize("count", [1, 2])
+def test_factor_scales_every_unit_even_one_whose_directions_cancel(method, count):
+    total = Accumulator(Units([2, 2]), method)
+    for vector in np.float32([[1, 2, 3, 0], [2, 1, -1, 0]])[:count]:
+        total.add(vector, 1.0)
+    assert np.array_equal(total.result(0.25).dense(), total.result().dense() / 4)
