@@ -4,20 +4,25 @@ from __future__ import annotations
 
 import os
 from pathlib import Path
+from typing import Final
 
 import click
 
-from decoupled_diloco.config.fields import toml_value
+from decoupled_diloco.config.fields import settings_of, toml_value
 from decoupled_diloco.config.loading import click_options
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.storage.files import storage_errors, write_file
 from diloco_fleet.local.command_argument import TakesFiles
 from diloco_fleet.local.corpus_options import corpus_options
 from diloco_fleet.local.prepare import with_corpus, write_run
-from diloco_fleet.local.settings import resolve
+from diloco_fleet.local.settings import Resolved, resolve
 from diloco_fleet.local.standby import write_key
 from diloco_fleet.run_files import RunFiles, hold_run
 from learner_client.train.stopping import stop_on_signals
+
+_NEWER_DEFAULTS: Final = frozenset(
+    {"strategy", "error_feedback_decay", "outer_tile", "loss_tolerance", "stall_after_s"}
+)
 
 
 @click.command(cls=TakesFiles)
@@ -62,11 +67,7 @@ def command(run_dir: Path, key_file: Path | None, config: Path | None, **flags: 
         resolved = with_corpus(files, resolved)
         write_run(files, resolved)
         with storage_errors(files.synchronizer_config, "writing"):
-            # A standby of release 0.1.0 may read this file, and would refuse today's defaults.
-            text, usual = resolved.run.to_toml(), RunSettings()
-            for name in ("strategy", "error_feedback_decay", "outer_tile"):
-                text = text.replace(f"{name} = {toml_value(getattr(usual, name))}\n", "")
-            write_file(files.synchronizer_config, text)
+            files.synchronizer_config.write_text(_synchronizer_toml(resolved), encoding="utf-8")
             if resolved.command:  # The synchronizer's command line stays the same.
                 write_file(files.trainer, "")
         if key_file is not None:
@@ -74,3 +75,12 @@ def command(run_dir: Path, key_file: Path | None, config: Path | None, **flags: 
     for line in resolved.describe():
         click.echo(line)
     click.echo(f"run {resolved.run.value.run_id} is prepared in {files.root}")
+
+
+def _synchronizer_toml(resolved: Resolved) -> str:
+    """Returns section ``[run]`` without the defaults that an earlier release would refuse."""
+    text = resolved.run.to_toml()
+    for setting in settings_of(RunSettings):
+        if setting.name in _NEWER_DEFAULTS:
+            text = text.replace(f"{setting.name} = {toml_value(setting.default)}\n", "")
+    return text

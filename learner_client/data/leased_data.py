@@ -15,6 +15,7 @@ than in ``learner.step``. The wait is logged with its reason and counted.
 
 from __future__ import annotations
 
+import functools
 import threading
 import time
 from collections import deque
@@ -22,12 +23,12 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from typing import Final
 
-import torch
-
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.values.versions import Incarnation
 from learner_client.data.leases import Lease, Progress, SavedLeases
+from learner_client.data.order import SampleOrder
+from learner_client.data.order import epoch_order as epoch_order  # noqa: PLC0414 - a released path
 
 Index = tuple[int, int]
 """The epoch, counted from 0, and a sample's index within it."""
@@ -111,7 +112,8 @@ class LeasedData:
         self._num_leases = self._num_samples = self._num_lost = self._num_waits = 0
         self._wait_s = 0.0
         self._waits_since: float | None = None
-        self._orders: tuple[tuple[int, int], list[int]] = ((-1, 0), [])
+        # Leases of two epochs may alternate.
+        self._order = functools.lru_cache(2)(SampleOrder)
 
     # -- called by the training loop -------------------------------------------------------------
 
@@ -255,13 +257,8 @@ class LeasedData:
     def _index(self, epoch: int, position: int, shuffle_seed: int | None) -> int:
         if shuffle_seed is None:
             return position
-        with self._lock:
-            if self._orders[0] != (epoch, shuffle_seed):
-                self._orders = (
-                    (epoch, shuffle_seed),
-                    epoch_order(self._length, epoch=epoch, seed=shuffle_seed),
-                )
-            return self._orders[1][position]
+        # This may take seconds, so it must not hold the lock that heartbeats need.
+        return self._order(self._length, epoch=epoch, seed=shuffle_seed)[position]
 
     # -- called at the step boundary -------------------------------------------------------------
 
@@ -381,10 +378,3 @@ class LeasedData:
             for held in self._held:
                 held.is_lost = True
             self._held = deque(x for x in self._held if x.trained_to < x.handed_to)
-
-
-def epoch_order(length: int, *, epoch: int, seed: int) -> list[int]:
-    """Returns one epoch's permutation of ``range(length)``. It is the same in every process."""
-    generator = torch.Generator().manual_seed((seed * 1_000_003 + epoch) % (1 << 63))
-    order: list[int] = torch.randperm(length, generator=generator, device="cpu").tolist()
-    return order

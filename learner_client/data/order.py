@@ -1,0 +1,165 @@
+"""Shuffled orders of samples, in memory that does not grow with their number.
+
+A lease names positions in an epoch's order, so all learners of a run must use the same order,
+whatever their release. Releases up to 0.2.0 hold the result of ``torch.randperm`` in a list, at 48
+bytes per sample. `SampleOrder` gives the same order wherever that list takes up to 50 GB.
+"""
+
+from __future__ import annotations
+
+import functools
+import threading
+from concurrent.futures import Future
+from typing import Any, Final
+
+import numpy as np
+import numpy.typing as npt
+import torch
+
+from learner_client.data.permutation import Permutation
+
+_MAX_TABLE: Final = 1 << 23
+_MAX_RANDPERM: Final = 1 << 30
+_INSIDE_OUT_FROM: Final = (2**32 - 1) // 20
+"""From this length on, torch uses 64-bit draws and the inside-out form of the shuffle."""
+
+_PAGE: Final = 1 << 19
+"""Positions that are computed together, and swaps that are undone together."""
+_KEPT_PAGES: Final = 3
+_FILTER_MASK: Final = (1 << 23) - 1
+
+_Numbers = npt.NDArray[np.int64]
+
+
+class SampleOrder:
+    """Maps the positions of one epoch to samples.
+
+    Args:
+        length: samples of the epoch.
+        epoch: counted from 0.
+        seed: with the length and the epoch, it determines the order.
+    """
+
+    def __init__(self, length: int, *, epoch: int, seed: int) -> None:
+        self._length = length
+        self._order: npt.NDArray[np.int32] | _PagedRandperm | Permutation
+        if length <= _MAX_TABLE:
+            self._order = _randperm(length, _seed_of(epoch, seed)).numpy()
+        elif length <= _MAX_RANDPERM:
+            self._order = _PagedRandperm(length, _seed_of(epoch, seed))
+        else:
+            self._order = Permutation(length, seed, epoch)
+
+    def __len__(self) -> int:
+        return self._length
+
+    def __getitem__(self, position: int) -> int:
+        if not 0 <= position < self._length:
+            raise IndexError(position)
+        return int(self._order[position])
+
+
+def epoch_order(length: int, *, epoch: int, seed: int) -> list[int]:
+    """Returns one epoch's permutation of ``range(length)``. It is the same in every process."""
+    if length > _MAX_RANDPERM:
+        return list(map(SampleOrder(length, epoch=epoch, seed=seed).__getitem__, range(length)))
+    order: list[int] = _randperm(length, _seed_of(epoch, seed)).tolist()
+    return order
+
+
+def _seed_of(epoch: int, seed: int) -> int:
+    return (seed * 1_000_003 + epoch) % (1 << 63)
+
+
+def _randperm(length: int, seed: int) -> torch.Tensor:
+    generator = torch.Generator().manual_seed(seed)
+    return torch.randperm(length, generator=generator, dtype=torch.int32, device="cpu")
+
+
+class _PagedRandperm:
+    """Computes the result of ``torch.randperm`` one page at a time.
+
+    That function is a Fisher-Yates shuffle: step i swaps place i with a random partner. Undoing the
+    swaps from last to first leads from a position to the place at which its sample began, which is
+    the sample's number. A page takes time in proportion to the length, so a thread computes the
+    next one in advance.
+    """
+
+    def __init__(self, length: int, seed: int) -> None:
+        self._length = length
+        self._is_inside_out = length >= _INSIDE_OUT_FROM
+        # The same Mersenne Twister as torch's, which also keeps 32 bits of the seed.
+        self._random = np.random.RandomState(seed % (1 << 32))
+        self._states: list[Any] = [self._random.get_state()]
+        self._lock = threading.Lock()
+        self._page = functools.lru_cache(_KEPT_PAGES)(self._start_page)
+
+    def __getitem__(self, position: int) -> int:
+        number, at = divmod(position, _PAGE)
+        sample = int(self._page(number).result()[at])
+        if at >= _PAGE // 8 and (number + 1) * _PAGE < self._length:
+            self._page(number + 1)
+        return sample
+
+    def _start_page(self, number: int) -> Future[_Numbers]:
+        page: Future[_Numbers] = Future()
+
+        def compute() -> None:
+            try:
+                with self._lock:
+                    page.set_result(self._trace(number))
+            except Exception as error:
+                page.set_exception(error)
+
+        # An executor's thread would delay the exit of the process.
+        threading.Thread(target=compute, name="diloco-order", daemon=True).start()
+        return page
+
+    def _trace(self, number: int) -> _Numbers:
+        places = self._steps(number)
+        # In the ordinary form, no later step touches an earlier place.
+        last = (self._length - 1) // _PAGE if self._is_inside_out else number
+        while len(self._states) <= last:
+            self._draws(len(self._states) - 1)
+            self._states.append(self._random.get_state())
+        for page in range(last, -1, -1):
+            _undo_swaps(places, page * _PAGE, self._partners(page))
+        return places
+
+    def _steps(self, page: int) -> _Numbers:
+        return np.arange(page * _PAGE, min((page + 1) * _PAGE, self._length), dtype=np.int64)
+
+    def _draws(self, page: int) -> npt.NDArray[np.uint64]:
+        self._random.set_state(self._states[page])
+        return self._random.randint(0, 1 << (64 if self._is_inside_out else 32), _PAGE, np.uint64)
+
+    def _partners(self, page: int) -> _Numbers:
+        steps = self._steps(page)
+        choices = steps + 1 if self._is_inside_out else self._length - steps
+        drawn = (self._draws(page)[: len(steps)] % choices.view(np.uint64)).view(np.int64)
+        return drawn if self._is_inside_out else steps + drawn
+
+
+def _undo_swaps(places: _Numbers, first: int, partners: _Numbers) -> None:
+    """Moves ``places`` back through the swaps of ``first + i`` with ``partners[i]``, last first."""
+    count = len(partners)
+    # Few places are touched by these swaps, and a hash filter finds them faster than a search.
+    is_touched = np.zeros(_FILTER_MASK + 1, np.bool_)
+    is_touched[partners & _FILTER_MASK] = True
+    is_touched[first & _FILTER_MASK :][:count] = True
+    touched = np.flatnonzero(is_touched[places & _FILTER_MASK])
+    by_partner = partners * count + np.arange(count)
+    by_partner.sort()
+    for group in np.array_split(touched, 1 + len(touched) // (1 << 16)):
+        moving, before = group, np.full(len(group), count)
+        while len(moving):
+            # Each place finds the last swap before `before` that has it at either end, or else -1.
+            place = places[moving]
+            found = by_partner[np.searchsorted(by_partner, place * count + before) - 1]
+            as_partner, as_step = (
+                np.where((swap >= 0) & (swap < before), swap, -1)
+                for swap in (found - place * count, place - first)
+            )
+            last = np.maximum(as_partner, as_step)
+            moving, before = moving[last >= 0], last[last >= 0]
+            places[moving] = first + before + partners[before] - places[moving]
