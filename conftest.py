@@ -10,6 +10,8 @@ from pathlib import Path
 import pytest
 from hypothesis import HealthCheck, settings
 
+pytest_plugins = ["tests.support.forking.plugin", "tests.support.temporary_files"]
+
 os.environ.setdefault("OMP_NUM_THREADS", "1")
 
 # Shared and slow machines: a deadline per example would assert wall time.
@@ -30,11 +32,15 @@ TIERS = ("fast", "integration", "release")
 
 FLEETS = ("tests/integration/", "tests/compatibility/")
 """Files that start many processes, and wait for them."""
-ALONE = (
+LONG = (
     *("tests/simulation/test_fuzz_campaign", "tests/simulation/test_simulation"),
     *("tests/simulation/test_core_mutants", "tests/fleet/chaos/test_kubernetes_run"),
+    *("tests/extras/test_extras_examples", "tests/extras/test_extras_pretrained"),
+    *("tests/learner/test_readme_loop", "benchmarks/tests/"),
 )
-"""Files of few tests that take long in one process, or wait for one."""
+"""Other files that take long although they have few tests."""
+FLEETS_BEGIN_WITHIN = 0.7
+"""The share of the other files among which the fleets are spread."""
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
@@ -60,25 +66,21 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
 
 
 def _sort_long_files_first(items: list[pytest.Item]) -> None:
-    """Long files begin first, then those of many tests: no worker is idle while another ends one.
+    """Orders the files so that the cores stay busy and the workers finish together.
 
-    Of the long ones, both kinds are spread over the same time: two fleets at a time share two cores
-    less well than one fleet and one process. The order within a file stays, and a folder may have
-    one of its own. pytest-xdist keeps all this with ``--no-loadscope-reorder``.
+    Long files come first, then those with many tests. Fleets are spread among them, because a fleet
+    shares the cores better with a single process than with another fleet. The order within a file
+    stays. pytest-xdist keeps all this with ``--no-loadscope-reorder``.
     """
     here = Path(__file__).parent
-    names = {item.path: item.path.relative_to(here).as_posix() for item in items}
     num_tests = Counter(item.path for item in items)
-    turns: dict[str, float] = {}
-    for kind in (FLEETS, ALONE):
-        files = sorted(name for name in names.values() if name.startswith(kind))
-        turns |= {name: (number + 0.5) / len(files) for number, name in enumerate(files)}
-
-    def place(item: pytest.Item) -> tuple[bool, float, str]:
-        name = names[item.path]
-        return (name not in turns, turns.get(name, -num_tests[item.path]), name)
-
-    items.sort(key=place)
+    names = {path: path.relative_to(here).as_posix() for path in sorted(num_tests)}
+    fleets = [path for path, name in names.items() if name.startswith(FLEETS)]
+    others = [path for path in names if path not in fleets]
+    others.sort(key=lambda path: (not names[path].startswith(LONG), -num_tests[path]))
+    turns = {path: index / len(others) for index, path in enumerate(others)}
+    turns |= {path: FLEETS_BEGIN_WITHIN * index / len(fleets) for index, path in enumerate(fleets)}
+    items.sort(key=lambda item: (turns[item.path], names[item.path]))
 
 
 def pytest_collection_finish() -> None:

@@ -19,7 +19,8 @@ import setup_environment
 setup_environment.say = lambda text: print("setup:", text, file=sys.stderr)
 print(setup_environment.probe_cpu_index())')
     if [[ -z $TORCH_INDEX ]]; then
-        [[ -x .venv/bin/python ]] && PYTHON=.venv/bin/python
+        # The file marks a complete environment. CI builds the images while it creates one.
+        [[ -f .venv/diloco-torch ]] && PYTHON=.venv/bin/python
         "$PYTHON" -m pip download -q --no-deps --dest wheels "$(grep '^torch==' requirements.lock)"
     fi
 fi

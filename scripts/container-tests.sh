@@ -3,8 +3,10 @@
 # Everything that it made is removed at the end, also after a failure or Ctrl-C.
 #
 #   container-tests.sh [--short] [arguments for pytest]
+#   container-tests.sh --build-only
 #
 # --short runs only the tests marked `integration`: the fleet starts, trains and survives a failover.
+# --build-only runs no tests. It fills the engine's build cache for a later run.
 #
 # Starts a container engine where none answers (container-engine.sh), and ends that one again. Only where
 # none can be started are the tests skipped, which the last line says.
@@ -22,6 +24,8 @@ label=com.docker.compose.project=$COMPOSE_PROJECT_NAME
 extra_images=(prometheus)
 if [[ ${1:-} == --short ]]; then
     set -- -m integration "${@:2}"
+    extra_images=()
+elif [[ ${1:-} == --build-only ]]; then
     extra_images=()
 fi
 
@@ -75,6 +79,7 @@ trap 'exit 130' INT TERM
 
 step "building images"
 scripts/build-images.sh "$IMAGE_TAG"
+[[ ${1:-} != --build-only ]] || exit 0
 step "running tests"
 # Run in the background, so that a signal to this script is handled at once.
 PYTEST_DISABLE_PLUGIN_AUTOLOAD=1 CONTAINER_TESTS=1 "$PYTHON" -m pytest -p timeout -p asyncio -q \

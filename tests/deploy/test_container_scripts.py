@@ -158,6 +158,16 @@ def test_the_short_form_selects_marked_tests_and_needs_no_prometheus(tmp_path: P
     assert "tests/deploy/containers -m integration -x" in done.stdout
 
 
+def test_build_only_runs_no_tests_and_removes_everything(tmp_path: Path) -> None:
+    machine = Machine(tmp_path, ENGINE)
+    machine.program("python", "exit 1")
+    done = machine.run(script_alone(machine, engine='echo "engine $*."'), "--build-only")
+    assert done.returncode == 0, done.stderr
+    assert "engine up." in done.stdout
+    assert "building images" in done.stdout
+    assert any("down --volumes" in command for command in machine.asked)
+
+
 def test_leftover_resources_fail_the_run(tmp_path: Path) -> None:
     machine = Machine(tmp_path, 'case "$*" in "network ls"*) echo forgotten ;; esac')
     machine.program("python", "exit 0")

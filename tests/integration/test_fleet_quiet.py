@@ -11,7 +11,8 @@ import pytest
 
 from tests.support.fleet.harness import Fleet, small
 
-pytestmark = pytest.mark.integration
+# Output during the import of torch counts too.
+pytestmark = [pytest.mark.integration, pytest.mark.fresh_processes]
 
 INFO = re.compile(r"[\d:.]+ I ")
 

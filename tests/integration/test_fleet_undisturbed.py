@@ -13,7 +13,8 @@ import pytest
 
 from tests.support.fleet.harness import Fleet, diloco
 
-pytestmark = pytest.mark.integration
+# This fleet starts exactly as a user's does, with a different hash seed in each process.
+pytestmark = [pytest.mark.integration, pytest.mark.fresh_processes]
 
 GLOBAL_STEPS = 64
 SYNC_INTERVAL = 8

@@ -21,31 +21,31 @@ DATA = np.random.default_rng(0).bytes(9 * MIB)
 @pytest.mark.parametrize(
     "sizes", [[MIB], [MIB + 1], [4 * MIB], [13, 0, 4 * MIB - 13, 4095], [7, 9 * MIB - 7]]
 )
-def test_a_file_holds_exactly_its_parts(tmp_path, sizes):
+def test_a_file_holds_exactly_its_parts(disk_path, sizes):
     ends = np.cumsum(sizes)
     parts = [DATA[end - size : end] for size, end in zip(sizes, ends, strict=True)]
-    write_atomic(tmp_path / "file", *parts, sync=True)
-    assert (tmp_path / "file").read_bytes() == DATA[: ends[-1]]
+    write_atomic(disk_path / "file", *parts, sync=True)
+    assert (disk_path / "file").read_bytes() == DATA[: ends[-1]]
 
 
-def test_a_file_system_without_direct_io_gets_ordinary_writes(tmp_path, monkeypatch):
+def test_a_file_system_without_direct_io_gets_ordinary_writes(disk_path, monkeypatch):
     def refuse(*_):
         raise OSError(errno.EINVAL, "Invalid argument")
 
     monkeypatch.setattr(fcntl, "fcntl", refuse)
-    write_atomic(tmp_path / "file", DATA[:-1], sync=True)
-    assert (tmp_path / "file").read_bytes() == DATA[:-1]
+    write_atomic(disk_path / "file", DATA[:-1], sync=True)
+    assert (disk_path / "file").read_bytes() == DATA[:-1]
 
 
-def test_short_writes_at_odd_offsets_are_completed(tmp_path, monkeypatch):
+def test_short_writes_at_odd_offsets_are_completed(disk_path, monkeypatch):
     real = os.write
     monkeypatch.setattr(os, "write", lambda descriptor, data: real(descriptor, data[: MIB + 3]))
-    write_atomic(tmp_path / "file", DATA, sync=True)
-    assert (tmp_path / "file").read_bytes() == DATA
+    write_atomic(disk_path / "file", DATA, sync=True)
+    assert (disk_path / "file").read_bytes() == DATA
 
 
 @pytest.mark.parametrize("size", [MIB, 5 * MIB + 1])
-def test_gradient_of_a_large_log_entry_is_written_without_a_copy(size, tmp_path, monkeypatch):
+def test_gradient_of_a_large_log_entry_is_written_without_a_copy(size, disk_path, monkeypatch):
     gradient = memory.empty(size, np.uint8)
     gradient[:] = np.frombuffer(DATA[:size], np.uint8)
     [small] = entries_of(following(seed()[0])[0]).values()
@@ -59,8 +59,8 @@ def test_gradient_of_a_large_log_entry_is_written_without_a_copy(size, tmp_path,
 
     monkeypatch.setattr(files, "_bypass_cache", lambda _: True)
     monkeypatch.setattr(os, "write", spied)
-    write_atomic(tmp_path / "file", entry.header(), step.gradient, sync=True)
+    write_atomic(disk_path / "file", entry.header(), step.gradient, sync=True)
     assert any(is_shared)
-    with (tmp_path / "file").open("rb") as file:
+    with (disk_path / "file").open("rb") as file:
         read = read_entry(file)
     assert (read.result, read.step.gradient) == (entry.result, DATA[:size])

@@ -1,0 +1,40 @@
+"""The pytest plugin that decides for which tests programs are forked."""
+
+from __future__ import annotations
+
+import sys
+
+import pytest
+
+from tests.support.forking.client import ForkClient
+
+_CLIENT = pytest.StashKey[ForkClient]()
+_FRESH_MARKERS = ("fresh_processes", "release")
+
+
+def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addoption(
+        "--fresh-processes",
+        action="store_true",
+        help="start each program in a new interpreter instead of forking it with torch loaded",
+    )
+
+
+def pytest_configure(config: pytest.Config) -> None:
+    config.addinivalue_line("markers", "fresh_processes: its programs start in new interpreters")
+    if sys.platform == "linux" and not config.option.fresh_processes:
+        config.stash[_CLIENT] = client = ForkClient()
+        config.add_cleanup(client.close)
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_runtest_setup(item: pytest.Item) -> None:
+    """Runs before the fixtures of every scope, so it also covers a fleet that a module shares."""
+    if client := item.config.stash.get(_CLIENT, None):
+        client.set_enabled(not any(map(item.get_closest_marker, _FRESH_MARKERS)))
+
+
+@pytest.fixture
+def fork_client(pytestconfig: pytest.Config) -> ForkClient | None:
+    """The client of this worker, or None if forking is turned off."""
+    return pytestconfig.stash.get(_CLIENT, None)
