@@ -9,7 +9,17 @@ from pathlib import Path
 
 import pytest
 
+from tests.simulation.core_mutants import MUTANTS, ROOT
+
 SCRIPT = Path(__file__).parent / "core_mutants.py"
+
+
+@pytest.mark.parametrize("mutant", MUTANTS, ids=lambda mutant: mutant.name)
+def test_mutant_still_applies(mutant):
+    path = ROOT / "synchronizer_server" / "core" / f"{mutant.module}.py"
+    num_matches = path.read_text().count(mutant.before)
+    assert num_matches == 1, f"{path} has changed; update {SCRIPT.name}"
+    compile(path.read_text().replace(mutant.before, mutant.after), path, "exec")
 
 
 @pytest.mark.release

@@ -9,9 +9,18 @@ from pathlib import Path
 
 import pytest
 
-from tests.simulation.simulation_mutants import MUTANTS
+from tests.simulation.simulation_mutants import CAUGHT_BY, MUTANTS, _Mutated
 
 SCRIPT = Path(__file__).parent / "simulation_mutants.py"
+
+
+@pytest.mark.parametrize("mutant", MUTANTS, ids=lambda mutant: mutant.name)
+def test_mutant_still_applies(mutant):
+    """The loader asserts that each edit matches the source exactly once."""
+    assert mutant.name in CAUGHT_BY
+    for module, _, _ in mutant.edits:
+        loader = _Mutated(module, mutant)
+        compile(loader._source, loader.path, "exec")
 
 
 @pytest.mark.release
