@@ -54,10 +54,14 @@ def wanted() -> list[str]:
 
 
 def wanted_by_integrations() -> list[str]:
-    """The extras of integrations, and the dependencies that they have to get along with."""
-    project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
-    extras = project["optional-dependencies"]
-    return [*project["dependencies"], *(text for name in INTEGRATIONS for text in extras[name])]
+    """The extras of integrations, their tests' libraries, and the project's own dependencies."""
+    project = tomllib.loads((ROOT / "pyproject.toml").read_text())
+    extras = project["project"]["optional-dependencies"]
+    return [
+        *project["project"]["dependencies"],
+        *(text for name in INTEGRATIONS for text in extras[name]),
+        *project["dependency-groups"]["integration-tests"],
+    ]
 
 
 def closure(requirements: list[str]) -> dict[str, str]:

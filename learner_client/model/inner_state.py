@@ -28,6 +28,7 @@ from learner_client.model.optimizers import (
     slots_of,
 )
 from learner_client.model.parameters import plain_name, without_ddp
+from learner_client.model.subclasses import decoded, plain_copy, write_values
 from learner_client.model.tensors import local_tensor
 from learner_client.model.weight_copies import KNOWN_KEYS, WeightCopiesAdapter, adapted_copies
 
@@ -75,7 +76,8 @@ class OptimizerState:
     Tensors are named ``optimizer.<parameter name>.<key>``, such as ``optimizer.0.weight.exp_avg``.
     ``step`` and other numbers become zero-dimensional tensors. Hyperparameters (``param_groups``)
     are not included, and a parameter that was never trained has no state. For a DTensor, the state
-    is this rank's shard, which ``Island`` gathers.
+    is this rank's shard, which ``Island`` gathers. Quantized state, such as that of torchao's
+    low-bit AdamW, is captured as plain values and quantized again when it is restored.
 
     Args:
         model: provides the parameter names. Tied parameters use their first name.
@@ -328,7 +330,7 @@ def is_finite(value: object) -> bool:
     if isinstance(value, torch.Tensor):
         if not value.is_floating_point():
             return True
-        local = local_tensor(value)
+        local = decoded(local_tensor(value))
         is_flat = local.is_cpu and local.layout == torch.strided and local.is_contiguous()
         slabs = local.view(-1).split(_CHECKED_AT_ONCE) if is_flat else [local]  # type: ignore[no-untyped-call]
         return all(bool(slab.isfinite().all()) for slab in slabs)
@@ -339,15 +341,14 @@ def _moved(value: torch.Tensor, target: object) -> object:
     """Copies ``value`` into a tensor ``target``, or returns it as a Python number."""
     if isinstance(target, torch.Tensor):
         if target is not value:
-            local_tensor(target).copy_(value)
+            write_values(target, value)
         return target
     return value.item()
 
 
 def _copied(value: object, name: str) -> torch.Tensor:
     note_progress()
-    tensor = _as_tensor(value, name).detach()
-    return torch.empty(tensor.shape, dtype=tensor.dtype, device="cpu").copy_(tensor)
+    return plain_copy(_as_tensor(value, name))
 
 
 def _as_tensor(value: object, name: str) -> torch.Tensor:

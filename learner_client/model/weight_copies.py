@@ -17,6 +17,7 @@ from torch.optim import Optimizer
 
 from decoupled_diloco.errors import Reason, UsageError
 from learner_client.model.optimizers import MASTER_GROUPS, layers_of
+from learner_client.model.subclasses import is_encoded
 from learner_client.model.tensors import local_tensor, sample_of
 
 _Copies = Tensor | Sequence[Tensor] | None
@@ -161,7 +162,9 @@ def _candidates(optimizer: Optimizer) -> dict[str, list[tuple[Tensor, Tensor]]]:
     candidates: dict[str, list[tuple[Tensor, Tensor]]] = {}
     for parameter in parameters:
         for key, value in state[parameter].items():
-            if len(candidates.get(key, ())) < _NUM_COMPARED and _fits(value, parameter):
+            is_wanted = len(candidates.get(key, ())) < _NUM_COMPARED
+            # Quantized state cannot be sampled, and is too coarse to hold the weights.
+            if is_wanted and _fits(value, parameter) and not is_encoded(value):
                 weights = local_tensor(parameter)
                 pair = sample_of(local_tensor(value).view(weights.shape)), sample_of(weights)
                 candidates.setdefault(key, []).append((pair[0].to(weights.device), pair[1]))
