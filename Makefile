@@ -36,7 +36,8 @@ PROOFS := $(sort determinism failover fuzz $(subst _,-,$(patsubst benchmarks/pro
 	$(filter-out %/__init__.py,$(wildcard benchmarks/proofs/*.py)))))
 EXPERIMENTS = $(subst _,-,$(basename $(notdir $(shell grep -l __main__ benchmarks/paper/*.py))))
 BENCHMARKS = $(basename $(notdir $(shell grep -l __main__ benchmarks/speed/*.py)))
-RELEASE_PARTS := test-release-suite test-services test-lowest storm load fuzz test-containers test-k8s
+RELEASE_PARTS := test-release-suite test-services test-lowest test-newest storm load fuzz \
+	test-containers test-k8s
 PROTOS := $(wildcard protos/decoupled_diloco/v1/*.proto)
 KERNELS := setup.py $(wildcard protos/decoupled_diloco/kernels/*.[ch])
 
@@ -57,6 +58,7 @@ help:
 	@echo 'make test-integrations   examples/ and their tests, with the real libraries in $(LAYER)'
 	@echo 'make test-services   the Redis tests against Valkey, a learner behind nginx, and S3 on SeaweedFS'
 	@echo 'make test-lowest  tests with every dependency but torch at its lowest declared version'
+	@echo 'make test-newest  the same tests with the newest versions, as a fresh pip install gets them'
 	@echo 'make chaos        inject faults into fleets and check recovery (diloco chaos run all --short)'
 	@echo 'make storm        kill learners at random for a minute, and compare with an undisturbed fleet'
 	@echo 'make load         200 learners for a minute, a tenth of them leaving and rejoining every 10 s'
@@ -77,7 +79,7 @@ help:
 	@echo 'make protos       regenerate the modules of protos/ after a change of a .proto'
 	@echo 'make released-protos   record the protobuf messages of a release; make lint compares with them'
 	@echo 'make docs         write the settings and metric tables in docs/, and the API reference into artifacts/api/'
-	@echo 'make manifests    copy alert rules and dashboard of compose/ to k8s/ after a change'
+	@echo 'make manifests    copy the alert rules, the dashboard and the version to k8s/ after a change'
 	@echo 'make lock         resolve pyproject.toml anew and write both locks; lock-integrations: only theirs'
 	@echo 'make clean        remove the environment, the compiled kernels and all caches; runs/ stays'
 	@echo
@@ -115,7 +117,7 @@ test-services: $(STAMP)
 	@scripts/service-tests.sh $(ARGS)
 
 # At least one file for each dependency, and one real fleet.
-LOWEST_TESTS := \
+BOUNDS_TESTS := \
 	$(addprefix tests/shared/test_,channel.py codecs.py config_cli.py health.py security.py versions.py) \
 	$(addprefix tests/synchronizer/,membership http/test_metrics.py http/test_status_page.py \
 		rpc/test_tls_server.py node/test_process.py) \
@@ -124,17 +126,17 @@ LOWEST_TESTS := \
 	$(addprefix tests/fleet/,chaos/test_docker.py chaos/test_kubernetes.py commands/test_certs.py \
 		commands/test_vision.py report/test_plots.py report/test_view.py) \
 	tests/integration/test_fleet_single.py
-LOWEST_EXTRAS := $(addprefix tests/extras/test_extras_,callbacks.py export.py schedules.py state.py \
+BOUNDS_EXTRAS := $(addprefix tests/extras/test_extras_,callbacks.py export.py low_bit.py schedules.py state.py \
 	examples.py::test_an_example_needs_no_arguments examples.py::test_both_trackers_get_the_curves)
-# Old libraries warn about each other's newer versions, which is not a failure of ours.
-LOWEST_PYTEST := $(PYTEST) -m 'not release' -W ignore::DeprecationWarning -W ignore::UserWarning
+# Libraries warn about each other's older or newer versions, which is not a failure of ours.
+BOUNDS_PYTEST := $(PYTEST) -m 'not release' -W ignore::DeprecationWarning -W ignore::UserWarning
 
-.PHONY: test-lowest
-test-lowest: $(STAMP)
-	@$(BIN)/python scripts/lowest_environment.py --venv .make/lowest
-	@$(PYTEST_ENV) .make/lowest/bin/python $(LOWEST_PYTEST) $(LOWEST_TESTS) $(ARGS)
-	@$(BIN)/python scripts/lowest_environment.py --venv .make/lowest --integrations
-	@$(PYTEST_ENV) .make/lowest/bin/python $(LOWEST_PYTEST) $(LOWEST_EXTRAS) $(ARGS)
+.PHONY: test-lowest test-newest
+test-lowest test-newest: test-%: $(STAMP)
+	@$(BIN)/python scripts/bounds_environment.py $* --venv .make/$*
+	@$(PYTEST_ENV) .make/$*/bin/python $(BOUNDS_PYTEST) $(BOUNDS_TESTS) $(ARGS)
+	@$(BIN)/python scripts/bounds_environment.py $* --venv .make/$* --integrations
+	@$(PYTEST_ENV) .make/$*/bin/python $(BOUNDS_PYTEST) $(BOUNDS_EXTRAS) $(ARGS)
 
 # The parts run in sequence, even with -j, because each needs the whole machine. A failure does not
 # stop later parts, so one long run shows every failure.

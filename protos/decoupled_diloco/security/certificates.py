@@ -220,10 +220,10 @@ def load_certificate(pem: bytes, what: str) -> Certificate:
     return Certificate(
         not_before=parsed.not_valid_before_utc,
         not_after=parsed.not_valid_after_utc,
-        uris=tuple(names.get_values_for_type(x509.UniformResourceIdentifier)),
+        uris=tuple(x.value for x in names if isinstance(x, x509.UniformResourceIdentifier)),
         hosts=(
-            *names.get_values_for_type(x509.DNSName),
-            *map(str, names.get_values_for_type(x509.IPAddress)),
+            *(x.value for x in names if isinstance(x, x509.DNSName)),
+            *(str(x.value) for x in names if isinstance(x, x509.IPAddress)),
         ),
         issuer=parsed.issuer.rfc4514_string(),
         for_clients=usages is None or ExtendedKeyUsageOID.CLIENT_AUTH in usages,
@@ -297,11 +297,11 @@ def _is_signed_by(certificate: x509.Certificate, signer: x509.Certificate) -> bo
     return True
 
 
-def _names_of(parsed: x509.Certificate) -> x509.SubjectAlternativeName:
+def _names_of(parsed: x509.Certificate) -> list[x509.GeneralName]:
     try:
-        return parsed.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
+        return list(parsed.extensions.get_extension_for_class(x509.SubjectAlternativeName).value)
     except x509.ExtensionNotFound:
-        return x509.SubjectAlternativeName([])
+        return []
 
 
 def _usages_of(parsed: x509.Certificate) -> x509.ExtendedKeyUsage | None:
