@@ -10,16 +10,19 @@ from typing import Final
 COMMIT: Final = "ec0a359"
 ROOT: Final = Path(__file__).resolve().parents[2]
 
-_ARCHIVED: Final = ("protos", "synchronizer_server", "learner_client", "diloco_fleet", "docs")
+_ARCHIVED: Final = (
+    *("protos", "synchronizer_server", "learner_client", "diloco_fleet"),
+    *("docs", "k8s", "pyproject.toml"),
+)
 
 
-def extract(folder: Path) -> None:
-    """Writes the released source from the git history into an existing folder.
+def extract(folder: Path, commit: str | None = None) -> None:
+    """Writes the source of a commit, by default `COMMIT`, into an existing folder.
 
     Raises:
         FileNotFoundError: git is missing, or this clone does not have the commit.
     """
-    command = ["git", "-C", str(ROOT), "archive", COMMIT, *_ARCHIVED, "pyproject.toml"]
+    command = ["git", "-C", str(ROOT), "archive", commit or COMMIT, *_ARCHIVED]
     archive = subprocess.run(command, capture_output=True, check=False)
     if archive.returncode:
         raise FileNotFoundError(archive.stderr.decode().strip())

@@ -1,8 +1,9 @@
-"""Records the public surface of the released commit, and has that commit write stored files.
+"""Records the public surface of a release, and has that release write stored files.
 
-    .venv-integrations/bin/python -m tests.compatibility.record [surface] [files]
+    .venv-integrations/bin/python -m tests.compatibility.record RELEASE [PART...]
 
-Run it only to record more than is recorded already. It extracts the commit from the git history
+The parts are ``surface`` and ``files``, and from 0.2.0 on ``shards`` and ``chart``. Run it only to
+record more than is recorded already. It extracts the release's commit from the git history
 and calls itself again with that source first on the path.
 """
 
@@ -22,11 +23,12 @@ from enum import Enum
 from pathlib import Path
 
 import torch
+import yaml
 
 import learner_client
 from learner_client.integrations.dcp import save_checkpoint
-from tests.compatibility import stored, surface
-from tests.compatibility.versions import RECORDED, ROOT, Source, extract_released
+from tests.compatibility import charts, stored, surface
+from tests.compatibility.versions import ROOT, Source, extract_released, recorded
 
 PUBLIC = {
     "learner_client": " ".join(learner_client.__all__),
@@ -37,6 +39,7 @@ PUBLIC = {
     "learner_client.integrations.loading": "FleetBatchSampler ShardedStream",
     "learner_client.integrations.trackers": "Figures Trackers",
     "learner_client.train.export": "load_model LoadedModel",
+    "learner_client.train.python_docs": "python_docs",
     "synchronizer_server.cli": "main",
     "synchronizer_server.tape.reader": "Tape",
     "diloco_fleet.cli": "main",
@@ -77,21 +80,25 @@ evaluate_every = 1000
 """
 
 
-def record_surface(source: Source) -> None:
+def record_surface(source: Source, target: Path) -> None:
     """Settings, metrics and HTTP routes come from the released manual, the rest from the code."""
     pages = {path.stem: path.read_text() for path in (source.root / "docs").glob("*.md")}
     sections = re.findall(r"(?ms)^## (\[\w+\])$(.*?)(?=^## |\Z)", pages["configuration"])
-    metrics = re.findall(r"(?m)^\| `(diloco_\w+)` \| (\w+) \|([^|]*)\|", pages["operations"])
+    reference = pages.get("reference")  # Release 0.1.0 has these tables on other pages.
+    status = reference.partition("## HTTP routes")[2] if reference else pages["status-page"]
+    metrics = re.findall(
+        r"(?m)^\| `(diloco_\w+)` \| (\w+) \|([^|]*)\|", reference or pages["operations"]
+    )
     found = {
         "python": {module: _names(module, names.split()) for module, names in PUBLIC.items()},
         **{name: list(lines()) for name, lines in surface.LISTS.items()},
         "settings": [f"{title} {key}" for title, table in sections for key in _keys(table)],
         "metrics": {name: [kind, *re.findall(r"\w+", labels)] for name, kind, labels in metrics},
-        "routes": re.findall(r"(?m)^\| `(/[\w.]*)` \|", pages["status-page"]),
-        "status_keys": _keys(pages["status-page"]),
+        "routes": re.findall(r"(?m)^\| `(/[\w.]*)` \|", status),
+        "status_keys": _keys(status.partition("## Metrics")[0]),
         "scenarios": sorted(x.stem for x in source.root.glob("*/chaos/scenarios/*.toml")),
     }
-    _write(RECORDED / "surface.json", found)
+    _write(target / "surface.json", found)
 
 
 def _keys(table: str) -> list[str]:
@@ -117,7 +124,7 @@ def _parameters(value: object) -> str | None:
     return " ".join(surface.parameters_of(value)) if callable(value) else None
 
 
-def record_files(source: Source) -> None:
+def record_files(source: Source, target: Path) -> None:
     """Two real runs and one distributed checkpoint, all in the current folder."""
     shutil.copy(ROOT / "LICENSE", ".")
     _finished_run(source, Path("finished"))
@@ -127,10 +134,7 @@ def record_files(source: Source) -> None:
         "disturbed": "config.toml data store/tape",
     }
     for run, patterns in kept.items():
-        shutil.rmtree(RECORDED / run, ignore_errors=True)
-        for path in (x for pattern in patterns.split() for x in Path(run).glob(pattern)):
-            (RECORDED / path).parent.mkdir(parents=True, exist_ok=True)
-            (shutil.copytree if path.is_dir() else shutil.copy)(path, RECORDED / path)
+        _keep(Path(run), patterns, target)
     run = Path("finished").resolve()
     checkpoints = [*run.glob("snapshots/*/learner-0.*"), *run.glob("checkpoints/learner-0.*")]
     readings = {
@@ -138,14 +142,53 @@ def record_files(source: Source) -> None:
         "export": stored.read_export(run),
         "checkpoints": {str(x.relative_to(run)): stored.read_checkpoint(x) for x in checkpoints},
         "replay": {name: stored.replay_hash(source, run.with_name(name)) for name in kept},
-        "dcp": _distributed_checkpoint(RECORDED / "dcp"),
+        "dcp": _distributed_checkpoint(target / "dcp"),
     }
     with stored.serving(source, run) as (address, _):
         readings["store"] = stored.read_published(run, address)
     stored.restore_snapshot(source, run)
     with stored.serving(source, run) as (address, _):
         readings["snapshot"] = stored.read_published(run, address)
-    _write(RECORDED / "readings.json", readings)
+    _write(target / "readings.json", readings)
+
+
+def record_shards(source: Source, target: Path) -> None:
+    """A real run with two shards, and a store whose fragments are large enough to span both."""
+    from tests.compatibility.record_shards import record_store  # Release 0.1.0 cannot import it.
+
+    shutil.copy(ROOT / "LICENSE", ".")
+    run = Path("sharded").resolve()
+    settings = _SETTINGS.format(run="total_global_steps = 8", fleet="shards = 2")
+    Path("sharded.toml").write_text(settings.replace('"full"', '"on"'))
+    where = ("--run-dir", run.name, "--config", "sharded.toml")
+    source.run("diloco_fleet.cli", "run", *where, "--name", run.name, folder=Path())
+    _keep(Path(run.name), "config.toml data store", target)
+    _write(target / run.name / "readings.json", stored.read_export(run))
+    record_store(target / "format-3")
+
+
+def record_chart(source: Source, target: Path) -> None:
+    """The chart's defaults and schema, and what it renders for the manual's values. Needs helm."""
+    chart, folder = source.root / "k8s/chart", target / "chart"
+    folder.mkdir(exist_ok=True)
+    shutil.copy(chart / "values.yaml", folder)
+    examples = re.findall(r"(?ms)^```yaml$(.*?)^```", (source.root / "docs/helm.md").read_text())
+    cases = [{"synchronizer": {"shards": 2}, "tls": {"mode": "cert-manager"}}]
+    for values in map(yaml.safe_load, examples):
+        roles = [{"role": "hub"}, {"role": "datacenter", "datacenter": "dc-a"}]
+        cases += [values | role for role in roles] if "datacenters" in values else [values]
+    found = {
+        "schema": list(charts.schema_entries(chart)),
+        "cases": [{"values": x, "lasting": charts.lasting_fields(chart, x)} for x in cases],
+    }
+    _write(folder / "readings.json", found)
+
+
+def _keep(run: Path, patterns: str, target: Path) -> None:
+    shutil.rmtree(target / run, ignore_errors=True)
+    for path in (x for pattern in patterns.split() for x in run.glob(pattern)):
+        (target / path).parent.mkdir(parents=True, exist_ok=True)
+        (shutil.copytree if path.is_dir() else shutil.copy)(path, target / path)
 
 
 def _finished_run(source: Source, run: Path) -> None:
@@ -209,15 +252,24 @@ def _write(path: Path, content: dict) -> None:
     path.write_text(json.dumps(content, indent=1) + "\n")
 
 
+_PARTS = {
+    "surface": record_surface,
+    "files": record_files,
+    "shards": record_shards,
+    "chart": record_chart,
+}
+
+
 def main() -> None:
+    release, *parts = sys.argv[1:]
     imported = Source(Path(learner_client.__file__).parents[1])
     if imported.root != ROOT:
-        RECORDED.mkdir(exist_ok=True)
-        for part in sys.argv[1:] or ("surface", "files"):
-            {"surface": record_surface, "files": record_files}[part](imported)
+        recorded(release).mkdir(exist_ok=True)
+        for part in parts or _PARTS:
+            _PARTS[part](imported, recorded(release))
         return
     with tempfile.TemporaryDirectory() as folder:
-        released = extract_released(Path(folder))
+        released = extract_released(release, Path(folder))
         command = [sys.executable, "-m", "tests.compatibility.record", *sys.argv[1:]]
         subprocess.run(command, cwd=folder, env=released.environment(), check=True)
 

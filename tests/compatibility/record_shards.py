@@ -42,18 +42,19 @@ async def _record(store: Path) -> dict[str, object]:
         return {"global_step": 5, "vectors": vector_digests(await states_of(fleet.replica))}
 
 
-def main() -> None:
-    SHARDED.mkdir(exist_ok=True)
+def record_store(target: Path) -> None:
+    """Writes the store's archive and its readings into a folder."""
+    target.mkdir(exist_ok=True)
     with (
         tempfile.TemporaryDirectory() as folder,
         mock.patch.object(shard_kit, "gradient_for", _compressible),
     ):
         readings = asyncio.run(_record(Path(folder)))
-        with tarfile.open(SHARDED / "store.tar.xz", "w:xz") as archive:
+        with tarfile.open(target / "store.tar.xz", "w:xz") as archive:
             for path in sorted(Path(folder).rglob("*.*")):
                 if "tape" not in path.parts:
                     archive.add(path, path.relative_to(folder), filter=_anonymous)
-    (SHARDED / "readings.json").write_text(json.dumps(readings, indent=1) + "\n")
+    (target / "readings.json").write_text(json.dumps(readings, indent=1) + "\n")
 
 
 def _anonymous(member: tarfile.TarInfo) -> tarfile.TarInfo:
@@ -61,4 +62,4 @@ def _anonymous(member: tarfile.TarInfo) -> tarfile.TarInfo:
 
 
 if __name__ == "__main__":
-    main()
+    record_store(SHARDED)

@@ -1,36 +1,34 @@
-"""Files that the released commit wrote open today, with the values that it read from them."""
+"""Files that a release wrote open today, with the values that it read from them."""
 
 from __future__ import annotations
 
 import json
-import platform
 import shutil
 from http import HTTPStatus
 from pathlib import Path
 from urllib.request import ProxyHandler, build_opener
 
 import pytest
-import torch
 from click.testing import CliRunner
 from safetensors.torch import load_file
 
 from diloco_fleet.cli import diloco
 from learner_client.integrations.dcp import load_checkpoint
 from tests.compatibility import stored
-from tests.compatibility.versions import PATIENCE_S, RECORDED, TODAY
-
-READINGS = json.loads((RECORDED / "readings.json").read_text())
-SURFACE = json.loads((RECORDED / "surface.json").read_text())
-RUNS = list(READINGS["replay"])
-
-same_kernels = pytest.mark.skipif(
-    [platform.machine(), torch.__version__] != READINGS["platform"],
-    reason=f"the tapes replay bit for bit only with {READINGS['platform']}",
+from tests.compatibility.versions import (
+    PATIENCE_S,
+    RELEASES,
+    TODAY,
+    readings_of,
+    recorded,
+    surface_of,
 )
 
+RUNS = ("finished", "disturbed")
 
-def copy_of(name: str, folder: Path) -> Path:
-    return shutil.copytree(RECORDED / name, folder / name)
+
+def copy_of(release: str, name: str, folder: Path) -> Path:
+    return shutil.copytree(recorded(release) / name, folder / name)
 
 
 def output_of(*arguments: object) -> str:
@@ -40,82 +38,99 @@ def output_of(*arguments: object) -> str:
 
 
 @pytest.fixture(scope="module")
-def served(tmp_path_factory):
+def served(release, tmp_path_factory):
     """Today's synchronizer on the released store: its HTTP URL and what it publishes."""
-    run = copy_of("finished", tmp_path_factory.mktemp("released"))
+    run = copy_of(release, "finished", tmp_path_factory.mktemp("released"))
     with stored.serving(TODAY, run) as (address, url):
         yield url, stored.read_published(run, address)
 
 
-def test_store_publishes_the_same_model(served):
+def test_store_publishes_the_same_model(served, readings):
     _, published = served
-    assert published == READINGS["store"]
-    assert published["weights"] == READINGS["export"]["weights"]
+    assert published == readings["store"]
+    assert published["weights"] == readings["export"]["weights"]
 
 
-def test_http_routes_answer_and_status_keeps_its_keys(served):
+def test_http_routes_answer_and_status_keeps_its_keys(release, served):
     url, _ = served
     opener = build_opener(ProxyHandler({}))
-    for route in SURFACE["routes"]:
+    for route in surface_of(release)["routes"]:
         with opener.open(url + route, timeout=PATIENCE_S) as response:
             assert response.status == HTTPStatus.OK, route
     with opener.open(url + "/status.json", timeout=PATIENCE_S) as response:
-        assert not set(SURFACE["status_keys"]) - set(json.load(response))
+        assert not set(surface_of(release)["status_keys"]) - set(json.load(response))
 
 
 @pytest.mark.integration
-def test_snapshot_restores_the_same_model(tmp_path):
-    run = copy_of("finished", tmp_path)
+def test_snapshot_restores_the_same_model(release, readings, tmp_path):
+    run = copy_of(release, "finished", tmp_path)
     stored.restore_snapshot(TODAY, run)
     with stored.serving(TODAY, run) as (address, _):
-        assert stored.read_published(run, address) == READINGS["snapshot"] != READINGS["store"]
+        assert stored.read_published(run, address) == readings["snapshot"] != readings["store"]
 
 
-@pytest.mark.parametrize("name", READINGS["checkpoints"])
-def test_learner_checkpoint_has_the_same_state(name):
-    assert stored.read_checkpoint(RECORDED / "finished" / name) == READINGS["checkpoints"][name]
+@pytest.mark.parametrize(
+    ("release", "name"), [(x, name) for x in RELEASES for name in readings_of(x)["checkpoints"]]
+)
+def test_learner_checkpoint_has_the_same_state(release, readings, name):
+    assert (
+        stored.read_checkpoint(recorded(release) / "finished" / name)
+        == readings["checkpoints"][name]
+    )
 
 
-def test_distributed_checkpoint_restores_model_optimizer_and_learner():
+def test_distributed_checkpoint_restores_model_optimizer_and_learner(release, readings):
     model, optimizer, learner = stored.small_loop()
-    load_checkpoint(RECORDED / "dcp", model, optimizer, learner=learner)
+    load_checkpoint(recorded(release) / "dcp", model, optimizer, learner=learner)
     with learner:
-        assert stored.read_loop(model, optimizer, learner) == READINGS["dcp"]
+        assert stored.read_loop(model, optimizer, learner) == readings["dcp"]
 
 
 @pytest.mark.parametrize(
     ("source", "reading"), [(".", "store"), ("store", "store"), ("snapshots/1.12", "snapshot")]
 )
-def test_run_store_and_snapshot_export_the_same_model(source, reading, tmp_path):
-    output_of("export", RECORDED / "finished" / source, "--out", tmp_path)
-    assert stored.digests(load_file(tmp_path / "model.safetensors")) == READINGS[reading]["weights"]
+def test_run_store_and_snapshot_export_the_same_model(release, readings, source, reading, tmp_path):
+    output_of("export", recorded(release) / "finished" / source, "--out", tmp_path)
+    assert stored.digests(load_file(tmp_path / "model.safetensors")) == readings[reading]["weights"]
 
 
-def test_export_has_the_same_model():
-    assert stored.read_export(RECORDED / "finished") == READINGS["export"]
+def test_export_has_the_same_model(release, readings):
+    assert stored.read_export(recorded(release) / "finished") == readings["export"]
 
 
 @pytest.mark.parametrize("name", RUNS)
-def test_full_tape_gives_the_same_decisions(name, tmp_path):
+def test_full_tape_gives_the_same_decisions(release, name, tmp_path):
     """A tape of level ``full`` stores the class and field names of events and effects."""
-    assert "the same decisions" in output_of("replay", copy_of(name, tmp_path), "--decisions")
+    assert "the same decisions" in output_of(
+        "replay", copy_of(release, name, tmp_path), "--decisions"
+    )
 
 
-@same_kernels
+@pytest.mark.usefixtures("same_kernels")
 @pytest.mark.parametrize("name", RUNS)
-def test_tape_replays_bit_for_bit_on_its_corpus(name, tmp_path):
-    assert stored.replay_hash(TODAY, copy_of(name, tmp_path)) == READINGS["replay"][name]
+def test_tape_replays_bit_for_bit_on_its_corpus(release, readings, name, tmp_path):
+    assert stored.replay_hash(TODAY, copy_of(release, name, tmp_path)) == readings["replay"][name]
 
 
-@same_kernels
+@pytest.mark.usefixtures("same_kernels")
 @pytest.mark.integration
-@pytest.mark.parametrize("start", [(), ("--snapshot", "latest")], ids=["store", "snapshot"])
-def test_run_resumes_with_all_of_its_state(start, tmp_path):
+@pytest.mark.parametrize(
+    ("release", "start"),
+    [
+        pytest.param("0.1.0", (), id="0.1.0-store"),
+        pytest.param("0.1.0", ("--snapshot", "latest"), id="0.1.0-snapshot"),
+        pytest.param("0.2.0", (), id="0.2.0-store"),
+        pytest.param(
+            "0.2.0", ("--snapshot", "latest"), id="0.2.0-snapshot", marks=pytest.mark.release
+        ),
+    ],
+)
+def test_run_resumes_with_all_of_its_state(release, readings, start, tmp_path):
     """The replay computes momentum and inner state anew, so it matches only if they were loaded."""
-    run = copy_of("finished", tmp_path)
+    run = copy_of(release, "finished", tmp_path)
     resume = ("run", "--resume", "--run-dir", run, "--global-steps", 32, *start)
     TODAY.run("diloco_fleet.cli", *resume, folder=tmp_path)
     assert stored.read_export(run)["metadata"]["global_step"] == 32
-    assert stored.replay_hash(TODAY, run) != READINGS["replay"]["finished"]
+    assert stored.replay_hash(TODAY, run) != readings["replay"]["finished"]
     stats = json.loads(output_of("tape", "stats", run, "--json"))
     assert stats["recoveries"]["checkpoint"] == (2 if start else 1), "learner-1 has none of its own"

@@ -1,4 +1,4 @@
-"""Learners of the released commit train beside today's, under a synchronizer of either version."""
+"""Learners of a release train beside today's, under a synchronizer of either version."""
 
 from __future__ import annotations
 

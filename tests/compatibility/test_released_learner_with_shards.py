@@ -1,4 +1,4 @@
-"""A learner of the released commit trains through a sharded leader, beside one of today."""
+"""A release's learner trains beside today's, through a leader and shards of either version."""
 
 from __future__ import annotations
 
@@ -17,7 +17,18 @@ pytestmark = pytest.mark.integration
 GLOBAL_STEPS = 12
 
 
-def test_both_learners_contribute_to_every_round_and_end_with_one_model(sources, tmp_path):
+@pytest.mark.parametrize(
+    ("sources", "leader_version", "first_shard_version"),
+    [
+        ("0.1.0", "today", "today"),
+        pytest.param("0.2.0", "today", "released", marks=pytest.mark.release),
+        pytest.param("0.2.0", "released", "released", marks=pytest.mark.release),
+    ],
+    indirect=["sources"],
+)
+def test_both_learners_contribute_to_every_round_and_end_with_one_model(
+    sources, leader_version, first_shard_version, tmp_path
+):
     leader, page, *shards = (f"127.0.0.1:{port}" for port in free_ports(0, 0, 0, 0))
     with ExitStack() as stack:
 
@@ -26,9 +37,17 @@ def test_both_learners_contribute_to_every_round_and_end_with_one_model(sources,
 
         for index, address in enumerate(shards):
             flags = ("--address", address, "--store", f"store/shards/{index}")
-            start(f"shard-{index}", TODAY, "synchronizer_server.cli", "shard", *flags)
+            source = TODAY if index else sources[first_shard_version]
+            start(f"shard-{index}", source, "synchronizer_server.cli", "shard", *flags)
         start(
-            *("leader", TODAY, "synchronizer_server.cli", "serve", "--address", leader),
+            *(
+                "leader",
+                sources[leader_version],
+                "synchronizer_server.cli",
+                "serve",
+                "--address",
+                leader,
+            ),
             *("--shard-addresses", ",".join(shards), "--http-address", page),
             *("--store", "store", "--journal", "journal.jsonl"),
             *("--num-learners", 2, "--quorum", 2, "--total-global-steps", GLOBAL_STEPS),

@@ -1,4 +1,4 @@
-"""A store of the released commit migrates to checkpoints and logs while it is used."""
+"""A store of release 0.1.0 migrates to checkpoints and logs while it is used."""
 
 from __future__ import annotations
 
@@ -14,11 +14,11 @@ from safetensors.numpy import load_file
 from learner_client.published.stored import open_stored
 from synchronizer_server.store import DiskStore
 from synchronizer_server.store.logs import at_once
-from tests.compatibility.versions import RECORDED
+from tests.compatibility.versions import recorded
 from tests.support.synchronizer.store_faults import Crash, failing
 from tests.support.synchronizer.store_scenario import bits, logged_step, takeover
 
-RELEASED = RECORDED / "finished/store"
+RELEASED = recorded("0.1.0") / "finished/store"
 RELEASED_STEP = 20
 NUM_FRAGMENTS = 4
 

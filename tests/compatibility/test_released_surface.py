@@ -1,4 +1,4 @@
-"""Everything that was public in the released commit still exists. Additions are free."""
+"""Everything that was public in a release still exists. Additions are free."""
 
 from __future__ import annotations
 
@@ -6,7 +6,6 @@ import dataclasses
 import functools
 import importlib
 import inspect
-import json
 
 import pytest
 from click.testing import CliRunner
@@ -16,9 +15,9 @@ from learner_client.monitoring.metrics import TABLE as LEARNER_METRICS
 from scripts.write_docs import SECTIONS
 from synchronizer_server.stats.metric_table import TABLE as SYNCHRONIZER_METRICS
 from tests.compatibility import surface
-from tests.compatibility.versions import RECORDED
+from tests.compatibility.versions import RELEASES, surface_of
 
-SURFACE = json.loads((RECORDED / "surface.json").read_text())
+SURFACES = {release: surface_of(release) for release in RELEASES}
 LIBRARIES = {
     "learner_client.integrations.huggingface": "transformers",
     "learner_client.integrations.lightning": "lightning",
@@ -37,13 +36,15 @@ def check_call(value: object, recorded: str) -> None:
     bind(**{name: None for name in before if name != "*" and not name.endswith("=")})
 
 
-@pytest.mark.parametrize("path", SURFACE["python"])
-def test_public_names_exist_and_take_the_same_arguments(path):
+@pytest.mark.parametrize(
+    ("release", "path"), [(x, path) for x in RELEASES for path in SURFACES[x]["python"]]
+)
+def test_public_names_exist_and_take_the_same_arguments(release, path):
     if path in LIBRARIES:
         pytest.importorskip(LIBRARIES[path], reason="make test-integrations checks this module")
     module = importlib.import_module(path)
     broken = {}
-    for name, parameters in SURFACE["python"][path].items():
+    for name, parameters in SURFACES[release]["python"][path].items():
         try:
             value = functools.reduce(getattr, name.split("."), module)
             if parameters is not None:
@@ -71,23 +72,25 @@ def test_a_changed_signature_is_caught(changed):
 
 
 @pytest.mark.parametrize("kind", surface.LISTS)
-def test_commands_codes_and_protocol_exist(kind):
-    assert SURFACE[kind]
-    assert not set(SURFACE[kind]) - set(surface.LISTS[kind]())
+def test_commands_codes_and_protocol_exist(release, kind):
+    assert SURFACES[release][kind]
+    assert not set(SURFACES[release][kind]) - set(surface.LISTS[kind]())
 
 
-def test_settings_exist_in_their_sections():
+def test_settings_exist_in_their_sections(release):
     today = {
         f"[{name}] {x.name}" for name, cls in SECTIONS.items() for x in dataclasses.fields(cls)
     }
-    assert not set(SURFACE["settings"]) - today
+    assert not set(SURFACES[release]["settings"]) - today
 
 
-def test_metrics_keep_their_types_and_labels():
+def test_metrics_keep_their_types_and_labels(release):
     today = {x.name: [str(x.kind), *x.labels] for x in (*SYNCHRONIZER_METRICS, *LEARNER_METRICS)}
-    assert {name: today.get(name) for name in SURFACE["metrics"]} == SURFACE["metrics"]
+    assert {name: today.get(name) for name in SURFACES[release]["metrics"]} == SURFACES[release][
+        "metrics"
+    ]
 
 
-def test_chaos_scenarios_exist():
+def test_chaos_scenarios_exist(release):
     listed = CliRunner().invoke(diloco, ["chaos", "list"]).output
-    assert not set(SURFACE["scenarios"]) - set(listed.split())
+    assert not set(SURFACES[release]["scenarios"]) - set(listed.split())

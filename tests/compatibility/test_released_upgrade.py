@@ -1,4 +1,4 @@
-"""A fleet of the released commit is upgraded process by process while it trains."""
+"""A fleet of a release is upgraded process by process while it trains."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from diloco_fleet.report.lineage import final_rounds, leaderships, lost_rounds
 from diloco_fleet.report.records import read_metrics
 from diloco_fleet.run_files import RunFiles
 from tests.compatibility.test_released_fleet import GLOBAL_STEPS, SETTINGS, prepare
-from tests.compatibility.versions import TODAY
+from tests.compatibility.versions import RELEASES, TODAY
 from tests.support.fleet.view import read_lines, wait_for
 
 pytestmark = pytest.mark.integration
@@ -46,13 +46,14 @@ class MixedFleet:
 
     def serve(self, index: int, source) -> None:
         name, address = f"synchronizer-{index}", self._addresses[index]
+        has_logs = source.release != "0.1.0"
         self._start(
             *(name, source, "synchronizer_server.cli", "serve", "--address", address),
             *("--config", "synchronizer.toml", "--trainer-json-file", "trainer.json"),
             *("--store", self.files.store_of(index), "--journal", self.files.metrics_of(name)),
             *("--peers", self._addresses[1 - index], "--key-file", self.files.key),
             *("--redis", f"redis://127.0.0.1:{self._redis_port}"),
-            *(("--checkpoint-every", 2) if source is TODAY else ()),
+            *(("--checkpoint-every", 2) if has_logs else ()),
         )
 
     def train(self, name: str, source) -> None:
@@ -104,6 +105,7 @@ class MixedFleet:
         return "".join(process.log.read_text() for process in exited)
 
 
+@pytest.mark.parametrize("sources", RELEASES, indirect=True)
 def test_fleet_upgrades_process_by_process_without_losing_a_round(sources, tmp_path):
     released = sources["released"]
     settings = SETTINGS.replace(f"total_global_steps = {GLOBAL_STEPS}", "total_global_steps = 0")

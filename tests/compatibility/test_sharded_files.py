@@ -8,33 +8,40 @@ import shutil
 import tarfile
 
 import pytest
+from safetensors.torch import load_file
 
 from decoupled_diloco.settings import RunSettings
 from learner_client import load_published
 from synchronizer_server.store import DiskStore
 from synchronizer_server.store.stored_settings import stored_settings
+from tests.compatibility import stored
 from tests.compatibility.record_logs import vector_digests
 from tests.compatibility.record_shards import SHARDED, states_of
-from tests.compatibility.versions import RECORDED
+from tests.compatibility.test_released_files import output_of
+from tests.compatibility.versions import TODAY, recorded
 from tests.support.synchronizer.shard_kit import Model, running
 
-pytestmark = pytest.mark.asyncio
-
-READINGS = json.loads((SHARDED / "readings.json").read_text())
+RUN = recorded("0.2.0") / "sharded"
 
 
+@pytest.mark.parametrize(
+    "folder", [SHARDED, recorded("0.2.0") / "format-3"], ids=["first", "0.2.0"]
+)
 @pytest.mark.parametrize("num_shards", [2, 3])
-async def test_sharded_store_resumes_with_the_same_states(tmp_path, num_shards):
-    with tarfile.open(SHARDED / "store.tar.xz") as archive:
+@pytest.mark.asyncio
+async def test_sharded_store_resumes_with_the_same_states(tmp_path, folder, num_shards):
+    readings = json.loads((folder / "readings.json").read_text())
+    with tarfile.open(folder / "store.tar.xz") as archive:
         archive.extractall(tmp_path, filter="data")
-    assert load_published(Model(), tmp_path) == READINGS["global_step"]
+    assert load_published(Model(), tmp_path) == readings["global_step"]
     async with running(tmp_path, num_shards) as replica:
-        assert replica.committed == READINGS["global_step"]
-        assert vector_digests(await states_of(replica)) == READINGS["vectors"]
+        assert replica.committed == readings["global_step"]
+        assert vector_digests(await states_of(replica)) == readings["vectors"]
 
 
-async def test_released_store_moves_into_shards_and_back_unchanged(tmp_path):
-    path = shutil.copytree(RECORDED / "finished/store", tmp_path / "store")
+@pytest.mark.asyncio
+async def test_released_store_moves_into_shards_and_back_unchanged(release, tmp_path):
+    path = shutil.copytree(recorded(release) / "finished/store", tmp_path / "store")
     run = RunSettings(**{**stored_settings(path), "run_id": "finished"})
 
     def stored_vectors():
@@ -47,3 +54,28 @@ async def test_released_store_moves_into_shards_and_back_unchanged(tmp_path):
     async with running(path, 1, run):
         pass
     assert stored_vectors() == released
+
+
+def test_released_sharded_run_exports_the_same_model(tmp_path):
+    output_of("export", RUN, "--out", tmp_path)
+    weights = json.loads((RUN / "readings.json").read_text())["weights"]
+    assert stored.digests(load_file(tmp_path / "model.safetensors")) == weights
+
+
+@pytest.mark.release
+@pytest.mark.usefixtures("same_kernels")
+@pytest.mark.parametrize("release", ["0.2.0"])
+def test_released_sharded_run_resumes_with_its_momentum(release, tmp_path):
+    run = shutil.copytree(recorded(release) / "sharded", tmp_path / "sharded")
+    TODAY.run(
+        "diloco_fleet.cli",
+        "run",
+        "--resume",
+        "--run-dir",
+        run,
+        "--global-steps",
+        16,
+        folder=tmp_path,
+    )
+    assert stored.read_export(run)["metadata"]["global_step"] == 16
+    assert "bit-identical" in TODAY.run("diloco_fleet.cli", "replay", ".", folder=run)

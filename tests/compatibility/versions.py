@@ -1,8 +1,9 @@
-"""Runs commands and scripts with today's source or with that of the released commit."""
+"""Runs commands and scripts with today's source or with that of a release."""
 
 from __future__ import annotations
 
 import contextlib
+import json
 import os
 import subprocess
 import sys
@@ -15,9 +16,22 @@ from benchmarks.harness.released import COMMIT, ROOT, extract, import_variables
 
 RELEASES = {"0.1.0": COMMIT, "0.2.0": "491cb66"}
 """The commit of each release."""
-RECORDED = Path(__file__).with_name(COMMIT)
-"""The public surface of that commit and files that it wrote; see record.py."""
 PATIENCE_S = 280.0
+
+
+def recorded(release: str) -> Path:
+    """The folder with a release's public surface and the files that it wrote; see record.py."""
+    return Path(__file__).with_name(RELEASES[release])
+
+
+def readings_of(release: str) -> dict:
+    """The values that a release read from its own files."""
+    return json.loads((recorded(release) / "readings.json").read_text())
+
+
+def surface_of(release: str) -> dict:
+    """The names that were public in a release."""
+    return json.loads((recorded(release) / "surface.json").read_text())
 
 
 @dataclass(frozen=True)
@@ -25,6 +39,7 @@ class Source:
     """A source tree whose programs run in this Python environment."""
 
     root: Path
+    release: str | None = None
 
     def environment(self) -> dict[str, str]:
         """Variables that put this tree before the installed packages."""
@@ -87,11 +102,13 @@ class Process:
 TODAY = Source(ROOT)
 
 
-def extract_released(folder: Path) -> Source:
-    """Writes the released source from the git history into an existing folder.
+def extract_released(release: str, folder: Path) -> Source:
+    """Writes a release's source from the git history into an existing folder.
+
+    Nothing is compiled, so a release that has C kernels runs with its NumPy kernels.
 
     Raises:
         FileNotFoundError: git is missing, or this clone does not have the commit.
     """
-    extract(folder)
-    return Source(folder)
+    extract(folder, RELEASES[release])
+    return Source(folder, release)

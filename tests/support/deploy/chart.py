@@ -7,6 +7,7 @@ import json
 import os
 import shutil
 import subprocess
+from pathlib import Path
 
 import pytest
 import yaml
@@ -24,16 +25,16 @@ def require_helm() -> None:
 
 
 @functools.cache
-def helm_template(values: str) -> subprocess.CompletedProcess[str]:
+def helm_template(values: str, chart: Path = CHART) -> subprocess.CompletedProcess[str]:
     """Runs ``helm template`` with the text of a values file."""
     flags = ("--namespace=diloco", "--kube-version=1.29.0", "--values=-")
-    command = ("helm", "template", "run", str(CHART), *flags)
+    command = ("helm", "template", "run", str(chart), *flags)
     return subprocess.run(command, input=values, capture_output=True, text=True, check=False)
 
 
-def render_text(values: str) -> list[Resource]:
+def render_text(values: str, chart: Path = CHART) -> list[Resource]:
     """The resources for the text of a values file, new ones every time."""
-    done = helm_template(values)
+    done = helm_template(values, chart)
     assert done.returncode == 0, done.stderr
     loader = getattr(yaml, "CSafeLoader", yaml.SafeLoader)
     return [x for x in yaml.load_all(done.stdout, Loader=loader) if x]
