@@ -87,12 +87,16 @@ x-learner: &learner
   environment:
     <<: *dials
     DILOCO_COMMAND: ${LEARNER_COMMAND:-}
+    DILOCO_CHECKPOINTS: ${DILOCO_CHECKPOINTS:-/var/lib/diloco/run/checkpoints}
+    DILOCO_CHECKPOINT_EVERY_S: ${DILOCO_CHECKPOINT_EVERY_S:-60}
+    DILOCO_STEP_TIMEOUT_S: ${DILOCO_STEP_TIMEOUT_S:-3600}
+    DILOCO_STOP_TIMEOUT_S: ${DILOCO_STOP_TIMEOUT_S:-50}
     # The user's image has no account for this user, and PyTorch asks for its name.
     USER: diloco
     HOME: /tmp
   restart: on-failure
-  # Enough to finish the current inner step and notify the synchronizer.
-  stop_grace_period: 30s
+  # Longer than DILOCO_STOP_TIMEOUT_S, for the last step, the checkpoint and the script's own save.
+  stop_grace_period: 60s
   volumes:
     - run:/var/lib/diloco/run
     - /var/lib/diloco/self

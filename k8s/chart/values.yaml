@@ -29,6 +29,10 @@ learner:
   processes: 0
   # A pod is ready if it has finished a step within this many seconds.
   maxStepSeconds: 60
+  # A learner that makes no progress for this many seconds exits and is replaced. 0 turns that off.
+  stepTimeoutSeconds: 3600
+  # Seconds for the last step, checkpoint and your own save. The pod's grace period is 10 s longer.
+  stopTimeoutSeconds: 50
   # The name of a Kueue LocalQueue.
   queue: ""
   # Temporary disk space in GiB at DILOCO_RUN_DIR, which is also the command's HOME.
@@ -48,6 +52,27 @@ learner:
   tolerations: []
   podAnnotations: {}
   serviceAccountAnnotations: {}
+
+# A restarted learner takes its optimizer state from a peer, or else from its own checkpoint.
+checkpoints:
+  enabled: true
+  # A URL such as s3://bucket/checkpoints, or a path in learner.volumeMounts. Without it, each learner
+  # gets a claim of size `storage`, and islands of several pods write no checkpoints.
+  location: ""
+  # Two checkpoints must fit, each of 12 bytes per parameter with AdamW.
+  storage: 10Gi
+  everySeconds: 300
+
+# Snapshots of the whole fleet, taken every run.snapshot_every global steps and by `diloco snapshot`.
+snapshots:
+  # A URL, or a path in a volume that learners and synchronizers share. Without it, a snapshot stays in
+  # the leader's store and holds no learner's state.
+  location: ""
+  # The snapshot that a stopped fleet returns to, as "TERM.STEP".
+  restore: ""
+  # With `restore` and leased data: `discarded` skips the data of the discarded rounds, and a number
+  # skips so many samples.
+  skipData: ""
 
 synchronizer:
   # Defaults to `image`. Set it so that a new learner image does not restart the synchronizers.

@@ -101,13 +101,46 @@ def without_chaos(resources):
     return resources
 
 
+STATE_VARIABLES = {
+    f"DILOCO_{x}" for x in ("CHECKPOINTS", "CHECKPOINT_EVERY_S", "STEP_TIMEOUT_S", "STOP_TIMEOUT_S")
+}
+NO_CHECKPOINTS = {"checkpoints": {"enabled": False}}
+
+
+def with_one_learner(resources):
+    """The chart has a Job for each learner, and the overlays have one Job for all."""
+    resources = [x for x in resources if not name_of(x).startswith("Job/learner-1-")]
+    for job in (x for x in resources if name_of(x).startswith("Job/learner")):
+        job["metadata"]["name"] = "learner"
+        job["spec"] |= {"completions": 1, "parallelism": 1}
+        for sources in walk(job, "sources"):
+            del sources[1:]
+        for env in walk(job, "env"):
+            env[:] = [x for x in env if x["name"] not in {"LEARNER_INDEX", *STATE_VARIABLES}]
+        [learner] = job["spec"]["template"]["spec"]["containers"]
+        if "args" in learner:
+            learner["command"] = learner.pop("args")[0].partition("exec ")[2].split()
+    return resources
+
+
+def without_redis_password(resources):
+    """The chart's synchronizers read it from a file, and those of the overlays from the URL."""
+    for workload in (x for x in resources if name_of(x) == "StatefulSet/synchronizer"):
+        for items in walk(workload, "items"):
+            items[:] = [x for x in items if x["key"] != "redis-password"]
+        for env in walk(workload, "env"):
+            env[:] = [x for x in env if "REDIS_PASSWORD" not in x["name"]]
+            for url in (x for x in env if x["name"] == "DILOCO_REDIS"):
+                url["value"] = url["value"].replace(":$(REDIS_PASSWORD)", "")
+    return resources
+
+
 def comparable(resources):
     """Resources by name, without what may differ: order, generated names, and unused entries."""
+    resources = without_redis_password(with_one_learner(resources))
     settings = {x["metadata"]["name"]: x["data"] for x in of_kind(resources, "ConfigMap")}
     for pod in pods(resources):
         pod.spec["volumes"].sort(key=lambda x: x["name"])
-        for sources in walk(pod.spec, "sources"):
-            del sources[2:]  # The overlays mount eight learners' certificates for two learners.
         for _, container in pod.containers():
             for variable in container.get("env", []):
                 if ref := variable.get("valueFrom", {}).get("configMapKeyRef"):
@@ -161,7 +194,7 @@ OVERLAYS = {
 def test_the_chart_and_the_overlays_agree(folder):
     if missing := builder()[1]:
         pytest.skip(missing)
-    values = {**OVERLAYS[folder], "priorityClasses": True}
+    values = {**OVERLAYS[folder], **NO_CHECKPOINTS, "priorityClasses": True}
     own = {**values.get("synchronizer", {}), "image": "decoupled-diloco/synchronizer:dev"}
     chart, overlay = comparable(render(**values | {"synchronizer": own})), comparable(build(folder))
     assert sorted(chart) == sorted(overlay)
@@ -172,21 +205,23 @@ def test_the_chart_and_the_overlays_agree(folder):
 def test_the_chart_and_the_components_run_a_command_alike():
     if missing := builder()[1]:
         pytest.skip(missing)
-    chart = render(command="python /app/train.py", learners=3, networkPolicy={"allowHttps": True})
+    values = NO_CHECKPOINTS | {"networkPolicy": {"allowHttps": True}}
+    chart = render(command="python /app/train.py", learners=3, **values)
     overlay = build("overlays/local-own-command")
     for kind, name, key in (("ConfigMap", "run", "data"), ("NetworkPolicy", "egress", "spec")):
         assert find(without_chaos(chart), kind, name)[key] == find(overlay, kind, name)[key]
-    [ours], [theirs] = containers(chart, "learner"), containers(overlay, "learner")
+    [ours, _, _], [theirs] = containers(chart, "learner"), containers(overlay, "learner")
     for key in ("command", "readinessProbe", "volumeMounts"):
         assert ours[key] == theirs[key]
     differing = environment(ours).keys() ^ environment(theirs).keys()
-    assert differing == {"PET_NPROC_PER_NODE", "DATACENTER", "DILOCO_PACE"}
+    assert environment(ours)["DILOCO_CHECKPOINTS"] == environment(theirs)["DILOCO_CHECKPOINTS"]
+    assert differing - STATE_VARIABLES == {"PET_NPROC_PER_NODE", "DATACENTER", "DILOCO_PACE"}
 
 
 def test_every_word_of_a_command_reaches_the_script():
     words = ["python", "my train.py", '--note=it\'s "so"', "", "a,b", "$HOME", "x: #y", "ü"]
     resources = render(command=words)
-    [learner] = containers(resources, "learner")
+    [learner, _] = containers(resources, "learner")
     assert shlex.split(environment(learner)["DILOCO_COMMAND"]) == words
     variables = find(resources, "ConfigMap", "run")["data"]
     assert resolve({}, variables, None, default_run_id="x").command == tuple(words)
@@ -232,6 +267,12 @@ def test_the_schema_has_every_setting_that_a_user_may_give():
         ({"redis": {"external": {"url": "cache:6379"}}}, "such as redis://host:6379"),
         ({"hub": {"addresses": ["a.example:443"]}}, "without a port"),
         ({"hub": {"addresses": ["192.0.2.1"]}}, "no IP address"),
+        ({"snapshots": {"location": "s3://bucket/a"}}, "would block snapshots.location"),
+        ({"checkpoints": {"location": "/data"}}, "a writable volume of learner.volumeMounts"),
+        ({"snapshots": {"restore": 1.2}}, 'in quotes, such as "1.200"'),
+        ({"snapshots": {"restore": "latest"}}, "a name from `diloco snapshot list`"),
+        ({"snapshots": {"restore": "1.200"}}, "needs snapshots.location"),
+        (COMMAND | {"snapshots": {"skipData": 5}}, "needs a run with run.data_mode leases"),
         ({"run": {"quorum": 3}}, "only 2 learners are planned"),
         (COMMAND | {"run": {"num_learners": 1}}, "some would get no data"),
         ({"run": {"outer_optimizer": "isoloko"}}, 'run.outer_optimizer is "isoloko"'),
@@ -271,7 +312,7 @@ def test_a_pod_that_kubernetes_would_refuse_is_not_rendered(workload, own, messa
 def test_a_quantity_is_accepted_in_any_notation():
     amounts = [2, 0.5, 2**32, "500m", "1.5Gi", "4G", "12e6", ".5"]
     requests = {f"example.com/r{index}": amount for index, amount in enumerate(amounts)}
-    [learner] = containers(render(learner={"resources": {"requests": requests}}), "learner")
+    [learner, _] = containers(render(learner={"resources": {"requests": requests}}), "learner")
     assert learner["resources"]["requests"] == requests
 
 
@@ -314,11 +355,11 @@ def test_an_upgrade_replaces_the_jobs_and_leaves_the_synchronizers_alone(case):
     assert of_kind(old, "StatefulSet") == of_kind(new, "StatefulSet")
 
 
-def test_leased_data_lets_learners_be_added_to_the_running_job():
+def test_leased_data_lets_learners_be_added_to_the_running_fleet():
     values = {"run": {"num_learners": 2}}
     old, new = render(**values, learners=2), render(**values, learners=5)
-    assert [*map(name_of, old)] == [*map(name_of, new)]
-    assert [*walk(new, "parallelism")] == [*walk(new, "completions")] == [5]
+    assert all(job in new for job in of_kind(old, "Job"))
+    assert [*walk(new, "parallelism")] == [*walk(new, "completions")] == [1] * 5
     assert of_kind(old, "StatefulSet") == of_kind(new, "StatefulSet")
 
 
@@ -362,7 +403,7 @@ def test_the_users_variables_volumes_and_resources_are_applied():
             assert container["envFrom"][-1] == own["envFrom"][0]
             assert container["volumeMounts"][-1] == own["volumeMounts"][0]
             assert container["name"] == "learner" or container["resources"] == own["resources"]
-    [container], gpu = containers(resources, "learner"), {"nvidia.com/gpu": "1"}
+    [container, _], gpu = containers(resources, "learner"), {"nvidia.com/gpu": "1"}
     assert container["resources"] == {"requests": {"memory": "64Gi"} | gpu, "limits": gpu}
     assert container["securityContext"]["readOnlyRootFilesystem"] is False
 
@@ -380,7 +421,7 @@ def test_three_nodes_never_hold_two_of_a_kind():
 
 
 def test_learners_on_three_nodes_need_no_dns_during_a_failover():
-    [pod] = [x for x in pods(render(**CASES["three nodes"])) if x.name.startswith("Job/learner")]
+    [pod, _] = [x for x in pods(render(**CASES["three nodes"])) if x.name.startswith("Job/learner")]
     assert "for name in synchronizer-0 synchronizer-1;" in pod.spec["initContainers"][0]["args"][0]
     assert "/etc/hosts" in walk(pod.spec["containers"], "mountPath")
 

@@ -31,7 +31,7 @@ pytestmark = [
 
 require_helm()
 
-PASSWORD = "secret"
+PASSWORD = "se/cr+et#@="
 
 
 class Pods:
@@ -42,7 +42,7 @@ class Pods:
         self._containers, self._folder, self._running = spec["containers"], folder, {}
         self._places = dict(zip(("26379", "6379"), map(str, free_ports(0, 0)), strict=True))
         self._places |= {f"redis-{index}": f"127.0.0.{index + 1}" for index in range(3)}
-        self._places |= {"/etc/redis-tls": str(certificates), "$(REDIS_PASSWORD)": PASSWORD}
+        self._places |= {"/etc/redis-tls": str(certificates)}
         self._places["milliseconds diloco 5000"] = "milliseconds diloco 1000"
 
     def local(self, text, index=0):
@@ -98,7 +98,8 @@ def deployment(tmp_path):
     pods = Pods(resources, tmp_path, own.cert.parent)
     spec = find(resources, "StatefulSet", "synchronizer")["spec"]["template"]["spec"]
     url = pods.local(environment(spec["containers"][0])["DILOCO_REDIS"])
-    files = RedisFiles(ca=authority.ca, cert=own.cert, key=own.key)
+    (tmp_path / "password").write_text(PASSWORD)
+    files = RedisFiles(ca=authority.ca, cert=own.cert, key=own.key, password=tmp_path / "password")
 
     async def term(acquire):
         async with contextlib.aclosing(

@@ -49,7 +49,7 @@ shareProcessNamespace: true
 {{- if $root.Values.priorityClasses }}
 priorityClassName: {{ $root.Release.Namespace }}-{{ ternary "learner" "synchronizer" (has $component (list "learner" "evaluator")) }}
 {{- end }}
-terminationGracePeriodSeconds: {{ get (dict "redis" 30 "evaluator" 120) $component | default 60 }}
+terminationGracePeriodSeconds: {{ get (dict "redis" 30 "evaluator" 120 "learner" (add 10 (include "diloco.stopTimeout" $root))) $component | default 60 }}
 securityContext:
   runAsNonRoot: true
   runAsUser: {{ $user }}
@@ -178,14 +178,50 @@ labelSelector:
     {{- include "diloco.selector" . | nindent 4 }}
 {{- end }}
 
-{{/* A claim's spec. Arguments: the root context, size. */}}
+{{/* A size in bytes. Kubernetes rewrites sizes, so that 1.5Gi comes back as 1536Mi. */}}
+{{- define "diloco.bytes" }}
+{{- $number := regexFind `^[0-9.]+` . }}
+{{- $units := dict "m" 0.001 "" 1 "k" 1e3 "M" 1e6 "G" 1e9 "T" 1e12 "Ki" 0x400 "Mi" 0x100000 "Gi" 0x40000000 "Ti" 0x10000000000 }}
+{{- mulf $number (get $units (trimPrefix $number .)) | int64 }}
+{{- end }}
+
+{{/* A claim's spec. Arguments: storage class, size. */}}
 {{- define "diloco.claim" -}}
 accessModes: [ReadWriteOnce]
-{{- with (index . 0).Values.storageClass }}
+{{- with index . 0 }}
 storageClassName: {{ quote . }}
 {{- end }}
 resources:
   requests: {storage: {{ index . 1 | quote }}}
+{{- end }}
+
+{{/*
+A claim that outlives the release. It fails on a change that Kubernetes would refuse. It takes a
+dictionary of root, name, component, size, value (the name of the value that gave the size) and live
+(the cluster's claims by name).
+*/}}
+{{- define "diloco.keptClaim" }}
+{{- $class := .root.Values.storageClass }}
+{{- with get .live .name }}
+{{- if not (has ($class | default "") (list "" .spec.storageClassName)) }}
+{{- fail (printf "storageClass cannot change, because claim %s already exists; keep %q" $.name (.spec.storageClassName | default "")) }}
+{{- end }}
+{{- $class = .spec.storageClassName }}
+{{- $size := .spec.resources.requests.storage }}
+{{- $growth := sub (include "diloco.bytes" $.size) (include "diloco.bytes" $size) }}
+{{- if lt $growth 0 }}
+{{- fail (printf "%s is %s, but claim %s cannot shrink; set it to %s" $.value $.size $.name $size) }}
+{{- else if and $growth (not (and (eq .status.phase "Bound") (include "diloco.canExpand" $class))) }}
+{{- fail (printf "%s is %s, but claim %s can grow only if it is bound and its storage class allows expansion; keep %s" $.value $.size $.name $size) }}
+{{- end }}
+{{- end -}}
+apiVersion: v1
+kind: PersistentVolumeClaim
+metadata:
+  {{- include "diloco.metadata" (list .root .name .component) | nindent 2 }}
+  annotations: {helm.sh/resource-policy: keep}
+spec:
+  {{- include "diloco.claim" (list $class .size) | nindent 2 }}
 {{- end }}
 
 {{/* A StatefulSet's claims. Arguments: the root context, name, size. */}}
@@ -197,7 +233,7 @@ volumeClaimTemplates:
       labels:
         {{- include "diloco.labels" "" | nindent 8 }}
     spec:
-      {{- include "diloco.claim" (list (index . 0) (index . 2)) | nindent 6 }}
+      {{- include "diloco.claim" (list (index . 0).Values.storageClass (index . 2)) | nindent 6 }}
 {{- end }}
 
 {{/* A Job's rules for exit codes. Arguments: the action after a permanent failure, and its codes. */}}

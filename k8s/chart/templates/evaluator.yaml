@@ -82,13 +82,8 @@ spec:
   {{- $spec | nindent 2 }}
 ---
 # The model is written to model/ in this claim, which outlives the release.
-apiVersion: v1
-kind: PersistentVolumeClaim
-metadata:
-  {{- include "diloco.metadata" (list . "evaluator" "evaluator") | nindent 2 }}
-  annotations: {helm.sh/resource-policy: keep}
-spec:
-  {{- include "diloco.claim" (list . .Values.evaluator.storage) | nindent 2 }}
+{{- $claims := include "diloco.live" (list . "v1" "PersistentVolumeClaim") | fromJson }}
+{{ include "diloco.keptClaim" (dict "root" . "name" "evaluator" "component" "evaluator" "size" .Values.evaluator.storage "value" "evaluator.storage" "live" $claims) }}
 ---
 {{ include "diloco.serviceAccount" (list . "evaluator" .Values.evaluator) }}
 {{- end }}

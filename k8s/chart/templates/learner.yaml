@@ -16,18 +16,9 @@ limits: {cpu: "{{ mul 8 $own.gpus }}", memory: {{ mul 8 $own.gpus }}Gi, ephemera
 {{- /*
 The templates below take a dictionary:
   root      the root context
-  indices   the learners of this Job: all of them, or one island of several pods
+  index     the learner's number in its datacenter
   job       the Job's name
 */}}
-{{- define "diloco.learnerIndex" -}}
-- name: LEARNER_INDEX
-  {{- if gt (int .root.Values.learner.pods) 1 }}
-  value: {{ first .indices | quote }}
-  {{- else }}
-  valueFrom:
-    fieldRef: {fieldPath: "metadata.annotations['batch.kubernetes.io/job-completion-index']"}
-  {{- end }}
-{{- end }}
 
 {{- /* Waits for the certificate, because a learner would fail permanently without it. */}}
 {{- define "diloco.certificateContainer" }}
@@ -47,7 +38,7 @@ args:
       sleep 10
     done
 env:
-  {{- include "diloco.learnerIndex" . | nindent 2 }}
+  - {name: LEARNER_INDEX, value: "{{ .index }}"}
 resources:
   requests: {cpu: 10m, memory: 32Mi, ephemeral-storage: 16Mi}
   limits: {cpu: 100m, memory: 32Mi, ephemeral-storage: 16Mi}
@@ -62,14 +53,25 @@ volumeMounts:
 {{- $isSpread := gt (int $own.pods) 1 -}}
 name: learner
 image: {{ $v.image | quote }}
+{{- if $v.command }}
 command: [diloco-learner, train]
+{{- else }}
+# The shipped trainer of release 0.2.0 refuses variables that it does not know.
+command: [sh, -c]
+args:
+  - |
+    diloco-learner train --help | grep -q -e --step-timeout-s ||
+      unset DILOCO_CHECKPOINTS DILOCO_STEP_TIMEOUT_S DILOCO_STOP_TIMEOUT_S
+    exec diloco-learner train
+{{- end }}
 env:
-  {{- include "diloco.learnerIndex" . | nindent 2 }}
+  - {name: LEARNER_INDEX, value: "{{ .index }}"}
   - {name: DILOCO_LEARNER_ID, value: "{{ $v.datacenter }}-$(LEARNER_INDEX)"}
   - {name: DILOCO_ADDRESS, value: {{ include "diloco.addresses" . | quote }}}
   - {name: DILOCO_RUN_DIR, value: /var/lib/diloco/run}
   - {name: DILOCO_METRICS_ADDRESS, value: "0.0.0.0:8080"}
   - {name: DILOCO_DRAINED_EXIT_CODE, value: "0"}
+  {{- include "diloco.stateVariables" .root | nindent 2 }}
   - {name: OMP_NUM_THREADS, value: "1"}
   {{- if include "diloco.pinsHosts" .root }}
   # The C library's resolver never asks DNS about a name that is in /etc/hosts.
@@ -129,6 +131,9 @@ volumeMounts:
   {{- end }}
   {{- if $v.command }}
   - {name: shm, mountPath: /dev/shm}
+  {{- end }}
+  {{- if include "diloco.hasCheckpointClaims" .root }}
+  - {name: diloco-checkpoints, mountPath: {{ include "diloco.checkpoints" .root }}}
   {{- end }}
 {{- end }}
 
@@ -205,9 +210,11 @@ template:
         projected:
           defaultMode: 288 # 0440
           sources:
-            {{- range .indices }}
-            {{- include "diloco.projectedCertificate" (list (print "learner-tls-" .) . true) | nindent 12 }}
-            {{- end }}
+            {{- include "diloco.projectedCertificate" (list (print "learner-tls-" .index) .index true) | nindent 12 }}
+      {{- end }}
+      {{- if include "diloco.hasCheckpointClaims" $root }}
+      - name: diloco-checkpoints
+        persistentVolumeClaim: {claimName: checkpoints-learner-{{ .index }}}
       {{- end }}
       {{- range $own.volumes }}
       - {{ toJson . }}
@@ -217,14 +224,18 @@ template:
 {{- if include "diloco.hasLearners" . }}
 {{- $own := .Values.learner }}
 {{- $isSpread := gt (int $own.pods) 1 }}
-{{- $all := get (include "diloco.datacenters" . | fromJson) .Values.datacenter | int | until }}
-{{- range $indices := ternary (chunk 1 $all) (list $all) $isSpread }}
-{{- $fields := include "diloco.learnerJob" (dict "root" $ "indices" $indices "job" "") }}
-{{- $digest := print $fields $own.queue (include "diloco.digest" $) | sha256sum | trunc 8 }}
-{{- $name := print "learner-" (ternary (print (first $indices) "-") "" $isSpread) $digest }}
+{{- $fields := include "diloco.learnerJob" (dict "root" . "index" 0 "job" "") }}
+{{- $digest := print $fields $own.queue (include "diloco.digest" .) | sha256sum | trunc 8 }}
+{{- $claims := include "diloco.live" (list . "v1" "PersistentVolumeClaim") | fromJson }}
+{{- range $index := get (include "diloco.datacenters" . | fromJson) .Values.datacenter | int | until }}
+{{- $name := printf "learner-%d-%s" $index $digest }}
+{{- if include "diloco.hasCheckpointClaims" $ }}
 ---
-# A Job is immutable, so its name follows from its content. An upgrade creates the new Job and
-# deletes the old one.
+{{ include "diloco.keptClaim" (dict "root" $ "name" (print "checkpoints-learner-" $index) "component" "learner" "size" (include "diloco.checkpointStorage" $) "value" "checkpoints.storage" "live" $claims) }}
+{{- end }}
+---
+# Each learner is a Job, because Kueue admits and evicts whole Jobs. A Job is immutable, so its name
+# follows from its content. An upgrade creates the new Job and deletes the old one.
 apiVersion: batch/v1
 kind: Job
 metadata:
@@ -234,10 +245,9 @@ metadata:
     kueue.x-k8s.io/queue-name: {{ quote . }}
     {{- end }}
 spec:
-  {{- $count := ternary (int $own.pods) (len $indices) $isSpread }}
-  completions: {{ $count }}
-  parallelism: {{ $count }}
-  {{- include "diloco.learnerJob" (dict "root" $ "indices" $indices "job" $name) | nindent 2 }}
+  completions: {{ $own.pods | default 1 | int }}
+  parallelism: {{ $own.pods | default 1 | int }}
+  {{- include "diloco.learnerJob" (dict "root" $ "index" $index "job" $name) | nindent 2 }}
 {{- end }}
 ---
 {{ include "diloco.serviceAccount" (list . "learner" $own) }}

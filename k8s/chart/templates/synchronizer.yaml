@@ -21,14 +21,13 @@ limits: {cpu: "2", memory: 1536Mi, ephemeral-storage: 4Gi}
 {{- end }}
 {{- else }}
 {{- $tls := include "diloco.hasTls" . -}}
-- name: REDIS_PASSWORD
-  valueFrom:
-    secretKeyRef: {name: {{ include "diloco.secretName" . }}, key: redis-password}
+# In the URL, a password could not have characters such as / and #.
+- {name: DILOCO_REDIS_PASSWORD_FILE, value: /etc/diloco/key/redis-password}
 - name: DILOCO_REDIS
   {{- if .Values.redis.sentinel }}
-  value: redis{{ if $tls }}s{{ end }}+sentinel://synchronizer:$(REDIS_PASSWORD)@redis-0:26379,redis-1:26379,redis-2:26379/diloco
+  value: redis{{ if $tls }}s{{ end }}+sentinel://synchronizer@redis-0:26379,redis-1:26379,redis-2:26379/diloco
   {{- else }}
-  value: {{ if $tls }}rediss://synchronizer{{ else }}redis://{{ end }}:$(REDIS_PASSWORD)@redis:6379
+  value: {{ if $tls }}rediss://synchronizer@{{ else }}redis://{{ end }}redis:6379
   {{- end }}
 {{- if $tls }}
 - {name: DILOCO_REDIS_CERT, value: $(DILOCO_TLS_CERT)}
@@ -63,6 +62,9 @@ env:
   - {name: DILOCO_JOURNAL, value: /var/lib/diloco/state/journal.jsonl}
   - {name: DILOCO_KEY_FILE, value: /etc/diloco/key/key}
   - {name: DILOCO_MAX_STAGED_MB, value: "512"}
+  {{- with include "diloco.snapshots" . }}
+  - {name: DILOCO_SNAPSHOTS, value: {{ quote . }}}
+  {{- end }}
   - {name: OMP_NUM_THREADS, value: "1"}
   {{- include "diloco.tlsVariables" (list . "/etc/diloco/tls/$(POD_NAME)") | nindent 2 }}
   {{- if include "diloco.hasTls" . }}
@@ -120,6 +122,9 @@ metadata:
   {{- include "diloco.metadata" (list . "synchronizer" "synchronizer") | nindent 2 }}
   annotations:
     decoupled-diloco/settings: {{ include "diloco.digest" . | quote }}
+    {{- with include "diloco.restore" . }}
+    decoupled-diloco/restore: {{ quote . }}
+    {{- end }}
 spec:
   serviceName: synchronizer
   replicas: 2
@@ -166,6 +171,9 @@ spec:
               {{- include "diloco.selector" "synchronizer" | nindent 14 }}
       initContainers:
         {{- include "diloco.container" (list . $own (include "diloco.prepare" (list (include "diloco.synchronizerImage" .) (include "diloco.synchronizerResources" .)))) | nindent 8 }}
+        {{- if include "diloco.restore" . }}
+        {{- include "diloco.container" (list . $own (include "diloco.restoreContainer" .)) | nindent 8 }}
+        {{- end }}
       containers:
         {{- include "diloco.container" (list . $own (include "diloco.synchronizerContainer" .)) | nindent 8 }}
       volumes:
@@ -179,6 +187,9 @@ spec:
             defaultMode: 288 # 0440
             items:
               - {key: key, path: key}
+              {{- if not $external.url }}
+              - {key: redis-password, path: redis-password}
+              {{- end }}
         {{- if include "diloco.hasTls" . }}
         - name: denied
           configMap: {name: denied}

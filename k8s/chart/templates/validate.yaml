@@ -23,8 +23,31 @@
 {{- fail (printf "hub.addresses has %q; give a DNS name in lower case, without a port, and no IP address" .) }}
 {{- end }}
 {{- end }}
-{{- if and $v.evaluator.uploadTo $v.networkPolicy.enabled (not $v.networkPolicy.allowHttps) (not $v.networkPolicy.egress) }}
-{{- fail "the network policies would block evaluator.uploadTo; set networkPolicy.allowHttps or networkPolicy.egress" }}
+{{- $locations := dict "snapshots.location" (include "diloco.snapshots" .) "checkpoints.location" ($v.checkpoints).location "evaluator.uploadTo" $v.evaluator.uploadTo }}
+{{- range $name, $location := $locations }}
+{{- if contains "://" ($location | default "") }}
+{{- if and $v.networkPolicy.enabled (not $v.networkPolicy.allowHttps) (not $v.networkPolicy.egress) }}
+{{- fail (printf "the network policies would block %s; set networkPolicy.allowHttps or networkPolicy.egress" $name) }}
+{{- end }}
+{{- else if $location }}
+{{- range $workload, $writes := dict "learner" (include "diloco.hasLearners" $) "synchronizer" (and (include "diloco.hasHub" $) (eq $name "snapshots.location")) }}
+{{- $isMounted := false }}
+{{- range (get $v $workload).volumeMounts }}
+{{- $isMounted = or $isMounted (and (not .readOnly) (hasPrefix (print (clean .mountPath) "/") (print $location "/"))) }}
+{{- end }}
+{{- if and $writes (not $isMounted) }}
+{{- fail (printf "%s is %s; give a URL such as s3://bucket/folder, or a path in a writable volume of %s.volumeMounts" $name $location $workload) }}
+{{- end }}
+{{- end }}
+{{- end }}
+{{- end }}
+{{- with ($v.snapshots).restore }}
+{{- if not (and (kindIs "string" .) (regexMatch `^\d+\.\d+$` .)) }}
+{{- fail "snapshots.restore must be a name from `diloco snapshot list`, in quotes, such as \"1.200\"" }}
+{{- end }}
+{{- if not $v.snapshots.location }}
+{{- fail "snapshots.restore needs snapshots.location, from which both synchronizers read the snapshot" }}
+{{- end }}
 {{- end }}
 {{- if eq $v.role "all" }}
 {{- if $v.datacenters }}
@@ -55,6 +78,9 @@
 {{- if and $planned (eq (lower $run.DILOCO_DATA_MODE) "shards") (lt $planned (atoi (include "diloco.allLearners" .))) }}
 {{- fail "run.num_learners is below the number of learners, so some would get no data; remove it, or set run.data_mode to leases" }}
 {{- end }}
+{{- if and ($v.snapshots).skipData (ne (lower $run.DILOCO_DATA_MODE) "leases") }}
+{{- fail "snapshots.skipData needs a run with run.data_mode leases; remove it" }}
+{{- end }}
 {{- $fragments := atoi ($run.DILOCO_NUM_FRAGMENTS | default "24") }}
 {{- $overlap := atoi ($run.DILOCO_OVERLAP | default "2") }}
 {{- if and $fragments (ge $overlap $fragments) }}
@@ -82,7 +108,7 @@
 {{- end }}
 {{- /* Kubernetes would refuse these in the middle of an install or upgrade. */}}
 {{- range $workload, $spec := dict
-  "learner" (include "diloco.learnerJob" (dict "root" . "indices" (list 0) "job" "") | fromYaml)
+  "learner" (include "diloco.learnerJob" (dict "root" . "index" 0 "job" "") | fromYaml)
   "synchronizer" (include "diloco.synchronizerSet" . | fromYaml).spec
   "evaluator" (include "diloco.evaluatorJob" . | fromYaml) }}
 {{- $own := get $v $workload }}
@@ -110,13 +136,5 @@
 {{- fail (printf "%s.volumeMounts has the path %s, where the pod already mounts a volume; choose another" $workload .mountPath) }}
 {{- end }}
 {{- $paths = append $paths .mountPath }}
-{{- end }}
-{{- end }}
-{{- if include "diloco.hasHub" . }}
-{{- with lookup "apps/v1" "StatefulSet" .Release.Namespace "synchronizer" }}
-{{- /* Otherwise the next synchronizer to restart would disagree with the other one. */}}
-{{- if ne (dig "metadata" "annotations" "decoupled-diloco/settings" "" .) (include "diloco.digest" $) }}
-{{- fail (printf "the run's settings, number of learners, shards, TLS mode or Redis differ from those of the running fleet. Stop it with `kubectl -n %s delete job,statefulset --selector app.kubernetes.io/part-of=decoupled-diloco --cascade=foreground`, which keeps the stores, and try again" $.Release.Namespace) }}
-{{- end }}
 {{- end }}
 {{- end }}

@@ -8,6 +8,9 @@
   path: /spec/replicatedJobs/0/template/spec/template/spec/containers/0/env/-
   value: {name: HOME, value: /var/lib/diloco/run}
 - op: add
+  path: /spec/replicatedJobs/0/template/spec/template/spec/containers/0/env/-
+  value: {name: DILOCO_CHECKPOINTS, value: ""}
+- op: add
   path: /spec/replicatedJobs/0/template/spec/template/spec/containers/0/volumeMounts/-
   value: {name: shm, mountPath: /dev/shm}
 - op: add

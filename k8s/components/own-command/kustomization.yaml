@@ -10,6 +10,8 @@ patches:
       # The image may have no account for this user, and PyTorch asks for its name.
       - {op: add, path: /spec/template/spec/containers/0/env/-, value: {name: USER, value: diloco}}
       - {op: add, path: /spec/template/spec/containers/0/env/-, value: {name: HOME, value: /var/lib/diloco/run}}
+      # Checkpoints would fill the pod's scratch space, and vanish with the pod.
+      - {op: add, path: /spec/template/spec/containers/0/env/-, value: {name: DILOCO_CHECKPOINTS, value: ""}}
       # DataLoader workers pass their batches through /dev/shm.
       - {op: add, path: /spec/template/spec/containers/0/volumeMounts/-, value: {name: shm, mountPath: /dev/shm}}
       - {op: add, path: /spec/template/spec/volumes/-, value: {name: shm, emptyDir: {medium: Memory, sizeLimit: 1Gi}}}

@@ -18,11 +18,16 @@ def _first_block(page: str, language: str) -> str:
     return str(re.findall(rf"(?s)```{language}\n(.*?)```", text)[0])
 
 
+def readme_script() -> str:
+    """The README's train.py."""
+    return _first_block("README.md", "python")
+
+
 def build_readme_image(name: str, base: str) -> None:
     """Builds an image of that name on top of a learner's image."""
     recipe = _first_block("docs/launching.md", "dockerfile")
     with tempfile.TemporaryDirectory() as folder:
-        Path(folder, "train.py").write_text(_first_block("README.md", "python"))
+        Path(folder, "train.py").write_text(readme_script())
         Path(folder, "Dockerfile").write_text(recipe.replace("decoupled-diloco/learner:dev", base))
         command = ("docker", "buildx", "build", "--load", "--quiet", "--tag", name, folder)
         subprocess.run(command, check=True, stdout=subprocess.DEVNULL)

@@ -46,11 +46,15 @@ def files(root: Path, password: str = PASSWORD) -> RedisFiles:
 
 @pytest.mark.redis
 @pytest.mark.asyncio
+@pytest.mark.parametrize("database", ["", "/3"])
 async def test_the_user_may_run_all_membership_and_lease_calls(
-    redis: RedisServer, tmp_path: Path
+    redis: RedisServer, tmp_path: Path, database: str
 ) -> None:
     client = RedisClient(
-        f"redis://synchronizer@{redis.address}", "run", files=files(tmp_path), timeout_s=30.0
+        f"redis://synchronizer@{redis.address}{database}",
+        "run",
+        files=files(tmp_path),
+        timeout_s=30.0,
     )
     membership, lease = RedisMembership(client), RedisLease(client)
     lease_store = RedisBackend(redis.address, run_id="run")

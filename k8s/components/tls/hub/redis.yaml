@@ -68,6 +68,7 @@ spec:
             - +time
             - +role
             - +wait
+            - +select
             # For redis-cli in this pod: the probe, and fault `redis-empty`, which takes the last user.
             - --user
             - pod

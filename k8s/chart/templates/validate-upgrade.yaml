@@ -1,0 +1,49 @@
+{{- /*
+Helm creates the new Jobs even if Kubernetes refuses another resource, and then keeps the old ones.
+An upgrade that cannot succeed must therefore fail here, before anything is applied.
+`diloco.keptClaim` checks the claims of the evaluator and the learners.
+*/}}
+{{- $v := .Values }}
+{{- $kubectl := print "kubectl -n " .Release.Namespace }}
+{{- $fleet := "--selector app.kubernetes.io/part-of=decoupled-diloco" }}
+{{- $stop := printf "Stop it with `%s delete job,statefulset %s --cascade=foreground`, which keeps the stores, and try again" $kubectl $fleet }}
+
+{{- if include "diloco.hasHub" . }}
+{{- $sets := include "diloco.live" (list . "apps/v1" "StatefulSet") | fromJson }}
+{{- with $sets.synchronizer }}
+{{- /* Otherwise the next synchronizer to restart would disagree with the other one. */}}
+{{- if ne (dig "annotations" "decoupled-diloco/settings" "" .metadata) (include "diloco.digest" $) }}
+{{- fail (print "the run's settings, number of learners, shards, TLS mode or Redis differ from those of the running fleet. " $stop) }}
+{{- end }}
+{{- if not (has (include "diloco.restore" $) (list "" (dig "annotations" "decoupled-diloco/restore" "" .metadata))) }}
+{{- fail (print "snapshots.restore cannot be applied to a running fleet. " $stop) }}
+{{- end }}
+{{- end }}
+{{- if and $sets.redis (ne (eq ($sets.redis.spec.podManagementPolicy | default "") "Parallel") (not (empty $v.redis.sentinel))) }}
+{{- fail (print "redis.sentinel differs from that of the running fleet. " $stop) }}
+{{- end }}
+{{- range $name, $key := dict "synchronizer" "storage" "synchronizer-0-shard" "shardStorage" "synchronizer-1-shard" "shardStorage" "redis" "" }}
+{{- with get $sets $name }}
+{{- $claim := (first .spec.volumeClaimTemplates).spec }}
+{{- $class := $claim.storageClassName | default "" }}
+{{- if ne $class ($v.storageClass | default "") }}
+{{- fail (printf "storageClass cannot change, because StatefulSet %s already has its volumes; keep %q" $name $class) }}
+{{- end }}
+{{- $size := $claim.resources.requests.storage }}
+{{- if and $key (ne (include "diloco.bytes" $size) (include "diloco.bytes" (get $v.synchronizer $key))) }}
+{{- fail (printf "synchronizer.%s cannot change while StatefulSet %s exists; keep %s, or follow \"Growing a volume\" in docs/helm.md" $key $name $size) }}
+{{- end }}
+{{- end }}
+{{- end }}
+{{- end }}
+
+{{- /* A quota or a webhook can still fail an upgrade halfway, and Helm forgets the Jobs that it made. */}}
+{{- $digests := dict }}
+{{- range $name, $job := include "diloco.live" (list . "batch/v1" "Job") | fromJson }}
+{{- if and (regexMatch `^learner-(\d+-)?[0-9a-f]{8}$` $name) (not $job.metadata.deletionTimestamp) }}
+{{- $_ := set $digests (trunc -8 $name) true }}
+{{- end }}
+{{- end }}
+{{- if gt (len $digests) 1 }}
+{{- fail (printf "a failed upgrade has left several sets of learners with the same ids. Remove them with `%s delete job %s --cascade=foreground`, and try again" $kubectl $fleet) }}
+{{- end }}

@@ -1,0 +1,79 @@
+"""The chart keeps the learners' state across restarts and upgrades, and restores snapshots."""
+
+import os
+import subprocess
+
+import pytest
+
+from learner_client.config.environment import read_environment
+from synchronizer_server.cli import restore
+from tests.deploy.test_chart import COMMAND, ISLANDS, containers, problems
+from tests.support.deploy.chart import install_notes, render
+from tests.support.deploy.manifests import environment, find, name_of, of_kind, walk
+
+pytestmark = pytest.mark.integration
+
+EGRESS = {"networkPolicy": {"allowHttps": True}}
+
+
+def learner_jobs(resources):
+    return [x for x in resources if name_of(x).startswith("Job/learner")]
+
+
+def settings(resources):
+    return read_environment(environment(containers(resources, "learner")[0]))
+
+
+def test_each_learner_finds_its_own_claim_again_after_an_upgrade():
+    for resources in (render(**COMMAND, image="train:1"), render(**COMMAND, image="train:2")):
+        claims = [[*walk(job, "claimName")] for job in learner_jobs(resources)]
+        assert claims == [["checkpoints-learner-0"], ["checkpoints-learner-1"]]
+        claim = find(resources, "PersistentVolumeClaim", "checkpoints-learner-1")
+        assert claim["metadata"]["annotations"] == {"helm.sh/resource-policy": "keep"}
+        mount = {"name": "diloco-checkpoints", "mountPath": str(settings(resources).checkpoints)}
+        assert mount in containers(resources, "learner")[0]["volumeMounts"]
+
+
+def test_kueue_admits_and_evicts_each_learner_alone():
+    jobs = learner_jobs(render(learners=3, learner={"queue": "gpus"}))
+    assert [*walk(jobs, "kueue.x-k8s.io/queue-name")] == ["gpus"] * 3
+    assert [*walk(jobs, "parallelism")] == [1] * 3
+    assert [environment(x)["LEARNER_INDEX"] for x in containers(jobs, "learner")] == ["0", "1", "2"]
+
+
+def test_the_grace_period_outlasts_the_time_to_save():
+    resources = render(**COMMAND, learner={"stopTimeoutSeconds": 200})
+    assert (settings(resources).stop_timeout_s, settings(resources).step_timeout_s) == (200, 3600)
+    assert [*walk(learner_jobs(resources), "terminationGracePeriodSeconds")] == [210, 210]
+
+
+def test_islands_of_several_pods_need_a_shared_location():
+    assert settings(render(**ISLANDS)).checkpoints is None
+    assert "set checkpoints.location" in install_notes(**ISLANDS)
+    resources = render(**ISLANDS, **EGRESS, checkpoints={"location": "s3://bucket/own"})
+    assert str(settings(resources).checkpoints) == "s3://bucket/own"
+    assert len(of_kind(resources, "PersistentVolumeClaim")) == 1, "only the evaluator's"
+
+
+def test_a_restore_precedes_each_synchronizer_and_its_removal_restarts_no_learner():
+    location = {"location": "s3://bucket/run"}
+    resources = render(**EGRESS, snapshots=location | {"restore": "1.200", "skipData": 10**7})
+    assert problems(resources) == []
+    [container], [synchronizer] = (containers(resources, x) for x in ("restore", "synchronizer"))
+    given, served = restore.make_context("", container["args"]).params, environment(synchronizer)
+    assert str(given.pop("store")) == served["DILOCO_STORE"]
+    assert given.pop("snapshots") == served["DILOCO_SNAPSHOTS"] == "s3://bucket/run"
+    assert given == {"run_id": "run", "snapshot": "1.200", "skip_data": "10000000", "once": True}
+    assert str(settings(resources).snapshots) == "s3://bucket/run"
+    assert learner_jobs(resources) == learner_jobs(render(**EGRESS, snapshots=location))
+
+
+@pytest.mark.parametrize(("flags", "timeout"), [("--step-timeout-s", "3600"), ("--pace", "")])
+def test_a_shipped_trainer_gets_only_the_variables_that_it_knows(tmp_path, flags, timeout):
+    program = tmp_path / "diloco-learner"
+    program.write_text(f'#!/bin/sh\n[ "$2" ] && echo {flags} || echo $DILOCO_STEP_TIMEOUT_S\n')
+    program.chmod(0o755)
+    learner = containers(render(), "learner")[0]
+    variables = environment(learner) | {"PATH": f"{tmp_path}:{os.defpath}"}
+    command = [*learner["command"], *learner["args"]]
+    assert subprocess.check_output(command, env=variables, text=True).strip() == timeout
