@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from enum import StrEnum
 from types import MappingProxyType
 from typing import Final
 
+from decoupled_diloco.errors import Reason
 from diloco_fleet.chaos.conductor import Conductor, Phase
 from diloco_fleet.chaos.record import Record
 from diloco_fleet.chaos.scenario import Hypothesis
@@ -16,6 +18,7 @@ from diloco_fleet.report.figures import Report, compute_report
 from diloco_fleet.report.goodput import clip, length, stepping_intervals, union
 from diloco_fleet.report.lineage import final_rounds, leaderships
 from diloco_fleet.report.records import RunMetrics
+from diloco_fleet.report.run_warnings import RunWarning, run_warnings
 
 
 class Verdict(StrEnum):
@@ -45,6 +48,7 @@ class Figures:
         tokens: tokens that the learners trained on.
         learners: learners that recorded an inner step at any time.
         restarts: process restarts in the window.
+        loss_spikes: spikes since the window began; None if no loss was recorded.
     """
 
     window_s: float
@@ -58,6 +62,7 @@ class Figures:
     tokens: int | None
     learners: int | None
     restarts: int
+    loss_spikes: int | None = None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -112,7 +117,31 @@ def compute_figures(
         tokens=inside.tokens,
         learners=sum(map(is_learner, metrics.steps)),
         restarts=restarts,
+        loss_spikes=len(_spikes(metrics, begin)) if _has_losses(metrics) else None,
     )
+
+
+def _has_losses(metrics: RunMetrics) -> bool:
+    return any(math.isfinite(x.loss) for steps in metrics.steps.values() for x in steps)
+
+
+def _spikes(metrics: RunMetrics, begin: float) -> list[RunWarning]:
+    return [x for x in run_warnings(metrics) if x.reason == Reason.LOSS_SPIKE and x.time >= begin]
+
+
+def describe_spikes(metrics: RunMetrics, records: Sequence[Record], begin: float) -> list[str]:
+    """Describes each loss spike since the Unix time ``begin``, with the last fault before it."""
+    lines = []
+    for spike in _spikes(metrics, begin):
+        at_s = spike.time - begin
+        earlier = {x.began_s: x for x in records if x.began_s is not None and x.began_s <= at_s}
+        cause = "before any fault"
+        if earlier:
+            last = earlier[max(earlier)]
+            fault = f"{last.fault.fault} {last.target_text}".strip()
+            cause = f"after {fault} at {last.began_s:.1f} s"
+        lines.append(f"at {at_s:.1f} s, {cause}: {spike.message}")
+    return lines
 
 
 def _report(metrics: RunMetrics, num_learners: int) -> Report:
@@ -153,6 +182,7 @@ def check_all(conductor: Conductor, figures: Figures, sync_interval: int | None)
         "expired": len(conductor.expired),
         "silent_s": conductor.longest_silence_s,
         "crashes": sum(conductor.crashes.values()),
+        "loss_spikes": figures.loss_spikes,
     }
     scenario = conductor.scenario
     return [

@@ -8,10 +8,12 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Any, Final
 
+from decoupled_diloco.storage.files import write_file
+from decoupled_diloco.text import printable
 from diloco_fleet.chaos.judge import Check, Figures, Verdict
 from diloco_fleet.chaos.record import Record
 from diloco_fleet.chaos.scenario import Scenario
-from learner_client.checkpoint.files import write_atomically
+from diloco_fleet.report.markdown import escaped
 
 RESULT_NAME: Final = "chaos"
 """Base name of the result files."""
@@ -34,6 +36,7 @@ class Result:
         unreadable: a message for each part of the metrics that could not be read.
         begin: Unix time of the steady state, or of the start if the fleet never became steady.
         end: Unix time of the end.
+        spikes: a message for each loss spike, which names the fault before it.
     """
 
     scenario: Scenario
@@ -48,6 +51,7 @@ class Result:
     unreadable: tuple[str, ...]
     begin: float
     end: float
+    spikes: tuple[str, ...] = ()
 
     @property
     def recovery_s(self) -> dict[str, float | None]:
@@ -73,6 +77,7 @@ class Result:
             "recovery_s": self.recovery_s,
             "checks": [asdict(check) for check in self.checks],
             "strikes": [_injection_dict(record) for record in self.records],
+            "spikes": list(self.spikes),
             "unhealed": list(self.unhealed),
             "unreadable": list(self.unreadable),
             "begin": self.begin,
@@ -109,31 +114,24 @@ def write_result(folder: Path, result: Result) -> None:
         DilocoError: DISK_FULL or STORAGE_FAILED.
     """
     text = json.dumps(result.to_dict(), indent=2, allow_nan=False)
-    _write(folder / f"{RESULT_NAME}.json", f"{text}\n")
-    _write(folder / f"{RESULT_NAME}.md", markdown(result))
-
-
-def _write(path: Path, text: str) -> None:
-    content = text.encode("utf-8", errors="replace")
-
-    def write(temporary: Path) -> None:
-        temporary.write_bytes(content)
-
-    write_atomically(path, write)
+    write_file(folder / f"{RESULT_NAME}.json", f"{text}\n")
+    write_file(folder / f"{RESULT_NAME}.md", markdown(result))
 
 
 def markdown(result: Result) -> str:
     """Returns the content of ``chaos.md``."""
-    lines = [f"# {result.scenario.name}: {result.verdict}", "", result.scenario.about, ""]
+    scenario = result.scenario
+    lines = [f"# {escaped(scenario.name)}: {result.verdict}", "", escaped(scenario.about), ""]
     lines += [f"Injector {result.injector}, seed {result.seed}."]
-    lines += [f"It ended early: {result.stopped}."] if result.stopped else []
-    lines += [f"**Not healed**: {what}." for what in result.unhealed]
-    lines += [f"Not read: {what}." for what in result.unreadable]
+    lines += [f"It ended early: {escaped(result.stopped)}."] if result.stopped else []
+    lines += [f"**Loss spike** {escaped(what)}." for what in result.spikes]
+    lines += [f"**Not healed**: {escaped(what)}." for what in result.unhealed]
+    lines += [f"Not read: {escaped(what)}." for what in result.unreadable]
     lines += ["", f"![Timeline]({RESULT_NAME}.png)", "", "| figure | |", "| --- | --- |"]
     lines += [_cells(name, value) for name, value in figure_rows(result.figures)]
     lines += ["", "| check | bound | found | |", "| --- | --- | --- | --- |"]
     lines += [
-        _cells(check.name, check.wanted, check.found, "yes" if check.holds else "**no**")
+        _cells(check.name, check.wanted, escaped(check.found), "yes" if check.holds else "**no**")
         for check in result.checks
     ]
     lines += ["", "| fault | target | planned | injected | healed | merging | recovered | |"]
@@ -158,7 +156,8 @@ def _row(record: Record) -> str:
         record.recovered_s,
     )
     shown = ["" if moment is None else f"{moment:.1f}" for moment in times]
-    return _cells(str(record.fault.fault), target_text, *shown, record.problem or record.held)
+    note = escaped(record.problem or record.held)
+    return _cells(str(record.fault.fault), escaped(target_text), *shown, note)
 
 
 def _cells(*texts: str) -> str:
@@ -182,7 +181,8 @@ def summary_lines(result: Result) -> list[str]:
         f"{'holds ' if check.holds else 'BROKEN'}  {check.name}: {check.found} ({check.wanted})"
         for check in result.checks
     ]
+    lines += [f"loss spike {what}" for what in result.spikes]
     lines += [f"not healed: {what}" for what in result.unhealed]
     lines += [f"not read: {what}" for what in result.unreadable]
     why = f", {result.stopped}" if result.stopped else ""
-    return [*lines, f"{result.scenario.name}: {result.verdict}{why}"]
+    return [printable(x) for x in (*lines, f"{result.scenario.name}: {result.verdict}{why}")]

@@ -10,7 +10,7 @@ from typing import Final
 from decoupled_diloco.errors import DilocoError
 from diloco_fleet.chaos.conductor import Action, Arm, Begin, Conductor, Heal, Phase
 from diloco_fleet.chaos.injector import Injector
-from diloco_fleet.chaos.judge import Verdict, check_all, compute_figures, decide
+from diloco_fleet.chaos.judge import Verdict, check_all, compute_figures, decide, describe_spikes
 from diloco_fleet.chaos.result import Result
 from diloco_fleet.chaos.scenario import Scenario
 from diloco_fleet.chaos.schedule import Injection
@@ -110,6 +110,7 @@ def run_scenario(
         records=tuple(conductor.records),
         unhealed=tuple(unhealed),
         unreadable=metrics.problems,
+        spikes=tuple(describe_spikes(metrics, conductor.records, begin)),
         begin=begin,
         end=end,
     )

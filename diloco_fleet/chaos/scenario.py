@@ -274,6 +274,7 @@ class Hypothesis:
             partitioned.
         silent_s: maximum heartbeat gap of learners that were not killed, frozen or partitioned.
         crashes: maximum number of process exits that no fault explains.
+        loss_spikes: maximum number of spikes of the training loss and of the held-out loss.
     """
 
     uptime: float | None = None
@@ -286,6 +287,7 @@ class Hypothesis:
     expired: int | None = None
     silent_s: float | None = None
     crashes: int | None = None
+    loss_spikes: int | None = None
 
     def __post_init__(self) -> None:
         for name in ("uptime", "goodput", "participation", "measured_h"):
@@ -298,6 +300,7 @@ class Hypothesis:
             "expired",
             "silent_s",
             "crashes",
+            "loss_spikes",
         ):
             if getattr(self, name) is not None:
                 _check_range("steady", name, getattr(self, name), 0, _LONGEST_S)

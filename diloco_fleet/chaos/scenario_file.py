@@ -48,7 +48,7 @@ Table = dict[str, Any]
 
 SHIPPED: Final = (
     "learner-kill", "learner-churn", "leader-kill", "shard-kill", "redis-kill",
-    "datacenter-partition", "slow-link", "straggler", "everything",
+    "datacenter-partition", "slow-link", "straggler", "long-outage", "everything",
 )  # fmt: skip
 """Names of the shipped scenarios, in the order in which they run."""
 

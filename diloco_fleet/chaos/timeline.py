@@ -11,7 +11,7 @@ from diloco_fleet.chaos.result import RESULT_NAME, Result
 from diloco_fleet.chaos.targets import is_learner
 from diloco_fleet.report.goodput import stepping_intervals
 from diloco_fleet.report.lineage import leaderships
-from diloco_fleet.report.plots import new_figure, save_figure
+from diloco_fleet.report.plots import new_figure, plot_text, save_figure
 from diloco_fleet.report.records import RunMetrics
 
 if TYPE_CHECKING:
@@ -45,7 +45,7 @@ def draw_timeline(result: Result, metrics: RunMetrics) -> Figure:
     _draw_stepping(stepping, result, metrics, learners)
     _draw_faults(faults, injected, result)
     _draw_leader(leader, result, metrics)
-    steps.set_title(f"{result.scenario.name}: {result.verdict}")
+    steps.set_title(f"{plot_text(result.scenario.name)}: {result.verdict}")
     leader.set_xlabel("seconds since the fleet was steady")
     leader.set_xlim(0.0, max(result.end - result.begin, 1.0))
     for axes in (steps, stepping, faults, leader):
@@ -62,7 +62,7 @@ def _draw_steps(axes: Axes, result: Result, metrics: RunMetrics, learners: Seque
     for name in learners:
         times = [step.time - result.begin for step in metrics.steps[name]]
         inside = [time for time in times if time >= 0.0]
-        axes.plot(inside, range(1, len(inside) + 1), label=name, linewidth=1.0)
+        axes.plot(inside, range(1, len(inside) + 1), label=plot_text(name), linewidth=1.0)
     merges = sorted(entry.time - result.begin for entry in metrics.rounds)
     inside = [time for time in merges if time >= 0.0]
     axes.plot(inside, range(1, len(inside) + 1), "k--", label="merges", linewidth=1.2)
@@ -80,7 +80,7 @@ def _draw_stepping(
             for begin, end in stepping_intervals(metrics.steps[name])
         ]
         axes.broken_barh(spans, (row - 0.35, 0.7), color=_COLORS[row % len(_COLORS)])
-    axes.set_yticks(range(len(learners)), learners, fontsize="x-small")
+    axes.set_yticks(range(len(learners)), [plot_text(x) for x in learners], fontsize="x-small")
     axes.set_ylim(-0.6, max(len(learners), 1) - 0.4)
     axes.set_ylabel("stepping")
 

@@ -15,6 +15,7 @@ from decoupled_diloco.config.flags import ADDRESSES
 from decoupled_diloco.errors import CATALOGUE, EXIT_OK, DilocoError, Reason, UsageError
 from decoupled_diloco.rpc.plain import to_plain
 from decoupled_diloco.security.credentials import Security
+from decoupled_diloco.text import printable
 from diloco_fleet.admin.security_options import security_of, security_options
 from diloco_fleet.admin.status import Seen, Snapshot, StatusClient, StatusPoller, newest
 from diloco_fleet.report.records import last_evaluation
@@ -29,6 +30,7 @@ from diloco_fleet.run_files import (
 )
 from diloco_fleet.view.live import Eta, Scene, process_table, render
 from diloco_fleet.view.screen import open_screen
+from diloco_fleet.view.warning_lines import WarningFeed
 
 _SILENCE = {
     "running": "the synchronizer does not answer right now: it is starting or being restarted, "
@@ -122,7 +124,7 @@ def _show_silence(target: _Target) -> None:
     """Shows what the supervisor knows of a fleet whose synchronizer does not answer."""
     fleet = target.fleet()
     assert fleet is not None, "found by its file"
-    click.echo(f"{fleet.run_id}  {fleet.address}  {fleet.state}")
+    click.echo(f"{printable(fleet.run_id)}  {fleet.address}  {fleet.state}")
     click.echo(_SILENCE.get(fleet.state, _SILENCE["running"]))
     Console().print(process_table(_processes(fleet)))
 
@@ -136,10 +138,12 @@ def _target(run_dir: Path | None, address: str | None) -> _Target:
 
 def _watch(target: _Target, security: Security) -> None:
     screen = open_screen(Console(), click.echo)
-    eta = Eta()
+    eta, warnings = Eta(), WarningFeed()
     with StatusPoller(target.address, security) as poller, screen:
         while True:
             snapshot = poller.snapshot()
+            for line in warnings.news(snapshot.status):
+                screen.show(line)
             screen.tick(lambda seen=snapshot: _scene(target, seen, eta))  # type: ignore[misc]
             if snapshot.status is not None and snapshot.status.state == "complete":
                 return

@@ -9,10 +9,11 @@ from itertools import groupby
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
+from decoupled_diloco.storage.files import write_atomically
+from decoupled_diloco.text import printable
 from diloco_fleet.report.goodput import GAP_FACTOR
 from diloco_fleet.report.records import RunMetrics, Step
 from diloco_fleet.run_files import FLEET
-from learner_client.checkpoint.files import write_atomically
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
@@ -48,6 +49,11 @@ def new_figure(width: float, height: float) -> Figure:
     return figure
 
 
+def plot_text(text: str) -> str:
+    """Escapes a name, so that Matplotlib does not read the part between two ``$`` as a formula."""
+    return printable(text).replace("$", r"\$")
+
+
 def save_figure(figure: Figure, path: Path) -> None:
     """Writes a PNG atomically.
 
@@ -60,7 +66,7 @@ def save_figure(figure: Figure, path: Path) -> None:
 def draw_losses(metrics: RunMetrics, title: str) -> Figure:
     """Returns the figure: the losses, and below them a row per process that was restarted."""
     restarts = [
-        (global_step_at(metrics, mark.time), str(mark.values.get("process", "")))
+        (global_step_at(metrics, mark.time), plot_text(str(mark.values.get("process", ""))))
         for mark in metrics.marks_of(FLEET, "restart")
     ]
     num_rows = len({name for _, name in restarts})
@@ -74,7 +80,7 @@ def draw_losses(metrics: RunMetrics, title: str) -> Figure:
     has_losses = any(math.isfinite(x.loss) for steps in metrics.steps.values() for x in steps)
     for learner, steps in sorted(metrics.steps.items()):
         points = loss_curve(steps) if has_losses or evaluations else _step_curve(steps)
-        axes.plot(*zip(*points, strict=True), label=learner, linewidth=1.0, alpha=0.8)
+        axes.plot(*zip(*points, strict=True), label=plot_text(learner), linewidth=1.0, alpha=0.8)
     if evaluations:
         axes.plot(
             [entry.global_step for entry in evaluations],
@@ -87,7 +93,7 @@ def draw_losses(metrics: RunMetrics, title: str) -> Figure:
         label = "loss (nats per token)"
     else:
         label = "training loss" if has_losses else "inner steps (no loss was reported)"
-    axes.set(ylabel=label, title=title)
+    axes.set(ylabel=label, title=plot_text(title))
     rows.set_xlabel("global step")
     axes.grid(visible=True, alpha=0.3)
     if axes.lines:

@@ -6,14 +6,17 @@ import json
 import math
 from collections.abc import Iterable, Mapping, Sequence
 from datetime import UTC, datetime
-from pathlib import Path
 from typing import Final
 
+from decoupled_diloco.storage.files import write_file
+from decoupled_diloco.text import printable
 from diloco_fleet.report.data_ledger import DataLedger
 from diloco_fleet.report.figures import Report
 from diloco_fleet.report.goodput import GAP_FACTOR
+from diloco_fleet.report.markdown import code_span, escaped
 from diloco_fleet.run_files import RunFiles
-from learner_client.checkpoint.files import write_atomically
+
+_MAX_PROBLEMS_IN_TERMINAL: Final = 5
 
 _DEFINITIONS: Final = f"""\
 - **loss**: mean over held-out data in nats per token, of the published copy (what all learners
@@ -58,17 +61,8 @@ def write_report(files: RunFiles, report: Report) -> None:
         DilocoError: DISK_FULL or STORAGE_FAILED.
     """
     values = json.dumps(_plain(report.to_dict()), indent=2, ensure_ascii=False)
-    _write(files.root / "report.json", values + "\n")
-    _write(files.report, markdown(report))
-
-
-def _write(path: Path, text: str) -> None:
-    content = text.encode("utf-8", errors="replace")
-
-    def write(temporary: Path) -> None:
-        temporary.write_bytes(content)
-
-    write_atomically(path, write)
+    write_file(files.root / "report.json", values + "\n")
+    write_file(files.report, markdown(report))
 
 
 def _plain(value: object) -> object:
@@ -85,13 +79,13 @@ def _plain(value: object) -> object:
 def markdown(report: Report) -> str:
     """Returns the content of ``report.md``."""
     parts = [
-        f"# Run {report.run_id}\n\nOutcome: {report.outcome}.\n",
-        markdown_table(("figure", "value"), _figures(report)),
+        f"# Run {escaped(report.run_id)}\n\nOutcome: {escaped(report.outcome)}.\n",
+        _problems(report),
+        markdown_table(("figure", "value"), [(k, escaped(v)) for k, v in _figures(report)]),
         "![Losses](loss.png)\n",
         _contributions(report),
         _waits(report),
         _leadership(report),
-        _problems(report),
         _sample(report),
         f"## How the figures are computed\n\n{_DEFINITIONS}",
         _settings(report),
@@ -101,9 +95,12 @@ def markdown(report: Report) -> str:
 
 def summary_lines(report: Report) -> list[str]:
     """Returns the figures that a terminal shows at the end of a run."""
-    figures = _figures(report)
+    shown = report.problems[:_MAX_PROBLEMS_IN_TERMINAL]
+    figures = [*_figures(report), *(("problem", problem) for problem in shown)]
+    if num_more := len(report.problems) - len(shown):
+        figures.append(("more problems", f"{num_more} in report.md"))
     width = max(len(name) for name, _ in figures)
-    return [f"{name:<{width}}  {value}" for name, value in figures]
+    return [f"{name:<{width}}  {printable(value)}" for name, value in figures]
 
 
 def _figures(report: Report) -> list[tuple[str, str]]:
@@ -154,7 +151,9 @@ def _losses(report: Report) -> list[tuple[str, str]]:
 def _ledger(data: DataLedger) -> str:
     passes = "" if data.passes is None else f" ({data.passes:.2f} passes)"
     lost = (
-        f", {data.unlisted:,} of them in rounds missing from the journal" if data.unlisted else ""
+        f", {data.unlisted:,} of them in rounds missing from the journal or skipped by a restore"
+        if data.unlisted
+        else ""
     )
     return (
         f"{data.leased:,} samples leased{passes}: {data.merged:,} merged{lost}, {data.open:,} "
@@ -194,7 +193,7 @@ def _contributions(report: Report) -> str:
         f"{count} x {number}" for number, count in report.contributors_histogram.items()
     )
     rows = [
-        (learner, count, f"{count / max(report.rounds, 1):.1%}")
+        (escaped(learner), count, f"{count / max(report.rounds, 1):.1%}")
         for learner, count in report.contributions.items()
     ]
     return (
@@ -212,8 +211,8 @@ def _waits(report: Report) -> str:
         return ""
     names = ("waited for", "times", "total", "longest", "detail of the longest")
     rows = [
-        (f"`{x.reason}`", x.times, _number(x.total_s, "s"), _number(x.longest_s, "s"),
-         x.longest_detail)
+        (code_span(x.reason), x.times, _number(x.total_s, "s"), _number(x.longest_s, "s"),
+         escaped(x.longest_detail))
         for x in report.waits
     ]  # fmt: skip
     return "## Merging waited\n\n" + markdown_table(names, rows)
@@ -230,7 +229,7 @@ def _leadership(report: Report) -> str:
         return ""
     names = ("term", "synchronizer", "began (UTC)", "resumed from", "without merging")
     rows = [
-        (x.term, x.synchronizer, _clock(x.time), f"global step {x.global_step}",
+        (x.term, escaped(x.synchronizer), _clock(x.time), f"global step {x.global_step}",
          _number(x.without_merging_s, "s"))
         for x in report.leader_changes
     ]  # fmt: skip
@@ -245,20 +244,24 @@ def _clock(time: float) -> str:
 def _problems(report: Report) -> str:
     if not report.problems:
         return ""
-    lines = "\n".join(f"- {problem}" for problem in report.problems)
-    return f"## Problems in the metrics\n\n{lines}\n"
+    lines = "\n".join(f"- {escaped(problem)}" for problem in report.problems)
+    return f"## Problems\n\n{lines}\n"
 
 
 def _sample(report: Report) -> str:
     if not report.sample:
         return ""
-    quoted = "\n".join(f"    {line}" for line in report.sample.splitlines())
+    quoted = "\n".join(f"    {printable(line.expandtabs())}" for line in report.sample.splitlines())
     return f"## A sample of the model's text\n\n{quoted}\n"
 
 
 def _settings(report: Report) -> str:
     parts = ["## Settings\n"]
     for section, values in report.settings.items():
-        rows = [(f"`{name}`", f"`{value}`") for name, value in values.items()]
+        cells = {name: code_span(value) for name, value in values.items()}
+        used = report.num_fragments
+        if used and values.get("num_fragments", used) != used:
+            cells["num_fragments"] = f"`{used}` (the model does not fill {values['num_fragments']})"
+        rows = [(code_span(name), cell) for name, cell in cells.items()]
         parts.append(f"### {section}\n\n" + markdown_table(("setting", "value"), rows))
     return "\n".join(parts)

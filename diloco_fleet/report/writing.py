@@ -60,7 +60,9 @@ def settings_of_run(resolved: Resolved) -> dict[str, dict[str, object]]:
     settings = {str(x.section): dataclasses.asdict(x.value) for x in resolved.sections}
     fleet = settings["fleet"]
     del fleet["redis"], settings["run"]["trainer_json"]
-    fleet["directory"] = str(fleet["directory"])
+    for name in ("directory", "checkpoints", "snapshots"):
+        location = getattr(resolved.fleet.value, name)
+        fleet[name] = location and str(location)
     for name in TRAINER_ONLY if resolved.command else ("command", "directory", "gpus_per_learner"):
         del fleet[name]
     return settings

@@ -11,6 +11,7 @@ from diloco_fleet.report.records import last_evaluation
 from diloco_fleet.run_files import EVALUATOR, RunFiles
 from diloco_fleet.view.live import Eta, Scene
 from diloco_fleet.view.screen import Screen
+from diloco_fleet.view.warning_lines import WarningFeed
 
 
 class Director:
@@ -45,12 +46,15 @@ class Director:
         self._screen = screen
         self._journal = journal
         self._eta = Eta()
+        self._warnings = WarningFeed()
         self._layout_known = False
 
     def tick(self) -> None:
         """Updates the screen without blocking."""
         if not self._layout_known:
             self._note_layout()
+        for line in self._warnings.news(self._poller.snapshot().status):
+            self._screen.show(line)
         self._screen.tick(self.scene)
 
     def scene(self) -> Scene:

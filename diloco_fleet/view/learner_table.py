@@ -11,11 +11,12 @@ from rich.measure import Measurement
 from rich.table import Table
 from rich.text import Text
 
+from decoupled_diloco.text import printable
 from decoupled_diloco.v1 import admin_pb2
 
 _STATE_STYLES: Final = {
     "live": "green", "expected": "yellow", "disconnected": "yellow", "gone": "red", "left": "dim",
-    "drained": "dim",
+    "drained": "dim", "quarantine": "red", "stalled": "red",
 }  # fmt: skip
 _HAS_LEFT: Final = ("left", "drained")
 _NUMBERS: Final = ("step", "loss", "tokens/s", "behind", "up", "down", "merged", "restarts")
@@ -60,14 +61,31 @@ class LearnerTable:
             state, restarts = self.processes.get(name, ("", 0))
             learner = known.get(name)
             if learner is None:
-                table.add_row(name, Text(state or "starting", style="dim"))
+                table.add_row(literal(name), Text(state or "starting", style="dim"))
                 continue
-            seen = "quarantine" if learner.quarantine else learner.state
+            seen = shown_state(learner)
             text = seen if state in ("", "running", "done", seen) else f"{seen}, {state}"
             numbers = _numbers(learner, restarts)
-            style = _STATE_STYLES.get(learner.state, "")
-            table.add_row(name, Text(text, style=style), *(numbers[x] for x in shown))
+            style = _STATE_STYLES.get(seen, "")
+            table.add_row(literal(name), Text(text, style=style), *(numbers[x] for x in shown))
         return table
+
+
+def literal(text: str, style: str = "") -> Text:
+    """Returns text in which a terminal interprets no markup, emoji code or escape sequence."""
+    return Text(printable(text), style=style)
+
+
+def shown_state(learner: admin_pb2.LearnerStatus) -> str:
+    """Returns a learner's state, or what keeps a live learner from contributing."""
+    if learner.stalled_seconds:
+        return "stalled"
+    return "quarantine" if learner.quarantine and learner.state == "live" else learner.state
+
+
+def shown_loss(learner: admin_pb2.LearnerStatus) -> float:
+    """Returns a learner's recent loss. A leader before release 0.3.0 has only the last one."""
+    return learner.recent_loss if learner.HasField("recent_loss") else learner.loss
 
 
 def _numbers(learner: admin_pb2.LearnerStatus, restarts: int) -> dict[str, str]:
@@ -75,7 +93,7 @@ def _numbers(learner: admin_pb2.LearnerStatus, restarts: int) -> dict[str, str]:
     rest = learner.dropped + learner.refused
     return {
         "step": f"{learner.local_step:,}",
-        "loss": f"{learner.loss:.3f}" if learner.HasField("loss") else "-",
+        "loss": f"{shown_loss(learner):.3f}" if learner.HasField("loss") else "-",
         "tokens/s": f"{learner.tokens_per_second:,.0f}",
         # A learner that has left no longer applies updates.
         "behind": "-" if learner.state in _HAS_LEFT else str(learner.versions_behind),
@@ -99,4 +117,4 @@ def size(num_bytes: int) -> str:
 def natural(name: str) -> tuple[str, int]:
     """Sorts names by their numbers: ``learner-2`` before ``learner-10``."""
     prefix, _, number = name.rpartition("-")
-    return (prefix, int(number)) if number.isdigit() else (name, -1)
+    return (prefix, int(number)) if number.isdecimal() else (name, -1)

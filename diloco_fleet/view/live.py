@@ -13,12 +13,14 @@ from rich.table import Table
 from rich.text import Text
 
 from decoupled_diloco.protocol import UNNEGOTIATED
+from decoupled_diloco.text import printable
 from decoupled_diloco.v1 import admin_pb2
 from diloco_fleet.admin.formatting import duration, wait_text
 from diloco_fleet.admin.status import LEADING, Seen, find_leader
 from diloco_fleet.report.records import Evaluation
 from diloco_fleet.view.data_view import data_lines
-from diloco_fleet.view.learner_table import LearnerTable, natural, size
+from diloco_fleet.view.learner_table import LearnerTable, literal, natural, shown_loss, size
+from diloco_fleet.view.warning_lines import warning_lines
 
 _ETA_WINDOW_S: Final = 60.0
 _ASKING: Final = ("collecting", "suspended", "grace")
@@ -109,16 +111,17 @@ def render(scene: Scene) -> RenderableType:
         waiting = Text("waiting for the synchronizer to answer", style="dim")
         return Group(_headline(scene), waiting, process_table(scene.processes or {}))
     parts: list[RenderableType] = [_headline(scene), _progress(status, scene.eta_s)]
-    parts += [Text(line) for line in leadership_lines(scene.synchronizers)]
-    parts += [Text(line) for line in version_lines(status, scene.synchronizers)]
-    parts += [Text(line) for line in shard_lines(status.shards)]
-    parts += [Text(line) for line in _other_shard_lines(status, scene.synchronizers)]
+    parts += [literal(line) for line in leadership_lines(scene.synchronizers)]
+    parts += [literal(line) for line in version_lines(status, scene.synchronizers)]
+    parts += [literal(line) for line in shard_lines(status.shards)]
+    parts += [literal(line) for line in _other_shard_lines(status, scene.synchronizers)]
     if scene.pages:
         parts.append(Text(pages_line(scene.pages)))
     parts.append(LearnerTable(status, scene.processes or {}))
-    parts += [Text(line) for line in _round_lines(status)]
+    parts += [literal(line) for line in _round_lines(status)]
     if scene.evaluation is not None:
         parts.append(Text(_evaluation_text(scene.evaluation)))
+    parts += [literal(line, "yellow") for line in warning_lines(status)]
     return Group(*parts)
 
 
@@ -168,7 +171,7 @@ def shard_text(shard: admin_pb2.ShardStatus) -> str:
 
 
 def _headline(scene: Scene) -> Text:
-    text = Text.assemble((scene.run_id, "bold"), f"  {scene.address}")
+    text = Text.assemble(literal(scene.run_id, "bold"), f"  {scene.address}")
     states = [_phase(scene), scene.status.state if scene.status else ""]
     text.append("  " + ", ".join(dict.fromkeys(state for state in states if state)))
     if scene.missed:
@@ -241,7 +244,7 @@ def process_table(processes: Mapping[str, tuple[str, int]]) -> Table:
     table.add_column("restarts", justify="right", no_wrap=True)
     for name in sorted(processes, key=natural):
         state, restarts = processes[name]
-        table.add_row(name, state, str(restarts))
+        table.add_row(literal(name), state, str(restarts))
     return table
 
 
@@ -330,9 +333,13 @@ def plain_line(scene: Scene) -> str:
         parts.append(f"about {duration(scene.eta_s)} to go")
     live = [learner for learner in status.learners if learner.state == "live"]
     # When all have finished, their last losses stay.
-    shown = live or status.learners
-    losses = [learner.loss for learner in shown if learner.HasField("loss")]
+    shown = [x for x in live if not x.quarantine and not x.stalled_seconds] or status.learners
+    losses = [shown_loss(learner) for learner in shown if learner.HasField("loss")]
     parts.append(f"live {len(live)}/{len(status.learners)}")
+    if stalled := [x.learner_id for x in live if x.stalled_seconds]:
+        parts.append(f"stalled: {', '.join(stalled)}")
+    if quarantined := [x.learner_id for x in live if x.quarantine]:
+        parts.append(f"in quarantine: {', '.join(quarantined)}")
     if losses:
         parts.append(f"loss {sum(losses) / len(losses):.3f}")
     if scene.evaluation is not None:
@@ -352,4 +359,4 @@ def plain_line(scene: Scene) -> str:
     if scene.missed:
         parts.append(f"synchronizer unreachable for {duration(scene.away_s)}")
     parts += [wait_text(wait) for wait in status.waits if wait.seconds >= 1.0]
-    return " | ".join(parts)
+    return printable(" | ".join(parts))

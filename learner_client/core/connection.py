@@ -172,4 +172,5 @@ def left_out(reason: str, seconds: float) -> tuple[str, str]:
     """Returns the wait reason and detail of a quarantine. An empty ``reason`` ends it."""
     if not reason:
         return "", ""
-    return str(Reason.QUARANTINED), f"excluded for {seconds:.0f} s, training continues: {reason}"
+    period = f" for {seconds:.0f} s" if seconds else ""
+    return str(Reason.QUARANTINED), f"excluded{period}, training continues: {reason}"

@@ -133,6 +133,16 @@ class RunSettings:
     norm_bound_factor: float = setting(
         50.0, "refuse an outer gradient whose norm is this many times the fragment's usual norm"
     )
+    loss_tolerance: float = setting(
+        0.3,
+        "quarantine a learner whose loss rises by more than this share of its usual level while "
+        "that of its peers does not; 0 disables",
+    )
+    stall_after_s: float = setting(
+        60.0,
+        "show a live learner as stalled after this long without a step, or after ten of its steps "
+        "if that is longer; 0 disables",
+    )
     data_mode: str = choice(
         "shards",
         "shards: one fixed data shard per planned learner; leases: learners lease ranges of the "
@@ -242,6 +252,8 @@ class RunSettings:
             "outer_momentum": (0.0, 0.9999),
             "max_outer_gradient_norm": (1e-9, math.inf),
             "norm_bound_factor": (1.0, math.inf),
+            "loss_tolerance": (0.0, 1000.0),
+            "stall_after_s": (0.0, math.inf),
             "lease_timeout_s": (0.1, 3600.0),
             "heartbeat_interval_s": (0.01, 3600.0),
             "heartbeat_timeout_s": (0.02, 36000.0),

@@ -287,7 +287,7 @@ class QuarantineChanged:
 
     Attributes:
         reason: human-readable cause; empty when the quarantine ends.
-        seconds: duration of the quarantine.
+        seconds: duration of the quarantine; 0 if it lasts until the learner's loss recovers.
     """
 
     learner_id: str

@@ -124,6 +124,18 @@ class StepReported:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class LossJudged:
+    """A learner's loss has diverged from its peers', or is healthy again.
+
+    Attributes:
+        divergence: human-readable evidence; empty once the loss is healthy.
+    """
+
+    learner_id: str
+    divergence: str
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class DataRequested:
     """A learner requested a data lease. Requests with the same id get the same lease."""
 
@@ -453,6 +465,7 @@ Event = (
     | LearnerDrained
     | Heard
     | StepReported
+    | LossJudged
     | DataRequested
     | PushEvent
     | SumLost

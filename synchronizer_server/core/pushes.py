@@ -310,37 +310,39 @@ class PushHandler:
     def _count_failure(self, learner: Learner, reason: Reason) -> None:
         seconds = self.state.quarantine.failed(learner.learner_id, self.state.now)
         if seconds is not None:
-            self._leave_out(learner, reason, seconds)
+            num_failures = self.state.quarantine.num_failures(learner.learner_id)
+            detail = f"{num_failures} pushes in a row failed, the last with {reason}"
+            self._set_quarantine(learner.learner_id, detail, seconds)
 
-    def _leave_out(self, learner: Learner, reason: Reason, seconds: float) -> None:
-        """Quarantines a learner: it is neither pulled nor waited for during ``seconds``."""
-        num_failures = self.state.quarantine.num_failures(learner.learner_id)
-        detail = f"{num_failures} pushes in a row failed, the last with {reason}"
+    def on_loss_judged(self, learner_id: str, divergence: str) -> None:
+        """Quarantines a learner whose loss diverged, or releases it if ``divergence`` is empty."""
+        if divergence:
+            self.state.quarantine.hold(learner_id)
+            self._set_quarantine(learner_id, f"{Reason.LOSS_DIVERGED}: {divergence}")
+        elif self.state.quarantine.is_held(learner_id):
+            self.state.quarantine.lift(learner_id)
+            self._set_quarantine(learner_id, "")
+
+    def release(self, now: float) -> None:
+        """Ends every quarantine that has expired."""
+        for learner_id in self.state.quarantine.release(now):
+            self._set_quarantine(learner_id, "")
+
+    def _set_quarantine(self, learner_id: str, detail: str, seconds: float = 0.0) -> None:
+        """Stops pulling and awaiting a learner, or resumes both if ``detail`` is empty."""
+        learner = self.state.roster.find(learner_id)
+        assert learner is not None, "only known learners are quarantined"
         self.state.roster.leave_out(learner, detail)
         self.state.effects.append(
             QuarantineChanged(
-                learner_id=learner.learner_id,
+                learner_id=learner_id,
                 incarnation=learner.incarnation,
                 reason=detail,
                 seconds=seconds,
             )
         )
-        self.drop_learner(learner.learner_id, Reason.QUARANTINED, detail)
-
-    def release(self, now: float) -> None:
-        """Ends every quarantine that has expired."""
-        for learner_id in self.state.quarantine.release(now):
-            learner = self.state.roster.find(learner_id)
-            assert learner is not None, "only known learners are quarantined"
-            self.state.roster.leave_out(learner, "")
-            self.state.effects.append(
-                QuarantineChanged(
-                    learner_id=learner_id,
-                    incarnation=learner.incarnation,
-                    reason="",
-                    seconds=0.0,
-                )
-            )
+        if detail:
+            self.drop_learner(learner_id, Reason.QUARANTINED, detail)
 
     def settle(self, key: PushKey, verdict: Verdict) -> None:
         """Answers a push that is not accepted, counts it and remembers the answer."""

@@ -1,4 +1,4 @@
-"""Quarantine: temporarily excludes a learner whose pushes keep failing.
+"""Quarantine: temporarily excludes a learner whose pushes keep failing or whose loss diverged.
 
 Only consecutive failures count, and only those caused by the learner: invalid content and pushes
 that never arrive. A late push, a declined pull or an older base is normal in a healthy fleet.
@@ -55,6 +55,7 @@ class Quarantine:
     def __init__(self, settings: RunSettings) -> None:
         self._settings = settings
         self._histories: dict[str, _History] = {}
+        self._held: set[str] = set()
 
     @property
     def is_empty(self) -> bool:
@@ -75,7 +76,7 @@ class Quarantine:
     def failed(self, learner_id: str, now: float) -> float | None:
         """Counts a failure. Returns the duration in seconds if a quarantine starts now."""
         after = self._settings.quarantine_after
-        if after == 0:
+        if after == 0 or learner_id in self._held:
             return None
         history = self._histories.setdefault(learner_id, _History())
         history.num_failures += 1
@@ -87,6 +88,19 @@ class Quarantine:
         history.until = now + seconds
         history.probing = False
         return seconds
+
+    def hold(self, learner_id: str) -> None:
+        """Begins a quarantine that lasts until `lift`. It replaces one for failed pushes."""
+        self._held.add(learner_id)
+        self._histories.pop(learner_id, None)
+
+    def lift(self, learner_id: str) -> None:
+        """Ends a quarantine that `hold` began."""
+        self._held.discard(learner_id)
+
+    def is_held(self, learner_id: str) -> bool:
+        """True between `hold` and `lift`."""
+        return learner_id in self._held
 
     def accepted(self, learner_id: str) -> None:
         """Clears the learner's failures after an accepted push."""

@@ -22,6 +22,7 @@ from synchronizer_server.core.pacing import RECENT_STEPS, sorted_fleet_step_s
 from synchronizer_server.core.records import DrainRecord
 
 _RATE_SMOOTHING: Final = 0.2
+_RECENT_LOSSES: Final = 15
 
 MOST_TOKENS: Final = MAX_COUNT
 """Cap on a learner's token counts, so that absurd reports cannot overflow a record."""
@@ -73,6 +74,7 @@ class Learner:
         stepped: True once it has reported a step in this incarnation.
         known_global_steps: global step of the version it has applied, by fragment.
         loss: last reported training loss, nats per token.
+        recent_losses: the last few of them.
         num_tokens: tokens reported over all incarnations.
         tokens_per_second: moving average.
         transfer_s: usual time from a pull to the staged push, seconds; None before the first.
@@ -106,6 +108,7 @@ class Learner:
     stepped: bool = False
     known_global_steps: tuple[int, ...] = ()
     loss: float | None = None
+    recent_losses: deque[float] = field(default_factory=lambda: deque(maxlen=_RECENT_LOSSES))
     num_tokens: int = 0
     tokens_per_second: float = 0.0
     transfer_s: float | None = None
@@ -355,7 +358,9 @@ class Roster:
             learner.most_tokens_per_step, self._least_rate = per_step, None
         if event.known_global_steps:
             learner.known_global_steps = event.known_global_steps
-        learner.loss = event.loss if event.loss is not None else learner.loss
+        if event.loss is not None:
+            learner.loss = event.loss
+            learner.recent_losses.append(event.loss)
         return event
 
     def _set_step(self, learner: Learner, step_s: float) -> None:

@@ -228,6 +228,8 @@ class SynchronizerCore:
                 self._data.on_requested(event, now)
             case ev.PushFailed():
                 self._pushes.on_failed(event)
+            case ev.LossJudged():
+                self._pushes.on_loss_judged(event.learner_id, event.divergence)
             case ev.PullDeclined():
                 self._pushes.on_declined(event)
             case ev.PersistFailed():

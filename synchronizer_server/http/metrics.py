@@ -37,6 +37,7 @@ from synchronizer_server.stats.metric_table import (
     MOST_LEARNERS,
     TABLE,
 )
+from synchronizer_server.stats.run_warnings import RunWarnings
 from synchronizer_server.stats.timings import Baseline
 
 _CONTENT_TYPE: Final = "text/plain; version=0.0.4; charset=utf-8"
@@ -294,6 +295,7 @@ def _put_learner(sheet: Sheet, learner: pb.LearnerStatus, before: Baseline) -> N
         ),
         ("diloco_contributed_tokens_total", learner.tokens_merged - before.merged.get(name, 0)),
         ("diloco_quarantined", bool(learner.quarantine)),
+        ("diloco_stalled", learner.stalled_seconds > 0),
     ):
         sheet.put(metric, value, learner=name)
     if learner.HasField("loss"):
@@ -366,6 +368,16 @@ def _put_engine(sheet: Sheet, engine: Engine) -> None:
     for name, histogram in timings.histograms().items():
         sheet.histogram(name, histogram)
     _put_snapshots(sheet, engine, now)
+    _put_warnings(sheet, engine.deps.warnings)
+
+
+def _put_warnings(sheet: Sheet, warnings: RunWarnings) -> None:
+    for reason, number in warnings.counts.items():
+        sheet.put("diloco_warnings_total", number, reason=str(reason))
+    for newest in {x.reason: x for x in warnings.to_messages()}.values():
+        sheet.put("diloco_warning_age_seconds", newest.seconds_ago, reason=newest.reason)
+        if newest.reason == Reason.LOSS_SPIKE and newest.seconds_ago <= FORGOTTEN_S:
+            sheet.put("diloco_loss_spike_info", 1, message=newest.message)
 
 
 def _put_snapshots(sheet: Sheet, engine: Engine, now: float) -> None:

@@ -45,7 +45,9 @@ def _learner(fields: Fields) -> Sentence:
 def _quarantine(fields: Fields) -> Sentence:
     if not fields["reason"]:
         return fields["learner_id"], "is out of quarantine"
-    text = f"is quarantined for {fields['seconds']:.0f} s"
+    text = (
+        f"is quarantined for {fields['seconds']:.0f} s" if fields["seconds"] else "is quarantined"
+    )
     return fields["learner_id"], _because(text, fields["reason"])
 
 
@@ -67,6 +69,9 @@ _SENTENCES: Final[Mapping[str, Callable[[Fields], Sentence | None]]] = {
     "quarantine": _quarantine,
     "snapshot": _snapshot,
     "persist_failed": _persist_failed,
+    "fault": lambda x: ("run", x["text"]),
+    "warning": lambda x: (x["subject"], f"{x['reason']}: {x['message']}"),
+    "warning_resolved": lambda x: (x["subject"], f"{x['reason']} is resolved"),
     "seeded": lambda _: ("run", "is seeded"),
     "complete": lambda x: ("run", f"is complete at global step {x['global_step']}"),
     "drained": lambda x: ("run", f"is drained at global step {x['global_step']}"),

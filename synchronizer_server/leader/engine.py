@@ -26,6 +26,7 @@ from synchronizer_server.fragments.pending_pushes import PendingPushes
 from synchronizer_server.fragments.updates import UpdateHistory
 from synchronizer_server.leader.buffers import PublishedBuffers
 from synchronizer_server.leader.dependencies import Dependencies
+from synchronizer_server.leader.health import HealthMonitor
 from synchronizer_server.leader.recovery import RecoveryRelay
 from synchronizer_server.leader.roll_backs import RollBacks
 from synchronizer_server.leader.round_work import RoundWork
@@ -74,6 +75,7 @@ class Engine:
             deps, self.shards, handle=self.handle, send_all=self._send_all, spawn=self.spawn
         )
         self.buffers = PublishedBuffers(deps, lambda: self.closed)
+        self.health = HealthMonitor(deps, self.handle)
         self.quorum_owed = False
         """Whether a write of the quorum failed, so that the membership may hold an older one."""
         self.complete = asyncio.Event()
@@ -220,10 +222,7 @@ class Engine:
             case fx.PersistRound():
                 self.spawn(self.rounds.persist(effect))
             case fx.PublishRound():
-                self.rounds.publish(effect)
-                if effect.summary.rolled_back:
-                    fragment = effect.summary.fragment
-                    self.roll_backs.published(fragment, self.updates.version(fragment))
+                self._publish(effect)
             case fx.RollBackFailed():
                 self.deps.committer.cancel_roll_back(effect.fragment)
                 self.roll_backs.failed(
@@ -241,14 +240,24 @@ class Engine:
                 self._completed(effect)
             case fx.QuarantineChanged():
                 self._quarantine(effect)
-            case fx.WaitChanged() | fx.LearnerChanged():
+            case fx.WaitChanged():
                 self._log_change(effect)
+            case fx.LearnerChanged():
+                self._log_change(effect)
+                self.health.on_learner_changed(effect)
             case fx.CountersCut():
                 logger.warning("%s: %s", effect.learner_id, effect.detail)
             case fx.GrantSeed() | fx.GrantData() | fx.StagePush():
                 pass  # the services read these from what `handle` returns
             case fx.AskDonor() | fx.DropDonor() | fx.EndRecovery():
                 self.relays.carry_out(effect)
+
+    def _publish(self, effect: fx.PublishRound) -> None:
+        self.rounds.publish(effect)
+        self.health.on_published(effect.summary)
+        if effect.summary.rolled_back:
+            fragment = effect.summary.fragment
+            self.roll_backs.published(fragment, self.updates.version(fragment))
 
     # -- streams ---------------------------------------------------------------------------------
 
@@ -285,11 +294,10 @@ class Engine:
         )
         if state.seeded:
             stream.send(self._schedule(state.committed, state.due_fragments()))
-        until = state.quarantine.until(learner_id)
-        if until is not None:
-            learner = state.roster.find(learner_id)
-            assert learner is not None, "current"
-            seconds = max(until - self.deps.clock(), 0.0)
+        learner = state.roster.find(learner_id)
+        if learner is not None and learner.quarantine:
+            until = state.quarantine.until(learner_id)
+            seconds = 0.0 if until is None else max(until - self.deps.clock(), 0.0)
             notice = pb.Quarantine(reason=learner.quarantine, seconds=seconds)
             stream.send(pb.ReportResponse(quarantine=notice))
         if state.finished:
@@ -329,9 +337,8 @@ class Engine:
 
     def _quarantine(self, effect: fx.QuarantineChanged) -> None:
         if effect.reason:
-            logger.warning(
-                "%s is quarantined for %.0f s: %s", effect.learner_id, effect.seconds, effect.reason
-            )
+            period = f" for {effect.seconds:.0f} s" if effect.seconds else ""
+            logger.warning("%s is quarantined%s: %s", effect.learner_id, period, effect.reason)
         else:
             logger.info("%s is no longer quarantined", effect.learner_id)
         self.deps.journal.write(

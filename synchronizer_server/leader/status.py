@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from statistics import median_low
 
 from decoupled_diloco.layout import Share
 from decoupled_diloco.protocol import ours
@@ -72,6 +73,7 @@ def status_message(engine: Engine, labels: Mapping[str, Mapping[str, str]]) -> p
         owners=_owners(engine),
         shards=shard_statuses(engine.deps.shards),
         newest_protocol_version=ours().newest_on_wire,
+        warnings=engine.deps.warnings.to_messages(),
     )
 
 
@@ -179,6 +181,8 @@ def _learner(
         tokens_processed=learner.num_tokens,
         quarantine=learner.quarantine,
         protocol_version=learner.protocol,
+        stalled_seconds=engine.health.stalls.stalled_s(learner.learner_id, now),
+        recent_loss=median_low(learner.recent_losses) if learner.recent_losses else None,
     )
 
 

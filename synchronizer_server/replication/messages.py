@@ -153,7 +153,12 @@ def encode_entry(fragment: int, entry: LogEntry) -> EncodedTensor:
     return EncodedTensor(header=pb.ReplicateResponse(tensor=header), payload=step.gradient)
 
 
-_SETTINGS_SINCE_RELEASE: Final = ("error_feedback_decay", "outer_tile")
+_SETTINGS_SINCE_RELEASE: Final = (
+    "error_feedback_decay",
+    "outer_tile",
+    "loss_tolerance",
+    "stall_after_s",
+)
 """Settings that release 0.1.0 does not know. They are sent only if they differ from the default."""
 
 

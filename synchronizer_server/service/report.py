@@ -56,12 +56,18 @@ async def _read(
         async for request in requests:
             if stream.closed:
                 return
+            if request.HasField("warning"):
+                reason = reason_of(request.warning.reason)
+                engine.health.on_warning(stream.learner_id, reason, request.warning.message)
+                continue
             event = _event(stream, request)
             engine.handle(event)
             if engine.deps.tape is not None and isinstance(event, ev.StepReported):
                 engine.deps.tape.reported(stream.learner_id, stream.incarnation, request.inner_step)
             for message in (request.inner_step, request.heartbeat):
                 engine.snapshots.on_clock(stream.learner_id, stream.incarnation, message.clock)
+            if isinstance(event, ev.StepReported | ev.Heard):
+                engine.health.on_report(event)
     except Exception as error:
         stream.close(error)
     else:

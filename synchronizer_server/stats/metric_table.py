@@ -162,9 +162,17 @@ _LEARNERS: Final = (
         "diloco_exchanged_bytes_total", "Payload bytes from and to a learner.", "learner", "leg"
     ),
     gauge("diloco_quarantined", "1 while a learner is in quarantine.", "learner"),
+    gauge("diloco_stalled", "1 while a learner sends heartbeats but no steps.", "learner"),
 )
 
 _SAFETY: Final = (
+    counter("diloco_warnings_total", "Warnings of the run in this term.", "reason"),
+    gauge("diloco_warning_age_seconds", "Time since the newest warning.", "reason"),
+    gauge(
+        "diloco_loss_spike_info",
+        "1 for 15 minutes after a loss spike; the label names the faults before it.",
+        "message",
+    ),
     gauge("diloco_standbys", "Standbys that are connected or may take over."),
     gauge("diloco_standbys_in_sync", "Standbys that can take over without losing a round."),
     gauge("diloco_standby_connected", "1 while a standby's replication stream is open.", "standby"),

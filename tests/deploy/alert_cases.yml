@@ -299,8 +299,40 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, job: synchronizer, instance: a, learner: y}
             exp_annotations:
-              summary: y keeps failing to deliver and is left out.
+              summary: y is left out for failed pushes or a diverged loss.
               runbook_url: docs/operations.md#dilocolearnerquarantined
+
+  - name: one learner hangs while another evaluates, the loss spikes, and state is lost
+    interval: 1m
+    input_series:
+      - {series: 'diloco_stalled{job="synchronizer", instance="a", learner="x"}', values: "1x20"}
+      - {series: 'diloco_stalled{job="synchronizer", instance="a", learner="y"}', values: "0x3 1x3 0x12"}
+      - {series: 'diloco_loss_spike_info{job="synchronizer", instance="a", message="it rose after x left"}', values: "1x15"}
+      - {series: 'diloco_warning_age_seconds{job="synchronizer", instance="a", reason="STALLED"}', values: "0+60x20"}
+      - {series: 'diloco_warning_age_seconds{job="synchronizer", instance="a", reason="FRESH_STATE"}', values: "0+60x20"}
+    alert_rule_test:
+      - eval_time: 6m
+        alertname: DilocoLearnerStalled
+        exp_alerts:
+          - exp_labels: {severity: warning, job: synchronizer, instance: a, learner: x}
+            exp_annotations:
+              summary: x sends heartbeats but does not train.
+              runbook_url: docs/operations.md#dilocolearnerstalled
+      - eval_time: 1m
+        alertname: DilocoLossSpike
+        exp_alerts:
+          - exp_labels: {severity: warning, job: synchronizer, instance: a, message: it rose after x left}
+            exp_annotations:
+              summary: "Loss spike: it rose after x left."
+              runbook_url: docs/operations.md#dilocolossspike
+      - eval_time: 1m
+        alertname: DilocoRunWarning
+        exp_alerts:
+          - exp_labels: {severity: warning, job: synchronizer, instance: a, reason: FRESH_STATE}
+            exp_annotations:
+              summary: The run has a new FRESH_STATE warning.
+              runbook_url: docs/operations.md#dilocorunwarning
+      - {eval_time: 16m, alertname: DilocoRunWarning, exp_alerts: []}
 
   - name: Redis is away, rounds are unsafe, snapshots are old and fail
     interval: 10s

@@ -143,7 +143,7 @@ MUTANTS = (
     Mutant("quarantined_learner_is_pulled", "roster",
            "        return self.live and not self.quarantine\n", "        return self.live\n"),
     Mutant("quarantined_learner_stays_pending", "pushes",
-           "        self.drop_learner(learner.learner_id, Reason.QUARANTINED, detail)\n", ""),
+           "self.drop_learner(learner_id, Reason.QUARANTINED, detail)", "pass"),
     Mutant("quarantine_never_ends", "synchronizer", "self._pushes.release(now)", "pass"),
     Mutant("probed_learner_is_pulled_by_every_round", "scheduler",
            " and not self._is_being_probed(x)", ""),

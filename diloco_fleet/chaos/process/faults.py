@@ -13,6 +13,7 @@ from typing import Final, Protocol
 from redis import Redis, RedisError
 
 from decoupled_diloco.errors import DilocoError, Reason
+from decoupled_diloco.processes import descendants, parent_of
 from diloco_fleet.chaos.conductor import Arm, Begin
 from diloco_fleet.chaos.frozen import Frozen
 from diloco_fleet.chaos.network.proxy import Cut, Link
@@ -22,7 +23,6 @@ from diloco_fleet.chaos.process.wiring import Wiring
 from diloco_fleet.chaos.scenario import OF_NODES, Fault, FaultKind
 from diloco_fleet.chaos.targets import REST, targets_synchronizers
 from diloco_fleet.chaos.undo import Undo
-from diloco_fleet.local.process_tree import descendants, parent_of
 from diloco_fleet.run_files import RunFiles
 
 _BYTES_PER_MBIT: Final = 125_000.0

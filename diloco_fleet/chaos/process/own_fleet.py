@@ -179,7 +179,7 @@ class OwnFleet:
             policy=RestartPolicy(
                 max_restarts=_RESTARTS, max_wait_s=_RESTART_WAIT_S, restart_left=True
             ),
-            bounds=Bounds(drain_s=fleet.drain_s, finish_s=fleet.finish_s),
+            bounds=Bounds(drain_s=fleet.time_to_kill_s, finish_s=fleet.finish_s),
             journal=self._journal,
             is_complete=lambda: False,
             redis=plan.redis.process if plan.redis is not None else None,

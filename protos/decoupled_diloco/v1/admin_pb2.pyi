@@ -176,6 +176,7 @@ class GetStatusResponse(_message.Message):
     NEWEST_PROTOCOL_VERSION_FIELD_NUMBER: _builtins.int
     OWNERS_FIELD_NUMBER: _builtins.int
     SHARDS_FIELD_NUMBER: _builtins.int
+    WARNINGS_FIELD_NUMBER: _builtins.int
     run_id: _builtins.str
     """Id of the run."""
     state: _builtins.str
@@ -246,6 +247,10 @@ class GetStatusResponse(_message.Message):
     def shards(self) -> _containers.RepeatedCompositeFieldContainer[Global___ShardStatus]:
         """The shards of this synchronizer, in order; empty if it holds its state itself."""
 
+    @_builtins.property
+    def warnings(self) -> _containers.RepeatedCompositeFieldContainer[Global___RunWarning]:
+        """The newest warnings of this term, oldest first."""
+
     def __init__(
         self,
         *,
@@ -271,14 +276,61 @@ class GetStatusResponse(_message.Message):
         newest_protocol_version: _builtins.int = ...,
         owners: _abc.Iterable[Global___OwnerStatus] | None = ...,
         shards: _abc.Iterable[Global___ShardStatus] | None = ...,
+        warnings: _abc.Iterable[Global___RunWarning] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["claim", b"claim", "data", b"data", "pace", b"pace", "replication", b"replication", "snapshot", b"snapshot", "totals", b"totals"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["claim", b"claim", "data", b"data", "global_step", b"global_step", "learners", b"learners", "newest_protocol_version", b"newest_protocol_version", "owners", b"owners", "pace", b"pace", "proof", b"proof", "quorum", b"quorum", "record_term", b"record_term", "replication", b"replication", "role", b"role", "rounds", b"rounds", "run_id", b"run_id", "shards", b"shards", "snapshot", b"snapshot", "state", b"state", "total_global_steps", b"total_global_steps", "totals", b"totals", "uptime_seconds", b"uptime_seconds", "versions", b"versions", "waits", b"waits"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["claim", b"claim", "data", b"data", "global_step", b"global_step", "learners", b"learners", "newest_protocol_version", b"newest_protocol_version", "owners", b"owners", "pace", b"pace", "proof", b"proof", "quorum", b"quorum", "record_term", b"record_term", "replication", b"replication", "role", b"role", "rounds", b"rounds", "run_id", b"run_id", "shards", b"shards", "snapshot", b"snapshot", "state", b"state", "total_global_steps", b"total_global_steps", "totals", b"totals", "uptime_seconds", b"uptime_seconds", "versions", b"versions", "waits", b"waits", "warnings", b"warnings"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___GetStatusResponse: _TypeAlias = GetStatusResponse  # noqa: Y015
+
+@_typing.final
+class RunWarning(_message.Message):
+    """A problem that stops nothing, but that an operator should see."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    REASON_FIELD_NUMBER: _builtins.int
+    SUBJECT_FIELD_NUMBER: _builtins.int
+    MESSAGE_FIELD_NUMBER: _builtins.int
+    GLOBAL_STEP_FIELD_NUMBER: _builtins.int
+    SECONDS_AGO_FIELD_NUMBER: _builtins.int
+    COUNT_FIELD_NUMBER: _builtins.int
+    RESOLVED_FIELD_NUMBER: _builtins.int
+    reason: _builtins.str
+    """Reason code, such as LOSS_SPIKE."""
+    subject: _builtins.str
+    """A learner id, or a part of the run such as snapshot."""
+    message: _builtins.str
+    """The cause and the remedy of its latest occurrence."""
+    global_step: _builtins.int
+    """Last committed global step at that time."""
+    seconds_ago: _builtins.float
+    """Seconds since then."""
+    count: _builtins.int
+    """Occurrences with this reason and subject."""
+    resolved: _builtins.bool
+    """True if the problem is known to have ended."""
+    def __init__(
+        self,
+        *,
+        reason: _builtins.str = ...,
+        subject: _builtins.str = ...,
+        message: _builtins.str = ...,
+        global_step: _builtins.int = ...,
+        seconds_ago: _builtins.float = ...,
+        count: _builtins.int = ...,
+        resolved: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["count", b"count", "global_step", b"global_step", "message", b"message", "reason", b"reason", "resolved", b"resolved", "seconds_ago", b"seconds_ago", "subject", b"subject"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RunWarning: _TypeAlias = RunWarning  # noqa: Y015
 
 @_typing.final
 class ReplicationStatus(_message.Message):
@@ -604,6 +656,8 @@ class LearnerStatus(_message.Message):
     DATA_POSITION_FIELD_NUMBER: _builtins.int
     DATA_STOP_FIELD_NUMBER: _builtins.int
     PROTOCOL_VERSION_FIELD_NUMBER: _builtins.int
+    STALLED_SECONDS_FIELD_NUMBER: _builtins.int
+    RECENT_LOSS_FIELD_NUMBER: _builtins.int
     learner_id: _builtins.str
     """Its id."""
     state: _builtins.str
@@ -644,6 +698,10 @@ class LearnerStatus(_message.Message):
     """Position after the lease in use."""
     protocol_version: _builtins.int
     """Protocol version negotiated with it; 0 until it has joined this leader."""
+    stalled_seconds: _builtins.float
+    """Seconds since its last step if it is live but stalled; otherwise 0."""
+    recent_loss: _builtins.float
+    """Median of its recent training losses in nats per token."""
     @_builtins.property
     def incarnation(self) -> _types_pb2.Incarnation:
         """Its newest incarnation."""
@@ -677,14 +735,21 @@ class LearnerStatus(_message.Message):
         data_position: _builtins.int = ...,
         data_stop: _builtins.int = ...,
         protocol_version: _builtins.int = ...,
+        stalled_seconds: _builtins.float = ...,
+        recent_loss: _builtins.float | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_loss", b"_loss", "incarnation", b"incarnation", "loss", b"loss"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_loss", b"_loss", "_recent_loss", b"_recent_loss", "incarnation", b"incarnation", "loss", b"loss", "recent_loss", b"recent_loss"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_loss", b"_loss", "accepted", b"accepted", "bytes_down", b"bytes_down", "bytes_up", b"bytes_up", "data_position", b"data_position", "data_stop", b"data_stop", "dropped", b"dropped", "heard_seconds_ago", b"heard_seconds_ago", "incarnation", b"incarnation", "labels", b"labels", "last_reason", b"last_reason", "learner_id", b"learner_id", "local_step", b"local_step", "loss", b"loss", "protocol_version", b"protocol_version", "quarantine", b"quarantine", "refused", b"refused", "shard", b"shard", "state", b"state", "tokens_merged", b"tokens_merged", "tokens_per_second", b"tokens_per_second", "tokens_processed", b"tokens_processed", "versions_behind", b"versions_behind"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_loss", b"_loss", "_recent_loss", b"_recent_loss", "accepted", b"accepted", "bytes_down", b"bytes_down", "bytes_up", b"bytes_up", "data_position", b"data_position", "data_stop", b"data_stop", "dropped", b"dropped", "heard_seconds_ago", b"heard_seconds_ago", "incarnation", b"incarnation", "labels", b"labels", "last_reason", b"last_reason", "learner_id", b"learner_id", "local_step", b"local_step", "loss", b"loss", "protocol_version", b"protocol_version", "quarantine", b"quarantine", "recent_loss", b"recent_loss", "refused", b"refused", "shard", b"shard", "stalled_seconds", b"stalled_seconds", "state", b"state", "tokens_merged", b"tokens_merged", "tokens_per_second", b"tokens_per_second", "tokens_processed", b"tokens_processed", "versions_behind", b"versions_behind"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__loss: _TypeAlias = _typing.Literal["loss"]  # noqa: Y015
     _WhichOneofArgType__loss: _TypeAlias = _typing.Literal["_loss", b"_loss"]  # noqa: Y015
+    _WhichOneofReturnType__recent_loss: _TypeAlias = _typing.Literal["recent_loss"]  # noqa: Y015
+    _WhichOneofArgType__recent_loss: _TypeAlias = _typing.Literal["_recent_loss", b"_recent_loss"]  # noqa: Y015
+    @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__loss) -> _WhichOneofReturnType__loss | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__recent_loss) -> _WhichOneofReturnType__recent_loss | None: ...
 
 Global___LearnerStatus: _TypeAlias = LearnerStatus  # noqa: Y015
 

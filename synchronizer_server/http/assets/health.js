@@ -9,8 +9,19 @@ export const isActive = (status) => ["seeding", "running"].includes(status.state
 
 export const live = (status) => status.learners.filter((learner) => learner.state === "live");
 
-export function tooFew(status) {
+function tooFew(status) {
   return isActive(status) && live(status).length < status.quorum;
+}
+
+export const isHealthy = (learner) =>
+  learner.state === "live" && !learner.quarantine && !learner.stalled_seconds;
+
+// Green only if every learner that should be training is.
+export function learnersTone(status) {
+  if (!isActive(status)) return "";
+  if (tooFew(status)) return "bad";
+  const isWhole = status.learners.every((x) => isHealthy(x) || x.state === "drained");
+  return isWhole ? "good" : "warning";
 }
 
 function leader(seen, status) {
@@ -21,8 +32,13 @@ function leader(seen, status) {
 
 function learners(status) {
   const number = live(status).length;
-  const tone = tooFew(status) ? "bad" : number ? "good" : "";
+  const tone = learnersTone(status);
   return ["learners", `${count(number)} of ${count(status.learners.length)} live`, tone];
+}
+
+function warnings(status) {
+  const number = status.warnings.filter((warning) => !warning.resolved).length;
+  return number ? ["warnings", count(number), "warning"] : null;
 }
 
 function standby(seen, status) {
@@ -67,7 +83,7 @@ export function showHealth(seen, status) {
   const leads = status.role === "leading";
   const signs = [
     leader(seen, status),
-    ...(leads ? [learners(status), held(status), standby(seen, status)] : []),
+    ...(leads ? [learners(status), held(status), warnings(status), standby(seen, status)] : []),
     shards(status),
     store(seen),
     redis(seen),

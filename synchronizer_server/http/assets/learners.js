@@ -2,13 +2,20 @@
 
 import { byId, setText, table } from "./dom.js";
 import { byName, count, cut, dash, duration, loss, names, percent } from "./format.js";
+import { isHealthy } from "./health.js";
 
 const MOST_LEARNERS = 300;
 const MOST_NAMED = 4;
 const HAS_LEFT = ["left", "drained"];
 const TONES = {
   live: "good", joined: "warning", expected: "warning", disconnected: "warning", gone: "bad",
+  quarantine: "bad", stalled: "bad",
 };
+
+function stateOf(learner) {
+  if (learner.stalled_seconds) return "stalled";
+  return learner.quarantine && learner.state === "live" ? "quarantine" : learner.state;
+}
 
 const labels = (learner) =>
   Object.entries(learner.labels).map(([key, value]) => `${key}=${value}`).join(" ");
@@ -25,8 +32,8 @@ const columns = [
   },
   {
     name: "state",
-    text: ({ learner }) => (learner.quarantine ? "quarantine" : learner.state),
-    tone: ({ learner }) => (learner.quarantine ? "bad" : TONES[learner.state]),
+    text: ({ learner }) => stateOf(learner),
+    tone: ({ learner }) => TONES[stateOf(learner)],
     title: ({ learner }) => learner.quarantine,
   },
   {
@@ -36,7 +43,12 @@ const columns = [
     text: ({ learner }) => dash(learner.incarnation, (x) => `${x.term}.${x.number}`),
   },
   { name: "step", number: true, text: ({ learner }) => count(learner.local_step) },
-  { name: "loss", number: true, text: ({ learner }) => dash(learner.loss, (x) => loss(x)) },
+  {
+    name: "loss",
+    what: "median of its recent steps",
+    number: true,
+    text: ({ learner }) => dash(learner.recent_loss, (x) => loss(x)),
+  },
   { name: "tokens/s", number: true, text: ({ learner }) => count(learner.tokens_per_second) },
   {
     name: "behind",
@@ -86,7 +98,7 @@ const leased = {
 // Learners that have left come last. If not all fit, unhealthy learners come first.
 function rank(learner, areMany) {
   if (HAS_LEFT.includes(learner.state)) return 2;
-  return areMany && learner.state === "live" && !learner.quarantine ? 1 : 0;
+  return areMany && isHealthy(learner) ? 1 : 0;
 }
 
 export function showLearners(seen, status) {

@@ -2,7 +2,7 @@
 
 import { draw } from "./curve.js";
 import { byId, figures, fill, make, setText, setTitle, setTone, table } from "./dom.js";
-import { isActive, showHealth, tooFew, live } from "./health.js";
+import { isHealthy, learnersTone, live, showHealth } from "./health.js";
 import { showLearners } from "./learners.js";
 import { showShards } from "./shards.js";
 import {
@@ -28,8 +28,8 @@ export function show(seen) {
     byId(id).hidden = !leads;
   }
   const parts = [
-    showHead, showHealth, showProgress, showWaits, showLosses, showLearners, showRounds,
-    showFragments, showShards, showSynchronizers, showStorage, showData, showEvents,
+    showHead, showHealth, showProgress, showWarnings, showWaits, showLosses, showLearners,
+    showRounds, showFragments, showShards, showSynchronizers, showStorage, showData, showEvents,
   ];
   const failures = [];
   for (const part of parts) {
@@ -92,11 +92,12 @@ function paceFigures(seen, status) {
   const { totals, pace } = status;
   return [
     ["learners live", `${count(here.length)} of ${count(status.learners.length)}`,
-      tooFew(status) ? BAD : isActive(status) ? GOOD : ""],
+      learnersTone(status)],
     ["quorum", count(status.quorum)],
     ["participation", totals?.live ? percent(totals.participation) : "-"],
     ["tokens/s", count(tokens)],
-    ["tokens merged", count(totals?.tokens_merged ?? 0)],
+    // The total counts a token once for each fragment that it was merged into.
+    ["tokens merged", count((totals?.tokens_merged ?? 0) / (status.versions.length || 1))],
     ["measured H", totals?.measured_h ? totals.measured_h.toFixed(1) : "-"],
     ["inner step", pace?.step_seconds ? step(pace.step_seconds) : "-"],
     ["grace window", pace?.grace_seconds ? step(pace.grace_seconds) : "-"],
@@ -106,6 +107,22 @@ function paceFigures(seen, status) {
     ["sent down", size(totals?.bytes_down ?? 0)],
     ["term began", `${duration(status.uptime_seconds)} ago`],
   ];
+}
+
+function showWarnings(_, status) {
+  byId("warnings").hidden = !status.warnings.length;
+  fill(
+    byId("warning-list"),
+    [...status.warnings].reverse().map((x) => [`${x.reason} ${x.subject}`, x]),
+    () => make("li"),
+    (line, warning) => {
+      const notes = [`global step ${count(warning.global_step)}`];
+      if (warning.count > 1) notes.push(`${count(warning.count)} times`);
+      if (warning.resolved) notes.push("resolved");
+      setText(line, `${warning.subject}: ${warning.reason} (${notes.join(", ")}): ${warning.message}`);
+      setTone(line, warning.resolved ? "" : WARNING);
+    },
+  );
 }
 
 function showWaits(_, status) {
@@ -127,13 +144,20 @@ function waitText(wait) {
   return `${wait.reason}${detail} (${duration(wait.seconds)})`;
 }
 
-function showLosses(seen) {
+// The median over the training learners' recent steps; undefined if none reports a loss.
+function recentLoss(status) {
+  const losses = status.learners.filter(isHealthy).map((x) => x.recent_loss).filter(Number.isFinite);
+  return losses.sort((a, b) => a - b)[losses.length >> 1];
+}
+
+function showLosses(seen, status) {
   const last = seen.losses.at(-1);
   setText(
     byId("loss-note"),
     last
-      ? `${loss(last[1], 4)} nats per token at global step ${count(last[0])}; median of the ` +
-          "contributors, since this synchronizer began to lead"
+      ? `${loss(recentLoss(status) ?? last[1], 4)} nats per token at global step ` +
+          `${count(last[0])}, the median of recent steps; the curve shows each round's ` +
+          "contributors since this synchronizer began to lead"
       : "shown once learners contribute and report a loss",
   );
   draw(byId("loss"), seen.losses);

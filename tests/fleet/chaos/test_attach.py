@@ -109,7 +109,13 @@ def test_attached_fleet_refuses_only_link_faults_and_missing_shards(files: RunFi
             except UsageError as error:
                 refused[name] = error.message
     assert "diloco run --shards 2" in refused.pop("shard-kill")
-    assert set(refused) == {"redis-kill", "datacenter-partition", "slow-link", "everything"}
+    assert set(refused) == {
+        "redis-kill",
+        "datacenter-partition",
+        "slow-link",
+        "long-outage",
+        "everything",
+    }
     assert all("run without --attach" in message for message in refused.values())
 
 

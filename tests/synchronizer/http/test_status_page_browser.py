@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 import pytest_asyncio
 
+from decoupled_diloco.errors import Reason
 from decoupled_diloco.v1 import admin_pb2, types_pb2
 from decoupled_diloco.v1.shard_pb2 import ShardInfo
 from synchronizer_server.http import facts
@@ -89,6 +90,25 @@ async def test_the_page_shows_the_fleet_updates_and_runs_no_learner_markup(
         await hostile.step()
         await tab.until(shows("#rounds", HOSTILE) + " || " + shows("#rounds", "learner-10"))
         assert tab.problems == [], "no error, no dialog, nothing that the policy had to refuse"
+
+
+async def test_the_page_shows_warnings_and_does_not_overstate(tmp_path: Path, tab: Tab) -> None:
+    async with shown(tmp_path, **fleet_of(2)) as (fleet, viewer):
+        a, b = await fleet.seeded("a", "b")
+        for _ in range(4):
+            await round_of(fleet, a, b)
+        await a.step(loss=9.0)
+        b.hang_up()
+        fleet.engine.deps.warnings.warn(Reason.FRESH_STATE, "a", HOSTILE)
+        await tab.open(viewer.page.url)
+        await tab.until(shows("#warning-list", HOSTILE))
+        await tab.until(shows("#signs .warning", "1 of 2 live"))
+        per_fragment = (await fleet.status()).totals.tokens_merged // 4
+        await tab.until(shows("#figures", f"tokens merged{per_fragment}measured"))
+        assert "9.0" not in await tab.text("#learners td:nth-of-type(4)")
+        assert (await tab.text("#loss-note")).startswith("2.5")
+        keep("warnings", await tab.picture())
+        assert tab.problems == []
 
 
 async def test_the_page_shows_a_lost_connection_and_reconnects(tmp_path: Path, tab: Tab) -> None:

@@ -124,8 +124,30 @@ spec:
           for: 2m
           labels: {severity: warning}
           annotations:
-            summary: "{{ $labels.learner }} keeps failing to deliver and is left out."
+            summary: "{{ $labels.learner }} is left out for failed pushes or a diverged loss."
             runbook_url: docs/operations.md#dilocolearnerquarantined
+
+        - alert: DilocoLearnerStalled
+          expr: diloco_stalled == 1
+          for: 5m
+          labels: {severity: warning}
+          annotations:
+            summary: "{{ $labels.learner }} sends heartbeats but does not train."
+            runbook_url: docs/operations.md#dilocolearnerstalled
+
+        - alert: DilocoLossSpike
+          expr: diloco_loss_spike_info == 1
+          labels: {severity: warning}
+          annotations:
+            summary: "Loss spike: {{ $labels.message }}."
+            runbook_url: docs/operations.md#dilocolossspike
+
+        - alert: DilocoRunWarning
+          expr: diloco_warning_age_seconds{reason!~"STALLED|LOSS_SPIKE"} < 900
+          labels: {severity: warning}
+          annotations:
+            summary: "The run has a new {{ $labels.reason }} warning."
+            runbook_url: docs/operations.md#dilocorunwarning
 
         - alert: DilocoStoreFailing
           expr: diloco_store_up == 0

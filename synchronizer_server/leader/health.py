@@ -1,0 +1,178 @@
+"""Watches the health of the training: diverged and stalled learners, and loss spikes.
+
+The core learns only the verdicts, as events. A tape therefore replays whatever the judge's rules.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable
+from typing import Final
+
+from decoupled_diloco.errors import Reason
+from synchronizer_server.core import effects as fx
+from synchronizer_server.core import events as ev
+from synchronizer_server.core.losses import LossJudge, Spike
+from synchronizer_server.core.roster import Learner, LearnerState
+from synchronizer_server.core.stalls import StallDetector
+from synchronizer_server.leader.dependencies import Dependencies
+
+_FLEET: Final = "fleet"
+_MAX_NAMED_FAULTS: Final = 3
+_FAULT_SYNCS: Final = 10
+"""For this many syncs, a fault may explain a spike. The outer momentum lasts about as long."""
+
+_WARM_UP_SYNCS: Final = 10
+"""While the outer momentum builds up, a healthy run may overshoot."""
+
+_OUTAGE_SYNCS: Final = 3
+"""A pause in merging is a fault if this many syncs would have fitted into it."""
+
+
+class HealthMonitor:
+    """Turns the learners' reports into quarantines and warnings.
+
+    Args:
+        deps: the engine's components.
+        handle: feeds an event to the engine.
+
+    Attributes:
+        stalls: knows which learners are stalled.
+    """
+
+    def __init__(self, deps: Dependencies, handle: Callable[[ev.Event], object]) -> None:
+        settings = deps.settings
+        self.stalls = StallDetector(settings.stall_after_s)
+        self._judge = LossJudge(settings.sync_interval, settings.loss_tolerance)
+        self._state = deps.core.state
+        self._warnings = deps.warnings
+        self._journal = deps.journal
+        self._handle = handle
+        self._diverged: set[str] = set()
+        self._faults: deque[tuple[int, str]] = deque(maxlen=_MAX_NAMED_FAULTS)
+        self._spike: Spike | None = None
+        self._spike_seen_step = 0
+        self._published_at: float | None = None
+
+    def on_report(self, event: ev.StepReported | ev.Heard) -> None:
+        """Takes a step or a heartbeat that the core has just handled."""
+        state = self._state
+        learner = state.roster.current(event.learner_id, event.incarnation)
+        if learner is None or not learner.live or not state.seeded or state.complete:
+            return
+        name = learner.learner_id
+        if isinstance(event, ev.Heard):
+            if self.stalls.on_heartbeat(name, learner.step_s, state.now):
+                self._warn_of_stall(learner)
+        elif event.num_steps > 0:
+            self.stalls.on_step(name, state.now)
+            self._warnings.resolve(Reason.STALLED, name)
+            if event.loss is not None:
+                self._judge.observe(name, event.loss)
+            self._apply_verdict(learner)
+
+    def on_warning(self, learner_id: str, reason: Reason, message: str) -> None:
+        """Takes a warning that a learner sent."""
+        self._warnings.warn(reason, learner_id, message)
+        if reason in {Reason.FRESH_STATE, Reason.WEIGHTS_REPLACED}:
+            self._note_fault(f"{learner_id} reported {reason}")
+
+    def on_learner_changed(self, change: fx.LearnerChanged) -> None:
+        """Takes a change of a learner's membership state."""
+        name, state = change.learner_id, LearnerState(change.state)
+        self.stalls.forget(name)
+        self._judge.pause(name)
+        if state is LearnerState.DRAINED:
+            self._judge.forget(name)  # the operator's way to accept a site's new data
+        if state.has_left:
+            self._warnings.resolve(Reason.STALLED, name)
+            self._note_fault(f"{name} left")
+        elif state in {LearnerState.DISCONNECTED, LearnerState.GONE}:
+            self._note_fault(f"{name} was lost")
+
+    def on_published(self, summary: fx.RoundSummary) -> None:
+        """Takes a published round, and looks for a spike."""
+        state = self._state
+        if self._published_at is None and state.first_step > 1:
+            self._note_fault("the synchronizer came back from a restart or failover")
+        pause_s = 0.0 if self._published_at is None else state.now - self._published_at
+        self._published_at = state.now
+        sync_s = state.settings.sync_interval * summary.step_s
+        if pause_s > max(_OUTAGE_SYNCS * sync_s, state.settings.heartbeat_timeout_s):
+            self._note_fault(f"merging paused for {pause_s:.0f} s")
+        if summary.rolled_back:
+            self._note_fault(f"fragment {summary.fragment} was rolled back")
+        if not self._faults and self._syncs_since(0) < _WARM_UP_SYNCS:
+            return
+        if (spike := self._judge.spike()) is not None:
+            if self._spike is None or self._syncs_since(self._spike_seen_step) > _FAULT_SYNCS:
+                self._spike = spike
+                self._warn_of_spike(spike)
+            self._spike_seen_step = state.committed
+        elif self._spike is not None and self._judge.is_over(self._spike):
+            self._spike = None
+            self._warnings.resolve(Reason.LOSS_SPIKE, _FLEET)
+
+    def _apply_verdict(self, learner: Learner) -> None:
+        state, name = self._state, learner.learner_id
+        divergence = self._judge.divergence(name)
+        if not divergence:
+            if name in self._diverged:
+                self._diverged.remove(name)
+                self._handle(ev.LossJudged(learner_id=name, divergence=""))
+                self._warnings.resolve(Reason.LOSS_DIVERGED, name)
+            return
+        if state.quarantine.is_held(name):
+            return
+        # The verdict is statistical, so it alone never stops the merging.
+        if len(state.roster.taking_part()) - learner.takes_part >= state.quorum:
+            self._handle(ev.LossJudged(learner_id=name, divergence=divergence))
+            outcome = "It is quarantined until its loss recovers"
+        elif name in self._diverged:
+            return
+        else:
+            outcome = "It is still merged, because the quorum needs it; see `diloco quorum`"
+        self._diverged.add(name)
+        self._note_fault(f"{name} diverged")
+        self._warnings.warn(
+            Reason.LOSS_DIVERGED,
+            name,
+            f"{divergence}. {outcome}. Check its data and hardware. If its data changed on "
+            "purpose, drain it and start it again, or raise loss_tolerance",
+        )
+
+    def _warn_of_stall(self, learner: Learner) -> None:
+        name = learner.learner_id
+        self._judge.pause(name)
+        self._warnings.warn(
+            Reason.STALLED,
+            name,
+            f"it sends heartbeats, but has not stepped for "
+            f"{self.stalls.stalled_s(name, self._state.now):.0f} s. Unless it is evaluating or "
+            "saving, see the thread stacks in its log and restart it",
+        )
+
+    def _warn_of_spike(self, spike: Spike) -> None:
+        faults = [text for step, text in self._faults if self._syncs_since(step) <= _FAULT_SYNCS]
+        cause = (
+            f" after {' and '.join(faults)}"
+            if faults
+            else ", with no fault before it; check the data and the learning rates"
+        )
+        self._warnings.warn(
+            Reason.LOSS_SPIKE,
+            _FLEET,
+            f"the training loss rose from {spike.usual:.3g} to {spike.level:.3g}{cause}. If it "
+            "does not recover, restore an earlier snapshot",
+        )
+
+    def _note_fault(self, what: str) -> None:
+        """Remembers a possible cause of a spike, also for the report's held-out losses."""
+        step = self._state.committed
+        text = f"{what} at global step {step}"
+        if (step, text) not in self._faults and not self._state.complete:
+            self._faults.append((step, text))
+            self._journal.write("fault", text=text)
+
+    def _syncs_since(self, global_step: int) -> float:
+        return (self._state.committed - global_step) / self._state.num_fragments

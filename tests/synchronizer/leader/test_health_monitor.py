@@ -1,0 +1,141 @@
+"""Over gRPC: diverged and stalled learners, spikes and learners' warnings reach the operator."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+from decoupled_diloco.errors import Reason
+from decoupled_diloco.v1 import admin_pb2
+from decoupled_diloco.v1 import synchronizer_pb2 as pb
+from synchronizer_server.core import events as ev
+from synchronizer_server.http.metrics import Metrics, Source
+from synchronizer_server.leader.status import status_message
+from synchronizer_server.stats.run_warnings import MAX_MESSAGE_CHARS, MAX_WARNINGS
+from tests.support.synchronizer.fake_learner import PATIENCE_S, make_settings, serving, until
+
+pytestmark = pytest.mark.asyncio
+
+
+async def report_losses(fleet, losses, num_steps):
+    """Lets each learner report its loss, in lockstep."""
+    find = fleet.engine.core.state.roster.find
+    for _ in range(num_steps):
+        for learner, loss in losses.items():
+            await learner.step(loss=loss)
+        await until(lambda: all(find(x.learner_id).local_step == x.local_step for x in losses))
+
+
+async def diverge(fleet):
+    good, bad = await fleet.seeded("good", "bad")
+    await report_losses(fleet, {good: 2.4, bad: 2.4}, 52)
+    await report_losses(fleet, {good: 2.4, bad: 41.0}, 24)
+    return good, bad
+
+
+async def warnings_of(fleet):
+    return [(x.reason, x.subject, x.resolved) for x in (await fleet.status()).warnings]
+
+
+def taking_part(fleet):
+    return [x.learner_id for x in fleet.engine.core.state.roster.taking_part()]
+
+
+async def rejoin(fleet, learner):
+    return await fleet.learner(learner.learner_id, request_id="again")
+
+
+def metrics_of(fleet):
+    source = Source(status=lambda: status_message(fleet.engine, {}), engine=lambda: fleet.engine)
+    return Metrics(source).exposition()[0].decode()
+
+
+async def test_diverged_learner_is_quarantined_through_a_restart_until_it_recovers():
+    async with serving(settings=make_settings(num_learners=2, quorum=1)) as fleet:
+        good, bad = await diverge(fleet)
+        reason = (await bad.expect("quarantine")).reason
+        assert reason.startswith("LOSS_DIVERGED: its loss rose from 2.4 to 41")
+        assert taking_part(fleet) == ["good"]
+        assert not any("bad" in x.pending for x in (await fleet.status()).rounds)
+        assert await warnings_of(fleet) == [("LOSS_DIVERGED", "bad", False)]
+        bad = await rejoin(fleet, bad)
+        assert (await bad.expect("quarantine")).reason == reason
+        await report_losses(fleet, {good: 2.4, bad: 2.4}, 40)
+        assert not (await bad.expect("quarantine")).reason
+        assert taking_part(fleet) == ["bad", "good"]
+        assert await warnings_of(fleet) == [("LOSS_DIVERGED", "bad", True)]
+
+
+async def test_diverged_learner_is_merged_while_the_quorum_needs_it():
+    async with serving(settings=make_settings(num_learners=2, quorum=2)) as fleet:
+        _, bad = await diverge(fleet)
+        assert taking_part(fleet) == ["bad", "good"]
+        assert await warnings_of(fleet) == [("LOSS_DIVERGED", "bad", False)]
+        await fleet.admin.SetQuorum(admin_pb2.SetQuorumRequest(request_id="1", quorum=1))
+        await report_losses(fleet, {bad: 41.0}, 1)
+        assert taking_part(fleet) == ["good"]
+
+
+async def test_drain_and_restart_accept_a_new_level():
+    async with serving(settings=make_settings(num_learners=2, quorum=1)) as fleet:
+        good, bad = await diverge(fleet)
+        incarnation = fleet.engine.core.state.roster.find("bad").incarnation
+        fleet.engine.handle(ev.LearnerDrained(learner_id="bad", reason="new data"))
+        fleet.engine.handle(ev.LearnerLeft(learner_id="bad", incarnation=incarnation, reason=""))
+        await report_losses(fleet, {good: 2.4, await rejoin(fleet, bad): 41.0}, 80)
+        assert taking_part(fleet) == ["bad", "good"]
+
+
+async def test_spike_names_the_fault_before_it_and_is_resolved():
+    async with serving(settings=make_settings(num_learners=1)) as fleet:
+        (a,) = await fleet.seeded("a")
+
+        async def train(loss):
+            await report_losses(fleet, {a: loss}, 24)
+            pull = await a.expect("pull")
+            await a.push(pull)
+            await fleet.committed_is(pull.global_step)
+
+        await train(2.6)
+        await a.send_report(warning=pb.LearnerWarning(reason="FRESH_STATE", message="no peer"))
+        await train(4.4)
+        spike = (await fleet.status()).warnings[-1]
+        assert "from 2.6 to 4.4 after a reported FRESH_STATE at global step 1" in spike.message
+        assert f'diloco_loss_spike_info{{message="{spike.message}"}} 1.0' in metrics_of(fleet)
+        assert 'diloco_warnings_total{reason="FRESH_STATE"} 1.0' in metrics_of(fleet)
+        await train(2.6)
+        assert (await warnings_of(fleet))[-1] == ("LOSS_SPIKE", "fleet", True)
+
+
+async def test_learner_with_only_heartbeats_is_stalled_until_it_steps():
+    settings = make_settings(num_learners=1, stall_after_s=0.01)
+    async with serving(settings=settings) as fleet:
+        (a,) = await fleet.seeded("a")
+        await report_losses(fleet, {a: 2.4}, 4)
+        async with asyncio.timeout(PATIENCE_S):
+            while not (await fleet.status()).learners[0].stalled_seconds:
+                await a.send_report(heartbeat=pb.Heartbeat())
+        assert await warnings_of(fleet) == [("STALLED", "a", False)]
+        assert 'diloco_stalled{learner="a"} 1.0' in metrics_of(fleet)
+        await report_losses(fleet, {a: 2.4}, 1)
+        assert await warnings_of(fleet) == [("STALLED", "a", True)]
+        assert 'diloco_stalled{learner="a"} 0.0' in metrics_of(fleet)
+
+
+async def test_warnings_are_bounded_in_length_number_and_journal():
+    kinds = []
+    async with serving(on_event=lambda kind, _: kinds.append(kind)) as fleet:
+        a, warnings = await fleet.learner("a"), fleet.engine.deps.warnings
+        assert a.joined.accepts_warnings
+        for _ in range(30):
+            await a.send_report(warning=pb.LearnerWarning(reason="?", message="\x1b[2J\n" * 500))
+        await until(lambda: warnings.counts[Reason.INTERNAL] == 30)
+        [listed] = warnings.to_messages()
+        assert listed.message.startswith(r"\x1b[2J \x1b")
+        assert (listed.count, len(listed.message)) == (30, MAX_MESSAGE_CHARS)
+        assert kinds.count("warning") == 10
+        names = [f"learner-{i}" for i in range(MAX_WARNINGS)]
+        for name in names:
+            warnings.warn(Reason.FRESH_STATE, name, "no peer")
+        assert [x.subject for x in warnings.to_messages()] == names
