@@ -23,9 +23,13 @@ from decoupled_diloco import fault_points
 from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.security.credentials import Security
 from decoupled_diloco.settings import RunSettings
+from decoupled_diloco.values.urls import Url
 from decoupled_diloco.values.versions import Incarnation, Version
-from learner_client.checkpoint.saved_state import SavedState, saved_state_from
+from learner_client.checkpoint.process_state import ProcessState
+from learner_client.checkpoint.restorer import RunFacts
+from learner_client.checkpoint.saved_state import saved_state_from
 from learner_client.checkpoint.snapshots import SnapshotDirectory, SnapshotExchange
+from learner_client.checkpoint.stateful import Stateful
 from learner_client.checkpoint.training_state import SavedLearner, TrainingState
 from learner_client.config.environment import read_environment
 from learner_client.config.settings import check_connections
@@ -53,6 +57,7 @@ from learner_client.step.watchdog import Watchdog
 from learner_client.sync import join_wait
 from learner_client.sync.buffer_sync import BufferSync
 from learner_client.sync.inner_work import InnerWork
+from learner_client.sync.keeper import StateKeeper, Storage
 from learner_client.sync.link import Identity
 from learner_client.sync.local import LocalRun, local_settings
 from learner_client.sync.worker import Worker
@@ -80,7 +85,8 @@ class Learner(Batching):
     ``async with`` to run many learners in one event loop; it installs no signal handler.
 
     ``address``, ``learner_id``, ``run_id``, ``recover``, ``frozen_weights``, ``security``,
-    ``connections``, ``metrics_address`` and ``journal`` default to the ``DILOCO_*`` variables.
+    ``connections``, ``metrics_address``, ``journal``, ``checkpoints``, ``checkpoint_every_s``,
+    ``snapshots`` and ``resume_from`` default to the ``DILOCO_*`` variables.
 
     Args:
         model: an ``nn.Module`` that is already on its device, or a ``Parameters`` implementation.
@@ -106,8 +112,15 @@ class Learner(Batching):
         check_updates: whether to raise an error if the loop keeps undoing the fleet's updates,
             and to restore the published copy if the weights are replaced from outside.
         inner_state: the inner optimizer's state, which is sent to recovering peers.
-        recover: how a learner without a saved state starts. ``params`` takes only the published
-            parameters. ``peer`` and ``checkpoint`` also fetch a peer's inner state.
+        recover: the source of the inner state at the start. ``peer`` asks another learner, unless
+            the own checkpoint is as good. ``checkpoint`` asks only if there is none. ``params``
+            uses neither, and is the default without ``checkpoints``.
+        checkpoints: directory or URL for this learner's own checkpoint, which is written in the
+            background and at a clean stop. Learners may share it. "" turns it off.
+        checkpoint_every_s: seconds between these checkpoints.
+        resume_from: a snapshot, or a learner checkpoint in one, if it is not in ``snapshots``.
+        stateful: further objects to save and restore, by name, such as a ``GradScaler``. Each has
+            ``state_dict`` and ``load_state_dict``.
         labels: key-value metadata for operators. The process id and host are added.
         join_timeout_s: seconds that joining may go without progress. It does not expire while
             the parameters or a peer's state are being transferred. None waits forever.
@@ -122,10 +135,9 @@ class Learner(Batching):
         transport: factory for a custom transport, used instead of ``address``.
         connect: factory that opens a custom transport to a given address, instead of gRPC.
         runtime: clock, random generator and threading; replaced in deterministic tests.
-        snapshots: where to write this learner's checkpoints for fleet snapshots. Without it,
-            snapshots exclude this learner.
-        training_state: returns a copy of the loop's state (see `TrainingState.capture`). It is
-            called inside ``step`` when a snapshot is due. Required with ``snapshots``.
+        snapshots: directory or URL for this learner's checkpoints in fleet snapshots.
+        training_state: returns the state for a snapshot (see `TrainingState.capture`), instead of
+            the one that the learner collects. It is called inside ``step``.
 
     Attributes:
         metrics: the Prometheus collector, for a registry or for ``serve_metrics``.
@@ -136,7 +148,6 @@ class Learner(Batching):
     """
 
     _search: LeaderSearch | None = None
-    _saved: SavedState | None = None
     _worker: Worker | LocalRun | None = None
     _task: asyncio.Task[None] | None = None
     _stepped_at = 0.0
@@ -161,6 +172,10 @@ class Learner(Batching):
         check_updates: bool = True,
         inner_state: InnerState | None = None,
         recover: str | None = None,
+        checkpoints: str | Path | Url | None = None,
+        checkpoint_every_s: float | None = None,
+        resume_from: str | Path | Url | None = None,
+        stateful: Mapping[str, Stateful] | ProcessState | None = None,
         labels: Mapping[str, str] | None = None,
         join_timeout_s: float | None = 300.0,
         security: Security | None = None,
@@ -173,35 +188,31 @@ class Learner(Batching):
         transport: Callable[[], Transport] | None = None,
         connect: Callable[[str], Transport] | None = None,
         runtime: Runtime | None = None,
-        snapshots: SnapshotDirectory | None = None,
+        snapshots: SnapshotDirectory | str | Path | Url | None = None,
         training_state: Callable[[SavedLearner], TrainingState] | None = None,
     ) -> None:
+        super().__init__()
         self._local_settings = local_settings(mode, settings)
-        self._uses_grpc = self._local_settings is None
-        self._environ = os.environ if environ is None else environ
-        self._defaults = defaults = read_environment(self._environ)
+        self._read_defaults(environ, checkpoints, checkpoint_every_s, resume_from)
         if self._uses_grpc and transport is None:
-            address = address or defaults.required("address")
+            address = address or self._defaults.required("address")
         self._identity = self._identify(learner_id, run_id, labels)
-        security = security or defaults.security()
-        self._connections = defaults.connections if connections is None else connections
+        security = security or self._defaults.security()
+        self._connections = self._defaults.connections if connections is None else connections
         check_connections(self._connections)
-        self._is_metrics_public = security.insecure or defaults.is_page_open
-        self._monitor = Monitor(
-            journal or defaults.journal,
-            metrics_address or defaults.metrics_address,
-            on_change,
-            on_move,
-        )
+        metrics_at = metrics_address or self._defaults.metrics_address
+        self._monitor = Monitor(journal or self._defaults.journal, metrics_at, on_change, on_move)
         self._set_up_exchange(security)
         self._set_up_supervision()
         self._join_timeout_s, self._runtime = join_timeout_s, runtime
         self._hooks = StepHooks(model, optimizer, tokens_per_step, weight_copies)
         self._schedule = GlobalSchedule(scheduler)
-        self._set_up_state(inner_state, recover, snapshots, training_state)
         options = optimizer_options(inner_state, self._hooks, weight_copies)
         options |= {"embedding_names": embedding_names, "check_updates": check_updates}
-        self._set_up_model(model, frozen_weights or defaults.frozen_mode(learner_id), options)
+        self._set_up_model(model, frozen_weights or self._defaults.frozen_mode(learner_id), options)
+        state = self._set_up_state(inner_state, recover, stateful, options["weight_copies"])
+        _check_has_state(state, checkpoints=checkpoints, resume_from=resume_from, stateful=stateful)
+        self._set_up_storage(state, snapshots, training_state)
         if self._uses_grpc:
             self._set_up_search(address, security, transport, connect)
 
@@ -214,7 +225,7 @@ class Learner(Batching):
 
         It counts the step, writes pending updates into the model, copies the fragments that are due
         next and queues a report. It also copies the inner state if a peer has requested it, and the
-        training state if a snapshot is due.
+        training state if a snapshot or checkpoint is due.
 
         Args:
             num_tokens: tokens trained in this step.
@@ -270,6 +281,7 @@ class Learner(Batching):
         self._inner.serve(self._exchange.core)
         self._buffers.after_step(is_finished=self.finished)
         self._schedule.follow(self.global_step)
+        self._keeper.after_step()
         now = time.perf_counter()
         loop_s, self._stepped_at = now - self._stepped_at, now
         self._exchange.report(
@@ -439,7 +451,16 @@ class Learner(Batching):
             raise UsageError(
                 Reason.CONFIG_CONFLICT, "load the state before entering: the learner has joined"
             )
-        self._saved = saved_state_from(state)
+        self._keeper.saved = saved = saved_state_from(state)
+        self._exchange.fresh_at = saved.fresh_at
+        self.assume_restored()
+
+    def assume_restored(self) -> None:
+        """Declares that the script restores the optimizer by itself. Call it before entering.
+
+        The learner then reads no checkpoint, asks no peer and does not warn of fresh state.
+        ``load_state_dict`` implies it.
+        """
         self._inner.is_restored = True
 
     def adopt_published(self, timeout_s: float = _ADOPT_S) -> int:
@@ -495,16 +516,31 @@ class Learner(Batching):
         trace: TracebackType | None,
     ) -> None:
         """Leaves the run. Exceptions propagate."""
-        self.close("done" if kind is None else f"the training loop raised {kind.__name__}")
+        self.close(self._on_exit(kind))
 
     def close(self, reason: str = "done", timeout_s: float = _CLOSE_S) -> None:
-        """Leaves the run and stops the background thread within ``timeout_s``. Idempotent."""
+        """Leaves the run and stops the background thread within ``timeout_s``. Idempotent.
+
+        With ``checkpoints``, it also writes a last one, however long that takes.
+        """
         if self._worker is None:
             return
         with self._resources, self.paused():
             self._hooks.remove()
             self._buffers.before_leaving()
+            self._keeper.save_at_stop(
+                lambda: self._model is not None and self._model.replacement.have_changed()
+            )
             self._leave(reason, timeout_s)
+            self._keeper.close()
+
+    def _on_exit(self, kind: type[BaseException] | None) -> str:
+        """Returns the reason for leaving. After an error, the last periodic checkpoint stays."""
+        if kind is None:
+            return "done"
+        if issubclass(kind, Exception):
+            self._keeper.skip_last_checkpoint()
+        return f"the training loop raised {kind.__name__}"
 
     def _leave(self, reason: str, timeout_s: float) -> None:
         assert self._worker is not None, "entered"
@@ -548,7 +584,7 @@ class Learner(Batching):
         trace: TracebackType | None,
     ) -> None:
         """Leaves the run. Exceptions propagate."""
-        await self.aclose("done" if kind is None else f"the training loop raised {kind.__name__}")
+        await self.aclose(self._on_exit(kind))
 
     async def aclose(self, reason: str = "done") -> None:
         """Leaves the run and waits for the background task to end."""
@@ -575,7 +611,8 @@ class Learner(Batching):
     def _new_worker(self) -> Worker | LocalRun:
         frozen = () if self._model is None else self._model.frozen_tensors()
         if (settings := self._local_settings) is not None:
-            return LocalRun(self._exchange, self._parameters, settings, self._saved, frozen)
+            self._keeper.restore(RunFacts())
+            return LocalRun(self._exchange, self._parameters, settings, self._keeper.saved, frozen)
         assert self._search is not None, "a learner of a fleet"
         self._buffers.copy_initial()
         return Worker(
@@ -584,17 +621,19 @@ class Learner(Batching):
             identity=dataclasses.replace(self._identity, frozen=frozen),
             search=self._search,
             runtime=self._runtime,
-            saved=self._saved,
+            keeper=self._keeper,
             inner=self._inner,
             buffers=self._buffers,
         )
 
     def _begin(self, buffers: dict[str, torch.Tensor]) -> None:
-        self._boundary.begin(self._saved, self.settings)
+        saved = self._keeper.saved
+        self._boundary.begin(saved, self.settings)
         # A restored learner's own buffers match its local progress, which it keeps.
-        self._buffers.begin(buffers if self._saved is None or self.finished else {})
-        if self._saved is not None:
-            self._saved.published.clear()  # else they outlive the updates that replace them
+        self._buffers.begin(buffers if saved is None or self.finished else {})
+        self._keeper.begin(self._monitor.journal, is_finished=self.finished)
+        if saved is not None:
+            saved.published.clear()  # else they outlive the updates that replace them
             self._wake()
         if self.finished:
             _LOG.warning("the run is complete; to train again, start a new run with an empty store")
@@ -617,6 +656,20 @@ class Learner(Batching):
 
     # -- construction ----------------------------------------------------------------------
 
+    def _read_defaults(
+        self,
+        environ: Mapping[str, str] | None,
+        checkpoints: str | Path | Url | None,
+        every_s: float | None,
+        resume_from: str | Path | Url | None,
+    ) -> None:
+        self._uses_grpc = self._local_settings is None
+        self._environ = os.environ if environ is None else environ
+        places = {"checkpoints": checkpoints, "resume_from": resume_from, "snapshots": None}
+        if not self._uses_grpc:  # The variables describe a fleet's storage.
+            places = {name: place or "" for name, place in places.items()}
+        self._defaults = read_environment(self._environ, checkpoint_every_s=every_s, **places)
+
     def _identify(
         self, learner_id: str | None, run_id: str | None, labels: Mapping[str, str] | None
     ) -> Identity:
@@ -634,6 +687,7 @@ class Learner(Batching):
         name = self._identity.learner_id
         self._exchange = Exchange(name, on_change=self._monitor.on_change)
         self._meter = OverheadMeter()
+        self._is_metrics_public = security.insecure or self._defaults.is_page_open
         self.metrics = LearnerCollector(name, self._exchange, self._meter, security)
         self.trace = self._exchange.trace
 
@@ -657,19 +711,55 @@ class Learner(Batching):
         self,
         inner_state: InnerState | None,
         recover: str | None,
-        snapshots: SnapshotDirectory | None,
-        training_state: Callable[[SavedLearner], TrainingState] | None,
-    ) -> None:
+        stateful: Mapping[str, Stateful] | ProcessState | None,
+        weight_copies: WeightCopiesAdapter | None,
+    ) -> ProcessState | None:
+        """Returns the state for checkpoints, or None if the optimizer or module is unknown."""
         inner_state = inner_state or self._hooks.inner_state
         if recover is None:
             recover = "params" if inner_state is None else self._defaults.recover
         self._inner = InnerWork(inner_state, recover)
-        if (snapshots is None) != (training_state is None):
-            raise UsageError(Reason.CONFIG_CONFLICT, "give snapshots and training_state together")
+        if isinstance(stateful, ProcessState):  # An island passes that of all its ranks.
+            return stateful
+        if inner_state is None or not isinstance(self._parameters, ModuleParameters):
+            return None
+        module = self._parameters.module
+        return ProcessState(module, inner_state, stateful, self._position, weight_copies)
+
+    def _set_up_storage(
+        self,
+        state: ProcessState | None,
+        snapshots: SnapshotDirectory | str | Path | Url | None,
+        training_state: Callable[[SavedLearner], TrainingState] | None,
+    ) -> None:
+        defaults, can_capture = self._defaults, bool(state or training_state)
+        if snapshots is None and can_capture:
+            snapshots = defaults.snapshots
+        if (snapshots and not can_capture) or (training_state and not snapshots):
+            raise UsageError(
+                Reason.CONFIG_CONFLICT,
+                "give snapshots together with the optimizer, inner_state or training_state",
+            )
+        if not isinstance(snapshots, SnapshotDirectory):
+            snapshots = SnapshotDirectory(snapshots) if snapshots else None
         self._exchange.snapshots = exchange = SnapshotExchange(snapshots)
-        self._capture: Callable[[], TrainingState] | None = None
-        if training_state is not None:
-            self._capture = exchange.tracked(lambda: training_state(self))
+        self._keeper = keeper = StateKeeper(
+            self._identity.learner_id,
+            exchange=self._exchange,
+            inner=self._inner,
+            state=state,
+            storage=Storage(
+                checkpoints=defaults.checkpoints,
+                checkpoint_every_s=defaults.checkpoint_every_s,
+                resume_from=defaults.resume_from,
+                has_snapshots=snapshots is not None and training_state is None,
+            ),
+            saved_state=self._boundary.saved_state,
+        )
+        self._has_checkpoints = keeper.is_active
+        self._capture = exchange.tracked(
+            keeper.capture_for_snapshot if training_state is None else lambda: training_state(self)
+        )
 
     def _set_up_model(
         self, model: nn.Module | Parameters, frozen_weights: str | None, options: Mapping[str, Any]
@@ -701,4 +791,13 @@ class Learner(Batching):
             runtime=self._runtime,
             on_move=self._monitor.on_move,
             connections=self._connections,
+        )
+
+
+def _check_has_state(state: ProcessState | None, **arguments: object) -> None:
+    if state is None and (given := [name for name, value in arguments.items() if value]):
+        raise UsageError(
+            Reason.CONFIG_CONFLICT,
+            f"{given[0]} needs an nn.Module and its optimizer; pass the optimizer, or "
+            "inner_state=OptimizerState(model, optimizer)",
         )

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Iterator, Mapping
-from dataclasses import dataclass, replace
+from dataclasses import asdict, dataclass, field, replace
 from typing import Final
 
 import torch
@@ -12,7 +12,9 @@ import torch
 from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.storage.snapshots import SnapshotName
 from decoupled_diloco.values.versions import DIGEST_BYTES, DigestKind, Version, copy_digest
+from learner_client.checkpoint.outline import json_from, json_tensor
 from learner_client.core.counters import Counters, Totals
+from learner_client.core.origin import Origin
 from learner_client.data.leases import SavedLeases, saved_leases_from
 from learner_client.model.tensors import bytes_of
 
@@ -44,6 +46,9 @@ class SavedState:
         cut: the snapshot that the state belongs to, or None if it was saved between steps.
         leases: the data leases, for a snapshot of a run that leases data. Otherwise None.
         trace: the position on the tape (see `Tracer.saved`). Empty if no tape is recorded.
+        origin: the run and history in which it was saved.
+        fresh_at: the global step at which the optimizer state was last fresh.
+        is_void: whether the model that was saved with it must be reset to the published copy.
     """
 
     fingerprint: str
@@ -53,9 +58,12 @@ class SavedState:
     cut: Cut | None = None
     leases: SavedLeases | None = None
     trace: bytes = b""
+    origin: Origin = field(default_factory=Origin)
+    fresh_at: int = 0
+    is_void: bool = False
 
-    def to_dict(self) -> dict[str, torch.Tensor]:
-        """Returns the state as named tensors, none of which share memory."""
+    def to_dict(self, *, copy: bool = True) -> dict[str, torch.Tensor]:
+        """Returns the state as named tensors. Without ``copy``, they must not be changed."""
         totals = self.counters.totals
         rows = [(totals.num_steps, totals.num_tokens)]
         rows += [(origin.num_steps, origin.num_tokens) for origin in self.counters.origins]
@@ -82,9 +90,15 @@ class SavedState:
             state["leases"] = self.leases.to_tensor()
         if self.trace:
             state["trace"] = torch.tensor(list(self.trace), dtype=torch.uint8, device="cpu")
-        for p in sorted(self.published):
+        if self.origin.run_uid:
+            state["origin"] = json_tensor(asdict(self.origin))
+        if self.fresh_at:
+            state["fresh_at"] = torch.tensor([self.fresh_at], device="cpu")
+        if self.is_void:
+            state["void"] = torch.tensor([True], device="cpu")
+        for p, (_, vector) in sorted(self.published.items()):
             # Outer gradients are computed against the original, and callers may change the result.
-            state[f"published.{p}"] = self.published[p][1].clone()
+            state[f"published.{p}"] = vector.clone() if copy else vector
         return state
 
 
@@ -157,6 +171,9 @@ def _read(state: Mapping[str, torch.Tensor]) -> SavedState:
         cut=_cut_from(state["cut"]) if "cut" in state else None,
         leases=saved_leases_from(state["leases"]) if "leases" in state else None,
         trace=bytes(state["trace"].flatten().tolist()) if "trace" in state else b"",
+        origin=Origin(**json_from(state["origin"])) if "origin" in state else Origin(),
+        fresh_at=int(state["fresh_at"].item()) if "fresh_at" in state else 0,
+        is_void="void" in state,
     )
 
 

@@ -8,21 +8,25 @@ waiting for. Until then they report progress, which extends its wait.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import logging
 import threading
 from collections.abc import Callable
 from pathlib import Path
 from typing import Final
 
-from decoupled_diloco.errors import DilocoError
+from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.fault_points import FaultPoint, reach
 from decoupled_diloco.storage import objects
 from decoupled_diloco.storage.files import fsync_path, storage_errors
-from decoupled_diloco.storage.snapshots import SnapshotName, names_among, part_name
+from decoupled_diloco.storage.snapshots import USED_SUFFIX, SnapshotName, names_among, part_name
 from decoupled_diloco.v1 import types_pb2
 from decoupled_diloco.values.urls import Url, path_or_url
 from decoupled_diloco.values.versions import Version
-from learner_client.checkpoint.training_state import TrainingState, save_training_state
+from learner_client.checkpoint import locations
+from learner_client.checkpoint.outline import json_from
+from learner_client.checkpoint.rank_files import remove_leftovers
+from learner_client.checkpoint.training_state import TrainingState, read_label, save_training_state
 from learner_client.core.progress import ProgressMeter
 from learner_client.core.snapshots import SnapshotMarks
 from learner_client.transport.runtime import Runtime
@@ -37,7 +41,8 @@ class SnapshotDirectory:
         path: the directory, which is created on the first write, or a URL such as
             ``s3://bucket/run``.
         keep: how many of a learner's newest checkpoints to keep. Use None if the synchronizer
-            shares the directory (``STORE/snapshots``) and prunes it.
+            shares the directory (``STORE/snapshots``) and prunes it. Files of other learners and
+            other runs are never removed.
 
     Raises:
         UsageError: CONFIG_INVALID for a malformed URL, or if the package for its scheme is missing.
@@ -59,36 +64,34 @@ class SnapshotDirectory:
 
         Raises:
             DilocoError: ``DISK_FULL`` or ``STORAGE_FAILED``, or an error of object storage.
+                ``RUN_MISMATCH`` if another run has a checkpoint in that place.
         """
-        if isinstance(self._path, Url):
-            reach(FaultPoint.MID_SNAPSHOT)
-            save_training_state(self.part(name, learner_id), state)
-            if self._keep is not None:
-                self._prune_objects(self._path, learner_id, self._keep)
-            return
-        path = self._path / str(name) / part_name(learner_id)
-        with storage_errors(path, "writing"):
-            path.parent.mkdir(parents=True, exist_ok=True)
-            reach(FaultPoint.MID_SNAPSHOT)
-            save_training_state(path, state)
-            for directory in (self._path, self._path.parent):
-                fsync_path(directory)
+        path = self.part(name, learner_id)
+        run_uid = json_from(state.learner["origin"])["run_uid"] if "origin" in state.learner else ""
+        if read_label(path).origin.run_uid not in ("", run_uid):
+            raise DilocoError(
+                Reason.RUN_MISMATCH, f"{path} belongs to another run; give each run its own folder"
+            )
+        locations.make_parent(path)
+        reach(FaultPoint.MID_SNAPSHOT)
+        save_training_state(path, state)
+        if isinstance(self._path, Path):
+            with storage_errors(self._path, "writing"):
+                fsync_path(self._path)
+                fsync_path(self._path.parent)
         if self._keep is not None:
-            self._prune(self._path, learner_id, self._keep)
+            self._prune(name, learner_id, run_uid, self._keep)
 
-    def _prune(self, folder: Path, learner_id: str, keep: int) -> None:
-        names = names_among(path.name for path in folder.iterdir())
-        paths = (folder / str(name) / part_name(learner_id) for name in names)
-        for path in [path for path in paths if path.exists()][:-keep]:
-            with storage_errors(path, "removing"):
-                path.unlink(missing_ok=True)
-                if not any(path.parent.iterdir()):
-                    path.parent.rmdir()
-
-    def _prune_objects(self, folder: Url, learner_id: str, keep: int) -> None:
-        names = names_among(objects.folders(folder))
-        urls = (folder / str(name) / part_name(learner_id) for name in names)
-        objects.remove([url for url in urls if objects.exists(url)][:-keep])
+    def _prune(self, newest: SnapshotName, learner_id: str, run_uid: str, keep: int) -> None:
+        names = names_among(locations.folders_in(self._path))
+        parts = (self.part(name, learner_id) for name in names if name <= newest)
+        ours = [x for x in parts if locations.exists(x) and read_label(x).origin.run_uid == run_uid]
+        for part in ours[:-keep]:
+            remove_leftovers(part, keep="")
+            locations.remove([locations.with_ending(part, USED_SUFFIX), part])
+            if isinstance(part, Path):
+                with contextlib.suppress(OSError):  # Other learners still have files there.
+                    part.parent.rmdir()
 
 
 class SnapshotExchange:
@@ -103,7 +106,7 @@ class SnapshotExchange:
     def __init__(self, directory: SnapshotDirectory | None = None) -> None:
         self._lock = threading.Lock()
         self._marks = SnapshotMarks()
-        self._directory = directory
+        self.directory = directory
         self._captured: tuple[SnapshotName, TrainingState] | None = None
         self._missing: list[tuple[SnapshotName, str]] = []
         self._meter = ProgressMeter()
@@ -111,14 +114,14 @@ class SnapshotExchange:
     @property
     def records_parts(self) -> bool:
         """Whether this learner takes part in snapshots."""
-        return self._directory is not None
+        return self.directory is not None
 
     @property
     def due(self) -> SnapshotName | None:
         """The snapshot to capture now, if any."""
         with self._lock:
             marks = self._marks
-            if self._directory is None or not marks.due:
+            if self.directory is None or not marks.due:
                 return None
             return SnapshotName(marks.term, marks.due)
 
@@ -170,7 +173,7 @@ class SnapshotExchange:
     def applied(self, version: Version) -> None:
         """Records that an update was written into the model."""
         with self._lock:
-            if self._directory is not None and self._marks.is_beyond(version):
+            if self.directory is not None and self._marks.is_beyond(version):
                 name = SnapshotName(self._marks.term, self._marks.due)
                 self._missing.append((name, "an update above the cut was applied first"))
             self._marks.applied(version)
@@ -199,11 +202,11 @@ class SnapshotExchange:
             captured, self._captured = self._captured, None
         if captured is None:
             return
-        assert self._directory is not None, "captured with a directory only"
+        assert self.directory is not None, "captured with a directory only"
         name, state = captured
         try:
             with self._meter.tracking():
-                self._directory.write(name, learner_id, state)
+                self.directory.write(name, learner_id, state)
         except DilocoError as error:
             _LOG.error(
                 "%s: could not write its checkpoint for snapshot %s: %s", learner_id, name, error

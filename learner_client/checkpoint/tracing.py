@@ -64,8 +64,17 @@ class Tracer:
             donor_step=header.clock.own_step,
         )
 
+    def borrowed(self, learner_id: str, saved: bytes) -> None:
+        """Records that the inner state came from a checkpoint with this result of `saved`."""
+        trace = pb.Trace.FromString(saved)
+        self._begin = pb.Begin(
+            donor_id=learner_id, donor_process=trace.process, donor_step=trace.local_step
+        )
+
     def begin(self, saved: bytes | None) -> None:
         """Records the start of training. When resuming, pass the result of `saved`."""
+        if self._begin.donor_id:
+            saved = None  # The donor and the updates since have replaced all of the saved state.
         self._begin.MergeFrom(pb.Begin(platform=this_platform(), saved=saved))
         with self._lock:
             self._has_begun = True

@@ -7,12 +7,14 @@ so another thread may write it. Files are safetensors with a digest, never pickl
 from __future__ import annotations
 
 import hashlib
+import json
 import random
 import tempfile
-from collections.abc import Iterator, Mapping
-from dataclasses import dataclass
+from collections.abc import Collection, Iterator, Mapping
+from concurrent.futures import Future
+from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any, Final, Protocol
+from typing import Any, Final, NamedTuple, Protocol
 
 import numpy as np
 import torch
@@ -23,20 +25,29 @@ from decoupled_diloco.errors import DilocoError, Reason, UsageError
 from decoupled_diloco.storage import objects
 from decoupled_diloco.storage.files import storage_errors, write_atomically
 from decoupled_diloco.values.urls import Url, path_or_url
+from learner_client.checkpoint import locations
 from learner_client.checkpoint.files import write_slices
+from learner_client.checkpoint.outline import Tensors, json_from
 from learner_client.checkpoint.saved_state import check_saved_state
+from learner_client.core.origin import Origin
 from learner_client.core.progress import note_progress
 from learner_client.model import safetensors_io
 from learner_client.model.inner_state import InnerState
 from learner_client.model.parameters import plain_name
+from learner_client.model.subclasses import plain_copy, write_values
 from learner_client.model.tensors import bytes_of
 
+OBJECT_MARK: Final = "@"
+"""Begins the name of every tensor of a further object."""
+COPY_MARK: Final = "#"
+"""Follows a parameter's name in the name of a copy of its weights."""
+
 _DIGEST: Final = "sha256"
-_PARTS: Final = ("model", "inner", "learner", "rng", "data")
+_HEADER_BYTES: Final = 1024
+"""The metadata lies within this many bytes of a file's start."""
+_PARTS: Final = ("model", "inner", "learner", "rng", "data", "extra")
 _MT19937_STATE_SIZE: Final = 624
 _SLICE_BYTES: Final = 4 << 20
-
-Tensors = dict[str, torch.Tensor]
 
 
 class SavedLearner(Protocol):
@@ -59,6 +70,8 @@ class TrainingState:
         learner: the result of ``Learner.state_dict``.
         rng: random generator states of PyTorch (CPU, and CUDA if in use), Python and NumPy.
         data: the position in the training data, as named integers.
+        extra: the states of further objects, and an island's index of its files.
+        other_ranks: completes when an island's other ranks have written their files.
     """
 
     model: Tensors
@@ -66,6 +79,8 @@ class TrainingState:
     learner: Tensors
     rng: Tensors
     data: dict[str, int]
+    extra: Tensors = field(default_factory=dict)
+    other_ranks: Future[None] | None = None
 
     @classmethod
     def capture(
@@ -84,10 +99,10 @@ class TrainingState:
             data: the position in the training data.
         """
         return cls(
-            model={name: _on_host(tensor) for name, tensor in _tensors_of(model).items()},
+            model={name: on_host(tensor) for name, tensor in tensors_of(model).items()},
             inner=inner_state.capture(),
             learner=learner.state_dict(),
-            rng=_capture_rng(),
+            rng=capture_rng(),
             data=dict(data),
         )
 
@@ -100,16 +115,15 @@ class TrainingState:
             UsageError: ``LAYOUT_MISMATCH`` or ``CONFIG_INVALID`` if the state belongs to another
                 model, optimizer or program. Nothing is changed in that case.
         """
-        targets = _tensors_of(model)
+        targets = tensors_of(model)
         _check_model(self.model, targets)
-        _check_rng(self.rng)
+        check_rng(self.rng)
         check_saved_state(self.learner)
         inner_state.restore(self.inner)
         learner.load_state_dict(self.learner)
-        with torch.no_grad():
-            for name, tensor in targets.items():
-                tensor.copy_(self.model[name])
-        _restore_rng(self.rng)
+        for name in targets.keys() & self.model:
+            write_values(targets[name], self.model[name])
+        restore_rng(self.rng)
 
     def to_dict(self) -> Tensors:
         """Returns one flat dict of tensors, suitable for safetensors."""
@@ -117,7 +131,8 @@ class TrainingState:
             name: torch.tensor(value, dtype=torch.int64, device="cpu")
             for name, value in self.data.items()
         }
-        parts = zip(_PARTS, (self.model, self.inner, self.learner, self.rng, data), strict=True)
+        values = (self.model, self.inner, self.learner, self.rng, data, self.extra)
+        parts = zip(_PARTS, values, strict=True)
         return {f"{part}.{name}": value for part, items in parts for name, value in items.items()}
 
 
@@ -137,7 +152,7 @@ def training_state_from(state: Mapping[str, torch.Tensor]) -> TrainingState:
         if value.dtype != torch.int64 or value.dim() != 0:
             raise _invalid(f"data.{name} is not an integer")
     data = {name: int(value.item()) for name, value in parts.pop("data").items()}
-    return TrainingState(**parts, data=data)
+    return TrainingState(**parts, data=data, other_ranks=None)
 
 
 def save_training_state(path: Path | Url | str, state: TrainingState) -> None:
@@ -151,13 +166,45 @@ def save_training_state(path: Path | Url | str, state: TrainingState) -> None:
         DilocoError: ``DISK_FULL`` or ``STORAGE_FAILED``; ``path`` is then untouched. For a URL,
             the errors of `decoupled_diloco.storage.objects`.
     """
-    tensors = state.to_dict()
-    slices = safetensors_io.iter_slices(tensors, {_DIGEST: _digest(tensors)}, _SLICE_BYTES)
+    slices = _slices_of(state)
     target = path_or_url(path)
     if isinstance(target, Url):
         objects.write(target, _noting_progress(slices))
     else:
         write_atomically(target, lambda temporary: write_slices(temporary, slices))
+
+
+def _slices_of(state: TrainingState) -> Iterator[memoryview]:
+    tensors = state.to_dict()
+    metadata = {_DIGEST: _digest(tensors)}
+    if "origin" in state.learner:
+        metadata["origin"] = json.dumps(json_from(state.learner["origin"]))
+        metadata["global_step"] = str(int(state.learner["versions"][:, 1].max()))
+    yield from safetensors_io.iter_slices(tensors, metadata, _SLICE_BYTES)
+    if state.other_ranks is not None:
+        state.other_ranks.result()  # Their error keeps this file from being committed.
+
+
+class Label(NamedTuple):
+    """The run in which a checkpoint was saved, and the global step."""
+
+    origin: Origin
+    global_step: int
+
+
+def read_label(path: Path | Url) -> Label:
+    """Reads only a checkpoint's first bytes. The label is empty if the file has none or is missing.
+
+    Raises:
+        DilocoError: an error of the storage.
+    """
+    start = locations.read_start(path, _HEADER_BYTES) if locations.exists(path) else b""
+    text = start.decode(errors="replace").partition('"__metadata__":')[2]
+    try:
+        metadata, _ = json.JSONDecoder().raw_decode(text)
+        return Label(Origin(**json.loads(metadata["origin"])), int(metadata["global_step"]))
+    except (ValueError, KeyError, TypeError):
+        return Label(Origin(), 0)
 
 
 def _noting_progress(slices: Iterator[memoryview]) -> Iterator[memoryview]:
@@ -179,7 +226,7 @@ def load_training_state(path: Path | Url | str) -> TrainingState:
     with tempfile.TemporaryDirectory() as folder:
         copy = Path(folder, "checkpoint")
         with storage_errors(copy, "writing"):
-            objects.download(source, copy)
+            objects.download(source, copy, note_progress)
         return _load(copy, source)
 
 
@@ -197,30 +244,37 @@ def _load(path: Path, source: Path | Url) -> TrainingState:
     return training_state_from(tensors)
 
 
-def _tensors_of(model: nn.Module) -> Tensors:
+def tensors_of(model: nn.Module) -> Tensors:
     """Returns the live parameters and persistent buffers. Tied ones use their first name."""
     found: Tensors = {}
     seen: set[int] = set()
     for name, tensor in model.state_dict(keep_vars=True).items():
         if isinstance(tensor, torch.Tensor) and id(tensor) not in seen:
             seen.add(id(tensor))
-            found[plain_name(name)] = tensor.detach()
+            found[plain_name(name)] = tensor
     return found
 
 
-def _on_host(tensor: torch.Tensor) -> torch.Tensor:
+def on_host(tensor: torch.Tensor) -> torch.Tensor:
+    """Copies a tensor, or this rank's shard of it, to the CPU."""
     note_progress()
-    return torch.empty(tensor.shape, dtype=tensor.dtype, device="cpu").copy_(tensor)
+    return plain_copy(tensor)
+
+
+def check_names(saved: Collection[str], targets: Tensors) -> None:
+    """Raises ``LAYOUT_MISMATCH`` unless a state has the model's tensors, or all but frozen ones."""
+    names = {x for x in saved if not x.startswith(OBJECT_MARK) and COPY_MARK not in x}
+    frozen = {k for k, x in targets.items() if isinstance(x, nn.Parameter) and not x.requires_grad}
+    if differing := sorted((names ^ targets.keys()) - frozen):
+        raise model_mismatch(f"it differs from the model in {', '.join(differing[:3])}")
 
 
 def _check_model(state: Tensors, targets: Tensors) -> None:
-    if state.keys() != targets.keys():
-        names = sorted(state.keys() ^ targets.keys())
-        raise _mismatch(f"it differs from the model in {', '.join(names[:3])}")
+    check_names(state, targets)
     for name, tensor in targets.items():
-        given = state[name]
+        given = state.get(name, tensor)
         if given.shape != tensor.shape or given.dtype != tensor.dtype:
-            raise _mismatch(
+            raise model_mismatch(
                 f"{name} is {given.dtype} {tuple(given.shape)}, in the model {tensor.dtype} "
                 f"{tuple(tensor.shape)}"
             )
@@ -229,7 +283,8 @@ def _check_model(state: Tensors, targets: Tensors) -> None:
 # -- random generators -----------------------------------------------------------------------
 
 
-def _capture_rng() -> Tensors:
+def capture_rng() -> Tensors:
+    """Returns the states of this process's global random generators."""
     _, words, gauss = random.getstate()
     kind, keys, position, has_gauss, cached = np.random.get_state(legacy=True)
     assert kind == "MT19937", kind
@@ -247,8 +302,9 @@ def _capture_rng() -> Tensors:
     return state
 
 
-def _check_rng(rng: Tensors) -> None:
-    now = _capture_rng()
+def check_rng(rng: Tensors) -> None:
+    """Raises ``CONFIG_INVALID`` unless `capture_rng` could have returned these states."""
+    now = capture_rng()
     for name in now.keys() - {"cuda"}:
         given, ours = rng.get(name), now[name]
         if given is None or given.dtype != ours.dtype or given.dim() != 1:
@@ -264,7 +320,8 @@ def _check_rng(rng: Tensors) -> None:
             raise _invalid(f"the state of generator {name} is invalid")
 
 
-def _restore_rng(rng: Tensors) -> None:
+def restore_rng(rng: Tensors) -> None:
+    """Loads the result of `capture_rng`."""
     gauss = rng["python_gauss"].tolist()
     random.setstate((3, tuple(rng["python"].tolist()), gauss[0] if gauss else None))
     *keys, position, has_gauss = rng["numpy"].tolist()
@@ -304,7 +361,8 @@ def _invalid(why: str) -> UsageError:
     return UsageError(Reason.CONFIG_INVALID, f"this is not a training state: {why}")
 
 
-def _mismatch(why: str) -> UsageError:
+def model_mismatch(why: str) -> UsageError:
+    """Returns the error for a state that does not fit the model."""
     return UsageError(
         Reason.LAYOUT_MISMATCH,
         f"the training state belongs to another model: {why}; start without it or use that model",

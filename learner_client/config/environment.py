@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from decoupled_diloco.config.fields import choice, setting, settings_of
 from decoupled_diloco.config.loading import ENV_PREFIX, load_settings
@@ -16,7 +16,7 @@ class ScriptSettings(ClientSettings):
     """Settings that ``Learner`` reads from the environment when an argument is omitted."""
 
     address: str = setting("", "host:port of the synchronizer, or several separated by commas")
-    recover: str = choice("params", "params, or peer to take another learner's optimizer state")
+    recover: str = choice("params", "params, peer or checkpoint; peer if checkpoints is set")
     frozen_weights: str = choice("", "auto, shared, fixed or local: see Learner")
 
     def frozen_mode(self, learner_id: str | None) -> str | None:
@@ -44,14 +44,19 @@ class ScriptSettings(ClientSettings):
         return value
 
 
-def read_environment(environ: Mapping[str, str]) -> ScriptSettings:
+def read_environment(environ: Mapping[str, str], **arguments: object) -> ScriptSettings:
     """Reads the library's variables. Empty ones count as unset.
 
     Other ``DILOCO_*`` variables are ignored, because the script may define its own.
+    ``arguments`` that are not None take precedence.
 
     Raises:
         UsageError: ``CONFIG_INVALID``, naming the variable.
     """
     names = (ENV_PREFIX + field.name.upper() for field in settings_of(ScriptSettings))
     given = {name: environ[name] for name in names if name in environ}
-    return load_settings(ScriptSettings, flags={}, environ=given).value
+    given |= {ENV_PREFIX + k.upper(): str(x) for k, x in arguments.items() if x is not None}
+    settings = load_settings(ScriptSettings, flags={}, environ=given).value
+    if settings.checkpoints is not None and not given.get(f"{ENV_PREFIX}RECOVER", "").strip():
+        return replace(settings, recover="peer")
+    return settings

@@ -90,13 +90,16 @@ class LearnerCallback:
         for name, value in {"recover": "peer", **usual}.items():
             if options.get(name) is None and not environ.get(ENV_PREFIX + name.upper(), "").strip():
                 options[name] = value
-        if is_resumed:  # The trainer's checkpoint has the optimizer state.
-            options["recover"] = "params"
+        learner: Learner | Island
         if dist.is_initialized() and dist.get_world_size() > 1:
-            self._learner = self._joined.enter_context(Island(model, **options))
+            learner = Island(model, **options)
         else:
             options.pop("rank_timeout_s", None)  # An island may restart as a single process.
-            self._learner = self._joined.enter_context(Learner(model, **options))
+            learner = Learner(model, **options)
+        if is_resumed:  # The trainer's checkpoint has the optimizer state.
+            learner.assume_restored()
+        self._joined.enter_context(learner)
+        self._learner = learner
         self._figures = Figures(self._learner)
         run = self._learner.settings
         # Progress is counted in inner steps of a typical learner: H / P per global step.

@@ -11,12 +11,10 @@ accepts none afterwards, so unsharded tensors take their shapes from the checkpo
 from __future__ import annotations
 
 import contextlib
-import json
 import shutil
 import warnings
 from collections.abc import Collection, Iterator, Mapping
 from pathlib import Path
-from typing import Any
 
 import torch
 import torch.distributed as dist
@@ -40,7 +38,9 @@ from torch.distributed.tensor import DTensor
 from torch.optim import Optimizer
 
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
-from learner_client.checkpoint.files import fsync_path, storage_errors
+from decoupled_diloco.storage.files import fsync_path, storage_errors
+from learner_client.checkpoint.outline import flatten, unflatten
+from learner_client.model.subclasses import decoded, is_encoded, write_values
 
 _Tensors = dict[str, torch.Tensor]
 
@@ -69,8 +69,8 @@ def save_checkpoint(
     states |= {_own(name): other.state_dict() for name, other in others.items()}
     tensors: _Tensors = {}
     for name, state in states.items():
-        text = json.dumps(_outline(state, name, tensors))
-        tensors[name] = torch.frombuffer(bytearray(text.encode()), dtype=torch.uint8)
+        tensors |= flatten(name, state)
+    tensors = {key: decoded(tensor) for key, tensor in tensors.items()}
     _untie(tensors)
     partial = folder.with_name(f".{folder.name}.partial")
     with _dcp_errors(folder, "writing"):
@@ -115,17 +115,21 @@ def load_checkpoint(
         )
     live: _Tensors = {}
     for name, state in _shared_states(model, optimizer).items():
-        _outline(state, name, live)
+        live |= {key: x for key, x in flatten(name, state).items() if key != name}
     _check_model(folder, live, stored)
     tensors = {
-        key: live[key]
+        key: decoded(live[key])
         if key in live
         else torch.empty(entry.size, dtype=entry.properties.dtype, device="cpu")
         for key, entry in stored.items()
     }
     with _dcp_errors(folder, "reading"):
         load(tensors, storage_reader=reader)
-    states = {name: _filled(json.loads(tensors[name].numpy().tobytes()), tensors) for name in names}
+    for key in tensors.keys() & live:
+        if is_encoded(live[key]):
+            write_values(live[key], tensors[key])
+            tensors[key] = live[key]
+    states = {name: unflatten(name, tensors) for name in names}
     set_state_dict(
         model,
         optimizer,
@@ -189,42 +193,6 @@ def _check_model(folder: Path, live: _Tensors, stored: Mapping[str, TensorStorag
             f"{folder} belongs to another model: it differs in {', '.join(differing[:3])}; start "
             "without it, or with that model",
         )
-
-
-def _outline(value: object, path: str, tensors: _Tensors) -> object:
-    """Converts ``value`` to JSON values and moves its tensors into ``tensors``, keyed by path."""
-    match value:
-        case None | int() | float() | str():
-            return value
-        case torch.Tensor() if path not in tensors:
-            tensors[path] = value.contiguous()
-            return {"tensor": path}
-        case list():
-            return [_outline(item, f"{path}/{i}", tensors) for i, item in enumerate(value)]
-        case tuple():
-            return {"tuple": _outline(list(value), path, tensors)}
-        case Mapping() if all(isinstance(key, str | int) for key in value):
-            # As pairs: JSON would turn keys into strings.
-            return {"dict": [[k, _outline(v, f"{path}/{k}", tensors)] for k, v in value.items()]}
-    raise UsageError(
-        Reason.CONFIG_INVALID,
-        f"{path} is a {type(value).__name__} that only a pickle could hold; let state_dict return "
-        "tensors, numbers, strings, None, lists, tuples and dicts",
-    )
-
-
-def _filled(outline: object, tensors: _Tensors) -> Any:  # noqa: ANN401 - whatever was saved
-    """The inverse of `_outline`."""
-    match outline:
-        case {"tensor": path}:
-            return tensors[path]
-        case {"tuple": items}:
-            return tuple(_filled(items, tensors))
-        case {"dict": pairs}:
-            return {key: _filled(item, tensors) for key, item in pairs}
-        case list():
-            return [_filled(item, tensors) for item in outline]
-    return outline
 
 
 @contextlib.contextmanager

@@ -16,6 +16,7 @@ from lightning.pytorch.utilities.data import extract_batch_size
 from lightning.pytorch.utilities.exceptions import SIGTERMException
 
 from decoupled_diloco.errors import EXIT_DRAINED, Reason, UsageError
+from learner_client import Island
 from learner_client.integrations.callback import LearnerCallback
 from learner_client.integrations.schedule import can_follow, span_of
 
@@ -141,6 +142,8 @@ class DilocoCallback(LearnerCallback, Callback):
         if isinstance(exception, SIGTERMException):
             # Lightning's exit code is 0, which a launcher would take for a completed training.
             exception.code = EXIT_DRAINED
+            if isinstance(self._learner, Island):  # All ranks are between batches, and can save.
+                self._learner.close("SIGTERM")
         self.__exit__(type(exception), exception, exception.__traceback__)
 
     def _begin_step(self, trainer: Trainer) -> None:

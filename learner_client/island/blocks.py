@@ -15,6 +15,7 @@ import torch
 from torch.distributed.tensor import DTensor, Replicate, Shard
 
 from decoupled_diloco.layout.parts import Fragment, Piece, Role, impossible
+from learner_client.checkpoint.rank_files import index_within
 
 Box = Sequence[Sequence[int]]
 """Start and stop in each dimension of the whole tensor."""
@@ -90,8 +91,8 @@ def blocks_of(fragment: Fragment, boxes: Sequence[Mapping[str, Box]]) -> list[li
                 block = Block(
                     piece=piece,
                     offset=offset,
-                    in_piece=_relative(both, cut),
-                    in_local=_relative(both, box),
+                    in_piece=index_within(both, cut),
+                    in_local=index_within(both, box),
                     is_replica=both in seen,
                 )
                 own.append(block)
@@ -99,7 +100,3 @@ def blocks_of(fragment: Fragment, boxes: Sequence[Mapping[str, Box]]) -> list[li
     num_read = sum(x.num_elements for own in blocks for x in own if not x.is_replica)
     assert num_read == fragment.num_elements, "shards hold every element once"
     return blocks
-
-
-def _relative(box: Box, outer: Box) -> tuple[slice, ...]:
-    return tuple(slice(a - at, b - at) for (a, b), (at, _) in zip(box, outer, strict=True))

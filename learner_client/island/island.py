@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import logging
 import os
 import time
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
@@ -15,11 +16,13 @@ from torch import nn
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 
-from decoupled_diloco.errors import Reason, UsageError
+from decoupled_diloco.errors import DilocoError, Reason, UsageError
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.values.versions import Incarnation, Version
+from learner_client.checkpoint.stateful import Stateful
 from learner_client.config.environment import read_environment
 from learner_client.core.connection import State
+from learner_client.island.checkpoints import IslandState
 from learner_client.island.data import IslandData
 from learner_client.island.inner_state import IslandInnerState
 from learner_client.island.parameters import IslandParameters
@@ -27,6 +30,7 @@ from learner_client.island.ranks import Ranks
 from learner_client.learner import Learner
 from learner_client.model.checks import check_not_capturing
 from learner_client.model.inner_state import InnerState
+from learner_client.model.parameters import without_ddp
 from learner_client.model.weight_copies import WeightCopiesAdapter
 from learner_client.monitoring.metrics import LearnerCollector
 from learner_client.monitoring.overhead import Overhead, OverheadMeter
@@ -35,6 +39,8 @@ from learner_client.step import termination
 from learner_client.step.batching import Batching
 from learner_client.step.hooks import GlobalSchedule, StepHooks, optimizer_options
 from learner_client.step.watchdog import Watchdog
+
+_LOG = logging.getLogger(__name__)
 
 T = TypeVar("T")
 
@@ -70,10 +76,11 @@ class Island(Batching):
         weight_copies: as for ``Learner``, for this rank.
         check_updates: as for ``Learner``.
         inner_state: as for ``Learner``, for this rank.
+        stateful: as for ``Learner``, for this rank.
         labels: as for ``Learner``. The number of ranks is added.
         rank_timeout_s: seconds to wait for another rank.
-        **options: other ``Learner`` arguments, except ``snapshots`` and ``training_state``. Only
-            rank 0 uses them, so callbacks run only there.
+        **options: other ``Learner`` arguments, except ``training_state``. Only rank 0 uses them,
+            so callbacks run only there.
 
     Attributes:
         rank: this process's rank. Only rank 0 connects to the synchronizer.
@@ -83,6 +90,12 @@ class Island(Batching):
     Raises:
         UsageError: the model or the arguments are invalid, or there is no process group.
     """
+
+    _learner: Learner | None = None
+    _training: IslandState | None = None
+    _stepped_at = 0.0
+    _loss: float | torch.Tensor | None = None
+    _saves_at_stop = _is_in_step = False
 
     def __init__(
         self,
@@ -97,55 +110,56 @@ class Island(Batching):
         weight_copies: WeightCopiesAdapter | None = None,
         check_updates: bool = True,
         inner_state: InnerState | None = None,
+        stateful: Mapping[str, Stateful] | None = None,
         labels: Mapping[str, str] | None = None,
         rank_timeout_s: float = 1800.0,
         **options: Any,  # noqa: ANN401 - passed to Learner
     ) -> None:
-        if options.get("snapshots") or options.get("training_state"):
+        super().__init__()
+        if options.get("training_state"):
             raise UsageError(
                 Reason.CONFIG_CONFLICT,
-                "an island cannot join snapshots, which store a single process's random state "
-                "and data position; leave out snapshots and training_state, and use "
-                'recover="peer" or checkpoints of your own (docs/islands.md)',
+                "training_state describes a single process; leave it out, and pass the island its "
+                "optimizer, and further objects as stateful",
             )
         self._ranks = ranks = Ranks(rank_timeout_s)
-        self.rank, self.world_size = ranks.rank, ranks.world_size
+        self.rank, self._rank, self.world_size = ranks.rank, ranks.rank, ranks.world_size
         self._state: dict[str, Any] = {}
         self._meter = OverheadMeter()
         self._hooks = StepHooks(model, optimizer, tokens_per_step, weight_copies)
         defaults = read_environment(options.get("environ", os.environ))
+        copies = optimizer_options(inner_state, self._hooks, weight_copies)
         self._parameters = IslandParameters(
             ranks,
             model,
             embedding_names,
             frozen_weights=frozen_weights or defaults.frozen_mode(learner_id),
             check_updates=check_updates,
-            **optimizer_options(inner_state, self._hooks, weight_copies),
+            **copies,
         )
         self._schedule = GlobalSchedule(scheduler)
-        local = inner_state or self._hooks.inner_state
-        whole = None if local is None else IslandInnerState(ranks, self._parameters, local)
-        self._learner: Learner | None = None
         self._uses_grpc = options.get("mode") != "local"
+        self._set_up_supervision(defaults.stop_timeout_s)
+        self.data = IslandData(ranks, lambda: self._root_learner.data)
+        if (local := inner_state or self._hooks.inner_state) is not None:
+            own = without_ddp(model), local, stateful, self._position, copies["weight_copies"]
+            self._training = IslandState(ranks, *own)
+            options["inner_state"] = IslandInnerState(ranks, self._parameters, local)
+        options["labels"] = {"ranks": str(ranks.world_size), **(labels or {})}
+        options["stateful"] = self._training or stateful
+
+        def create() -> bool:
+            self._learner = Learner(self._parameters, learner_id=learner_id, **options)
+            return self._learner._has_checkpoints
+
+        self._has_checkpoints = ranks.on_root(create)
+
+    def _set_up_supervision(self, stop_timeout_s: float) -> None:
         self._termination = termination.Termination()
-        self._termination.timeout_s = defaults.stop_timeout_s
+        self._termination.timeout_s = stop_timeout_s
         # Any rank that hangs stops rank 0, whose learner has the timeout. Others only log stacks.
         self._watchdog = Watchdog(f"rank {self.rank}", may_idle=lambda: self.finished)
         self._supervision = contextlib.ExitStack()
-        self._stepped_at = 0.0
-        self._loss: float | torch.Tensor | None = None
-        self.data = IslandData(ranks, lambda: self._root_learner.data)
-
-        def create() -> None:
-            self._learner = Learner(
-                self._parameters,
-                learner_id=learner_id,
-                inner_state=whole,
-                labels={"ranks": str(ranks.world_size), **(labels or {})},
-                **options,
-            )
-
-        ranks.on_root(create)
 
     @property
     def metrics(self) -> LearnerCollector | None:
@@ -189,7 +203,9 @@ class Island(Batching):
         def step() -> None:
             self._root_learner.step(num_tokens=tokens, loss=mean_loss, num_samples=samples)
 
+        self._is_in_step = True
         self._together(step, may_wait=False)
+        self._is_in_step = False
         now = time.perf_counter()
         self._meter.add(inside_s=now - began, loop_s=now - self._stepped_at)
         self._stepped_at = now
@@ -222,6 +238,11 @@ class Island(Batching):
         """Like ``Learner.load_state_dict``. All ranks must call it, and rank 0's state is used."""
         self._ranks.meet("load_state_dict", None)
         self._ranks.on_root(lambda: self._root_learner.load_state_dict(state))
+
+    def assume_restored(self) -> None:
+        """Like ``Learner.assume_restored``. It is not a collective."""
+        if self._learner is not None:
+            self._learner.assume_restored()
 
     @property
     def rank_shard(self) -> tuple[int, int]:
@@ -304,6 +325,7 @@ class Island(Batching):
             self._leave("gave up joining")
             raise
         self._state["settings"] = RunSettings(**settings)
+        self._saves_at_stop = self._has_checkpoints
         if self._uses_grpc and not self._ranks.is_root:
             self._supervision.enter_context(self._termination.handling())
             self._supervision.enter_context(self._watchdog.watching())
@@ -318,25 +340,41 @@ class Island(Batching):
         trace: TracebackType | None,
     ) -> None:
         """Leaves the run. An exception propagates without waiting for the other ranks."""
-        if kind is None:
+        # After SIGTERM, all ranks raise SystemExit at the same step boundary.
+        if kind is None or (kind is SystemExit and termination.is_requested()):
             self.close()
         else:
             self._leave(f"the training loop raised {kind.__name__}")
 
     def close(self, reason: str = "done", timeout_s: float = 5.0) -> None:
-        """Leaves like ``Learner.close``. Ranks that hold shards wait until rank 0 has left."""
+        """Leaves like ``Learner.close``. All ranks must call it."""
         self._parameters.settle()
+        if self._saves_at_stop:
+            try:
+                self._ranks.meet("close", None)
+                self._ranks.on_root(
+                    lambda: self._root_learner.close(reason, timeout_s), may_wait=True
+                )
+            except (DilocoError, ValueError) as error:  # ValueError: the groups are destroyed.
+                _LOG.warning("rank %d: no last checkpoint was written: %s", self.rank, error)
         self._parameters.copies.wait_for_root()
         self._leave(reason, timeout_s)
 
     def _leave(self, reason: str, timeout_s: float = 5.0) -> None:
         self._hooks.remove()
+        self._saves_at_stop = False
         try:
             if self._learner is not None:
                 self._learner.close(reason, timeout_s)
         finally:
             self._parameters.copies.close()
+            if self._training is not None:
+                self._training.close()
             self._supervision.close()
+
+    def _steps_taken(self) -> int:
+        # A checkpoint is captured before the ranks learn the new local step.
+        return self.local_step + self._is_in_step
 
     def _together(self, work: Callable[[], T], *, may_wait: bool = True) -> T:
         """Runs ``work`` on rank 0, then broadcasts its result and the learner's state."""
@@ -345,6 +383,8 @@ class Island(Batching):
             lambda: (work(), _state_of(self._root_learner)), may_wait=may_wait
         )
         self._state |= state
+        if self._training is not None:
+            self._training.finish_restore()  # Only after the join, and before the schedule moves.
         self._schedule.follow(self.global_step)
         return result
 

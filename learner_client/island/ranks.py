@@ -8,6 +8,7 @@ because torch's object collectives load pickles.
 from __future__ import annotations
 
 import contextlib
+import copy
 import json
 import threading
 from collections.abc import Callable, Iterator, Sequence
@@ -64,6 +65,17 @@ class Ranks:
     def is_root(self) -> bool:
         """Whether this is rank 0, which connects to the synchronizer."""
         return self.rank == ROOT_RANK
+
+    @property
+    def are_listening(self) -> bool:
+        """Whether rank 0 may call `order` now."""
+        return self._are_listening
+
+    def for_another_thread(self) -> Ranks:
+        """Returns ranks whose `share` and `on_each` may run beside these. A collective."""
+        other, timeout = copy.copy(self), timedelta(seconds=self.timeout_s)
+        other._control = cast(dist.ProcessGroup, dist.new_group(backend="gloo", timeout=timeout))
+        return other
 
     def share(self, value: T) -> list[T]:
         """Returns every rank's JSON value, by rank. A collective."""

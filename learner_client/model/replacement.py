@@ -104,6 +104,13 @@ class ReplacementCheck:
         num_steps, self._steps_since_change = self._steps_since_change, 0
         return num_steps > _HABIT_STEPS
 
+    def have_changed(self) -> bool:
+        """Whether the script has changed the weights at all since its last step."""
+        if self._expected is None:
+            return False
+        now = self._sample()
+        return not torch.equal(now, self._expected.to(now))
+
     def _sample(self) -> Tensor:
         return torch.cat([_spread_elements(local_tensor(x)) for x in self._sampled])
 

@@ -76,6 +76,8 @@ class Exchange:
         self.is_waiting_for_data = False
         self.non_finite_step = -1
         """The local step of the newest copy that the synchronizer refused as not finite."""
+        self.fresh_at = 0
+        """The global step at which the inner state was last fresh, here or in its donors."""
         self._is_void = False
         self.data = LeasedData(
             is_over=self._is_over,

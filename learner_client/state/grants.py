@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 import torch
 
 from decoupled_diloco.protocol import UNNEGOTIATED
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.values.versions import Incarnation, Version
+from learner_client.core.origin import Origin
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -42,6 +43,7 @@ class Grant:
         protocol: the negotiated protocol version.
         shard_addresses: where the initial parameters go, if the synchronizer has shards.
         accepts_warnings: whether the synchronizer reads warnings on the report stream.
+        origin: the run's identity and history.
     """
 
     incarnation: Incarnation
@@ -55,3 +57,4 @@ class Grant:
     protocol: int = UNNEGOTIATED
     shard_addresses: tuple[str, ...] = ()
     accepts_warnings: bool = False
+    origin: Origin = field(default_factory=Origin)

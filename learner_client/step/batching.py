@@ -2,15 +2,16 @@
 
 from __future__ import annotations
 
-import contextlib
-import itertools
 import multiprocessing
 import os
 from abc import ABC, abstractmethod
-from collections.abc import Iterable, Iterator, Sized
+from collections.abc import Iterable, Iterator
 from typing import TypeVar
 
 from decoupled_diloco.errors import Reason, UsageError
+from decoupled_diloco.settings import RunSettings
+from learner_client.data.epochs import Epochs
+from learner_client.data.position import DataPosition
 
 T = TypeVar("T")
 
@@ -19,19 +20,31 @@ class Batching(ABC):
     """Provides ``batches`` to ``Learner`` and ``Island``."""
 
     _uses_grpc = False
+    _has_checkpoints = False
+    _rank = 0
 
-    def batches(self, loader: Iterable[T], *, start: int = 0) -> Iterator[T]:
+    def __init__(self) -> None:
+        self._position = DataPosition(self._steps_taken)
+
+    def _steps_taken(self) -> int:
+        return self.local_step
+
+    def batches(self, loader: Iterable[T], *, start: int | None = None) -> Iterator[T]:
         """Yields a loader's batches, epoch after epoch, until ``finished`` or ``draining``.
 
         Each epoch starts by calling ``set_epoch`` on the loader, sampler and data set, if they have
         it. This method does not split the data among learners; use ``shard`` for that.
 
+        After a restart, the first call continues where this learner stopped, if the loader is a
+        sequence, has ``state_dict``, or is a ``DataLoader`` over an indexable data set. The last
+        kind is shuffled reproducibly for that, and skips by index.
+
         Args:
             loader: any iterable. An iterator gives only one epoch. In an island, the loader must
                 have the same length on all ranks.
-            start: number of batches already trained: ``local_step`` times the batches per inner
-                step. Those in the current epoch are loaded and dropped. If the loader has no
-                length, all of them are.
+            start: the number of batches to skip instead, counted over all epochs. A loader that
+                cannot skip by index loads and drops those of the current epoch, or all of them if
+                it has no length.
 
         Raises:
             UsageError: ``CONFIG_INVALID`` for an empty loader or a negative ``start``,
@@ -39,7 +52,13 @@ class Batching(ABC):
         """
         if self._uses_grpc:
             _check_workers(loader)
-        batches = _passes(loader, start)
+        if start is not None and start < 0:
+            raise UsageError(Reason.CONFIG_INVALID, f"start is {start}; at least 0")
+        may_resume = self._uses_grpc or self._has_checkpoints or start is not None
+        if may_resume and self.settings.data_mode == "shards":
+            batches = self._position.batches(loader, start, shard=self.shard, rank=self._rank)
+        else:
+            batches = Epochs(loader, None).from_batch(start or 0)
         while not (self.finished or self.draining):
             try:
                 batch = next(batches)
@@ -57,18 +76,20 @@ class Batching(ABC):
     def draining(self) -> bool:
         """True once the learner has been asked to leave."""
 
+    @property
+    @abstractmethod
+    def local_step(self) -> int:
+        """Inner steps of this learner id, across restarts."""
 
-def _passes(loader: Iterable[T], start: int) -> Iterator[T]:
-    """Returns the batches of all epochs, from batch number ``start``."""
-    if start < 0:
-        raise UsageError(Reason.CONFIG_INVALID, f"start is {start}; at least 0")
-    if isinstance(loader, Iterator):
-        return itertools.islice(loader, start, None)
-    epoch = 0
-    with contextlib.suppress(TypeError):  # A DataLoader over a stream has __len__, but it raises.
-        if isinstance(loader, Sized) and len(loader):
-            epoch, start = divmod(start, len(loader))
-    return itertools.islice(_from_epoch(loader, epoch), start, None)
+    @property
+    @abstractmethod
+    def shard(self) -> int:
+        """The learner's data shard."""
+
+    @property
+    @abstractmethod
+    def settings(self) -> RunSettings:
+        """The run's settings."""
 
 
 def _check_workers(loader: object) -> None:
@@ -84,21 +105,3 @@ def _check_workers(loader: object) -> None:
             "this loader's workers; start Python with GRPC_ENABLE_FORK_SUPPORT=0, or give the "
             'loader multiprocessing_context="spawn"',
         )
-
-
-def _from_epoch(loader: Iterable[T], first: int) -> Iterator[T]:
-    parts = [getattr(loader, name, None) for name in ("dataset", "sampler", "batch_sampler")]
-    for epoch in itertools.count(first):
-        for part in (loader, *parts, getattr(parts[-1], "sampler", None)):
-            if set_epoch := getattr(part, "set_epoch", None):
-                set_epoch(epoch)
-        is_empty = True
-        for batch in loader:
-            is_empty = False
-            yield batch
-        # The first epoch may be empty if the loader was restored at the end of an epoch.
-        if is_empty and epoch > first:
-            raise UsageError(
-                Reason.CONFIG_INVALID,
-                "a pass over the loader gave no batch; check its data, batch_size and drop_last",
-            )

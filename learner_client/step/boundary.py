@@ -111,7 +111,8 @@ class Boundary:
         which resets the counters anyway.
         """
         core, bases, cut = self._exchange.core, self._exchange.bases, self._cut
-        versions = core.versions
+        versions, grant = core.versions, self._exchange.grant
+        assert grant is not None, "joined"
         return SavedState(
             fingerprint=self._layout().fingerprint,
             local_step=core.local_step,
@@ -120,6 +121,8 @@ class Boundary:
             cut=cut,
             leases=self._saved_leases() if cut is not None else None,
             trace=self._exchange.trace.saved(),
+            origin=grant.origin,
+            fresh_at=self._exchange.fresh_at,
         )
 
     def _saved_leases(self) -> SavedLeases | None:
@@ -153,8 +156,8 @@ class Boundary:
     def _resume(self, saved: SavedState, settings: RunSettings) -> None:
         """Resumes at the boundary at which a state was saved."""
         is_void = saved.leases is None or self._exchange.is_void(Progress())
-        if settings.data_mode == "leases" and is_void:
-            # The samples behind the local progress are reassigned to other learners.
+        # With leases, the samples behind the local progress are reassigned to other learners.
+        if saved.is_void or (settings.data_mode == "leases" and is_void):
             self.write_published()
             self._exchange.discarded()
         if saved.cut is not None:

@@ -15,15 +15,18 @@ from decoupled_diloco.rpc.wire import (
     tensors_to,
 )
 from decoupled_diloco.settings import RunSettings
-from decoupled_diloco.v1 import synchronizer_pb2
+from decoupled_diloco.v1 import synchronizer_pb2, types_pb2
 from decoupled_diloco.values.versions import Version
+from learner_client.checkpoint.restorer import RunFacts
 from learner_client.checkpoint.saved_state import SavedState
 from learner_client.core.learner_core import LearnerCore
+from learner_client.core.origin import Origin
 from learner_client.state.exchange import Exchange
 from learner_client.state.grants import Grant
 from learner_client.sync.link import Link
 from learner_client.transport.base import Transport
 from learner_client.transport.leaders import LeaderSearch
+from learner_client.transport.run_info import fetch_run
 
 
 class Admission:
@@ -134,6 +137,7 @@ class Admission:
             snapshot=snapshot,
             shard=None if before is None else before.shard,
             records_parts=link.exchange.snapshots.records_parts,
+            run_uid="" if before is None else before.origin.run_uid,
         )
 
     def _check_fingerprint(self, layout: Layout, theirs: str, settings: RunSettings) -> None:
@@ -144,6 +148,16 @@ class Admission:
                 f"{settings.run_id} {theirs[:12]}; every learner needs the same model and the same "
                 "version of this software",
             )
+
+
+async def fetch_facts(transport: Transport) -> RunFacts:
+    """Asks which checkpoints belong to the run. Raises as ``fetch_run``."""
+    run = await fetch_run(transport)
+    return RunFacts(
+        origin=_origin_from(run.origin) if run.HasField("origin") else None,
+        fingerprint=run.layout_fingerprint,
+        snapshots_url=run.origin.snapshots_url,
+    )
 
 
 def begin_exchange(
@@ -198,4 +212,13 @@ def _read_grant(response: synchronizer_pb2.JoinResponse) -> Grant:
         protocol=protocol,
         shard_addresses=tuple(response.shard_addresses),
         accepts_warnings=response.accepts_warnings,
+        origin=_origin_from(response.origin),
+    )
+
+
+def _origin_from(message: types_pb2.RunOrigin) -> Origin:
+    return Origin(
+        run_uid=message.run_uid,
+        restored_snapshot=message.restored_snapshot,
+        restored_term=message.restored_term,
     )

@@ -226,6 +226,7 @@ class _Donation:
         clock.known_global_steps.extend(copied.applied)
         clock.own_step = copied.local_step
         clock.process = link.exchange.trace.process
+        clock.fresh_at = link.exchange.fresh_at
         hello.clock.CopyFrom(clock)
         hello.MergeFrom(synchronizer_pb2.RecoverHello(trace=link.exchange.trace.to_send()))
         return hello

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.v1 import synchronizer_pb2
+from learner_client.checkpoint.saved_state import SavedState
 from learner_client.config.settings import RECOVER_MODES
 from learner_client.core.learner_core import LearnerCore
+from learner_client.core.origin import Fallback
 from learner_client.model.inner_state import InnerState, Repairable
 from learner_client.state.grants import Grant
 from learner_client.sync.donor import Donor, StateCopier
@@ -22,6 +24,7 @@ class InnerWork:
         recover: one of ``RECOVER_MODES``.
 
     Attributes:
+        mode: the argument ``recover``.
         is_restored: True if a saved state was loaded, in which case no peer is asked.
 
     Raises:
@@ -42,10 +45,22 @@ class InnerWork:
             )
         self.is_restored = False
         self._inner_state = inner_state
-        self._asks_peers = recover != "params"
+        self.mode = recover
+        self._fallback: Fallback | None = None
         self._copies = StateCopier(inner_state)
         self._donor: Donor | None = None
         self._recoverer: Recoverer | None = None
+
+    @property
+    def has_peer_state(self) -> bool:
+        """Whether a peer's state was restored."""
+        return self._recoverer is not None and self._recoverer.has_recovered
+
+    def on_checkpoint(self, saved: SavedState, *, is_exact: bool, is_own: bool) -> None:
+        """Decides whether to ask a peer although a checkpoint was restored. Precedes `begin`."""
+        self.is_restored = is_exact or (is_own and self.mode == "checkpoint")
+        versions = {p: version for p, (version, _) in saved.published.items()}
+        self._fallback = Fallback(versions=versions, fresh_at=saved.fresh_at, is_own=is_own)
 
     def serve(self, core: LearnerCore) -> None:
         """Copies the state if a peer is waiting for it. Runs on the training thread."""
@@ -66,8 +81,8 @@ class InnerWork:
             watcher: holds the published copies.
         """
         self._donor = Donor(link, self._copies)
-        if self._asks_peers and self._inner_state is not None and not self.is_restored:
-            self._recoverer = Recoverer(link, self._inner_state, watcher)
+        if self.mode != "params" and self._inner_state is not None and not self.is_restored:
+            self._recoverer = Recoverer(link, self._inner_state, watcher, self._fallback)
             link.exchange.may_train = self._recoverer.may_train
 
     async def recover(self, grant: Grant) -> None:

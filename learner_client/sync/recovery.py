@@ -18,6 +18,7 @@ from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.fault_points import FaultPoint, crosses_half, reach
 from decoupled_diloco.rpc.wire import incarnation_to, inner_state_limit, malformed
 from decoupled_diloco.v1 import synchronizer_pb2
+from learner_client.core.origin import Fallback
 from learner_client.core.retry import RECOVERY_ATTEMPTS, REJOIN
 from learner_client.model.inner_state import DisposableState, InnerState, Repairable
 from learner_client.state.grants import Grant
@@ -44,15 +45,23 @@ class Recoverer:
     """Fetches a peer's inner state once, then lets training start.
 
     Attempts are limited in number, and each ends when it stops making progress. If all fail,
-    training starts with only the published parameters.
+    training starts with the checkpoint's state, or else with only the published parameters.
 
     Args:
         link: the learner's connection and shared state.
         inner_state: receives the state.
         watcher: holds the published copies.
+        fallback: describes the checkpoint that is already restored, if any.
+
+    Attributes:
+        has_recovered: whether a peer's state was restored.
     """
 
-    def __init__(self, link: Link, inner_state: InnerState, watcher: Watcher) -> None:
+    def __init__(
+        self, link: Link, inner_state: InnerState, watcher: Watcher, fallback: Fallback | None
+    ) -> None:
+        self.has_recovered = False
+        self._fallback = fallback
         self._link = link
         self._inner_state = inner_state
         self._watcher = watcher
@@ -77,12 +86,15 @@ class Recoverer:
         failure = None
         if not grant.seed:  # The seeding learner is the first, so it has no peer.
             await self._held.wait()
-            failure = await self._recover(grant)
+            if self._fallback is None or not self._fallback.is_current(self._watcher.versions):
+                failure = await self._recover(grant)
         if self._writing is not None:  # Training must not start while the model is being written.
             await asyncio.gather(self._writing, return_exceptions=True)
         self._is_over = True
         learner_id = self._link.identity.learner_id
-        if failure is not None:
+        if failure is not None and self._fallback is not None:
+            _LOG.info("%s: keeping the checkpoint's inner state: %s", learner_id, failure)
+        elif failure is not None:
             had_peer = self._num_attempts > 1 or "donor" in failure.details
             _LOG.log(
                 logging.WARNING if had_peer or failure.reason not in _NOT_RETRIED else logging.INFO,
@@ -126,6 +138,8 @@ class Recoverer:
         """
         header, state = await self._receive(grant)
         await self._restore(state)
+        self.has_recovered = True
+        self._link.exchange.fresh_at = header.clock.fresh_at
         self._link.exchange.trace.recovered(header)
         _LOG.info(
             "%s: has the inner state of %s, %d bytes",
@@ -208,6 +222,7 @@ class Recoverer:
                     continue
                 if kind == "header":
                     header = response.header
+                    self._check_donor(header)
                     incoming = IncomingState(header.encoding, inner_state_limit(layout))
                     self._writing = asyncio.ensure_future(self._write_published(self._writing))
                 elif incoming is None:
@@ -221,6 +236,14 @@ class Recoverer:
         if incoming is None:
             raise DilocoError(Reason.TRUNCATED, "the recovery ended without a header")
         return header, incoming.finish()
+
+    def _check_donor(self, header: synchronizer_pb2.RecoverHeader) -> None:
+        """Raises ``NO_DONOR`` if the checkpoint's state is better than the one on offer."""
+        fresh_at, now = header.clock.fresh_at, max(header.clock.known_global_steps, default=0)
+        if self._fallback and self._fallback.is_better_than(fresh_at=fresh_at, global_step=now):
+            raise DilocoError(
+                Reason.NO_DONOR, f"that of {header.donor_id} was fresh at global step {fresh_at}"
+            )
 
     async def _requests(
         self, grant: Grant

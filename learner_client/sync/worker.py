@@ -13,6 +13,7 @@ import threading
 from collections import deque
 from collections.abc import AsyncGenerator, Callable, Coroutine
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from typing import Any, Final
 
 from decoupled_diloco.errors import DilocoError, Reason
@@ -20,7 +21,6 @@ from decoupled_diloco.rpc.event_loop import loop_factory
 from decoupled_diloco.rpc.wire import incarnation_to
 from decoupled_diloco.v1 import synchronizer_pb2
 from decoupled_diloco.values.versions import Incarnation
-from learner_client.checkpoint.saved_state import SavedState
 from learner_client.checkpoint.snapshots import write_checkpoints
 from learner_client.core.connection import Event, State, left_out
 from learner_client.core.learner_core import PullRequest
@@ -29,9 +29,10 @@ from learner_client.model.buffer_pool import host_vector
 from learner_client.model.parameters import Parameters
 from learner_client.state.exchange import Exchange
 from learner_client.state.grants import Grant
-from learner_client.sync.admission import Admission
+from learner_client.sync.admission import Admission, fetch_facts
 from learner_client.sync.buffer_sync import BufferSync
 from learner_client.sync.inner_work import InnerWork
+from learner_client.sync.keeper import StateKeeper
 from learner_client.sync.lease_client import Leaser
 from learner_client.sync.link import Identity, Link
 from learner_client.sync.pusher import Pusher
@@ -58,7 +59,7 @@ class Worker:
         identity: the learner's identity.
         search: finds the leader.
         runtime: clock, random generator and threading.
-        saved: the state to resume from.
+        keeper: has the state to resume from, or finds it.
         inner: recovers inner state from peers and donates it to them.
         buffers: shares the model's persistent buffers; none are shared without it.
     """
@@ -71,7 +72,7 @@ class Worker:
         identity: Identity,
         search: LeaderSearch,
         runtime: Runtime | None = None,
-        saved: SavedState | None = None,
+        keeper: StateKeeper,
         inner: InnerWork,
         buffers: BufferSync | None = None,
     ) -> None:
@@ -80,7 +81,7 @@ class Worker:
         self._identity = identity
         self._search = search
         self._runtime = runtime or Runtime()
-        self._saved = saved
+        self._keeper = keeper
         self._inner = inner
         self._buffers = buffers or BufferSync(identity.learner_id, None, exchange)
         self._backoff = Backoff()
@@ -181,16 +182,47 @@ class Worker:
             self._exchange.ended()
 
     async def _serve(self, link: Link) -> None:
+        """Restores a checkpoint and stays connected. A permanent error goes to the next step."""
+        try:
+            if self._keeper.is_active:
+                await self._restore(link)
+            await self._stay_connected(link)
+        except DilocoError as error:
+            self._exchange.failed(error)
+        except Exception as error:
+            _LOG.exception("%s: the background work failed", self._identity.learner_id)
+            self._exchange.failed(
+                DilocoError(Reason.INTERNAL, f"{type(error).__name__}: {error}; see the log")
+            )
+
+    async def _restore(self, link: Link) -> None:
+        """Waits for a leader, whose run decides which checkpoint the join must describe."""
+        while True:
+            try:
+                await self._search.settle()
+                facts = await fetch_facts(link.transport)
+                return await self._runtime.offload(partial(self._keeper.restore, facts))
+            except DilocoError as caught:
+                if is_fatal(error := self._search.on_error(caught)):
+                    raise error from None
+                self._exchange.lost(error)
+                await self._pause()
+
+    async def _pause(self) -> None:
+        pause_s = self._backoff.failed(self._runtime.rng.random())
+        await self._runtime.sleep(self._search.pause_s(pause_s))
+
+    async def _stay_connected(self, link: Link) -> None:
         """Reconnects until the learner is fenced, refused or finished.
 
         A learner that is training keeps its incarnation and only reopens its streams. It rejoins
         only when the synchronizer requires it, so it cannot take its id back from a process that
         fenced it. If the leader has changed, it switches to the new one first.
         """
-        saved = {} if self._saved is None else self._saved.published
-        watcher = Watcher(link, saved)
+        saved = self._keeper.saved
+        watcher = Watcher(link, {} if saved is None else saved.published)
         pusher = Pusher(link, self._fail_session, self._notify)
-        search, admission = self._search, Admission(link, self._search, self._saved)
+        search, admission = self._search, Admission(link, self._search, saved)
         search.relay = admission.relay
         self._inner.begin(link, watcher)
         grant = None
@@ -214,13 +246,7 @@ class Worker:
                         grant = None
                     if error.reason not in REJOIN:
                         self._exchange.lost(error)
-                    pause_s = self._backoff.failed(self._runtime.rng.random())
-                    await self._runtime.sleep(search.pause_s(pause_s))
-        except Exception as error:
-            _LOG.exception("%s: the background work failed", self._identity.learner_id)
-            self._exchange.failed(
-                DilocoError(Reason.INTERNAL, f"{type(error).__name__}: {error}; see the log")
-            )
+                    await self._pause()
         finally:
             await self._inner.aclose()
             await pusher.aclose()

@@ -5,31 +5,22 @@ from __future__ import annotations
 import logging
 import time
 from collections.abc import Callable, Mapping
-from pathlib import Path
 
 import torch
 
-from decoupled_diloco.errors import EXIT_DRAINED, EXIT_OK, DilocoError, Reason, UsageError
+from decoupled_diloco.errors import EXIT_DRAINED, EXIT_OK
 from decoupled_diloco.storage import objects
 from decoupled_diloco.values.urls import Url
-from learner_client.checkpoint.snapshots import SnapshotDirectory
-from learner_client.checkpoint.training_state import (
-    SavedLearner,
-    TrainingState,
-    load_training_state,
-)
 from learner_client.config.settings import LearnerSettings
 from learner_client.integrations.trackers import Trackers, check_trackers
 from learner_client.learner import Learner
 from learner_client.model.inner_state import OptimizerState
 from learner_client.monitoring.journal import LearnerJournal
 from learner_client.monitoring.metrics import serve_metrics
-from learner_client.train.checkpoints import Checkpoints
 from learner_client.train.data import LeasedBatches
 from learner_client.train.device import resolve_device
 from learner_client.train.model import Model
 from learner_client.train.optimizer import build_optimizer, inner_step
-from learner_client.train.resume import mark_used, unused_checkpoint
 from learner_client.train.schedule import learning_rate_at
 from learner_client.train.setup import Setup, load_setup
 from learner_client.train.stopping import StopRequest
@@ -64,6 +55,8 @@ class ScheduleClock:
         self._last_seen = state.get("clock_heard", 0) - 1
         self._steps = max(state.get("clock_steps", 0), 0)
 
+    state_dict, load_state_dict = state, restore
+
     def read(self, global_step: int) -> float:
         """Returns the estimate for the inner step that begins; call once per inner step."""
         if global_step != self._last_seen:
@@ -94,15 +87,6 @@ class Trainer:
         self._model: Model = setup.build_model().to(self._device)
         self._optimizer = build_optimizer(self._model, setup.trainer)
         self._inner_state = OptimizerState(self._model, self._optimizer)
-        self._checkpoints = (
-            Checkpoints(
-                settings.run_dir / "checkpoints" / f"{settings.learner_id}.safetensors",
-                every_s=settings.checkpoint_every_s,
-            )
-            if settings.recover == "checkpoint"
-            else None
-        )
-        self._position: Callable[[], int] = lambda: 0
         run = setup.run
         self._clock = ScheduleClock(run.num_fragments / run.sync_interval, float(run.num_fragments))
         self._num_skipped = 0
@@ -113,36 +97,34 @@ class Trainer:
         Raises:
             DilocoError: the learner cannot join the run, or cannot continue in it.
         """
-        folder = self._settings.snapshots
-        if isinstance(folder, Url):
-            objects.check_writable(folder)
-        checkpoint = unused_checkpoint(self._settings.resume_from, self._settings.learner_id)
+        settings = self._settings
+        if isinstance(settings.snapshots, Url):
+            objects.check_writable(settings.snapshots)
+        in_run = settings.run_dir / "checkpoints" if settings.recover == "checkpoint" else None
         learner = Learner(
             self._model,
-            address=self._settings.address,
-            learner_id=self._settings.learner_id,
-            run_id=self._settings.run_id or self._setup.run.run_id,
+            address=settings.address,
+            learner_id=settings.learner_id,
+            run_id=settings.run_id or self._setup.run.run_id,
             inner_state=self._inner_state,
-            recover=self._settings.recover,
-            join_timeout_s=self._settings.join_timeout_s,
-            security=self._settings.security(),
-            connections=self._settings.connections,
+            recover=settings.recover,
+            checkpoints=settings.checkpoints or in_run,
+            checkpoint_every_s=settings.checkpoint_every_s,
+            snapshots=settings.snapshots,
+            resume_from=settings.resume_from,
+            stateful={"data": self._clock},
+            join_timeout_s=settings.join_timeout_s,
+            security=settings.security(),
+            connections=settings.connections,
             journal=self._journal,
-            environ={},  # The settings include the variables already.
-            snapshots=SnapshotDirectory(folder) if folder is not None else None,
-            training_state=self._capture if folder is not None else None,
+            # The settings include the variables already, and this loop does its own pacing.
+            environ={"DILOCO_STEP_TIMEOUT_S": str(settings.step_timeout_s)},
         )
-        saved = None if checkpoint is None else self._resume(learner, checkpoint)
-        is_resumed = saved is not None
-        saved = saved or self._load_checkpoint(learner)
-        settings = self._settings
         metrics = serve_metrics(
             settings.metrics_address, learner.metrics, insecure=settings.is_page_open
         )
         with metrics, learner, self._trackers(learner) as trackers:
-            if is_resumed and checkpoint is not None:
-                mark_used(checkpoint)
-            self._train(learner, trackers, 0 if saved is None else saved.data.get("position", 0))
+            self._train(learner, trackers)
             was_drained = learner.draining
         overhead = learner.overhead
         logger.info(
@@ -160,57 +142,14 @@ class Trainer:
         own = self._settings
         return Trackers(learner, own.tracker, folder=own.run_dir, name=own.learner_id)
 
-    def _capture(self, learner: SavedLearner) -> TrainingState:
-        data = {"position": self._position(), **self._clock.state()}
-        return TrainingState.capture(self._model, self._inner_state, learner, data)
-
-    def _load_checkpoint(self, learner: Learner) -> TrainingState | None:
-        """Restores this learner's own checkpoint, if checkpoints are on and one exists."""
-        state = self._checkpoints.load() if self._checkpoints is not None else None
-        if state is None:
-            return None
-        try:
-            state.restore(self._model, self._inner_state, learner)
-        except UsageError as error:
-            logger.warning("the checkpoint is not used: %s", error)
-            return None
-        logger.info("resuming from its checkpoint at batch %d", state.data.get("position", 0))
-        return state
-
-    def _resume(self, learner: Learner, path: Path | Url) -> TrainingState | None:
-        """Restores a snapshot's learner checkpoint. An unusable file is logged and kept."""
-        try:
-            state = load_training_state(path)
-            state.restore(self._model, self._inner_state, learner)
-        except DilocoError as error:
-            if error.reason is Reason.UNAVAILABLE:  # The next start may reach the server.
-                raise
-            logger.warning(
-                "starting as a new learner; the snapshot checkpoint is unusable: %s", error
-            )
-            self._journal.write("not_resumed", reason=str(error.reason), detail=error.message)
-            return None
-        self._clock.restore(state.data)
-        logger.info("resuming from the snapshot checkpoint %s", path)
-        self._journal.write("resumed", part=str(path))
-        return state
-
-    def _train(self, learner: Learner, trackers: Trackers, saved_position: int) -> None:
+    def _train(self, learner: Learner, trackers: Trackers) -> None:
         learner.trace.trainer(self._device.type, self._clock.state(), self._setup.run)
-        # Skip batches that an earlier process reported after its last checkpoint.
-        start = max(learner.local_step, saved_position)
-        next_batch, self._position = self._batches(learner, start)
-        shard = learner.shard
-
-        def capture() -> TrainingState:
-            return self._capture(learner)
-
+        next_batch, shard = self._batches(learner), learner.shard
         self._stop.defer_exit()
         while not (learner.finished or learner.draining or self._stop.is_set()):
             began = time.perf_counter()
             if learner.shard != shard:  # A new leader has reassigned the old shard.
-                shard = learner.shard
-                next_batch, self._position = self._batches(learner, learner.local_step)
+                next_batch, shard = self._batches(learner), learner.shard
             batch = next_batch()
             if batch is None:
                 break
@@ -218,21 +157,10 @@ class Trainer:
             loss = self._inner_step(learner, inputs, targets)
             self._stop.wait(self._settings.pause_after(time.perf_counter() - began))
             learner.step(num_tokens=targets.numel(), loss=loss)
-            if self._checkpoints is not None:
-                self._checkpoints.save_if_due(capture)
             trackers.log(loss=loss)
-        if self._checkpoints is not None:
-            self._checkpoints.close(None if learner.finished else capture)
 
-    def _batches(
-        self, learner: Learner, start: int
-    ) -> tuple[Callable[[], Batch | None], Callable[[], int]]:
-        """Returns functions for the next batch (None when the data ends) and the data position.
-
-        Args:
-            learner: gives shard or leases.
-            start: position in the shard; leased data has its own.
-        """
+    def _batches(self, learner: Learner) -> Callable[[], Batch | None]:
+        """Returns a function for the next batch, which returns None when the data ends."""
         trainer, run = self._setup.trainer, self._setup.run
         if run.data_mode == "leases":
             leased = LeasedBatches(
@@ -243,11 +171,9 @@ class Trainer:
                 sequence_length=trainer.sequence_length,
                 seed=trainer.seed,
             )
-            return lambda: leased.next_batch(self._stop.is_set), lambda: 0
-        shard = learner.shard
-        learner.trace.shard(shard, start)
-        batches = self._setup.batches(shard, start)
-        return batches.next_batch, lambda: batches.position
+            return lambda: leased.next_batch(self._stop.is_set)
+        learner.trace.shard(learner.shard, learner.local_step)
+        return self._setup.batches(learner.shard, learner.local_step).next_batch
 
     def _inner_step(self, learner: Learner, inputs: torch.Tensor, targets: torch.Tensor) -> float:
         """One step of the inner optimizer; returns the loss in nats per token."""

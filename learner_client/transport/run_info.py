@@ -28,12 +28,16 @@ async def fetch_settings(transport: Transport) -> RunSettings:
     Raises:
         DilocoError: the synchronizer's error, or ``UNAVAILABLE`` if it does not respond.
     """
+    return settings_from_proto((await fetch_run(transport)).settings)
+
+
+async def fetch_run(transport: Transport) -> admin_pb2.GetRunResponse:
+    """Like `fetch_settings`, but returns the whole description of the run."""
     supported = ours()
     request = admin_pb2.GetRunRequest(
         protocol_version=supported.oldest, newest_protocol_version=supported.newest_on_wire
     )
-    response = await transport.get_run(request)
-    return settings_from_proto(response.settings)
+    return await transport.get_run(request)
 
 
 def wait_for_settings(

@@ -11,7 +11,7 @@ from torch import nn
 
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
 from decoupled_diloco.v1 import synchronizer_pb2
-from learner_client import Island, Learner, ModuleParameters, SnapshotDirectory
+from learner_client import Island, Learner, ModuleParameters
 from tests.support.learner import island_cases as cases
 from tests.support.learner.island_ranks import Job
 from tests.support.learner.published_kit import synchronizer
@@ -201,9 +201,51 @@ def test_a_loader_whose_workers_would_be_killed_is_refused_on_all(job):
     assert "GRPC_ENABLE_FORK_SUPPORT=0" in agreed(job.run(cases.fork_workers))[2]
 
 
-def test_snapshots_and_a_missing_process_group_are_refused(tmp_path):
-    with pytest.raises(UsageError, match="cannot join snapshots"):
-        Island(cases.plain_model(), learner_id="a", snapshots=SnapshotDirectory(tmp_path, keep=1))
+@pytest.mark.parametrize(
+    "kind", ["fsdp", *(pytest.param(x, marks=pytest.mark.release) for x in ("ddp", "hsdp", "zero"))]
+)
+def test_a_restarted_island_continues_from_one_file_per_rank(job, kind, tmp_path):
+    job.run(cases.restart_without_last_checkpoint, kind, f"{tmp_path}/parts", 1)
+    job.run(cases.restart, kind, f"{tmp_path}/parts", 2)
+    resumed = job.run(cases.restart, kind, f"{tmp_path}/parts", 1)
+    # DDP orders its buckets anew after the first step, which changes the rounding of its sums.
+    tolerance = 1e-6 if kind in ("ddp", "zero") else 0
+    whole = job.run(cases.restart, kind, f"{tmp_path}/whole", 4)
+    torch.testing.assert_close(resumed, whole, rtol=0, atol=tolerance)
+    assert len(list((tmp_path / "parts").iterdir())) == 4
+
+
+@pytest.mark.parametrize(
+    "others", [[], pytest.param(["columns", "hsdp", "ddp"], marks=pytest.mark.release)]
+)
+def test_a_checkpoint_is_restored_into_any_sharding(job, others, tmp_path):
+    def run(kind, num_steps):
+        arguments = kind, f"file://{tmp_path}/bucket", num_steps
+        is_alone = kind == "plain"
+        return cases.restart(*arguments) if is_alone else agreed(job.run(cases.restart, *arguments))
+
+    kinds = ["fsdp", "plain", *others, "fsdp"]
+    for writer, reader in itertools.pairwise(kinds):
+        assert run(writer, 1) == run(reader, 0), (writer, reader)
+
+
+@pytest.mark.parametrize("rank", [0, 2])
+def test_one_rank_s_failed_write_leaves_the_last_checkpoint_whole(job, rank, tmp_path):
+    saved = job.run(cases.restart, "fsdp", f"{tmp_path}/parts", 1)
+    assert job.run(cases.restart_with_full_disk, rank, "fsdp", f"{tmp_path}/parts", 3) != saved
+    assert job.run(cases.restart, "fsdp", f"{tmp_path}/parts", 0) == saved
+
+
+def test_no_rank_restores_if_one_rank_s_file_is_missing(job, tmp_path):
+    fresh = job.run(cases.restart, "fsdp", f"{tmp_path}/parts", 0)
+    job.run(cases.restart, "fsdp", f"{tmp_path}/parts", 1)
+    next(tmp_path.glob("parts/*rank-3")).unlink()
+    assert job.run(cases.restart, "fsdp", f"{tmp_path}/parts", 0) == fresh
+
+
+def test_training_state_and_a_missing_process_group_are_refused():
+    with pytest.raises(UsageError, match="describes a single process"):
+        Island(cases.plain_model(), learner_id="a", training_state=print)
     with pytest.raises(UsageError, match="init_process_group"):
         Island(cases.plain_model(), learner_id="a")
 

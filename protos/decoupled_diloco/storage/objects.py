@@ -87,7 +87,7 @@ def read(url: Url, start: int | None = None, end: int | None = None) -> bytes:
         return bytes(filesystem.cat_file(path, start=start, end=end))
 
 
-def download(url: Url, target: Path) -> None:
+def download(url: Url, target: Path, on_block: Callable[[], None] = lambda: None) -> None:
     """Copies an object to a file. Also raises OSError if the file cannot be written."""
 
     def blocks() -> Iterator[bytes]:
@@ -97,7 +97,9 @@ def download(url: Url, target: Path) -> None:
                 yield from iter(lambda: file.read(BLOCK_BYTES), b"")
 
     with target.open("wb") as copy:
-        copy.writelines(blocks())
+        for block in blocks():
+            copy.write(block)
+            on_block()
 
 
 def blocks_of(path: Path) -> Iterator[bytes]:

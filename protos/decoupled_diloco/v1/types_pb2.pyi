@@ -142,6 +142,7 @@ class Clock(_message.Message):
     SNAPSHOT_FIELD_NUMBER: _builtins.int
     PROCESS_FIELD_NUMBER: _builtins.int
     CHECKPOINT_PROGRESS_FIELD_NUMBER: _builtins.int
+    FRESH_AT_FIELD_NUMBER: _builtins.int
     sender: _builtins.str
     """The sender's learner id or leader id."""
     term: _builtins.int
@@ -156,6 +157,8 @@ class Clock(_message.Message):
     """From a donor of inner state: its process, as its trace names it."""
     checkpoint_progress: _builtins.int
     """From a learner: changes while it copies or writes a snapshot's checkpoint; otherwise 0."""
+    fresh_at: _builtins.int
+    """From a donor of inner state: the global step at which that state was last fresh."""
     @_builtins.property
     def known_global_steps(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """Global step of the version known of each fragment, by index; empty before the first."""
@@ -170,10 +173,11 @@ class Clock(_message.Message):
         snapshot: _builtins.int = ...,
         process: _builtins.int = ...,
         checkpoint_progress: _builtins.int = ...,
+        fresh_at: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["checkpoint_progress", b"checkpoint_progress", "known_global_steps", b"known_global_steps", "own_step", b"own_step", "process", b"process", "sender", b"sender", "snapshot", b"snapshot", "term", b"term"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["checkpoint_progress", b"checkpoint_progress", "fresh_at", b"fresh_at", "known_global_steps", b"known_global_steps", "own_step", b"own_step", "process", b"process", "sender", b"sender", "snapshot", b"snapshot", "term", b"term"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

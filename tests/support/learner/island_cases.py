@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import errno
 import functools
 import os
 import signal
@@ -23,7 +24,7 @@ from torch.distributed.tensor import DTensor, Partial, Shard
 from torch.nn.parallel import DistributedDataParallel
 
 from decoupled_diloco.layout import layout_in
-from learner_client import DilocoError, Island, OptimizerState, RunSettings, UsageError
+from learner_client import DilocoError, Island, Learner, OptimizerState, RunSettings, UsageError
 from learner_client.island.inner_state import IslandInnerState
 from learner_client.island.parameters import IslandParameters
 from learner_client.island.ranks import Ranks
@@ -337,3 +338,53 @@ def join_with_buffers(kind: str, address: str) -> list:
     model[1].running_mean.fill_(dist.get_rank())
     with Island(wrapped, learner_id="island", address=address):
         return [model[1].running_mean.tolist(), model[1].num_batches_tracked.item()]
+
+
+# -- checkpoints ---------------------------------------------------------------------------
+
+
+def restart(kind: str, folder: str, num_steps: int) -> dict:
+    """Runs a script from its start to a clean stop. "plain" runs in a single process."""
+    model = plain_model(1) if kind == "plain" else spread("ddp" if kind == "zero" else kind)
+    if kind == "zero":
+        with warnings.catch_warnings(action="ignore"):
+            from torch.distributed.optim import ZeroRedundancyOptimizer
+        optimizer = ZeroRedundancyOptimizer(model.parameters(), torch.optim.Adam)
+    else:
+        optimizer = torch.optim.Adam(model.parameters())
+    average = plain_model(2) if kind in ("plain", "ddp", "zero") else spread(kind, 2)
+    torch.manual_seed(0 if kind == "plain" else dist.get_rank())
+    learner = (Learner if kind == "plain" else Island)(
+        model,
+        optimizer,
+        tokens_per_step=1,
+        mode="local",
+        settings=RunSettings(num_learners=1, num_fragments=3, overlap=1),
+        checkpoints=folder,
+        checkpoint_every_s=0,
+        stateful={"average": average},
+    )
+    with learner:
+        batches = learner.batches(range(7))
+        for _ in range(num_steps):
+            average[1].weight.data.mul_(0.5)
+            optimizer.zero_grad()
+            model(TOKENS[next(batches) :]).mul(torch.rand(7)).sum().backward()
+            optimizer.step()
+    state = getattr(optimizer, "optim", optimizer).state
+    return {
+        "weights": [whole(x) for x in (*model.parameters(), *average.parameters())],
+        "moments": [{k: whole(x) for k, x in state.get(p, {}).items()} for p in model.parameters()],
+        "position": [learner.local_step, next(batches)],
+    }
+
+
+def restart_with_full_disk(rank: int, *arguments) -> dict:
+    full = mock.patch("os.fsync", side_effect=OSError(errno.ENOSPC, "full"))
+    with full if dist.get_rank() == rank else contextlib.nullcontext():
+        return restart(*arguments)
+
+
+def restart_without_last_checkpoint(*arguments) -> dict:
+    with mock.patch("learner_client.sync.keeper.StateKeeper.save_at_stop"):
+        return restart(*arguments)

@@ -1,0 +1,81 @@
+"""File operations that work alike on a disk and in object storage. All raise ``DilocoError``."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterable
+from pathlib import Path
+
+from decoupled_diloco.storage import objects
+from decoupled_diloco.storage.files import storage_errors, write_file
+from decoupled_diloco.values.urls import Url
+
+Location = Path | Url
+
+
+def parent_of(location: Location) -> Location:
+    """Returns the folder of a file."""
+    return location.parent if isinstance(location, Path) else Url(location.text.rpartition("/")[0])
+
+
+def with_ending(location: Location, ending: str) -> Location:
+    """Appends text to a file's name."""
+    return parent_of(location) / (location.name + ending)
+
+
+def exists(location: Location) -> bool:
+    """Whether there is such a file."""
+    if isinstance(location, Url):
+        return objects.exists(location)
+    with storage_errors(location, "reading"):
+        return location.is_file()
+
+
+def files_in(folder: Location) -> list[Location]:
+    """Returns a folder's files, or none if it does not exist."""
+    if isinstance(folder, Url):
+        return [folder / name for name in objects.sizes(folder)]
+    with storage_errors(folder, "listing"), contextlib.suppress(FileNotFoundError):
+        return list(folder.iterdir())
+    return []
+
+
+def folders_in(folder: Location) -> list[str]:
+    """Returns the names of a folder's subfolders."""
+    if isinstance(folder, Url):
+        return objects.folders(folder)
+    with storage_errors(folder, "listing"):
+        return [path.name for path in folder.iterdir() if path.is_dir()]
+
+
+def make_parent(location: Location) -> None:
+    """Creates the folder of a file."""
+    if isinstance(location, Path):
+        with storage_errors(location, "writing"):
+            location.parent.mkdir(parents=True, exist_ok=True)
+
+
+def read_start(location: Location, num_bytes: int) -> bytes:
+    """Returns at most the first ``num_bytes`` of a file."""
+    if isinstance(location, Url):
+        return objects.read(location, 0, num_bytes)
+    with storage_errors(location, "reading"), location.open("rb") as file:
+        return file.read(num_bytes)
+
+
+def write(location: Location, content: bytes) -> None:
+    """Writes a small file atomically."""
+    if isinstance(location, Url):
+        objects.write(location, [content])
+    else:
+        write_file(location, content)
+
+
+def remove(locations: Iterable[Location]) -> None:
+    """Removes files in order. A missing one is no error."""
+    for location in locations:
+        if isinstance(location, Url):
+            objects.remove([location])
+        else:
+            with storage_errors(location, "removing"):
+                location.unlink(missing_ok=True)

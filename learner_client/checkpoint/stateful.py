@@ -1,0 +1,152 @@
+"""Saves and restores the further objects of a training loop, such as a scaler or a loader."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping, Sequence
+from typing import Any, Final, Protocol, runtime_checkable
+
+import torch
+from torch import nn
+from torch.optim import Optimizer
+from torch.optim.lr_scheduler import LRScheduler
+from torch.utils.data import DataLoader
+
+from decoupled_diloco.errors import Reason, UsageError
+from learner_client.checkpoint.outline import Tensors, flatten, unflatten
+from learner_client.checkpoint.training_state import OBJECT_MARK
+from learner_client.data.position import DataPosition
+from learner_client.model.subclasses import plain_copy
+
+_GROUPS: Final = "optimizer groups"
+
+
+@runtime_checkable
+class Stateful(Protocol):
+    """An object that a learner saves and restores with its own state."""
+
+    def state_dict(self) -> Mapping[str, Any]:
+        """Returns tensors, arrays, numbers, strings and None, in lists, tuples and dicts."""
+
+    def load_state_dict(self, state: Any, /) -> object:  # noqa: ANN401 - what state_dict returned
+        """Loads the result of `state_dict`."""
+
+
+class StatefulObjects:
+    """Named objects. One that fails is left out, so that it does not cost the optimizer state.
+
+    Attributes:
+        problems: one sentence for each failure so far.
+
+    Raises:
+        UsageError: ``CONFIG_INVALID`` unless ``given`` maps names to `Stateful` objects.
+    """
+
+    def __init__(
+        self, given: Mapping[str, Stateful], position: DataPosition, optimizers: Sequence[Optimizer]
+    ) -> None:
+        if not isinstance(given, Mapping) or not all(
+            isinstance(name, str) and name.isidentifier() and isinstance(value, Stateful)
+            for name, value in given.items()
+        ):
+            raise UsageError(
+                Reason.CONFIG_INVALID,
+                "stateful must map identifiers to objects with state_dict and load_state_dict, as "
+                'in stateful={"scaler": scaler}',
+            )
+        self._position = position
+        self._objects: dict[str, Stateful] = {
+            "data position": position,
+            _GROUPS: _GroupValues(optimizers),
+            **given,
+        }
+        self.problems: set[str] = set()
+
+    def capture(self) -> tuple[Tensors, Tensors]:
+        """Returns the live tensors that are resharded like the model, and copies of the rest."""
+        weights: Tensors = {}
+        copies: Tensors = {}
+        for name, value in self._objects.items():
+            try:
+                tensors = flatten(OBJECT_MARK + name, value.state_dict())
+                like_model = {k: x for k, x in tensors.items() if _is_weight(value, k, x)}
+                copies |= {k: plain_copy(x) for k, x in tensors.items() if k not in like_model}
+                weights |= like_model
+            except Exception as error:  # It is the user's code.
+                self.problems.add(f"the state of {name!r} is not saved: {error}")
+        return weights, copies
+
+    def weights_among(self, saved: Collection[str]) -> Tensors:
+        """Returns the live tensors for the saved names of `capture`'s first result."""
+        owners = {key.partition("/")[0] for key in saved}
+        return {
+            key: tensor
+            for name, value in self._objects.items()
+            if OBJECT_MARK + name in owners  # Asking a loader for its state would start it.
+            for key, tensor in flatten(OBJECT_MARK + name, value.state_dict()).items()
+            if key in saved
+        }
+
+    def restore(self, tensors: Tensors, *, is_resized: bool) -> None:
+        """Loads the objects that were saved. A loader's state fits only the same ranks."""
+        for name, value in self._objects.items():
+            if OBJECT_MARK + name not in tensors or (is_resized and isinstance(value, DataLoader)):
+                continue
+            try:
+                value.load_state_dict(unflatten(OBJECT_MARK + name, tensors))
+                if isinstance(value, LRScheduler):
+                    _apply_rates(value)
+            except Exception as error:  # It is the user's code.
+                self.problems.add(f"the state of {name!r} is not restored: {error!r}")
+        if is_resized:
+            self._position.forget_loader_state()
+
+    def restore_optimizer(self, tensors: Tensors) -> None:
+        """Loads only the values in the optimizer's parameter groups."""
+        self.restore(
+            {k: x for k, x in tensors.items() if k == OBJECT_MARK + _GROUPS}, is_resized=False
+        )
+
+
+class _GroupValues:
+    """The numbers that training changes in ``param_groups``, such as Prodigy's step size.
+
+    The learning rate and constant options are left out, so a restarted script may change them.
+    """
+
+    def __init__(self, optimizers: Sequence[Optimizer]) -> None:
+        self._optimizers = optimizers
+        self._initial = {name: dict(group) for name, group in self._groups().items()}
+
+    def state_dict(self) -> dict[str, dict[str, float]]:
+        return {
+            name: {
+                key: value
+                for key, value in group.items()
+                if type(value) in (int, float)
+                and key not in ("lr", "initial_lr")
+                and value != self._initial.get(name, group).get(key)
+            }
+            for name, group in self._groups().items()
+        }
+
+    def load_state_dict(self, state: Mapping[str, Mapping[str, float]]) -> None:
+        for name, group in self._groups().items():
+            group.update(state.get(name, {}))
+
+    def _groups(self) -> dict[str, dict[str, Any]]:
+        return {
+            f"{i}.{j}": group
+            for i, optimizer in enumerate(self._optimizers)
+            for j, group in enumerate(getattr(optimizer, "param_groups", ()))
+        }
+
+
+def _is_weight(owner: Stateful, key: str, tensor: torch.Tensor) -> bool:
+    return "/" in key and (isinstance(owner, nn.Module) or hasattr(tensor, "to_local"))
+
+
+def _apply_rates(scheduler: LRScheduler) -> None:
+    """Sets the optimizer's rates, from which most schedulers compute the next ones."""
+    for group, rate in zip(scheduler.optimizer.param_groups, scheduler.get_last_lr(), strict=False):
+        # A rate that is a tensor keeps its identity, for compiled and captured steps.
+        group["lr"] = group["lr"].fill_(rate) if torch.is_tensor(group["lr"]) else rate

@@ -1,0 +1,196 @@
+"""The choice between a snapshot, a checkpoint and a peer, against the real synchronizer."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import json
+from itertools import islice
+
+import pytest
+import torch
+
+from decoupled_diloco.storage.snapshots import SnapshotName
+from decoupled_diloco.values.urls import Url
+from learner_client import Learner, SnapshotDirectory, load_training_state
+from learner_client.errors import DilocoError
+from synchronizer_server.node.restore import restore_store
+from synchronizer_server.store.memory import MemoryStore
+from tests.support.learner.learner_kit import descend, flat, make_model, make_settings, train
+from tests.support.synchronizer.fake_learner import serving
+from tests.support.synchronizer.shard_kit import running
+
+pytestmark = pytest.mark.asyncio
+SETTINGS = make_settings(num_learners=3, startup_wait_s=0.0)
+
+
+class Script:
+    """A process that a launcher has started."""
+
+    def __init__(self, fleet, folder, name="a", **options):
+        self.model = make_model()
+        self.optimizer = torch.optim.AdamW(self.model.parameters())
+        self.journal = folder / f"{name}.jsonl"
+        variables = {
+            "DILOCO_ADDRESS": fleet.address,
+            "DILOCO_LEARNER_ID": name,
+            "DILOCO_CHECKPOINTS": str(folder / "checkpoints"),
+            "DILOCO_JOURNAL": str(self.journal),
+        }
+        self.learner = Learner(
+            self.model, self.optimizer, tokens_per_step=16, environ=variables, **options
+        )
+
+    async def __aenter__(self):
+        await self.learner.__aenter__()
+        return self
+
+    async def __aexit__(self, *error):
+        await self.learner.__aexit__(*error)
+
+    @property
+    def num_steps(self):
+        return max((int(x["step"]) for x in self.optimizer.state.values()), default=0)
+
+    @property
+    def source(self):
+        lines = map(json.loads, self.journal.read_text().splitlines())
+        return [x["source"] for x in lines if x["kind"] == "recovered"][-1]
+
+    async def train_until(self, condition):
+        async with asyncio.timeout(120):
+            while not condition():
+                descend(self.model, self.optimizer)
+                await asyncio.sleep(0.002)
+
+    async def rounds(self, number):
+        goal = self.learner.global_step + number
+        await self.train_until(lambda: self.learner.global_step >= goal)
+
+    @contextlib.asynccontextmanager
+    async def beside(self, peer):
+        entering = asyncio.ensure_future(self.__aenter__())
+        await peer.train_until(entering.done)
+        try:
+            yield await entering
+        finally:
+            await self.learner.aclose()
+
+
+async def trained(fleet, folder, num_rounds=6, **options):
+    async with Script(fleet, folder, **options) as script:
+        await script.rounds(num_rounds)
+    return script
+
+
+@pytest.mark.parametrize("name", ["a", "renamed"])
+async def test_a_stopped_fleet_keeps_its_optimizer_state(tmp_path, caplog, name):
+    store = MemoryStore()
+    async with serving(settings=SETTINGS, store=store) as fleet:
+        first = await trained(fleet, tmp_path)
+    async with (
+        serving(settings=SETTINGS, store=store) as fleet,
+        Script(fleet, tmp_path, name) as again,
+    ):
+        states = [x.optimizer.state_dict()["state"] for x in (first, again)]
+        torch.testing.assert_close(*states, rtol=0, atol=0)
+        assert again.learner.local_step == (first.num_steps if name == "a" else 0)
+        await again.rounds(2)
+    assert "FRESH_STATE" not in caplog.text
+
+
+@pytest.mark.parametrize(
+    ("peer_mode", "mode", "source"),
+    [
+        ("peer", "peer", "peer"),
+        ("params", "peer", "checkpoint"),
+        ("peer", "checkpoint", "checkpoint"),
+    ],
+)
+async def test_a_peer_replaces_a_stale_checkpoint_unless_it_started_fresh(
+    tmp_path, caplog, peer_mode, mode, source
+):
+    async with serving(settings=SETTINGS) as fleet:
+        first = await trained(fleet, tmp_path, 60 if peer_mode == "params" else 6)
+        async with Script(fleet, tmp_path, "b", recover=peer_mode) as peer:
+            await peer.rounds(6)
+            async with Script(fleet, tmp_path, recover=mode).beside(peer) as again:
+                assert again.source == source
+                assert (again.num_steps == first.num_steps) == (source == "checkpoint")
+    assert ("b: FRESH_STATE" in caplog.text) == (peer_mode == "params")
+
+
+async def test_without_a_checkpoint_the_data_follows_the_local_step(tmp_path, caplog):
+    async with serving(settings=SETTINGS) as fleet:
+        await trained(fleet, tmp_path, checkpoints="")
+        async with Script(fleet, tmp_path) as again:
+            batches = again.learner.batches(range(10**6))
+            assert next(batches) == again.learner.local_step > 0
+            list(islice(batches, 2))
+            descend(again.model, again.optimizer)
+            assert next(batches) == 3 * again.learner.local_step, "a step takes three batches"
+    assert "a: FRESH_STATE" in caplog.text
+    assert "has no checkpoint of this learner" in caplog.text
+
+
+async def test_a_script_that_restores_by_itself_is_left_alone(tmp_path, caplog):
+    async with serving(settings=SETTINGS) as fleet:
+        first, again = await trained(fleet, tmp_path), Script(fleet, tmp_path)
+        again.learner.load_state_dict(first.learner.state_dict())
+        async with again:
+            assert (again.source, again.num_steps) == ("script", 0)
+    assert "FRESH_STATE" not in caplog.text
+
+
+async def test_weights_that_were_swapped_after_the_loop_are_not_resumed(tmp_path):
+    async with serving(settings=SETTINGS) as fleet:
+        async with Script(fleet, tmp_path) as first:
+            await first.rounds(6)
+            train(first.model, 100.0)
+        async with Script(fleet, tmp_path) as again:
+            assert again.num_steps == first.num_steps
+            assert flat(again.model).max() < 10
+
+
+async def test_two_runs_in_one_folder_keep_their_own_checkpoints(tmp_path):
+    async with serving(settings=SETTINGS) as one, serving(settings=SETTINGS) as two:
+        num_steps = [0, 0]
+        for index, fleet in [*enumerate((one, two))] * 2:
+            async with Script(fleet, tmp_path) as script:
+                assert script.num_steps == num_steps[index]
+                await script.rounds(2 + 6 * index)
+            num_steps[index] = script.num_steps
+    first, second = map(load_training_state, tmp_path.rglob("a.safetensors"))
+    shared = SnapshotDirectory(tmp_path / "snapshots", keep=1)
+    for global_step, state in ((20, first), (10, second), (30, second)):
+        shared.write(SnapshotName(1, global_step), "a", state)
+    assert {x.name for x in (tmp_path / "snapshots").iterdir()} == {"1.20", "1.30"}
+    with pytest.raises(DilocoError, match="RUN_MISMATCH"):
+        shared.write(SnapshotName(1, 20), "a", second)
+
+
+@pytest.mark.parametrize("data_mode", ["shards", "leases"])
+async def test_a_restored_snapshot_wins_once_over_the_own_checkpoint(tmp_path, data_mode):
+    url, length = Url(f"file://{tmp_path}/bucket"), 10**6 * (data_mode == "leases")
+    run = make_settings(num_learners=1, data_mode=data_mode, data_length=length)
+    async with (
+        running(tmp_path / "lost", 1, run, snapshots=url) as replica,
+        Script(replica, tmp_path) as first,
+    ):
+        await first.rounds(4)
+        request = asyncio.ensure_future(replica.engine.snapshots.take("request"))
+        await first.train_until(lambda: replica.engine.snapshots.status().complete)
+        await first.rounds(4)
+    at_cut = int(load_training_state(f"{url}/{await request}/a.safetensors").learner["local_step"])
+    assert 0 < at_cut < first.num_steps
+    for store in (tmp_path / "new", tmp_path / "newer"):
+        restore_store(store, run.run_id, url, "latest")
+        async with running(store, 1, run, snapshots=url) as replica:
+            async with Script(replica, tmp_path) as second:
+                assert (second.source, second.num_steps) == ("snapshot", at_cut)
+            if store.name == "new":  # The own checkpoint is still that of the discarded history.
+                async with Script(replica, tmp_path) as third:
+                    assert (third.source, third.num_steps) == ("checkpoint", at_cut)
+                    await third.rounds(2)
+                async with Script(replica, tmp_path) as fourth:
+                    assert fourth.num_steps == third.num_steps
