@@ -15,6 +15,9 @@ from decoupled_diloco.errors import Reason, UsageError
 from learner_client.train.corpus import open_corpus, write_corpus
 from learner_client.train.tokenizer import ByteTokenizer, HFTokenizer, build_tokenizer
 
+IS_COMPILED = hasattr(tokenizers.Tokenizer, "compile")
+"""Whether the library has the interface of its version 1.0."""
+
 
 def test_bytes_round_trip_and_bad_bytes_become_replacements() -> None:
     tokenizer = build_tokenizer("bytes")
@@ -85,8 +88,12 @@ def with_special_tokens(path, *names):
     tokenizer = tokenizers.Tokenizer(tokenizers.models.WordLevel({"?": 0, "a": 1, "b": 2}, "?"))
     tokenizer.pre_tokenizer = tokenizers.pre_tokenizers.Whitespace()
     tokenizer.add_special_tokens(list(names))
-    tokenizer.enable_truncation(2)
-    tokenizer.enable_padding(length=8)
+    if IS_COMPILED:
+        tokenizer.truncation = tokenizers.Truncation(max_length=2)
+        tokenizer.padding = tokenizers.Padding(length=8)
+    else:
+        tokenizer.enable_truncation(2)
+        tokenizer.enable_padding(length=8)
     tokenizer.save(str(path))
 
 
@@ -144,6 +151,7 @@ def test_a_name_is_downloaded_from_the_hub(tmp_path, monkeypatch, source):
 def test_the_files_of_the_byte_tokenizer_give_the_same_ids(tmp_path):
     ByteTokenizer().save(tmp_path)
     saved = tokenizers.Tokenizer.from_file(str(tmp_path / "tokenizer.json"))
+    saved = saved.compile() if IS_COMPILED else saved
     text = " " + "".join(map(chr, range(1, 0x900))) + " 🦊 ,\r\n"
     assert saved.encode(text).ids == list(text.encode())
     assert saved.decode(list(text.encode())) == text
