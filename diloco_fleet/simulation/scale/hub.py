@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.values.versions import DIGEST_BYTES, Incarnation, Version
 from diloco_fleet.simulation.kernel import Kernel
+from diloco_fleet.simulation.scale.interfaces import LearnerEndpoint
 from diloco_fleet.simulation.scale.link import TIMER
 from diloco_fleet.simulation.scale.model import FleetModel
 from diloco_fleet.simulation.scale.outages import episodes
@@ -22,7 +23,6 @@ from synchronizer_server.core.state import Restored
 from synchronizer_server.core.synchronizer import SynchronizerCore
 
 if TYPE_CHECKING:
-    from diloco_fleet.simulation.scale.learner import SimulatedLearner
     from synchronizer_server.tape.synthetic import SyntheticTape
 
 
@@ -49,8 +49,8 @@ class Hub:
         self, kernel: Kernel, model: FleetModel, run: RunSettings, tape: SyntheticTape | None
     ) -> None:
         self.kernel, self.model, self.run, self.tape = kernel, model, run, tape
-        self.learners: dict[str, SimulatedLearner] = {}
-        self.connected: dict[str, SimulatedLearner] = {}
+        self.learners: dict[str, LearnerEndpoint] = {}
+        self.connected: dict[str, LearnerEndpoint] = {}
         self.rounds = array("d")
         self.dropped: Counter[str] = Counter()
         self.completed_at = self._tick_at = math.inf
@@ -101,7 +101,7 @@ class Hub:
         """Feeds an event after a while, unless the leader dies first."""
         self.kernel.schedule(self.kernel.now + seconds, self.feed, event)
 
-    def admit(self, learner: SimulatedLearner) -> Incarnation:
+    def admit(self, learner: LearnerEndpoint) -> Incarnation:
         """Joins a learner and opens its report stream. Returns its new incarnation."""
         name = learner.learner_id
         incarnation = self.core.state.roster.next_incarnation(name, self.term)

@@ -9,6 +9,7 @@ from collections import deque
 
 from decoupled_diloco.values.versions import Incarnation, Version
 from diloco_fleet.simulation.scale.hub import Hub
+from diloco_fleet.simulation.scale.interfaces import LearnerEndpoint
 from diloco_fleet.simulation.scale.link import MESSAGE, STEP, Pipe
 from diloco_fleet.simulation.scale.recovery import Recovery
 from diloco_fleet.simulation.scale.timeline import Span, Timeline, source
@@ -121,7 +122,7 @@ class SimulatedLearner:
         if self._is_connected:
             self._send(ev.StreamOpened(learner_id=self.learner_id, incarnation=self.incarnation))
 
-    def train(self, donor: SimulatedLearner | None) -> None:
+    def train(self, donor: LearnerEndpoint | None) -> None:
         """Starts stepping from the published copy, with the inner state of ``donor``."""
         hub, now = self._hub, self._kernel.now
         self.core = LearnerCore(

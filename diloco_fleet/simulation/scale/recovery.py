@@ -3,17 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from decoupled_diloco.errors import Reason
 from decoupled_diloco.settings import RunSettings
 from diloco_fleet.simulation.scale.hub import Hub
+from diloco_fleet.simulation.scale.interfaces import LearnerEndpoint
 from diloco_fleet.simulation.scale.model import INNER_STATE_BITS, PARAMETER_BITS, FleetModel
 from learner_client.core.retry import RECOVERY_ATTEMPTS
 from synchronizer_server.core import events as ev
-
-if TYPE_CHECKING:
-    from diloco_fleet.simulation.scale.learner import SimulatedLearner
 
 _LEAST_SHARE: Final = 0.1
 
@@ -41,7 +39,7 @@ class Recovery:
         began_at: when the newest process started, seconds.
     """
 
-    def __init__(self, hub: Hub, learner: SimulatedLearner) -> None:
+    def __init__(self, hub: Hub, learner: LearnerEndpoint) -> None:
         self._hub, self._learner, self._id = hub, learner, learner.learner_id
         self.done: list[tuple[float, bool]] = []
         self.relayed_bits = self.began_at = 0.0
@@ -86,7 +84,7 @@ class Recovery:
         )
         hub.feed(asked)
 
-    def _relay(self, donor: SimulatedLearner, left_bits: float) -> None:
+    def _relay(self, donor: LearnerEndpoint, left_bits: float) -> None:
         if not left_bits:
             self._finish(donor)
             return
@@ -97,7 +95,7 @@ class Recovery:
         )
         self._after(bits / self._bits_per_s, lambda: self._relay(donor, left_bits - bits))
 
-    def _finish(self, donor: SimulatedLearner | None) -> None:
+    def _finish(self, donor: LearnerEndpoint | None) -> None:
         self.end()
         self.done.append((self._hub.kernel.now - self.began_at, donor is not None))
         self._learner.train(donor)
